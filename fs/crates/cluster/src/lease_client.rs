@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bramble_backend::lease::{
-    GrantCount, HolderStatus, KeptLease, LINK_MESSAGES_MAX, Lease, LeaseHolder, LeaseLink, LinkReceiver,
+    GrantCount, HolderStatus, KeptLease, LINK_MESSAGES_MAX, Lease, LeaseHolder, LeaseKey, LeaseLink,
+    LinkReceiver,
 };
 use bramble_base::timing::LEASE_REPORT_TIMEOUT;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use raftstore::meta::{Ino, MetaStore, SessionId};
+use raftstore::meta::{MetaStore, SessionId};
 use tokio::sync::{mpsc, watch};
 
 use super::client::leader_client::LeaderClient;
@@ -67,7 +68,7 @@ impl LeaseHolder for NoLeases {
     fn connected(&self, _: SessionId, _: LeaseLink) -> Vec<Lease> {
         Vec::new()
     }
-    fn refused(&self, _: Vec<Ino>) {}
+    fn refused(&self, _: Vec<LeaseKey>) {}
     fn granted(&self, _: u64, _: u64) {}
     fn recalled(&self, _: Vec<KeptLease>) {}
     fn valid_until(&self, _: SessionId, _: Duration) {}
@@ -298,7 +299,7 @@ mod tests {
     fn a_long_hello_comes_in_parts_that_lose_nothing() {
         for count in [0, 1, HELLO_PART_LEASES, 2 * HELLO_PART_LEASES + 1] {
             let mode = LeaseMode::Shared;
-            let held: Vec<Lease> = (0..count as u64).map(|ino| Lease { ino, mode }).collect();
+            let held: Vec<Lease> = (0..count as u64).map(|ino| Lease::of_inode(ino, mode)).collect();
             let (mut reported, mut ends) = (Vec::new(), Vec::new());
             for part in hello_parts(SessionId(1), &held) {
                 let LeaseMessage::Hello { held, last, .. } = part else {

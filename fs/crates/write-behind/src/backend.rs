@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bramble_backend::lease::cache::Granted;
-use bramble_backend::lease::{Lease, LeaseMode, REQUEST_LEASES_MAX, range_of};
+use bramble_backend::lease::{Lease, LeaseKey, LeaseMode, REQUEST_LEASES_MAX};
 use bramble_backend::mount_log::{EarlierLog, MountLog};
 use bramble_backend::{
     Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, ChunkGuard, ClusterSpace, KernelCache,
@@ -116,7 +116,7 @@ impl WriteBehindShared {
     /// (leases, inode numbers, log entries), or waits for a change of the state.
     async fn attempt<T>(
         self: &Arc<Self>,
-        mut try_once: impl FnMut(&mut WriteBehindState, &[Ino]) -> Result<Result<T, Attempt>, BackendError>,
+        mut try_once: impl FnMut(&mut WriteBehindState, &[LeaseKey]) -> Result<Result<T, Attempt>, BackendError>,
     ) -> Result<T, BackendError> {
         let mut pins: Option<PinGuard> = None;
         let mut request: Option<AwaitedLeases> = None;
@@ -129,7 +129,7 @@ impl WriteBehindShared {
                 let mut state = self.state();
                 // Leases of an earlier session do not count: other nodes may have changed these inodes since.
                 let pins = pins.as_ref().filter(|pins| state.leases.are_pinned(&pins.pinned));
-                try_once(&mut state, pins.map_or(&[], |pins| &pins.pinned.inodes))?
+                try_once(&mut state, pins.map_or(&[], |pins| &pins.pinned.keys))?
             };
             // A grant pins its leases until the call takes it. A call that waits for something else, such as the end
             // of a recall, would never take it.
@@ -277,7 +277,7 @@ impl WriteBehindShared {
         op: Op,
         payload: Bytes,
     ) -> Result<Reply, BackendError> {
-        let files = self.state().files_before_direct(&op, &gate.pinned.inodes);
+        let files = self.state().files_before_direct(&op, &gate.pinned.keys);
         self.flush(&files).await?;
         self.state().note_renamed(&op, self.now());
         let answer = self.inner.submit_within(Some(session), op.clone(), payload).await;
@@ -289,13 +289,13 @@ impl WriteBehindShared {
             gate.keep_closed();
             return answer;
         }
-        let changed = gate.pinned.inodes.clone();
+        let changed = gate.pinned.keys.clone();
         let kernel_cached_until = self.state().leases.kernel_cached_until(&changed);
         drop(gate);
         if matches!(op, Op::Volume(_)) {
             // The kernel does not know of this change and may still show the old state.
-            for ino in changed {
-                self.forget_kernel_answers(ino, kernel_cached_until).await;
+            for key in changed {
+                self.forget_kernel_answers(key, kernel_cached_until).await;
             }
         }
         answer
@@ -554,14 +554,14 @@ impl LeasedBackend {
         let shared = &self.shared;
         shared.state().may_kernel_cache = false;
         let cached = shared.state().leases.kernel_cached(shared.now());
-        let forget = |ino| async move {
+        let forget = |key| async move {
             // A recall must not release the lease while the notification is under way.
-            let pinned = shared.state().leases.pin(vec![ino]);
+            let pinned = shared.state().leases.pin(vec![key]);
             let _guard = PinGuard {
                 shared: Arc::clone(shared),
                 pinned,
             };
-            shared.forget_kernel_answers(ino, Duration::MAX).await;
+            shared.forget_kernel_answers(key, Duration::MAX).await;
         };
         futures::future::join_all(cached.into_iter().map(forget)).await;
     }
@@ -597,12 +597,12 @@ impl Backend for LeasedBackend {
     }
 
     async fn refresh_shared_locks(&self, ino: Ino) -> Result<(), BackendError> {
-        let (shared, mode) = (&self.shared, LeaseMode::Exclusive);
+        let (shared, lease) = (&self.shared, Lease::of_inode(ino, LeaseMode::Exclusive));
         let held = shared.attempt(|state, pinned| {
             state.failure()?;
-            Ok(match state.leases.usable([Lease { ino, mode }], pinned) {
+            Ok(match state.leases.usable([lease], pinned) {
                 _ if !state.is_valid(shared.now()) => Err(Attempt::Wait),
-                None => Err(Attempt::Acquire(vec![Lease { ino, mode }])),
+                None => Err(Attempt::Acquire(vec![lease])),
                 Some(since) if since > shared.applied() => Err(Attempt::CatchUp(since)),
                 Some(_) => Ok(()),
             })
@@ -621,8 +621,8 @@ impl Backend for LeasedBackend {
     }
 
     fn has_exclusive_lease(&self, ino: Ino) -> bool {
-        let (mode, applied) = (LeaseMode::Exclusive, self.shared.applied());
-        let since = self.shared.state().leases.usable([Lease { ino, mode }], &[]);
+        let (lease, applied) = (Lease::of_inode(ino, LeaseMode::Exclusive), self.shared.applied());
+        let since = self.shared.state().leases.usable([lease], &[]);
         since.is_some_and(|since| since <= applied)
     }
 
@@ -795,7 +795,8 @@ impl Observer for LeasedBackend {
                 // Another node had to return its lease before the kernel wrote back mapped pages. These are
                 // committed without a lease, so they change what this node's kernel has cached.
                 Event::Data { ino, by } if state.session != Some(*by) => {
-                    for lease in [*ino, range_of(*ino)] {
+                    let key = LeaseKey::of_inode(*ino);
+                    for lease in [key, key.range()] {
                         let until = state.leases.kernel_cached_until(&[lease]);
                         if until > self.shared.now() {
                             let shared = Arc::clone(&self.shared);
@@ -844,7 +845,7 @@ mod tests {
         holder.recalled(Vec::new());
         tokio::task::yield_now().await;
         holder.granted(id, 0);
-        holder.recalled(vec![(ROOT_INO, None)]);
+        holder.recalled(vec![(LeaseKey::of_inode(ROOT_INO), None)]);
         let released = async { while !matches!(leader.recv().await, Some((ToLeader::Release { .. }, _))) {} };
         let released = tokio::time::timeout(Duration::from_secs(60), released).await;
         released.expect("the recall waits for the call");

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bramble_backend::lease::cache::LeaseCache;
-use bramble_backend::lease::{Lease, LeaseMode};
+use bramble_backend::lease::{Lease, LeaseKey, LeaseMode};
 use raftstore::kv::KvError;
 use raftstore::meta::{FileKind, Ino, Reader};
 
@@ -35,7 +35,7 @@ struct FileRun {
     common_path: Vec<Ino>,
     is_recursive: bool,
     /// The files after the last missing lease.
-    expected: BTreeMap<Ino, ExpectedFile>,
+    expected: BTreeMap<LeaseKey, ExpectedFile>,
 }
 
 struct ExpectedFile {
@@ -50,7 +50,7 @@ impl FileRun {
     fn length_with(&self, lease: Lease) -> Option<usize> {
         let next = self
             .expected
-            .get(&lease.ino)
+            .get(&lease.key)
             .filter(|_| lease.mode == self.mode)?;
         let passed = || {
             self.expected
@@ -82,7 +82,7 @@ impl RecentRuns {
     pub(super) fn note_use(&mut self, lease: Lease) {
         for run in &mut self.runs {
             if run.mode == lease.mode
-                && let Some(file) = run.expected.get_mut(&lease.ino)
+                && let Some(file) = run.expected.get_mut(&lease.key)
             {
                 file.is_used = true;
             }
@@ -90,9 +90,9 @@ impl RecentRuns {
     }
 
     /// Whether the most recent run has yet to use this file.
-    pub(super) fn expects(&self, ino: Ino) -> bool {
+    pub(super) fn expects(&self, key: LeaseKey) -> bool {
         let run = self.runs.front().filter(|run| run.files >= RUN_FILES_MIN);
-        run.and_then(|run| run.expected.get(&ino))
+        run.and_then(|run| run.expected.get(&key))
             .is_some_and(|file| !file.is_used)
     }
 
@@ -110,13 +110,13 @@ impl RecentRuns {
             cache
                 .requested()
                 .filter(|lease| lease.mode >= mode)
-                .map(|lease| lease.ino)
+                .map(|lease| lease.key)
         };
-        if cache.requested().nth(REQUESTED_LEASES_MAX).is_some() || requested().any(|ino| ino == missing.ino)
+        if cache.requested().nth(REQUESTED_LEASES_MAX).is_some() || requested().any(|key| key == missing.key)
         {
             return Ok(requests);
         }
-        let Some(mut walk) = self.entries.walk_after(missing.ino) else {
+        let Some(mut walk) = missing.key.ino().and_then(|ino| self.entries.walk_after(ino)) else {
             return Ok(requests);
         };
         let mut run = self.take_run(missing, walk.path().collect());
@@ -124,18 +124,18 @@ impl RecentRuns {
             ..RUN_FILES_MIN => 0,
             files => entries_max.min(AHEAD_FACTOR * files),
         };
-        let requested: BTreeSet<Ino> = requested().collect();
+        let requested: BTreeSet<LeaseKey> = requested().collect();
         let is_missing = |lease: &Lease| cache.usable([*lease], &[]).is_none();
         let mut following = 0;
         let mut group = BTreeSet::new();
         while following < FOLLOWING_ENTRIES
             && let Some(entry) = walk.next_entry(reader)?
         {
-            let ino = entry.ino;
-            let was_leased = !is_missing(&Lease { ino, mode });
+            let lease = Lease::of_inode(entry.ino, mode);
+            let was_leased = !is_missing(&lease);
             if entry.kind != FileKind::Directory {
                 let distance = run.expected.len();
-                run.expected.entry(ino).or_insert(ExpectedFile {
+                run.expected.entry(lease.key).or_insert(ExpectedFile {
                     distance,
                     was_leased,
                     is_used: false,
@@ -146,13 +146,13 @@ impl RecentRuns {
                 continue;
             }
             ahead -= 1;
-            if !was_leased && !requested.contains(&ino) {
-                group.insert(Lease { ino, mode });
+            if !was_leased && !requested.contains(&lease.key) {
+                group.insert(lease);
                 // Another node may have created the file and not claimed it yet. It does so before it releases the
                 // directory.
                 let path = walk.path().skip_while(|ino| run.common_path.last() != Some(ino));
                 let mode = LeaseMode::Shared;
-                group.extend(path.map(|ino| Lease { ino, mode }).filter(is_missing));
+                group.extend(path.map(|ino| Lease::of_inode(ino, mode)).filter(is_missing));
             }
             if group.len() >= GROUP_LEASES {
                 requests.push(std::mem::take(&mut group).into_iter().collect());

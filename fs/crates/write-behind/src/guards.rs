@@ -53,14 +53,14 @@ pub(super) struct InodeGate {
 impl InodeGate {
     /// Leaves the inodes gated and their leases pinned until this daemon ends.
     pub(super) fn keep_closed(mut self) {
-        self.pinned.inodes.clear();
+        self.pinned.keys.clear();
     }
 }
 
 impl Drop for InodeGate {
     fn drop(&mut self) {
         let mut state = self.shared.state();
-        state.ungate(&self.pinned.inodes);
+        state.ungate(&self.pinned.keys);
         state.leases.unpin(&self.pinned);
         drop(state);
         self.shared.changed.notify_waiters();

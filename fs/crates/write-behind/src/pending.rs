@@ -22,7 +22,7 @@ pub(super) use self::batch::{Batch, BatchFiles, Entry, StoreJob, WaitingName};
 use self::usage::PendingUsage;
 use super::dirty_file::{ChangeStamp, DirtyFile, Sizes};
 use bramble_backend::Unflushed;
-use bramble_backend::lease::leased_project;
+use bramble_backend::lease::{LeaseKey, LeaseSubject};
 use bramble_backend::mount_log::{MountLog, result_of};
 
 /// Estimated memory for a queued change, in addition to its rows in the overlay.
@@ -176,19 +176,21 @@ impl Pending {
     }
 
     /// Whether changes under this lease are uncommitted. `last_change` is the number of the last one.
-    pub(super) fn has_uncommitted(&self, lease: Ino, last_change: u64) -> bool {
+    pub(super) fn has_uncommitted(&self, lease: LeaseKey, last_change: u64) -> bool {
         last_change > self.committed
-            || match leased_project(lease) {
-                Some(project) => self.dirty.values().any(|file| file.project() == project),
-                None => self.is_dirty(lease),
+            || match lease.subject() {
+                LeaseSubject::Inode(ino) => self.is_dirty(ino),
+                LeaseSubject::Range { .. } => false,
+                LeaseSubject::Project(project) => self.dirty.values().any(|file| file.project() == project),
             }
     }
 
     /// The files whose uncommitted bytes rely on the lease of this inode or project.
-    pub(super) fn dirty_files_under(&self, lease: Ino) -> BTreeSet<Ino> {
-        match leased_project(lease) {
-            Some(project) => self.files_of_project(project),
-            None => self.is_dirty(lease).then_some(lease).into_iter().collect(),
+    pub(super) fn dirty_files_under(&self, lease: LeaseKey) -> BTreeSet<Ino> {
+        match lease.subject() {
+            LeaseSubject::Inode(ino) if self.is_dirty(ino) => BTreeSet::from([ino]),
+            LeaseSubject::Project(project) => self.files_of_project(project),
+            _ => BTreeSet::new(),
         }
     }
 
@@ -264,12 +266,12 @@ impl Pending {
         file.map(|file| file.view(start, end)).unwrap_or_default()
     }
 
-    /// Applies a change in memory, to be committed later. `inodes` are those that it touches. A refused
+    /// Applies a change in memory, to be committed later. `leases` are those that it needs. A refused
     /// change has no effect. The queue and the mount log get the result, never the request.
     pub(super) fn change(
         &mut self,
         proposal: &Proposal,
-        inodes: &[Ino],
+        leases: &[LeaseKey],
         now: Duration,
     ) -> Result<Result<(Reply, Vec<Event>), MetaError>, KvError> {
         let number = self.number + 1;
@@ -286,14 +288,14 @@ impl Pending {
             return Ok(Ok((reply, events)));
         };
         self.log
-            .change(number, proposal.time, inodes, &result, &proposal.payload, &reply);
+            .change(number, proposal.time, leases, &result, &proposal.payload, &reply);
         // This reads only rows that the change has just put into the overlay.
         let effect = usage::effect_of(&proposal.op, &reply, &self.overlay.reader())?;
         if let Some((project, added)) = effect {
             self.projects.entry(project).or_default().enqueue(added);
         }
         if let Some(op) = self.keep_bytes(result, &proposal.payload, &reply, now)? {
-            let inodes = changed_records(&op, &reply, inodes);
+            let inodes = changed_records(&op, &reply, leases);
             self.touched.extend(inodes.iter().map(|ino| (*ino, number)));
             self.queue.push_back(Queued {
                 number,
@@ -632,14 +634,14 @@ fn as_u64(bytes: usize) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-/// The inodes whose records a queued change modifies: those of `inodes`, and the one that it has created.
-fn changed_records(op: &Op, reply: &Reply, inodes: &[Ino]) -> Vec<Ino> {
+/// The inodes whose records a queued change modifies: those of `leases`, and the one that it has created.
+fn changed_records(op: &Op, reply: &Reply, leases: &[LeaseKey]) -> Vec<Ino> {
     let made = match (op, reply) {
         (Op::Lock { .. } | Op::Unlock { .. }, _) => return Vec::new(),
         (Op::Create { .. }, Reply::Inode(inode)) => Some(inode.ino),
         _ => None,
     };
-    inodes.iter().copied().chain(made).collect()
+    leases.iter().filter_map(|key| key.ino()).chain(made).collect()
 }
 
 /// The inodes that a queued change names. Empty for locks.

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bramble_backend::lease::cache::{Closing, ForgetStep};
 use bramble_backend::lease::{
-    HolderStatus, KeptLease, Lease, LeaseHolder, LeaseLink, LeaseMode, ToLeader, is_range, leased_project,
+    HolderStatus, KeptLease, Lease, LeaseHolder, LeaseKey, LeaseLink, LeaseMode, ToLeader,
 };
 use bramble_base::task;
-use raftstore::meta::{FileKind, Ino, SessionId};
+use raftstore::meta::{FileKind, SessionId};
 
 use super::backend::{LeasedBackend, WriteBehindShared};
 use super::pending::Files;
@@ -50,12 +50,12 @@ impl LeaseHolder for WriteBehindHolder {
         held
     }
 
-    fn refused(&self, inodes: Vec<Ino>) {
+    fn refused(&self, keys: Vec<LeaseKey>) {
         tracing::error!(
-            ?inodes,
+            ?keys,
             "another node holds leases that this node had: this node drops them"
         );
-        self.shared().state().leases.drop_held(&inodes);
+        self.shared().state().leases.drop_held(&keys);
         self.shared().changed.notify_waiters();
     }
 
@@ -64,12 +64,14 @@ impl LeaseHolder for WriteBehindHolder {
             return;
         };
         let state = &mut *self.shared().state();
-        state.leases.keep_only(self.shared().now(), |ino, last_change| {
-            if state.pending.has_uncommitted(ino, last_change) {
+        state.leases.keep_only(self.shared().now(), |key, last_change| {
+            if state.pending.has_uncommitted(key, last_change) {
                 Some(LeaseMode::Exclusive)
             } else {
                 // A writer does not know of another node's change, and its mapped pages could undo that.
-                kernel_cache.has_writer(ino).then_some(LeaseMode::Shared)
+                key.ino()
+                    .filter(|ino| kernel_cache.has_writer(*ino))
+                    .and(Some(LeaseMode::Shared))
             }
         });
         kernel_cache.drop_all_pages();
@@ -83,16 +85,16 @@ impl LeaseHolder for WriteBehindHolder {
     }
 
     fn recalled(&self, leases: Vec<KeptLease>) {
-        for (ino, keep) in leases {
+        for (key, keep) in leases {
             let mut state = self.shared().state();
-            if !state.leases.holds(ino) {
+            if !state.leases.holds(key) {
                 // This node has released the lease already, but the leader ignored that: it looked older than
                 // the grant. So release it again.
                 state.send_to_leader(ToLeader::Release {
-                    leases: vec![(ino, None)],
+                    leases: vec![(key, None)],
                 });
-            } else if state.leases.recalled(ino, keep) {
-                task::spawn(give_up(Arc::clone(self.shared()), ino));
+            } else if state.leases.recalled(key, keep) {
+                task::spawn(give_up(Arc::clone(self.shared()), key));
             }
         }
         self.shared().changed.notify_waiters();
@@ -127,19 +129,19 @@ impl LeaseHolder for WriteBehindHolder {
 /// 4. Give young locks time to end, once.
 /// 5. Commit the changes that were made under it.
 /// 6. Release it.
-async fn give_up(shared: Arc<WriteBehindShared>, ino: Ino) {
-    let recall = (shared.now(), ino);
+async fn give_up(shared: Arc<WriteBehindShared>, key: LeaseKey) {
+    let recall = (shared.now(), key);
     shared.state().recalls.insert(recall);
-    shared.hold_while_busy(ino).await;
+    shared.hold_while_busy(key).await;
     let mut tries = 0;
     loop {
-        let kernel_cache = shared.kernel_cache();
-        if let Some(kernel_cache) =
-            kernel_cache.filter(|kernel_cache| tries < FORGET_TRIES && kernel_cache.may_have_pages(ino))
+        if let Some((kernel_cache, ino)) = shared.kernel_cache().zip(key.ino())
+            && tries < FORGET_TRIES
+            && kernel_cache.may_have_pages(ino)
         {
             tries += 1;
             // The kernel waits for pages that it is reading, and these reads need the lease.
-            shared.reopen(ino);
+            shared.reopen(key);
             let mut dropped = kernel_cache.drop_pages(ino);
             while tokio::time::timeout(DEADLOCK_INTERVAL, &mut dropped)
                 .await
@@ -148,27 +150,27 @@ async fn give_up(shared: Arc<WriteBehindShared>, ino: Ino) {
                 // A locked page can wait for a lease of the node that waits for this recall. Then only the release ends
                 // the deadlock. Calls on this node still wait for the drop.
                 let leases = &shared.state().leases;
-                if leases.requested().next().is_some() || !leases.is_recalled(ino) {
+                if leases.requested().next().is_some() || !leases.is_recalled(key) {
                     break;
                 }
             }
         }
         let mut changed = std::pin::pin!(shared.changed.notified());
         changed.as_mut().enable();
-        match shared.try_release(ino, tries < FORGET_TRIES) {
+        match shared.try_release(key, tries < FORGET_TRIES) {
             RecallStep::Gone => break,
             RecallStep::PagesCached => {}
             RecallStep::InUse => changed.await,
-            RecallStep::Cached => shared.forget_kernel_answers(ino, Duration::MAX).await,
-            RecallStep::Flush(_) if shared.begin_drain(ino) => shared.await_young_locks(ino).await,
+            RecallStep::Cached => shared.forget_kernel_answers(key, Duration::MAX).await,
+            RecallStep::Flush(_) if shared.begin_drain(key) => shared.await_young_locks(key).await,
             RecallStep::Flush(files) => {
-                if let Some(kernel_cache) = shared.kernel_cache().filter(|_| leased_project(ino).is_none()) {
+                if let Some((kernel_cache, ino)) = shared.kernel_cache().zip(key.ino()) {
                     kernel_cache.note_forced_commit(ino);
                 }
 
                 // The session has ended, and the lease with it.
                 if let Err(error) = shared.flush(&files).await {
-                    tracing::debug!(ino, %error, "a recalled lease ended before its changes were committed");
+                    tracing::debug!(%key, %error, "a recalled lease ended before its changes were committed");
                     break;
                 }
             }
@@ -195,12 +197,12 @@ enum RecallStep {
 impl WriteBehindShared {
     /// A hand-over costs a commit. So programs that keep changing or reading the inode get a turn, and one commit pays
     /// for many calls.
-    async fn hold_while_busy(&self, ino: Ino) {
-        let last_write = || self.state().leases.last_write(ino, self.now());
+    async fn hold_while_busy(&self, key: LeaseKey) {
+        let last_write = || self.state().leases.last_write(key, self.now());
         let idle_time = self
             .kernel_cache()
-            .and_then(|kernel_cache| kernel_cache.reader_idle_time(ino));
-        let Some(since) = self.state().leases.granted_at(ino) else {
+            .and_then(|kernel_cache| kernel_cache.reader_idle_time(key.ino()?));
+        let Some(since) = self.state().leases.granted_at(key) else {
             return;
         };
         let writes = last_write().is_some();
@@ -222,41 +224,41 @@ impl WriteBehindShared {
     /// A lock that ends before the hand-over needs no commit. A committed one would last for several commits, and
     /// would overlap with those of the next readers. So new lock owners wait, and young locks get time to end.
     /// Returns false if there are no such locks, or if they have had their time.
-    fn begin_drain(&self, ino: Ino) -> bool {
-        self.has_young_lock(ino) && self.state().leases.drain(ino)
+    fn begin_drain(&self, key: LeaseKey) -> bool {
+        self.has_young_lock(key) && self.state().leases.drain(key)
     }
 
-    async fn await_young_locks(&self, ino: Ino) {
-        self.reopen(ino);
+    async fn await_young_locks(&self, key: LeaseKey) {
+        self.reopen(key);
         let drained = async {
-            while self.has_young_lock(ino) {
+            while self.has_young_lock(key) {
                 tokio::time::sleep(HOLD_PAUSE).await;
             }
         };
         let _ = tokio::time::timeout(HOLD_TIME_MAX, drained).await;
     }
 
-    fn has_young_lock(&self, ino: Ino) -> bool {
+    fn has_young_lock(&self, key: LeaseKey) -> bool {
         let (state, mode) = (self.state(), LeaseMode::Exclusive);
-        let newest_at = state.pending.newest_lock_at(ino);
+        let newest_at = key.ino().and_then(|ino| state.pending.newest_lock_at(ino));
         // A reader that wants to write waits for this hand-over itself.
         newest_at.is_some_and(|at| self.now() < at + HOLD_TIME_MAX)
-            && (state.leases.mode_of(ino) == Some(mode)
+            && (state.leases.mode_of(key) == Some(mode)
                 || !state
                     .leases
                     .requested()
-                    .any(|lease| *lease == Lease { ino, mode }))
+                    .any(|lease| *lease == Lease { key, mode }))
     }
 
-    /// Returns once the kernel has forgotten all names and attributes that rely on the lease of `ino`, or at
+    /// Returns once the kernel has forgotten all names and attributes that rely on the lease `key`, or at
     /// `latest`.
-    pub(super) async fn forget_kernel_answers(&self, ino: Ino, latest: Duration) {
+    pub(super) async fn forget_kernel_answers(&self, key: LeaseKey, latest: Duration) {
         loop {
             let now = self.now();
             if now >= latest {
                 return;
             }
-            let step = self.state().leases.forget_step(ino, now);
+            let step = self.state().leases.forget_step(key, now);
             match step {
                 ForgetStep::Done => return,
                 ForgetStep::Wait(time) => tokio::time::sleep(time).await,
@@ -271,7 +273,7 @@ impl WriteBehindShared {
                     // A program that changes the same directory can hold this up, and may itself wait for the
                     // lease.
                     if tokio::time::timeout_at(deadline, told).await == Ok(true) {
-                        self.state().leases.note_told(ino, now + left);
+                        self.state().leases.note_told(key, now + left);
                     } else {
                         tokio::time::sleep_until(deadline).await;
                     }
@@ -281,17 +283,17 @@ impl WriteBehindShared {
     }
 
     /// Lets new calls use a recalled lease until it is closed again.
-    fn reopen(&self, ino: Ino) {
-        self.state().leases.reopen(ino);
+    fn reopen(&self, key: LeaseKey) {
+        self.state().leases.reopen(key);
         self.changed.notify_waiters();
     }
 
     /// Releases a recalled lease if nothing prevents it. Otherwise returns what must happen first.
     /// `check_pages` says whether pages in the kernel's cache prevent it.
-    fn try_release(&self, ino: Ino, check_pages: bool) -> RecallStep {
+    fn try_release(&self, key: LeaseKey, check_pages: bool) -> RecallStep {
         let now = self.now();
         let mut state = self.state();
-        let number = match state.leases.close(ino, now) {
+        let number = match state.leases.close(key, now) {
             Closing::Gone => return RecallStep::Gone,
             Closing::InUse => return RecallStep::InUse,
             Closing::Cached => return RecallStep::Cached,
@@ -300,24 +302,24 @@ impl WriteBehindShared {
         // The lease is closed, so the kernel cannot get more pages after this check.
         let pages = self
             .kernel_cache()
-            .is_some_and(|kernel_cache| kernel_cache.may_have_pages(ino));
+            .zip(key.ino())
+            .is_some_and(|(kernel_cache, ino)| kernel_cache.may_have_pages(ino));
         if pages && check_pages {
             return RecallStep::PagesCached;
         }
-        if state.pending.has_uncommitted(ino, number) {
-            return RecallStep::Flush(Files::These(state.pending.dirty_files_under(ino)));
+        if state.pending.has_uncommitted(key, number) {
+            return RecallStep::Flush(Files::These(state.pending.dirty_files_under(key)));
         }
         // Once this lease is released, other nodes can find new files by name. So the leader must know their
         // leases first.
         if let Some(claim) = state.leases.claim() {
             state.send_to_leader(claim);
         }
-        if let Some(release) = state.leases.release(ino, now) {
+        if let Some(release) = state.leases.release(key, now) {
             state.send_to_leader(release);
         }
-        if !state.leases.holds(ino)
-            && !is_range(ino)
-            && leased_project(ino).is_none()
+        if !state.leases.holds(key)
+            && let Some(ino) = key.ino()
             && let Ok(Some(inode)) = state.reader_ref().inode(ino)
         {
             state.leases.note_loss(ino, inode.kind == FileKind::Directory);

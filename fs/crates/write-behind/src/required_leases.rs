@@ -1,10 +1,10 @@
 //! Which leases a change needs, and whether it can wait in the queue.
 
-use bramble_backend::lease::{Lease, LeaseMode, project_lease};
+use bramble_backend::lease::{Lease, LeaseKey, LeaseMode};
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    AttrChange, Data, Dirent, FileKind, Ino, LockKind, NO_PROJECT, Op, ROOT_INO, Reader, SHARED_FLOCKS_LEVEL,
-    SHARED_LOCKS_LEVEL, SNAPSHOTS_DIRECTORY, VolumeOp,
+    AttrChange, Data, Dirent, FileKind, Ino, LockKind, NO_PROJECT, Op, ProjectId, ROOT_INO, Reader,
+    SHARED_FLOCKS_LEVEL, SHARED_LOCKS_LEVEL, SNAPSHOTS_DIRECTORY, VolumeOp,
 };
 
 /// A truncation that frees more extents than this is a direct change. It takes several log entries, and other
@@ -128,15 +128,15 @@ pub(super) fn of(op: &Op, reader: &Reader, is_urgent: bool) -> Result<RequiredLe
         _ => Route::Unleased,
     };
     // `apply` checks the project of the first inode: the changed one, or the directory of a name.
-    let owner = match (op, route, leases.0.first()) {
+    let owner = match (op, route, leases.0.first().and_then(|first| first.key.ino())) {
         (Op::Lock { .. } | Op::Unlock { .. }, ..) => None,
-        (_, Route::Queue, Some(first)) => reader.inode(first.ino)?,
+        (_, Route::Queue, Some(first)) => reader.inode(first)?,
         _ => None,
     };
     Ok(RequiredLeases {
         leases: leases.0,
         project: owner.map(|inode| Lease {
-            ino: project_lease(inode.project),
+            key: LeaseKey::of_project(inode.project),
             mode: LeaseMode::Shared,
         }),
         route,
@@ -164,19 +164,23 @@ fn changes_only_shared_locks(op: &Op, reader: &Reader) -> Result<bool, KvError> 
 struct LeaseList(Vec<Lease>);
 
 impl LeaseList {
-    fn add(&mut self, ino: Ino, mode: LeaseMode) {
-        match self.0.iter_mut().find(|lease| lease.ino == ino) {
+    fn add(&mut self, key: LeaseKey, mode: LeaseMode) {
+        match self.0.iter_mut().find(|lease| lease.key == key) {
             Some(lease) => lease.mode = lease.mode.max(mode),
-            None => self.0.push(Lease { ino, mode }),
+            None => self.0.push(Lease { key, mode }),
         }
     }
 
     fn add_exclusive(&mut self, ino: Ino) {
-        self.add(ino, LeaseMode::Exclusive);
+        self.add(LeaseKey::of_inode(ino), LeaseMode::Exclusive);
     }
 
     fn add_shared(&mut self, ino: Ino) {
-        self.add(ino, LeaseMode::Shared);
+        self.add(LeaseKey::of_inode(ino), LeaseMode::Shared);
+    }
+
+    fn add_project(&mut self, project: ProjectId) {
+        self.add(LeaseKey::of_project(project), LeaseMode::Exclusive);
     }
 
     /// Adds the directories whose entries an operation on volumes changes, and the project that loses inodes. The
@@ -193,7 +197,7 @@ impl LeaseList {
             | VolumeOp::Restore { volume: name, .. }
             | VolumeOp::RestoreCopy { volume: name, .. } => {
                 if let Some(volume) = reader.volume(name)? {
-                    self.add_exclusive(project_lease(volume.project));
+                    self.add_project(volume.project);
                     self.add_exclusive(volume.root);
                     self.add_exclusive(reader.inode(volume.root)?.map_or(ROOT_INO, |root| root.parent));
                 }
@@ -220,7 +224,7 @@ impl LeaseList {
             VolumeOp::EndAdoption { .. } => self.add_plain_files(reader)?,
             // A change of a plain directory can bring an inode of the project into an overlay.
             VolumeOp::Dissolve { project } => {
-                self.add_exclusive(project_lease(*project));
+                self.add_project(*project);
                 self.add_plain_files(reader)?;
             }
             VolumeOp::Change { .. }
@@ -254,7 +258,7 @@ impl LeaseList {
     /// Adds the files outside of all projects. Adoptions take inodes from them without a lease, so these count, too.
     fn add_plain_files(&mut self, reader: &Reader) -> Result<(), KvError> {
         for project in reader.adoptions()?.into_iter().chain([NO_PROJECT]) {
-            self.add_exclusive(project_lease(project));
+            self.add_project(project);
         }
         Ok(())
     }

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_backend::lease::cache::{LeaseCache, Pinned};
-use bramble_backend::lease::{CACHE_DELAY_MAX, HolderStatus, Lease, LeaseLink, LeaseMode, ToLeader};
+use bramble_backend::lease::{
+    CACHE_DELAY_MAX, HolderStatus, Lease, LeaseKey, LeaseLink, LeaseMode, ToLeader,
+};
 use bramble_backend::mount_log::{EarlierLog, FenceCause, MountLog};
 use bramble_backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses, PageWrite, ReadSet};
 use bytes::Bytes;
@@ -79,8 +81,8 @@ pub(super) struct RequestedChange<'a> {
     pub(super) payload: &'a Bytes,
     /// Set if the bytes come from the kernel's page cache.
     pub(super) pages: Option<PageWrite>,
-    /// Inodes whose leases the caller has pinned.
-    pub(super) pinned: &'a [Ino],
+    /// The leases that the caller has pinned.
+    pub(super) pinned: &'a [LeaseKey],
     /// The call has followed an [`Attempt::AwaitBytes`].
     pub(super) has_waited_for_bytes: bool,
     /// Wall clock, for timestamps.
@@ -109,14 +111,14 @@ pub(super) struct WriteBehindState {
     /// Reads the committed state alone.
     base: Reader,
     /// Inodes that a direct change is about to touch. Until it has ended, no other change may touch them.
-    gated: BTreeSet<Ino>,
+    gated: BTreeSet<LeaseKey>,
     /// Reserved numbers for new inodes.
     reserved_inodes: Range<Ino>,
     pub(super) lock_waits: LockWaits,
     pub(super) early: EarlyCommits,
     pub(super) turn: RemovalTurn,
     /// The unanswered recalls, by the time of their arrival.
-    pub(super) recalls: BTreeSet<(Duration, Ino)>,
+    pub(super) recalls: BTreeSet<(Duration, LeaseKey)>,
     /// The mean duration of the last batches.
     pub(super) commit_time: Duration,
     /// Changes that this node acknowledged and then lost.
@@ -222,8 +224,10 @@ impl WriteBehindState {
         }
         let pending = &self.pending;
         let keep = leases_max - leases_max / EVICTED_SHARE;
-        let is_needed = |ino, last_change| {
-            pending.has_uncommitted(ino, last_change) || is_mapped(ino) || self.runs.expects(ino)
+        let is_needed = |key: LeaseKey, last_change| {
+            pending.has_uncommitted(key, last_change)
+                || key.ino().is_some_and(&is_mapped)
+                || self.runs.expects(key)
         };
         if let Some(release) = self.leases.evict(keep, now, is_needed) {
             self.send_to_leader(release);
@@ -245,7 +249,11 @@ impl WriteBehindState {
             return None;
         }
         // If the caller of a direct change is killed, the kernel does not learn when the change takes effect.
-        if answer.read_set().inodes().any(|ino| self.gated.contains(&ino)) {
+        if answer
+            .read_set()
+            .inodes()
+            .any(|ino| self.gated.contains(&LeaseKey::of_inode(ino)))
+        {
             return None;
         }
         let longest = if is_recorded {
@@ -254,12 +262,13 @@ impl WriteBehindState {
             self.options.unrecorded_ttl_max
         };
         let longest = longest.min(self.valid_until.saturating_sub(now));
-        let leases: Vec<Ino> = self.leases.covering(answer.read_set()).collect();
+        let leases: Vec<LeaseKey> = self.leases.covering(answer.read_set()).collect();
         let stamp = (stamp.grants, stamp.number);
         let permit = self.leases.cache_ttl(leases, stamp, now, longest)?;
-        if let (AnswerKind::Name, true, [directory, ..]) = (answer.kind(), is_recorded, &permit.1.inodes[..])
+        if let (AnswerKind::Name, true, [directory, ..]) = (answer.kind(), is_recorded, &permit.1.keys[..])
+            && let Some(directory) = directory.ino()
         {
-            self.leases.note_name(*directory, now, permit.0);
+            self.leases.note_name(directory, now, permit.0);
         }
         Some(permit)
     }
@@ -392,7 +401,7 @@ impl WriteBehindState {
                 .usable(shared(self.leases.covering(read_set)), &[])
                 .is_some_and(|since| since <= applied);
         if is_fresh {
-            shared(read_set.inodes()).for_each(|lease| self.runs.note_use(lease));
+            shared(read_set.inodes().map(LeaseKey::of_inode)).for_each(|lease| self.runs.note_use(lease));
         }
         is_fresh
     }
@@ -402,14 +411,14 @@ impl WriteBehindState {
         if !self.is_valid(now) {
             return Attempt::Wait;
         }
-        shared(read_set.inodes()).for_each(|lease| self.runs.note_use(lease));
+        shared(read_set.inodes().map(LeaseKey::of_inode)).for_each(|lease| self.runs.note_use(lease));
         match self.leases.usable(shared(self.leases.covering(read_set)), &[]) {
             None => {
                 self.request_ahead(shared(self.leases.covering(read_set)).last());
                 if let Some(range) = self.leases.note_misses(read_set.attributes) {
                     self.send_to_leader(range);
                 }
-                Attempt::Acquire(shared(read_set.inodes()).collect())
+                Attempt::Acquire(shared(read_set.inodes().map(LeaseKey::of_inode)).collect())
             }
             Some(since) if since > applied => Attempt::CatchUp(since),
             Some(_) => Attempt::Done(Reply::Done, Vec::new()),
@@ -456,7 +465,7 @@ impl WriteBehindState {
             return Ok(Attempt::Unleased);
         }
         let all = required.leases.iter().copied().chain(required.project);
-        let mut inodes: Vec<Ino> = required.leases.iter().map(|lease| lease.ino).collect();
+        let mut keys: Vec<LeaseKey> = required.leases.iter().map(|lease| lease.key).collect();
         // Nodes that share files take turns with locks and writes, so these form no run.
         let visited = match requested.op {
             Op::Lock { .. } | Op::Unlock { .. } | Op::Write { .. } => &[],
@@ -465,7 +474,7 @@ impl WriteBehindState {
         visited.iter().for_each(|lease| self.runs.note_use(*lease));
         match self.leases.usable(all, requested.pinned) {
             None if requested.pages.is_some() && self.may_write_back(&required.leases, requested.applied) => {
-                return Ok(self.gate(session, inodes));
+                return Ok(self.gate(session, keys));
             }
             None => {
                 self.request_ahead(visited.iter().copied());
@@ -477,22 +486,22 @@ impl WriteBehindState {
             Some(since) if since > requested.applied => return Ok(Attempt::CatchUp(since)),
             Some(_) => {}
         }
-        inodes.extend(required.project.map(|lease| lease.ino));
-        if inodes.iter().any(|ino| self.gated.contains(ino)) {
+        keys.extend(required.project.map(|lease| lease.key));
+        if keys.iter().any(|key| self.gated.contains(key)) {
             return Ok(Attempt::Wait);
         }
-        for Lease { ino, mode } in &required.leases {
+        for Lease { key, mode } in &required.leases {
             let (is_exclusive, applied) = (*mode == LeaseMode::Exclusive, requested.applied);
             tracing::trace!(
                 rule = "used",
-                ino,
+                ino = key.number(),
                 is_exclusive,
                 now_us = requested.now.as_micros(),
                 applied
             );
         }
         if required.route == Route::Direct {
-            return Ok(self.gate(session, inodes));
+            return Ok(self.gate(session, keys));
         }
         if !self.has_room(requested) {
             self.is_writer_waiting = true;
@@ -504,7 +513,7 @@ impl WriteBehindState {
         if let Some(attempt) = self.check_removal_turn(requested)? {
             return Ok(attempt);
         }
-        Ok(self.change(session, requested, &inodes)?)
+        Ok(self.change(session, requested, &keys)?)
     }
 
     /// A call needs these leases. Requests those that the next calls will probably need. No call waits for them.
@@ -552,10 +561,11 @@ impl WriteBehindState {
         let Op::Lock { ino, lock } = requested.op else {
             return Ok(None);
         };
+        let key = LeaseKey::of_inode(*ino);
         let delay = match self.lock_waits.handoff_left(*ino, requested.now) {
-            _ if requested.pinned.contains(ino) => return Ok(None),
+            _ if requested.pinned.contains(&key) => return Ok(None),
             Some(time) => Attempt::Pause(time),
-            None if self.leases.is_draining(*ino) => Attempt::Wait,
+            None if self.leases.is_draining(key) => Attempt::Wait,
             None => return Ok(None),
         };
         Ok((!self.reader.file_locks(*ino)?.has_owner(lock.owner)).then_some(delay))
@@ -566,27 +576,27 @@ impl WriteBehindState {
     /// This is safe: no other node can get the exclusive lease before this node releases its own, and this
     /// node releases it only after the kernel has written the pages back. So the change is proposed at once.
     fn may_write_back(&self, leases: &[Lease], applied: u64) -> bool {
-        let inodes = || leases.iter().map(|lease| lease.ino);
-        let is_held = self.leases.usable(shared(inodes()), &[]);
+        let keys = || leases.iter().map(|lease| lease.key);
+        let is_held = self.leases.usable(shared(keys()), &[]);
         is_held.is_some_and(|since| since <= applied)
-            && inodes().all(|ino| self.leases.is_recalled(ino) && !self.gated.contains(&ino))
+            && keys().all(|key| self.leases.is_recalled(key) && !self.gated.contains(&key))
     }
 
-    fn gate(&mut self, session: SessionId, inodes: Vec<Ino>) -> Attempt {
-        self.gated.extend(&inodes);
-        Attempt::Direct(session, self.leases.pin(inodes))
+    fn gate(&mut self, session: SessionId, keys: Vec<LeaseKey>) -> Attempt {
+        self.gated.extend(&keys);
+        Attempt::Direct(session, self.leases.pin(keys))
     }
 
     /// Ends what [`Attempt::Direct`] began.
-    pub(super) fn ungate(&mut self, inodes: &[Ino]) {
-        for ino in inodes {
-            self.gated.remove(ino);
+    pub(super) fn ungate(&mut self, keys: &[LeaseKey]) {
+        for key in keys {
+            self.gated.remove(key);
         }
     }
 
-    /// The files whose bytes must be committed before a direct change of these inodes.
-    pub(super) fn files_before_direct(&self, op: &Op, inodes: &[Ino]) -> Files {
-        let mut files = BTreeSet::from_iter(inodes.iter().copied());
+    /// The files whose bytes must be committed before a direct change under these leases.
+    pub(super) fn files_before_direct(&self, op: &Op, keys: &[LeaseKey]) -> Files {
+        let mut files = BTreeSet::from_iter(keys.iter().filter_map(|key| key.ino()));
         match op {
             // A snapshot must contain everything that was written on this node before.
             Op::Volume(_) => return Files::All,
@@ -648,7 +658,7 @@ impl WriteBehindState {
         &mut self,
         session: SessionId,
         requested: &RequestedChange<'_>,
-        inodes: &[Ino],
+        keys: &[LeaseKey],
     ) -> Result<Attempt, KvError> {
         let mut op = requested.op.clone();
         if let Op::Create { ino, .. } = &mut op {
@@ -666,7 +676,7 @@ impl WriteBehindState {
             op,
             payload: requested.payload.clone(),
         };
-        let (reply, events) = match self.pending.change(&proposal, inodes, requested.now)? {
+        let (reply, events) = match self.pending.change(&proposal, keys, requested.now)? {
             Ok(done) => done,
             Err(error) => return Ok(Attempt::Refused(error)),
         };
@@ -684,11 +694,14 @@ impl WriteBehindState {
         if let (Op::Create { .. }, Reply::Inode(inode)) = (&proposal.op, &reply) {
             self.reserved_inodes.start += 1;
             self.leases.add_created(inode.ino, requested.now);
-            self.leases
-                .note_change(std::iter::once(inode.ino), self.pending.number(), requested.now);
+            self.leases.note_change(
+                std::iter::once(LeaseKey::of_inode(inode.ino)),
+                self.pending.number(),
+                requested.now,
+            );
         }
         self.leases
-            .note_change(inodes.iter().copied(), self.pending.number(), requested.now);
+            .note_change(keys.iter().copied(), self.pending.number(), requested.now);
         Ok(Attempt::Done(reply, events))
     }
 
@@ -720,7 +733,7 @@ impl WriteBehindState {
                 op: change.op.clone(),
                 payload: payload.map_err(BackendError::stopped)?,
             };
-            let refusal = match self.pending.change(&proposal, &change.inodes, now)? {
+            let refusal = match self.pending.change(&proposal, &change.leases, now)? {
                 Ok((Reply::Blocked(_), _)) => Some(Refusal::Busy.into()),
                 answer => answer.err(),
             };
@@ -737,7 +750,7 @@ impl WriteBehindState {
                 refusals::note(&self.losses, &self.reader, &change.op, error);
             }
             self.leases
-                .note_change(change.inodes.iter().copied(), self.pending.number(), now);
+                .note_change(change.leases.iter().copied(), self.pending.number(), now);
         }
         Ok(changes.len())
     }
@@ -808,8 +821,7 @@ pub(super) fn stopping() -> BackendError {
     BackendError::stopped("the daemon is shutting down")
 }
 
-/// Shared leases of these inodes.
-fn shared(inodes: impl Iterator<Item = Ino>) -> impl Iterator<Item = Lease> {
+fn shared(keys: impl Iterator<Item = LeaseKey>) -> impl Iterator<Item = Lease> {
     let mode = LeaseMode::Shared;
-    inodes.map(move |ino| Lease { ino, mode })
+    keys.map(move |key| Lease { key, mode })
 }

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::contended::ContendedLeases;
 use super::kernel_answers::KernelAnswers;
 use super::range_requests::RangeRequests;
-use super::{Lease, LeaseMode, ToLeader, is_range, range_of};
+use super::{Lease, LeaseKey, LeaseMode, ToLeader};
 use crate::mount_log::MountLog;
 use crate::{CachedAnswer, KernelEntry, ReadSet};
 
@@ -120,7 +120,7 @@ struct UnansweredRequest {
 /// Leases that a call uses, until [`LeaseCache::unpin`].
 #[derive(Debug)]
 pub struct Pinned {
-    pub inodes: Vec<Ino>,
+    pub keys: Vec<LeaseKey>,
     /// Value of [`LeaseCache::grants`] at that time. It tells these leases from later ones of the same
     /// inodes, under another session.
     grants: u64,
@@ -152,11 +152,10 @@ pub enum Closing {
 #[derive(Default)]
 pub struct LeaseCache {
     log: Arc<MountLog>,
-    /// By inode or range.
-    held: HashMap<Ino, HeldLease>,
-    /// The inodes in the order in which their leases arrived, for eviction. Some of the leases may have
+    held: HashMap<LeaseKey, HeldLease>,
+    /// The keys in the order in which their leases arrived, for eviction. Some of the leases may have
     /// ended.
-    order: VecDeque<Ino>,
+    order: VecDeque<LeaseKey>,
     /// Inodes that this node has created and not yet reported to the leader.
     unclaimed: HashSet<Ino>,
     requests: HashMap<u64, UnansweredRequest>,
@@ -193,7 +192,7 @@ impl LeaseCache {
     ) {
         for lease in leases {
             self.insert(lease, since, now);
-            if let Some(held) = self.held.get_mut(&lease.ino) {
+            if let Some(held) = self.held.get_mut(&lease.key) {
                 held.kernel.unrecorded_until = cached_until;
             }
         }
@@ -201,11 +200,11 @@ impl LeaseCache {
 
     /// The log index that this node must have applied before it may use all of these `leases`. `None` if it
     /// does not hold them all, or if one is being released and is not among `pinned`.
-    pub fn usable(&self, leases: impl IntoIterator<Item = Lease>, pinned: &[Ino]) -> Option<u64> {
+    pub fn usable(&self, leases: impl IntoIterator<Item = Lease>, pinned: &[LeaseKey]) -> Option<u64> {
         let mut since = 0;
         for lease in leases {
-            let held = self.held.get(&lease.ino)?;
-            if held.mode < lease.mode || (held.is_closing() && !pinned.contains(&lease.ino)) {
+            let held = self.held.get(&lease.key)?;
+            if held.mode < lease.mode || (held.is_closing() && !pinned.contains(&lease.key)) {
                 return None;
             }
             since = since.max(held.since);
@@ -214,14 +213,14 @@ impl LeaseCache {
     }
 
     /// The leases that a read needs. For attributes, the lease of a range can replace that of an inode.
-    pub fn covering<'a>(&'a self, read_set: ReadSet<'a>) -> impl Iterator<Item = Ino> + 'a {
+    pub fn covering<'a>(&'a self, read_set: ReadSet<'a>) -> impl Iterator<Item = LeaseKey> + 'a {
         let is_open = |lease| self.held.get(&lease).is_some_and(|held| !held.is_closing());
-        let covering = move |ino| match range_of(ino) {
-            range if !is_open(ino) && is_open(range) => range,
-            _ => ino,
+        let covering = move |key: LeaseKey| match key.range() {
+            range if !is_open(key) && is_open(range) => range,
+            _ => key,
         };
-        let whole = read_set.whole.iter().copied();
-        whole.chain(read_set.attributes.iter().copied().map(covering))
+        let keys = |inodes: &'a [Ino]| inodes.iter().copied().map(LeaseKey::of_inode);
+        keys(read_set.whole).chain(keys(read_set.attributes).map(covering))
     }
 
     /// Notes that no lease covers the attributes of these inodes. Returns a request for their range if that
@@ -232,9 +231,9 @@ impl LeaseCache {
         Some(self.range_requests.request(self.next_request, range))
     }
 
-    pub fn pin(&mut self, inodes: Vec<Ino>) -> Pinned {
-        for ino in &inodes {
-            if let Some(held) = self.held.get_mut(ino) {
+    pub fn pin(&mut self, keys: Vec<LeaseKey>) -> Pinned {
+        for key in &keys {
+            if let Some(held) = self.held.get_mut(key) {
                 held.pins += 1;
             }
         }
@@ -243,16 +242,12 @@ impl LeaseCache {
         if cfg!(debug_assertions) {
             self.open_pins.insert(number);
         }
-        Pinned {
-            inodes,
-            grants,
-            number,
-        }
+        Pinned { keys, grants, number }
     }
 
     /// Whether this node still holds all these leases.
     pub fn are_pinned(&self, pinned: &Pinned) -> bool {
-        let mut held = pinned.inodes.iter().map(|ino| self.held.get(ino));
+        let mut held = pinned.keys.iter().map(|key| self.held.get(key));
         held.all(|held| held.is_some_and(|held| held.grant <= pinned.grants))
     }
 
@@ -266,10 +261,10 @@ impl LeaseCache {
             );
         }
         let mut last = false;
-        for ino in &pinned.inodes {
-            let held = self.held.get_mut(ino);
+        for key in &pinned.keys {
+            let held = self.held.get_mut(key);
             if let Some(held) = held.filter(|held| held.grant <= pinned.grants) {
-                assert!(held.pins > 0, "the lease of {ino} is not pinned");
+                assert!(held.pins > 0, "the lease of {key} is not pinned");
                 held.pins -= 1;
                 last |= held.pins == 0 && held.recall.is_some();
             }
@@ -278,9 +273,9 @@ impl LeaseCache {
     }
 
     /// Notes that the change with this number was made to these inodes. It also counts for their ranges.
-    pub fn note_change(&mut self, inodes: impl Iterator<Item = Ino>, number: u64, now: Duration) {
-        for ino in inodes.flat_map(|ino| [ino, range_of(ino)]) {
-            if let Some(held) = self.held.get_mut(&ino) {
+    pub fn note_change(&mut self, keys: impl Iterator<Item = LeaseKey>, number: u64, now: Duration) {
+        for key in keys.flat_map(|key| [key, key.range()]) {
+            if let Some(held) = self.held.get_mut(&key) {
                 (held.last_change, held.changed_at) = (number, now);
             }
         }
@@ -288,22 +283,22 @@ impl LeaseCache {
 
     /// The log index that this node must have applied before it uses the lease.
     #[must_use]
-    pub fn granted_at(&self, ino: Ino) -> Option<u64> {
-        Some(self.held.get(&ino)?.since)
+    pub fn granted_at(&self, key: LeaseKey) -> Option<u64> {
+        Some(self.held.get(&key)?.since)
     }
 
     /// When a call has last used the lease for a change; `None` unless it is exclusive.
     #[must_use]
-    pub fn last_write(&self, ino: Ino, now: Duration) -> Option<Duration> {
+    pub fn last_write(&self, key: LeaseKey, now: Duration) -> Option<Duration> {
         let held = self
             .held
-            .get(&ino)
+            .get(&key)
             .filter(|held| held.mode == LeaseMode::Exclusive)?;
         Some(if held.pins > 0 { now } else { held.changed_at })
     }
 
     pub fn note_synced(&mut self, ino: Ino) {
-        if let Some(held) = self.held.get_mut(&ino) {
+        if let Some(held) = self.held.get_mut(&LeaseKey::of_inode(ino)) {
             held.is_synced = true;
         }
     }
@@ -311,12 +306,14 @@ impl LeaseCache {
     /// Whether a program has synced the file since this node has got its lease.
     #[must_use]
     pub fn is_synced(&self, ino: Ino) -> bool {
-        self.held.get(&ino).is_some_and(|held| held.is_synced)
+        self.held
+            .get(&LeaseKey::of_inode(ino))
+            .is_some_and(|held| held.is_synced)
     }
 
     /// Another node has taken this lease.
     pub fn note_loss(&mut self, ino: Ino, is_directory: bool) {
-        self.contended.note_loss(ino, is_directory);
+        self.contended.note_loss(LeaseKey::of_inode(ino), is_directory);
     }
 
     pub fn grants(&self) -> u64 {
@@ -330,23 +327,23 @@ impl LeaseCache {
     /// first `grants` ones, or covers an inode that was changed after change `number`.
     pub fn cache_ttl(
         &mut self,
-        inodes: Vec<Ino>,
+        keys: Vec<LeaseKey>,
         (grants, number): (u64, u64),
         now: Duration,
         longest: Duration,
     ) -> Option<(Duration, Pinned)> {
-        if !self.contended.count_answer(&inodes) {
+        if !self.contended.count_answer(&keys) {
             return None;
         }
         let mut time = longest;
-        for ino in &inodes {
-            let held = self.held.get(ino)?;
+        for key in &keys {
+            let held = self.held.get(key)?;
             if held.recall.is_some() || held.grant > grants || held.last_change > number {
                 return None;
             }
             time = time.min(now.saturating_sub(held.uncontended_since) / CACHE_SHARE);
         }
-        (time >= CACHE_TTL_MIN).then(|| (time, self.pin(inodes)))
+        (time >= CACHE_TTL_MIN).then(|| (time, self.pin(keys)))
     }
 
     /// Whether the kernel can be made to forget another answer before its time is over.
@@ -366,10 +363,10 @@ impl LeaseCache {
     ) -> bool {
         let stored_at = now + ANSWER_DELAY_MAX;
         let until = stored_at + time;
-        for ino in &pinned.inodes {
+        for key in &pinned.keys {
             // This includes a lease that has replaced the pinned one: the kernel's answer is valid all the
             // same.
-            if let Some(held) = self.held.get_mut(ino) {
+            if let Some(held) = self.held.get_mut(key) {
                 let kernel = &mut held.kernel;
                 kernel.stored_at = kernel.stored_at.max(stored_at);
                 let latest = match recorded {
@@ -380,14 +377,14 @@ impl LeaseCache {
             }
         }
         if let Some(answer) = recorded {
-            self.kernel_answers.record(&pinned.inodes, answer, until);
+            self.kernel_answers.record(&pinned.keys, answer, until);
         }
         self.unpin(pinned)
     }
 
     /// The kernel may soon know an inode by this name of `directory`, for up to `time`.
     pub fn note_name(&mut self, directory: Ino, now: Duration, time: Duration) {
-        if let Some(held) = self.held.get_mut(&directory) {
+        if let Some(held) = self.held.get_mut(&LeaseKey::of_inode(directory)) {
             // The answer is on its way, and the kernel may store it late.
             let until = now + 2 * ANSWER_DELAY_MAX + time;
             held.kernel.names_until = held.kernel.names_until.max(until);
@@ -397,11 +394,11 @@ impl LeaseCache {
     /// A program renames something in `from` to the name `name` of `directory`. The kernel then uses what it knows of
     /// the old name for the new one, for as long as before.
     pub fn note_renamed(&mut self, from: Ino, directory: Ino, name: &Bytes, now: Duration) {
-        let Some(known) = self.held.get(&from).map(|held| held.kernel) else {
+        let Some(known) = self.held.get(&LeaseKey::of_inode(from)).map(|held| held.kernel) else {
             return;
         };
         let has_room = self.kernel_answers.has_room(now);
-        let Some(held) = self.held.get_mut(&directory) else {
+        let Some(held) = self.held.get_mut(&LeaseKey::of_inode(directory)) else {
             return;
         };
         let kernel = &mut held.kernel;
@@ -413,28 +410,29 @@ impl LeaseCache {
         if has_room {
             kernel.recorded_until = kernel.recorded_until.max(known.names_until);
             let entry = KernelEntry::Name(directory, name.clone());
-            self.kernel_answers.add(directory, entry, known.names_until);
+            self.kernel_answers
+                .add(LeaseKey::of_inode(directory), entry, known.names_until);
         } else {
             kernel.unrecorded_until = kernel.unrecorded_until.max(known.names_until);
         }
     }
 
     /// Until when the kernel may answer from its cache for any of `inodes`.
-    pub fn kernel_cached_until(&self, inodes: &[Ino]) -> Duration {
-        let held = inodes.iter().filter_map(|ino| self.held.get(ino));
+    pub fn kernel_cached_until(&self, keys: &[LeaseKey]) -> Duration {
+        let held = keys.iter().filter_map(|key| self.held.get(key));
         held.map(|held| held.kernel.until()).max().unwrap_or_default()
     }
 
     /// The leases on which answers in the kernel's cache may still rely.
-    pub fn kernel_cached(&self, now: Duration) -> Vec<Ino> {
+    pub fn kernel_cached(&self, now: Duration) -> Vec<LeaseKey> {
         let cached = self.held.iter().filter(|(_, held)| held.kernel.until() > now);
-        cached.map(|(ino, _)| *ino).collect()
+        cached.map(|(key, _)| *key).collect()
     }
 
-    /// The next step to make the kernel forget all answers that rely on the lease of `ino`. Several callers can ask at
+    /// The next step to make the kernel forget all answers that rely on the lease `key`. Several callers can ask at
     /// the same time.
-    pub fn forget_step(&mut self, ino: Ino, now: Duration) -> ForgetStep {
-        let Some(held) = self.held.get_mut(&ino) else {
+    pub fn forget_step(&mut self, key: LeaseKey, now: Duration) -> ForgetStep {
+        let Some(held) = self.held.get_mut(&key) else {
             return ForgetStep::Done;
         };
         let kernel = &mut held.kernel;
@@ -452,14 +450,14 @@ impl LeaseCache {
             return ForgetStep::Done;
         }
         kernel.telling_until = std::mem::take(&mut kernel.recorded_until);
-        ForgetStep::Tell(self.kernel_answers.take(ino, now), kernel.telling_until - now)
+        ForgetStep::Tell(self.kernel_answers.take(key, now), kernel.telling_until - now)
     }
 
     /// The kernel has forgotten the entries of the [`ForgetStep::Tell`] whose time ends at `until`.
-    pub fn note_told(&mut self, ino: Ino, until: Duration) {
+    pub fn note_told(&mut self, key: LeaseKey, until: Duration) {
         if let Some(held) = self
             .held
-            .get_mut(&ino)
+            .get_mut(&key)
             .filter(|held| held.kernel.telling_until == until)
         {
             held.kernel.telling_until = Duration::ZERO;
@@ -469,16 +467,9 @@ impl LeaseCache {
     /// Adds the lease of an inode that this node has just created. No other node can know the inode yet.
     pub fn add_created(&mut self, ino: Ino, now: Duration) {
         tracing::trace!(rule = "created", ino);
-        self.insert(
-            Lease {
-                ino,
-                mode: LeaseMode::Exclusive,
-            },
-            0,
-            now,
-        );
+        self.insert(Lease::of_inode(ino, LeaseMode::Exclusive), 0, now);
         self.unclaimed.insert(ino);
-        if let Some(held) = self.held.get_mut(&ino) {
+        if let Some(held) = self.held.get_mut(&LeaseKey::of_inode(ino)) {
             held.is_created_here = true;
         }
     }
@@ -487,7 +478,7 @@ impl LeaseCache {
     /// open, or is about to open it.
     pub fn is_created_here(&self, ino: Ino) -> bool {
         self.held
-            .get(&ino)
+            .get(&LeaseKey::of_inode(ino))
             .is_some_and(|held| held.is_created_here && held.grant > self.revealed_grants)
     }
 
@@ -502,11 +493,11 @@ impl LeaseCache {
 
     fn insert(&mut self, lease: Lease, since: u64, now: Duration) {
         self.grants += 1;
-        let known = self.held.get(&lease.ino).map(|held| held.mode);
+        let known = self.held.get(&lease.key).map(|held| held.mode);
         if known.is_none_or(|mode| mode < lease.mode) {
-            self.log.lease(lease.ino, lease.mode == LeaseMode::Exclusive);
+            self.log.lease(lease.key, lease.mode == LeaseMode::Exclusive);
         }
-        match self.held.get_mut(&lease.ino) {
+        match self.held.get_mut(&lease.key) {
             Some(held) => {
                 held.mode = held.mode.max(lease.mode);
                 held.since = held.since.max(since);
@@ -517,9 +508,9 @@ impl LeaseCache {
                     let held = &self.held;
                     let mut seen = HashSet::new();
                     self.order
-                        .retain(|ino| held.contains_key(ino) && seen.insert(*ino));
+                        .retain(|key| held.contains_key(key) && seen.insert(*key));
                 }
-                self.order.push_back(lease.ino);
+                self.order.push_back(lease.key);
                 let held = HeldLease {
                     mode: lease.mode,
                     since,
@@ -533,7 +524,7 @@ impl LeaseCache {
                     is_created_here: false,
                     is_synced: false,
                 };
-                self.held.insert(lease.ino, held);
+                self.held.insert(lease.key, held);
             }
         }
     }
@@ -567,9 +558,9 @@ impl LeaseCache {
     /// The leader has granted a request. The waiting call gets the leases pinned. If no call waits any more,
     /// this node holds them all the same.
     pub fn granted(&mut self, id: u64, since: u64, now: Duration) {
-        if let Some(ino) = self.range_requests.granted(id) {
+        if let Some(key) = self.range_requests.granted(id) {
             let mode = LeaseMode::Shared;
-            return self.insert(Lease { ino, mode }, since, now);
+            return self.insert(Lease { key, mode }, since, now);
         }
         let Some(request) = self.requests.remove(&id) else {
             return;
@@ -577,8 +568,8 @@ impl LeaseCache {
         for lease in &request.leases {
             self.insert(*lease, since, now);
         }
-        let inodes: Vec<Ino> = request.leases.iter().map(|lease| lease.ino).collect();
-        let pinned = self.pin(inodes);
+        let keys: Vec<LeaseKey> = request.leases.iter().map(|lease| lease.key).collect();
+        let pinned = self.pin(keys);
         if let Err(granted) = request.waiter.send(Granted { pinned, since }) {
             self.unpin(&granted.pinned);
         }
@@ -595,21 +586,21 @@ impl LeaseCache {
         (self.held.len() - exclusive, exclusive)
     }
 
-    pub fn holds(&self, ino: Ino) -> bool {
-        self.held.contains_key(&ino)
+    pub fn holds(&self, key: LeaseKey) -> bool {
+        self.held.contains_key(&key)
     }
 
     /// Whether the leader wants this lease back.
-    pub fn is_recalled(&self, ino: Ino) -> bool {
-        self.held.get(&ino).is_some_and(|held| held.recall.is_some())
+    pub fn is_recalled(&self, key: LeaseKey) -> bool {
+        self.held.get(&key).is_some_and(|held| held.recall.is_some())
     }
 
     /// The leader wants a lease back, and this node may keep the mode `keep`. Returns whether the caller must
     /// start to release it.
     ///
     /// A range is closed at once: another node may just have created an inode in it.
-    pub fn recalled(&mut self, ino: Ino, keep: Option<LeaseMode>) -> bool {
-        let Some(held) = self.held.get_mut(&ino) else {
+    pub fn recalled(&mut self, key: LeaseKey, keep: Option<LeaseMode>) -> bool {
+        let Some(held) = self.held.get_mut(&key) else {
             return false;
         };
         // The leader repeats a recall if it has ignored the first release. Then this node has reduced the lease
@@ -621,7 +612,7 @@ impl LeaseCache {
                 false
             }
             None => {
-                let closing = is_range(ino);
+                let closing = key.is_range();
                 held.recall = Some(Recall {
                     keep,
                     draining: false,
@@ -634,24 +625,24 @@ impl LeaseCache {
 
     /// Until a recalled lease is released, only programs that have locks on its file may take further ones.
     /// Returns false if that was so before.
-    pub fn drain(&mut self, ino: Ino) -> bool {
-        let recall = self.held.get_mut(&ino).and_then(|held| held.recall.as_mut());
+    pub fn drain(&mut self, key: LeaseKey) -> bool {
+        let recall = self.held.get_mut(&key).and_then(|held| held.recall.as_mut());
         recall.is_some_and(|recall| !std::mem::replace(&mut recall.draining, true))
     }
 
-    pub fn mode_of(&self, ino: Ino) -> Option<LeaseMode> {
-        Some(self.held.get(&ino)?.mode)
+    pub fn mode_of(&self, key: LeaseKey) -> Option<LeaseMode> {
+        Some(self.held.get(&key)?.mode)
     }
 
-    pub fn is_draining(&self, ino: Ino) -> bool {
-        let recall = self.held.get(&ino).and_then(|held| held.recall);
+    pub fn is_draining(&self, key: LeaseKey) -> bool {
+        let recall = self.held.get(&key).and_then(|held| held.recall);
         recall.is_some_and(|recall| recall.draining)
     }
 
     /// Lets no new call use a recalled lease, and returns whether it can be released. If this node keeps a
     /// shared lease, the kernel may keep what it has cached.
-    pub fn close(&mut self, ino: Ino, now: Duration) -> Closing {
-        let Some(held) = self.held.get_mut(&ino) else {
+    pub fn close(&mut self, key: LeaseKey, now: Duration) -> Closing {
+        let Some(held) = self.held.get_mut(&key) else {
             return Closing::Gone;
         };
         let Some(recall) = &mut held.recall else {
@@ -664,91 +655,91 @@ impl LeaseCache {
         if held.pins > 0 {
             return Closing::InUse;
         }
-        Closing::Ready(if is_range(ino) { 0 } else { held.last_change })
+        Closing::Ready(if key.is_range() { 0 } else { held.last_change })
     }
 
     /// Lets new calls use a recalled lease until it is closed again.
-    pub fn reopen(&mut self, ino: Ino) {
-        if let Some(recall) = self.held.get_mut(&ino).and_then(|held| held.recall.as_mut()) {
+    pub fn reopen(&mut self, key: LeaseKey) {
+        if let Some(recall) = self.held.get_mut(&key).and_then(|held| held.recall.as_mut()) {
             recall.closing = false;
         }
     }
 
-    fn remove(&mut self, ino: Ino) {
-        self.log.lease_gone(ino);
+    fn remove(&mut self, key: LeaseKey) {
+        self.log.lease_gone(key);
         if self
             .held
-            .remove(&ino)
+            .remove(&key)
             .is_some_and(|held| held.mode == LeaseMode::Exclusive)
         {
             self.revealed_grants = self.grants;
         }
-        self.kernel_answers.take(ino, Duration::MAX);
+        self.kernel_answers.take(key, Duration::MAX);
     }
 
     /// Ends or reduces a recalled lease. Returns the message to the leader.
-    pub fn release(&mut self, ino: Ino, now: Duration) -> Option<ToLeader> {
-        let held = self.held.get_mut(&ino)?;
+    pub fn release(&mut self, key: LeaseKey, now: Duration) -> Option<ToLeader> {
+        let held = self.held.get_mut(&key)?;
         let keep = held.recall.take()?.keep;
-        assert_eq!(held.pins, 0, "a call still uses the lease of {ino}");
+        assert_eq!(held.pins, 0, "a call still uses the lease of {key}");
         held.uncontended_since = now;
         match keep {
             Some(mode) => {
                 held.mode = mode;
                 self.revealed_grants = self.grants;
-                self.log.lease(ino, mode == LeaseMode::Exclusive);
+                self.log.lease(key, mode == LeaseMode::Exclusive);
             }
-            None => self.remove(ino),
+            None => self.remove(key),
         }
         Some(ToLeader::Release {
-            leases: vec![(ino, keep)],
+            leases: vec![(key, keep)],
         })
     }
 
-    /// Releases unused leases until at most `leases_max` are left, the oldest first. `is_needed` gets an
-    /// inode and the number of its last change, and returns whether its lease must stay.
+    /// Releases unused leases until at most `leases_max` are left, the oldest first. `is_needed` gets a
+    /// key and the number of its last change, and returns whether its lease must stay.
     pub fn evict(
         &mut self,
         leases_max: usize,
         now: Duration,
-        is_needed: impl Fn(Ino, u64) -> bool,
+        is_needed: impl Fn(LeaseKey, u64) -> bool,
     ) -> Option<ToLeader> {
         let mut leases = Vec::new();
         let mut unchecked = self.order.len().min(EVICTION_CHECKS_MAX);
         while self.held.len() > leases_max && unchecked > 0 {
             unchecked -= 1;
-            let Some(ino) = self.order.pop_front() else {
+            let Some(key) = self.order.pop_front() else {
                 break;
             };
-            let Some(held) = self.held.get(&ino) else {
+            let Some(held) = self.held.get(&key) else {
                 continue;
             };
             let in_use = held.pins > 0 || held.kernel.until() > now;
-            let needed = !is_range(ino) && is_needed(ino, held.last_change);
+            let needed = !key.is_range() && is_needed(key, held.last_change);
             if in_use || held.recall.is_some() || needed {
-                self.order.push_back(ino);
+                self.order.push_back(key);
                 continue;
             }
-            self.remove(ino);
-            if !self.unclaimed.remove(&ino) {
-                leases.push((ino, None));
+            self.remove(key);
+            if !key.ino().is_some_and(|ino| self.unclaimed.remove(&ino)) {
+                leases.push((key, None));
             }
         }
         (!leases.is_empty()).then_some(ToLeader::Release { leases })
     }
 
-    /// Reduces each unused lease to the mode that `needed` returns for its inode and the number of its last change. Only
+    /// Reduces each unused lease to the mode that `needed` returns for its key and the number of its last change. Only
     /// the next link tells the leader.
-    pub fn keep_only(&mut self, now: Duration, needed: impl Fn(Ino, u64) -> Option<LeaseMode>) {
+    pub fn keep_only(&mut self, now: Duration, needed: impl Fn(LeaseKey, u64) -> Option<LeaseMode>) {
         let mut unneeded = Vec::new();
-        for (&ino, held) in &mut self.held {
-            match needed(ino, held.last_change).filter(|_| !is_range(ino)) {
+        for (&key, held) in &mut self.held {
+            match needed(key, held.last_change).filter(|_| !key.is_range()) {
                 _ if held.pins > 0 || held.kernel.until() > now => {}
-                None => unneeded.push(ino),
+                None => unneeded.push(key),
                 Some(mode) if mode < held.mode => {
                     held.mode = mode;
                     self.revealed_grants = self.grants;
-                    self.log.lease(ino, false);
+                    self.log.lease(key, false);
                 }
                 Some(_) => {}
             }
@@ -761,8 +752,8 @@ impl LeaseCache {
         self.unclaimed.clear();
         // The leader may have bypassed this node, and let others find the files that it has created.
         self.revealed_grants = self.grants;
-        let lease = |(ino, held): (&Ino, &HeldLease)| Lease {
-            ino: *ino,
+        let lease = |(key, held): (&LeaseKey, &HeldLease)| Lease {
+            key: *key,
             mode: held.mode,
         };
         let requests = self.requests.iter().map(|(id, request)| ToLeader::Acquire {
@@ -773,9 +764,9 @@ impl LeaseCache {
     }
 
     /// Drops leases that this node does not have, according to the leader.
-    pub fn drop_held(&mut self, inodes: &[Ino]) {
-        for ino in inodes {
-            self.remove(*ino);
+    pub fn drop_held(&mut self, keys: &[LeaseKey]) {
+        for key in keys {
+            self.remove(*key);
         }
     }
 

@@ -5,24 +5,24 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use raftstore::meta::Ino;
+use super::LeaseKey;
 
 const UNCACHED_ANSWERS: u32 = 1000;
 const CONTENDED_LEASES_MAX: usize = 1024;
 
 #[derive(Default)]
 pub(super) struct ContendedLeases {
-    answers_left: HashMap<Ino, u32>,
-    /// The inodes in the order of their first loss.
-    order: VecDeque<Ino>,
+    answers_left: HashMap<LeaseKey, u32>,
+    /// The keys in the order of their first loss.
+    order: VecDeque<LeaseKey>,
 }
 
 impl ContendedLeases {
     /// A file counts from its second loss on, because a deployment changes many files once.
-    pub(super) fn note_loss(&mut self, ino: Ino, is_directory: bool) {
-        let is_known = self.answers_left.contains_key(&ino);
+    pub(super) fn note_loss(&mut self, key: LeaseKey, is_directory: bool) {
+        let is_known = self.answers_left.contains_key(&key);
         self.answers_left.insert(
-            ino,
+            key,
             if is_known || is_directory {
                 UNCACHED_ANSWERS
             } else {
@@ -30,7 +30,7 @@ impl ContendedLeases {
             },
         );
         if !is_known {
-            self.order.push_back(ino);
+            self.order.push_back(key);
         }
         if self.order.len() > CONTENDED_LEASES_MAX
             && let Some(oldest) = self.order.pop_front()
@@ -40,7 +40,7 @@ impl ContendedLeases {
     }
 
     /// Counts an answer under these leases. Returns whether the kernel may cache it.
-    pub(super) fn count_answer(&mut self, leases: &[Ino]) -> bool {
+    pub(super) fn count_answer(&mut self, leases: &[LeaseKey]) -> bool {
         let mut may_cache = true;
         for lease in leases {
             if let Some(left @ 1..) = self.answers_left.get_mut(lease) {
@@ -55,19 +55,20 @@ impl ContendedLeases {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::lease::inode_key;
 
     #[test]
     fn a_lost_lease_earns_the_cache_again() {
         let mut leases = ContendedLeases::default();
         for (ino, is_directory, expected) in [(1, true, 1000), (2, false, 0), (2, false, 1000)] {
-            leases.note_loss(ino, is_directory);
+            leases.note_loss(inode_key(ino), is_directory);
             assert_eq!(
-                (0..2000).position(|_| leases.count_answer(&[ino, 9])),
+                (0..2000).position(|_| leases.count_answer(&[inode_key(ino), inode_key(9)])),
                 Some(expected)
             );
         }
-        (1..5000).for_each(|ino| leases.note_loss(ino, true));
+        (1..5000).for_each(|ino| leases.note_loss(inode_key(ino), true));
         assert_eq!(leases.answers_left.len(), CONTENDED_LEASES_MAX);
-        assert!(leases.count_answer(&[1]) && !leases.count_answer(&[4999]));
+        assert!(leases.count_answer(&[inode_key(1)]) && !leases.count_answer(&[inode_key(4999)]));
     }
 }

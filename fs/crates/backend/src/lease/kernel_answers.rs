@@ -6,9 +6,9 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::time::Duration;
 
-use raftstore::meta::Ino;
-
 use crate::{CachedAnswer, KernelEntry};
+
+use super::LeaseKey;
 
 /// Entries that are recorded at most. They take about 2 MB.
 const ENTRIES_MAX: usize = 16_384;
@@ -20,7 +20,7 @@ type LeaseEntries = HashMap<KernelEntry, Duration>;
 
 #[derive(Debug, Default)]
 pub(crate) struct KernelAnswers {
-    by_lease: HashMap<Ino, LeaseEntries>,
+    by_lease: HashMap<LeaseKey, LeaseEntries>,
     len: usize,
     next_sweep: Duration,
 }
@@ -41,14 +41,14 @@ impl KernelAnswers {
 
     /// Records an answer that relies on `leases`: that of the directory, if there is a name, and that of the
     /// attributes.
-    pub(crate) fn record(&mut self, leases: &[Ino], answer: CachedAnswer, until: Duration) {
+    pub(crate) fn record(&mut self, leases: &[LeaseKey], answer: CachedAnswer, until: Duration) {
         for (lease, entry) in leases.iter().zip(answer.into_entries()) {
             self.add(*lease, entry, until);
         }
     }
 
     /// The kernel may use `entry`, which relies on `lease`, until this time.
-    pub(crate) fn add(&mut self, lease: Ino, entry: KernelEntry, until: Duration) {
+    pub(crate) fn add(&mut self, lease: LeaseKey, entry: KernelEntry, until: Duration) {
         match self.by_lease.entry(lease).or_default().entry(entry) {
             // A rename may have given the name a later end.
             Entry::Occupied(mut known) => *known.get_mut() = until.max(*known.get()),
@@ -60,7 +60,7 @@ impl KernelAnswers {
     }
 
     /// Removes the entries of a lease, and returns those that the kernel may still use.
-    pub(crate) fn take(&mut self, lease: Ino, now: Duration) -> Vec<KernelEntry> {
+    pub(crate) fn take(&mut self, lease: LeaseKey, now: Duration) -> Vec<KernelEntry> {
         let entries = self.by_lease.remove(&lease).unwrap_or_default();
         self.len -= entries.len();
         let current = entries.into_iter().filter(|(_, until)| *until > now);
@@ -75,6 +75,7 @@ impl KernelAnswers {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::lease::inode_key;
     use bytes::Bytes;
 
     fn ms(ms: u64) -> Duration {
@@ -85,11 +86,19 @@ mod tests {
     fn each_lease_has_the_answers_that_rely_on_it() {
         let mut answers = KernelAnswers::default();
         let name = Bytes::from_static(b"file");
-        answers.record(&[1, 5], CachedAnswer::name(1, name.clone(), 5), ms(100));
-        answers.record(&[1], CachedAnswer::missing(1, Bytes::from_static(b"old")), ms(10));
-        assert_eq!(answers.take(1, ms(50)), [KernelEntry::Name(1, name)]);
-        assert_eq!(answers.take(1, ms(50)), []);
-        assert_eq!(answers.take(5, ms(50)), [KernelEntry::Attributes(5)]);
+        answers.record(
+            &[inode_key(1), inode_key(5)],
+            CachedAnswer::name(1, name.clone(), 5),
+            ms(100),
+        );
+        answers.record(
+            &[inode_key(1)],
+            CachedAnswer::missing(1, Bytes::from_static(b"old")),
+            ms(10),
+        );
+        assert_eq!(answers.take(inode_key(1), ms(50)), [KernelEntry::Name(1, name)]);
+        assert_eq!(answers.take(inode_key(1), ms(50)), []);
+        assert_eq!(answers.take(inode_key(5), ms(50)), [KernelEntry::Attributes(5)]);
         assert_eq!(answers.len, 0);
     }
 
@@ -98,7 +107,11 @@ mod tests {
         let mut answers = KernelAnswers::default();
         for ino in 0..ENTRIES_MAX as u64 {
             assert!(answers.has_room(ms(0)));
-            answers.record(&[ino], CachedAnswer::attributes(ino), ms(100 + ino % 2));
+            answers.record(
+                &[inode_key(ino)],
+                CachedAnswer::attributes(ino),
+                ms(100 + ino % 2),
+            );
         }
         assert!(!answers.has_room(ms(99)));
         assert!(!answers.has_room(ms(100)), "it was searched a moment ago");

@@ -8,7 +8,7 @@
 //! every session has reported which leases it holds.
 //!
 //! A node that reads the attributes of many neighbouring inodes can get one lease for their whole
-//! [range](range_of), unless another node changes one of them. It returns the range as soon as another node
+//! [range](LeaseKey::range), unless another node changes one of them. It returns the range as soon as another node
 //! wants to.
 //!
 //! All leases of a session end with it, and the leader ends a session that has been silent for a while. So a
@@ -17,9 +17,8 @@
 pub mod cache;
 mod contended;
 mod kernel_answers;
+mod key;
 mod link;
-mod project;
-mod range;
 pub(crate) mod range_requests;
 pub mod table;
 
@@ -27,9 +26,14 @@ use std::time::Duration;
 
 use raftstore::meta::{Ino, SessionId};
 
+pub use key::{LeaseKey, LeaseSubject};
 pub use link::{GrantCount, LINK_MESSAGES_MAX, LeaseLink, LinkReceiver};
-pub use project::{leased_project, project_lease};
-pub use range::{inodes_of, is_range, range_of};
+
+/// A short name for tests.
+#[cfg(test)]
+pub(crate) const fn inode_key(ino: Ino) -> LeaseKey {
+    LeaseKey::of_inode(ino)
+}
 
 /// Leases that one session may hold. The leader recalls the oldest ones beyond that.
 pub const SESSION_LEASES_MAX: usize = 65_536;
@@ -56,29 +60,35 @@ impl LeaseMode {
     }
 }
 
-/// A permission to use an inode. An exclusive lease includes a shared one.
+/// A permission to use what `key` names. An exclusive lease includes a shared one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lease {
-    pub ino: Ino,
+    pub key: LeaseKey,
     pub mode: LeaseMode,
 }
 
 impl Lease {
+    #[must_use]
+    pub const fn of_inode(ino: Ino, mode: LeaseMode) -> Self {
+        let key = LeaseKey::of_inode(ino);
+        Self { key, mode }
+    }
+
     /// A lease as the mount's log has it.
     #[must_use]
-    pub fn logged((ino, is_exclusive): (&Ino, &bool)) -> Self {
+    pub fn logged((key, is_exclusive): (&LeaseKey, &bool)) -> Self {
         let mode = if *is_exclusive {
             LeaseMode::Exclusive
         } else {
             LeaseMode::Shared
         };
-        Self { ino: *ino, mode }
+        Self { key: *key, mode }
     }
 }
 
-/// An inode, and the mode that its holder may keep. `None` ends the lease. Nothing changes if the holder has
+/// A key, and the mode that its holder may keep. `None` ends the lease. Nothing changes if the holder has
 /// this mode or less.
-pub type KeptLease = (Ino, Option<LeaseMode>);
+pub type KeptLease = (LeaseKey, Option<LeaseMode>);
 
 /// Messages from a lease holder to the leader. Their order matters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,8 +106,8 @@ pub enum ToLeader {
     TryRange {
         /// Chosen by the holder, from the same sequence as for `Acquire`.
         id: u64,
-        /// The [range](range_of).
-        range: Ino,
+        /// The [range](LeaseKey::range).
+        range: LeaseKey,
     },
     /// Releases leases, or reduces them to `Shared`. The changes that were made under them are committed, and
     /// this node has applied them.
@@ -138,9 +148,9 @@ pub trait LeaseHolder: Send + Sync + 'static {
     /// inodes that it has created. The holder must repeat unanswered requests through `link`. Earlier links
     /// are dead.
     fn connected(&self, session: SessionId, link: LeaseLink) -> Vec<Lease>;
-    /// The leader has found that another session holds conflicting leases of these inodes. This cannot happen
+    /// The leader has found that another session holds conflicting leases with these keys. This cannot happen
     /// while sessions work. The holder must drop its leases.
-    fn refused(&self, inodes: Vec<Ino>);
+    fn refused(&self, keys: Vec<LeaseKey>);
     /// The leader has refused the report of [`LeaseHolder::connected`], because it has given some of these leases away
     /// while this node was silent. The session ends unless the next report lacks those that it gave as exclusive ones.
     fn bypassed(&self) {}

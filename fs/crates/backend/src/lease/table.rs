@@ -9,7 +9,7 @@
 //! be ignored. To detect this, each session's grants are counted, and a release says how many of them its
 //! sender had seen.
 //!
-//! A [range](range_of) of inodes is granted only if no other session is in the way, and no request waits for
+//! A [range](LeaseKey::range) of inodes is granted only if no other session is in the way, and no request waits for
 //! one. Another session can still create inodes in the range, and holds their leases. Then the range is
 //! recalled. Its holder learns this before it can get a lease of the directory in which it would find the new
 //! inodes.
@@ -19,8 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftstore::meta::{Ino, SessionId};
 
 use super::{
-    KeptLease, Lease, LeaseMode, REQUEST_LEASES_MAX, SESSION_LEASES_MAX, SESSION_REQUESTS_MAX, inodes_of,
-    is_range, range_of,
+    KeptLease, Lease, LeaseKey, LeaseMode, REQUEST_LEASES_MAX, SESSION_LEASES_MAX, SESSION_REQUESTS_MAX,
 };
 
 mod bypass;
@@ -39,8 +38,8 @@ pub enum LeaseOrder {
         /// The mode that it may keep of each.
         leases: Vec<KeptLease>,
     },
-    /// Another session holds conflicting leases of these inodes.
-    Refuse { session: SessionId, inodes: Vec<Ino> },
+    /// Another session holds conflicting leases with these keys.
+    Refuse { session: SessionId, keys: Vec<LeaseKey> },
 }
 
 /// A session requests more than it may.
@@ -103,8 +102,8 @@ struct Session {
     /// Number of grants since the session's last hello.
     grants: u64,
     next_age: u64,
-    /// The inodes of all its leases, ordered by when they were granted or last checked for excess.
-    by_age: BTreeMap<u64, Ino>,
+    /// The keys of all its leases, ordered by when they were granted or last checked for excess.
+    by_age: BTreeMap<u64, LeaseKey>,
     /// How many of its leases are recalled.
     recalled: usize,
     /// Its waiting requests, by id.
@@ -115,14 +114,13 @@ struct Session {
 struct QueuedRequest {
     session: SessionId,
     id: u64,
-    leases: BTreeMap<Ino, LeaseMode>,
+    leases: BTreeMap<LeaseKey, LeaseMode>,
 }
 
 /// All leases that one leader has granted or taken over.
 #[derive(Debug)]
 pub struct LeaseTable {
-    /// By inode or range.
-    entries: BTreeMap<Ino, LeaseEntry>,
+    entries: BTreeMap<LeaseKey, LeaseEntry>,
     sessions: BTreeMap<SessionId, Session>,
     requests: BTreeMap<QueuePosition, QueuedRequest>,
     next_position: QueuePosition,
@@ -130,7 +128,7 @@ pub struct LeaseTable {
     awaited: BTreeSet<SessionId>,
     bypassed: BTreeMap<SessionId, TakenLeases>,
     /// See [`LeaseTable::reclaimed`].
-    reclaimed: BTreeMap<SessionId, BTreeSet<Ino>>,
+    reclaimed: BTreeMap<SessionId, BTreeSet<LeaseKey>>,
     orders: Vec<LeaseOrder>,
     session_leases_max: usize,
 }
@@ -187,27 +185,27 @@ impl LeaseTable {
         let mut entered = Session::default();
         let mut refused = BTreeSet::new();
         for mut lease in held {
-            if is_range(lease.ino) {
+            if lease.key.is_range() {
                 lease.mode = LeaseMode::Shared;
                 // A session that was bypassed before this report may have created a file in the range.
                 self.note_taken(session, lease);
             }
-            if self.has_conflicting_holder(session, lease.ino, lease.mode) {
-                refused.insert(lease.ino);
+            if self.has_conflicting_holder(session, lease.key, lease.mode) {
+                refused.insert(lease.key);
             } else {
                 add_lease(&mut self.entries, &mut entered, session, lease, 0);
             }
         }
         // Requests for these inodes must be checked again.
-        for ino in entered.by_age.values() {
-            to_check.extend(self.waiting(*ino));
+        for key in entered.by_age.values() {
+            to_check.extend(self.waiting(*key));
         }
-        let held: Vec<Ino> = entered.by_age.values().copied().collect();
+        let held: Vec<LeaseKey> = entered.by_age.values().copied().collect();
         self.sessions.insert(session, entered);
         self.recall_ranges(&held);
         if !refused.is_empty() {
-            let inodes = refused.into_iter().collect();
-            self.orders.push(LeaseOrder::Refuse { session, inodes });
+            let keys = refused.into_iter().collect();
+            self.orders.push(LeaseOrder::Refuse { session, keys });
         }
         if self.awaited.remove(&session) && self.awaited.is_empty() {
             to_check.extend(self.requests.keys());
@@ -224,7 +222,7 @@ impl LeaseTable {
         if leases.len() > REQUEST_LEASES_MAX {
             return Err(Overrun::Leases);
         }
-        if leases.iter().any(|lease| is_range(lease.ino)) {
+        if leases.iter().any(|lease| lease.key.is_range()) {
             return Err(Overrun::Range);
         }
         let Some(asking) = self.sessions.get_mut(&session) else {
@@ -241,11 +239,11 @@ impl LeaseTable {
         asking.requests.insert(id, position);
         let mut wanted = BTreeMap::new();
         for lease in leases {
-            let mode = wanted.entry(lease.ino).or_insert(lease.mode);
+            let mode = wanted.entry(lease.key).or_insert(lease.mode);
             *mode = lease.mode.max(*mode);
         }
-        for ino in wanted.keys() {
-            self.entries.entry(*ino).or_default().waiting.insert(position);
+        for key in wanted.keys() {
+            self.entries.entry(*key).or_default().waiting.insert(position);
         }
         let leases = wanted;
         self.requests
@@ -258,8 +256,8 @@ impl LeaseTable {
     /// Leases that it does not hold are ignored.
     pub fn release(&mut self, session: SessionId, leases: &[KeptLease], grants_seen: u64) {
         let mut to_check = BTreeSet::new();
-        for (ino, kept) in leases {
-            let Some(entry) = self.entries.get_mut(ino) else {
+        for (key, kept) in leases {
+            let Some(entry) = self.entries.get_mut(key) else {
                 continue;
             };
             let Some(at) = entry.holders.iter().position(|h| h.session == session) else {
@@ -281,8 +279,8 @@ impl LeaseTable {
                 Some(kept) => (holder.mode, holder.recalled) = (*kept, false),
                 None => drop(entry.holders.swap_remove(at)),
             }
-            to_check.extend(self.waiting(*ino));
-            self.remove_if_unused(*ino);
+            to_check.extend(self.waiting(*key));
+            self.remove_if_unused(*key);
         }
         self.check_requests(to_check);
     }
@@ -293,23 +291,28 @@ impl LeaseTable {
             return;
         };
         let (mut to_check, mut refused) = (BTreeSet::new(), Vec::new());
-        for ino in inodes {
-            let (ino, mode) = (*ino, LeaseMode::Exclusive);
-            if self.has_conflicting_holder(session, ino, mode) {
-                refused.push(ino);
+        let (keys, mode) = (
+            Vec::from_iter(inodes.iter().copied().map(LeaseKey::of_inode)),
+            LeaseMode::Exclusive,
+        );
+        for &key in &keys {
+            if self.has_conflicting_holder(session, key, mode) {
+                refused.push(key);
             } else {
-                add_lease(&mut self.entries, &mut claiming, session, Lease { ino, mode }, 0);
+                add_lease(&mut self.entries, &mut claiming, session, Lease { key, mode }, 0);
                 // Only the lease of a range can cover an inode that a bypassed session does not know.
-                let range = range_of(ino);
-                self.note_taken(session, Lease { ino: range, mode });
-                to_check.extend(self.waiting(ino));
+                let range = key.range();
+                self.note_taken(session, Lease { key: range, mode });
+                to_check.extend(self.waiting(key));
             }
         }
         self.sessions.insert(session, claiming);
-        self.recall_ranges(inodes);
+        self.recall_ranges(&keys);
         if !refused.is_empty() {
-            let inodes = refused;
-            self.orders.push(LeaseOrder::Refuse { session, inodes });
+            self.orders.push(LeaseOrder::Refuse {
+                session,
+                keys: refused,
+            });
         }
         self.recall_excess(session);
         self.check_requests(to_check);
@@ -363,21 +366,21 @@ impl LeaseTable {
 
     /// The leases that conflict with a request.
     fn in_the_way(&self, request: &QueuedRequest) -> impl Iterator<Item = &SessionLease> {
-        request.leases.iter().flat_map(|(ino, mode)| {
-            let entries = [*ino, range_of(*ino)].map(|key| self.entries.get(&key));
+        request.leases.iter().flat_map(|(key, mode)| {
+            let entries = [*key, key.range()].map(|key| self.entries.get(&key));
             let holders = entries.into_iter().flatten().flat_map(|entry| &entry.holders);
             holders.filter(|holder| holder.excludes(request.session, *mode))
         })
     }
 
     fn may_grant(&self, position: QueuePosition, request: &QueuedRequest) -> bool {
-        let overtakes = |(ino, mode): (&Ino, &LeaseMode)| {
-            let entry = self.entries.get(ino).into_iter();
+        let overtakes = |(key, mode): (&LeaseKey, &LeaseMode)| {
+            let entry = self.entries.get(key).into_iter();
             entry
                 .flat_map(|entry| entry.waiting.range(..position))
                 .filter_map(|earlier| self.requests.get(earlier))
                 .filter(|other| other.session != request.session)
-                .filter_map(|other| other.leases.get(ino))
+                .filter_map(|other| other.leases.get(key))
                 .any(|wanted| !wanted.is_compatible(*mode))
         };
         self.in_the_way(request).next().is_none() && !request.leases.iter().any(overtakes)
@@ -392,21 +395,21 @@ impl LeaseTable {
         };
         debug_assert!(self.awaited.is_empty(), "a grant precedes a session's report");
         let QueuedRequest { session, id, .. } = request;
-        for (&ino, &mode) in &request.leases {
+        for (&key, &mode) in &request.leases {
             let is_taken = |key| self.has_conflicting_holder(session, key, mode);
             assert!(
-                !is_taken(ino) && !is_taken(range_of(ino)),
-                "another session holds the lease of {ino}"
+                !is_taken(key) && !is_taken(key.range()),
+                "another session holds the lease of {key}"
             );
-            self.note_taken(session, Lease { ino, mode });
+            self.note_taken(session, Lease { key, mode });
         }
         let Some(granted) = self.sessions.get_mut(&session) else {
             return to_check;
         };
         granted.grants += 1;
         let count = granted.grants;
-        for (ino, mode) in request.leases {
-            add_lease(&mut self.entries, granted, session, Lease { ino, mode }, count);
+        for (key, mode) in request.leases {
+            add_lease(&mut self.entries, granted, session, Lease { key, mode }, count);
         }
         self.orders.push(LeaseOrder::Grant { session, id });
         self.recall_excess(session);
@@ -420,13 +423,13 @@ impl LeaseTable {
         };
         let mut recalls: BTreeMap<SessionId, Vec<KeptLease>> = BTreeMap::new();
         let leases = request.leases.iter();
-        for (ino, wanted) in leases.flat_map(|(ino, wanted)| [(*ino, wanted), (range_of(*ino), wanted)]) {
-            let holders = self.entries.get_mut(&ino).map(|entry| entry.holders.iter_mut());
+        for (key, wanted) in leases.flat_map(|(key, wanted)| [(*key, wanted), (key.range(), wanted)]) {
+            let holders = self.entries.get_mut(&key).map(|entry| entry.holders.iter_mut());
             for holder in holders.into_iter().flatten() {
                 let conflict = holder.excludes(request.session, *wanted);
                 if conflict && holder.mark_recalled(&mut self.sessions) {
                     let keep = (*wanted == LeaseMode::Shared).then_some(LeaseMode::Shared);
-                    recalls.entry(holder.session).or_default().push((ino, keep));
+                    recalls.entry(holder.session).or_default().push((key, keep));
                 }
             }
         }
@@ -443,20 +446,20 @@ impl LeaseTable {
         let too_many = |state: &Session| state.by_age.len() - state.recalled > self.session_leases_max;
         let mut leases = Vec::new();
         while too_many(state) {
-            let Some((_, ino)) = state.by_age.pop_first() else {
+            let Some((_, key)) = state.by_age.pop_first() else {
                 break;
             };
             // The lease moves to the end of the order, so that the next check begins with the others.
             let age = state.next_age;
             state.next_age += 1;
-            state.by_age.insert(age, ino);
-            let holders = self.entries.get_mut(&ino).map(|entry| entry.holders.iter_mut());
+            state.by_age.insert(age, key);
+            let holders = self.entries.get_mut(&key).map(|entry| entry.holders.iter_mut());
             for holder in holders.into_iter().flatten().filter(|h| h.session == session) {
                 holder.age = age;
                 if !holder.recalled {
                     holder.recalled = true;
                     state.recalled += 1;
-                    leases.push((ino, None));
+                    leases.push((key, None));
                 }
             }
         }
@@ -466,16 +469,16 @@ impl LeaseTable {
     }
 
     /// Whether another session holds a conflicting lease of this inode or range.
-    fn has_conflicting_holder(&self, session: SessionId, ino: Ino, mode: LeaseMode) -> bool {
+    fn has_conflicting_holder(&self, session: SessionId, key: LeaseKey, mode: LeaseMode) -> bool {
         let excludes = |holder: &SessionLease| holder.excludes(session, mode);
         self.entries
-            .get(&ino)
+            .get(&key)
             .is_some_and(|entry| entry.holders.iter().any(excludes))
     }
 
     /// The requests that wait for this inode, or for any inode of this range.
-    fn waiting(&self, ino: Ino) -> impl Iterator<Item = QueuePosition> {
-        let entries = self.entries.range(inodes_of(ino));
+    fn waiting(&self, key: LeaseKey) -> impl Iterator<Item = QueuePosition> {
+        let entries = self.entries.range(key.members());
         entries.flat_map(|(_, entry)| entry.waiting.iter().copied())
     }
 
@@ -486,12 +489,12 @@ impl LeaseTable {
         let Some(gone) = self.sessions.remove(&session) else {
             return to_check;
         };
-        for ino in gone.by_age.into_values() {
-            if let Some(entry) = self.entries.get_mut(&ino) {
+        for key in gone.by_age.into_values() {
+            if let Some(entry) = self.entries.get_mut(&key) {
                 entry.holders.retain(|holder| holder.session != session);
             }
-            to_check.extend(self.waiting(ino));
-            self.remove_if_unused(ino);
+            to_check.extend(self.waiting(key));
+            self.remove_if_unused(key);
         }
         debug_assert!(
             self.entries
@@ -527,20 +530,20 @@ impl LeaseTable {
             session.requests.remove(&request.id);
         }
         let mut to_check = BTreeSet::new();
-        for ino in request.leases.keys() {
-            if let Some(entry) = self.entries.get_mut(ino) {
+        for key in request.leases.keys() {
+            if let Some(entry) = self.entries.get_mut(key) {
                 entry.waiting.remove(&position);
                 to_check.extend(&entry.waiting);
             }
-            self.remove_if_unused(*ino);
+            self.remove_if_unused(*key);
         }
         Some((request, to_check))
     }
 
-    fn remove_if_unused(&mut self, ino: Ino) {
+    fn remove_if_unused(&mut self, key: LeaseKey) {
         let idle = |entry: &LeaseEntry| entry.holders.is_empty() && entry.waiting.is_empty();
-        if self.entries.get(&ino).is_some_and(idle) {
-            self.entries.remove(&ino);
+        if self.entries.get(&key).is_some_and(idle) {
+            self.entries.remove(&key);
         }
     }
 }
@@ -548,13 +551,13 @@ impl LeaseTable {
 /// Adds a lease that the session's grant number `grant` covers. If the session holds the inode in a higher
 /// mode, it keeps that.
 fn add_lease(
-    entries: &mut BTreeMap<Ino, LeaseEntry>,
+    entries: &mut BTreeMap<LeaseKey, LeaseEntry>,
     state: &mut Session,
     session: SessionId,
     lease: Lease,
     grant: u64,
 ) {
-    let entry = entries.entry(lease.ino).or_default();
+    let entry = entries.entry(lease.key).or_default();
     debug_assert!(
         !entry
             .holders
@@ -564,7 +567,7 @@ fn add_lease(
     );
     let age = state.next_age;
     state.next_age += 1;
-    state.by_age.insert(age, lease.ino);
+    state.by_age.insert(age, lease.key);
     match entry.holders.iter_mut().find(|holder| holder.session == session) {
         Some(holder) => {
             state.by_age.remove(&holder.age);

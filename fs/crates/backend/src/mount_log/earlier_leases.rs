@@ -8,18 +8,19 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftstore::meta::Ino;
 
 use super::MountLog;
 use super::kept::KeptMount;
+
+use crate::lease::LeaseKey;
 
 /// In each map of leases, the value says whether the lease is exclusive.
 #[derive(Debug)]
 pub struct EarlierLeases {
     valid_until: OnceLock<Duration>,
-    dirty: BTreeMap<Ino, bool>,
+    dirty: BTreeMap<LeaseKey, bool>,
     /// `None` once the mount has taken the leases over.
-    held: Mutex<Option<BTreeMap<Ino, bool>>>,
+    held: Mutex<Option<BTreeMap<LeaseKey, bool>>>,
     /// The log of the earlier daemon.
     log: Arc<MountLog>,
 }
@@ -46,11 +47,11 @@ impl EarlierLeases {
     /// Gives up the clean leases, also for later daemons, and returns the others. The kernel must not use answers of
     /// earlier daemons any more. `None` if the mount has the leases.
     #[must_use]
-    pub fn keep_only_dirty(&self) -> Option<&BTreeMap<Ino, bool>> {
+    pub fn keep_only_dirty(&self) -> Option<&BTreeMap<LeaseKey, bool>> {
         let mut guard = self.held.lock();
         let held = guard.as_mut()?;
-        for ino in held.keys().filter(|ino| !self.dirty.contains_key(ino)) {
-            self.log.lease_gone(*ino);
+        for key in held.keys().filter(|key| !self.dirty.contains_key(key)) {
+            self.log.lease_gone(*key);
         }
         held.clone_from(&self.dirty);
         Some(&self.dirty)
@@ -58,7 +59,7 @@ impl EarlierLeases {
 
     /// Gives the held leases to the mount.
     #[must_use]
-    pub fn take(&self) -> BTreeMap<Ino, bool> {
+    pub fn take(&self) -> BTreeMap<LeaseKey, bool> {
         self.held.lock().take().unwrap_or_default()
     }
 }
@@ -78,7 +79,8 @@ mod tests {
         let (log, file) = MountLog::create().unwrap();
         log.session(SessionId(9));
         for (number, parent) in [(1, 7), (2, 8)] {
-            log.lease(parent, true);
+            let key = LeaseKey::of_inode(parent);
+            log.lease(key, true);
             let op = Op::Unlink {
                 parent,
                 name: "a".into(),
@@ -86,7 +88,7 @@ mod tests {
             log.change(
                 number,
                 Timestamp::default(),
-                &[parent],
+                &[key],
                 &op,
                 &Bytes::new(),
                 &Reply::Done,
@@ -97,7 +99,7 @@ mod tests {
         let fast = next_daemon();
         assert_eq!(fast.take().len(), 2);
         assert_eq!(fast.keep_only_dirty(), None);
-        let (slow, dirty) = (next_daemon(), BTreeMap::from([(8, true)]));
+        let (slow, dirty) = (next_daemon(), BTreeMap::from([(LeaseKey::of_inode(8), true)]));
         assert_eq!(slow.keep_only_dirty(), Some(&dirty));
         assert_eq!(slow.take(), dirty);
         assert_eq!(next_daemon().take(), dirty);

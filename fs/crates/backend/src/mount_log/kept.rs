@@ -9,6 +9,7 @@ use super::record::{
     ANSWERED, Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, LoggedPayload, ProposalOwner,
     Record, result_of,
 };
+use crate::lease::LeaseKey;
 
 /// Answers that a request got before the daemon ended, with the operations that they answer.
 pub type EarlierAnswers = Vec<(Op, Reply)>;
@@ -26,7 +27,7 @@ pub struct KeptMount {
     /// With the handle through which each last requested a lock.
     pub lock_owners: BTreeMap<KeptLockOwner, u64>,
     /// Whether each lease is exclusive.
-    pub leases: BTreeMap<Ino, bool>,
+    pub leases: BTreeMap<LeaseKey, bool>,
     pub losses: KeptLosses,
     pub(super) changes: BTreeMap<u64, Box<LoggedChange>>,
     queue_committed: u64,
@@ -72,8 +73,8 @@ impl KeptMount {
             Record::Loss(record) => self.losses.apply(record),
             Record::LockOwner(owner, handle) => drop(self.lock_owners.insert(owner, handle)),
             Record::LockOwnerGone(owner) => drop(self.lock_owners.remove(&owner)),
-            Record::Lease(ino, is_exclusive) => drop(self.leases.insert(ino, is_exclusive)),
-            Record::LeaseGone(ino) => drop(self.leases.remove(&ino)),
+            Record::Lease(key, is_exclusive) => drop(self.leases.insert(key, is_exclusive)),
+            Record::LeaseGone(key) => drop(self.leases.remove(&key)),
             Record::Change(change) => {
                 if let Some(request) = change.request.filter(|request| keeps_answers(*request)) {
                     let answer = (change.op.clone(), change.reply.clone());
@@ -300,14 +301,14 @@ impl KeptMount {
     }
 
     /// The leases under which a change may be uncommitted.
-    pub(super) fn dirty_leases(&self) -> BTreeMap<Ino, bool> {
+    pub(super) fn dirty_leases(&self) -> BTreeMap<LeaseKey, bool> {
         let needed = self.needed_changes();
         let changes = needed.iter().filter_map(|number| self.changes.get(number));
-        let changed: BTreeSet<Ino> = changes.flat_map(|change| change.inodes.iter().copied()).collect();
+        let changed: BTreeSet<LeaseKey> = changes.flat_map(|change| change.leases.iter().copied()).collect();
         // The log does not say which inodes such a proposal changes.
         let has_request = self.proposed.values().any(|owner| *owner != ProposalOwner::Batch);
         let mut dirty = self.leases.clone();
-        dirty.retain(|ino, is_exclusive| changed.contains(ino) || (has_request && *is_exclusive));
+        dirty.retain(|key, is_exclusive| changed.contains(key) || (has_request && *is_exclusive));
         dirty
     }
 
@@ -318,7 +319,7 @@ impl KeptMount {
             let uncommitted = self.uncommitted(change);
             uncommitted.bytes || (uncommitted.queued && change.op.lock_change().is_none())
         });
-        changes.find_map(|change| change.inodes.first().copied())
+        changes.find_map(|change| change.leases.first()?.ino())
     }
 
     /// Removes and returns the answers that requests got before the daemon ended.
@@ -334,7 +335,9 @@ impl KeptMount {
             .changes
             .values()
             .filter(|change| needed.contains(&change.number));
-        let files: BTreeSet<Ino> = kept.flat_map(|change| change.inodes.iter().copied()).collect();
+        let files: BTreeSet<Ino> = kept
+            .flat_map(|change| change.leases.iter().filter_map(|key| key.ino()))
+            .collect();
 
         let ended = Some(self.last_ended_session).filter(|session| *session > SessionId::default());
         let answers = self
@@ -368,7 +371,7 @@ impl KeptMount {
             .chain(
                 self.leases
                     .into_iter()
-                    .map(|(ino, is_exclusive)| Record::Lease(ino, is_exclusive)),
+                    .map(|(key, is_exclusive)| Record::Lease(key, is_exclusive)),
             )
             .chain(answers.map(|(request, answer)| Record::Answer(request, Box::new(answer))))
             .chain(self.losses.records().map(Record::Loss))

@@ -43,6 +43,7 @@ pub use self::record::{
     Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, ProposalOwner, result_of,
 };
 use self::record::{LoggedPayload, Record};
+use crate::lease::LeaseKey;
 
 /// A log that has grown by this much is replaced, if it has also doubled.
 const GROWTH_BYTES_MAX: usize = 1 << 20;
@@ -261,9 +262,9 @@ impl MountLog {
     }
 
     /// Must be called before the node uses the lease.
-    pub fn lease(&self, ino: Ino, is_exclusive: bool) {
-        tracing::trace!(rule = "held", ino, is_exclusive);
-        self.append(Record::Lease(ino, is_exclusive));
+    pub fn lease(&self, key: LeaseKey, is_exclusive: bool) {
+        tracing::trace!(rule = "held", ino = key.number(), is_exclusive);
+        self.append(Record::Lease(key, is_exclusive));
     }
 
     /// Must be called before the node uses its leases until this moment of the monotonic clock.
@@ -274,9 +275,9 @@ impl MountLog {
     }
 
     /// Must be called before the leader learns that the lease is free.
-    pub fn lease_gone(&self, ino: Ino) {
-        tracing::trace!(rule = "gone", ino);
-        self.append(Record::LeaseGone(ino));
+    pub fn lease_gone(&self, key: LeaseKey) {
+        tracing::trace!(rule = "gone", ino = key.number());
+        self.append(Record::LeaseGone(key));
     }
 
     /// A change that is about to be acknowledged.
@@ -284,7 +285,7 @@ impl MountLog {
         &self,
         number: u64,
         time: Timestamp,
-        inodes: &[Ino],
+        leases: &[LeaseKey],
         op: &Op,
         payload: &Bytes,
         reply: &Reply,
@@ -304,7 +305,7 @@ impl MountLog {
                 number,
                 request,
                 time,
-                inodes: inodes.to_vec(),
+                leases: leases.to_vec(),
                 op: op.clone(),
                 reply: reply.clone(),
                 payload,

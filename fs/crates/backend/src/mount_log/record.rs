@@ -6,6 +6,7 @@ use raftstore::meta::{Ino, LockKind, Op, Reply, SessionId};
 use serde::{Deserialize, Serialize};
 
 use super::losses::LossRecord;
+use crate::lease::LeaseKey;
 
 /// An owner of locks on this node, for one inode: inode, kind, and the kernel's token.
 pub type KeptLockOwner = (Ino, LockKind, u64);
@@ -47,7 +48,7 @@ pub struct LoggedChange {
     pub request: Option<u64>,
     pub time: Timestamp,
     /// The leases that it needed: those of inodes, and that of their project.
-    pub inodes: Vec<Ino>,
+    pub leases: Vec<LeaseKey>,
     pub op: Op,
     pub reply: Reply,
     pub(super) payload: LoggedPayload,
@@ -105,8 +106,8 @@ pub(super) enum Record {
     LockOwner(KeptLockOwner, u64),
     LockOwnerGone(KeptLockOwner),
     /// The node holds a lease. It is exclusive if the second value is true.
-    Lease(Ino, bool),
-    LeaseGone(Ino),
+    Lease(LeaseKey, bool),
+    LeaseGone(LeaseKey),
     Change(Box<LoggedChange>),
     /// All queued changes up to this number are committed.
     QueueCommitted(u64),
@@ -184,7 +185,8 @@ mod tests {
     #[test]
     fn fuzz_records() {
         bramble_fuzz::postcard::<Record>(&[]);
-        let log = [Record::BatchDone, Record::Lease(1, true)].map(|record| frame(&record).unwrap());
+        let log = [Record::BatchDone, Record::Lease(LeaseKey::of_inode(1), true)]
+            .map(|record| frame(&record).unwrap());
         bramble_fuzz::run("the mount log", &[log.concat()], &|bytes| {
             next_record(bytes).is_some()
         });

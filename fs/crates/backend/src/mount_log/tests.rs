@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use raftstore::meta::{AttrChange, Data, FileKind, Inode, LockKind, MetaError, NewInode, WriteAt};
 
 use super::*;
+use crate::lease::inode_key;
 
 const SESSION: SessionId = SessionId(9);
 
@@ -68,7 +69,14 @@ fn change(log: &MountLog, number: u64, op: &Op, payload: &[u8], reply: &Reply) {
         _ => 1,
     };
     let time = Timestamp { sec: 1, nsec: 0 };
-    log.change(number, time, &[ino], op, &Bytes::copy_from_slice(payload), reply);
+    log.change(
+        number,
+        time,
+        &[inode_key(ino)],
+        op,
+        &Bytes::copy_from_slice(payload),
+        reply,
+    );
 }
 
 fn reopen(file: &OwnedFd) -> EarlierLog {
@@ -93,7 +101,7 @@ fn a_successor_learns_what_was_not_committed() {
         },
     );
     log.lock_owner((5, LockKind::Flock, 3), 1);
-    log.lease(5, true);
+    log.lease(inode_key(5), true);
     let large = vec![7; 3 * LARGE_PAYLOAD_BYTES];
     change(&log, 1, &create("a", Some(5)), b"", &Reply::Inode(inode(5)));
     change(&log, 2, &write(5), &large, &written(5, 0));
@@ -105,7 +113,7 @@ fn a_successor_learns_what_was_not_committed() {
         (earlier.mount.open.len(), earlier.mount.lock_owners.len()),
         (1, 1)
     );
-    assert_eq!(earlier.mount.leases.get(&5), Some(&true));
+    assert_eq!(earlier.mount.leases.get(&inode_key(5)), Some(&true));
     assert_eq!(numbers(&earlier), [1, 2, 3, 4]);
     let changes = earlier.mount.uncommitted_changes();
     assert_eq!(earlier.payload(&changes[1]).unwrap(), large);

@@ -1,13 +1,13 @@
 //! The messages of a lease connection, in both directions.
 
-use bramble_backend::lease::{KeptLease, Lease, LeaseMode, ToLeader};
+use bramble_backend::lease::{KeptLease, Lease, LeaseKey, LeaseMode, ToLeader};
 use bramble_proto::lease_request::Said as WireSaid;
 use bramble_proto::lease_response::Order as WireOrder;
 use bramble_proto::{
     Lease as WireLease, LeaseAcquire, LeaseClaim, LeaseGranted, LeaseHello, LeaseMode as WireMode,
     LeaseRecalled, LeaseRelease, LeaseRequest, LeaseResponse, LeaseTryRange, LeaseWelcome,
 };
-use raftstore::meta::{Ino, SessionId};
+use raftstore::meta::SessionId;
 
 use super::wire::WireError;
 
@@ -60,18 +60,18 @@ pub enum ToHolder {
     Recalled(Vec<KeptLease>),
     /// Older leaders confirm claims. Nothing waits for this.
     Claimed,
-    /// Other sessions hold leases for these inodes.
-    Refused(Vec<Ino>),
+    /// Other sessions hold leases with these keys.
+    Refused(Vec<LeaseKey>),
 }
 
-fn lease_out((ino, mode): (Ino, Option<LeaseMode>)) -> WireLease {
+fn lease_out((key, mode): KeptLease) -> WireLease {
     let mode = match mode {
         None => WireMode::None,
         Some(LeaseMode::Shared) => WireMode::Shared,
         Some(LeaseMode::Exclusive) => WireMode::Exclusive,
     };
     WireLease {
-        ino,
+        ino: key.number(),
         mode: mode.into(),
     }
 }
@@ -83,7 +83,7 @@ fn kept_in(lease: &WireLease) -> Result<KeptLease, WireError> {
         Ok(WireMode::Exclusive) => Some(LeaseMode::Exclusive),
         Err(error) => return Err(WireError::Malformed(error.to_string())),
     };
-    Ok((lease.ino, mode))
+    Ok((LeaseKey::from_number(lease.ino), mode))
 }
 
 fn all_kept(leases: &[WireLease]) -> Result<Vec<KeptLease>, WireError> {
@@ -92,14 +92,14 @@ fn all_kept(leases: &[WireLease]) -> Result<Vec<KeptLease>, WireError> {
 
 fn all_leases(leases: &[WireLease]) -> Result<Vec<Lease>, WireError> {
     let lease = |lease| match kept_in(lease)? {
-        (ino, Some(mode)) => Ok(Lease { ino, mode }),
+        (key, Some(mode)) => Ok(Lease { key, mode }),
         (_, None) => Err(WireError::Malformed("a lease without a mode".into())),
     };
     leases.iter().map(lease).collect()
 }
 
 fn leases_out(leases: Vec<Lease>) -> Vec<WireLease> {
-    let pairs = leases.into_iter().map(|lease| (lease.ino, Some(lease.mode)));
+    let pairs = leases.into_iter().map(|lease| (lease.key, Some(lease.mode)));
     pairs.map(lease_out).collect()
 }
 
@@ -116,7 +116,10 @@ impl From<FromHolder> for LeaseRequest {
                     id,
                     leases: leases_out(leases),
                 }),
-                ToLeader::TryRange { id, range } => WireSaid::TryRange(LeaseTryRange { id, range }),
+                ToLeader::TryRange { id, range } => WireSaid::TryRange(LeaseTryRange {
+                    id,
+                    range: range.number(),
+                }),
                 ToLeader::Release { leases } => WireSaid::Release(LeaseRelease {
                     kept: leases.into_iter().map(lease_out).collect(),
                     grants_seen,
@@ -149,7 +152,10 @@ impl TryFrom<LeaseRequest> for FromHolder {
                 let leases = all_leases(&leases)?;
                 message(ToLeader::Acquire { id, leases }, 0)
             }
-            WireSaid::TryRange(LeaseTryRange { id, range }) => message(ToLeader::TryRange { id, range }, 0),
+            WireSaid::TryRange(LeaseTryRange { id, range }) => {
+                let range = LeaseKey::from_number(range);
+                message(ToLeader::TryRange { id, range }, 0)
+            }
             WireSaid::Release(LeaseRelease { kept, grants_seen }) => {
                 let leases = all_kept(&kept)?;
                 message(ToLeader::Release { leases }, grants_seen)
@@ -172,7 +178,9 @@ impl From<ToHolder> for LeaseResponse {
                 kept: leases.into_iter().map(lease_out).collect(),
             }),
             ToHolder::Claimed => WireOrder::Claimed(LeaseClaim::default()),
-            ToHolder::Refused(inodes) => WireOrder::Refused(LeaseClaim { inodes }),
+            ToHolder::Refused(keys) => WireOrder::Refused(LeaseClaim {
+                inodes: keys.into_iter().map(LeaseKey::number).collect(),
+            }),
         };
         Self { order: Some(order) }
     }
@@ -190,7 +198,9 @@ impl TryFrom<LeaseResponse> for ToHolder {
             WireOrder::Granted(LeaseGranted { id, log_index }) => Self::Granted { id, log_index },
             WireOrder::Recalled(LeaseRecalled { kept }) => Self::Recalled(all_kept(&kept)?),
             WireOrder::Claimed(_) => Self::Claimed,
-            WireOrder::Refused(LeaseClaim { inodes }) => Self::Refused(inodes),
+            WireOrder::Refused(LeaseClaim { inodes }) => {
+                Self::Refused(inodes.into_iter().map(LeaseKey::from_number).collect())
+            }
         })
     }
 }
@@ -198,7 +208,6 @@ impl TryFrom<LeaseResponse> for ToHolder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bramble_backend::lease::range_of;
     use prost::Message;
     use rand::rngs::StdRng;
     use rand::{Rng, RngExt, SeedableRng};
@@ -213,14 +222,13 @@ mod tests {
     #[test]
     fn messages_survive_the_wire() {
         let (shared, exclusive) = (LeaseMode::Shared, LeaseMode::Exclusive);
-        let leases = vec![
-            Lease { ino: 1, mode: shared },
-            Lease {
-                ino: 2,
-                mode: exclusive,
-            },
+        let leases = vec![Lease::of_inode(1, shared), Lease::of_inode(2, exclusive)];
+        let (file, project) = (LeaseKey::of_inode(1), LeaseKey::of_project(2));
+        let kept = vec![
+            (file.range(), None),
+            (project, Some(shared)),
+            (file, Some(exclusive)),
         ];
-        let kept = vec![(1, None), (2, Some(shared)), (3, Some(exclusive))];
         let hello = LeaseMessage::Hello {
             session: SessionId(9),
             held: leases.clone(),
@@ -235,7 +243,7 @@ mod tests {
             said(
                 ToLeader::TryRange {
                     id: 5,
-                    range: range_of(1),
+                    range: file.range(),
                 },
                 0,
             ),
@@ -252,7 +260,7 @@ mod tests {
             ToHolder::Granted { id: 1, log_index: 2 },
             ToHolder::Recalled(kept),
             ToHolder::Claimed,
-            ToHolder::Refused(vec![4]),
+            ToHolder::Refused(vec![file]),
         ];
         for order in orders {
             let wire = LeaseResponse::from(order.clone()).encode_to_vec();

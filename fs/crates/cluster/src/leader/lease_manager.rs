@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 use std::sync::{Arc, Weak};
 
 use bramble_backend::lease::table::{LeaseOrder, LeaseTable, QueuePosition, TakenLeases};
-use bramble_backend::lease::{Lease, ToLeader};
+use bramble_backend::lease::{Lease, LeaseKey, ToLeader};
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::kv::KvError;
 use raftstore::meta::{Event, Ino, MetaStore, NodeId, Observer, SessionId, Suspension};
@@ -71,7 +71,7 @@ pub(super) enum LeaseKnowledge {
     /// The leader grants leases without that report.
     Bypassed,
     /// The session cannot do without this lease, which another session has got meanwhile.
-    Taken(Ino),
+    Taken(LeaseKey),
     Reported,
 }
 
@@ -90,7 +90,7 @@ struct LeaseState {
     ended: Option<(u64, LeaseTable)>,
     links: BTreeMap<SessionId, Outgoing>,
     /// For bypassed sessions: a taken lease of their last report, and the number of such reports.
-    taken_from: BTreeMap<SessionId, (Ino, u32)>,
+    taken_from: BTreeMap<SessionId, (LeaseKey, u32)>,
     next_number: u64,
     /// Log index that covers all changes made under released leases. This node may not have applied it yet,
     /// if a newer leader committed them.
@@ -269,6 +269,7 @@ impl LeaseManager {
             .table
             .iter()
             .flat_map(|table| table.reclaimed(session))
+            .filter_map(LeaseKey::ino)
             .collect()
     }
 
@@ -416,13 +417,13 @@ impl LeaseManager {
                 let (session, order) = match order {
                     LeaseOrder::Grant { session, id } => (session, ToHolder::Granted { id, log_index }),
                     LeaseOrder::Recall { session, leases } => (session, ToHolder::Recalled(leases)),
-                    LeaseOrder::Refuse { session, inodes } => {
+                    LeaseOrder::Refuse { session, keys } => {
                         tracing::error!(
                             session = session.0,
-                            ?inodes,
+                            ?keys,
                             "defect: a node claims leases that another node holds"
                         );
-                        (session, ToHolder::Refused(inodes))
+                        (session, ToHolder::Refused(keys))
                     }
                 };
                 // A holder without a link gets no order: it must first send a hello again.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_backend::lease::leased_project;
+use bramble_backend::lease::LeaseKey;
 use bramble_backend::lease::table::TakenLeases;
 use bramble_base::task;
 use bramble_base::timing::{MAJORITY_TIMEOUT, SILENT_AFTER};
@@ -193,9 +193,7 @@ impl SessionWatch {
                 (Some(SessionVerdict::End(reason)), _) => self.end(&session, reason).await?,
                 (Some(_), _) if !can_suspend => self.end(&session, "its node is silent").await?,
                 (_, LeaseKnowledge::Taken(lease)) => {
-                    let what =
-                        leased_project(lease).map_or_else(|| format!("inode {lease}"), |_| "a volume".into());
-                    let reason = format!("another node has used {what}, which the silent node was changing");
+                    let reason = format!("another node has used {lease}, which the silent node was changing");
                     self.end(&session, &reason).await?;
                 }
                 _ if is_record_lost => self.end(&session, RECORD_LOST).await?,
@@ -293,8 +291,8 @@ impl SessionWatch {
             {
                 Ok(taken) => {
                     return Some(TakenLeases {
-                        shared: taken.shared.into_iter().collect(),
-                        exclusive: taken.exclusive.into_iter().collect(),
+                        shared: taken.shared.into_iter().map(LeaseKey::from_number).collect(),
+                        exclusive: taken.exclusive.into_iter().map(LeaseKey::from_number).collect(),
                     });
                 }
                 Err(CallError::Failed(WireError::Refused(_))) => return None,

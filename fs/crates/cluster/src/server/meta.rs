@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_backend::lease::LeaseKey;
 use bramble_base::task;
 use bramble_proto::meta_server::Meta;
 use bramble_proto::{
@@ -245,8 +246,8 @@ impl Meta for MetaService {
         let taken = self.leadership.leases().taken_leases(SessionId(session), term);
         let taken = taken.ok_or_else(|| WireError::Refused("this node has no record of that term".into()))?;
         Ok(Response::new(TakenLeasesResponse {
-            shared: taken.shared.into_iter().collect(),
-            exclusive: taken.exclusive.into_iter().collect(),
+            shared: taken.shared.into_iter().map(LeaseKey::number).collect(),
+            exclusive: taken.exclusive.into_iter().map(LeaseKey::number).collect(),
         }))
     }
 

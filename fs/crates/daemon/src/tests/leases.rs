@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_backend::lease::{KeptLease, Lease, LeaseHolder, LeaseLink, LeaseMode, ToLeader};
+use bramble_backend::lease::{KeptLease, Lease, LeaseHolder, LeaseKey, LeaseLink, LeaseMode, ToLeader};
 use bramble_backend::{Backend, Propose};
 use bramble_base::timing::LEASE_VALIDITY;
 use bramble_cluster::client::lease_wire::REPORT_ONLY;
@@ -31,7 +31,7 @@ struct PuppetState {
     session: Option<SessionId>,
     link: Option<LeaseLink>,
     connections: usize,
-    held: BTreeMap<Ino, LeaseMode>,
+    held: BTreeMap<LeaseKey, LeaseMode>,
     asked: BTreeMap<u64, Vec<Lease>>,
     /// Log index by request.
     granted: BTreeMap<u64, u64>,
@@ -54,10 +54,7 @@ impl Puppet {
     }
 
     fn ask(&self, id: u64, leases: &[(Ino, LeaseMode)]) {
-        let leases = leases.iter().map(|(ino, mode)| Lease {
-            ino: *ino,
-            mode: *mode,
-        });
+        let leases = leases.iter().map(|(ino, mode)| Lease::of_inode(*ino, *mode));
         let leases: Vec<Lease> = leases.collect();
         let mut state = self.state();
         state.asked.insert(id, leases.clone());
@@ -70,10 +67,10 @@ impl Puppet {
     fn obey(&self) {
         let mut state = self.state();
         let leases = std::mem::take(&mut state.recalled);
-        for (ino, kept) in &leases {
+        for (key, kept) in &leases {
             match kept {
-                Some(mode) => drop(state.held.insert(*ino, *mode)),
-                None => drop(state.held.remove(ino)),
+                Some(mode) => drop(state.held.insert(*key, *mode)),
+                None => drop(state.held.remove(key)),
             }
         }
         if let Some(link) = &state.link {
@@ -105,21 +102,21 @@ impl LeaseHolder for Puppet {
         state.recalled.clear();
         (state.session, state.link) = (Some(session), Some(link));
         let held = state.held.iter();
-        held.map(|(ino, mode)| Lease {
-            ino: *ino,
+        held.map(|(key, mode)| Lease {
+            key: *key,
             mode: *mode,
         })
         .collect()
     }
 
-    fn refused(&self, inodes: Vec<Ino>) {
-        panic!("refused: {inodes:?}");
+    fn refused(&self, keys: Vec<LeaseKey>) {
+        panic!("refused: {keys:?}");
     }
 
     fn granted(&self, id: u64, log_index: u64) {
         let mut state = self.state();
         for lease in state.asked.remove(&id).expect("nobody asked") {
-            state.held.insert(lease.ino, lease.mode);
+            state.held.insert(lease.key, lease.mode);
         }
         state.granted.insert(id, log_index);
     }
@@ -193,7 +190,7 @@ async fn leases_pass_between_nodes_and_outlive_leaders_but_not_sessions() {
     puppets[1].granted(1).await;
     puppets[2].ask(1, &[(7, LeaseMode::Shared), (8, LeaseMode::Shared)]);
     let keep = Some(LeaseMode::Shared);
-    assert_eq!(puppets[1].recalled().await, [(7, keep)]);
+    assert_eq!(puppets[1].recalled().await, [(LeaseKey::of_inode(7), keep)]);
     create(&nodes[1], "before").await;
     assert!(puppets[2].state().granted.is_empty());
     puppets[1].obey();
@@ -236,7 +233,10 @@ async fn leases_pass_between_nodes_and_outlive_leaders_but_not_sessions() {
     // The other nodes still hold their leases.
     let other = puppets[1].state().held.clone();
     assert!(!other.is_empty());
-    let wanted: Vec<_> = other.keys().map(|ino| (*ino, LeaseMode::Exclusive)).collect();
+    let wanted: Vec<_> = other
+        .keys()
+        .map(|key| (key.ino().unwrap(), LeaseMode::Exclusive))
+        .collect();
     puppets[0].ask(11, &wanted);
     let recalled: BTreeMap<_, _> = puppets[1].recalled().await.into_iter().collect();
     assert!(recalled.keys().eq(other.keys()) && recalled.values().all(Option::is_none));

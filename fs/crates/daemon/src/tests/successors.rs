@@ -57,7 +57,7 @@ async fn the_third_daemon_learns_the_same_outcomes_as_the_second() {
     log.change(
         1,
         time,
-        &[ROOT_INO],
+        &[bramble_backend::lease::LeaseKey::of_inode(ROOT_INO)],
         &create_op("acknowledged"),
         &Bytes::new(),
         &Reply::Done,

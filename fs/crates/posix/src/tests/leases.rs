@@ -67,7 +67,7 @@ impl LocalLeader {
                         holder.recalled(leases);
                     }
                 }
-                LeaseOrder::Refuse { session, inodes } => panic!("{session:?} was refused {inodes:?}"),
+                LeaseOrder::Refuse { session, keys } => panic!("{session:?} was refused {keys:?}"),
             }
         }
     }

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use raftstore::meta::{Ino, SessionId};
+use raftstore::meta::SessionId;
 
 use super::LeaseTable;
-use crate::lease::{Lease, LeaseMode, REQUEST_LEASES_MAX, inodes_of, is_range, range_of};
+use crate::lease::{Lease, LeaseKey, LeaseMode, REQUEST_LEASES_MAX};
 
 /// A set with this many leases stands for all leases. Leaders send each other such sets, so a change needs a feature level.
 const TAKEN_LEASES_MAX: usize = 65_536;
@@ -17,36 +17,36 @@ const TAKEN_LEASES_MAX: usize = 65_536;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TakenLeases {
     /// Apart from the exclusive ones, so that no number of reads ends a session.
-    pub shared: BTreeSet<Ino>,
+    pub shared: BTreeSet<LeaseKey>,
     /// A range means that another session has created inodes in it.
-    pub exclusive: BTreeSet<Ino>,
+    pub exclusive: BTreeSet<LeaseKey>,
 }
 
-fn is_full(set: &BTreeSet<Ino>) -> bool {
+fn is_full(set: &BTreeSet<LeaseKey>) -> bool {
     set.len() >= TAKEN_LEASES_MAX
 }
 
 impl TakenLeases {
-    fn note(&mut self, Lease { ino, mode }: Lease) {
+    fn note(&mut self, Lease { key, mode }: Lease) {
         let set = match mode {
             LeaseMode::Shared => &mut self.shared,
             LeaseMode::Exclusive => &mut self.exclusive,
         };
         if !is_full(set) {
-            set.insert(ino);
+            set.insert(key);
         }
     }
 
     fn may_have_changed(&self, held: &Lease) -> bool {
         is_full(&self.exclusive)
-            || self.exclusive.contains(&held.ino)
-            || self.exclusive.range(inodes_of(held.ino)).next().is_some()
+            || self.exclusive.contains(&held.key)
+            || self.exclusive.range(held.key.members()).next().is_some()
     }
 
     fn may_have_looked_at(&self, held: &Lease) -> bool {
-        let keys = [held.ino, range_of(held.ino)];
+        let keys = [held.key, held.key.range()];
         held.mode == LeaseMode::Exclusive
-            && !is_range(held.ino)
+            && !held.key.is_range()
             && (is_full(&self.shared) || keys.iter().any(|key| self.shared.contains(key)))
     }
 }
@@ -59,8 +59,8 @@ impl LeaseTable {
         self.remove_session(session);
         // The session may have created a file in the range of another one, and not yet have claimed it.
         let mode = LeaseMode::Shared;
-        for &ino in self.entries.keys().filter(|key| is_range(**key)) {
-            taken.note(Lease { ino, mode });
+        for &key in self.entries.keys().filter(|key| key.is_range()) {
+            taken.note(Lease { key, mode });
         }
         self.bypassed.insert(session, taken);
         self.check_requests(BTreeSet::from_iter(self.requests.keys().copied()));
@@ -84,7 +84,7 @@ impl LeaseTable {
         let mut taken = self.bypassed.get(&session).cloned().unwrap_or_default();
         let mode = LeaseMode::Shared;
         self.reclaimed(session)
-            .for_each(|ino| taken.note(Lease { ino, mode }));
+            .for_each(|key| taken.note(Lease { key, mode }));
         self.knows(session).then_some(taken)
     }
 
@@ -106,51 +106,51 @@ impl LeaseTable {
     /// Finds a lease in the report of a bypassed session under which another session may have made a change. Then the
     /// caller must not pass that report to [`LeaseTable::hello`].
     #[must_use]
-    pub fn taken_from(&self, session: SessionId, held: &[Lease]) -> Option<Ino> {
+    pub fn taken_from(&self, session: SessionId, held: &[Lease]) -> Option<LeaseKey> {
         let taken = self.bypassed.get(&session)?;
-        Some(held.iter().find(|lease| taken.may_have_changed(lease))?.ino)
+        Some(held.iter().find(|lease| taken.may_have_changed(lease))?.key)
     }
 
     /// The exclusive leases in the report of a bypassed session that other sessions have got as shared ones. The caller must
     /// not pass that report to [`LeaseTable::hello`] before [`LeaseTable::reclaim`] has succeeded for them.
     #[must_use]
-    pub fn looked_at(&self, session: SessionId, held: &[Lease]) -> BTreeSet<Ino> {
+    pub fn looked_at(&self, session: SessionId, held: &[Lease]) -> BTreeSet<LeaseKey> {
         let Some(taken) = self.bypassed.get(&session) else {
             return BTreeSet::new();
         };
         let looked_at = held.iter().filter(|lease| taken.may_have_looked_at(lease));
-        looked_at.map(|lease| lease.ino).collect()
+        looked_at.map(|lease| lease.key).collect()
     }
 
     /// Requests exclusive leases in the name of a bypassed session, which recalls the shared ones of other sessions. Returns
     /// whether the session has them all. Otherwise the requests keep their places in the queue until the next call.
-    pub fn reclaim(&mut self, session: SessionId, inodes: &BTreeSet<Ino>) -> bool {
+    pub fn reclaim(&mut self, session: SessionId, keys: &BTreeSet<LeaseKey>) -> bool {
         self.sessions.entry(session).or_default();
-        let missing = self.not_held(session, inodes);
+        let missing = self.not_held(session, keys);
         for (id, leases) in (0..).zip(missing.chunks(REQUEST_LEASES_MAX)) {
             if self.acquire(session, id, leases).is_err() {
                 return false;
             }
         }
-        let has_all = self.not_held(session, inodes).is_empty();
+        let has_all = self.not_held(session, keys).is_empty();
         if has_all {
-            self.reclaimed.insert(session, inodes.clone());
+            self.reclaimed.insert(session, keys.clone());
         }
         has_all
     }
 
-    fn not_held(&self, session: SessionId, inodes: &BTreeSet<Ino>) -> Vec<Lease> {
-        let is_held = |ino: &Ino| {
-            let mut holders = self.entries.get(ino).into_iter().flat_map(|entry| &entry.holders);
+    fn not_held(&self, session: SessionId, keys: &BTreeSet<LeaseKey>) -> Vec<Lease> {
+        let is_held = |key: &LeaseKey| {
+            let mut holders = self.entries.get(key).into_iter().flat_map(|entry| &entry.holders);
             holders.any(|holder| holder.session == session)
         };
         let mode = LeaseMode::Exclusive;
-        let missing = inodes.iter().filter(|ino| !is_held(ino));
-        missing.map(|&ino| Lease { ino, mode }).collect()
+        let missing = keys.iter().filter(|key| !is_held(key));
+        missing.map(|&key| Lease { key, mode }).collect()
     }
 
     /// The leases that a session has taken back from others since [`LeaseTable::forget_reclaimed`].
-    pub fn reclaimed(&self, session: SessionId) -> impl Iterator<Item = Ino> {
+    pub fn reclaimed(&self, session: SessionId) -> impl Iterator<Item = LeaseKey> {
         self.reclaimed.get(&session).into_iter().flatten().copied()
     }
 

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use raftstore::meta::{Ino, SessionId};
+use raftstore::meta::SessionId;
 
 use super::{LeaseEntry, LeaseOrder, LeaseTable, Overrun, QueuePosition, SessionLease, add_lease};
-use crate::lease::{Lease, LeaseMode, inodes_of, is_range, range_of};
+use crate::lease::{Lease, LeaseKey, LeaseMode};
 
 impl LeaseTable {
     /// A session requests a shared lease of a range. The leader grants it now or never.
     ///
     /// # Errors
     /// [`Overrun::Range`] if this is an inode.
-    pub fn try_range(&mut self, session: SessionId, id: u64, range: Ino) -> Result<(), Overrun> {
-        if !is_range(range) {
+    pub fn try_range(&mut self, session: SessionId, id: u64, range: LeaseKey) -> Result<(), Overrun> {
+        if !range.is_range() {
             return Err(Overrun::Range);
         }
         // A bypassed session may be changing a file in the range.
@@ -29,7 +29,7 @@ impl LeaseTable {
             &mut self.entries,
             granted,
             session,
-            Lease { ino: range, mode },
+            Lease { key: range, mode },
             count,
         );
         self.orders.push(LeaseOrder::Grant { session, id });
@@ -38,24 +38,24 @@ impl LeaseTable {
     }
 
     /// Whether another session has or wants an exclusive lease of an inode in this range.
-    fn is_owned_elsewhere(&self, session: SessionId, range: Ino) -> bool {
-        let is_wanted = |(ino, entry): (&Ino, &LeaseEntry)| {
+    fn is_owned_elsewhere(&self, session: SessionId, range: LeaseKey) -> bool {
+        let is_wanted = |(key, entry): (&LeaseKey, &LeaseEntry)| {
             let waits = |position: &QueuePosition| {
                 self.requests.get(position).is_some_and(|request| {
-                    request.session != session && request.leases.get(ino) == Some(&LeaseMode::Exclusive)
+                    request.session != session && request.leases.get(key) == Some(&LeaseMode::Exclusive)
                 })
             };
             let is_exclusive =
                 |holder: &SessionLease| holder.session != session && holder.mode == LeaseMode::Exclusive;
             entry.holders.iter().any(is_exclusive) || entry.waiting.iter().any(waits)
         };
-        self.entries.range(inodes_of(range)).any(is_wanted)
+        self.entries.range(range.members()).any(is_wanted)
     }
 
     /// Recalls ranges in which another session holds an exclusive lease. `changed` has the inodes and ranges
     /// that a session has just reported as held.
-    pub(super) fn recall_ranges(&mut self, changed: &[Ino]) {
-        let ranges: BTreeSet<Ino> = changed.iter().map(|ino| range_of(*ino)).collect();
+    pub(super) fn recall_ranges(&mut self, changed: &[LeaseKey]) {
+        let ranges: BTreeSet<LeaseKey> = changed.iter().map(|key| key.range()).collect();
         for range in ranges {
             let entry = self.entries.get(&range);
             let holders = entry.map(|entry| entry.holders.iter().map(|holder| holder.session).collect());
@@ -69,7 +69,7 @@ impl LeaseTable {
     }
 
     /// Recalls a range from a session, unless that has happened already.
-    fn recall_range(&mut self, session: SessionId, range: Ino) {
+    fn recall_range(&mut self, session: SessionId, range: LeaseKey) {
         let holders = self.entries.get_mut(&range).map(|entry| entry.holders.iter_mut());
         let mut holders = holders.into_iter().flatten();
         let holder = holders.find(|holder| holder.session == session);

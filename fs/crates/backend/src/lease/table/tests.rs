@@ -6,6 +6,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
+use crate::lease::inode_key;
 
 const A: SessionId = SessionId(1);
 const B: SessionId = SessionId(2);
@@ -13,12 +14,12 @@ const C: SessionId = SessionId(3);
 
 fn shared(ino: Ino) -> Lease {
     let mode = LeaseMode::Shared;
-    Lease { ino, mode }
+    Lease::of_inode(ino, mode)
 }
 
 fn exclusive(ino: Ino) -> Lease {
     let mode = LeaseMode::Exclusive;
-    Lease { ino, mode }
+    Lease::of_inode(ino, mode)
 }
 
 fn table() -> LeaseTable {
@@ -34,7 +35,11 @@ fn grant(session: SessionId, id: u64) -> LeaseOrder {
 }
 
 fn recall(session: SessionId, ino: Ino, keep: Option<LeaseMode>) -> LeaseOrder {
-    let leases = vec![(ino, keep)];
+    recall_key(session, inode_key(ino), keep)
+}
+
+fn recall_key(session: SessionId, key: LeaseKey, keep: Option<LeaseMode>) -> LeaseOrder {
+    let leases = vec![(key, keep)];
     LeaseOrder::Recall { session, leases }
 }
 
@@ -48,12 +53,12 @@ fn readers_share_and_a_writer_waits_for_them() {
     assert_eq!(table.take_orders(), [recall(A, 7, None), recall(B, 7, None)]);
     // A later request waits behind the writer, even if it is compatible with the present leases.
     table.acquire(A, 2, &[shared(7)]).unwrap();
-    table.release(A, &[(7, None)], 1);
+    table.release(A, &[(inode_key(7), None)], 1);
     assert_eq!(table.take_orders(), []);
-    table.release(B, &[(7, None)], 1);
+    table.release(B, &[(inode_key(7), None)], 1);
     let keep = Some(LeaseMode::Shared);
     assert_eq!(table.take_orders(), [grant(C, 1), recall(C, 7, keep)]);
-    table.release(C, &[(7, keep)], 1);
+    table.release(C, &[(inode_key(7), keep)], 1);
     assert_eq!(table.take_orders(), [grant(A, 2)]);
 }
 
@@ -65,9 +70,9 @@ fn a_request_is_granted_as_a_whole_and_the_oldest_first() {
     // 2 is free, but an earlier request waits for it.
     table.acquire(C, 1, &[exclusive(2)]).unwrap();
     assert_eq!(table.take_orders(), [grant(A, 1), recall(A, 1, None)]);
-    table.release(A, &[(1, None)], 1);
+    table.release(A, &[(inode_key(1), None)], 1);
     assert_eq!(table.take_orders(), [grant(B, 1), recall(B, 2, None)]);
-    table.release(B, &[(2, None)], 1);
+    table.release(B, &[(inode_key(2), None)], 1);
     assert_eq!(table.take_orders(), [grant(C, 1)]);
 }
 
@@ -83,12 +88,12 @@ fn two_readers_that_both_want_to_write_do_not_block_each_other() {
         orders,
         [grant(A, 1), grant(B, 1), recall(B, 1, None), recall(A, 1, None)]
     );
-    table.release(B, &[(1, None)], 1);
+    table.release(B, &[(inode_key(1), None)], 1);
     // The recall was about A's shared lease, so A's answer to it is ignored.
     assert_eq!(table.take_orders(), [grant(A, 2), recall(A, 1, None)]);
-    table.release(A, &[(1, None)], 1);
+    table.release(A, &[(inode_key(1), None)], 1);
     assert_eq!(table.take_orders(), []);
-    table.release(A, &[(1, None)], 2);
+    table.release(A, &[(inode_key(1), None)], 2);
     assert_eq!(table.take_orders(), [grant(B, 2)]);
 }
 
@@ -126,7 +131,7 @@ fn a_new_leader_waits_for_all_sessions_to_say_what_they_hold() {
     table.hello(B, [shared(2), shared(1), exclusive(9)]);
     let refuse = LeaseOrder::Refuse {
         session: B,
-        inodes: vec![1, 9],
+        keys: vec![inode_key(1), inode_key(9)],
     };
     let keep = Some(LeaseMode::Shared);
     assert_eq!(table.take_orders(), [refuse, grant(A, 1), recall(A, 1, keep)]);
@@ -156,19 +161,19 @@ fn claims_are_held_from_birth() {
     table.claim(A, &[5, 6]);
     table.acquire(B, 1, &[shared(5)]).unwrap();
     assert_eq!(table.take_orders(), [recall(A, 5, Some(LeaseMode::Shared))]);
-    table.release(A, &[(5, None)], 0);
+    table.release(A, &[(inode_key(5), None)], 0);
     assert_eq!(table.take_orders(), [grant(B, 1)]);
     table.claim(A, &[5]);
     let refuse = LeaseOrder::Refuse {
         session: A,
-        inodes: vec![5],
+        keys: vec![inode_key(5)],
     };
     assert_eq!(table.take_orders(), [refuse]);
 }
 
 #[test]
 fn a_range_is_granted_if_nobody_is_in_the_way() {
-    let range = range_of(1);
+    let range = inode_key(1).range();
     let mut table = table();
     table.acquire(A, 1, &[exclusive(1)]).unwrap();
     assert_eq!(table.take_orders(), [grant(A, 1)]);
@@ -178,14 +183,15 @@ fn a_range_is_granted_if_nobody_is_in_the_way() {
     // A session's own leases are not in its way.
     table.try_range(A, 2, range).unwrap();
     assert_eq!(table.take_orders(), [grant(A, 2)]);
-    table.release(A, &[(1, Some(LeaseMode::Shared))], 2);
+    table.release(A, &[(inode_key(1), Some(LeaseMode::Shared))], 2);
     table.try_range(B, 2, range).unwrap();
     // Shared leases are not in the way.
     table.acquire(C, 1, &[shared(1), shared(5000)]).unwrap();
     assert_eq!(table.take_orders(), [grant(B, 2), grant(C, 1)]);
     // A writer waits for all sessions that may show the inode, including holders of its range.
     table.acquire(C, 2, &[exclusive(1)]).unwrap();
-    let recalls = [(A, 1), (A, range), (B, range)].map(|(session, ino)| recall(session, ino, None));
+    let recalls =
+        [(A, inode_key(1)), (A, range), (B, range)].map(|(session, key)| recall_key(session, key, None));
     let mut orders = table.take_orders();
     orders.sort_by_key(|order| format!("{order:?}"));
     assert_eq!(
@@ -193,23 +199,23 @@ fn a_range_is_granted_if_nobody_is_in_the_way() {
         [
             LeaseOrder::Recall {
                 session: A,
-                leases: vec![(1, None), (range, None)]
+                leases: vec![(inode_key(1), None), (range, None)]
             },
             recalls[2].clone()
         ]
     );
     // A request waits for an inode, so its range is not granted.
-    table.release(A, &[(1, None), (range, None)], 2);
+    table.release(A, &[(inode_key(1), None), (range, None)], 2);
     table.try_range(A, 3, range).unwrap();
     assert_eq!(table.take_orders(), []);
     table.release(B, &[(range, None)], 1);
     assert_eq!(table.take_orders(), [grant(C, 2)]);
     // Another range is not affected.
-    table.try_range(A, 4, range_of(5000)).unwrap();
+    table.try_range(A, 4, inode_key(5000).range()).unwrap();
     assert_eq!(table.take_orders(), [grant(A, 4)]);
-    assert_eq!(table.try_range(A, 5, 1), Err(Overrun::Range));
+    assert_eq!(table.try_range(A, 5, inode_key(1)), Err(Overrun::Range));
     let whole = Lease {
-        ino: range,
+        key: range,
         mode: LeaseMode::Shared,
     };
     assert_eq!(table.acquire(A, 6, &[whole]), Err(Overrun::Range));
@@ -218,7 +224,7 @@ fn a_range_is_granted_if_nobody_is_in_the_way() {
 #[test]
 fn who_holds_a_range_hears_of_what_is_made_in_it_before_it_can_see_it() {
     const DIRECTORY: Ino = 9000;
-    let range = range_of(1);
+    let range = inode_key(1).range();
     let mut table = table();
     table.acquire(A, 1, &[exclusive(DIRECTORY)]).unwrap();
     table.try_range(B, 1, range).unwrap();
@@ -230,8 +236,8 @@ fn who_holds_a_range_hears_of_what_is_made_in_it_before_it_can_see_it() {
     );
     // A holder claims the inodes that it has created before other nodes can see their names.
     table.claim(A, &[7, 8]);
-    table.release(A, &[(DIRECTORY, keep)], 1);
-    assert_eq!(table.take_orders(), [recall(B, range, None), grant(B, 2)]);
+    table.release(A, &[(inode_key(DIRECTORY), keep)], 1);
+    assert_eq!(table.take_orders(), [recall_key(B, range, None), grant(B, 2)]);
     // B may read the other inodes of the range until it has released it.
     table.acquire(C, 1, &[exclusive(1)]).unwrap();
     assert_eq!(table.take_orders(), []);
@@ -243,13 +249,16 @@ fn who_holds_a_range_hears_of_what_is_made_in_it_before_it_can_see_it() {
         let mut table = LeaseTable::begin([A, B]);
         let held = |session| match session {
             A => exclusive(7),
-            _ => shared(range),
+            _ => Lease {
+                key: range,
+                mode: LeaseMode::Shared,
+            },
         };
         let second = if first == A { B } else { A };
         table.hello(first, [held(first)]);
         table.hello(second, [held(second)]);
         table.acquire(C, 1, &[exclusive(1)]).unwrap();
-        assert_eq!(table.take_orders(), [recall(B, range, None)]);
+        assert_eq!(table.take_orders(), [recall_key(B, range, None)]);
     }
 }
 
@@ -273,7 +282,7 @@ fn bounds_hold() {
     assert_eq!(table.take_orders(), [grant(A, 1), recall(A, 1, None)]);
     table.claim(A, &[5]);
     assert_eq!(table.take_orders(), [recall(A, 2, None)]);
-    table.release(A, &[(1, None), (2, None)], 1);
+    table.release(A, &[(inode_key(1), None), (inode_key(2), None)], 1);
     table.claim(A, &[5]);
     assert_eq!(table.take_orders(), []);
     table.session_over(A);
@@ -284,7 +293,7 @@ fn bounds_hold() {
 }
 
 /// The range that contains all inodes of the simulation.
-const RANGE: Ino = range_of(0);
+const RANGE: LeaseKey = inode_key(0).range();
 /// Nodes create inodes with higher numbers.
 const MADE_MIN: Ino = 100;
 
@@ -302,7 +311,7 @@ enum HolderMessage {
 #[derive(Default)]
 struct SimulatedNode {
     session: u64,
-    held: BTreeMap<Ino, LeaseMode>,
+    held: BTreeMap<LeaseKey, LeaseMode>,
     waiting: BTreeMap<u64, Vec<Lease>>,
     /// Id of the last request for the range.
     tried: u64,
@@ -319,13 +328,13 @@ impl SimulatedNode {
         SessionId(self.session)
     }
 
-    fn give_up(&mut self, ino: Ino, kept: Option<LeaseMode>) {
-        match (self.held.get(&ino).copied(), kept) {
-            (Some(mode), Some(kept)) => drop(self.held.insert(ino, mode.min(kept))),
-            _ => drop(self.held.remove(&ino)),
+    fn give_up(&mut self, key: LeaseKey, kept: Option<LeaseMode>) {
+        match (self.held.get(&key).copied(), kept) {
+            (Some(mode), Some(kept)) => drop(self.held.insert(key, mode.min(kept))),
+            _ => drop(self.held.remove(&key)),
         }
         self.up
-            .push_back(HolderMessage::Release(vec![(ino, kept)], self.seen));
+            .push_back(HolderMessage::Release(vec![(key, kept)], self.seen));
     }
 
     fn connect(&mut self) {
@@ -333,8 +342,8 @@ impl SimulatedNode {
         (self.seen, self.recalled) = (0, Vec::new());
         let held = self.held.iter();
         self.up.push_back(HolderMessage::Hello(
-            held.map(|(ino, mode)| Lease {
-                ino: *ino,
+            held.map(|(key, mode)| Lease {
+                key: *key,
                 mode: *mode,
             })
             .collect(),
@@ -354,13 +363,13 @@ impl SimulatedNode {
             }
             LeaseOrder::Grant { id, .. } => {
                 for lease in self.waiting.remove(&id).unwrap() {
-                    let mode = self.held.entry(lease.ino).or_insert(lease.mode);
+                    let mode = self.held.entry(lease.key).or_insert(lease.mode);
                     *mode = lease.mode.max(*mode);
                 }
                 self.seen += 1;
             }
             LeaseOrder::Recall { leases, .. } => self.recalled.extend(leases),
-            LeaseOrder::Refuse { inodes, .. } => panic!("refused {inodes:?}"),
+            LeaseOrder::Refuse { keys, .. } => panic!("refused {keys:?}"),
         }
     }
 }
@@ -441,8 +450,8 @@ impl Simulation {
 
     fn answer_recall(&mut self, at: usize) {
         if !self.nodes[at].recalled.is_empty() {
-            let (ino, kept) = self.nodes[at].recalled.remove(0);
-            self.nodes[at].give_up(ino, kept);
+            let (key, kept) = self.nodes[at].recalled.remove(0);
+            self.nodes[at].give_up(key, kept);
         }
     }
 
@@ -478,14 +487,14 @@ impl Simulation {
             88..92 => {
                 let (which, shares) = (self.rng.random_range(0..8), self.rng.random());
                 let node = &mut self.nodes[at];
-                if let Some(ino) = node.held.keys().nth(which).copied() {
-                    node.give_up(ino, if shares { Some(LeaseMode::Shared) } else { None });
+                if let Some(key) = node.held.keys().nth(which).copied() {
+                    node.give_up(key, if shares { Some(LeaseMode::Shared) } else { None });
                 }
             }
             92..95 if !self.calm => {
                 self.next_ino += 1;
                 let node = &mut self.nodes[at];
-                node.held.insert(self.next_ino, LeaseMode::Exclusive);
+                node.held.insert(inode_key(self.next_ino), LeaseMode::Exclusive);
                 node.up.push_back(HolderMessage::Claim(self.next_ino));
             }
             95..97 => {
@@ -515,9 +524,9 @@ impl Simulation {
         for node in &mut self.nodes {
             let held = node.held.iter();
             let exclusive = held.filter(|(_, mode)| **mode == LeaseMode::Exclusive);
-            let exclusive: Vec<Ino> = exclusive.map(|(ino, _)| *ino).collect();
-            for ino in exclusive {
-                node.give_up(ino, Some(LeaseMode::Shared));
+            let exclusive: Vec<LeaseKey> = exclusive.map(|(key, _)| *key).collect();
+            for key in exclusive {
+                node.give_up(key, Some(LeaseMode::Shared));
             }
         }
     }
@@ -531,31 +540,31 @@ impl Simulation {
     }
 
     fn check(&self) {
-        let mut held: BTreeMap<Ino, Vec<LeaseMode>> = BTreeMap::new();
+        let mut held: BTreeMap<LeaseKey, Vec<LeaseMode>> = BTreeMap::new();
         for node in &self.nodes {
-            for (ino, mode) in &node.held {
-                held.entry(*ino).or_default().push(*mode);
+            for (key, mode) in &node.held {
+                held.entry(*key).or_default().push(*mode);
             }
         }
         let with_range = self.nodes.iter().filter(|node| node.held.contains_key(&RANGE));
         for reader in with_range {
             for writer in self.nodes.iter().filter(|node| node.session != reader.session) {
                 // New inodes do not count: other nodes learn of them only after the range was recalled.
-                let mut old = writer.held.range(..MADE_MIN);
+                let mut old = writer.held.range(..inode_key(MADE_MIN));
                 let changed = old.find(|(_, mode)| **mode == LeaseMode::Exclusive);
                 assert_eq!(changed, None, "in a range that another holds");
             }
         }
-        for (ino, modes) in held {
+        for (key, modes) in held {
             let alone = modes.len() == 1;
             assert!(
                 alone || modes.iter().all(|mode| *mode == LeaseMode::Shared),
-                "inode {ino} is held {modes:?}"
+                "{key} is held {modes:?}"
             );
         }
         for (session, state) in &self.table.sessions {
-            let recalled = state.by_age.values().filter(|ino| {
-                let holders = &self.table.entries[*ino].holders;
+            let recalled = state.by_age.values().filter(|key| {
+                let holders = &self.table.entries[*key].holders;
                 holders.iter().any(|h| h.session == *session && h.recalled)
             });
             assert_eq!(recalled.count(), state.recalled);
