@@ -4,7 +4,7 @@
 //! one sector. The header is little-endian: magic (8 bytes), offset in the file (8), write number (8), CRC-32
 //! of the sector with this field set to zero (4; 0 if verification is off), and 4 zero bytes.
 
-use rand::rngs::StdRng;
+use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
 /// The smallest block with room for a header and some data.
@@ -35,14 +35,13 @@ impl Pattern {
         self.crc
     }
 
-    /// Fills a buffer with random bytes. Call it once; [`Pattern::stamp`] then turns the buffer into each
-    /// block.
-    pub fn fill(&self, buffer: &mut [u8]) {
-        StdRng::seed_from_u64(self.seed).fill_bytes(buffer);
-    }
-
-    /// Writes the sector headers of a block that is the `number`th write, at `offset` in its file.
+    /// Makes the block of the `number`th write, at `offset` in its file.
     pub fn stamp(&self, block: &mut [u8], offset: u64, number: u64) {
+        // Each block has its own random bytes, because a filesystem with compression would shrink repeated ones.
+        let seed = [offset, number].into_iter().fold(self.seed, |seed, part| {
+            SmallRng::seed_from_u64(seed).next_u64() ^ part
+        });
+        SmallRng::seed_from_u64(seed).fill_bytes(block);
         let sector_bytes = sector_bytes(block.len());
         for (i, sector) in block.chunks_mut(sector_bytes).enumerate() {
             let Some(header) = sector.get_mut(..HEADER_BYTES) else {
@@ -145,7 +144,6 @@ mod tests {
     fn block(len: usize) -> (Pattern, Vec<u8>) {
         let pattern = Pattern::new(3, true);
         let mut block = vec![0; len];
-        pattern.fill(&mut block);
         pattern.stamp(&mut block, 8192, 5);
         (pattern, block)
     }
@@ -156,6 +154,16 @@ mod tests {
             let (pattern, block) = block(len);
             pattern.check(&block, 8192, Some(5)).unwrap();
             pattern.check(&block, 8192, None).unwrap();
+        }
+    }
+
+    #[test]
+    fn no_two_writes_have_the_same_bytes() {
+        let mut block = [0; 4096];
+        let mut bodies = std::collections::BTreeSet::new();
+        for (seed, offset, number) in [(0, 0, 0), (1, 0, 0), (0, 4096, 0), (0, 0, 1), (0, 1, 0)] {
+            Pattern::new(seed, false).stamp(&mut block, offset, number);
+            assert!(bodies.insert(block[HEADER_BYTES..].to_vec()));
         }
     }
 

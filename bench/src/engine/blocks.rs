@@ -41,8 +41,7 @@ impl<'a> Blocks<'a> {
             (true, true) => Offsets::shuffled(all, context.seed),
             (true, false) => Offsets::uniform(all, context.seed),
         };
-        let mut buffer = Buffer::new(usize::try_from(job.block_bytes).unwrap_or(usize::MAX));
-        context.pattern.fill(buffer.all());
+        let buffer = Buffer::new(usize::try_from(job.block_bytes).unwrap_or(usize::MAX));
         let tracked = if job.verify { all } else { 0 };
         Self {
             files: Vec::new(),
@@ -63,7 +62,6 @@ impl<'a> Blocks<'a> {
         let chunk_bytes = (LAYOUT_BYTES / job.block_bytes).max(1) * job.block_bytes;
         let block = usize::try_from(job.block_bytes).unwrap_or(usize::MAX);
         let mut chunk = vec![0; usize::try_from(chunk_bytes.min(bytes)).unwrap_or(0)];
-        self.context.pattern.fill(&mut chunk);
         let mut file = self.context.open(path, Open::FRESH)?;
         let mut offset = 0;
         while offset < bytes {
@@ -95,7 +93,6 @@ impl<'a> Blocks<'a> {
             layer::read_all(&mut **open, self.buffer.all(), number * block)
                 .map_err(Error::io("read", &*path))?;
         }
-        self.context.pattern.fill(self.buffer.all());
         Ok(())
     }
 
@@ -113,10 +110,6 @@ impl<'a> Blocks<'a> {
             && *number != NEVER
         {
             self.context.check(path, buffer, offset, Some(*number))?;
-            // The buffer is also used for writes, which must not repeat the data just read.
-            if self.context.job.access.read_percent < 100 {
-                self.context.pattern.fill(buffer);
-            }
         }
         Ok(())
     }

@@ -32,8 +32,7 @@ impl<'a> SmallFiles<'a> {
         } else {
             Offsets::sequential(job.files)
         };
-        let mut buffer = Buffer::new(usize::try_from(job.bytes_of_file()).unwrap_or(0));
-        context.pattern.fill(buffer.all());
+        let buffer = Buffer::new(usize::try_from(job.bytes_of_file()).unwrap_or(0));
         Self {
             offsets,
             buffer,

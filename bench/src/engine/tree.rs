@@ -24,8 +24,7 @@ pub(super) struct Tree<'a> {
 
 impl<'a> Tree<'a> {
     pub(super) fn new(context: Context<'a>) -> Self {
-        let mut buffer = Buffer::new(usize::try_from(context.job.bytes_of_file()).unwrap_or(0));
-        context.pattern.fill(buffer.all());
+        let buffer = Buffer::new(usize::try_from(context.job.bytes_of_file()).unwrap_or(0));
         Self {
             offsets: offsets(&context),
             existing: 0,

@@ -77,8 +77,7 @@ impl<'a> Untar<'a> {
     pub(super) fn new(context: Context<'a>) -> Self {
         let archive = ArchiveContents::new(context.job.files, context.job.size_bytes, context.seed);
         let largest = archive.files.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-        let mut buffer = Buffer::new(usize::try_from(largest).unwrap_or(0));
-        context.pattern.fill(buffer.all());
+        let buffer = Buffer::new(usize::try_from(largest).unwrap_or(0));
         Self {
             context,
             archive,

@@ -38,7 +38,6 @@ impl PageFile {
             block: vec![0; BLOCK_BYTES as usize],
             versions: vec![Some(version); (bytes / page_bytes).max(1) as usize],
         };
-        this.pattern.fill(&mut this.block);
         let mut file = this.open(dir, Open::FRESH)?;
         for pages in this.blocks() {
             this.write(&mut *file, pages, version)?;
