@@ -19,8 +19,8 @@ pub(super) fn check_quota(target: &ImportTarget, DecodedSize(needed_bytes): Deco
     };
     let free_bytes = if [before.capacity_bytes, after.capacity_bytes].contains(&own.capacity_bytes) {
         return Ok(());
-    } else if own.free_bytes < before.free_bytes.min(after.free_bytes) {
-        own.free_bytes
+    } else if own.available_bytes < before.available_bytes.min(after.available_bytes) {
+        own.available_bytes
     } else {
         // statfs shows the free space of the cluster, because the quota has more left.
         own.capacity_bytes

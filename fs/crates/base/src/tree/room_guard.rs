@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use raftstore::compression::{DecodedSize, StoredSize};
+use raftstore::disk::Space;
 use raftstore::meta::SNAPSHOTS_DIRECTORY;
 
 use super::OpenTree;
@@ -20,21 +21,14 @@ const LEFT_BYTES_MAX: u64 = 256 << 20;
 /// The schedules judge each device, and `df` sums up as many of them: twelve nodes with three copies.
 const SUMMED_DEVICES_MAX: u64 = 4;
 
-/// What `df` shows for a directory.
-#[derive(Debug, Clone, Copy)]
-pub struct TreeSpace {
-    pub capacity_bytes: u64,
-    pub free_bytes: u64,
-}
-
 impl OpenTree {
-    /// `None` if the filesystem does not say.
+    /// What `df` shows for this tree. `None` if the filesystem does not say.
     #[must_use]
-    pub fn space(&self) -> Option<TreeSpace> {
+    pub fn space(&self) -> Option<Space> {
         let space = rustix::fs::fstatvfs(&self.root).ok()?;
-        Some(TreeSpace {
+        Some(Space {
             capacity_bytes: space.f_blocks.saturating_mul(space.f_frsize),
-            free_bytes: space.f_bavail.saturating_mul(space.f_frsize),
+            available_bytes: space.f_bavail.saturating_mul(space.f_frsize),
         })
     }
 
@@ -89,8 +83,8 @@ impl RoomGuard<'_> {
 
     fn shortage(self, rest: DecodedSize) -> Option<RoomShortage> {
         let space = self.tree.space()?;
-        let free = StoredSize(space.free_bytes);
-        let is_nearly_full = space.free_bytes <= self.left_bytes(space.capacity_bytes);
+        let free = StoredSize(space.available_bytes);
+        let is_nearly_full = space.available_bytes <= self.left_bytes(space.capacity_bytes);
         (rest.if_raw() > free).then_some(RoomShortage {
             rest,
             free,
