@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Options, sh, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, sh, wait_for};
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -154,8 +154,20 @@ fn a_blackout_costs_no_snapshot() {
     );
     // Space is short below 90 MiB.
     wait_for("free space", LIMIT, || (free_mib().unwrap() > 130).then_some(()));
+    assert!(node.store.join("chunks/garbage").exists());
     sh(&node.mount, replace_page);
     cluster.cut_power();
+    for node in cluster.nodes() {
+        // No node syncs its note on the garbage, so a blackout can lose it.
+        sh(&node.store, "rm -f chunks/garbage");
+        // Without the garbage, the space beside the reserve of 64 MiB is short.
+        let space = rustix::fs::statvfs(&node.store).unwrap();
+        let device_free_mib = (space.f_bavail * space.f_frsize) >> 20;
+        assert_in_time!(
+            device_free_mib < 64 + 90,
+            "the cleaner has freed the garbage too soon: {device_free_mib} MiB are free"
+        );
+    }
     (0..2).for_each(|index| cluster.start(index));
     node.wait_healthy();
     wait_for("the count of garbage", LIMIT, || {
