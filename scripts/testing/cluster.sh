@@ -43,11 +43,16 @@ check_readme() {
     fi
 }
 
-# select_cluster PATTERN [FILTER]: chooses the tests whose "TIER GROUP" begins with PATTERN, and that can run here.
-select_cluster() {
+# Writes "NAME TIER GROUP PROGRAM..." into $logs/tiers for each cluster test.
+list_cluster() {
     "$cluster_program" --list >"$logs/names"
     "$cluster_program" --list --ignored >"$logs/ignored"
     awk -f scripts/testing/tiers.awk tests/tiers.txt "$logs/ignored" "$logs/names" >"$logs/tiers"
+}
+
+# select_cluster PATTERN [FILTER]: chooses the tests whose "TIER GROUP" begins with PATTERN, and that can run here.
+select_cluster() {
+    list_cluster
     awk -v filter="${2:-}" 'filter == "" || index($1, filter)' "$logs/tiers" | grep -E "^[^ ]+ ($1)" >"$logs/wanted" ||
         die "no cluster test in '$1' matches '${2:-}': $logs/tiers lists all tests with their tiers"
     mounts=

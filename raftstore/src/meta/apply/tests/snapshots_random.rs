@@ -332,7 +332,7 @@ impl RandomHistory {
 
 #[test]
 fn snapshots_and_copies_show_what_the_volume_had() {
-    let seeds = if std::env::var_os("BRAMBLE_TEST_FULL").is_some() {
+    let seeds = if std::env::var_os("BRAMBLE_TEST_FULL").is_some_and(|value| value != "0") {
         2000
     } else {
         60
