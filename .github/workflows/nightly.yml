@@ -49,6 +49,14 @@ jobs:
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0
+      # The workflow `test` saves this cache. One for each part would exceed the repository's limit.
+      - uses: actions/cache/restore@v5
+        with:
+          path: |
+            ~/.cargo/registry
+            target/debug
+            target/tools
+          key: rest-${{ hashFiles('Cargo.*') }}
       - name: Choose the small WordPress, because the large one needs 35 GB
         if: matrix.command == 'full sites'
         run: echo BRAMBLE_TEST_FULL=0 >>"$GITHUB_ENV"

@@ -14,4 +14,10 @@ jobs:
     timeout-minutes: 330
     steps:
       - uses: actions/checkout@v6
+      - uses: actions/cache@v5
+        with:
+          path: |
+            ~/.cargo/registry
+            target/simulation
+          key: simulation-${{ hashFiles('Cargo.*') }}
       - run: BRAMBLE_PROFILE=simulation scripts/simulate --minutes 270 --failures 10

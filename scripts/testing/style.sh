@@ -46,7 +46,7 @@ check_rustfmt() { cargo fmt --check && cargo fmt --check --manifest-path fs/kube
 check_clippy() {
     set -- -D warnings
     if [ "$(printf '%s\n' "$(rust_min).99" "$(rust_version)" | sort -V | tail -n 1)" != "$(rust_min).99" ]; then
-        say "this clippy is newer than Rust $(rust_min): its warnings do not fail the test"
+        say "this clippy is newer than Rust $(rust_min): its warnings do not fail this test, but the workflow's job oldest-rust has no such exception"
         set --
     fi
     nice -n 19 cargo clippy --locked --workspace --all-targets --quiet -- "$@"
