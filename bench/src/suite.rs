@@ -69,15 +69,14 @@ mod tests {
 
     #[test]
     fn fio_reads_the_jobs_that_it_shares() {
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/jobs/core.fio");
-        let mut fio = std::process::Command::new("fio");
-        let Some(output) = crate::testing::fio_output(fio.args(["--parse-only", file])) else {
-            return;
-        };
-        assert!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
+        for name in ["core", "database"] {
+            let file = format!("{}/jobs/{name}.fio", env!("CARGO_MANIFEST_DIR"));
+            let mut fio = std::process::Command::new("fio");
+            let Some(output) = crate::testing::fio_output(fio.args(["--parse-only", &file])) else {
+                return;
+            };
+            let complaint = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success(), "{name}: {complaint}");
+        }
     }
 }
