@@ -1,6 +1,7 @@
 //! The source of time that the rest of the code gets as a parameter. No decision uses the wall clock, because
 //! a Raspberry Pi has no clock battery. The wall clock only sets file times.
 
+use std::ops::{Add, AddAssign};
 use std::time::Duration;
 
 use nix::time::ClockId;
@@ -33,12 +34,56 @@ impl Timestamp {
     }
 }
 
+/// A reading of [`Clock::monotonic`]. It has a meaning only on its own machine, and only until the next boot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Moment(Duration);
+
+impl Moment {
+    /// No reading is earlier.
+    pub const START: Self = Self(Duration::ZERO);
+    /// No reading is later.
+    pub const NEVER: Self = Self(Duration::MAX);
+
+    /// The time from `earlier` to this moment, or zero if `earlier` is the later one.
+    #[must_use]
+    pub const fn since(self, earlier: Self) -> Duration {
+        self.0.saturating_sub(earlier.0)
+    }
+
+    /// The moment `time` before this one, but not before [`Moment::START`].
+    #[must_use]
+    pub const fn minus(self, time: Duration) -> Self {
+        Self(self.0.saturating_sub(time))
+    }
+
+    /// For a record or a log line. `Moment::START + time` is the inverse.
+    #[must_use]
+    pub const fn since_start(self) -> Duration {
+        self.0
+    }
+}
+
+impl Add<Duration> for Moment {
+    type Output = Self;
+
+    /// Stops at [`Moment::NEVER`].
+    fn add(self, time: Duration) -> Self {
+        Self(self.0.saturating_add(time))
+    }
+}
+
+impl AddAssign<Duration> for Moment {
+    fn add_assign(&mut self, time: Duration) {
+        *self = *self + time;
+    }
+}
+
 /// A source of time.
 pub trait Clock: Send + Sync + 'static {
     /// The wall clock. Use it only for file times.
     fn wall(&self) -> Timestamp;
-    /// Time since an arbitrary start. It never goes back, and it also runs while the machine is suspended.
-    fn monotonic(&self) -> Duration;
+    /// This clock never goes back, and it also runs while the machine is suspended.
+    fn monotonic(&self) -> Moment;
 }
 
 /// The machine's clocks.
@@ -50,11 +95,11 @@ impl Clock for SystemClock {
         read_clock(ClockId::CLOCK_REALTIME)
     }
 
-    fn monotonic(&self) -> Duration {
+    fn monotonic(&self) -> Moment {
         // CLOCK_MONOTONIC stops while the machine is suspended. With it, a node could keep using leases after
         // a suspension although other nodes have got them since.
         let now = read_clock(ClockId::CLOCK_BOOTTIME);
-        Duration::new(u64::try_from(now.sec).unwrap_or(0), now.nsec)
+        Moment(Duration::new(u64::try_from(now.sec).unwrap_or(0), now.nsec))
     }
 }
 

@@ -8,13 +8,25 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::clock::{Clock, Timestamp};
+use crate::clock::{Clock, Moment, Timestamp};
 use crate::disk::{Disk, DiskFile, Open, SimDisk, Space};
+
+/// The reading of a [`ManualClock`] after `seconds`.
+#[must_use]
+pub fn at_s(seconds: u64) -> Moment {
+    Moment::START + Duration::from_secs(seconds)
+}
+
+/// As [`at_s`].
+#[must_use]
+pub fn at_ms(ms: u64) -> Moment {
+    Moment::START + Duration::from_millis(ms)
+}
 
 /// A clock that a test moves. Its wall clock runs with its monotonic one.
 #[derive(Default)]
 pub struct ManualClock {
-    now: Mutex<Duration>,
+    now: Mutex<Moment>,
     wall_offset_s: AtomicI64,
     step: Duration,
 }
@@ -60,11 +72,12 @@ impl ManualClock {
 
 impl Clock for ManualClock {
     fn wall(&self) -> Timestamp {
-        let sec = self.wall_offset_s.load(Ordering::SeqCst) + self.now.lock().as_secs().cast_signed();
+        let sec =
+            self.wall_offset_s.load(Ordering::SeqCst) + self.now.lock().since_start().as_secs().cast_signed();
         Timestamp { sec, nsec: 0 }
     }
 
-    fn monotonic(&self) -> Duration {
+    fn monotonic(&self) -> Moment {
         self.pass(self.step);
         *self.now.lock()
     }

@@ -116,7 +116,7 @@ fn stop_warning(status: &Status) -> Option<String> {
 
 /// Calls `check` until it returns a value or `limit` has passed.
 fn poll<T>(limit: Duration, mut check: impl FnMut() -> Result<Option<T>>) -> Result<Option<T>> {
-    let deadline = SystemClock.monotonic().saturating_add(limit);
+    let deadline = SystemClock.monotonic() + limit;
     loop {
         match check()? {
             None if SystemClock.monotonic() < deadline => std::thread::sleep(CHECK_INTERVAL),

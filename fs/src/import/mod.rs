@@ -36,7 +36,7 @@ use clap::{ArgGroup, Args};
 use error::{ImportError, ImportResult};
 use pass::{CopyPass, PassReport};
 use plan::Reread;
-use raftstore::clock::{Clock, SystemClock};
+use raftstore::clock::{Clock, Moment, SystemClock};
 use raftstore::disk::RealDisk;
 use raftstore::meta::VOLUMES_DIRECTORY;
 use record::ImportRecord;
@@ -131,7 +131,7 @@ fn import(args: &ImportArgs, clock: &dyn Clock) -> ImportResult<()> {
     import
         .copy_rest()
         .map_err(|error| ImportError::AfterStop(Box::new(error)))?;
-    let seconds = clock.monotonic().saturating_sub(began_at).as_secs_f64();
+    let seconds = clock.monotonic().since(began_at).as_secs_f64();
     say(&format!(
         "{} is equal to the source, and durable. The last step took {seconds:.1} s.\n\n{}",
         import.target.tree.name.display(),
@@ -219,7 +219,7 @@ impl<'a> RunningImport<'a> {
             view.listing.len(),
             human_bytes(report.read_bytes),
             human_bytes(report.written_bytes),
-            self.clock.monotonic().saturating_sub(began_at).as_secs_f64()
+            self.clock.monotonic().since(began_at).as_secs_f64()
         ));
         Ok(report)
     }
@@ -234,7 +234,7 @@ impl<'a> RunningImport<'a> {
         for _ in 0..LIVE_PASSES_MAX {
             let began_at = self.clock.monotonic();
             let report = self.pass(view.take(), Reread::Unsettled)?;
-            let took = self.clock.monotonic().saturating_sub(began_at);
+            let took = self.clock.monotonic().since(began_at);
             if report.differences == 0 || took > last_took / 2 {
                 break;
             }
@@ -265,7 +265,7 @@ impl<'a> RunningImport<'a> {
 
     /// Copies until a pass finds no difference. `docker stack rm` returns while its containers still run.
     fn copy_rest(&mut self) -> ImportResult<()> {
-        let deadline = self.clock.monotonic().saturating_add(self.args.stop_timeout);
+        let deadline = self.clock.monotonic() + self.args.stop_timeout;
         let mut reread = if self.args.read_all {
             Reread::All
         } else {
@@ -302,7 +302,7 @@ impl<'a> RunningImport<'a> {
         self.target.sync()
     }
 
-    fn wait_for_writers(&self, deadline: Duration) -> ImportResult<()> {
+    fn wait_for_writers(&self, deadline: Moment) -> ImportResult<()> {
         let (tree, mut said) = (self.source.open()?, None);
         let copies = &self.record.copies;
         loop {

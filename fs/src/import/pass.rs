@@ -186,7 +186,11 @@ impl<'a> CopyPass<'a> {
             self.copy_batch(batch)?;
             if !rest.is_empty() && self.clock.monotonic() > said_at + PROGRESS_INTERVAL {
                 said_at = self.clock.monotonic();
-                let progress = progress_text(total_bytes - bytes_of(rest), total_bytes, said_at - started_at);
+                let progress = progress_text(
+                    total_bytes - bytes_of(rest),
+                    total_bytes,
+                    said_at.since(started_at),
+                );
                 say(&format!(
                     "    {} of {} files, {progress}",
                     jobs.len() - rest.len(),

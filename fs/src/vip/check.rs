@@ -15,7 +15,7 @@ use bramble_data_dir::memory_dir::{RUN_DIR, create_run_dir};
 use bramble_status::host::runs_keepalived;
 use bramble_swarm::{DEFAULT_SOCKET, DockerError, DockerSocket, is_service_stopped};
 use clap::Args;
-use raftstore::clock::{Clock, SystemClock};
+use raftstore::clock::{Clock, Moment, SystemClock};
 use raftstore::disk::RealDisk;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -209,9 +209,9 @@ impl StateFile {
         let written = read
             .ok()
             .and_then(|_| text.trim().parse().ok())
-            .map(Duration::from_secs);
+            .map(|written_s| Moment::START + Duration::from_secs(written_s));
         let now = SystemClock.monotonic();
-        written.is_some_and(|written| written <= now && now - written < WRITE_EVERY)
+        written.is_some_and(|written| written <= now && now.since(written) < WRITE_EVERY)
     }
 }
 
@@ -221,7 +221,7 @@ pub(crate) fn probe_write(mount: &Path, name: &str) -> CommandResult {
     write_to(mount, name).map_err(|error| anyhow!("{}: {error}", mount.display()))?;
     let state = std::io::stdin().as_fd().try_clone_to_owned();
     let mut state = std::fs::File::from(state?);
-    let now = format!("{:<20}\n", SystemClock.monotonic().as_secs());
+    let now = format!("{:<20}\n", SystemClock.monotonic().since_start().as_secs());
     state.rewind()?;
     Ok(state.write_all(now.as_bytes())?)
 }
@@ -245,7 +245,7 @@ fn write_time(root: &OwnedFd, name: &str) -> rustix::io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let path = format!("{}/vip-{name}", tree::DIR);
     let file = rustix::fs::openat(root, path, flags, Mode::from_raw_mode(0o600))?;
-    let now = format!("{:<20}\n", SystemClock.monotonic().as_secs());
+    let now = format!("{:<20}\n", SystemClock.monotonic().since_start().as_secs());
     rustix::io::pwrite(&file, now.as_bytes(), 0)?;
     rustix::fs::fdatasync(&file)
 }

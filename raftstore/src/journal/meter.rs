@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::clock::Clock;
+use crate::clock::{Clock, Moment};
 use crate::disk::DiskFile;
 use crate::latency::LatencyCounter;
 
@@ -68,7 +68,7 @@ impl Meter {
     }
 
     fn start_timer<'a>(&self, since: &'a AtomicU64) -> WaitTimer<'a> {
-        let now = u64::try_from(self.clock.monotonic().as_nanos()).unwrap_or(u64::MAX);
+        let now = u64::try_from(self.clock.monotonic().since_start().as_nanos()).unwrap_or(u64::MAX);
         since.store(now.saturating_add(1), Ordering::Relaxed);
         WaitTimer(since)
     }
@@ -86,7 +86,7 @@ impl Meter {
     fn time_since(&self, since: &AtomicU64) -> Duration {
         match since.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
-            since => (self.clock.monotonic()).saturating_sub(Duration::from_nanos(since - 1)),
+            since => (self.clock.monotonic()).since(Moment::START + Duration::from_nanos(since - 1)),
         }
     }
 
@@ -108,7 +108,7 @@ impl Meter {
     pub(super) fn timed_sync(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let start = self.clock.monotonic();
         let result = self.sync(sync);
-        let took = self.clock.monotonic().saturating_sub(start);
+        let took = self.clock.monotonic().since(start);
         self.sync_times.add(took);
         let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX).max(1);
         let old = self.sync_ns.load(Ordering::Relaxed);

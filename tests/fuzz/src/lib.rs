@@ -61,7 +61,8 @@ pub fn run(name: &str, samples: &[Vec<u8>], decode: &(dyn Fn(&[u8]) -> bool + Sy
             .map(|text| text.parse::<u64>().expect(variable))
     };
     let time = number("BRAMBLE_FUZZ_S").map(Duration::from_secs);
-    let seed = number("BRAMBLE_TEST_SEED").unwrap_or_else(|| time.map_or(1, |_| rand::random()));
+    let seed = number("BRAMBLE_TEST_SEED")
+        .unwrap_or_else(|| time.map_or(1, |_| rand::make_rng::<SmallRng>().random()));
     // Panics and stack overflows both print the name of their thread.
     let name = format!("{name}, BRAMBLE_TEST_SEED={seed}");
     let thread = std::thread::Builder::new()

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bramble_base::task;
 use bramble_cluster::client::wire::WireError;
+use raftstore::clock::Moment;
 
 use super::results::{BackupRun, RunClaim};
 use super::service::BackupService;
@@ -38,8 +39,8 @@ pub struct BackupScheduler {
     service: Arc<BackupService>,
     host: Box<dyn BackupHost>,
     store: PathBuf,
-    /// The claim of a run on which no live node works, and since when that is so, on the monotonic clock.
-    vacant: Option<(RunClaim, Duration)>,
+    /// The claim of a run on which no live node works, and since when that is so.
+    vacant: Option<(RunClaim, Moment)>,
 }
 
 impl BackupScheduler {
@@ -102,7 +103,7 @@ impl BackupScheduler {
             .filter(|(claim, _)| *claim == seen)
             .map_or(now, |(_, since)| since);
         self.vacant = Some((seen, since));
-        let waited = now.saturating_sub(since);
+        let waited = now.since(since);
 
         let has_failed = |node: &String| run.failures.iter().any(|(failed, _)| failed == node);
         if has_failed(&service.node) {

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use bramble_backend::lease::{
     GrantCount, HolderStatus, KeptLease, LINK_MESSAGES_MAX, Lease, LeaseHolder, LeaseKey, LeaseLink,
@@ -11,6 +10,7 @@ use bramble_backend::lease::{
 use bramble_base::timing::LEASE_REPORT_TIMEOUT;
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use raftstore::clock::Moment;
 use raftstore::meta::{MetaStore, SessionId};
 use tokio::sync::{mpsc, watch};
 
@@ -71,7 +71,7 @@ impl LeaseHolder for NoLeases {
     fn refused(&self, _: Vec<LeaseKey>) {}
     fn granted(&self, _: u64, _: u64) {}
     fn recalled(&self, _: Vec<KeptLease>) {}
-    fn valid_until(&self, _: SessionId, _: Duration) {}
+    fn valid_until(&self, _: SessionId, _: Moment) {}
     fn session_over(&self, _: SessionId) {}
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bramble_proto::{GuardFilesRequest, WrittenFilesRequest};
 use parking_lot::Mutex;
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 use raftstore::meta::{Ino, NodeId};
 
 use super::ClusterParts;
@@ -27,11 +27,11 @@ pub struct OpenRecord {
 #[derive(Default)]
 struct RecordedOpens {
     /// When each file was last used in that way. The newer generation comes first.
-    generations: [HashMap<Ino, Duration>; 2],
+    generations: [HashMap<Ino, Moment>; 2],
     /// No use after this moment is missing.
-    complete_since: Duration,
+    complete_since: Moment,
     /// The files that nodes had open for writing when they returned, and the end of that guard.
-    guards: BTreeMap<NodeId, (HashSet<Ino>, Duration)>,
+    guards: BTreeMap<NodeId, (HashSet<Ino>, Moment)>,
 }
 
 impl OpenRecord {
@@ -51,7 +51,7 @@ impl OpenRecord {
         let [newer, older] = &mut state.generations;
         if newer.len() >= GENERATION_FILES_MAX {
             let forgotten = older.drain().map(|(_, at)| at);
-            state.complete_since = forgotten.fold(state.complete_since, Duration::max);
+            state.complete_since = forgotten.fold(state.complete_since, Moment::max);
             std::mem::swap(newer, older);
         }
         newer.insert(ino, now);
@@ -73,7 +73,7 @@ impl OpenRecord {
     pub(super) fn guard(&self, request: GuardFilesRequest) -> bool {
         let (state, now) = (&mut *self.state.lock(), self.clock.monotonic());
         // The writer's clock may run a tenth too slow, and this one a tenth too fast.
-        let since = now.saturating_sub(Duration::from_millis(request.absent_ms).saturating_mul(5) / 4);
+        let since = now.minus(Duration::from_millis(request.absent_ms).saturating_mul(5) / 4);
         let is_recent = |ino: &Ino| {
             state
                 .generations

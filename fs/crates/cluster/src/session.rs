@@ -14,7 +14,7 @@ use bramble_base::timing::{
 use bramble_proto::{KeepAliveRequest, NodeStats};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 use raftstore::kv::KvError;
 use raftstore::meta::{MetaError, MetaStore, NodeId, Op, Proposal, Reply, SessionId};
 use tokio::sync::{Notify, watch};
@@ -89,7 +89,7 @@ pub struct SessionKeeper {
     view: watch::Sender<Arc<ClusterView>>,
     validity: watch::Sender<Option<Validity>>,
     /// Until when an earlier daemon could use its leases.
-    inherited_validity: Duration,
+    inherited_validity: Moment,
     pace: Arc<PaceMeter>,
     holder: OnceLock<Arc<LeaseHolderSlot>>,
     /// At the last keep-alive, another node waited for a lease, and this node was far behind the log.
@@ -109,7 +109,7 @@ pub struct SessionKeeper {
 
 /// The session that a leader last confirmed, and the moment until which its leases are valid, on this node's
 /// monotonic clock.
-pub type Validity = (SessionId, Duration);
+pub type Validity = (SessionId, Moment);
 
 impl SessionKeeper {
     /// For a node that listens on `listen`; [`SessionKeeper::run`] opens the session.
@@ -196,7 +196,7 @@ impl SessionKeeper {
             .validity
             .borrow()
             .map_or(self.inherited_validity, |(_, until)| until);
-        (self.clock.monotonic() + LEASE_VALIDITY).saturating_sub(until)
+        (self.clock.monotonic() + LEASE_VALIDITY).since(until)
     }
 
     /// Waits until `session` may have resumed or ended.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bramble_base::timing::SESSION_TIMEOUT;
 use bramble_chunk::store::DeviceRoom;
 use bramble_proto::{NodeReport, NodeStats};
+use raftstore::clock::Moment;
 use raftstore::meta::NodeId;
 
 use super::pace::PaceVerdict;
@@ -20,17 +21,17 @@ pub struct ClusterView {
     /// One report for each member.
     pub nodes: Vec<NodeReport>,
     pub pace: PaceVerdict,
-    /// When they arrived, on this node's monotonic clock; `None` before the first answer.
-    pub at: Option<Duration>,
+    /// When they arrived; `None` before the first answer.
+    pub at: Option<Moment>,
     /// Since when the reports say that the leader has never heard from a node.
-    unheard_since: BTreeMap<NodeId, Duration>,
+    unheard_since: BTreeMap<NodeId, Moment>,
     /// The last statistics of the nodes that have not reported to a new leader yet.
     earlier_stats: BTreeMap<NodeId, NodeStats>,
 }
 
 impl ClusterView {
     /// The view after new reports.
-    pub(super) fn updated(&self, mut nodes: Vec<NodeReport>, now: Duration) -> Self {
+    pub(super) fn updated(&self, mut nodes: Vec<NodeReport>, now: Moment) -> Self {
         let (mut unheard_since, mut earlier_stats) = (BTreeMap::new(), BTreeMap::new());
         // After an outage, the other nodes need their time to reach the leader again.
         let is_recent = self.at.is_some_and(|at| now < at + SESSION_TIMEOUT);
@@ -68,8 +69,8 @@ impl ClusterView {
     }
 
     /// The time since the node's last known keep-alive; `None` if the leader has had none.
-    pub(super) fn age_of(&self, node: NodeId, now: Duration) -> Option<Duration> {
-        Some(Duration::from_millis(self.report_of(node)?.silent_ms?) + now.saturating_sub(self.at?))
+    pub(super) fn age_of(&self, node: NodeId, now: Moment) -> Option<Duration> {
+        Some(Duration::from_millis(self.report_of(node)?.silent_ms?) + now.since(self.at?))
     }
 
     /// `room_of` judges the statistics of a node that answers.
@@ -100,13 +101,18 @@ impl ClusterView {
     /// For how long the leader had not heard from the node when it sent the report.
     #[must_use]
     pub fn silence(&self, node: &NodeReport) -> Option<Duration> {
-        let unheard = || self.at?.checked_sub(*self.unheard_since.get(&node.node_id)?);
+        let unheard = || {
+            let (at, since) = (self.at?, *self.unheard_since.get(&node.node_id)?);
+            (at >= since).then(|| at.since(since))
+        };
         node.silent_ms.map(Duration::from_millis).or_else(unheard)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use raftstore::testing::at_s;
+
     use super::*;
 
     #[test]
@@ -118,7 +124,7 @@ mod tests {
                 ..NodeReport::default()
             };
             let view = (0..=seconds).fold(ClusterView::default(), |view, second| {
-                view.updated(vec![report.clone()], Duration::from_secs(second))
+                view.updated(vec![report.clone()], at_s(second))
             });
             view.device_of(0, |_| unreachable!())
         };

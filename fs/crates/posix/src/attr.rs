@@ -22,7 +22,7 @@ impl Vfs {
         if change.size.is_some_and(|size| size > FILE_BYTES_MAX) {
             return Err(Refusal::TooLarge.into());
         }
-        let fence = self.fence_now();
+        let session = self.call_session();
         // A later write-back would replace the time. During a truncation, the kernel holds write-backs up.
         if change.mtime.is_some() && change.size.is_none() {
             self.collect_changed_pages(ino).await;
@@ -42,7 +42,7 @@ impl Vfs {
             cut_bytes = change.size.map_or(0, |size| cut_bytes_max(&inode, size));
         }
         let inode = self
-            .submit_fenced_for_inode(fence, Op::SetAttr { ino, change })
+            .submit_in_for_inode(session, Op::SetAttr { ino, change })
             .await?;
         self.removals.note_truncation(ino, cut_bytes);
         self.repay_truncation(ino, earlier_size, cut_bytes);

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bramble_backend::{ClusterSpace, SyncWhat};
 use parking_lot::Mutex;
+use raftstore::clock::Moment;
 use raftstore::meta::{Ino, NAME_BYTES_MAX, NO_PROJECT, Project, Refusal, Source};
 
 use super::removals::RemovalWait;
@@ -50,7 +51,7 @@ const INODES_TOTAL: u64 = i32::MAX as u64;
 /// What this node knows of the cluster's space.
 #[derive(Clone, Copy, Default)]
 pub(super) struct SpaceAccount {
-    measured_at: Option<Duration>,
+    measured_at: Option<Moment>,
     devices: ClusterSpace,
     reserved_bytes: u64,
     /// As `reserved_bytes`, with the files of unfinished copies and of removed volumes.
@@ -296,9 +297,7 @@ impl Vfs {
 
     fn admits_at_once(&self, fits: impl Fn(&mut SpaceAccount) -> bool) -> bool {
         let (now, mut space) = (self.clock.monotonic(), self.space.lock());
-        space
-            .measured_at
-            .is_some_and(|at| now.saturating_sub(at) < SPACE_AGE_MAX)
+        space.measured_at.is_some_and(|at| now.since(at) < SPACE_AGE_MAX)
             && !self.backend.refuses_chunks()
             && fits(&mut space)
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bramble_base::task;
 use parking_lot::Mutex;
+use raftstore::clock::Moment;
 use raftstore::meta::{Ino, LockKind};
 use tokio::sync::Notify;
 
@@ -91,7 +92,7 @@ impl Vfs {
     /// Publishes the locks that `scan` finds in the kernel, and compares them with those of other nodes. Never returns.
     pub async fn watch_directory_locks<F: Future<Output = Vec<DirectoryLock>>>(&self, scan: impl Fn() -> F) {
         let state = &self.directory_locks;
-        let (mut scanned, mut scanned_at, mut held) = (BTreeMap::new(), Duration::ZERO, BTreeSet::new());
+        let (mut scanned, mut scanned_at, mut held) = (BTreeMap::new(), Moment::START, BTreeSet::new());
         loop {
             let lasting = state.next_round().await;
             let now = self.clock.monotonic();

@@ -32,9 +32,9 @@ impl Vfs {
     pub async fn link(&self, ino: Ino, parent: Ino, name: &[u8]) -> Result<Inode, FsError> {
         check_name_length(name)?;
         self.check_space(ENTRY_BYTES).await?;
-        let fence = self.fence_now();
+        let session = self.call_session();
         let name = name.to_vec().into();
-        self.submit_fenced_for_inode(fence, Op::Link { ino, parent, name })
+        self.submit_in_for_inode(session, Op::Link { ino, parent, name })
             .await
     }
 
@@ -63,7 +63,7 @@ impl Vfs {
     ) -> Result<(), FsError> {
         check_name_length(name)?;
         check_name_length(new_name)?;
-        let fence = self.fence_now();
+        let session = self.call_session();
         let op = Op::Rename {
             parent,
             name: name.to_vec().into(),
@@ -71,7 +71,7 @@ impl Vfs {
             new_name: new_name.to_vec().into(),
             mode,
         };
-        self.submit_fenced_for_nothing(fence, op).await?;
+        self.submit_in_for_nothing(session, op).await?;
         if new_parent != parent
             && let Ok(Some(moved)) = self.backend.reader().lookup(new_parent, new_name)
         {

@@ -249,14 +249,14 @@ impl Vfs {
         }
         self.drop_capability(&inode).await?;
         let ino = inode.ino;
-        let fence = self.fence_now();
+        let session = self.call_session();
         let change = AttrChange {
             size: Some(0),
             kill_suid_sgid: flags.kill_suid_sgid,
             ..AttrChange::default()
         };
         let op = Op::SetAttr { ino, change };
-        let truncated = self.submit_fenced_for_inode(fence, op).await?;
+        let truncated = self.submit_in_for_inode(session, op).await?;
         self.removals.note_truncation(ino, inode.allocated_bytes);
         self.repay_truncation(ino, inode.size, inode.size);
         Ok(truncated)

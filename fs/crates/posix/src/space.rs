@@ -38,7 +38,7 @@ impl Vfs {
         if len == 0 {
             return Err(Refusal::Invalid.into());
         }
-        let fence = self.fence_now();
+        let session = self.call_session();
         let _reservation = match what {
             Fallocate::PunchHole => None,
             _ => Some(self.reserve(self.hole_bytes(ino, offset, len).await?).await?),
@@ -49,7 +49,7 @@ impl Vfs {
             offset,
             len,
         };
-        let inode = self.submit_fenced_for_inode(fence, op).await?;
+        let inode = self.submit_in_for_inode(session, op).await?;
         self.drop_privileges(&inode, caller).await
     }
 
@@ -125,7 +125,7 @@ impl Vfs {
         if source_ino == target_ino && source_offset.abs_diff(target_offset) < len {
             return Err(Refusal::Invalid.into());
         }
-        let fence = self.fence_now();
+        let session = self.call_session();
         self.refresh(ReadSet::whole(&[source_ino])).await?;
         let original = present(&self.backend.reader(), source_ino)?;
         // `cp` asks for a huge length, and then once more at the end of the file.
@@ -143,7 +143,7 @@ impl Vfs {
                 may_lock_page: false,
                 kill_suid_sgid: !caller.is_root(),
             };
-            return Ok(self.write_bytes(fence, request).await?.len as u64);
+            return Ok(self.write_bytes(session, request).await?.len as u64);
         }
         let mut done = 0;
         while done < len {
@@ -163,7 +163,7 @@ impl Vfs {
                     .min(start + step);
                 let shared = self.allocated_in(source_ino, start..end).await?;
                 let _reservation = self.reserve(shared.unwritten).await?;
-                self.submit_fenced(fence, op, Bytes::new()).await
+                self.submit_in(session, op, Bytes::new()).await
             };
             match copy.await {
                 Ok(Reply::Copied { len: copied, inode }) => {

@@ -13,7 +13,7 @@ use bramble_backend::{
 use bramble_base::timing::LOCK_POLL_INTERVAL;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 use raftstore::meta::{
     CHUNK_BYTES_MAX, Event, Ino, Inode, MetaError, NAME_BYTES_MAX, Observer, Op, ROOT_INO, Reader, Refusal,
     Reply, SessionId,
@@ -48,9 +48,9 @@ const ROOT_WAIT: Duration = Duration::from_millis(500);
 /// The session in which a call began. Its changes must not be made under a later session: while this node was
 /// cut off, other nodes may have changed the same files. `None` if no session was open then.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Fence(Option<SessionId>);
+pub(super) struct CallSession(Option<SessionId>);
 
-impl Fence {
+impl CallSession {
     /// Returns [`FsError::SessionLost`] if the change failed because this session has ended.
     fn explain(self, answer: Result<Reply, BackendError>) -> Result<Reply, FsError> {
         match answer {
@@ -144,7 +144,7 @@ pub struct Vfs {
     pub(super) walks: PathWalks,
     pub(super) memory_files: MemoryFiles,
     /// Until then, the kernel may not cache attributes of directories: see [`Vfs::answer_lookup`].
-    pub(super) uncached_until: Mutex<Duration>,
+    pub(super) uncached_until: Mutex<Moment>,
     pub(super) space: Mutex<SpaceAccount>,
     pub(super) truncated_files: TruncatedFiles,
     pub(super) removals: Removals,
@@ -424,45 +424,54 @@ impl Vfs {
     }
 
     /// For a change that begins now.
-    pub(super) fn fence_now(&self) -> Fence {
+    pub(super) fn call_session(&self) -> CallSession {
         let session = self.backend.session();
-        Fence((session > self.locks.last_ended_session()).then_some(session))
+        CallSession((session > self.locks.last_ended_session()).then_some(session))
     }
 
     /// Submits a change under the session in which its call began.
-    pub(super) async fn submit_fenced(&self, fence: Fence, op: Op, payload: Bytes) -> Result<Reply, FsError> {
-        fence.explain(self.backend.submit_within(fence.0, op, payload).await)
-    }
-
-    /// As [`Vfs::submit_fenced`], for bytes of the kernel's page cache.
-    pub(super) async fn submit_pages(
+    pub(super) async fn submit_in(
         &self,
-        pages: PageWrite,
-        fence: Fence,
+        session: CallSession,
         op: Op,
         payload: Bytes,
     ) -> Result<Reply, FsError> {
-        fence.explain(self.backend.write_back(pages, fence.0, op, payload).await)
+        session.explain(self.backend.submit_within(session.0, op, payload).await)
     }
 
-    /// As [`Vfs::submit_fenced`], for an op without a payload that returns an inode. Truncating and
+    /// As [`Vfs::submit_in`], for bytes of the kernel's page cache.
+    pub(super) async fn submit_pages(
+        &self,
+        pages: PageWrite,
+        session: CallSession,
+        op: Op,
+        payload: Bytes,
+    ) -> Result<Reply, FsError> {
+        session.explain(self.backend.write_back(pages, session.0, op, payload).await)
+    }
+
+    /// As [`Vfs::submit_in`], for an op without a payload that returns an inode. Truncating and
     /// allocating take several steps if the file has very many extents.
-    pub(super) async fn submit_fenced_for_inode(&self, fence: Fence, mut op: Op) -> Result<Inode, FsError> {
+    pub(super) async fn submit_in_for_inode(
+        &self,
+        session: CallSession,
+        mut op: Op,
+    ) -> Result<Inode, FsError> {
         loop {
             let began = self.clock.monotonic();
-            match self.submit_fenced(fence, op.clone(), Bytes::new()).await? {
+            match self.submit_in(session, op.clone(), Bytes::new()).await? {
                 Reply::Partial { reached } => op = remaining_op(op, reached),
                 reply => return self.inode_of(reply),
             }
             // A node does nothing else while it applies a step. Without a pause, a node that is slower than
             // this one falls behind by many steps, and fsync calls there wait for all of them.
-            tokio::time::sleep(self.clock.monotonic().saturating_sub(began)).await;
+            tokio::time::sleep(self.clock.monotonic().since(began)).await;
         }
     }
 
     /// Submits an op without a payload, for a call that begins now.
     pub(super) async fn submit(&self, op: Op) -> Result<Reply, FsError> {
-        self.submit_fenced(self.fence_now(), op, Bytes::new()).await
+        self.submit_in(self.call_session(), op, Bytes::new()).await
     }
 
     /// Submits an op that returns an inode.
@@ -482,12 +491,12 @@ impl Vfs {
 
     /// Submits an op that returns nothing.
     pub(super) async fn submit_for_nothing(&self, op: Op) -> Result<(), FsError> {
-        self.submit_fenced_for_nothing(self.fence_now(), op).await
+        self.submit_in_for_nothing(self.call_session(), op).await
     }
 
     /// As [`Vfs::submit_for_nothing`], for a call that began earlier.
-    pub(super) async fn submit_fenced_for_nothing(&self, fence: Fence, op: Op) -> Result<(), FsError> {
-        match self.submit_fenced(fence, op, Bytes::new()).await? {
+    pub(super) async fn submit_in_for_nothing(&self, session: CallSession, op: Op) -> Result<(), FsError> {
+        match self.submit_in(session, op, Bytes::new()).await? {
             Reply::Done => Ok(()),
             other => Err(FsError::unexpected(&other)),
         }

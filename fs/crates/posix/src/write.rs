@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use raftstore::meta::{Data, FILE_BYTES_MAX, Ino, Inode, Op, Refusal, Reply, WriteAt};
 
-use super::vfs::{Fence, present};
+use super::vfs::{CallSession, present};
 use super::{FsError, Vfs, WriteRequest, Written};
 
 impl Vfs {
@@ -16,9 +16,9 @@ impl Vfs {
 
     /// As [`Vfs::write`]. Drops `turn` once the bytes are applied, so that the wait for the kernel delays no other write.
     pub async fn write_holding(&self, request: WriteRequest, turn: impl Send) -> Result<Written, FsError> {
-        let fence = self.fence_now();
+        let session = self.call_session();
         if request.from_mapping {
-            return self.write_back(fence, request).await;
+            return self.write_back(session, request).await;
         }
         let (ino, is_cached, may_lock_page) = (request.ino, request.is_cached, request.may_lock_page);
         if is_cached {
@@ -30,7 +30,7 @@ impl Vfs {
             let len = u32::try_from(stale.end - stale.start).unwrap_or(u32::MAX);
             guard.keep_old(&stale, &self.read(ino, stale.start, len).await?);
         }
-        let written = self.write_bytes(fence, request).await;
+        let written = self.write_bytes(session, request).await;
         drop(turn);
         // Until now, a reader could fetch the old bytes: `fuse_direct_io` locks no page, and `fuse_fill_write_pages`
         // unlocks each complete one. A cached write has put its bytes into all pages that the kernel had before, and
@@ -48,7 +48,7 @@ impl Vfs {
     }
 
     /// Writes back mapped pages, without the bytes that a `write` has replaced since the kernel read them.
-    async fn write_back(&self, fence: Fence, mut request: WriteRequest) -> Result<Written, FsError> {
+    async fn write_back(&self, session: CallSession, mut request: WriteRequest) -> Result<Written, FsError> {
         self.clamp_to_size(&mut request).await?;
         let parts = self
             .mapped_pages
@@ -59,7 +59,7 @@ impl Vfs {
                 data: request.data.slice(part),
                 ..request.clone()
             };
-            self.write_bytes(fence, part).await?;
+            self.write_bytes(session, part).await?;
         }
         Ok(Written {
             len: request.data.len(),
@@ -67,7 +67,11 @@ impl Vfs {
         })
     }
 
-    pub(super) async fn write_bytes(&self, fence: Fence, request: WriteRequest) -> Result<Written, FsError> {
+    pub(super) async fn write_bytes(
+        &self,
+        session: CallSession,
+        request: WriteRequest,
+    ) -> Result<Written, FsError> {
         let nothing = Written {
             len: 0,
             offset: request.offset,
@@ -88,9 +92,9 @@ impl Vfs {
         let (ino, kernels_end) = (request.ino, request.offset);
         let appends = request.append;
         let (written, inode) = if request.data.len() <= self.limits.inline_bytes_max {
-            self.write_inline(fence, request).await?
+            self.write_inline(session, request).await?
         } else {
-            self.write_pieces(fence, request).await?
+            self.write_pieces(session, request).await?
         };
         if appends && written.offset != kernels_end {
             // The kernel had an old size, so it has changed its cache in the wrong place.
@@ -102,7 +106,11 @@ impl Vfs {
         Ok(written)
     }
 
-    async fn write_inline(&self, fence: Fence, request: WriteRequest) -> Result<(Written, Inode), FsError> {
+    async fn write_inline(
+        &self,
+        session: CallSession,
+        request: WriteRequest,
+    ) -> Result<(Written, Inode), FsError> {
         let at = place(&request);
         let len = request.data.len();
         let op = Op::Write {
@@ -114,20 +122,24 @@ impl Vfs {
         // During the call, the kernel may keep a page locked. But it must drop it before this node can
         // return the lease that another node may want.
         let reply = if request.from_mapping {
-            self.submit_pages(PageWrite::Mapping, fence, op, request.data)
+            self.submit_pages(PageWrite::Mapping, session, op, request.data)
                 .await?
         } else if request.is_cached {
-            self.submit_pages(PageWrite::Call, fence, op, request.data)
+            self.submit_pages(PageWrite::Call, session, op, request.data)
                 .await?
         } else {
-            self.submit_fenced(fence, op, request.data).await?
+            self.submit_in(session, op, request.data).await?
         };
         let (offset, inode) = written(reply)?;
         Ok((Written { len, offset }, inode))
     }
 
     /// Stores the pieces concurrently, but places them in order. If one fails, the earlier ones count.
-    async fn write_pieces(&self, fence: Fence, request: WriteRequest) -> Result<(Written, Inode), FsError> {
+    async fn write_pieces(
+        &self,
+        session: CallSession,
+        request: WriteRequest,
+    ) -> Result<(Written, Inode), FsError> {
         let mut stores = Vec::new();
         for piece in cut(&request.data, self.limits.piece_bytes_max) {
             stores.push(self.store(piece));
@@ -152,7 +164,7 @@ impl Vfs {
                         },
                         kill_suid_sgid: request.kill_suid_sgid,
                     };
-                    let reply = self.submit_fenced(fence, op, Bytes::new()).await;
+                    let reply = self.submit_in(session, op, Bytes::new()).await;
                     drop(guard);
                     reply
                         .and_then(written)

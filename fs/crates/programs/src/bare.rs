@@ -1,10 +1,10 @@
 //! Restarts the containers that have started while nothing was mounted. They have the bare mount point, and no dead copy.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use bramble_base::mount::mount_point::MOUNT_TYPE;
 use bramble_base::mount::mount_table;
+use raftstore::clock::Moment;
 
 use crate::owner::Supervised;
 use crate::processes::{self, SeenProcess, read_text};
@@ -18,7 +18,7 @@ fn has_tree(process: &SeenProcess) -> bool {
 impl Sweep<'_> {
     /// Only the runtime knows whether a container should have the tree, so a new start decides that. Returns the names of
     /// the jobs that stay without it, or `None` if a runtime does not answer.
-    pub(crate) async fn end_bare_containers(&self, mounted_at: Duration) -> Option<BTreeSet<String>> {
+    pub(crate) async fn end_bare_containers(&self, mounted_at: Moment) -> Option<BTreeSet<String>> {
         let (table, mut jobs) = (mount_table::read_own().ok()?, BTreeSet::new());
         for runtime in self.rescue.running_runtimes() {
             let mut users = briefly(runtime.list_containers()).await?.ok()?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bramble_base::mount::mount_point::MOUNT_TYPE;
 use bramble_base::mount::mount_table::{self, MountEntry};
+use raftstore::clock::Moment;
 use rustix::fs::{AtFlags, CWD, OFlags, StatxFlags, makedev};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -38,9 +39,10 @@ impl ProcessKey {
         ProcessStat::read(self.id).filter(|stat| stat.key == self)
     }
 
-    /// The time since the boot.
-    pub(crate) fn started_at(self) -> Duration {
-        Duration::from_millis(self.start_ticks * 1000 / rustix::param::clock_ticks_per_second())
+    /// The kernel counts from the boot, as the monotonic clock does.
+    pub(crate) fn started_at(self) -> Moment {
+        Moment::START
+            + Duration::from_millis(self.start_ticks * 1000 / rustix::param::clock_ticks_per_second())
     }
 
     /// A descriptor for signals, which can reach no other process.

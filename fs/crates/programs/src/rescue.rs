@@ -154,7 +154,9 @@ impl ProgramRescue {
     /// Notes the last state of the mount for the next daemon.
     pub fn note_end(&self, locked_inodes: BTreeSet<u64>, is_fenced: bool) {
         if is_fenced {
-            self.change_record(|record| record.fenced_s = Some(self.settings.clock.monotonic().as_secs()));
+            self.change_record(|record| {
+                record.fenced_s = Some(self.settings.clock.monotonic().since_start().as_secs())
+            });
         }
         self.note_served(locked_inodes);
     }

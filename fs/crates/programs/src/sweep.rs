@@ -8,6 +8,7 @@ use std::time::Duration;
 use bramble_swarm::{ContainerDetails, TaskVerdict};
 use futures::future::join_all;
 use parking_lot::Mutex;
+use raftstore::clock::Moment;
 
 use crate::copies::{DeadCopy, dead_copies};
 use crate::ending::{EndingRules, is_protected};
@@ -31,12 +32,12 @@ const SHORT_ID_CHARS: usize = 12;
 #[derive(Default)]
 pub(crate) struct SweepMemory {
     /// When Swarm was first asked about the task of a container.
-    asked_at: BTreeMap<String, Duration>,
+    asked_at: BTreeMap<String, Moment>,
     /// When the machine's own mounts were replaced. A container that has started later gains nothing from a restart.
-    machine_repaired_at: Option<Duration>,
+    machine_repaired_at: Option<Moment>,
     logged_refusals: BTreeSet<String>,
     /// The time of a new mount, until no container from before it has the bare mount point.
-    pub(crate) mounted_at: Option<Duration>,
+    pub(crate) mounted_at: Option<Moment>,
 }
 
 pub(crate) struct Sweep<'a> {

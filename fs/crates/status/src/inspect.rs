@@ -78,7 +78,7 @@ pub trait DaemonState: Send + Sync + 'static {
 
     /// For [`Status::volume_warnings`].
     fn volume_warnings(&self) -> Vec<String>;
-    /// The time of the last fence, on the monotonic clock.
+    /// The time of the last fence.
     fn fenced_s(&self) -> Option<u64>;
 }
 
@@ -275,7 +275,7 @@ impl Inspector {
     pub fn vitals(&self) -> NodeVitals {
         let parts = &self.parts;
         let (times, wear) = parts.wear.record(|| DaemonCounters {
-            now_s: parts.clock.monotonic().as_secs(),
+            now_s: parts.clock.monotonic().since_start().as_secs(),
             wall_s: parts.clock.wall().sec,
             space: self.device_space(),
             written_bytes: process::written_bytes(&parts.journal, parts.chunks.store()),
@@ -286,7 +286,7 @@ impl Inspector {
             },
         });
         let (stored, spare_bytes) = (parts.chunks.store().stats(), parts.chunks.store().spare_bytes());
-        let now_s = parts.clock.monotonic().as_secs();
+        let now_s = parts.clock.monotonic().since_start().as_secs();
         let chunks_full_in_s = self.growth.lock().forecast(now_s, stored.live_bytes, spare_bytes);
         let sync_time = parts.journal.stats().sync_latency.max(parts.journal.waited());
         let covering_mount =
@@ -373,9 +373,7 @@ impl Inspector {
         let voters: Vec<NodeId> = membership.voter_ids().collect();
         let learners: Vec<NodeId> = membership.non_write_voter_ids().collect();
         let view = parts.session.view().borrow().clone();
-        let age_ms = view
-            .at
-            .map(|at| parts.clock.monotonic().saturating_sub(at).as_millis());
+        let age_ms = view.at.map(|at| parts.clock.monotonic().since(at).as_millis());
         let newest = view
             .nodes
             .iter()
@@ -431,7 +429,7 @@ impl Inspector {
         });
         let mut nodes: Vec<MemberStatus> = own.map(member).collect();
         copies::apply_reports(&mut nodes);
-        let now_s = parts.clock.monotonic().as_secs();
+        let now_s = parts.clock.monotonic().since_start().as_secs();
         self.samples.lock().update(&mut nodes, now_s);
         let synced = parts
             .chunks

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 use std::io::Read as _;
-use std::time::Duration;
 
 use bramble_chunk::store::ChunkStore;
 use parking_lot::Mutex;
+use raftstore::clock::Moment;
 use raftstore::journal::Journal;
 use raftstore::kv;
 
@@ -42,11 +42,11 @@ const SAMPLES: usize = 11;
 
 /// The recent write rate: the average over the last ten intervals between samples.
 #[derive(Debug, Default)]
-pub struct WriteRate(Mutex<VecDeque<(Duration, u64)>>);
+pub struct WriteRate(Mutex<VecDeque<(Moment, u64)>>);
 
 impl WriteRate {
-    /// Records how many bytes have been written in total by `now`, on the monotonic clock.
-    pub fn sample(&self, now: Duration, written_bytes: u64) {
+    /// Records how many bytes have been written in total by `now`.
+    pub fn sample(&self, now: Moment, written_bytes: u64) {
         let mut samples = self.0.lock();
         if samples.len() == SAMPLES {
             samples.pop_front();
@@ -61,7 +61,7 @@ impl WriteRate {
         let (Some((from, before)), Some((to, after))) = (samples.front(), samples.back()) else {
             return 0;
         };
-        let time = to.saturating_sub(*from).as_secs_f64();
+        let time = to.since(*from).as_secs_f64();
         if time > 0.0 {
             (after.saturating_sub(*before) as f64 / time) as u64
         } else {
@@ -79,6 +79,8 @@ pub fn written_bytes(journal: &Journal, chunks: &ChunkStore) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use raftstore::testing::at_s;
+
     use super::*;
 
     #[test]
@@ -88,7 +90,7 @@ mod tests {
         let mut written = 0;
         for second in 0..30 {
             written += if second < 15 { 1_000_000 } else { 500 };
-            rate.sample(Duration::from_secs(second), written);
+            rate.sample(at_s(second), written);
         }
         assert_eq!(rate.bytes_per_s(), 500);
     }

@@ -16,7 +16,7 @@ use bramble_base::task;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::blocking;
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 use raftstore::meta::{
     ChunkId, Dirent, Event, Ino, MetaError, Observer, Op, ProjectId, Reader, Refusal, Reply, SessionId, Usage,
 };
@@ -76,7 +76,7 @@ impl WriteBehindShared {
         lock.unwrap_or_else(|| blocking::in_place(|| self.state.lock()))
     }
 
-    pub(super) fn now(&self) -> Duration {
+    pub(super) fn now(&self) -> Moment {
         self.clock.monotonic()
     }
 
@@ -465,9 +465,14 @@ impl WriteBehindShared {
 }
 
 /// The simulation checks each use of a lease.
-fn log_read(read_set: ReadSet<'_>, now: Duration, applied: u64) {
+fn log_read(read_set: ReadSet<'_>, now: Moment, applied: u64) {
     for ino in read_set.inodes() {
-        tracing::trace!(rule = "read", ino, now_us = now.as_micros(), applied);
+        tracing::trace!(
+            rule = "read",
+            ino,
+            now_us = now.since_start().as_micros(),
+            applied
+        );
     }
 }
 
@@ -561,7 +566,7 @@ impl LeasedBackend {
                 shared: Arc::clone(shared),
                 pinned,
             };
-            shared.forget_kernel_answers(key, Duration::MAX).await;
+            shared.forget_kernel_answers(key, Moment::NEVER).await;
         };
         futures::future::join_all(cached.into_iter().map(forget)).await;
     }
@@ -751,7 +756,7 @@ impl Backend for LeasedBackend {
         let Some((time, leases)) = permit else {
             return CachePermit::none();
         };
-        tracing::trace!(rule = "cached", until_us = (now + time).as_micros());
+        tracing::trace!(rule = "cached", until_us = (now + time).since_start().as_micros());
         let shared = Arc::clone(shared);
         let recorded = is_recorded.then_some(answer);
         let on_drop = move || {

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use raftstore::clock::Moment;
+
 use super::WriteBehindOptions;
 use super::pending::Pending;
 
@@ -18,14 +20,14 @@ const REFILL_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct EarlyCommits {
     /// Number of the last rename or link.
     pub(super) last_naming: u64,
-    next_at: Duration,
-    /// When the budget is whole again, on the monotonic clock.
-    refilled_at: Duration,
+    next_at: Moment,
+    /// When the budget is whole again.
+    refilled_at: Moment,
 }
 
 impl EarlyCommits {
     /// Whether an early commit must begin now. If so, it counts against the budget.
-    pub(super) fn begin(&mut self, now: Duration, pending: &Pending, options: &WriteBehindOptions) -> bool {
+    pub(super) fn begin(&mut self, now: Moment, pending: &Pending, options: &WriteBehindOptions) -> bool {
         let refilled_at = self.refilled_at.max(now) + REFILL_INTERVAL;
         let begins = now >= self.next_at
             && refilled_at <= now + REFILL_INTERVAL * options.early_commits_max

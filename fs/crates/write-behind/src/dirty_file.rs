@@ -3,10 +3,10 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bramble_backend::{ChunkGuard, Unflushed};
 use bytes::Bytes;
+use raftstore::clock::Moment;
 use raftstore::compression::{PROBE_BYTES, looks_random};
 use raftstore::meta::{FileState, Ino, Piece, ProjectId};
 
@@ -17,11 +17,11 @@ const RUN_BYTES_MAX: usize = 1 << 20;
 /// Removals join the bytes of one file into parts of at most this estimated memory.
 const JOINED_BYTES_MAX: usize = 256 << 10;
 
-/// Number of a change, and when it was made on the monotonic clock.
+/// Number of a change, and when it was made.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ChangeStamp {
     pub(super) number: u64,
-    pub(super) at: Duration,
+    pub(super) at: Moment,
 }
 
 /// Bytes of a file that are stored as chunks.
@@ -66,8 +66,8 @@ struct Part {
     layer: Layer,
     /// Number of the oldest change in this part.
     first: u64,
-    /// When that change was made, on the monotonic clock.
-    since: Duration,
+    /// When that change was made.
+    since: Moment,
     /// The file's attributes after the last write of this part.
     state: FileState,
     /// Number of the rename, link or removal that must not be committed without this part.
@@ -165,8 +165,8 @@ pub(super) struct DirtyFile {
     active: Layer,
     /// Number of the oldest change in `active`.
     first: u64,
-    /// When that change was made, on the monotonic clock.
-    since: Duration,
+    /// When that change was made.
+    since: Moment,
     /// Nobody can read the file once all changes up to this number are committed: it has lost its last name
     /// and is not open.
     unreadable_since: Option<u64>,
@@ -206,7 +206,7 @@ impl FileShare {
 }
 
 impl DirtyFile {
-    pub(super) fn new(now: Duration, project: ProjectId) -> Self {
+    pub(super) fn new(now: Moment, project: ProjectId) -> Self {
         Self {
             project,
             parts: VecDeque::new(),
@@ -226,7 +226,7 @@ impl DirtyFile {
     }
 
     /// When the oldest uncommitted change was made.
-    pub(super) fn oldest(&self) -> Duration {
+    pub(super) fn oldest(&self) -> Moment {
         self.parts.front().map_or(self.since, |part| part.since)
     }
 
@@ -236,7 +236,7 @@ impl DirtyFile {
     }
 
     /// When the oldest change was made that is neither being committed nor stored.
-    pub(super) fn waiting_since(&self) -> Option<Duration> {
+    pub(super) fn waiting_since(&self) -> Option<Moment> {
         let waiting = self.parts.iter().find(|part| part.is_waiting());
         let active = self.is_active().then_some(self.since);
         waiting.map(|part| part.since).or(active)

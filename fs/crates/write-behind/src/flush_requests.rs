@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bramble_backend::BackendError;
+use raftstore::clock::Moment;
 use tokio::sync::oneshot;
 
 use super::pending::{Files, Pending};
@@ -43,8 +44,8 @@ pub(super) struct FlushRequests {
     /// How many flushes the next batch should have. The threads that the last batch has released will
     /// probably sync again.
     expected: usize,
-    /// The next batch is delayed until then at most, on the monotonic clock.
-    delay_until: Duration,
+    /// The next batch is delayed until then at most.
+    delay_until: Moment,
 }
 
 impl FlushRequests {
@@ -106,7 +107,7 @@ impl FlushRequests {
     }
 
     /// A batch that took `duration` has completed `count` flushes. Sets the delay of the next batch.
-    pub(super) fn note_completed(&mut self, count: usize, duration: Duration, now: Duration) {
+    pub(super) fn note_completed(&mut self, count: usize, duration: Duration, now: Moment) {
         let unbatched = self.unbatched();
         self.expected = count + unbatched;
         let delay = duration / DELAY_SHARE;
@@ -120,9 +121,9 @@ impl FlushRequests {
     /// How long to delay the next batch so that threads released by the last one can join it. `None` if no
     /// delay is needed. Without it, threads that sync in a loop split into two alternating batches, and each
     /// waits for both.
-    pub(super) fn batch_delay(&self, now: Duration) -> Option<Duration> {
+    pub(super) fn batch_delay(&self, now: Moment) -> Option<Duration> {
         let unbatched = self.unbatched();
-        let left = self.delay_until.saturating_sub(now);
+        let left = self.delay_until.since(now);
         (unbatched > 0 && unbatched < self.expected && !left.is_zero()).then_some(left)
     }
 }
@@ -135,13 +136,13 @@ mod tests {
     fn a_fast_batch_waits_only_for_a_group_of_threads() {
         let delay_after = |threads, duration| {
             let mut requests = FlushRequests::default();
-            requests.note_completed(threads, duration, Duration::ZERO);
+            requests.note_completed(threads, duration, Moment::START);
             let _first = requests.add(1, Files::These([1].into()), FlushCause::Sync);
-            let delay = requests.batch_delay(Duration::ZERO);
+            let delay = requests.batch_delay(Moment::START);
             let _others: Vec<_> = (1..threads)
                 .map(|_| requests.add(1, Files::These([1].into()), FlushCause::Sync))
                 .collect();
-            assert_eq!(requests.batch_delay(Duration::ZERO), None, "all threads are back");
+            assert_eq!(requests.batch_delay(Moment::START), None, "all threads are back");
             delay
         };
         assert_eq!(delay_after(2, Duration::from_millis(1)), None);

@@ -244,15 +244,13 @@ impl WriteBehindShared {
                     // New files come with leases that nobody has requested, so there may be too many now.
                     self.evict(&mut state);
                 }
-                state.commit_time = (3 * state.commit_time + now.saturating_sub(began)) / 4;
-                state
-                    .queue_limit
-                    .note_batch(measured_changes, now.saturating_sub(began));
+                state.commit_time = (3 * state.commit_time + now.since(began)) / 4;
+                state.queue_limit.note_batch(measured_changes, now.since(began));
                 let completed = state.complete_flushes(now);
                 if completed > 0 {
                     state
                         .flush_requests
-                        .note_completed(completed, now.saturating_sub(began), now);
+                        .note_completed(completed, now.since(began), now);
                 }
             }
             // The cluster has applied nothing of this batch, and never will.

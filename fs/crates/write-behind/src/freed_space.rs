@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bramble_backend::BackendError;
 use parking_lot::Mutex;
+use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{Ino, Op, Project, ProjectId, Reader};
 
@@ -24,7 +25,7 @@ const ORPHANS_MAX: usize = 1024;
 
 /// Removed files that the leader did not free while a change waited, each with the time of that wait.
 #[derive(Default)]
-pub(super) struct OpenOrphans(Mutex<BTreeMap<Ino, Duration>>);
+pub(super) struct OpenOrphans(Mutex<BTreeMap<Ino, Moment>>);
 
 impl WriteBehindShared {
     /// Waits until the removals in the project of `op` have taken effect, or until one of them has freed space.
@@ -39,7 +40,7 @@ impl WriteBehindShared {
         let mut orphans = orphans_of(&reader, &before)?;
         {
             let mut open = self.open_orphans.0.lock();
-            open.retain(|_, since| self.now().saturating_sub(*since) < OPEN_ORPHAN_TTL);
+            open.retain(|_, since| self.now().since(*since) < OPEN_ORPHAN_TTL);
             orphans.retain(|ino| !open.contains_key(ino));
         }
         if orphans.is_empty() {

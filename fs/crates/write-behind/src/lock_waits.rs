@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use raftstore::clock::Moment;
 use raftstore::meta::Ino;
 
 /// If this node forgets a file, its waiters get the lock a little later, when they ask again.
@@ -18,8 +19,8 @@ const HANDOFF_TIME: Duration = Duration::from_millis(20);
 #[derive(Default)]
 struct FileWaits {
     is_wanted_elsewhere: bool,
-    announced_until: Duration,
-    handoff_until: Duration,
+    announced_until: Moment,
+    handoff_until: Moment,
 }
 
 #[derive(Default)]
@@ -27,7 +28,7 @@ pub(super) struct LockWaits(HashMap<Ino, FileWaits>);
 
 impl LockWaits {
     /// The log has a blocked lock, of this node or of another one.
-    pub(super) fn note_blocked(&mut self, ino: Ino, is_own: bool, now: Duration) {
+    pub(super) fn note_blocked(&mut self, ino: Ino, is_own: bool, now: Moment) {
         if self.0.len() >= FILES_MAX && !self.0.contains_key(&ino) {
             self.0.clear();
         }
@@ -40,15 +41,15 @@ impl LockWaits {
     }
 
     /// The log has the release of a lock.
-    pub(super) fn note_freed(&mut self, ino: Ino, now: Duration) {
+    pub(super) fn note_freed(&mut self, ino: Ino, now: Moment) {
         if self.0.remove(&ino).is_some_and(|waits| waits.is_wanted_elsewhere) {
             self.0.entry(ino).or_default().handoff_until = now + HANDOFF_TIME;
         }
     }
 
     /// How long new lock owners of this node must still leave the file to the waiters of other nodes.
-    pub(super) fn handoff_left(&self, ino: Ino, now: Duration) -> Option<Duration> {
-        let left = self.0.get(&ino)?.handoff_until.saturating_sub(now);
+    pub(super) fn handoff_left(&self, ino: Ino, now: Moment) -> Option<Duration> {
+        let left = self.0.get(&ino)?.handoff_until.since(now);
         (!left.is_zero()).then_some(left)
     }
 
@@ -57,7 +58,7 @@ impl LockWaits {
     }
 
     /// Whether the other nodes know that a program of this node waits.
-    pub(super) fn is_announced(&self, ino: Ino, now: Duration) -> bool {
+    pub(super) fn is_announced(&self, ino: Ino, now: Moment) -> bool {
         self.0.get(&ino).is_some_and(|waits| now < waits.announced_until)
     }
 }

@@ -8,9 +8,9 @@ mod usage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{
     AttrChange, BatchItem, Event, Ino, Inode, Lock, MetaError, NO_PROJECT, Op, Overlay, ProjectId, Proposal,
@@ -33,8 +33,8 @@ struct Queued {
     number: u64,
     /// The project whose use the change affects, and the most that it adds.
     effect: Option<(ProjectId, Usage)>,
-    /// When the change was made, on the monotonic clock.
-    at: Duration,
+    /// When the change was made.
+    at: Moment,
     /// The inodes whose records the change modifies.
     inodes: Vec<Ino>,
     item: BatchItem,
@@ -195,13 +195,13 @@ impl Pending {
     }
 
     /// When the oldest uncommitted change was made.
-    pub(super) fn oldest(&self) -> Option<Duration> {
+    pub(super) fn oldest(&self) -> Option<Moment> {
         let queued = self.queue.front().map(|queued| queued.at);
         self.dirty.values().map(DirtyFile::oldest).chain(queued).min()
     }
 
     /// When the oldest change was made that is neither in a batch nor being stored.
-    pub(super) fn waiting_since(&self) -> Option<Duration> {
+    pub(super) fn waiting_since(&self) -> Option<Moment> {
         let queued = self.queue.get(self.batched).map(|queued| queued.at);
         let written = self.dirty.values().filter_map(DirtyFile::waiting_since);
         written.chain(queued).min()
@@ -272,7 +272,7 @@ impl Pending {
         &mut self,
         proposal: &Proposal,
         leases: &[LeaseKey],
-        now: Duration,
+        now: Moment,
     ) -> Result<Result<(Reply, Vec<Event>), MetaError>, KvError> {
         let number = self.number + 1;
         let effect_on_files = self.effect_on_files(&proposal.op)?;
@@ -321,7 +321,7 @@ impl Pending {
         op: Op,
         payload: &Bytes,
         reply: &Reply,
-        now: Duration,
+        now: Moment,
     ) -> Result<Option<Op>, KvError> {
         Ok(match (&op, reply) {
             (Op::Write { .. }, Reply::Written { offset, inode }) => {
@@ -357,7 +357,7 @@ impl Pending {
         })
     }
 
-    fn edit_file(&mut self, inode: &Inode, now: Duration, edit: impl FnOnce(&mut DirtyFile, ChangeStamp)) {
+    fn edit_file(&mut self, inode: &Inode, now: Moment, edit: impl FnOnce(&mut DirtyFile, ChangeStamp)) {
         let change = ChangeStamp {
             number: self.number,
             at: now,
@@ -409,12 +409,12 @@ impl Pending {
     }
 
     /// The projects with changes that are in no batch yet, each with the time of its oldest one.
-    pub(super) fn projects(&self) -> BTreeMap<ProjectId, Duration> {
+    pub(super) fn projects(&self) -> BTreeMap<ProjectId, Moment> {
         let written = self.dirty.values();
         let written = written.filter_map(|file| Some((file.project(), file.waiting_since()?)));
         let waiting = self.queue.iter().skip(self.batched);
         let made = waiting.filter_map(|queued| Some((queued.effect?.0, queued.at)));
-        let mut since: BTreeMap<ProjectId, Duration> = BTreeMap::new();
+        let mut since: BTreeMap<ProjectId, Moment> = BTreeMap::new();
         for (project, at) in written.chain(made).filter(|(project, _)| *project != NO_PROJECT) {
             let oldest = since.entry(project).or_insert(at);
             *oldest = at.min(*oldest);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bramble_backend::BackendError;
+use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{
     CHARGED_ROWS_LEVEL, EXTENT_CHARGE_BYTES, Ino, Inode, MetaError, NO_PROJECT, Op, Project, ProjectId,
@@ -156,9 +157,9 @@ impl WriteBehindState {
 
     /// Whether a close project has changes that must be committed now, so that other nodes see how little of
     /// the quota is left.
-    pub(super) fn is_quota_flush_due(&self, now: Duration) -> Result<bool, KvError> {
+    pub(super) fn is_quota_flush_due(&self, now: Moment) -> Result<bool, KvError> {
         for (id, since) in self.pending.projects() {
-            if now.saturating_sub(since) < CLOSE_AGE_MAX {
+            if now.since(since) < CLOSE_AGE_MAX {
                 continue;
             }
             let pending = self.pending.project_usage(id);

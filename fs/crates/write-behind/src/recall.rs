@@ -8,6 +8,7 @@ use bramble_backend::lease::{
     HolderStatus, KeptLease, Lease, LeaseHolder, LeaseKey, LeaseLink, LeaseMode, ToLeader,
 };
 use bramble_base::task;
+use raftstore::clock::Moment;
 use raftstore::meta::{FileKind, SessionId};
 
 use super::backend::{LeasedBackend, WriteBehindShared};
@@ -100,7 +101,7 @@ impl LeaseHolder for WriteBehindHolder {
         self.shared().changed.notify_waiters();
     }
 
-    fn valid_until(&self, session: SessionId, at: Duration) {
+    fn valid_until(&self, session: SessionId, at: Moment) {
         let became_valid = {
             let mut state = self.shared().state();
             let was_valid = state.is_valid(self.shared().now());
@@ -161,7 +162,7 @@ async fn give_up(shared: Arc<WriteBehindShared>, key: LeaseKey) {
             RecallStep::Gone => break,
             RecallStep::PagesCached => {}
             RecallStep::InUse => changed.await,
-            RecallStep::Cached => shared.forget_kernel_answers(key, Duration::MAX).await,
+            RecallStep::Cached => shared.forget_kernel_answers(key, Moment::NEVER).await,
             RecallStep::Flush(_) if shared.begin_drain(key) => shared.await_young_locks(key).await,
             RecallStep::Flush(files) => {
                 if let Some((kernel_cache, ino)) = shared.kernel_cache().zip(key.ino()) {
@@ -217,7 +218,7 @@ impl WriteBehindShared {
         let latest = self.now() + self.state().commit_time.min(HOLD_TIME_MAX);
         let busy_until = || Some(latest.min(last_write()? + HOLD_PAUSE));
         while let Some(end) = busy_until().filter(|end| *end > self.now()) {
-            tokio::time::sleep(end.saturating_sub(self.now())).await;
+            tokio::time::sleep(end.since(self.now())).await;
         }
     }
 
@@ -252,7 +253,7 @@ impl WriteBehindShared {
 
     /// Returns once the kernel has forgotten all names and attributes that rely on the lease `key`, or at
     /// `latest`.
-    pub(super) async fn forget_kernel_answers(&self, key: LeaseKey, latest: Duration) {
+    pub(super) async fn forget_kernel_answers(&self, key: LeaseKey, latest: Moment) {
         loop {
             let now = self.now();
             if now >= latest {

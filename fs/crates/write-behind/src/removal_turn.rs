@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::Op;
 
@@ -20,21 +21,20 @@ const TURN_PAUSE: Duration = Duration::from_millis(4);
 
 #[derive(Default)]
 pub(super) struct RemovalTurn {
-    /// These three times are on the monotonic clock.
-    syncing_until: Duration,
-    pauses_until: Duration,
-    ends_at: Duration,
+    syncing_until: Moment,
+    pauses_until: Moment,
+    ends_at: Moment,
     /// What small files, such as logs, may still get while the large writers pause.
     spare_bytes: usize,
 }
 
 impl RemovalTurn {
-    pub(super) fn note_sync(&mut self, now: Duration) {
+    pub(super) fn note_sync(&mut self, now: Moment) {
         self.syncing_until = now + SYNCING_TIME;
     }
 
     /// A removal has got the commit for which it waited.
-    pub(super) fn begin(&mut self, now: Duration) {
+    pub(super) fn begin(&mut self, now: Moment) {
         (self.pauses_until, self.ends_at) = (now + TURN_PAUSE, now + TURN_TIME_MAX);
     }
 }
@@ -65,7 +65,7 @@ impl WriteBehindState {
                     None
                 }
                 _ if is_awaited => Some(Attempt::Wait),
-                _ => Some(Attempt::Pause(self.turn.pauses_until - now)),
+                _ => Some(Attempt::Pause(self.turn.pauses_until.since(now))),
             });
         }
         let effect = self.pending.effect_on_files(requested.op)?;

@@ -9,8 +9,8 @@
 //! these bytes are stored in parallel to all others, and at once if no batch can carry them.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
+use raftstore::clock::Moment;
 use raftstore::compression::{DecodedSize, StoredSize};
 use raftstore::kv::KvError;
 use raftstore::meta::{COMPRESSION_LEVEL, Ino, SessionId};
@@ -61,7 +61,7 @@ struct FlushSelection {
 
 impl WriteBehindState {
     /// The next step that can start while the `running` tasks continue.
-    pub(super) fn plan(&mut self, now: Duration, running: RunningTasks) -> Result<FlushPlan, KvError> {
+    pub(super) fn plan(&mut self, now: Moment, running: RunningTasks) -> Result<FlushPlan, KvError> {
         let Some(session) = self.session else {
             self.due.clear();
             return Ok(FlushPlan::Idle);

@@ -13,7 +13,7 @@ use bramble_backend::lease::{
 use bramble_backend::mount_log::{EarlierLog, FenceCause, MountLog};
 use bramble_backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses, PageWrite, ReadSet};
 use bytes::Bytes;
-use raftstore::clock::Timestamp;
+use raftstore::clock::{Moment, Timestamp};
 use raftstore::kv::KvError;
 use raftstore::meta::{
     Event, Fallocate, Ino, MetaError, Op, Proposal, Reader, Refusal, RenameMode, Reply, SessionId,
@@ -87,8 +87,7 @@ pub(super) struct RequestedChange<'a> {
     pub(super) has_waited_for_bytes: bool,
     /// Wall clock, for timestamps.
     pub(super) time: Timestamp,
-    /// Monotonic clock.
-    pub(super) now: Duration,
+    pub(super) now: Moment,
     /// Last log index that this node has applied.
     pub(super) applied: u64,
 }
@@ -100,11 +99,11 @@ pub(super) struct WriteBehindState {
     pub(super) queue_limit: QueueLimit,
     pub(super) runs: RecentRuns,
     /// When this node last searched for unused leases, and how many leases were left.
-    last_eviction: (Duration, usize),
+    last_eviction: (Moment, usize),
     pub(super) session: Option<SessionId>,
     link: Option<LeaseLink>,
-    /// Leases may be used until this moment of the monotonic clock.
-    valid_until: Duration,
+    /// Leases may be used until this moment.
+    valid_until: Moment,
     pub(super) leases: LeaseCache,
     pub(super) pending: Pending,
     reader: Reader,
@@ -118,7 +117,7 @@ pub(super) struct WriteBehindState {
     pub(super) early: EarlyCommits,
     pub(super) turn: RemovalTurn,
     /// The unanswered recalls, by the time of their arrival.
-    pub(super) recalls: BTreeSet<(Duration, LeaseKey)>,
+    pub(super) recalls: BTreeSet<(Moment, LeaseKey)>,
     /// The mean duration of the last batches.
     pub(super) commit_time: Duration,
     /// Changes that this node acknowledged and then lost.
@@ -144,11 +143,11 @@ impl WriteBehindState {
             budget: MemoryBudget::minimum(&options),
             queue_limit: QueueLimit::new(options.queued_max),
             runs: RecentRuns::default(),
-            last_eviction: (Duration::ZERO, 0),
+            last_eviction: (Moment::START, 0),
             options,
             session: None,
             link: None,
-            valid_until: Duration::ZERO,
+            valid_until: Moment::START,
             leases: LeaseCache::new(Arc::clone(&log)),
             losses: Arc::new(Losses::new(Arc::clone(&log))),
             log,
@@ -182,11 +181,11 @@ impl WriteBehindState {
     }
 
     /// Whether this node may use its leases. Only its own monotonic clock decides.
-    pub(super) fn is_valid(&self, now: Duration) -> bool {
+    pub(super) fn is_valid(&self, now: Moment) -> bool {
         self.session.is_some() && now < self.valid_until
     }
 
-    pub(super) fn renew(&mut self, session: SessionId, until: Duration) {
+    pub(super) fn renew(&mut self, session: SessionId, until: Moment) {
         if self.session == Some(session) {
             self.valid_until = self.valid_until.max(until);
             self.log.leases_valid_until(self.valid_until);
@@ -213,7 +212,7 @@ impl WriteBehindState {
     ///
     /// Leases of files for which `is_mapped` is true stay. Without a lease, mapped pages would show the
     /// writes of other nodes late.
-    pub(super) fn evict(&mut self, now: Duration, is_mapped: impl Fn(Ino) -> bool) {
+    pub(super) fn evict(&mut self, now: Moment, is_mapped: impl Fn(Ino) -> bool) {
         let leases_max = self.options.leases_max;
         let (searched_at, left) = self.last_eviction;
         // If many leases were in use a moment ago, another search through all of them would find few.
@@ -243,7 +242,7 @@ impl WriteBehindState {
         answer: &CachedAnswer,
         is_recorded: bool,
         stamp: CacheStamp,
-        now: Duration,
+        now: Moment,
     ) -> Option<(Duration, Pinned)> {
         if self.session.is_none() || self.failed.is_some() || !self.may_kernel_cache {
             return None;
@@ -261,7 +260,7 @@ impl WriteBehindState {
         } else {
             self.options.unrecorded_ttl_max
         };
-        let longest = longest.min(self.valid_until.saturating_sub(now));
+        let longest = longest.min(self.valid_until.since(now));
         let leases: Vec<LeaseKey> = self.leases.covering(answer.read_set()).collect();
         let stamp = (stamp.grants, stamp.number);
         let permit = self.leases.cache_ttl(leases, stamp, now, longest)?;
@@ -275,7 +274,7 @@ impl WriteBehindState {
 
     /// The kernel moves what it knows of a name when a program renames it. Must be called while the leases of both
     /// directories cannot end.
-    pub(super) fn note_renamed(&mut self, op: &Op, now: Duration) {
+    pub(super) fn note_renamed(&mut self, op: &Op, now: Moment) {
         if let Op::Rename {
             parent,
             name,
@@ -309,7 +308,7 @@ impl WriteBehindState {
     fn lose_session(&mut self, cause: &BackendError) {
         let gone = self.session.take();
         self.link = None;
-        self.valid_until = Duration::ZERO;
+        self.valid_until = Moment::START;
         self.leases.clear();
         self.flush_requests.complete(&self.pending);
         let (queued, names) = (self.pending.queued(), self.pending.has_names());
@@ -340,7 +339,7 @@ impl WriteBehindState {
     }
 
     /// Completes the flushes whose changes are committed. Returns their number.
-    pub(super) fn complete_flushes(&mut self, now: Duration) -> usize {
+    pub(super) fn complete_flushes(&mut self, now: Moment) -> usize {
         if self.flush_requests.iter().next().is_some() {
             self.pending.drop_committed_rows();
         }
@@ -393,7 +392,7 @@ impl WriteBehindState {
     }
 
     /// Whether [`WriteBehindState::check_read`] would allow the read. Requests nothing.
-    pub(super) fn is_fresh(&mut self, read_set: ReadSet<'_>, now: Duration, applied: u64) -> bool {
+    pub(super) fn is_fresh(&mut self, read_set: ReadSet<'_>, now: Moment, applied: u64) -> bool {
         let is_fresh = self.failure().is_ok()
             && self.is_valid(now)
             && self
@@ -407,7 +406,7 @@ impl WriteBehindState {
     }
 
     /// Whether this node may answer a read of the `read_set` now.
-    pub(super) fn check_read(&mut self, read_set: ReadSet<'_>, now: Duration, applied: u64) -> Attempt {
+    pub(super) fn check_read(&mut self, read_set: ReadSet<'_>, now: Moment, applied: u64) -> Attempt {
         if !self.is_valid(now) {
             return Attempt::Wait;
         }
@@ -496,7 +495,7 @@ impl WriteBehindState {
                 rule = "used",
                 ino = key.number(),
                 is_exclusive,
-                now_us = requested.now.as_micros(),
+                now_us = requested.now.since_start().as_micros(),
                 applied
             );
         }
@@ -535,7 +534,7 @@ impl WriteBehindState {
     }
 
     /// Whether another node must learn at once of this lock or unlock.
-    fn is_urgent_lock_change(&self, op: &Op, now: Duration) -> Result<bool, KvError> {
+    fn is_urgent_lock_change(&self, op: &Op, now: Moment) -> Result<bool, KvError> {
         let Some((ino, owner, start, end)) = op.lock_change() else {
             return Ok(false);
         };
@@ -712,7 +711,7 @@ impl WriteBehindState {
         session: SessionId,
         earlier: &EarlierLog,
         applied: u64,
-        now: Duration,
+        now: Moment,
     ) -> Result<usize, BackendError> {
         self.session = Some(session);
         self.log.session(session);
@@ -776,8 +775,8 @@ impl WriteBehindState {
     }
 
     /// Whether the flusher must commit pending changes although nobody waits for them.
-    pub(super) fn is_due(&self, now: Duration) -> bool {
-        let is_old = |since| now.saturating_sub(since) >= self.options.age_max;
+    pub(super) fn is_due(&self, now: Moment) -> bool {
+        let is_old = |since| now.since(since) >= self.options.age_max;
         self.is_filling_up() || self.pending.waiting_since().is_some_and(is_old)
     }
 
@@ -799,7 +798,7 @@ impl WriteBehindState {
     }
 
     /// What `bramble status` shows of leases and pending changes.
-    pub(super) fn status(&self, now: Duration) -> HolderStatus {
+    pub(super) fn status(&self, now: Moment) -> HolderStatus {
         let (shared, exclusive) = self.leases.counts();
         let oldest = self.pending.oldest();
         HolderStatus {
@@ -808,8 +807,8 @@ impl WriteBehindState {
             requests: self.leases.request_count(),
             pending_bytes: self.pending.written_bytes(),
             pending_changes: self.pending.queued(),
-            oldest: oldest.map(|at| now.saturating_sub(at)),
-            oldest_recall: self.recalls.first().map(|(at, _)| now.saturating_sub(*at)),
+            oldest: oldest.map(|at| now.since(at)),
+            oldest_recall: self.recalls.first().map(|(at, _)| now.since(*at)),
             batch_bytes: self.options.background_bytes,
             inline_bytes_max: self.options.inline_bytes_max,
         }

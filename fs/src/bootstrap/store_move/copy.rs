@@ -16,7 +16,7 @@ use anyhow::Result;
 use bramble_base::human::progress::ProgressMeter;
 use bramble_daemon::is_set_aside;
 use bramble_data_dir::layout::Layout;
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 use raftstore::disk::RealDisk;
 use rustix::fs::Advice;
 
@@ -32,7 +32,7 @@ type StoreListing = BTreeMap<PathBuf, Metadata>;
 struct CopiedFile {
     /// Inode, size and ctime.
     stamp: (u64, u64, i64, i64),
-    seen_at: Duration,
+    seen_at: Moment,
     is_final: bool,
 }
 

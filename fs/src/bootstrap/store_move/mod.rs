@@ -219,7 +219,7 @@ fn copy_live(copy: &mut StoreCopy) -> Result<()> {
     for number in 1..=PASSES_MAX {
         let began_at = SystemClock.monotonic();
         let written = human_bytes(pass(copy)?);
-        let took = SystemClock.monotonic().saturating_sub(began_at);
+        let took = SystemClock.monotonic().since(began_at);
         say(&format!(
             "pass {number}: wrote {written} in {:.1} s",
             took.as_secs_f64()

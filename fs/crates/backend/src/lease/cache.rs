@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftstore::clock::Moment;
 use raftstore::meta::Ino;
 use tokio::sync::oneshot;
 
@@ -42,14 +43,14 @@ struct HeldLease {
     pins: u32,
     /// Number of the last change of the inode. For a range, of the last change to any of its inodes.
     last_change: u64,
-    /// When that change was made, on the monotonic clock.
-    changed_at: Duration,
+    /// When that change was made.
+    changed_at: Moment,
     /// Set while the leader wants the lease back.
     recall: Option<Recall>,
     /// Value of [`LeaseCache::grants`] when the lease arrived.
     grant: u64,
-    /// No other node has wanted the lease since then, on the monotonic clock.
-    uncontended_since: Duration,
+    /// No other node has wanted the lease since then.
+    uncontended_since: Moment,
     kernel: KernelUse,
     /// This node has created the inode.
     is_created_here: bool,
@@ -57,23 +58,23 @@ struct HeldLease {
     is_synced: bool,
 }
 
-/// Until when the kernel uses answers that rely on a lease, on the monotonic clock.
+/// Until when the kernel uses answers that rely on a lease.
 #[derive(Debug, Clone, Copy, Default)]
 struct KernelUse {
     /// Of answers that are in [`KernelAnswers`].
-    recorded_until: Duration,
+    recorded_until: Moment,
     /// Of answers whose notifications are on their way.
-    telling_until: Duration,
+    telling_until: Moment,
     /// Of all other answers. The kernel cannot be made to forget these.
-    unrecorded_until: Duration,
+    unrecorded_until: Moment,
     /// From then on, the kernel has stored all answers.
-    stored_at: Duration,
+    stored_at: Moment,
     /// For a directory: of recorded answers that found a name in it.
-    names_until: Duration,
+    names_until: Moment,
 }
 
 impl KernelUse {
-    fn until(&self) -> Duration {
+    fn until(&self) -> Moment {
         self.recorded_until
             .max(self.telling_until)
             .max(self.unrecorded_until)
@@ -187,8 +188,8 @@ impl LeaseCache {
         &mut self,
         leases: impl Iterator<Item = Lease>,
         since: u64,
-        now: Duration,
-        cached_until: Duration,
+        now: Moment,
+        cached_until: Moment,
     ) {
         for lease in leases {
             self.insert(lease, since, now);
@@ -273,7 +274,7 @@ impl LeaseCache {
     }
 
     /// Notes that the change with this number was made to these inodes. It also counts for their ranges.
-    pub fn note_change(&mut self, keys: impl Iterator<Item = LeaseKey>, number: u64, now: Duration) {
+    pub fn note_change(&mut self, keys: impl Iterator<Item = LeaseKey>, number: u64, now: Moment) {
         for key in keys.flat_map(|key| [key, key.range()]) {
             if let Some(held) = self.held.get_mut(&key) {
                 (held.last_change, held.changed_at) = (number, now);
@@ -289,7 +290,7 @@ impl LeaseCache {
 
     /// When a call has last used the lease for a change; `None` unless it is exclusive.
     #[must_use]
-    pub fn last_write(&self, key: LeaseKey, now: Duration) -> Option<Duration> {
+    pub fn last_write(&self, key: LeaseKey, now: Moment) -> Option<Moment> {
         let held = self
             .held
             .get(&key)
@@ -329,7 +330,7 @@ impl LeaseCache {
         &mut self,
         keys: Vec<LeaseKey>,
         (grants, number): (u64, u64),
-        now: Duration,
+        now: Moment,
         longest: Duration,
     ) -> Option<(Duration, Pinned)> {
         if !self.contended.count_answer(&keys) {
@@ -341,13 +342,13 @@ impl LeaseCache {
             if held.recall.is_some() || held.grant > grants || held.last_change > number {
                 return None;
             }
-            time = time.min(now.saturating_sub(held.uncontended_since) / CACHE_SHARE);
+            time = time.min(now.since(held.uncontended_since) / CACHE_SHARE);
         }
         (time >= CACHE_TTL_MIN).then(|| (time, self.pin(keys)))
     }
 
     /// Whether the kernel can be made to forget another answer before its time is over.
-    pub fn can_record_answer(&mut self, now: Duration) -> bool {
+    pub fn can_record_answer(&mut self, now: Moment) -> bool {
         self.kernel_answers.has_room(now)
     }
 
@@ -358,7 +359,7 @@ impl LeaseCache {
         &mut self,
         pinned: &Pinned,
         recorded: Option<CachedAnswer>,
-        now: Duration,
+        now: Moment,
         time: Duration,
     ) -> bool {
         let stored_at = now + ANSWER_DELAY_MAX;
@@ -383,7 +384,7 @@ impl LeaseCache {
     }
 
     /// The kernel may soon know an inode by this name of `directory`, for up to `time`.
-    pub fn note_name(&mut self, directory: Ino, now: Duration, time: Duration) {
+    pub fn note_name(&mut self, directory: Ino, now: Moment, time: Duration) {
         if let Some(held) = self.held.get_mut(&LeaseKey::of_inode(directory)) {
             // The answer is on its way, and the kernel may store it late.
             let until = now + 2 * ANSWER_DELAY_MAX + time;
@@ -393,7 +394,7 @@ impl LeaseCache {
 
     /// A program renames something in `from` to the name `name` of `directory`. The kernel then uses what it knows of
     /// the old name for the new one, for as long as before.
-    pub fn note_renamed(&mut self, from: Ino, directory: Ino, name: &Bytes, now: Duration) {
+    pub fn note_renamed(&mut self, from: Ino, directory: Ino, name: &Bytes, now: Moment) {
         let Some(known) = self.held.get(&LeaseKey::of_inode(from)).map(|held| held.kernel) else {
             return;
         };
@@ -418,20 +419,20 @@ impl LeaseCache {
     }
 
     /// Until when the kernel may answer from its cache for any of `inodes`.
-    pub fn kernel_cached_until(&self, keys: &[LeaseKey]) -> Duration {
+    pub fn kernel_cached_until(&self, keys: &[LeaseKey]) -> Moment {
         let held = keys.iter().filter_map(|key| self.held.get(key));
         held.map(|held| held.kernel.until()).max().unwrap_or_default()
     }
 
     /// The leases on which answers in the kernel's cache may still rely.
-    pub fn kernel_cached(&self, now: Duration) -> Vec<LeaseKey> {
+    pub fn kernel_cached(&self, now: Moment) -> Vec<LeaseKey> {
         let cached = self.held.iter().filter(|(_, held)| held.kernel.until() > now);
         cached.map(|(key, _)| *key).collect()
     }
 
     /// The next step to make the kernel forget all answers that rely on the lease `key`. Several callers can ask at
     /// the same time.
-    pub fn forget_step(&mut self, key: LeaseKey, now: Duration) -> ForgetStep {
+    pub fn forget_step(&mut self, key: LeaseKey, now: Moment) -> ForgetStep {
         let Some(held) = self.held.get_mut(&key) else {
             return ForgetStep::Done;
         };
@@ -441,31 +442,34 @@ impl LeaseCache {
             .unrecorded_until
             .max(kernel.stored_at.min(kernel.recorded_until));
         if wait_until > now {
-            return ForgetStep::Wait(wait_until - now);
+            return ForgetStep::Wait(wait_until.since(now));
         }
         if kernel.telling_until > now {
-            return ForgetStep::Wait(TELLING_INTERVAL.min(kernel.telling_until - now));
+            return ForgetStep::Wait(TELLING_INTERVAL.min(kernel.telling_until.since(now)));
         }
         if kernel.recorded_until <= now {
             return ForgetStep::Done;
         }
         kernel.telling_until = std::mem::take(&mut kernel.recorded_until);
-        ForgetStep::Tell(self.kernel_answers.take(key, now), kernel.telling_until - now)
+        ForgetStep::Tell(
+            self.kernel_answers.take(key, now),
+            kernel.telling_until.since(now),
+        )
     }
 
     /// The kernel has forgotten the entries of the [`ForgetStep::Tell`] whose time ends at `until`.
-    pub fn note_told(&mut self, key: LeaseKey, until: Duration) {
+    pub fn note_told(&mut self, key: LeaseKey, until: Moment) {
         if let Some(held) = self
             .held
             .get_mut(&key)
             .filter(|held| held.kernel.telling_until == until)
         {
-            held.kernel.telling_until = Duration::ZERO;
+            held.kernel.telling_until = Moment::START;
         }
     }
 
     /// Adds the lease of an inode that this node has just created. No other node can know the inode yet.
-    pub fn add_created(&mut self, ino: Ino, now: Duration) {
+    pub fn add_created(&mut self, ino: Ino, now: Moment) {
         tracing::trace!(rule = "created", ino);
         self.insert(Lease::of_inode(ino, LeaseMode::Exclusive), 0, now);
         self.unclaimed.insert(ino);
@@ -491,7 +495,7 @@ impl LeaseCache {
         Some(ToLeader::Claim { inodes })
     }
 
-    fn insert(&mut self, lease: Lease, since: u64, now: Duration) {
+    fn insert(&mut self, lease: Lease, since: u64, now: Moment) {
         self.grants += 1;
         let known = self.held.get(&lease.key).map(|held| held.mode);
         if known.is_none_or(|mode| mode < lease.mode) {
@@ -516,7 +520,7 @@ impl LeaseCache {
                     since,
                     pins: 0,
                     last_change: 0,
-                    changed_at: Duration::ZERO,
+                    changed_at: Moment::START,
                     recall: None,
                     grant: self.grants,
                     uncontended_since: now,
@@ -557,7 +561,7 @@ impl LeaseCache {
 
     /// The leader has granted a request. The waiting call gets the leases pinned. If no call waits any more,
     /// this node holds them all the same.
-    pub fn granted(&mut self, id: u64, since: u64, now: Duration) {
+    pub fn granted(&mut self, id: u64, since: u64, now: Moment) {
         if let Some(key) = self.range_requests.granted(id) {
             let mode = LeaseMode::Shared;
             return self.insert(Lease { key, mode }, since, now);
@@ -641,7 +645,7 @@ impl LeaseCache {
 
     /// Lets no new call use a recalled lease, and returns whether it can be released. If this node keeps a
     /// shared lease, the kernel may keep what it has cached.
-    pub fn close(&mut self, key: LeaseKey, now: Duration) -> Closing {
+    pub fn close(&mut self, key: LeaseKey, now: Moment) -> Closing {
         let Some(held) = self.held.get_mut(&key) else {
             return Closing::Gone;
         };
@@ -674,11 +678,11 @@ impl LeaseCache {
         {
             self.revealed_grants = self.grants;
         }
-        self.kernel_answers.take(key, Duration::MAX);
+        self.kernel_answers.take(key, Moment::NEVER);
     }
 
     /// Ends or reduces a recalled lease. Returns the message to the leader.
-    pub fn release(&mut self, key: LeaseKey, now: Duration) -> Option<ToLeader> {
+    pub fn release(&mut self, key: LeaseKey, now: Moment) -> Option<ToLeader> {
         let held = self.held.get_mut(&key)?;
         let keep = held.recall.take()?.keep;
         assert_eq!(held.pins, 0, "a call still uses the lease of {key}");
@@ -701,7 +705,7 @@ impl LeaseCache {
     pub fn evict(
         &mut self,
         leases_max: usize,
-        now: Duration,
+        now: Moment,
         is_needed: impl Fn(LeaseKey, u64) -> bool,
     ) -> Option<ToLeader> {
         let mut leases = Vec::new();
@@ -730,7 +734,7 @@ impl LeaseCache {
 
     /// Reduces each unused lease to the mode that `needed` returns for its key and the number of its last change. Only
     /// the next link tells the leader.
-    pub fn keep_only(&mut self, now: Duration, needed: impl Fn(LeaseKey, u64) -> Option<LeaseMode>) {
+    pub fn keep_only(&mut self, now: Moment, needed: impl Fn(LeaseKey, u64) -> Option<LeaseMode>) {
         let mut unneeded = Vec::new();
         for (&key, held) in &mut self.held {
             match needed(key, held.last_change).filter(|_| !key.is_range()) {

@@ -6,6 +6,8 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::time::Duration;
 
+use raftstore::clock::Moment;
+
 use crate::{CachedAnswer, KernelEntry};
 
 use super::LeaseKey;
@@ -16,18 +18,18 @@ const ENTRIES_MAX: usize = 16_384;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The entries of one lease, and until when the kernel may use each.
-type LeaseEntries = HashMap<KernelEntry, Duration>;
+type LeaseEntries = HashMap<KernelEntry, Moment>;
 
 #[derive(Debug, Default)]
 pub(crate) struct KernelAnswers {
     by_lease: HashMap<LeaseKey, LeaseEntries>,
     len: usize,
-    next_sweep: Duration,
+    next_sweep: Moment,
 }
 
 impl KernelAnswers {
     /// Whether another answer can be recorded.
-    pub(crate) fn has_room(&mut self, now: Duration) -> bool {
+    pub(crate) fn has_room(&mut self, now: Moment) -> bool {
         if self.len >= ENTRIES_MAX && now >= self.next_sweep {
             self.next_sweep = now + SWEEP_INTERVAL;
             self.by_lease.retain(|_, entries| {
@@ -41,14 +43,14 @@ impl KernelAnswers {
 
     /// Records an answer that relies on `leases`: that of the directory, if there is a name, and that of the
     /// attributes.
-    pub(crate) fn record(&mut self, leases: &[LeaseKey], answer: CachedAnswer, until: Duration) {
+    pub(crate) fn record(&mut self, leases: &[LeaseKey], answer: CachedAnswer, until: Moment) {
         for (lease, entry) in leases.iter().zip(answer.into_entries()) {
             self.add(*lease, entry, until);
         }
     }
 
     /// The kernel may use `entry`, which relies on `lease`, until this time.
-    pub(crate) fn add(&mut self, lease: LeaseKey, entry: KernelEntry, until: Duration) {
+    pub(crate) fn add(&mut self, lease: LeaseKey, entry: KernelEntry, until: Moment) {
         match self.by_lease.entry(lease).or_default().entry(entry) {
             // A rename may have given the name a later end.
             Entry::Occupied(mut known) => *known.get_mut() = until.max(*known.get()),
@@ -60,7 +62,7 @@ impl KernelAnswers {
     }
 
     /// Removes the entries of a lease, and returns those that the kernel may still use.
-    pub(crate) fn take(&mut self, lease: LeaseKey, now: Duration) -> Vec<KernelEntry> {
+    pub(crate) fn take(&mut self, lease: LeaseKey, now: Moment) -> Vec<KernelEntry> {
         let entries = self.by_lease.remove(&lease).unwrap_or_default();
         self.len -= entries.len();
         let current = entries.into_iter().filter(|(_, until)| *until > now);
@@ -78,8 +80,8 @@ mod tests {
     use crate::lease::inode_key;
     use bytes::Bytes;
 
-    fn ms(ms: u64) -> Duration {
-        Duration::from_millis(ms)
+    fn ms(ms: u64) -> Moment {
+        Moment::START + Duration::from_millis(ms)
     }
 
     #[test]

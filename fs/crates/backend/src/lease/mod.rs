@@ -24,6 +24,7 @@ pub mod table;
 
 use std::time::Duration;
 
+use raftstore::clock::Moment;
 use raftstore::meta::{Ino, SessionId};
 
 pub use key::{LeaseKey, LeaseSubject};
@@ -161,8 +162,8 @@ pub trait LeaseHolder: Send + Sync + 'static {
     /// even if it does not hold them any more, and without waiting for its own requests. It must stop new
     /// uses of a range at once, because another node may just have created an inode in it.
     fn recalled(&self, leases: Vec<KeptLease>);
-    /// The leases of `session` may be used until `at` on the monotonic clock, unless this is extended.
-    fn valid_until(&self, session: SessionId, at: Duration);
+    /// The leases of `session` may be used until `at`, unless this is extended.
+    fn valid_until(&self, session: SessionId, at: Moment);
     /// The session has ended. All its leases and uncommitted changes are lost.
     fn session_over(&self, session: SessionId);
     /// For `bramble status`. May be called at any time and from any task.

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raftstore::clock::Moment;
 
 use super::MountLog;
 use super::kept::KeptMount;
@@ -17,7 +18,7 @@ use crate::lease::LeaseKey;
 /// In each map of leases, the value says whether the lease is exclusive.
 #[derive(Debug)]
 pub struct EarlierLeases {
-    valid_until: OnceLock<Duration>,
+    valid_until: OnceLock<Moment>,
     dirty: BTreeMap<LeaseKey, bool>,
     /// `None` once the mount has taken the leases over.
     held: Mutex<Option<BTreeMap<LeaseKey, bool>>>,
@@ -29,7 +30,7 @@ impl EarlierLeases {
     pub(super) fn new(mount: &KeptMount, log: Arc<MountLog>, valid_until_ms: Option<u64>) -> Self {
         Self {
             valid_until: valid_until_ms
-                .map(|ms| Duration::from_millis(ms).into())
+                .map(|ms| (Moment::START + Duration::from_millis(ms)).into())
                 .unwrap_or_default(),
             dirty: mount.dirty_leases(),
             held: Mutex::new(Some(mount.leases.clone())),
@@ -37,10 +38,10 @@ impl EarlierLeases {
         }
     }
 
-    /// Until when earlier daemons could use the leases, on the monotonic clock. Older programs do not record it: then
+    /// Until when earlier daemons could use the leases. Older programs do not record it: then
     /// `latest` of the first call counts.
     #[must_use]
-    pub fn valid_until(&self, latest: Duration) -> Duration {
+    pub fn valid_until(&self, latest: Moment) -> Moment {
         latest.min(*self.valid_until.get_or_init(|| latest))
     }
 
@@ -69,6 +70,7 @@ mod tests {
     use bytes::Bytes;
     use raftstore::clock::Timestamp;
     use raftstore::meta::{Op, Reply, SessionId};
+    use raftstore::testing::at_s;
 
     use super::*;
     use crate::mount_log::EarlierLog;
@@ -109,13 +111,13 @@ mod tests {
     fn the_validity_is_unknown_after_an_older_program() {
         let (log, file) = MountLog::create().unwrap();
         let next_daemon = || EarlierLog::open(file.try_clone().unwrap()).unwrap().leases;
-        assert_eq!(next_daemon().valid_until(Duration::MAX), Duration::MAX);
-        log.leases_valid_until(Duration::from_micros(6_999_500));
+        assert_eq!(next_daemon().valid_until(Moment::NEVER), Moment::NEVER);
+        log.leases_valid_until(Moment::START + Duration::from_micros(6_999_500));
         for _ in 0..2 {
-            assert_eq!(next_daemon().valid_until(Duration::MAX), Duration::from_secs(7));
+            assert_eq!(next_daemon().valid_until(Moment::NEVER), at_s(7));
         }
         let mut older_program = MemoryFile::open(file.try_clone().unwrap()).unwrap();
         older_program.count_run().unwrap();
-        assert_eq!(next_daemon().valid_until(Duration::MAX), Duration::MAX);
+        assert_eq!(next_daemon().valid_until(Moment::NEVER), Moment::NEVER);
     }
 }

@@ -24,11 +24,10 @@ use std::ops::RangeBounds;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raftstore::clock::Timestamp;
+use raftstore::clock::{Moment, Timestamp};
 use raftstore::meta::{Ino, Op, Reply, SessionId};
 use tokio::sync::SetOnce;
 
@@ -267,10 +266,10 @@ impl MountLog {
         self.append(Record::Lease(key, is_exclusive));
     }
 
-    /// Must be called before the node uses its leases until this moment of the monotonic clock.
-    pub fn leases_valid_until(&self, until: Duration) {
-        let until_ms = u64::try_from(until.as_millis() + 1).unwrap_or(u64::MAX);
-        tracing::trace!(rule = "valid", until_us = until.as_micros());
+    /// Must be called before the node uses its leases until this moment.
+    pub fn leases_valid_until(&self, until: Moment) {
+        let until_ms = u64::try_from(until.since_start().as_millis() + 1).unwrap_or(u64::MAX);
+        tracing::trace!(rule = "valid", until_us = until.since_start().as_micros());
         self.write(|writer| writer.file.set_validity(until_ms));
     }
 

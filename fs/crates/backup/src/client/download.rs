@@ -99,7 +99,7 @@ impl VolumeRestorer<'_> {
             std::thread::sleep(RECONNECT_PAUSE);
             let listed = self.repository.snapshot_ids();
             if listed.is_ok()
-                || (SystemClock.monotonic() - began).as_secs() >= self.repository.0.settings.timeout_s
+                || SystemClock.monotonic().since(began).as_secs() >= self.repository.0.settings.timeout_s
             {
                 return listed.map(|_| true);
             }

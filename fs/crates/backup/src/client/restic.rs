@@ -201,7 +201,7 @@ impl ResticProgram {
                 break BackupError::Stopped;
             } else if memory_kib.saturating_mul(1024) > memory_bytes_max {
                 break BackupError::Memory(memory_bytes_max);
-            } else if now.saturating_sub(moved_at).as_secs() >= timeout_s {
+            } else if now.since(moved_at).as_secs() >= timeout_s {
                 let words = String::new();
                 break BackupError::Stalled { timeout_s, words };
             } else if let Some(error) = lasting_error {

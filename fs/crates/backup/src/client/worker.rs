@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bramble_base::human::printable;
 use bramble_base::tree::OpenTree;
-use raftstore::clock::{Clock as _, SystemClock};
+use raftstore::clock::{Clock as _, Moment, SystemClock};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group};
 
 use super::catalog::BackupCatalog;
@@ -40,7 +40,7 @@ struct BackupWorker<'a> {
     daemon: &'a dyn BackupDaemon,
     repository: ResticRepository,
     run: &'a BackupRun,
-    reported_at: Cell<Duration>,
+    reported_at: Cell<Moment>,
     /// Says what the backups of this run lack.
     omission: Cell<Option<String>>,
 }

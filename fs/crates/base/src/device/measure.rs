@@ -55,7 +55,7 @@ fn try_out(file: &dyn DiskFile, clock: &dyn Clock, room: u64) -> io::Result<Devi
     let timed = |work: &dyn Fn() -> io::Result<()>| {
         let start = clock.monotonic();
         work()?;
-        let took = clock.monotonic().saturating_sub(start);
+        let took = clock.monotonic().since(start);
         Ok::<_, io::Error>(took.max(Duration::from_micros(1)))
     };
 
@@ -136,7 +136,7 @@ mod tests {
                 about(device.sync_latency.as_secs_f64(), small.as_secs_f64()),
                 "{device:?} for {small:?}"
             );
-            let took = disk.hook.clock.monotonic();
+            let took = disk.hook.clock.monotonic().since_start();
             assert!(took < Duration::from_secs(3), "{took:?} for {bytes_per_s}");
             assert!(disk.sim.counters().written_bytes < 22 << 20);
             assert!(

@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use raftstore::clock::Moment;
+
 /// Stand-ins bridge a shorter lack of space.
 const CHANGE_AFTER: Duration = Duration::from_secs(30);
 /// The lowest weight is about this fraction of the size. Below it, each file of another program would be a step.
@@ -13,12 +15,12 @@ const LOWEST_PART: u64 = 100;
 pub struct DeviceWeight {
     bytes: Option<u64>,
     /// When the usable space was last within a tenth of the weight.
-    matched_at: Duration,
+    matched_at: Moment,
 }
 
 impl DeviceWeight {
     /// Returns the weight, or 0 if the size is unknown. `usable_bytes` are free, or used by this node.
-    pub fn update(&mut self, now: Duration, capacity_bytes: u64, usable_bytes: u64) -> u64 {
+    pub fn update(&mut self, now: Moment, capacity_bytes: u64, usable_bytes: u64) -> u64 {
         if capacity_bytes == 0 {
             return 0;
         }
@@ -44,6 +46,8 @@ fn nearest_step(capacity_bytes: u64, usable_bytes: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use raftstore::testing::at_s;
+
     use super::*;
 
     #[test]
@@ -62,7 +66,7 @@ mod tests {
             (500, 5, 18),
             (600, 1000, 1000),
         ] {
-            let found = weight.update(Duration::from_secs(now_s), 1000, usable_bytes);
+            let found = weight.update(at_s(now_s), 1000, usable_bytes);
             assert_eq!(found, expected, "after {now_s} s");
         }
     }

@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 
 use super::{human_bytes, human_time};
 
@@ -21,8 +21,8 @@ pub struct ProgressMeter {
     clock: Arc<dyn Clock>,
     label: String,
     on_terminal: bool,
-    started_at: Duration,
-    drawn_at: Duration,
+    started_at: Moment,
+    drawn_at: Moment,
     is_visible: bool,
 }
 
@@ -50,7 +50,7 @@ impl ProgressMeter {
         let now = self.clock.monotonic();
         if self.on_terminal && now >= self.drawn_at + DRAW_INTERVAL {
             (self.drawn_at, self.is_visible) = (now, true);
-            let text = text(now - self.started_at);
+            let text = text(now.since(self.started_at));
             draw(&format!("{ERASE_LINE}{WRAP_OFF}{}: {text}{WRAP_ON}", self.label));
         }
     }

@@ -11,7 +11,7 @@ use bramble_proto::chunk_client::ChunkClient;
 use bramble_proto::{ChunkName, GetChunkRequest, HasChunksRequest, PutChunkRequest};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 use raftstore::meta::{ChunkId, NodeId};
 use tonic::transport::Channel;
 
@@ -34,7 +34,7 @@ pub struct GrpcChunkTransport {
     clock: Arc<dyn Clock>,
     pace: Arc<PaceMeter>,
     /// When each unreachable node was last called.
-    unreachable: Mutex<HashMap<NodeId, Duration>>,
+    unreachable: Mutex<HashMap<NodeId, Moment>>,
 }
 
 impl GrpcChunkTransport {
@@ -169,7 +169,7 @@ impl ChunkTransport for GrpcChunkTransport {
         let reachable = |node: &NodeId| {
             unreachable
                 .get(node)
-                .is_none_or(|at| now.saturating_sub(*at) >= UNREACHABLE_FOR)
+                .is_none_or(|at| now.since(*at) >= UNREACHABLE_FOR)
         };
         let mut near: Vec<NodeId> = nodes.iter().copied().filter(reachable).collect();
         near.retain(|node| *node == self.id || !self.pace.limps(*node));

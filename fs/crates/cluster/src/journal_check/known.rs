@@ -8,7 +8,7 @@ use bramble_data_dir::files;
 use bramble_data_dir::layout::{Layout, save_json};
 use bramble_proto::compare_journal_response::Verdict as WireVerdict;
 use bramble_proto::{CompareJournalRequest, CompareJournalResponse};
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 use raftstore::meta::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -68,7 +68,7 @@ struct KnownJournal {
 
 /// When a node last reported, and from where.
 struct LastReport {
-    at: Duration,
+    at: Moment,
     listen: String,
 }
 
@@ -76,7 +76,7 @@ struct LastReport {
 struct JournalStates {
     known: BTreeMap<NodeId, KnownJournal>,
     last_reports: BTreeMap<NodeId, LastReport>,
-    saved_at: Duration,
+    saved_at: Moment,
 }
 
 pub struct KnownJournals {
@@ -126,7 +126,7 @@ impl KnownJournals {
         if !report.running
             && let Some(last_report) = state.last_reports.get(&node)
             && last_report.listen != report.listen
-            && now.saturating_sub(last_report.at) < RUNNING_TIMEOUT
+            && now.since(last_report.at) < RUNNING_TIMEOUT
             && !is_refused(&last_report.listen).await
         {
             return Verdict::RunsElsewhere(format!(
@@ -154,7 +154,7 @@ impl KnownJournals {
 
 impl JournalStates {
     /// Remembers a report of a running node. Returns true if it should be saved now.
-    fn note(&mut self, node: NodeId, report: &JournalReport, now: Duration) -> bool {
+    fn note(&mut self, node: NodeId, report: &JournalReport, now: Moment) -> bool {
         let listen = report.listen.clone();
         self.last_reports.insert(node, LastReport { at: now, listen });
         let start = report.start;
@@ -171,7 +171,7 @@ impl JournalStates {
                 self.last_reports.remove(&oldest);
             }
         }
-        let save = is_new || now.saturating_sub(self.saved_at) >= SAVE_INTERVAL;
+        let save = is_new || now.since(self.saved_at) >= SAVE_INTERVAL;
         if save {
             self.saved_at = now;
         }
@@ -256,6 +256,8 @@ impl From<CompareJournalResponse> for Verdict {
 
 #[cfg(test)]
 mod tests {
+    use raftstore::testing::at_s;
+
     use super::*;
 
     fn report(starts: u64, nonce: u64, frames: u64, running: bool) -> JournalReport {
@@ -324,17 +326,16 @@ mod tests {
     #[test]
     fn a_new_start_is_written_down_at_once_and_progress_now_and_then() {
         let mut state = JournalStates::default();
-        let at = Duration::from_secs;
-        assert!(state.note(1, &report(1, 1, 5, true), at(1)));
-        assert!(!state.note(1, &report(1, 1, 9, true), at(6)));
-        assert!(state.note(1, &report(1, 1, 10, true), at(700)));
+        assert!(state.note(1, &report(1, 1, 5, true), at_s(1)));
+        assert!(!state.note(1, &report(1, 1, 9, true), at_s(6)));
+        assert!(state.note(1, &report(1, 1, 10, true), at_s(700)));
         assert!(
-            !state.note(1, &report(1, 1, 10, true), at(2000)),
+            !state.note(1, &report(1, 1, 10, true), at_s(2000)),
             "nothing has changed"
         );
-        assert!(state.note(1, &report(2, 1, 10, true), at(2001)));
+        assert!(state.note(1, &report(2, 1, 10, true), at_s(2001)));
         for node in 2..=100 {
-            state.note(node, &report(1, 1, 1, true), at(2002));
+            state.note(node, &report(1, 1, 1, true), at_s(2002));
         }
         assert_eq!(state.known.len(), NODES_MAX);
     }

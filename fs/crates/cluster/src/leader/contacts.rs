@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 
 /// The contacts of one node with leaders, since its process started.
 pub struct LeaderContacts {
@@ -23,9 +23,9 @@ struct ContactTimes {
     /// The highest term in which there was a contact.
     term: u64,
     /// The last contact in that term.
-    at: Duration,
+    at: Moment,
     /// The last contact in any lower term.
-    earlier: Duration,
+    earlier: Moment,
 }
 
 impl LeaderContacts {
@@ -74,7 +74,7 @@ impl LeaderContacts {
         } else {
             last.earlier
         };
-        self.clock.monotonic().saturating_sub(at)
+        self.clock.monotonic().since(at)
     }
 }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{JOIN_OPS_LEVEL, JoinOp, NodeId, Op, Reader};
 
@@ -15,11 +16,10 @@ pub const CONFIRM_WITHIN: Duration = Duration::from_secs(300);
 /// to all devices.
 const COMMIT_INTERVAL_S_MAX: u64 = 600;
 
-/// Deadlines on this node's monotonic clock.
 #[derive(Default)]
 pub struct JoinTimers {
-    tokens: BTreeMap<[u8; 32], Duration>,
-    joins: BTreeMap<NodeId, Duration>,
+    tokens: BTreeMap<[u8; 32], Moment>,
+    joins: BTreeMap<NodeId, Moment>,
 }
 
 impl JoinTimers {
@@ -27,17 +27,17 @@ impl JoinTimers {
     pub fn update(
         &mut self,
         reader: &Reader,
-        now: Duration,
+        now: Moment,
         has_started: impl Fn(NodeId) -> bool,
     ) -> Result<Vec<Op>, KvError> {
         let (tokens, joins) = (reader.tokens()?, reader.pending_joins()?);
         let can_shorten = reader.feature_level()? >= JOIN_OPS_LEVEL;
         let (before, mut due) = (std::mem::take(self), Vec::new());
         for (hash, committed_s) in tokens {
-            let latest = now.saturating_add(Duration::from_secs(committed_s));
+            let latest = now + Duration::from_secs(committed_s);
             let end = before.tokens.get(&hash).map_or(latest, |end| latest.min(*end));
             self.tokens.insert(hash, end);
-            let passed_s = (latest - end).as_secs();
+            let passed_s = latest.since(end).as_secs();
             if end <= now {
                 due.push(Op::ExpireToken { hash });
             } else if can_shorten && passed_s >= (committed_s / 10).clamp(1, COMMIT_INTERVAL_S_MAX) {

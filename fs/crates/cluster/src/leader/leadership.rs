@@ -252,8 +252,8 @@ impl Leadership {
         {
             return Err(WireError::NotNow("the session is suspended".into()));
         }
-        // Checked after `keep_session`: a fence that rises later then waits for this keep-alive too.
-        if alive && self.liveness.is_fenced(request.node_id) {
+        // Checked after `keep_session`: a later ban then waits for this keep-alive too.
+        if alive && self.liveness.is_banned(request.node_id) {
             return Err(WireError::NotNow("the node is being removed".into()));
         }
         Ok(alive)

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bramble_base::timing::{REQUESTS_REPEATED_WITHIN, SILENT_AFTER, SUSPECT_AFTER};
 use bramble_proto::{KeepAliveRequest, NodePace, NodeReport, NodeStats};
 use parking_lot::{Mutex, MutexGuard};
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 use raftstore::meta::{NodeId, SessionId};
 
 use super::placement::StorageNode;
@@ -20,8 +20,8 @@ const LOST_AFTER: Duration = Duration::from_secs(3600);
 /// The last keep-alive of a node.
 #[derive(Debug, Clone)]
 pub struct LastKeepAlive {
-    /// When it arrived, on this node's monotonic clock.
-    pub at: Duration,
+    /// When it arrived.
+    pub at: Moment,
     /// The daemon continues a session, and does not serve its mount yet. It sends no statistics, and the answer does
     /// not extend its leases.
     pub is_starting: bool,
@@ -42,16 +42,16 @@ pub struct LastKeepAlive {
 pub struct Liveness {
     clock: Arc<dyn Clock>,
     state: Mutex<LivenessState>,
-    /// A node is in it once for each [`super::fence::LeaseFence`] that has it.
-    fenced: Mutex<Vec<NodeId>>,
+    /// A node is in it once for each [`super::renewal_ban::RenewalBan`] that has it.
+    banned: Mutex<Vec<NodeId>>,
 }
 
 #[derive(Default)]
 struct LivenessState {
     /// When this leader began to receive keep-alives.
-    since: Duration,
+    since: Moment,
     /// When this leader last registered a node.
-    last_join: Duration,
+    last_join: Moment,
     nodes: BTreeMap<NodeId, LastKeepAlive>,
     sessions: BTreeMap<SessionId, SessionTimer>,
     /// Sessions that are being suspended or ended. They get no keep-alives confirmed: that would let a node use its
@@ -61,9 +61,9 @@ struct LivenessState {
 
 impl LivenessState {
     /// Whether a live node other than `node` listens on this address.
-    fn is_taken(&self, listen: &str, node: NodeId, now: Duration) -> bool {
+    fn is_taken(&self, listen: &str, node: NodeId, now: Moment) -> bool {
         let mut others = self.nodes.iter().filter(|(id, _)| **id != node);
-        others.any(|(_, last)| last.listen == listen && now.saturating_sub(last.at) < SILENT_AFTER)
+        others.any(|(_, last)| last.listen == listen && now.since(last.at) < SILENT_AFTER)
     }
 }
 
@@ -77,7 +77,7 @@ impl Liveness {
         Self {
             clock,
             state: Mutex::new(state),
-            fenced: Mutex::default(),
+            banned: Mutex::default(),
         }
     }
 
@@ -97,9 +97,9 @@ impl Liveness {
     /// Takes over the sessions that were open when this leader was elected. `last_contact` is the last moment
     /// at which an earlier leader can have confirmed a keep-alive. If that is long ago, the nodes could not
     /// reach each other, and each session gets the full time.
-    pub fn inherit(&self, sessions: impl IntoIterator<Item = SessionId>, last_contact: Duration) {
+    pub fn inherit(&self, sessions: impl IntoIterator<Item = SessionId>, last_contact: Moment) {
         let now = self.clock.monotonic();
-        if now.saturating_sub(last_contact) >= SILENT_AFTER {
+        if now.since(last_contact) >= SILENT_AFTER {
             return;
         }
         let mut state = self.state();
@@ -217,7 +217,7 @@ impl Liveness {
         self.state()
             .nodes
             .get(&node)
-            .is_some_and(|last| now.saturating_sub(last.at) < SILENT_AFTER)
+            .is_some_and(|last| now.since(last.at) < SILENT_AFTER)
     }
 
     /// Whether the node has been silent for an hour. If it has never called this leader, the time counts from
@@ -227,7 +227,7 @@ impl Liveness {
         let now = self.clock.monotonic();
         let state = self.state();
         let last = state.nodes.get(&node).map_or(state.since, |last| last.at);
-        now.saturating_sub(last) >= LOST_AFTER
+        now.since(last) >= LOST_AFTER
     }
 
     /// Called before a node is registered, so that it does not seem silent since this leader's election.
@@ -243,7 +243,7 @@ impl Liveness {
             .nodes
             .get(&node)
             .map_or(state.since.max(state.last_join), |last| last.at);
-        self.clock.monotonic().saturating_sub(last)
+        self.clock.monotonic().since(last)
     }
 
     /// False only if the node has certainly been silent for a while. A leader that was elected just now
@@ -251,7 +251,7 @@ impl Liveness {
     #[must_use]
     pub fn may_be_live(&self, node: NodeId) -> bool {
         let began = self.state().since;
-        self.is_live(node) || self.clock.monotonic().saturating_sub(began) < SILENT_AFTER
+        self.is_live(node) || self.clock.monotonic().since(began) < SILENT_AFTER
     }
 
     /// Returns the sessions that must be suspended or ended. `sessions` must have all open sessions. One that this leader
@@ -318,23 +318,23 @@ impl Liveness {
         self.state().condemned.contains_key(&session)
     }
 
-    pub(super) fn fence(&self, nodes: &[NodeId]) {
-        self.fenced.lock().extend(nodes);
+    pub(super) fn ban(&self, nodes: &[NodeId]) {
+        self.banned.lock().extend(nodes);
     }
 
-    pub(super) fn unfence(&self, nodes: &[NodeId]) {
-        let mut fenced = self.fenced.lock();
+    pub(super) fn lift_ban(&self, nodes: &[NodeId]) {
+        let mut banned = self.banned.lock();
         for node in nodes {
-            if let Some(at) = fenced.iter().position(|other| other == node) {
-                fenced.swap_remove(at);
+            if let Some(at) = banned.iter().position(|other| other == node) {
+                banned.swap_remove(at);
             }
         }
     }
 
     /// Whether the node's leases must run out, because it is being removed.
     #[must_use]
-    pub fn is_fenced(&self, node: NodeId) -> bool {
-        self.fenced.lock().contains(&node)
+    pub fn is_banned(&self, node: NodeId) -> bool {
+        self.banned.lock().contains(&node)
     }
 
     /// The time until no keep-alive that has arrived so far lets the session use its leases.
@@ -344,7 +344,7 @@ impl Liveness {
         // Without a timer, the last keep-alive arrived before this leader began to count.
         let unheard = SessionTimer::new(state.since);
         let timer = state.sessions.get(&session).unwrap_or(&unheard);
-        timer.invalid_at().saturating_sub(self.clock.monotonic())
+        timer.invalid_at().since(self.clock.monotonic())
     }
 
     /// Returns the reports for `status` and statfs on every node.
@@ -363,7 +363,7 @@ impl Liveness {
                 version: last.version.clone(),
                 stats: Some(last.stats).filter(|stats| !last.is_starting || stats.capacity_bytes > 0),
                 pace: last.pace.clone(),
-                silent_ms: u64::try_from(now.saturating_sub(last.at).as_millis()).ok(),
+                silent_ms: u64::try_from(now.since(last.at).as_millis()).ok(),
             },
         };
         members.map(report).collect()

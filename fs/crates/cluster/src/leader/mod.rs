@@ -2,7 +2,6 @@
 
 pub mod contacts;
 pub(crate) mod error;
-pub mod fence;
 pub mod join_timers;
 pub mod leadership;
 pub mod lease_manager;
@@ -14,6 +13,7 @@ pub mod placement;
 mod ranking;
 pub mod reaper;
 pub mod reconcile;
+pub mod renewal_ban;
 mod resumption;
 pub mod session_timer;
 pub mod sessions;

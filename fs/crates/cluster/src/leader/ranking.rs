@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use raftstore::clock::Moment;
+
 /// A leader leads for this long before it hands over without need. The last leader may have had a reason to stop.
 const LEADS_MIN: Duration = Duration::from_secs(15);
 /// A node's hand-overs for measured reasons are this far apart. The time doubles with each one.
@@ -49,20 +51,20 @@ impl LeaderRank {
 pub(super) struct HandOverBrake {
     term: u64,
     /// The election, or the last attempt to hand over.
-    calm_since: Duration,
-    measured_at: Duration,
+    calm_since: Moment,
+    measured_at: Moment,
     pause: Duration,
 }
 
 impl HandOverBrake {
-    pub(super) fn note_leading(&mut self, term: u64, now: Duration) {
+    pub(super) fn note_leading(&mut self, term: u64, now: Moment) {
         if std::mem::replace(&mut self.term, term) != term {
             self.calm_since = now;
         }
     }
 
     /// Counts the hand-over if it may begin.
-    pub(super) fn admit(&mut self, advantage: Advantage, now: Duration) -> bool {
+    pub(super) fn admit(&mut self, advantage: Advantage, now: Moment) -> bool {
         match advantage {
             Advantage::Urgent => {}
             _ if now < self.calm_since + LEADS_MIN => return false,
@@ -85,6 +87,8 @@ impl HandOverBrake {
 
 #[cfg(test)]
 mod tests {
+    use raftstore::testing::at_s;
+
     use super::*;
 
     #[test]
@@ -124,7 +128,7 @@ mod tests {
     fn hand_overs_for_flapping_links_become_rare_and_a_drain_never_waits() {
         let (mut brake, mut term, mut times_s) = (HandOverBrake::default(), 1, Vec::new());
         for second in 0..2200 {
-            let now = Duration::from_secs(second);
+            let now = at_s(second);
             brake.note_leading(term, now);
             if brake.admit(Advantage::Measured, now) {
                 times_s.push(second);
@@ -132,6 +136,6 @@ mod tests {
             }
         }
         assert_eq!(times_s, [15, 45, 105, 225, 465, 945, 1545, 2145]);
-        assert!(brake.admit(Advantage::Urgent, Duration::from_secs(2200)));
+        assert!(brake.admit(Advantage::Urgent, at_s(2200)));
     }
 }

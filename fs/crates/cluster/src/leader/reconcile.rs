@@ -10,18 +10,18 @@ use bramble_base::timing::FOLLOWS_WITHIN;
 use bramble_chunk::roles;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, Instant as _};
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 use raftstore::kv::KvError;
 use raftstore::meta::{FEATURE_LEVEL, MetaStore, NodeId, NodeInfo, Op, STAND_INS_LEVEL, VolumeOp};
 use raftstore::raft::Member;
 
 use super::error::RoundError;
-use super::fence;
 use super::join_timers::JoinTimers;
 use super::leadership::Leadership;
 use super::liveness::Liveness;
 use super::membership::{self, MembershipChange, MembershipView};
 use super::placement::{self, StorageNode};
+use super::renewal_ban;
 use super::sessions::SessionWatch;
 use super::temporary;
 use crate::ClusterParts;
@@ -59,7 +59,7 @@ pub struct Reconciler {
     sessions: SessionWatch,
     join_timers: JoinTimers,
     /// When this leader first saw each temporary node.
-    temporary_since: BTreeMap<NodeId, Duration>,
+    temporary_since: BTreeMap<NodeId, Moment>,
     /// State in which the placement table was last found correct: the applied index, and the nodes that get
     /// chunks.
     placed: Option<(u64, Vec<StorageNode>)>,
@@ -279,12 +279,12 @@ impl Reconciler {
         let silent = |node| {
             let last = liveness.last_keep_alive(node).map(|last| last.at);
             let since = self.temporary_since.get(&node).copied();
-            now.saturating_sub(last.max(since).unwrap_or(now))
+            now.since(last.max(since).unwrap_or(now))
         };
         let over = temporary::over(nodes, |node| liveness.is_live(node), silent);
         for node in over {
             tracing::info!(node, "removing a temporary node that is not needed any more");
-            fence::remove_temporary(&self.leadership, &self.meta, node).await?;
+            renewal_ban::remove_temporary(&self.leadership, &self.meta, node).await?;
         }
         Ok(())
     }

@@ -1,11 +1,10 @@
 //! Decides when the leader suspends or ends a session. All times are on the leader's monotonic clock.
 
-use std::time::Duration;
-
 use bramble_base::timing::{
     BLOCKING_MAX, INVALID_AFTER, RECONNECT_TIME, SESSION_TIMEOUT, SILENT_RECALL_MAX, SUSPECT_AFTER,
     SUSPENSION_MAX,
 };
+use raftstore::clock::Moment;
 use raftstore::meta::SessionId;
 
 const LOCK_WANTED: SessionVerdict =
@@ -54,18 +53,18 @@ pub enum SessionVerdict {
 pub(super) struct SessionTimer {
     phase: SessionPhase,
     /// The last keep-alive.
-    heard_at: Duration,
+    heard_at: Moment,
     /// The last keep-alive that may have extended the leases.
-    renewed_at: Duration,
+    renewed_at: Moment,
     /// The last moment at which no other node waited for the session.
-    unwanted_at: Duration,
+    unwanted_at: Moment,
     /// Another node has wanted a lock of the session since the last keep-alive.
     is_lock_wanted: bool,
 }
 
 impl SessionTimer {
     /// For a session that gets the full time from `now` on.
-    pub(super) fn new(now: Duration) -> Self {
+    pub(super) fn new(now: Moment) -> Self {
         Self {
             phase: SessionPhase::Unheard,
             heard_at: now,
@@ -76,14 +75,14 @@ impl SessionTimer {
     }
 
     /// `last_contact` is the last moment at which an earlier leader can have confirmed a keep-alive.
-    pub(super) fn inherited(last_contact: Duration) -> Self {
+    pub(super) fn inherited(last_contact: Moment) -> Self {
         Self {
             phase: SessionPhase::Inherited,
             ..Self::new(last_contact)
         }
     }
 
-    pub(super) fn note_keep_alive(&mut self, now: Duration, is_starting: bool) {
+    pub(super) fn note_keep_alive(&mut self, now: Moment, is_starting: bool) {
         (self.heard_at, self.is_lock_wanted) = (now, false);
         if is_starting {
             self.phase = SessionPhase::Starting;
@@ -92,7 +91,7 @@ impl SessionTimer {
         }
     }
 
-    pub(super) fn note_probe(&mut self, now: Duration, has_answered: bool) {
+    pub(super) fn note_probe(&mut self, now: Moment, has_answered: bool) {
         self.phase = match (self.phase, has_answered) {
             (SessionPhase::Running, false) if self.is_suspect(now) => SessionPhase::Unreachable,
             (SessionPhase::Unreachable | SessionPhase::Inherited, true) => SessionPhase::Reconnecting,
@@ -105,15 +104,15 @@ impl SessionTimer {
         self.is_lock_wanted = true;
     }
 
-    pub(super) fn note_unwanted(&mut self, now: Duration) {
+    pub(super) fn note_unwanted(&mut self, now: Moment) {
         self.unwanted_at = now;
     }
 
-    pub(super) fn is_suspect(&self, now: Duration) -> bool {
+    pub(super) fn is_suspect(&self, now: Moment) -> bool {
         now >= self.heard_at + SUSPECT_AFTER
     }
 
-    pub(super) fn verdict(&self, now: Duration, session: &JudgedSession) -> Option<SessionVerdict> {
+    pub(super) fn verdict(&self, now: Moment, session: &JudgedSession) -> Option<SessionVerdict> {
         // A node that is back can commit only once its session has resumed. A new bypass would undo the steps to that.
         let is_back = session.is_suspended && !self.is_suspect(now);
         let patience = if is_back { BLOCKING_MAX } else { SILENT_RECALL_MAX };
@@ -133,7 +132,7 @@ impl SessionTimer {
     }
 
     /// Until then, other nodes wait for the session.
-    fn deadline(&self, is_blocking: bool) -> Duration {
+    fn deadline(&self, is_blocking: bool) -> Moment {
         let silent = self.heard_at + SESSION_TIMEOUT;
         let deadline = match self.phase {
             SessionPhase::Unheard => silent,
@@ -146,7 +145,7 @@ impl SessionTimer {
     }
 
     /// From then on the node uses no lease, unless a leader confirms another keep-alive.
-    pub(super) fn invalid_at(&self) -> Duration {
+    pub(super) fn invalid_at(&self) -> Moment {
         self.renewed_at + INVALID_AFTER
     }
 }

@@ -12,6 +12,7 @@ use bramble_base::timing::{MAJORITY_TIMEOUT, SILENT_AFTER};
 use bramble_proto::{LastContactRequest, MembersRequest, TakenLeasesRequest};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{LOOKS_LEVEL, NodeId, Op, SUSPENSIONS_LEVEL, Session, SessionId, Suspension};
 use tokio_util::task::AbortOnDropHandle;
@@ -44,7 +45,7 @@ pub struct SessionWatch {
 /// What one check leaves for the next.
 #[derive(Default)]
 struct WatchState {
-    checked_at: Duration,
+    checked_at: Moment,
     /// The term in which no majority followed this leader.
     cut_off_in: Option<u64>,
     /// Whether a session may expire soon.
@@ -79,14 +80,14 @@ impl SessionWatch {
     /// Returns the last moment at which a leader before `term` can have confirmed a keep-alive: the latest
     /// contact that a majority of the voters reports. Returns `None` if no majority does, or in a joint
     /// configuration. A change without one is harmless, because each old majority shares a voter with each new one.
-    async fn last_contact(&self, term: u64) -> Option<Duration> {
+    async fn last_contact(&self, term: u64) -> Option<Moment> {
         let stored = crate::raft::membership(&self.parts.raft);
         let [voters] = &stored.membership().get_joint_config()[..] else {
             return None;
         };
         let reports = voters.iter().map(|voter| self.contact_of(*voter, term));
         let mut reports: FuturesUnordered<_> = reports.collect();
-        let mut last_contact = Duration::ZERO;
+        let mut last_contact = Moment::START;
         let mut reported = 0;
         while reported <= voters.len() / 2 {
             if let Some(contact) = reports.next().await? {
@@ -98,7 +99,7 @@ impl SessionWatch {
     }
 
     /// Returns when `voter` last had contact with a leader before `term`, on this node's clock.
-    async fn contact_of(&self, voter: NodeId, term: u64) -> Option<Duration> {
+    async fn contact_of(&self, voter: NodeId, term: u64) -> Option<Moment> {
         let age = if voter == self.parts.id {
             self.parts.leadership.contacts().age_before(term)
         } else {
@@ -107,7 +108,7 @@ impl SessionWatch {
             Duration::from_millis(answer.ok()?.age_ms)
         };
         // The answer took a moment to arrive, so this is never too early.
-        Some(self.parts.clock.monotonic().saturating_sub(age))
+        Some(self.parts.clock.monotonic().minus(age))
     }
 
     /// Runs until the node stops. It is no part of the leader's other periodic work, which can wait for a dead node.
@@ -172,7 +173,7 @@ impl SessionWatch {
         if self.parts.leadership.term() != term {
             return Ok(());
         }
-        if is_cut_off || was_cut_off || now.saturating_sub(before) >= SILENT_AFTER {
+        if is_cut_off || was_cut_off || now.since(before) >= SILENT_AFTER {
             // This leader was cut off or suspended. Healthy nodes could not reach it either.
             liveness.restart();
             return Ok(());

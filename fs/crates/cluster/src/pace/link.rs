@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use bramble_proto::LinkReport;
+use raftstore::clock::Moment;
 use raftstore::meta::NodeId;
 
 use super::PROBE_TIMEOUT;
@@ -33,8 +34,8 @@ pub(super) enum ProbeOutcome {
 pub(super) struct LinkMeter {
     series: Option<ProbeSeries>,
     /// All probes have passed since then. A busy processor ends a series, but does not change this.
-    passing_since: Option<Duration>,
-    probed_at: Duration,
+    passing_since: Option<Moment>,
+    probed_at: Moment,
     is_trusted: bool,
     /// Since the last probe.
     traffic_bytes: u64,
@@ -47,7 +48,7 @@ pub(super) struct LinkMeter {
 /// Probes in a row that were all fast, all slow, or all without an answer.
 #[derive(Clone, Copy)]
 struct ProbeSeries {
-    since: Duration,
+    since: Moment,
     fastest: Option<Duration>,
 }
 
@@ -57,7 +58,7 @@ pub(super) fn is_fast(link: &LinkReport) -> bool {
 }
 
 impl LinkMeter {
-    pub(super) fn is_due(&self, now: Duration, peers: usize) -> bool {
+    pub(super) fn is_due(&self, now: Moment, peers: usize) -> bool {
         let interval = FAST_LINK_INTERVAL_MIN.max(FAST_LINK_INTERVAL_PER_PEER * peers as u32);
         !self.is_trusted || now >= self.probed_at + interval
     }
@@ -78,8 +79,8 @@ impl LinkMeter {
         self.interface_bytes = counter_bytes;
     }
 
-    pub(super) fn note(&mut self, outcome: ProbeOutcome, now: Duration) {
-        let busy_bytes = BUSY_BYTES_PER_S * now.saturating_sub(self.probed_at).as_secs_f64();
+    pub(super) fn note(&mut self, outcome: ProbeOutcome, now: Moment) {
+        let busy_bytes = BUSY_BYTES_PER_S * now.since(self.probed_at).as_secs_f64();
         let is_busy = std::mem::take(&mut self.traffic_bytes) as f64 > busy_bytes;
         let was_certain = self.is_certain();
         (self.probed_at, self.is_trusted) = (now, true);
@@ -129,6 +130,8 @@ impl LinkMeter {
 
 #[cfg(test)]
 mod tests {
+    use raftstore::testing::at_s;
+
     use super::*;
 
     /// One probe a second, each after `traffic_mib`. Returns the time in the report, if that is certain.
@@ -136,10 +139,7 @@ mod tests {
         let mut link = LinkMeter::default();
         for (second, time_ms) in (1..).zip(probes_ms) {
             link.note_traffic(traffic_mib << 20);
-            link.note(
-                ProbeOutcome::Took(Duration::from_millis(*time_ms)),
-                Duration::from_secs(second),
-            );
+            link.note(ProbeOutcome::Took(Duration::from_millis(*time_ms)), at_s(second));
         }
         let report = link.report(2)?;
         report
@@ -150,23 +150,23 @@ mod tests {
 
     #[test]
     fn earlier_traffic_does_not_postpone_the_next_probe() {
-        let (mut link, now) = (LinkMeter::default(), Duration::from_secs(1));
+        let (mut link, now) = (LinkMeter::default(), at_s(1));
         link.note(ProbeOutcome::Took(Duration::from_millis(2)), now);
         assert!(!link.is_due(now, 2));
         link.note_traffic(1 << 30);
-        link.note(ProbeOutcome::Took(Duration::from_millis(200)), 2 * now);
-        assert!(link.is_due(2 * now, 2));
+        link.note(ProbeOutcome::Took(Duration::from_millis(200)), at_s(2));
+        assert!(link.is_due(at_s(2), 2));
     }
 
     #[test]
     fn a_node_probes_fast_links_at_most_twenty_times_a_minute() {
         for (peers, interval_s) in [(2, 12), (4, 12), (11, 33)] {
             let mut link = LinkMeter::default();
-            link.note(ProbeOutcome::Took(Duration::from_millis(2)), Duration::ZERO);
-            let due_s = (0..60).find(|second| link.is_due(Duration::from_secs(*second), peers));
+            link.note(ProbeOutcome::Took(Duration::from_millis(2)), Moment::START);
+            let due_s = (0..60).find(|second| link.is_due(at_s(*second), peers));
             assert_eq!(due_s, Some(interval_s));
             link.probe_soon();
-            assert!(link.is_due(Duration::ZERO, peers));
+            assert!(link.is_due(Moment::START, peers));
         }
     }
 

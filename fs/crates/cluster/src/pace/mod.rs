@@ -135,7 +135,7 @@ impl PaceMeter {
             let begun = self.clock.monotonic();
             let data = Bytes::from_static(data);
             let answer = peers.call(listen, PROBE_TIMEOUT, LinkProbe { data }).await;
-            answer.map(|_| self.clock.monotonic().saturating_sub(begun))
+            answer.map(|_| self.clock.monotonic().since(begun))
         };
         // The empty probe opens the connection, whose handshake must not count.
         let outcome = match send(&[]).await {

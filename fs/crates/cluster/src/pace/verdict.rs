@@ -127,6 +127,8 @@ impl PaceVerdict {
 
 #[cfg(test)]
 mod tests {
+    use raftstore::testing::at_s;
+
     use super::super::link::{LinkMeter, ProbeOutcome};
     use super::*;
 
@@ -191,7 +193,7 @@ mod tests {
         };
         let (mut cut, mut whole) = (LinkMeter::default(), LinkMeter::default());
         for second in 0..60 {
-            let now = Duration::from_secs(second);
+            let now = at_s(second);
             cut.note(ProbeOutcome::NoAnswer, now);
             let outcome = match second {
                 15 | 22 => ProbeOutcome::Took(Duration::from_millis(80)),

@@ -38,9 +38,9 @@ use crate::client::directory::Directory;
 use crate::client::peers::{Lane, Peers};
 use crate::client::wire::WireError;
 use crate::journal_check::{AcknowledgedLog, KnownJournals};
-use crate::leader::fence::{self, LeaseFence};
 use crate::leader::leadership::{Leadership, not_leader};
 use crate::leader::reconcile::membership_view;
+use crate::leader::renewal_ban::{self, RenewalBan};
 use crate::raft::{self, Raft};
 
 /// A call that was forwarded to the leader fails after this time.
@@ -184,11 +184,11 @@ impl ClusterService {
         self.may_remove(node, &nodes)?;
         given_away?;
         // The session of a temporary node can go back to its owner at any time.
-        let fenced = nodes
+        let banned = nodes
             .iter()
             .filter(|other| other.id == node.id || other.owner() == Some(&node.name));
-        let fenced = fenced.map(|node| node.id).collect();
-        let fence = LeaseFence::raise(&self.leadership, &self.meta, fenced).await?;
+        let banned = banned.map(|node| node.id).collect();
+        let ban = RenewalBan::impose(&self.leadership, &self.meta, banned).await?;
         // Another node may have died during that wait.
         self.may_remove(node, &nodes)?;
         let _naming = self.naming.lock().await;
@@ -200,7 +200,7 @@ impl ClusterService {
             },
             request.force,
         )?;
-        fence.commit(Op::RemoveNode { node: node.id }).await?;
+        ban.commit(Op::RemoveNode { node: node.id }).await?;
         tracing::info!(
             node = node.id,
             name = node.name,
@@ -323,7 +323,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<RemoveTemporaryNodeResponse>, Status> {
         let node = request.get_ref().node_id;
         self.check_direct(self.auth.caller(&request)? == node)?;
-        fence::remove_temporary(&self.leadership, &self.meta, node).await?;
+        renewal_ban::remove_temporary(&self.leadership, &self.meta, node).await?;
         Ok(Response::new(RemoveTemporaryNodeResponse {}))
     }
 

@@ -105,7 +105,7 @@ fn correct_device_speed(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Sto
             let (begun, before) = (clock.monotonic(), written_bytes(&journal, &chunks));
             tokio::time::sleep(WRITE_RATE_INTERVAL).await;
             let bytes = written_bytes(&journal, &chunks).saturating_sub(before);
-            let bytes_per_s = bytes / (clock.monotonic() - begun).as_secs().max(1);
+            let bytes_per_s = bytes / clock.monotonic().since(begun).as_secs().max(1);
             if bytes_per_s > speed.write_bytes_per_s {
                 blocking::in_place(|| device::correct(&layout, &mut speed, bytes_per_s));
             }

@@ -91,7 +91,7 @@ impl LoadWatch {
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || vfs.locate_counted_files()).await {
                 tracing::debug!(%error, "cannot find the directories of busy files");
             }
-            tokio::time::sleep(self.clock.monotonic().saturating_sub(start) * SEARCH_PAUSE_FACTOR).await;
+            tokio::time::sleep(self.clock.monotonic().since(start) * SEARCH_PAUSE_FACTOR).await;
         }
     }
 

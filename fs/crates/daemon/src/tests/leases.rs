@@ -10,13 +10,13 @@ use bramble_base::timing::LEASE_VALIDITY;
 use bramble_cluster::client::lease_wire::REPORT_ONLY;
 use bramble_cluster::client::peers::Lane;
 use bramble_cluster::client::wire::WireError;
-use bramble_cluster::leader::fence::LeaseFence;
 use bramble_cluster::leader::lease_manager::{Hello, HelloSender};
+use bramble_cluster::leader::renewal_ban::RenewalBan;
 use bramble_proto::cluster_client::ClusterClient;
 use bramble_proto::{RejoinRequest, RemoveNodeRequest};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use raftstore::clock::{Clock, SystemClock};
+use raftstore::clock::{Clock, Moment, SystemClock};
 use raftstore::meta::{FEATURE_LEVEL, Ino, Op, ROOT_INO, SessionId};
 
 use super::{Lab, create, show_log, until};
@@ -36,7 +36,7 @@ struct PuppetState {
     /// Log index by request.
     granted: BTreeMap<u64, u64>,
     recalled: Vec<KeptLease>,
-    valid: Option<(SessionId, Duration)>,
+    valid: Option<(SessionId, Moment)>,
     over: Vec<SessionId>,
 }
 
@@ -125,7 +125,7 @@ impl LeaseHolder for Puppet {
         self.state().recalled.extend(leases);
     }
 
-    fn valid_until(&self, session: SessionId, at: Duration) {
+    fn valid_until(&self, session: SessionId, at: Moment) {
         self.state().valid = Some((session, at));
     }
 
@@ -315,7 +315,7 @@ async fn remove_holder(removed: usize) {
     assert!(
         valid_until < granted_at,
         "the removed node may use its lease for {:?} after the grant",
-        valid_until - granted_at
+        valid_until.since(granted_at)
     );
     until("a leader that stays", async || {
         (0..3).any(|index| index != removed && nodes[index].leads())
@@ -346,7 +346,7 @@ async fn an_election_cancels_a_removal_that_has_waited_for_leases() {
     let (leader, node) = (&nodes[0].commands().cluster, nodes[2].id());
     let session = puppets[2].state().session;
     let is_valid = || puppets[2].state().valid.unwrap().1 > SystemClock.monotonic();
-    let fence = LeaseFence::raise(&leader.leadership, &leader.meta, vec![node])
+    let ban = RenewalBan::impose(&leader.leadership, &leader.meta, vec![node])
         .await
         .unwrap();
     assert!(!is_valid());
@@ -364,11 +364,11 @@ async fn an_election_cancels_a_removal_that_has_waited_for_leases() {
             until("new validity", async || is_valid()).await;
         }
     }
-    let refused = fence.commit(Op::RemoveNode { node }).await;
+    let refused = ban.commit(Op::RemoveNode { node }).await;
     assert!(matches!(refused, Err(WireError::NotNow(_))), "{refused:?}");
 
     let later = SystemClock.monotonic() + LEASE_VALIDITY;
-    until("a keep-alive after the fence", async || {
+    until("a keep-alive after the ban", async || {
         puppets[2].state().valid.unwrap().1 > later
     })
     .await;

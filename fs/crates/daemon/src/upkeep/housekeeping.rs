@@ -22,6 +22,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
 use parking_lot::Mutex;
 use raftstore::TypeConfig;
+use raftstore::clock::Moment;
 use raftstore::journal::{Journal, JournalStats, SpaceCondition};
 use raftstore::kv::KvError;
 use raftstore::meta::MetaStore;
@@ -249,12 +250,12 @@ pub fn idle_merge_target(stats: &JournalStats, limits: &ResourceLimits) -> Optio
 #[derive(Default)]
 pub struct EarlyMerge {
     /// The target, and the time until which it stays.
-    chosen: Mutex<(Option<u64>, Duration)>,
+    chosen: Mutex<(Option<u64>, Moment)>,
 }
 
 impl EarlyMerge {
     /// The last entry whose payload should move. `None` while the whole journal fits into the cluster's `free_bytes`.
-    pub fn target(&self, stats: &JournalStats, free_bytes: u64, now: Duration) -> Option<u64> {
+    pub fn target(&self, stats: &JournalStats, free_bytes: u64, now: Moment) -> Option<u64> {
         let (target, until) = &mut *self.chosen.lock();
         // A target that followed each write would make a chunk for each.
         if now >= *until {
@@ -309,7 +310,9 @@ mod tests {
     #[test]
     fn payload_moves_in_rounds_while_it_may_not_fit() {
         let early = EarlyMerge::default();
-        let target = |last, free_mib: u64, now| early.target(&stats(1, last, 16 << 20), free_mib << 20, now);
+        let target = |last, free_mib: u64, time| {
+            early.target(&stats(1, last, 16 << 20), free_mib << 20, Moment::START + time)
+        };
         assert_eq!(target(100, 16, Duration::ZERO), None);
         assert_eq!(target(200, 15, INTERVAL), Some(200));
         assert_eq!(target(201, 15, INTERVAL + INTERVAL / 4), Some(200));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raftstore::clock::Moment;
 
 /// The cluster is idle after this time without an operation.
 const PAUSE: Duration = Duration::from_secs(3);
@@ -11,23 +12,23 @@ const PAUSE: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub struct IdleDetector {
     /// The counter's last value, and when it was first seen.
-    seen: Mutex<(u64, Duration)>,
+    seen: Mutex<(u64, Moment)>,
 }
 
 impl IdleDetector {
     /// Whether the counter, which is at `count` now, has not changed for a while. `now` is a time of the
     /// monotonic clock.
-    pub fn is_idle(&self, count: u64, now: Duration) -> bool {
+    pub fn is_idle(&self, count: u64, now: Moment) -> bool {
         self.idle_time(count, now) >= PAUSE
     }
 
     /// For how long the counter has not changed.
-    pub fn idle_time(&self, count: u64, now: Duration) -> Duration {
+    pub fn idle_time(&self, count: u64, now: Moment) -> Duration {
         let mut seen = self.seen.lock();
         if seen.0 != count {
             *seen = (count, now);
         }
-        now.saturating_sub(seen.1)
+        now.since(seen.1)
     }
 }
 
@@ -38,10 +39,10 @@ mod tests {
     #[test]
     fn idle_is_who_has_done_nothing_for_a_while() {
         let idle = IdleDetector::default();
-        assert!(!idle.is_idle(7, PAUSE / 2));
-        assert!(!idle.is_idle(8, PAUSE));
-        assert!(!idle.is_idle(8, PAUSE * 3 / 2));
-        assert!(idle.is_idle(8, PAUSE * 2));
-        assert!(!idle.is_idle(9, PAUSE * 2));
+        assert!(!idle.is_idle(7, Moment::START + PAUSE / 2));
+        assert!(!idle.is_idle(8, Moment::START + PAUSE));
+        assert!(!idle.is_idle(8, Moment::START + PAUSE * 3 / 2));
+        assert!(idle.is_idle(8, Moment::START + PAUSE * 2));
+        assert!(!idle.is_idle(9, Moment::START + PAUSE * 2));
     }
 }

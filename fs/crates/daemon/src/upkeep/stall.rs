@@ -25,7 +25,7 @@ use bramble_cluster::leader::transfer::{LeadershipTransfer, OwnFitness};
 use bramble_cluster::raft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 use raftstore::journal::Journal;
 use raftstore::meta::MetaStore;
 
@@ -48,9 +48,9 @@ pub struct StallDetector {
     clock: Arc<dyn Clock>,
     /// The last applied entry, and since when it has been the last one. `None` if the last check found all
     /// entries applied.
-    behind: Mutex<Option<(u64, Duration)>>,
+    behind: Mutex<Option<(u64, Moment)>>,
     /// Since when the device has been too full for metadata or for the journal.
-    full_since: Mutex<Option<Duration>>,
+    full_since: Mutex<Option<Moment>>,
     /// The result of the last check.
     stalled: AtomicBool,
 }
@@ -93,10 +93,10 @@ impl StallDetector {
     }
 
     /// For how long the device has lacked space.
-    fn full(&self, now: Duration) -> Duration {
+    fn full(&self, now: Moment) -> Duration {
         let mut since = self.full_since.lock();
         *since = self.lacks_space().then(|| since.unwrap_or(now));
-        since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
+        since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
     fn check(&self, leads: bool) -> StallTimes {
@@ -109,7 +109,7 @@ impl StallDetector {
             .map_or(now, |(_, since)| since);
         *behind = is_behind.then_some((applied, since));
         let (journal, full) = (self.journal.waited(), self.full(now));
-        let applying = now.saturating_sub(since).min(journal.max(full));
+        let applying = now.since(since).min(journal.max(full));
         let appending = journal.max(self.journal.waited_for_room());
         let stalled = applying >= APPLYING_STALL_MAX || (appending >= JOURNAL_STALL_MAX && !leads);
         if !self.stalled.swap(stalled, Ordering::Relaxed) && stalled {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bramble_base::mount::probe::THIS_PROGRAM;
 use bramble_posix::watches::{Replay, ReplayError};
 use parking_lot::Mutex;
-use raftstore::clock::{Clock as _, SystemClock};
+use raftstore::clock::{Clock as _, Moment, SystemClock};
 
 use super::calls::{COMMAND, PROCESS_NAME};
 use super::programs::process_ids;
@@ -93,7 +93,7 @@ pub(super) struct ReplayProcess {
     mount: PathBuf,
     callers: Arc<ReplayCallers>,
     socket: Option<UnixStream>,
-    next_start: Duration,
+    next_start: Moment,
 }
 
 impl ReplayProcess {
@@ -102,7 +102,7 @@ impl ReplayProcess {
             mount,
             callers,
             socket: None,
-            next_start: Duration::ZERO,
+            next_start: Moment::START,
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bramble_base::mount::mount_table;
 use bramble_posix::watches::WatchMasks;
 use nix::time::ClockId;
-use raftstore::clock::{Clock as _, SystemClock};
+use raftstore::clock::{Clock as _, Moment, SystemClock};
 use raftstore::meta::Ino;
 use rustix::fs::{major, minor};
 
@@ -29,7 +29,7 @@ pub(super) struct Programs {
     device: u64,
     processes: BTreeMap<i32, ProcessWatches>,
     mounts: Vec<String>,
-    mounts_until: Duration,
+    mounts_until: Moment,
 }
 
 /// `None` if /proc is not mounted.
@@ -45,7 +45,7 @@ impl Programs {
             device,
             processes: BTreeMap::new(),
             mounts: Vec::new(),
-            mounts_until: Duration::ZERO,
+            mounts_until: Moment::START,
         }
     }
 
@@ -109,7 +109,7 @@ impl Programs {
     }
 
     pub(super) fn forget_mounts(&mut self) {
-        self.mounts_until = Duration::ZERO;
+        self.mounts_until = Moment::START;
     }
 
     fn find_mounts(&self, processes: impl Iterator<Item = i32>) -> Vec<String> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{FileKind, Ino, ROOT_INO};
 use serde::{Deserialize, Serialize};
@@ -40,7 +41,7 @@ pub struct Contention {
 pub(crate) struct ForcedCommits {
     counts: Mutex<BTreeMap<Ino, u64>>,
     /// A search reads directories, so its result counts until this time.
-    path: Mutex<Option<(Ino, String, Duration)>>,
+    path: Mutex<Option<(Ino, String, Moment)>>,
 }
 
 impl ForcedCommits {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bramble_backend::Backend;
 use parking_lot::Mutex;
+use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{FileKind, Ino, Inode, NO_PROJECT, ProjectId, ProjectKind, ROOT_INO, Reader};
 
@@ -37,7 +38,7 @@ pub(crate) struct TreeFinder {
 
 #[derive(Default)]
 struct TreeAnswers {
-    since: Duration,
+    since: Moment,
     trees: RecentInodes<Tree>,
     names: BTreeMap<Tree, String>,
     unlocated: BTreeSet<Ino>,
@@ -56,9 +57,9 @@ impl TreeFinder {
         self.parents.lock().get(ino)
     }
 
-    pub(super) fn expire(&self, now: Duration) {
+    pub(super) fn expire(&self, now: Moment) {
         let mut answers = self.answers.lock();
-        if now.saturating_sub(answers.since) >= ANSWER_AGE_MAX {
+        if now.since(answers.since) >= ANSWER_AGE_MAX {
             *answers = TreeAnswers {
                 since: now,
                 ..TreeAnswers::default()

@@ -13,6 +13,7 @@ use bramble_backend::{
 use bramble_write_behind::{self as write_behind, LeasedBackend, WriteBehindOptions};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
+use raftstore::clock::Moment;
 use raftstore::clock::{Clock, SystemClock, Timestamp};
 use raftstore::meta::{AttrChange, Event, LockKind, MetaStore, Observer, Op, RenameMode, SessionId, Source};
 use raftstore::testing::ManualClock;
@@ -75,7 +76,7 @@ impl LocalLeader {
     pub(super) fn connect(self: &Arc<Self>, session: SessionId, holder: Arc<dyn LeaseHolder>) {
         let (link, mut receiver) = LeaseLink::new(LINK_MESSAGES_MAX);
         let held = holder.connected(session, link);
-        holder.valid_until(session, Duration::MAX);
+        holder.valid_until(session, Moment::NEVER);
         self.holders.lock().insert(session, (holder, receiver.grants()));
         self.with(|table| table.hello(session, held));
         let leader = self.clone();
@@ -126,8 +127,8 @@ impl Clock for TokioClock {
         SystemClock.wall()
     }
 
-    fn monotonic(&self) -> Duration {
-        Self::START + self.0.elapsed()
+    fn monotonic(&self) -> Moment {
+        Moment::START + Self::START + self.0.elapsed()
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bramble_backend::mount_log::{Announced, MountLog};
 use libc::{IN_ATTRIB, IN_CLOSE_WRITE, IN_CREATE, IN_MODIFY, IN_MOVED_TO};
+use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{DirItem, FileKind, Ino, REPLAYS_LEVEL, SessionId};
 use tokio::runtime::Handle;
@@ -57,7 +58,7 @@ pub struct Announcer {
     logs: GrowingLogs,
     owed: BTreeMap<Ino, OwedEvents>,
     announced: Announced,
-    paused_until: Duration,
+    paused_until: Moment,
 }
 
 impl Announcer {
@@ -90,7 +91,7 @@ impl Announcer {
             new_directories: NewDirectories::default(),
             logs: GrowingLogs::default(),
             owed: BTreeMap::new(),
-            paused_until: Duration::ZERO,
+            paused_until: Moment::START,
             vfs,
             changes,
             log,

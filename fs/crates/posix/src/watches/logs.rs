@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftstore::clock::Moment;
 use raftstore::meta::{Ino, Inode};
 
 /// A file that stays open is a log after this many commits.
@@ -24,8 +25,8 @@ struct FileGrowth {
     commits: u32,
     /// The file was open at its writer's last report.
     is_open: bool,
-    reported_at: Duration,
-    next_event_at: Duration,
+    reported_at: Moment,
+    next_event_at: Moment,
 }
 
 impl FileGrowth {
@@ -39,18 +40,17 @@ impl FileGrowth {
     }
 }
 
-/// All times are those of the monotonic clock.
 #[derive(Default)]
 pub(super) struct GrowingLogs(BTreeMap<Ino, FileGrowth>);
 
 impl GrowingLogs {
-    pub(super) fn forget_quiet(&mut self, now: Duration) {
+    pub(super) fn forget_quiet(&mut self, now: Moment) {
         self.0
             .retain(|_, growth| now < growth.reported_at + LOG_QUIET_TIME);
     }
 
     /// Another node has reported uncommitted changes of the file. Returns whether it should commit them now.
-    pub(super) fn needs_commit(&mut self, committed: &Inode, is_open: bool, now: Duration) -> bool {
+    pub(super) fn needs_commit(&mut self, committed: &Inode, is_open: bool, now: Moment) -> bool {
         if self.0.len() >= LOGS_MAX && !self.0.contains_key(&committed.ino) {
             return true;
         }
@@ -73,7 +73,7 @@ impl GrowingLogs {
     }
 
     /// The events that a file may get now, although its writer has not finished.
-    pub(super) fn early_events(&mut self, ino: Ino, now: Duration) -> u32 {
+    pub(super) fn early_events(&mut self, ino: Ino, now: Moment) -> u32 {
         let Some(log) = self.0.get_mut(&ino).filter(|growth| growth.is_log()) else {
             return !libc::IN_CLOSE_WRITE;
         };

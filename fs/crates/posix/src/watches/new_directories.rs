@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raftstore::clock::Moment;
 use raftstore::meta::Ino;
 
 use super::EntryPath;
@@ -14,8 +15,8 @@ const REACTION_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(super) struct NewDirectories {
-    /// When the wait for each directory's watch ends, by the monotonic clock.
-    deadlines: BTreeMap<Ino, Duration>,
+    /// When the wait for each directory's watch ends.
+    deadlines: BTreeMap<Ino, Moment>,
     pub(super) held: Vec<CommittedChange>,
     /// Later changes of these inodes and names must not overtake the held ones.
     inodes: BTreeSet<Ino>,
@@ -27,7 +28,7 @@ impl NewDirectories {
         !self.deadlines.is_empty()
     }
 
-    pub(super) fn begin_round(&mut self, index: &WatchIndex, now: Duration) {
+    pub(super) fn begin_round(&mut self, index: &WatchIndex, now: Moment) {
         self.deadlines
             .retain(|ino, deadline| now < *deadline && !index.is_watched(*ino));
     }
@@ -35,7 +36,7 @@ impl NewDirectories {
     /// The directory gets its event in this round.
     pub(super) fn add(&mut self, ino: Ino) {
         if self.deadlines.len() < CHANGES_MAX {
-            self.deadlines.insert(ino, Duration::MAX);
+            self.deadlines.insert(ino, Moment::NEVER);
         }
     }
 
@@ -61,7 +62,7 @@ impl NewDirectories {
     }
 
     /// Returns the changes for the next round.
-    pub(super) fn end_round(&mut self, now: Duration) -> Vec<CommittedChange> {
+    pub(super) fn end_round(&mut self, now: Moment) -> Vec<CommittedChange> {
         for deadline in self.deadlines.values_mut() {
             *deadline = (*deadline).min(now + REACTION_TIME);
         }

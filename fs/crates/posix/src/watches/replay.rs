@@ -3,10 +3,10 @@
 //! The kernel may cache none of these answers, so every other program asks again and gets the truth.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use bramble_backend::CachedAnswer;
 use parking_lot::Mutex;
+use raftstore::clock::Moment;
 use raftstore::meta::{FileKind, Ino, Inode, ROOT_INO, Refusal};
 use tokio::sync::watch;
 
@@ -27,7 +27,7 @@ pub(super) struct ReplayStage {
     pub(super) subject: Ino,
     /// The kernel may drop its names of these inodes, because they had no mounts a moment ago.
     pub(super) droppable: Vec<Ino>,
-    pub(super) droppable_until: Duration,
+    pub(super) droppable_until: Moment,
     /// The kernel has these directories under their parking names.
     parked: Vec<Ino>,
     /// The names for which this call has got an invented answer.
@@ -40,7 +40,7 @@ impl ReplayStage {
             replay,
             subject,
             droppable: Vec::new(),
-            droppable_until: Duration::ZERO,
+            droppable_until: Moment::START,
             parked: Vec::new(),
             invented: Vec::new(),
         }

@@ -166,7 +166,7 @@ impl Lab {
         status.alerts = self.nodes[0].0.status();
         for ((state, _), node) in self.nodes.iter().zip(&mut status.cluster.nodes) {
             if let Some(vitals) = &mut node.vitals {
-                vitals.majority = state.majority_report(self.clock.monotonic().as_secs());
+                vitals.majority = state.majority_report(self.clock.monotonic().since_start().as_secs());
             }
         }
         status

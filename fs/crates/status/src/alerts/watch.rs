@@ -42,7 +42,7 @@ pub struct AlertWatch {
 impl AlertWatch {
     #[must_use]
     pub fn new(state: Arc<AlertState>, sender: Arc<dyn AlertSender>, clock: Arc<dyn Clock>) -> Self {
-        state.majority.lock().kept_since_s = Some(clock.monotonic().as_secs());
+        state.majority.lock().kept_since_s = Some(clock.monotonic().since_start().as_secs());
         Self {
             state,
             sender,
@@ -87,7 +87,10 @@ impl AlertWatch {
 
     async fn record_and_send(&mut self, status: &Status) -> Result<AlertSettings, WireError> {
         let (settings, cluster) = (self.state.settings()?.value, self.state.cluster_history()?.value);
-        let (own, now_s) = (self.state.own_history(), self.clock.monotonic().as_secs());
+        let (own, now_s) = (
+            self.state.own_history(),
+            self.clock.monotonic().since_start().as_secs(),
+        );
         self.tracker
             .observe(status, own.open.iter().chain(&cluster.open), now_s);
         self.watch_majority(status, &settings, own, now_s).await;

@@ -9,7 +9,7 @@ use bramble_base::human::HOUR_S;
 use bramble_data_dir::files;
 use bramble_data_dir::layout::Layout;
 use parking_lot::Mutex;
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -65,7 +65,7 @@ pub struct EventRecorder {
     node: String,
     layout: Layout,
     clock: Arc<dyn Clock>,
-    started: Duration,
+    started: Moment,
     state: Mutex<RecorderState>,
     /// The last state that this daemon has saved. Locked while it writes the files.
     saved: Mutex<Option<RunState>>,
@@ -159,15 +159,15 @@ impl EventRecorder {
         self.merge(state, events);
     }
 
-    fn since_start_s(&self, time: Duration) -> u64 {
-        time.saturating_sub(self.started).as_secs()
+    fn since_start_s(&self, time: Moment) -> u64 {
+        time.since(self.started).as_secs()
     }
 
     /// Call this each second. `answered` is the time of the leader's last answer. `silent_s` has each other node, with
     /// its silence at that time.
     pub fn observe(
         &self,
-        answered: Option<Duration>,
+        answered: Option<Moment>,
         silent_s: &BTreeMap<String, Option<u64>>,
         is_stalled: bool,
         chunks_repaired: u64,

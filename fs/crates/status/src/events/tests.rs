@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bramble_base::human::DAY_S;
 use bramble_data_dir::layout::Layout;
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 use raftstore::disk::{Disk as _, SimDisk};
 use raftstore::testing::ManualClock;
 
@@ -19,7 +19,7 @@ struct RackNode {
     layout: Layout,
     setup: DaemonSetup,
     daemon: Option<EventRecorder>,
-    answered: Option<Duration>,
+    answered: Option<Moment>,
     is_cut_off: bool,
     is_stalled: bool,
     is_drained: bool,
@@ -103,7 +103,7 @@ impl Rack {
                 let silence = |other: usize| {
                     (
                         name(other),
-                        self.nodes[other].answered.map(|at| (now - at).as_secs()),
+                        self.nodes[other].answered.map(|at| now.since(at).as_secs()),
                     )
                 };
                 let silent_s = (0..3).filter(|other| *other != index).map(silence).collect();

@@ -10,7 +10,7 @@ use bramble_data_dir::files;
 use bramble_data_dir::layout::Layout;
 use bramble_swarm::{Docker as _, DockerError, DockerMount, DockerSocket, SwarmNode, SwarmState};
 use parking_lot::Mutex;
-use raftstore::clock::Clock;
+use raftstore::clock::{Clock, Moment};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
@@ -26,10 +26,10 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 struct HostReading {
-    began_at: Duration,
+    began_at: Moment,
     docker: Option<DockerReport>,
     /// Since when systemd has been starting Docker.
-    starting_at: Option<Duration>,
+    starting_at: Option<Moment>,
     ip: Option<IpAddr>,
 }
 
@@ -41,7 +41,7 @@ pub struct HostWatch {
     wanted: Notify,
     last: watch::Sender<Option<HostReading>>,
     /// When the open question about Swarm was sent.
-    asked_at: Mutex<Option<Duration>>,
+    asked_at: Mutex<Option<Moment>>,
     known_services: Mutex<Vec<String>>,
 }
 
@@ -68,7 +68,7 @@ impl HostWatch {
     /// `None` until the first reading.
     pub(crate) fn report(&self) -> Option<HostReport> {
         let reading = self.last.borrow().clone()?;
-        let since = |time| self.clock.monotonic().saturating_sub(time);
+        let since = |time| self.clock.monotonic().since(time);
         Some(HostReport {
             age_ms: since(reading.began_at).as_millis() as u64,
             waiting_ms: self
@@ -157,7 +157,7 @@ impl HostWatch {
     }
 
     /// Asks systemd only if its answer can explain something, because each question starts a process.
-    async fn read_start(&self, report: Option<&DockerReport>, now: Duration) -> Option<Duration> {
+    async fn read_start(&self, report: Option<&DockerReport>, now: Moment) -> Option<Moment> {
         let (docker, report) = (self.docker.as_ref()?, report?);
         let mut machines = report.swarm.iter().flat_map(|swarm| &swarm.machines);
         let own = machines.find(|machine| Some(&machine.id) == report.swarm_node_id.as_ref());

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bramble_posix::load::{Contention, CountedCalls, OTHER_TREES};
 use parking_lot::Mutex;
+use raftstore::clock::Moment;
 use raftstore::latency::Latencies;
 
 use super::counts::{DeviceCounts, LoadRow, NodeLoad, merged};
@@ -23,8 +24,7 @@ const SHORT_ID_CHARS: usize = 12;
 /// Counters that only grow.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DeviceReading {
-    /// By the monotonic clock.
-    pub at: Duration,
+    pub at: Moment,
     pub syncs: Latencies,
     pub bramble_bytes: u64,
     /// The kernel's count for the whole device.
@@ -53,7 +53,7 @@ struct RecordedLoad {
     device_total: DeviceCounts,
     /// The daemon has written these, but the kernel may not have sent them to the device yet.
     expected_bytes: u64,
-    watched_until: Duration,
+    watched_until: Moment,
     /// Readings in a row that have asked for programs.
     watched_readings: u64,
     container_names: BTreeMap<String, String>,
@@ -73,7 +73,7 @@ impl LoadRecorder {
             counts: calls.counts,
         };
         let period = LoadPeriod {
-            duration: now.at.saturating_sub(before.at),
+            duration: now.at.since(before.at),
             // The first period has calls that began earlier, and files that are not located yet.
             has_programs: state.watched_readings > 1,
             rows: calls.into_iter().map(row).collect(),
@@ -130,7 +130,7 @@ impl LoadRecorder {
     }
 
     /// The first request with programs gets none. It makes the node identify them.
-    pub(crate) fn report(&self, now: Duration, with_programs: bool) -> NodeLoad {
+    pub(crate) fn report(&self, now: Moment, with_programs: bool) -> NodeLoad {
         let state = &mut *self.0.lock();
         let mut count = PERIODS_MAX;
         if with_programs {

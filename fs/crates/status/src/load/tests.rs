@@ -1,8 +1,8 @@
 use std::sync::Arc;
-use std::time::Duration;
 
 use bramble_base::human::HOUR_S;
 use bramble_posix::load::{CallingProgram, CountedCalls};
+use raftstore::testing::at_s;
 
 use super::*;
 use crate::document::{DeviceSample, Status};
@@ -30,7 +30,7 @@ fn synced(tree: &str, syncs: u64) -> CountedCalls {
 
 fn at(second: u64) -> DeviceReading {
     DeviceReading {
-        at: Duration::from_secs(second),
+        at: at_s(second),
         ..DeviceReading::default()
     }
 }

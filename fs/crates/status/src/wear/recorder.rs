@@ -63,7 +63,7 @@ impl WearRecorder {
         (history.boot_id, history.attachment) = (boot_id, attachment);
         history.store_repaired_at_s = store_repaired_at_s;
         let start = DaemonCounters {
-            now_s: clock.monotonic().as_secs(),
+            now_s: clock.monotonic().since_start().as_secs(),
             ..DaemonCounters::default()
         };
         let recorder = Self {

@@ -96,7 +96,7 @@ impl SnapshotScheduler {
     }
 
     fn now_s(&self) -> u64 {
-        self.clock.monotonic().as_secs()
+        self.clock.monotonic().since_start().as_secs()
     }
 
     async fn try_check(&mut self) -> Result<(), VolumesError> {

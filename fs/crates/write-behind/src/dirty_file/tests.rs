@@ -75,7 +75,7 @@ impl Cluster {
 fn what_is_read_is_what_was_written_last_and_names_come_with_their_bytes() {
     for seed in 0..500 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut file = DirtyFile::new(Duration::ZERO, 0);
+        let mut file = DirtyFile::new(Moment::START, 0);
         let mut expected = vec![9; index(FILE_BYTES)];
         let mut cluster = Cluster {
             committed: expected.clone(),
@@ -88,7 +88,7 @@ fn what_is_read_is_what_was_written_last_and_names_come_with_their_bytes() {
         for step in 1..80 {
             let change = ChangeStamp {
                 number: step,
-                at: Duration::ZERO,
+                at: Moment::START,
             };
             match rng.random_range(0..14) {
                 0 => {

@@ -1,7 +1,6 @@
 //! Keeps short locks out of the log. A database takes and releases the same locks for each query.
 
-use std::time::Duration;
-
+use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{Ino, Lock, Op};
 
@@ -65,7 +64,7 @@ impl Pending {
     }
 
     /// When the newest lock on the file was taken that is in no batch yet.
-    pub(crate) fn newest_lock_at(&self, ino: Ino) -> Option<Duration> {
+    pub(crate) fn newest_lock_at(&self, ino: Ino) -> Option<Moment> {
         let mut changes = self.lock_changes(ino).map(|(_, queued)| queued);
         Some(
             changes

@@ -1,4 +1,5 @@
 use raftstore::meta::testing::LocalMeta;
+use raftstore::testing::at_s;
 
 use super::*;
 
@@ -23,7 +24,7 @@ fn lifetime_s(restart_interval_s: u64) -> Option<u64> {
         if now_s % restart_interval_s == 0 {
             nodes = Default::default();
         }
-        let now = Duration::from_secs(now_s % restart_interval_s);
+        let now = at_s(now_s % restart_interval_s);
         let due = nodes
             .each_mut()
             .map(|timers| timers.update(&meta.reader(), now, |_| false).unwrap());
@@ -49,7 +50,7 @@ fn the_token_of_a_card_never_causes_a_log_entry() {
         JoinTimers::default(),
     );
     for days in [0, 1, 31, 36_500] {
-        let now = Duration::from_secs(days * 86_400);
+        let now = at_s(days * 86_400);
         assert_eq!(timers.update(&meta.reader(), now, |_| false).unwrap(), []);
     }
 }
@@ -65,13 +66,13 @@ fn an_unconfirmed_node_is_removed_unless_it_has_started() {
             request_hash: [8; 32],
         };
         commit(&meta, vec![Op::Join(begin)]);
-        for now in [Duration::ZERO, CONFIRM_WITHIN / 2] {
+        for now in [Moment::START, Moment::START + CONFIRM_WITHIN / 2] {
             assert_eq!(timers.update(&meta.reader(), now, |_| false).unwrap(), []);
         }
         commit(
             &meta,
             timers
-                .update(&meta.reader(), CONFIRM_WITHIN, |_| has_started)
+                .update(&meta.reader(), Moment::START + CONFIRM_WITHIN, |_| has_started)
                 .unwrap(),
         );
         assert_eq!(meta.reader().nodes().unwrap().len(), 1 + usize::from(has_started));

@@ -1,38 +1,42 @@
-use super::*;
+use raftstore::testing::at_ms;
 
-const MS: fn(u64) -> Duration = Duration::from_millis;
+use super::*;
 
 #[test]
 fn a_start_may_take_long_unless_another_node_waits() {
-    let mut timer = SessionTimer::inherited(MS(0));
-    timer.note_keep_alive(MS(5_000), true);
-    assert_eq!(timer.deadline(true), MS(5_500), "the election counts as waiting");
-    timer.note_unwanted(MS(100_000));
-    timer.note_keep_alive(MS(104_000), true);
-    timer.note_probe(MS(104_000), true);
-    assert_eq!(timer.deadline(false), MS(110_000));
-    assert_eq!(timer.deadline(true), MS(105_500));
+    let mut timer = SessionTimer::inherited(at_ms(0));
+    timer.note_keep_alive(at_ms(5_000), true);
+    assert_eq!(
+        timer.deadline(true),
+        at_ms(5_500),
+        "the election counts as waiting"
+    );
+    timer.note_unwanted(at_ms(100_000));
+    timer.note_keep_alive(at_ms(104_000), true);
+    timer.note_probe(at_ms(104_000), true);
+    assert_eq!(timer.deadline(false), at_ms(110_000));
+    assert_eq!(timer.deadline(true), at_ms(105_500));
 }
 
 #[test]
 fn no_session_expires_while_its_leases_are_valid() {
-    let mut timer = SessionTimer::new(MS(0));
-    timer.note_keep_alive(MS(9_000), false);
-    timer.note_probe(MS(10_500), false);
-    assert_eq!(timer.deadline(true), MS(14_000));
+    let mut timer = SessionTimer::new(at_ms(0));
+    timer.note_keep_alive(at_ms(9_000), false);
+    timer.note_probe(at_ms(10_500), false);
+    assert_eq!(timer.deadline(true), at_ms(14_000));
 }
 
 #[test]
 fn a_node_whose_link_is_back_gets_time_to_find_the_leader() {
-    let mut follower = SessionTimer::new(MS(0));
-    follower.note_keep_alive(MS(0), false);
-    follower.note_probe(MS(2_000), true);
-    assert_eq!(follower.deadline(false), MS(6_000));
-    for mut timer in [follower, SessionTimer::inherited(MS(0))] {
+    let mut follower = SessionTimer::new(at_ms(0));
+    follower.note_keep_alive(at_ms(0), false);
+    follower.note_probe(at_ms(2_000), true);
+    assert_eq!(follower.deadline(false), at_ms(6_000));
+    for mut timer in [follower, SessionTimer::inherited(at_ms(0))] {
         for (at, has_answered) in [(4_000, false), (4_800, true), (6_000, false), (7_000, true)] {
-            timer.note_probe(MS(at), has_answered);
+            timer.note_probe(at_ms(at), has_answered);
         }
-        assert_eq!(timer.deadline(true), MS(8_000));
+        assert_eq!(timer.deadline(true), at_ms(8_000));
     }
 }
 
@@ -46,13 +50,13 @@ fn session(is_blocking: bool, is_suspended: bool) -> JudgedSession {
 
 #[test]
 fn a_wait_for_the_report_of_a_session_does_not_end_it() {
-    let timer = SessionTimer::inherited(MS(0));
+    let timer = SessionTimer::inherited(at_ms(0));
     let verdict = |at, is_suspended| {
         let awaited = JudgedSession {
             is_awaited: true,
             ..session(true, is_suspended)
         };
-        timer.verdict(MS(at), &awaited)
+        timer.verdict(at_ms(at), &awaited)
     };
     assert_eq!(verdict(5_499, false), None);
     assert_eq!(verdict(5_500, false), Some(SessionVerdict::Bypass));
@@ -62,36 +66,42 @@ fn a_wait_for_the_report_of_a_session_does_not_end_it() {
 #[test]
 fn a_silent_session_ends_only_if_another_node_wants_its_lock() {
     use SessionVerdict::{Bypass, Suspend};
-    let mut timer = SessionTimer::new(MS(0));
+    let mut timer = SessionTimer::new(at_ms(0));
     timer.note_lock_wanted();
-    timer.note_keep_alive(MS(0), false);
-    timer.note_unwanted(MS(2_000));
-    assert_eq!(timer.verdict(MS(5_999), &session(true, false)), None);
-    assert_eq!(timer.verdict(MS(6_000), &session(true, false)), Some(Bypass));
-    assert_eq!(timer.verdict(MS(6_000), &session(false, false)), Some(Suspend));
-    assert_eq!(timer.verdict(MS(179_999), &session(false, true)), Some(Suspend));
-    assert_eq!(timer.verdict(MS(180_000), &session(false, true)), Some(TIME_OVER));
-    timer.note_unwanted(MS(90_000));
-    assert_eq!(timer.verdict(MS(90_999), &session(true, true)), Some(Suspend));
-    assert_eq!(timer.verdict(MS(91_000), &session(true, true)), Some(Bypass));
+    timer.note_keep_alive(at_ms(0), false);
+    timer.note_unwanted(at_ms(2_000));
+    assert_eq!(timer.verdict(at_ms(5_999), &session(true, false)), None);
+    assert_eq!(timer.verdict(at_ms(6_000), &session(true, false)), Some(Bypass));
+    assert_eq!(timer.verdict(at_ms(6_000), &session(false, false)), Some(Suspend));
+    assert_eq!(
+        timer.verdict(at_ms(179_999), &session(false, true)),
+        Some(Suspend)
+    );
+    assert_eq!(
+        timer.verdict(at_ms(180_000), &session(false, true)),
+        Some(TIME_OVER)
+    );
+    timer.note_unwanted(at_ms(90_000));
+    assert_eq!(timer.verdict(at_ms(90_999), &session(true, true)), Some(Suspend));
+    assert_eq!(timer.verdict(at_ms(91_000), &session(true, true)), Some(Bypass));
     timer.note_lock_wanted();
     assert_eq!(
-        timer.verdict(MS(90_000), &session(false, true)),
+        timer.verdict(at_ms(90_000), &session(false, true)),
         Some(LOCK_WANTED)
     );
 }
 
 #[test]
 fn keep_alives_protect_a_suspended_session_only_for_the_time_to_resume() {
-    let mut timer = SessionTimer::new(MS(0));
-    timer.note_unwanted(MS(30_000));
-    timer.note_keep_alive(MS(31_000), false);
-    assert_eq!(timer.verdict(MS(31_000), &session(false, true)), None);
-    assert_eq!(timer.verdict(MS(31_000), &session(true, true)), None);
-    timer.note_keep_alive(MS(35_000), false);
-    assert_eq!(timer.verdict(MS(35_499), &session(true, true)), None);
+    let mut timer = SessionTimer::new(at_ms(0));
+    timer.note_unwanted(at_ms(30_000));
+    timer.note_keep_alive(at_ms(31_000), false);
+    assert_eq!(timer.verdict(at_ms(31_000), &session(false, true)), None);
+    assert_eq!(timer.verdict(at_ms(31_000), &session(true, true)), None);
+    timer.note_keep_alive(at_ms(35_000), false);
+    assert_eq!(timer.verdict(at_ms(35_499), &session(true, true)), None);
     assert_eq!(
-        timer.verdict(MS(35_500), &session(true, true)),
+        timer.verdict(at_ms(35_500), &session(true, true)),
         Some(SessionVerdict::Bypass)
     );
 }

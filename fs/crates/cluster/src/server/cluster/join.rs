@@ -10,8 +10,8 @@ use raftstore::meta::{JOIN_OPS_LEVEL, JoinOp, MetaError, NodeId, NodeInfo, Op, R
 
 use super::ClusterService;
 use crate::client::wire::WireError;
-use crate::leader::fence::LeaseFence;
 use crate::leader::reconcile::membership_view;
+use crate::leader::renewal_ban::RenewalBan;
 use crate::server::rejoins::RejoinRecord;
 use crate::server::removal::may_remove;
 use crate::server::spare_cards;
@@ -34,9 +34,9 @@ impl ClusterService {
     async fn add_node(&self, name: &str, op: Op) -> Result<NodeInfo, WireError> {
         let replaced = self.nodes()?.into_iter().filter(|node| node.name == name);
         let replaced = replaced.map(|node| node.id).collect();
-        let fence = LeaseFence::raise(&self.leadership, &self.meta, replaced).await?;
+        let ban = RenewalBan::impose(&self.leadership, &self.meta, replaced).await?;
         self.leadership.liveness().note_join();
-        match fence.propose(op).await? {
+        match ban.propose(op).await? {
             Ok(Reply::Node(node)) => Ok(node),
             Ok(other) => Err(WireError::Unknown(format!("unexpected answer {other:?}"))),
             Err(MetaError::BadToken) => Err(bad_token()),

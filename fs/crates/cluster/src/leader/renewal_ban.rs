@@ -15,40 +15,40 @@ use crate::client::wire::WireError;
 
 /// While it exists, this leader confirms no keep-alive of its nodes. If it is dropped unused, they go on with their
 /// sessions.
-pub struct LeaseFence {
+pub struct RenewalBan {
     leadership: Arc<Leadership>,
     nodes: Vec<NodeId>,
     term: u64,
 }
 
-impl LeaseFence {
+impl RenewalBan {
     /// Returns once none of the nodes can use a lease. That takes up to 5 seconds, and no time for a node that is long
     /// dead.
     ///
     /// # Errors
     /// As [`Leadership::check_leader`], or if this node's state cannot be read.
-    pub async fn raise(
+    pub async fn impose(
         leadership: &Arc<Leadership>,
         meta: &MetaStore,
         nodes: Vec<NodeId>,
     ) -> Result<Self, WireError> {
         let term = leadership.term();
         leadership.check_leader()?;
-        leadership.liveness().fence(&nodes);
-        let fence = Self {
+        leadership.liveness().ban(&nodes);
+        let ban = Self {
             leadership: Arc::clone(leadership),
             nodes,
             term,
         };
-        // Read behind the fence, because a node can open a session at any time.
+        // Read once the ban stands, because a node can open a session at any time.
         let sessions = meta.reader().sessions()?.into_iter();
-        let sessions = sessions.filter(|session| fence.nodes.contains(&session.node));
+        let sessions = sessions.filter(|session| ban.nodes.contains(&session.node));
         let wait = sessions.map(|session| leadership.liveness().until_invalid(session.id));
         if let Some(wait) = wait.max().filter(|wait| !wait.is_zero()) {
-            tracing::info!(nodes = ?fence.nodes, ?wait, "waiting until the leases of a node are invalid");
+            tracing::info!(nodes = ?ban.nodes, ?wait, "waiting until the leases of a node are invalid");
             tokio::time::sleep(wait).await;
         }
-        Ok(fence)
+        Ok(ban)
     }
 
     /// Proposes the op that ends the sessions of the nodes.
@@ -56,7 +56,7 @@ impl LeaseFence {
     /// # Errors
     /// As [`Leadership::answer_to_system`]. [`WireError::NotNow`] if there was an election.
     pub async fn propose(self, op: Op) -> Result<Result<Reply, MetaError>, WireError> {
-        // The entry commits even if the caller is gone, and the fence must stand until then.
+        // The entry commits even if the caller is gone, and the ban must stand until then.
         task::outlive_caller(async move {
             self.leadership.check_leader()?;
             if self.leadership.term() != self.term {
@@ -72,7 +72,7 @@ impl LeaseFence {
         .await
     }
 
-    /// As [`LeaseFence::propose`]. If the state machine refuses the op, [`WireError::Refused`].
+    /// As [`RenewalBan::propose`]. If the state machine refuses the op, [`WireError::Refused`].
     pub async fn commit(self, op: Op) -> Result<(), WireError> {
         let answer = self.propose(op).await?;
         answer
@@ -81,16 +81,16 @@ impl LeaseFence {
     }
 }
 
-impl Drop for LeaseFence {
+impl Drop for RenewalBan {
     fn drop(&mut self) {
-        self.leadership.liveness().unfence(&self.nodes);
+        self.leadership.liveness().lift_ban(&self.nodes);
     }
 }
 
 /// Removes a temporary node.
 ///
 /// # Errors
-/// As [`LeaseFence::commit`].
+/// As [`RenewalBan::commit`].
 pub async fn remove_temporary(
     leadership: &Arc<Leadership>,
     meta: &MetaStore,
@@ -101,7 +101,7 @@ pub async fn remove_temporary(
         // The session keeps its leases, and the programs on its mount should not wait.
         return leadership.propose_system(op).await.map(drop);
     }
-    LeaseFence::raise(leadership, meta, vec![node])
+    RenewalBan::impose(leadership, meta, vec![node])
         .await?
         .commit(op)
         .await
