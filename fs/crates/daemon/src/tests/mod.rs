@@ -26,6 +26,7 @@ use super::upkeep::housekeeping;
 mod absences;
 mod addresses;
 mod checksums;
+mod engine_files;
 mod joins;
 mod late_answers;
 mod leases;

@@ -1,7 +1,7 @@
 //! Power cuts in the whole life of a node: `init`, founding, work and restarts. The node is a single-node
 //! cluster with its real code. Only the device is simulated: it drops, tears and reorders what was not
-//! synced. (The key-value engine is the one in memory, because the others do their own I/O. It loses its
-//! newest batches just as they do.)
+//! synced. The test runs with two key-value engines. The one in memory saves itself on that device. The default
+//! engine does its own I/O: a cut takes what it has not written yet, but leaves its files whole.
 //!
 //! One life is recorded: for each sync, the device just before and just after it. The test crashes each of
 //! these devices and starts a node on it. It records the syncs of that start, too, and crashes some of them
@@ -19,7 +19,7 @@ use bramble_data_dir::layout::{Store, StoreError};
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use raftstore::disk::{Disk, SimDisk};
+use raftstore::disk::{Disk, Open, SimDisk};
 use raftstore::kv::EngineKind;
 use raftstore::meta::{Data, Ino, Op, ROOT_INO, RenameMode, Reply, Source, WriteAt};
 use rand::rngs::StdRng;
@@ -28,7 +28,7 @@ use rand::{Rng, RngExt, SeedableRng};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::recording_disk::{Cut, Phase, Recording, RecordingDisk, WorkloadProgress};
+use super::recording_disk::{Cut, META_DIR, Phase, Recording, RecordingDisk, WorkloadProgress};
 use super::{Lab, PATIENCE, create_op, environment, until};
 use crate::node::RunningNode;
 use crate::node::environment::Environment;
@@ -139,6 +139,7 @@ struct TestSetup {
     /// The configured address. It differs from the shared listener's, so that no node reaches another one.
     address: SocketAddr,
     seed: u64,
+    engine: EngineKind,
 }
 
 impl TestSetup {
@@ -172,7 +173,8 @@ impl TestSetup {
     /// Starts the node, and waits until it serves.
     async fn start(&self, disk: &Arc<RecordingDisk>, store: &Path, interval: Duration) -> RunningNode {
         disk.hook.update(|progress| progress.phase = Phase::Starting);
-        let store = crate::embedded::open_in_memory(Arc::clone(disk) as Arc<dyn Disk>, store).unwrap();
+        let mut store = Store::open(Arc::clone(disk) as Arc<dyn Disk>, store).unwrap();
+        store.config.engine = self.engine;
         let environment = Environment {
             housekeeping_interval: interval,
             ..environment()
@@ -421,6 +423,8 @@ struct Tally {
     lost_bytes: usize,
     /// Cuts that lost names.
     lost_names: usize,
+    /// Cuts after which the node has opened files of the default engine.
+    with_engine_files: usize,
     during_init: usize,
     during_start: usize,
     /// Cuts during the start after another cut.
@@ -452,6 +456,11 @@ async fn survive(
     std::fs::create_dir(&store).unwrap();
     sim.rename(&cut.root, root).unwrap();
     sim.sync_dir(root.parent().unwrap()).unwrap();
+    // The node removes a generation that has not become the current one, but only from the simulated disk.
+    if sim.open(&root.join(META_DIR).join("CURRENT"), Open::Read).is_ok() {
+        cut.engine.restore(&root.join(META_DIR));
+        tally.lock().with_engine_files += usize::from(!cut.engine.is_empty());
+    }
     let disk = Recording::start(sim, root, cut.progress.clone());
     match Store::open(Arc::clone(&disk) as Arc<dyn Disk>, &store) {
         Ok(_) => {}
@@ -527,6 +536,15 @@ async fn check(node: &RunningNode, history: &History, progress: &WorkloadProgres
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_power_cut_at_any_sync_of_a_nodes_life_loses_nothing_acknowledged() {
+    cut_power_at_syncs(EngineKind::Memory).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_power_cut_loses_nothing_acknowledged_with_the_default_engine() {
+    cut_power_at_syncs(EngineKind::default()).await;
+}
+
+async fn cut_power_at_syncs(engine: EngineKind) {
     let full = std::env::var_os("BRAMBLE_TEST_FULL").is_some_and(|value| value != "0");
     let given = std::env::var("BRAMBLE_TEST_SEED")
         .ok()
@@ -538,6 +556,7 @@ async fn a_power_cut_at_any_sync_of_a_nodes_life_loses_nothing_acknowledged() {
         listener: TcpListener::bind("127.0.0.1:0").unwrap(),
         address: lab.reserve_address(),
         seed,
+        engine,
     });
     let (cuts, history) = record(&setup).await;
     let (recorded, history) = (cuts.len(), Arc::new(history));
@@ -575,6 +594,11 @@ async fn a_power_cut_at_any_sync_of_a_nodes_life_loses_nothing_acknowledged() {
     println!("seed {seed}: {recorded} cuts recorded, {tally:?}");
     assert!(
         tally.during_init > 20 && tally.during_start > 60 && tally.second > 60,
+        "{tally:?}"
+    );
+    assert_eq!(
+        tally.with_engine_files > 60,
+        engine != EngineKind::Memory,
         "{tally:?}"
     );
     assert!(

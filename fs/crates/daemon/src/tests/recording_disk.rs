@@ -9,6 +9,11 @@ use parking_lot::Mutex;
 use raftstore::disk::{CrashMode, SimDisk};
 use raftstore::testing::{HookedDisk, SyncHook};
 
+use super::engine_files::EngineFiles;
+
+/// The engine's directory, below the store's parent directory.
+pub const META_DIR: &str = "store/meta";
+
 /// What a node was doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
@@ -37,6 +42,7 @@ pub struct WorkloadProgress {
 /// The device at one moment.
 pub struct Cut {
     pub disk: SimDisk,
+    pub engine: EngineFiles,
     /// Where the store's parent directory is on it.
     pub root: PathBuf,
     pub progress: WorkloadProgress,
@@ -86,10 +92,13 @@ impl Recording {
         // had not begun after the cut must not be there, so that is read last.
         let mut progress = self.update(|progress| progress.clone());
         let disk = self.sim.fork();
+        // After the disk, because the node purges only what the engine has flushed before.
+        let engine = EngineFiles::copy(&self.root.join(META_DIR));
         progress.begun = self.update(|progress| progress.begun);
         let before = cuts.iter().filter(|cut| cut.mode == CrashMode::Before).count();
         cuts.push(Cut {
             disk,
+            engine,
             root: self.root.clone(),
             progress,
             sync: before + usize::from(mode == CrashMode::Before),
