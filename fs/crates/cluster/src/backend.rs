@@ -156,18 +156,20 @@ impl NodeBackend {
         shrunk_at.is_some_and(|at| at.elapsed() < GARBAGE_REPORT_DELAY)
     }
 
+    /// Whether programs have just freed bytes, which the nodes' reports of their room still lack.
+    fn has_unreported_garbage(&self) -> Result<bool, KvError> {
+        Ok(self.has_new_garbage()
+            || self.chunks.store().bytes_freed_after(0) > 0
+            || !blocking::in_place(|| self.meta.reader().orphans(0, 1))?.is_empty())
+    }
+
     /// Whether a chunk that the devices have refused should go on waiting for the cleaner.
     fn may_get_room(&self, waited: Duration) -> Result<bool, KvError> {
-        let has_new_garbage = waited < GARBAGE_REPORT_DELAY && self.has_new_garbage();
-        // The reports lack the files that programs have just removed.
-        let has_removals = waited < GARBAGE_REPORT_DELAY
-            && (self.chunks.store().bytes_freed_after(0) > 0
-                || !blocking::in_place(|| self.meta.reader().orphans(0, 1))?.is_empty());
-        let has_garbage = self
-            .space_model()?
-            .deciding()
-            .is_some_and(|device| device.is_worth_waiting());
-        Ok(has_new_garbage || has_removals || (has_garbage && waited < CLEANER_WAIT_MAX))
+        if waited < GARBAGE_REPORT_DELAY && self.has_unreported_garbage()? {
+            return Ok(true);
+        }
+        let deciding = self.space_model()?.deciding();
+        Ok(waited < CLEANER_WAIT_MAX && deciding.is_some_and(|device| device.is_worth_waiting()))
     }
 
     /// Whether the leader may wait for a silent node whose session it has not suspended yet.
