@@ -32,6 +32,7 @@ pub(super) struct LocalLeader {
     store: Arc<MetaStore>,
     /// Requests that have arrived, for inodes and for ranges.
     pub(super) requests: AtomicUsize,
+    valid_until: Mutex<Moment>,
 }
 
 impl LocalLeader {
@@ -41,9 +42,18 @@ impl LocalLeader {
             holders: Mutex::default(),
             store: store.clone(),
             requests: AtomicUsize::new(0),
+            valid_until: Mutex::new(Moment::NEVER),
         });
         store.observe(leader.clone());
         leader
+    }
+
+    /// Also applies to nodes that connect later. A node ignores an earlier moment than it has.
+    pub(super) fn renew_until(&self, until: Moment) {
+        *self.valid_until.lock() = until;
+        for (session, (holder, _)) in &*self.holders.lock() {
+            holder.valid_until(*session, until);
+        }
     }
 
     fn holder(&self, session: SessionId) -> Option<Linked> {
@@ -76,7 +86,7 @@ impl LocalLeader {
     pub(super) fn connect(self: &Arc<Self>, session: SessionId, holder: Arc<dyn LeaseHolder>) {
         let (link, mut receiver) = LeaseLink::new(LINK_MESSAGES_MAX);
         let held = holder.connected(session, link);
-        holder.valid_until(session, Moment::NEVER);
+        holder.valid_until(session, *self.valid_until.lock());
         self.holders.lock().insert(session, (holder, receiver.grants()));
         self.with(|table| table.hello(session, held));
         let leader = self.clone();

@@ -2,10 +2,12 @@
 
 use bramble_backend::mount_log::FenceCause;
 use bramble_backend::{Backend as _, BackendError, SyncWhat};
+use bramble_base::timing::LEASE_VALIDITY;
 use futures::FutureExt as _;
+use raftstore::clock::Moment;
 use raftstore::meta::{AttrChange, Op};
 
-use super::leases::{committed, leased_pair, opened};
+use super::leases::{LocalLeader, committed, leased_pair, leased_vfs, opened};
 use super::locks::{flock, settle, soon};
 use super::*;
 
@@ -135,7 +137,12 @@ async fn a_node_that_stops_pushes_what_it_has_and_takes_no_more() {
 
 #[tokio::test(start_paused = true)]
 async fn syncfs_commits_all_files_and_fails_without_a_majority() {
-    let (cluster, _, one, _other) = leased_pair();
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    leader.renew_until(Moment::START);
+    let one = leased_vfs(&cluster, &leader, small_limits());
+    let renew = || leader.renew_until(one.clock.monotonic() + LEASE_VALIDITY);
+    renew();
     let files = [file(&one, "f").await, file(&one, "g").await];
     let is_committed = || one.backend.uncommitted_inodes().is_empty();
     for ino in files {
@@ -150,6 +157,7 @@ async fn syncfs_commits_all_files_and_fails_without_a_majority() {
     assert!(one.sync_filesystem().await.is_err());
     assert!(!is_committed());
     cluster.set_quorum(true);
+    renew();
     one.sync_filesystem().await.unwrap();
     assert!(is_committed());
 }
