@@ -9,7 +9,7 @@ use crate::assert_in_time;
 /// The exit status of timeout(1) when its limit has passed.
 const TIMED_OUT: i32 = 124;
 /// The words with which programs report their own time limits.
-const TIME_LIMIT_MESSAGES: [&str; 9] = [
+const TIME_LIMIT_MESSAGES: [&str; 8] = [
     // Bramble's commands.
     "did not answer within",
     "no answer within",
@@ -17,9 +17,8 @@ const TIME_LIMIT_MESSAGES: [&str; 9] = [
     "the filesystem does not answer",
     "no majority confirms a leader",
     "Programs that use the files wait",
-    // scripts/demo and scripts/drill.
+    // scripts/demo.
     "not all are ready after",
-    "timed out while waiting for",
     // Docker.
     "context deadline exceeded",
 ];

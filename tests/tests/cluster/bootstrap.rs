@@ -1,21 +1,18 @@
 //! `bramble bootstrap` on machines with a real Docker. It creates a cluster and its Swarm, and replaces a
 //! destroyed machine.
 
+mod drill;
 mod roles;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use bramble_tests::boot::{self, bootstrap_all, start_bootstrap};
 use bramble_tests::docker::{DockerHost, IMAGE};
-use bramble_tests::run::bramble;
-use bramble_tests::{
-    Cluster, Options, OwnCluster, assert_success, cluster, read_or_empty, run, sh, wait_for,
-};
+use bramble_tests::{Cluster, Options, OwnCluster, cluster, read_or_empty, run, sh, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -570,55 +567,4 @@ fn a_disk_with_data_is_refused_and_a_confirmed_one_is_used() {
     assert_eq!(fs::read_to_string(node.path("file")).unwrap(), "kept\n");
     assert_eq!(fs::read_to_string(&fstab).unwrap().lines().count(), 1);
     attempt(&[]).ok();
-}
-
-#[test]
-fn the_drill_ends_well_and_leaves_nothing() {
-    // Keeps other tests from running meanwhile.
-    let cluster = Cluster::shared("drill");
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/drill");
-    let log = cluster.local_dir("drill").join("log");
-    cluster.janitor().add_log(&log);
-    let drill = |dir: &Path| {
-        let mut command = Command::new(&script);
-        command
-            .env("BRAMBLE", bramble())
-            .env("DRILL_DIR", dir)
-            .env("DRILL_LOG", &log)
-            .stdin(Stdio::null());
-        command
-    };
-    let dir = cluster.local_dir("drill").join("hosts");
-    let nothing_left = |id: u32| {
-        wait_for("all that the drill made to be gone", PATIENCE, || {
-            let names = sh(
-                Path::new("/"),
-                &format!("ip netns list; find /sys/fs/cgroup -type d -name 'brmd-{id}-*' || true"),
-            );
-            // A control group can only be removed when it has no processes. Namespaces are removed after
-            // their processes.
-            (!dir.exists() && !names.contains(&format!("brmd-{id}-"))).then_some(())
-        });
-    };
-    let child = drill(&dir)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let id = child.id();
-    let output = child.wait_with_output().unwrap();
-    assert_success(&output, || "scripts/drill");
-    let text = String::from_utf8(output.stdout).unwrap();
-    eprintln!("{text}");
-    assert!(text.contains("clean: three nodes with all chunks"), "{text}");
-    assert!(read_or_empty(&log).contains("the filesystem is mounted"));
-    nothing_left(id);
-    // If the drill is killed, everything is still removed.
-    let mut child = drill(&dir).stdout(Stdio::null()).spawn().unwrap();
-    wait_for("a host to run", PATIENCE, || {
-        dir.join("pi-1/docker.log").exists().then_some(())
-    });
-    child.kill().unwrap();
-    child.wait().unwrap();
-    nothing_left(child.id());
 }

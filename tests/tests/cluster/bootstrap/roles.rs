@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::process::Output;
 
-use bramble_tests::Node;
 use bramble_tests::run::{describe, try_sh};
+use bramble_tests::{Node, assert_success, bramble};
 use serde_json::Value;
 
 use super::*;
