@@ -154,7 +154,8 @@ fn a_blackout_costs_no_snapshot() {
     );
     // Space is short below 90 MiB.
     wait_for("free space", LIMIT, || (free_mib().unwrap() > 130).then_some(()));
-    assert!(node.store.join("chunks/garbage").exists());
+    let note = node.store.join("chunks/garbage");
+    wait_for("the note on garbage", LIMIT, || note.exists().then_some(()));
     sh(&node.mount, replace_page);
     cluster.cut_power();
     for node in cluster.nodes() {
