@@ -335,7 +335,9 @@ fn databases_and_their_neighbours_survive_forty_faults() {
 #[test]
 #[ignore = "needs the program of the previous release in BRAMBLE_PREVIOUS"]
 fn databases_survive_a_pulled_cable_between_older_nodes() {
-    let (home, services) = (home(), Service::all());
+    let (home, mut services) = (home(), Service::all());
+    // A cluster with older nodes has no exclusive volumes.
+    services.retain(|service| !service.needs_exclusive_volume());
     std::fs::copy(previous_program(), home.dir().join("srv/program")).unwrap();
     let pis = home.three_pis();
     let hosts = machines(&home, &pis);

@@ -111,6 +111,11 @@ impl Service {
         self.program.name == SITE.name
     }
 
+    /// The other programs must keep a second instance out by themselves.
+    pub(crate) fn needs_exclusive_volume(&self) -> bool {
+        self.program.name == REDIS.name
+    }
+
     pub(crate) fn program_name(&self) -> &'static str {
         self.program.name
     }
@@ -127,8 +132,7 @@ impl Service {
     pub(crate) fn deploy(&self, host: &Host<'_>) {
         let (name, directory) = (&self.name, self.directory());
         let mount = if self.has_volume {
-            // The other programs must keep a second instance out by themselves.
-            let exclusive = self.program.name == REDIS.name;
+            let exclusive = self.needs_exclusive_volume();
             host.run(&format!(
                 "docker volume create --driver bramble -o exclusive={exclusive} {name}"
             ));
