@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Options, assert_in_time, sh, wait_for};
+use bramble_tests::{Cluster, Options, sh, wait_for};
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -161,13 +161,16 @@ fn a_blackout_costs_no_snapshot() {
     for node in cluster.nodes() {
         // No node syncs its note on the garbage, so a blackout can lose it.
         sh(&node.store, "rm -f chunks/garbage");
-        // Without the garbage, the space beside the reserve of 64 MiB is short.
-        let space = rustix::fs::statvfs(&node.store).unwrap();
-        let device_free_mib = (space.f_bavail * space.f_frsize) >> 20;
-        assert_in_time!(
-            device_free_mib < 64 + 90,
-            "the cleaner has freed the garbage too soon: {device_free_mib} MiB are free"
+        // Without the garbage, the space beside the reserve of 64 MiB must be short. The cleaner has freed some
+        // already, so another file takes that.
+        let device_free_mib =
+            || rustix::fs::statvfs(&node.store).map(|space| (space.f_bavail * space.f_frsize) >> 20);
+        let freed_mib = device_free_mib().unwrap().saturating_sub(64 + 75);
+        sh(
+            &node.store,
+            &format!("head -c {freed_mib}M /dev/zero >../other; sync ../other"),
         );
+        assert!(device_free_mib().unwrap() < 64 + 80);
     }
     (0..2).for_each(|index| cluster.start(index));
     node.wait_healthy();
