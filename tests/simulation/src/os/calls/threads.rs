@@ -42,12 +42,12 @@ pub(in crate::os) fn prepare_process() {
     END_OF_THREAD.get_or_init(|| key);
 }
 
-/// parking_lot unlocks fairly whenever a timer in its table has run out. The address of the lock selects that timer, and
-/// addresses differ between runs. The table grows when a thread first waits, and its timers begin at that time. So each
-/// thread first waits at the end of time, and no timer ever runs out.
+/// parking_lot 0.12 unlocks fairly whenever a timer in its table has run out. The address of the lock selects that timer,
+/// and addresses differ between runs. The table grows when a thread first waits, and its timers begin at that time. So
+/// each thread first waits at the end of time, and no timer ever runs out.
 pub(in crate::os) fn register_with_parking_lot() {
     SEES_END_OF_TIME.set(true);
-    parking_lot::Condvar::new().wait_until(&mut parking_lot::Mutex::new(()).lock(), Instant::now());
+    parking_lot_0_12::Condvar::new().wait_until(&mut parking_lot_0_12::Mutex::new(()).lock(), Instant::now());
     SEES_END_OF_TIME.set(false);
 }
 
