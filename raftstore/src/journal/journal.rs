@@ -193,18 +193,25 @@ impl Journal {
         done(Err(failure));
     }
 
+    /// Queues the record that `change` returns.
+    fn queue(
+        &self,
+        change: impl FnOnce(&mut Core) -> Result<Option<QueuedRecord>, JournalError>,
+    ) -> Result<(), JournalError> {
+        let mut core = self.shared.lock();
+        core.check_open()?;
+        if let Some(record) = change(&mut core)? {
+            core.enqueue(record);
+        }
+        Ok(())
+    }
+
     /// Queues the record that `change` returns, and waits until it is durable.
     async fn submit(
         &self,
         change: impl FnOnce(&mut Core) -> Result<Option<QueuedRecord>, JournalError>,
     ) -> Result<(), JournalError> {
-        {
-            let mut core = self.shared.lock();
-            core.check_open()?;
-            if let Some(record) = change(&mut core)? {
-                core.enqueue(record);
-            }
-        }
+        self.queue(change)?;
         self.sync().await
     }
 
@@ -240,10 +247,11 @@ impl Journal {
         .await
     }
 
-    /// Removes the entries up to `upto`. The removal is durable when this returns. Payload at or above the
-    /// payload floor stays.
+    /// Removes the entries up to `upto`. Payload at or above the payload floor stays. Waits for the device only if the log
+    /// lacks the entry `upto`, as after a snapshot from another node.
     pub async fn purge(&self, upto: LogId) -> Result<(), JournalError> {
-        self.submit(move |core| {
+        let mut has_entry = false;
+        self.queue(|core| {
             if core
                 .bounds()
                 .purged
@@ -251,13 +259,20 @@ impl Journal {
             {
                 return Ok(None);
             }
+            has_entry = core.log.has(upto);
             let trusted_end = core.log.trusted_end(upto);
             let body = encode(&PurgeBody { upto, trusted_end })?;
             core.log.purge(upto, trusted_end);
             core.trim_cache(self.shared.options.cache_bytes_max);
             Ok(Some(record(LogChange::Purge(upto), body)))
-        })
-        .await
+        })?;
+        if has_entry {
+            // Raft stands still during this call, so a stalled card would stop the node's programs. A crash that undoes
+            // this removal leaves only a longer log.
+            self.shared.work.notify_one();
+            return Ok(());
+        }
+        self.sync().await
     }
 
     /// Records that the cluster has committed this entry, and so all entries before it. The journal does not

@@ -137,10 +137,17 @@ impl Log {
     /// entry, all entries up to it are the cluster's. Otherwise a snapshot was installed over a log that is
     /// behind or different. Then only entries that are known to be committed are the cluster's.
     pub(super) fn trusted_end(&self, upto: LogId) -> u64 {
-        match self.info(upto.index) {
-            Some(info) if info.term == upto.leader_id.term => upto.index + 1,
-            _ => self.committed_end,
+        if self.has(upto) {
+            upto.index + 1
+        } else {
+            self.committed_end
         }
+    }
+
+    /// Whether the log has exactly this entry.
+    pub(super) fn has(&self, id: LogId) -> bool {
+        self.info(id.index)
+            .is_some_and(|info| info.term == id.leader_id.term)
     }
 
     /// Removes entries up to `upto`, but keeps the payload of those below `trusted_end`.
@@ -162,9 +169,7 @@ impl Log {
 
     /// Records that the cluster has committed this entry. Returns false if the log does not have it.
     pub(super) fn note_committed(&mut self, id: LogId) -> bool {
-        let ours = self
-            .info(id.index)
-            .is_some_and(|info| info.term == id.leader_id.term);
+        let ours = self.has(id);
         if ours {
             self.committed_end = self.committed_end.max(id.index + 1);
         }

@@ -1,3 +1,5 @@
+use futures::FutureExt as _;
+
 use super::*;
 use crate::disk::RealDisk;
 use crate::meta::BatchItem;
@@ -13,7 +15,7 @@ fn everything_comes_back_after_a_restart() {
     block_on(journal.save_vote(vote(4, 2))).unwrap();
     block_on(journal.truncate_after(Some(50))).unwrap();
     fill(&journal, 4, 51..55, 10);
-    block_on(journal.purge(log_id(1, 7))).unwrap();
+    purge(&journal, log_id(1, 7));
     journal.note_committed(log_id(4, 53));
     block_on(journal.save_vote(vote(5, 2))).unwrap();
     let expected: Vec<_> = (8..51)
@@ -57,7 +59,7 @@ fn payload_outlives_the_purge_down_to_the_floor() {
     assert_eq!(journal.payload(3).unwrap(), Some(payload(1, 3, 4096)));
     assert_eq!(journal.payload(39).unwrap(), Some(payload(1, 39, 4096)));
     assert_eq!(journal.payload(40).unwrap(), None);
-    block_on(journal.purge(log_id(1, 38))).unwrap();
+    purge(&journal, log_id(1, 38));
     assert_eq!(journal.payload(3).unwrap(), Some(payload(1, 3, 4096)));
     assert_eq!(journal.stats().oldest_retained_index, Some(1));
     drop(journal);
@@ -76,7 +78,7 @@ fn payload_of_entries_that_a_snapshot_replaced_is_never_handed_out() {
     fill(&journal, 1, 1..10, 100);
     journal.note_committed(log_id(1, 4));
     // A snapshot of another leader's log: entries 5 to 9 here were never committed.
-    block_on(journal.purge(log_id(2, 20))).unwrap();
+    purge(&journal, log_id(2, 20));
     fill(&journal, 2, 21..23, 100);
     journal.note_committed(log_id(2, 22));
     for reopened in [false, true] {
@@ -160,6 +162,17 @@ fn all_that_comes_during_a_sync_shares_the_next() {
         ),
         (2, 2)
     );
+}
+
+#[test]
+fn a_purge_waits_for_a_stalled_device_only_after_a_snapshot() {
+    let disk = SimDisk::new();
+    let journal = open(&disk);
+    fill(&journal, 1, 1..10, 1000);
+    let _held = disk.hold_device();
+    journal.purge(log_id(1, 5)).now_or_never().unwrap().unwrap();
+    assert_eq!(journal.ends().0, Some(log_id(1, 5)));
+    assert!(journal.purge(log_id(2, 7)).now_or_never().is_none());
 }
 
 #[test]

@@ -49,7 +49,7 @@ fn only_the_device_sees_a_difference() {
     assert_eq!(read(&journal, 1..5).unwrap(), expected);
     let piece = block_on(journal.read(3..5, PAYLOAD_BYTES * 3 / 2)).unwrap();
     assert_eq!(piece.len(), 1, "a reader's limit counts decoded bytes");
-    block_on(journal.purge(log_id(1, 4))).unwrap();
+    purge(&journal, log_id(1, 4));
     assert_eq!(journal.payload(4).unwrap(), Some(payload(1, 4, PAYLOAD_BYTES)));
     journal.set_payload_floor(5);
     assert_eq!(journal.stats().decoded_bytes, 0);

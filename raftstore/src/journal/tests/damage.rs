@@ -27,7 +27,7 @@ fn sample() -> SimDisk {
     block_on(journal.truncate_after(Some(25))).unwrap();
     fill(&journal, 2, 26..30, 700);
     journal.note_committed(log_id(2, 28));
-    block_on(journal.purge(log_id(1, 3))).unwrap();
+    purge(&journal, log_id(1, 3));
     assert!(journal.stats().live_segments >= 3);
     eventually("the spare segment is ready", || {
         journal.stats().free_segments == 1
@@ -285,7 +285,7 @@ fn a_free_segment_that_cannot_be_written_is_set_aside() {
     assert!(journal.stats().live_segments >= 3);
     disk.break_writes(&segment(0), 0..u64::MAX).unwrap();
     journal.note_committed(log_id(1, 30));
-    block_on(journal.purge(log_id(1, 29))).unwrap();
+    purge(&journal, log_id(1, 29));
     journal.set_payload_floor(30);
     fill(&journal, 1, 31..100, 4000);
     assert!(journal.poisoned().borrow().is_none());

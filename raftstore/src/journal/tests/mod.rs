@@ -10,7 +10,7 @@ use super::{Journal, JournalError, JournalOptions, Recovery, StoreIdentity};
 use crate::clock::{SystemClock, Timestamp};
 use crate::disk::{Disk, SimDisk};
 use crate::meta::{Data, Op, Proposal, SessionId, WriteAt};
-use crate::raft::{Entry, Vote};
+use crate::raft::{Entry, LogId, Vote};
 
 mod basics;
 mod compression;
@@ -104,6 +104,12 @@ fn fill(journal: &Journal, term: u64, indexes: std::ops::Range<u64>, len: usize)
     for index in indexes {
         append(journal, vec![entry(term, index, len)]).unwrap();
     }
+}
+
+/// Purges, and waits until that is durable.
+fn purge(journal: &Journal, upto: LogId) {
+    block_on(journal.purge(upto)).unwrap();
+    block_on(journal.sync()).unwrap();
 }
 
 fn read(journal: &Journal, range: std::ops::Range<u64>) -> Result<Vec<Entry>, JournalError> {

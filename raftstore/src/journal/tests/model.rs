@@ -163,7 +163,7 @@ impl Caller {
         self.purged_terms.extend(std::mem::replace(&mut view.terms, kept));
         view.purged = Some(id);
         self.views.push(view);
-        self.acknowledge(block_on(journal.purge(id)))?;
+        block_on(journal.purge(id))?;
         self.floor = self.rng.random_range(self.floor..=upto.max(self.floor));
         journal.set_payload_floor(self.floor);
         Ok(())

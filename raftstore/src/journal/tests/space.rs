@@ -19,7 +19,7 @@ fn recycling_bounds_the_space() {
         fill(&journal, 1, first..first + 4, 4000);
         journal.note_committed(log_id(1, first + 3));
         if round % 5 == 4 {
-            block_on(journal.purge(log_id(1, first + 1))).unwrap();
+            purge(&journal, log_id(1, first + 1));
             journal.set_payload_floor(first);
         }
         most = most.max(files(&disk).len());
@@ -43,7 +43,7 @@ fn payload_keeps_its_segment_until_the_floor_rises() {
     journal.note_committed(log_id(1, 100));
     let full = journal.stats();
     assert!(full.live_segments >= 7);
-    block_on(journal.purge(log_id(1, 99))).unwrap();
+    purge(&journal, log_id(1, 99));
     block_on(journal.sync()).unwrap();
     assert_eq!(
         journal.stats().live_segments,
@@ -90,7 +90,7 @@ fn segments_are_made_ahead_in_quiet_times_and_kept() {
     fill(&journal, 1, 1..31, 4000);
     journal.note_committed(log_id(1, 30));
     assert!(journal.stats().live_segments >= 3);
-    block_on(journal.purge(log_id(1, 29))).unwrap();
+    purge(&journal, log_id(1, 29));
     journal.set_payload_floor(30);
     fill(&journal, 1, 31..33, 10);
     eventually("they are free again", || journal.stats().free_segments >= 4);
@@ -118,7 +118,7 @@ fn an_idle_journal_gives_the_room_of_a_burst_back() {
     fill(&journal, 1, 1..101, 4000);
     assert!(files(&disk).len() > 6);
     journal.note_committed(log_id(1, 100));
-    block_on(journal.purge(log_id(1, 99))).unwrap();
+    purge(&journal, log_id(1, 99));
     journal.set_payload_floor(100);
     fill(&journal, 1, 101..103, 10);
     eventually("the excess is deleted", || files(&disk).len() == 4);
@@ -235,7 +235,7 @@ fn a_reader_holds_its_segment_back_from_reuse() {
     // A read that has found its entries, but not fetched them yet.
     let found = journal.find(1..8, usize::MAX);
     journal.note_committed(log_id(1, 39));
-    block_on(journal.purge(log_id(1, 39))).unwrap();
+    purge(&journal, log_id(1, 39));
     journal.set_payload_floor(40);
     fill(&journal, 1, 40..120, 4000);
     let entries = journal.fetch(found).unwrap();
@@ -258,7 +258,7 @@ fn segments_of_another_size_are_read_and_then_replaced() {
     let journal = try_open(&disk, larger.clone()).unwrap().0;
     append(&journal, vec![entry(1, 40, 100 << 10)]).unwrap();
     journal.note_committed(log_id(1, 40));
-    block_on(journal.purge(log_id(1, 39))).unwrap();
+    purge(&journal, log_id(1, 39));
     journal.set_payload_floor(40);
     fill(&journal, 1, 41..100, 4000);
     drop(journal);
