@@ -19,14 +19,19 @@ const UNWATCHED_INTERVAL: Duration = Duration::from_secs(120);
 impl Merger {
     /// Raises this node's floor whenever reclaiming may wait for it. Runs until it is dropped.
     pub async fn run_floor(&self) {
+        let mut is_raised = false;
         loop {
             let needed =
                 tokio::time::timeout(UNWATCHED_INTERVAL, self.replicator.floor_needed.notified()).await;
-            if needed.is_err() && !self.replicator.has_unwatched_chunks.load(Ordering::Relaxed) {
+            // An earlier daemon of this session may have written such chunks, too.
+            let has_unwatched_chunks = self.replicator.has_unwatched_chunks.load(Ordering::Relaxed)
+                || (!is_raised && (self.namer)().is_successor);
+            if needed.is_err() && !has_unwatched_chunks {
                 continue;
             }
-            if let Err(error) = self.raise_floor().await {
-                tracing::debug!(%error, "cannot raise the chunk floor");
+            match self.raise_floor().await {
+                Ok(()) => is_raised = true,
+                Err(error) => tracing::debug!(%error, "cannot raise the chunk floor"),
             }
         }
     }

@@ -11,6 +11,8 @@ use raftstore::meta::{ChunkId, SessionId};
 #[derive(Debug)]
 pub struct ChunkNamer {
     session: SessionId,
+    /// Another namer may have used lower names.
+    pub(super) is_successor: bool,
     state: Mutex<NamerState>,
 }
 
@@ -27,6 +29,7 @@ impl ChunkNamer {
     pub fn new(session: SessionId, next: u64) -> Arc<Self> {
         Arc::new(Self {
             session,
+            is_successor: next > 1,
             state: Mutex::new(NamerState {
                 next,
                 held: BTreeSet::new(),

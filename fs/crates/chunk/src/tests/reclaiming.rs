@@ -104,6 +104,21 @@ async fn an_idle_node_releases_an_unused_chunk_that_only_others_have() {
 }
 
 #[tokio::test]
+async fn an_idle_node_releases_an_unused_chunk_of_its_last_daemon() {
+    let cluster = ChunkCluster::new(4);
+    let node = cluster.node(4);
+    let written = node.replicator.write(&node.namer, bytes(1, 1000)).await;
+    let id = written.expect("write").id;
+    // The next daemon continues the session, and knows nothing of the chunk.
+    let is_unwatched = &node.replicator.has_unwatched_chunks;
+    assert!(is_unwatched.swap(false, std::sync::atomic::Ordering::Relaxed));
+    let merger = cluster.merger_with(4, crate::ChunkNamer::new(node.namer.session(), 2));
+    tokio::time::pause();
+    let _ = tokio::time::timeout(Duration::from_secs(200), merger.run_floor()).await;
+    assert_eq!(node.replicator.view.fate(id).expect("fate"), Fate::Dead);
+}
+
+#[tokio::test]
 async fn a_chunk_whose_op_is_under_way_is_kept() {
     let cluster = ChunkCluster::new(3);
     let node = cluster.node(1);

@@ -371,7 +371,10 @@ impl ChunkCluster {
     }
 
     pub fn merger(self: &Arc<Self>, node: NodeId) -> Merger {
-        let namer = Arc::clone(&self.node(node).namer);
+        self.merger_with(node, Arc::clone(&self.node(node).namer))
+    }
+
+    pub fn merger_with(self: &Arc<Self>, node: NodeId, namer: Arc<ChunkNamer>) -> Merger {
         let options = MergerOptions {
             merge_bytes_per_s_max: 1 << 40,
             ..MergerOptions::default()
