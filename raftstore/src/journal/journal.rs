@@ -193,25 +193,18 @@ impl Journal {
         done(Err(failure));
     }
 
-    /// Queues the record that `change` returns.
-    fn queue(
-        &self,
-        change: impl FnOnce(&mut Core) -> Result<Option<QueuedRecord>, JournalError>,
-    ) -> Result<(), JournalError> {
-        let mut core = self.shared.lock();
-        core.check_open()?;
-        if let Some(record) = change(&mut core)? {
-            core.enqueue(record);
-        }
-        Ok(())
-    }
-
     /// Queues the record that `change` returns, and waits until it is durable.
     async fn submit(
         &self,
         change: impl FnOnce(&mut Core) -> Result<Option<QueuedRecord>, JournalError>,
     ) -> Result<(), JournalError> {
-        self.queue(change)?;
+        {
+            let mut core = self.shared.lock();
+            core.check_open()?;
+            if let Some(record) = change(&mut core)? {
+                core.enqueue(record);
+            }
+        }
         self.sync().await
     }
 
@@ -250,27 +243,27 @@ impl Journal {
     /// Removes the entries up to `upto`. Payload at or above the payload floor stays. Waits for the device only if the log
     /// lacks the entry `upto`, as after a snapshot from another node.
     pub async fn purge(&self, upto: LogId) -> Result<(), JournalError> {
-        let mut has_entry = false;
-        self.queue(|core| {
+        {
+            let mut core = self.shared.lock();
+            core.check_open()?;
             if core
                 .bounds()
                 .purged
-                .is_some_and(|purged| purged.index >= upto.index)
+                .is_none_or(|purged| purged.index < upto.index)
             {
-                return Ok(None);
+                let has_entry = core.log.has(upto);
+                let trusted_end = core.log.trusted_end(upto);
+                let body = encode(&PurgeBody { upto, trusted_end })?;
+                core.log.purge(upto, trusted_end);
+                core.trim_cache(self.shared.options.cache_bytes_max);
+                core.enqueue(record(LogChange::Purge(upto), body));
+                if has_entry {
+                    // Raft stands still during this call, so a stalled card would stop the node's programs. A crash that
+                    // undoes this removal leaves only a longer log.
+                    self.shared.work.notify_one();
+                    return Ok(());
+                }
             }
-            has_entry = core.log.has(upto);
-            let trusted_end = core.log.trusted_end(upto);
-            let body = encode(&PurgeBody { upto, trusted_end })?;
-            core.log.purge(upto, trusted_end);
-            core.trim_cache(self.shared.options.cache_bytes_max);
-            Ok(Some(record(LogChange::Purge(upto), body)))
-        })?;
-        if has_entry {
-            // Raft stands still during this call, so a stalled card would stop the node's programs. A crash that undoes
-            // this removal leaves only a longer log.
-            self.shared.work.notify_one();
-            return Ok(());
         }
         self.sync().await
     }
