@@ -177,8 +177,10 @@ fn stall_start(cluster: &Cluster, victim: usize, wanted: &str, stall: Duration) 
     let (before, leads) = (session(node), cluster.leader() == victim);
     sh(
         &node.mount,
-        "echo old >synced; : >unsynced; sync . || sync .; cat synced; echo kept >>unsynced",
+        "echo old >synced; printf 'kept\\ncut' >unsynced; sync . || sync .; cat synced",
     );
+    // After a write, the close would begin a commit that can end before the daemon dies.
+    nix::unistd::truncate(&node.path("unsynced"), 5).unwrap();
     let start = Instant::now();
     let stalled = StalledStart::begin(node);
     let mount = other.mount.clone();
