@@ -309,8 +309,14 @@ async fn remove_holder(removed: usize) {
         waiter.granted(1).await;
         SystemClock.monotonic()
     };
-    let (answer, granted_at) = tokio::join!(nodes[2].commands().remove_node(request), granted_at);
-    answer.unwrap();
+    // On a slow machine, the leader refuses while another node seems to be silent, and an election cancels the removal.
+    let removal = until("the removal", async || {
+        if let Err(error) = nodes[2].commands().remove_node(request.clone()).await {
+            eprintln!("the removal has failed: {error}");
+        }
+        nodes[2].meta().reader().nodes().unwrap().len() == 2
+    });
+    let ((), granted_at) = tokio::join!(removal, granted_at);
     let (_, valid_until) = holder.state().valid.unwrap();
     assert!(
         valid_until < granted_at,
