@@ -311,10 +311,10 @@ async fn remove_holder(removed: usize) {
     };
     // On a slow machine, the leader refuses while another node seems to be silent, and an election cancels the removal.
     let removal = until("the removal", async || {
-        if let Err(error) = nodes[2].commands().remove_node(request.clone()).await {
-            eprintln!("the removal has failed: {error}");
-        }
-        nodes[2].meta().reader().nodes().unwrap().len() == 2
+        let answer = nodes[2].commands().remove_node(request.clone()).await;
+        answer
+            .inspect_err(|error| eprintln!("the removal has failed: {error}"))
+            .is_ok()
     });
     let ((), granted_at) = tokio::join!(removal, granted_at);
     let (_, valid_until) = holder.state().valid.unwrap();
