@@ -1,5 +1,9 @@
 //! Measures how soon programs return after a fence.
 
+use std::time::Duration;
+
+use bramble_tests::figure;
+
 use super::faults::signal;
 use super::hosts::Host;
 use super::{home, machines, others};
@@ -59,15 +63,12 @@ fn servers_soon_return_after_a_fence() {
         )
     };
     let before = readers();
-    for round in 1..=3 {
+    for _ in 0..3 {
         host.run(&signal("bramble", "STOP"));
         other.run("echo successor >>/mnt/cluster/site/9120");
         let times = host.run(&WATCH.replace("GO_ON", &signal("bramble", "CONT")));
         for (group, line) in GROUPS.iter().zip(times.lines()) {
-            eprintln!(
-                "fence {round}: ten {group} serve {} ms after the new mount",
-                &line[4..]
-            );
+            figure::time(group, Duration::from_millis(line[4..].parse().unwrap()));
         }
         assert_eq!(readers(), before, "a server that only reads was restarted");
     }
