@@ -5,10 +5,10 @@
 //! supports it. Each release adds one level, and all its new rules use that level.
 
 /// The highest feature level that this program supports. No release has it yet.
-pub const FEATURE_LEVEL: u32 = 14;
+pub const FEATURE_LEVEL: u32 = 15;
 
 /// The commit and the feature level of each release, the oldest first.
-pub const RELEASES: [(&str, u32); 7] = [
+pub const RELEASES: [(&str, u32); 8] = [
     ("c512385", 0),
     ("4cc762f", 3),
     ("7ec512a", 6),
@@ -16,6 +16,7 @@ pub const RELEASES: [(&str, u32); 7] = [
     ("3448c528", 11),
     ("434a0778", 12),
     ("b8a4cdfc", 13),
+    ("27d25fb7", 14),
 ];
 
 /// From this feature level on, all nodes record their locks, and can decode [`super::Suspension::LeasesBypassedBy`]. So
