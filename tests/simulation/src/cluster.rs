@@ -40,6 +40,8 @@ pub struct Cluster {
     synced_copies_min: AtomicUsize,
     /// See [`SmallLimits::moment_bytes_max`].
     pub moment_bytes_max: Option<usize>,
+    /// See [`SmallLimits::memory_divisor`].
+    pub memory_divisor: usize,
 }
 
 /// Calls `check` until it succeeds. Fails the run if that takes longer than `limit`.
@@ -131,6 +133,7 @@ impl Cluster {
             founding_level: feature_level,
             synced_copies_min: AtomicUsize::default(),
             moment_bytes_max: limits.map_or(Some(64 << 10), |limits| limits.moment_bytes_max()),
+            memory_divisor: limits.map_or(1, |limits| limits.memory_divisor),
         };
         trace::line(
             None,

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
 /// That of the slowest device.
-const BACKGROUND_BYTES_MIN: usize = 512 << 10;
+pub const BACKGROUND_BYTES_MIN: usize = 512 << 10;
 
 #[derive(Debug, Clone, Copy)]
 pub struct SmallLimits {
@@ -21,7 +21,9 @@ pub struct SmallLimits {
     closed_bytes_max: usize,
     early_commits_max: u32,
     /// Divides the limits of memory for written bytes.
-    memory_divisor: usize,
+    pub memory_divisor: usize,
+    /// Limits each number of files.
+    files_max: usize,
     batch_changes_max: usize,
     file_stores_max: usize,
     leases_max: usize,
@@ -38,6 +40,7 @@ impl SmallLimits {
             closed_bytes_max: *[4 << 10, 32 << 10, 288 << 10].choose(rng).unwrap(),
             early_commits_max: *[0, 2, 20].choose(rng).unwrap(),
             memory_divisor: *[1, 8, 64].choose(rng).unwrap(),
+            files_max: *[2, 4, 1000].choose(rng).unwrap(),
             batch_changes_max: *[2, 1024, 1024].choose(rng).unwrap(),
             file_stores_max: *[1, 3].choose(rng).unwrap(),
             leases_max: *[32, 6144].choose(rng).unwrap(),
@@ -72,6 +75,9 @@ impl Tuning for SmallLimits {
         options.chunk_bytes_max = self.chunk_bytes_max;
         options.closed_bytes_max = self.closed_bytes_max;
         options.early_commits_max = self.early_commits_max;
+        options.background_files = self.files_max;
+        options.named_parts_max = self.files_max;
+        options.reserved_inodes = 8 * self.files_max as u32;
         options.batch_changes_max = self.batch_changes_max;
         options.queued_max = 8 * self.batch_changes_max;
         options.file_stores_max = self.file_stores_max;

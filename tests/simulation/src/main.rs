@@ -22,6 +22,7 @@ mod faults;
 mod fragments;
 mod heap;
 mod injector;
+mod judges;
 mod kernel;
 mod late_leader;
 mod lease_rules;

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bramble_daemon::embedded::{
@@ -68,6 +68,7 @@ pub struct NodeState {
     /// The files in /run. They last as long as the mount.
     memory: SimDisk,
     kernel: Option<Arc<Kernel>>,
+    kept: Weak<KeptDescriptors>,
     daemon: Option<(ProcessId, mpsc::Sender<StopRequest>)>,
     is_managed: bool,
 }
@@ -159,6 +160,14 @@ impl Node {
         self.open("", OFlags::DIRECTORY)
     }
 
+    /// The memory that the mount log takes.
+    pub fn mount_log_bytes(&self) -> usize {
+        let kept = self.state().kept.upgrade();
+        kept.map_or(0, |kept| {
+            rustix::fs::fstat(&kept.log).unwrap().st_blocks as usize * 512
+        })
+    }
+
     /// Whether the daemon runs without its device.
     pub fn is_temporary(&self) -> bool {
         self.state().memory.list(Path::new("/run/memory/store")).is_ok()
@@ -223,11 +232,13 @@ impl Node {
         let last = self.state().kernel.replace(kernel.clone());
         last.inspect(|last| last.abort());
         lease_rules::note_end_of_mount(self.host, Some(&kernel));
-        Arc::new(KeptDescriptors {
+        let kept = Arc::new(KeptDescriptors {
             connection: os::open_device(kernel),
             log: new_mount_log(kernel::VERSION, kernel::CAPABILITIES).unwrap(),
             listener,
-        })
+        });
+        self.state().kept = Arc::downgrade(&kept);
+        kept
     }
 
     /// Starts one daemon after the other, until the service stops.

@@ -24,7 +24,7 @@ use crate::injector::{Injector, poll};
 use crate::node::Node;
 use crate::report::Report;
 use crate::tree::{Tree, TreeWork};
-use crate::{administrator, lease_rules, lockers, os, trace};
+use crate::{administrator, judges, lease_rules, lockers, os, trace};
 
 /// Most calls of one program.
 const CALLS_MAX: u32 = 2000;
@@ -50,6 +50,7 @@ pub struct RoundLoad {
     programs: u8,
     has_administrator: bool,
     has_lockers: bool,
+    has_overwriter: bool,
 }
 
 impl RoundLoad {
@@ -62,6 +63,7 @@ impl RoundLoad {
                 .fold(0, |bits, _| bits | 1 << rng.random_range(0..PROGRAMS)),
             has_administrator: rng.random_ratio(1, 6),
             has_lockers: rng.random_ratio(1, 6),
+            has_overwriter: rng.random_ratio(1, 6),
         }
     }
 
@@ -73,6 +75,7 @@ impl RoundLoad {
             programs: u8::MAX,
             has_administrator: rng.random(),
             has_lockers: rng.random(),
+            has_overwriter: rng.random(),
         }
     }
 }
@@ -271,6 +274,11 @@ impl<'a> Round<'a> {
                 .load
                 .has_lockers
                 .then(|| scope.spawn(move || lockers::work(cluster, dir, stop)));
+            let overwriter = self
+                .load
+                .has_overwriter
+                .then(|| scope.spawn(|| judges::overwrite_past_budget(cluster)));
+            scope.spawn(|| judges::watch_memory(cluster, stop));
             let read_damage = || {
                 if first.kind == FaultKind::Damage {
                     let reader = scope.spawn(|| tree_work.read_all_files(&cluster.nodes[first.node]));
@@ -282,6 +290,7 @@ impl<'a> Round<'a> {
             drop(working);
             self.workload.set_slowness(1);
             join_within(RECOVERY_TIME_MAX, "the last calls", programs);
+            join_within(LOOK_TIME_MAX, "the overwrites", Vec::from_iter(overwriter));
             join_within(LOOK_TIME_MAX, "the calls in the tree", vec![tree_programs]);
             for turns in join_within(LOOK_TIME_MAX, "the calls for locks", Vec::from_iter(lockers)) {
                 lockers::check(&turns, report);

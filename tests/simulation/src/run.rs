@@ -20,8 +20,8 @@ use crate::scenarios::Scenario;
 use crate::storm::{self, Storm};
 use crate::tree::{self, Tree};
 use crate::{
-    Options, aging, audit, kernel, leftovers, limping, os, outage, progress, promises, refused_chunks,
-    silent_node, trace,
+    Options, aging, audit, judges, kernel, leftovers, limping, os, outage, progress, promises,
+    refused_chunks, silent_node, trace,
 };
 
 /// A dealt fault that meets nothing gets further rounds.
@@ -266,6 +266,7 @@ impl Run<'_> {
     /// With `needs_repair`, a fault has taken copies away, or has raised their number.
     fn check(&mut self, needs_repair: bool) {
         let (cluster, report) = (self.cluster, &mut self.report);
+        judges::check_progress(cluster);
         promises::check_samples(report);
         self.tree
             .verify(cluster.nodes.choose(&mut self.rng).unwrap(), report);

@@ -30,8 +30,6 @@ use super::guards::{AwaitedLeases, InodeGate, PinGuard};
 use super::pending::Files;
 use super::state::{Attempt, RequestedChange, WriteBehindState, stopping};
 
-/// Inode numbers that a node reserves at a time.
-const RESERVED_INODES: u32 = 4096;
 /// How often a write close to a quota's limit waits for a flush, at most.
 const QUOTA_FLUSHES_MAX: u32 = 8;
 /// A call keeps its leases from other nodes for this time, while it waits for this node's log.
@@ -237,12 +235,11 @@ impl WriteBehindShared {
         if !self.state().needs_reserved_inodes() {
             return Ok(());
         }
-        let op = Op::ReserveInodes {
-            count: RESERVED_INODES,
-        };
+        let count = self.options.reserved_inodes;
+        let op = Op::ReserveInodes { count };
         match self.inner.submit(op, Bytes::new()).await? {
             Reply::Reserved { first } => {
-                self.state().add_reserved_inodes(first, RESERVED_INODES);
+                self.state().add_reserved_inodes(first, count);
                 Ok(())
             }
             other => Err(unexpected(&other)),

@@ -37,6 +37,13 @@ pub struct WriteBehindOptions {
     pub large_bytes_max: usize,
     /// From this number of pending bytes on, the flusher commits them although nobody waits.
     pub background_bytes: usize,
+    /// The same for the number of files with waiting bytes. Each plan of the flusher visits all dirty files, so thousands
+    /// of them would slow down every fsync. With three times as many, further changes wait.
+    pub background_files: usize,
+    /// Parts of files that one batch carries because its changes of names need them.
+    pub named_parts_max: usize,
+    /// Inode numbers that a node reserves at a time.
+    pub reserved_inodes: u32,
     /// Queued changes in one batch, at most 1,024.
     pub batch_changes_max: usize,
     /// Changes that may wait in the queue, if the cluster commits them quickly.
@@ -77,6 +84,9 @@ impl Default for WriteBehindOptions {
             synced_bytes_max: 256 << 10,
             large_bytes_max: 4 << 20,
             background_bytes: 3 << 19,
+            background_files: 1000,
+            named_parts_max: 768,
+            reserved_inodes: 4096,
             batch_changes_max: 1024,
             queued_max: 8192,
             queue_bytes_min: 4 << 20,

@@ -20,6 +20,7 @@ use raftstore::meta::{
 pub(super) use self::batch::{Batch, BatchFiles, Entry, StoreJob, WaitingName};
 
 use self::usage::PendingUsage;
+use super::WriteBehindOptions;
 use super::dirty_file::{ChangeStamp, DirtyFile, Sizes};
 use bramble_backend::Unflushed;
 use bramble_backend::lease::{LeaseKey, LeaseSubject};
@@ -52,7 +53,7 @@ pub(super) enum Files {
 /// Changes that are not committed yet.
 pub(super) struct Pending {
     log: Arc<MountLog>,
-    batch_changes_max: usize,
+    options: WriteBehindOptions,
     /// No uncommitted truncation has a higher number.
     newest_cut: u64,
     /// Reads the committed state alone.
@@ -82,10 +83,10 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    pub(super) fn new(base: &Reader, batch_changes_max: usize, log: Arc<MountLog>) -> Self {
+    pub(super) fn new(base: &Reader, options: WriteBehindOptions, log: Arc<MountLog>) -> Self {
         Self {
             log,
-            batch_changes_max,
+            options,
             newest_cut: 0,
             base: base.clone(),
             overlay: Overlay::new(base),

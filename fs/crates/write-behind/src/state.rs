@@ -38,12 +38,6 @@ const EVICTED_SHARE: usize = 32;
 const EVICTION_PAUSE: Duration = Duration::from_millis(50);
 const EVICTION_PAUSE_LEASES_MIN: usize = 1024;
 
-/// From this number of files with waiting bytes on, the flusher commits them, however small they are. Each batch visits
-/// all dirty files, so thousands of them would slow down every fsync.
-const BACKGROUND_FILES: usize = 1000;
-/// With this number of such files, further changes wait.
-const ACTIVE_FILES_MAX: usize = 3 * BACKGROUND_FILES;
-
 /// The outcome of an attempt to answer a call.
 #[derive(Debug)]
 pub(super) enum Attempt {
@@ -138,7 +132,7 @@ pub(super) struct WriteBehindState {
 
 impl WriteBehindState {
     pub(super) fn new(base: &Reader, options: WriteBehindOptions, log: Arc<MountLog>) -> Self {
-        let pending = Pending::new(base, options.batch_changes_max, Arc::clone(&log));
+        let pending = Pending::new(base, options, Arc::clone(&log));
         Self {
             budget: MemoryBudget::minimum(&options),
             queue_limit: QueueLimit::new(options.queued_max),
@@ -641,7 +635,7 @@ impl WriteBehindState {
         };
         file_fits
             && fits(self.pending.dirty_bytes(), self.budget.dirty_bytes)
-            && self.pending.active_files() < ACTIVE_FILES_MAX
+            && self.pending.active_files() < 3 * self.options.background_files
             && self.pending.queued() < self.queue_limit.changes()
             && self.pending.queue_bytes() < self.budget.queue_bytes
     }
@@ -783,7 +777,7 @@ impl WriteBehindState {
     fn is_filling_up(&self) -> bool {
         self.is_writer_waiting
             || self.pending.active_bytes() >= self.options.background_bytes
-            || self.pending.active_files() >= BACKGROUND_FILES
+            || self.pending.active_files() >= self.options.background_files
             || self.pending.unbatched() >= self.queue_limit.changes() / 2
             || self.pending.queue_bytes() >= self.budget.queue_bytes / 2
     }

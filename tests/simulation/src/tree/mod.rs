@@ -7,6 +7,7 @@ mod changes;
 mod history;
 mod order;
 mod reader;
+mod shell;
 mod snapshots;
 mod state;
 mod writer;

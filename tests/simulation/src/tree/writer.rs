@@ -30,7 +30,7 @@ pub struct BranchWriter<'a> {
     has_loss: bool,
     /// Stays open until the next edit, as a database's file does.
     last_file: Option<(FileId, KernelFile)>,
-    lengths: EditLengths,
+    pub(super) lengths: EditLengths,
     /// [`KernelFile::mount_written_bytes`] before a sync of the whole node. Only a writer of tiny edits makes one.
     synced_bytes: Option<u64>,
 }
@@ -85,7 +85,7 @@ impl<'a> BranchWriter<'a> {
         self.branch.history.lock().newest().resolve(path)
     }
 
-    fn random_path(&self, letter: char) -> String {
+    pub(super) fn random_path(&self, letter: char) -> String {
         random_path(self.branch.history.lock().newest(), letter)
     }
 
@@ -109,6 +109,7 @@ impl<'a> BranchWriter<'a> {
                 }
             }
             11 if self.lengths == EditLengths::Any => self.move_data()?,
+            12..14 => self.run_script()?,
             _ => {
                 let path = self.random_path(random_letter());
                 for _ in 0..pick(1..4) {
@@ -124,7 +125,7 @@ impl<'a> BranchWriter<'a> {
     }
 
     /// Returns false if the change is impossible.
-    fn change(&mut self, path: &str, change: Change) -> Result<bool, StateUnknown> {
+    pub(super) fn change(&mut self, path: &str, change: Change) -> Result<bool, StateUnknown> {
         let edited = self.file_at(path).filter(|_| matches!(change, Change::Edit(_)));
         let mut page_files = Vec::from_iter(self.last_file.iter().map(|(id, _)| *id).chain(edited));
         page_files.retain(|id| self.branch.synced_files.lock().contains(id));

@@ -20,10 +20,6 @@ const ITEMS_MAX: usize = 1024;
 const BATCH_BYTES_MAX: usize = 512 << 10;
 /// Estimated bytes of a change, in addition to its names and values.
 const ITEM_BYTES: usize = 64;
-/// Files that one store operation takes.
-const FILES_MAX: usize = 1024;
-/// Parts of files that one batch carries because its changes of names need them.
-const NAMED_PARTS_MAX: usize = 768;
 /// Flushes of files in one batch. The rest is a reserve, since a flush with many pieces becomes several
 /// operations.
 const FLUSHES_MAX: usize = BATCH_ITEMS_MAX - ITEMS_MAX - 256;
@@ -90,7 +86,7 @@ impl Pending {
             .queue
             .iter()
             .skip(self.batched)
-            .take(self.batch_changes_max.min(ITEMS_MAX));
+            .take(self.options.batch_changes_max.min(ITEMS_MAX));
         next.take_while(|queued| {
             bytes += bytes_of(&queued.item.op);
             bytes <= BATCH_BYTES_MAX
@@ -119,7 +115,7 @@ impl Pending {
             let needs = file.needs(number.0);
             bytes += needs.waiting_bytes;
             parts += needs.parts;
-            if needs.is_storing || bytes > inline_bytes_max || parts > NAMED_PARTS_MAX {
+            if needs.is_storing || bytes > inline_bytes_max || parts > self.options.named_parts_max {
                 return Some(number.0);
             }
         }
@@ -259,7 +255,7 @@ impl Pending {
         let (mut runs, mut bytes) = (Vec::new(), 0);
         for ino in files {
             bytes += self.active_bytes_of(ino);
-            if runs.len() >= FILES_MAX || (bytes > bytes_max && !runs.is_empty()) {
+            if runs.len() >= self.options.batch_changes_max || (bytes > bytes_max && !runs.is_empty()) {
                 break;
             }
             if !self.is_active(ino) {
@@ -280,7 +276,7 @@ impl Pending {
         let (mut runs, mut bytes) = (Vec::new(), 0);
         for name in names {
             bytes += name.bytes;
-            if runs.len() >= FILES_MAX || (bytes > bytes_max && !runs.is_empty()) {
+            if runs.len() >= self.options.batch_changes_max || (bytes > bytes_max && !runs.is_empty()) {
                 break;
             }
             let taken = self.edit(name.ino, |file| file.store_named(number, name.number));
