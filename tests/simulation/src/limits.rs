@@ -76,7 +76,6 @@ impl Tuning for SmallLimits {
         options.closed_bytes_max = self.closed_bytes_max;
         options.early_commits_max = self.early_commits_max;
         options.background_files = self.files_max;
-        options.named_parts_max = self.files_max;
         options.reserved_inodes = 8 * self.files_max as u32;
         options.batch_changes_max = self.batch_changes_max;
         options.queued_max = 8 * self.batch_changes_max;

@@ -150,7 +150,6 @@ impl Sizes {
 pub(super) struct Needs {
     /// Estimated memory for parts that a batch must carry, or that must be stored first.
     pub(super) waiting_bytes: usize,
-    pub(super) parts: usize,
     /// Whether one of the parts is being stored.
     pub(super) is_storing: bool,
 }
@@ -460,7 +459,6 @@ impl DirtyFile {
                 } else {
                     0
                 },
-            parts: needs.parts + 1,
             is_storing: needs.is_storing || part.is_storing(),
         })
     }

@@ -40,8 +40,6 @@ pub struct WriteBehindOptions {
     /// The same for the number of files with waiting bytes. Each plan of the flusher visits all dirty files, so thousands
     /// of them would slow down every fsync. With three times as many, further changes wait.
     pub background_files: usize,
-    /// Parts of files that one batch carries because its changes of names need them.
-    pub named_parts_max: usize,
     /// Inode numbers that a node reserves at a time.
     pub reserved_inodes: u32,
     /// Queued changes in one batch, at most 1,024.
@@ -85,7 +83,6 @@ impl Default for WriteBehindOptions {
             large_bytes_max: 4 << 20,
             background_bytes: 3 << 19,
             background_files: 1000,
-            named_parts_max: 768,
             reserved_inodes: 4096,
             batch_changes_max: 1024,
             queued_max: 8192,

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use bramble_write_behind::WriteBehindOptions;
-use raftstore::meta::{COMPRESSION_LEVEL, Source};
+use raftstore::meta::{AttrChange, COMPRESSION_LEVEL, Source};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::leases::{LocalLeader, committed, leased_node, leased_vfs, opened};
+use super::replaced::written;
 use super::*;
 
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -145,4 +146,34 @@ async fn the_log_carries_more_of_synced_bytes_that_shrink() {
         "the link carries decoded bytes"
     );
     assert!(!rides(COMPRESSION_LEVEL - 1, 0, 200).await);
+}
+
+/// As `truncate -s 0 site/* && rm site.tar; sync`, with more files than one log entry has operations.
+#[tokio::test(start_paused = true)]
+async fn a_removal_after_many_truncations_commits() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let (_, vfs) = leased_node(&cluster, &leader, small_limits(), WriteBehindOptions::default());
+    let mut files = Vec::new();
+    for number in 0..900 {
+        files.push(written(&vfs, &number.to_string(), b"page").await);
+    }
+    for round in 0..5 {
+        written(&vfs, &format!("archive {round}"), b"pages").await;
+    }
+    commit_all(&vfs).await;
+    for round in 0..5 {
+        for ino in &files {
+            let change = AttrChange {
+                size: Some(4 - round),
+                ..AttrChange::default()
+            };
+            vfs.setattr(*ino, change).await.unwrap();
+        }
+        let archive = format!("archive {round}");
+        vfs.unlink(ROOT_INO, archive.as_bytes()).await.unwrap();
+    }
+    let synced = tokio::time::timeout(PATIENCE, vfs.sync(ROOT_INO, None)).await;
+    synced.expect("the node commits nothing more").unwrap();
+    assert!(files.iter().all(|ino| committed(&cluster, *ino).0 == 0));
 }

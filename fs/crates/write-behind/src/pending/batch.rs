@@ -110,12 +110,11 @@ impl Pending {
     /// The first change of a name up to change `upto` that must wait, because a batch cannot carry the bytes
     /// that are needed until there.
     fn first_blocked(&self, upto: u64, inline_bytes_max: usize) -> Option<u64> {
-        let (mut bytes, mut parts) = (0, 0);
+        let mut bytes = 0;
         for (number, file) in self.names_upto(upto, false) {
             let needs = file.needs(number.0);
             bytes += needs.waiting_bytes;
-            parts += needs.parts;
-            if needs.is_storing || bytes > inline_bytes_max || parts > self.options.named_parts_max {
+            if needs.is_storing || bytes > inline_bytes_max {
                 return Some(number.0);
             }
         }
