@@ -7,6 +7,7 @@ use std::time::Duration;
 use bramble_daemon::embedded::{NoTuning, Tuning};
 use bramble_tests::consistency::mount::OpenFile as _;
 use bramble_tests::status::Status;
+use bramble_write_behind::WriteBehindOptions;
 use raftstore::meta::{DATA_ROLES_LEVEL, FEATURE_LEVEL, RELEASES, STAND_INS_LEVEL};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -42,6 +43,8 @@ pub struct Cluster {
     pub moment_bytes_max: Option<usize>,
     /// See [`SmallLimits::memory_divisor`].
     pub memory_divisor: usize,
+    /// See [`WriteBehindOptions::closed_bytes_max`].
+    pub closed_bytes_max: usize,
 }
 
 /// Calls `check` until it succeeds. Fails the run if that takes longer than `limit`.
@@ -134,6 +137,9 @@ impl Cluster {
             synced_copies_min: AtomicUsize::default(),
             moment_bytes_max: limits.map_or(Some(64 << 10), |limits| limits.moment_bytes_max()),
             memory_divisor: limits.map_or(1, |limits| limits.memory_divisor),
+            closed_bytes_max: limits.map_or(WriteBehindOptions::default().closed_bytes_max, |limits| {
+                limits.closed_bytes_max
+            }),
         };
         trace::line(
             None,

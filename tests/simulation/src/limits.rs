@@ -18,7 +18,7 @@ pub struct SmallLimits {
     pack_bytes: u64,
     inline_bytes_max: usize,
     chunk_bytes_max: usize,
-    closed_bytes_max: usize,
+    pub closed_bytes_max: usize,
     early_commits_max: u32,
     /// Divides the limits of memory for written bytes.
     pub memory_divisor: usize,
@@ -37,7 +37,7 @@ impl SmallLimits {
             pack_bytes: *[256 << 10, 2 << 20].choose(rng).unwrap(),
             inline_bytes_max: *[4 << 10, 8 << 10, 32 << 10].choose(rng).unwrap(),
             chunk_bytes_max: *[64 << 10, 1 << 20].choose(rng).unwrap(),
-            closed_bytes_max: *[4 << 10, 32 << 10, 288 << 10].choose(rng).unwrap(),
+            closed_bytes_max: *[4 << 10, 32 << 10, 256 << 10].choose(rng).unwrap(),
             early_commits_max: *[0, 2, 20].choose(rng).unwrap(),
             memory_divisor: *[1, 8, 64].choose(rng).unwrap(),
             files_max: *[2, 4, 1000].choose(rng).unwrap(),
@@ -84,6 +84,7 @@ impl Tuning for SmallLimits {
         for bytes in [
             &mut options.dirty_bytes_min,
             &mut options.dirty_bytes_max,
+            &mut options.logged_bytes_max,
             &mut options.synced_bytes_max,
             &mut options.large_bytes_max,
             &mut options.background_bytes,

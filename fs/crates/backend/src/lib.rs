@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use raftstore::kv::KvError;
 use raftstore::meta::{ChunkId, Dirent, Ino, MetaError, Op, ProjectId, Reader, Reply, SessionId, Usage};
 
@@ -241,8 +242,17 @@ pub trait Backend: Propose {
     /// had. It must not call the backend.
     fn forget_unreadable(&self, _ino: Ino, _is_open: &dyn Fn() -> bool) {}
 
-    /// A program has closed a descriptor of this file. Its written bytes should commit soon.
-    fn note_close(&self, _ino: Ino) {}
+    /// A program closes a descriptor of this file, so its written bytes must commit before any later change. If this node
+    /// has too many such bytes, their commit begins, and the close must wait for the returned future.
+    ///
+    /// # Errors
+    /// If this node cannot commit them.
+    fn begin_close(
+        &self,
+        _ino: Ino,
+    ) -> Result<Option<BoxFuture<'_, Result<(), BackendError>>>, BackendError> {
+        Ok(None)
+    }
 
     /// As [`Backend::refresh`] of a file. Also shows the shared locks that other nodes have taken or released in memory.
     async fn refresh_shared_locks(&self, ino: Ino) -> Result<(), BackendError> {

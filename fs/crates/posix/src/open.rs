@@ -156,7 +156,8 @@ impl Vfs {
             .open_handle(ino, Some(handle))
             .is_some_and(|open| open.writes)
         {
-            self.backend.note_close(ino);
+            // No program waits for this request, or could get its error.
+            drop(self.backend.begin_close(ino));
         }
         let unlocked = self.unlock_handle(ino, handle).await;
         self.close(ino, handle);

@@ -64,9 +64,24 @@ impl Vfs {
     }
 
     /// A process closes a writable descriptor. Other descriptors may still refer to `handle`.
-    pub async fn close_descriptor(&self, ino: Ino, handle: u64, owner: u64) -> Result<(), FsError> {
-        self.backend.note_close(ino);
+    /// While the node has too many closed bytes, this waits for their commit, or until `give_up` completes.
+    pub async fn close_descriptor(
+        &self,
+        ino: Ino,
+        handle: u64,
+        owner: u64,
+        give_up: impl Future<Output = ()>,
+    ) -> Result<(), FsError> {
+        let commit = self.backend.begin_close(ino);
+        // The locks go first, because a signal can end the wait.
         self.unlock_process(ino, owner).await?;
+        if let Some(commit) = commit? {
+            tokio::select! {
+                biased;
+                committed = commit => committed?,
+                () = give_up => return Err(FsError::Interrupted),
+            }
+        }
         self.check_written(ino, Some(handle))
     }
 

@@ -14,6 +14,8 @@ use bramble_backend::{
 };
 use bramble_base::task;
 use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::blocking;
 use raftstore::clock::{Clock, Moment};
@@ -171,7 +173,7 @@ impl WriteBehindShared {
                 }
                 Err(Attempt::AwaitBytes(files)) => {
                     drop(pins.take());
-                    self.flush_for(FlushCause::Removal, &Files::These(files)).await?;
+                    self.flush(&Files::These(files)).await?;
                 }
                 Err(_) => {
                     // A silent node must be able to give these leases up.
@@ -252,10 +254,15 @@ impl WriteBehindShared {
     /// If the session ended first: then the changes are lost. Losses of single files are only in
     /// [`WriteBehindShared::losses`].
     pub(super) async fn flush(&self, files: &Files) -> Result<(), BackendError> {
-        self.flush_for(FlushCause::Other, files).await
+        self.begin_flush(FlushCause::Other, files)?.await
     }
 
-    async fn flush_for(&self, cause: FlushCause, files: &Files) -> Result<(), BackendError> {
+    /// The flush goes on if the caller drops the future.
+    fn begin_flush(
+        &self,
+        cause: FlushCause,
+        files: &Files,
+    ) -> Result<impl Future<Output = Result<(), BackendError>> + use<>, BackendError> {
         let answer = {
             let mut state = self.state();
             state.failure()?;
@@ -263,7 +270,7 @@ impl WriteBehindShared {
             state.flush_requests.add(number, files.clone(), cause)
         };
         self.wake_flusher.notify_one();
-        answer.await.unwrap_or_else(|_| Err(stopping()))
+        Ok(answer.map(|answer| answer.unwrap_or_else(|_| Err(stopping()))))
     }
 
     /// Proposes a change that only the cluster can decide, after it has committed all earlier changes.
@@ -429,11 +436,11 @@ impl WriteBehindShared {
 
     /// The uncommitted bytes, without those for which their file has reserved space. Those would count twice.
     fn unreserved_dirty_bytes(&self) -> Result<u64, BackendError> {
-        let mut bytes = self.state().pending.dirty_bytes() as u64;
+        let mut bytes = self.state().pending.sizes().cost_bytes as u64;
         if self.reader.reserved_bytes()? > 0 {
             let files = self.state().pending.uncommitted_files();
             for ino in files {
-                let dirty = self.state().pending.dirty_bytes_of(ino) as u64;
+                let dirty = self.state().pending.sizes_of(ino).cost_bytes as u64;
                 bytes = bytes.saturating_sub(dirty.min(self.reader.reserved_bytes_of(ino)?));
             }
         }
@@ -447,7 +454,6 @@ impl WriteBehindShared {
                 let needs_flush = {
                     let mut state = self.state();
                     state.leases.note_synced(ino);
-                    state.turn.note_sync(self.now());
                     state.pending.needs_flush(ino)
                 };
                 if !needs_flush {
@@ -456,7 +462,7 @@ impl WriteBehindShared {
                 Files::These(BTreeSet::from([ino]))
             }
         };
-        self.flush_for(FlushCause::Sync, &files).await?;
+        self.begin_flush(FlushCause::Sync, &files)?.await?;
         self.inner.sync(what).await
     }
 }
@@ -765,8 +771,14 @@ impl Backend for LeasedBackend {
         CachePermit::new(time, Box::new(on_drop))
     }
 
-    fn note_close(&self, ino: Ino) {
-        self.shared.state().pending.note_close(ino);
+    fn begin_close(&self, ino: Ino) -> Result<Option<BoxFuture<'_, Result<(), BackendError>>>, BackendError> {
+        if !self.shared.state().close_file(ino)? {
+            return Ok(None);
+        }
+        let flush = self
+            .shared
+            .begin_flush(FlushCause::Other, &Files::These([ino].into()))?;
+        Ok(Some(self.quorum_timeout.wait_for(flush).boxed()))
     }
 
     fn forget_unreadable(&self, ino: Ino, is_open: &dyn Fn() -> bool) {

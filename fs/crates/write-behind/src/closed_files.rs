@@ -1,40 +1,128 @@
 //! Commits soon what programs have finished: a file that they have closed, or a name that they have given.
 //!
-//! A web application stores an upload, and syncs only its row in a database, which may run on another node. After a
-//! failover, that row must not point to a missing file. But PHP also closes a session file in each request, so a budget
-//! bounds the wear.
+//! Few bytes enter the queue at their close, so no later change passes them. With more, the call waits for their commit.
+//! So the queue never waits for a chunk, and no call waits for the large file of another program.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftstore::clock::Moment;
+use raftstore::kv::KvError;
+use raftstore::meta::{FileKind, Ino, Inode, Op, RenameMode};
 
-use super::WriteBehindOptions;
-use super::pending::Pending;
+use super::state::WriteBehindState;
 
 /// Early commits keep this distance. It is a little less than the flusher's tick.
 const EARLY_INTERVAL: Duration = Duration::from_millis(400);
 /// The budget gains one commit in this time.
 const REFILL_INTERVAL: Duration = Duration::from_secs(5);
+/// The early commit of a smaller file would write several times its size.
+const UPLOAD_BYTES_MIN: u64 = 4096;
 
+/// A web application stores an upload, and syncs only its row in a database, which may run on another node. After a
+/// failover, that row must not point to a missing file. But PHP also closes a session file in each request, so a budget
+/// bounds the wear from tiny files.
 #[derive(Default)]
 pub(super) struct EarlyCommits {
-    /// Number of the last rename or link.
-    pub(super) last_naming: u64,
+    /// The queue must commit up to this number if the budget allows it.
+    tiny_upto: u64,
+    /// The queue must commit up to this number in any case.
+    uploads_upto: u64,
     next_at: Moment,
     /// When the budget is whole again.
     refilled_at: Moment,
 }
 
 impl EarlyCommits {
-    /// Whether an early commit must begin now. If so, it counts against the budget.
-    pub(super) fn begin(&mut self, now: Moment, pending: &Pending, options: &WriteBehindOptions) -> bool {
-        let refilled_at = self.refilled_at.max(now) + REFILL_INTERVAL;
-        let begins = now >= self.next_at
-            && refilled_at <= now + REFILL_INTERVAL * options.early_commits_max
-            && (pending.has_queued(self.last_naming) || pending.has_closed_bytes());
-        if begins {
-            (self.next_at, self.refilled_at) = (now + EARLY_INTERVAL, refilled_at);
+    /// Change `number` has closed or named this inode.
+    pub(super) fn note(&mut self, number: u64, inode: &Inode) {
+        if inode.size >= UPLOAD_BYTES_MIN || inode.kind == FileKind::Directory {
+            self.uploads_upto = number;
+        } else {
+            self.tiny_upto = number;
         }
-        begins
+    }
+}
+
+impl WriteBehindState {
+    /// Whether an early commit must begin now.
+    pub(super) fn begin_early_commit(&mut self, now: Moment) -> bool {
+        let early = &mut self.early;
+        if now < early.next_at {
+            return false;
+        }
+        if !self.pending.has_queued(early.uploads_upto) {
+            let refilled_at = early.refilled_at.max(now) + REFILL_INTERVAL;
+            let has_budget = refilled_at <= now + REFILL_INTERVAL * self.options.early_commits_max;
+            if !has_budget || !self.pending.has_queued(early.tiny_upto) {
+                return false;
+            }
+            early.refilled_at = refilled_at;
+        }
+        early.next_at = now + EARLY_INTERVAL;
+        self.queue_due = self.pending.number();
+        true
+    }
+
+    /// A program closes the file. Returns whether the call must wait for the commit of the file's bytes.
+    pub(super) fn close_file(&mut self, ino: Ino) -> Result<bool, KvError> {
+        let is_over_limit =
+            |state: &Self| state.pending.sizes().closed_bytes > state.options.closed_bytes_max;
+        Ok(
+            !self.queue_if_small(ino)?
+                || (self.pending.sizes_of(ino).closed_bytes > 0 && is_over_limit(self)),
+        )
+    }
+
+    /// Puts the file's bytes into the queue, as closed ones. Returns false if they are too many.
+    fn queue_if_small(&mut self, ino: Ino) -> Result<bool, KvError> {
+        let sizes = self.pending.sizes_of(ino);
+        let open_bytes = sizes.cost_bytes - sizes.closed_bytes;
+        if open_bytes == 0 {
+            return Ok(true);
+        }
+        // Nobody finds a file without a name after a failover.
+        let Some(inode) = self.reader_ref().inode(ino)?.filter(|inode| inode.nlink > 0) else {
+            return Ok(true);
+        };
+        if open_bytes > self.options.closed_bytes_max {
+            return Ok(false);
+        }
+        self.pending.queue_closed(ino)?;
+        self.early.note(self.pending.number(), &inode);
+        Ok(true)
+    }
+
+    /// The inodes to which `op` gives a name. Must be called before the change is made.
+    pub(super) fn named_inodes(&self, op: &Op) -> Result<Vec<Inode>, KvError> {
+        let reader = self.reader_ref();
+        let at = |parent: &Ino, name: &[u8]| {
+            Ok::<_, KvError>(reader.lookup(*parent, name)?.map(|entry| entry.ino))
+        };
+        let named = match op {
+            Op::Link { ino, .. } => [Some(*ino), None],
+            Op::Rename {
+                parent,
+                name,
+                new_parent,
+                new_name,
+                mode: RenameMode::Exchange,
+            } => [at(parent, name)?, at(new_parent, new_name)?],
+            Op::Rename { parent, name, .. } => [at(parent, name)?, None],
+            _ => [None; 2],
+        };
+        let inodes = named.into_iter().flatten().map(|ino| reader.inode(ino));
+        inodes.filter_map(Result::transpose).collect()
+    }
+
+    /// A new name closes the bytes that its file has. Returns the files that have too many for the queue.
+    pub(super) fn close_named(&mut self, named: &[Inode]) -> Result<BTreeSet<Ino>, KvError> {
+        let mut large = BTreeSet::new();
+        for inode in named {
+            if !self.queue_if_small(inode.ino)? {
+                large.insert(inode.ino);
+            }
+        }
+        Ok(large)
     }
 }

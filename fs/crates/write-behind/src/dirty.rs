@@ -7,6 +7,8 @@ use bytes::{Bytes, BytesMut};
 
 /// Estimated memory for a range, in addition to its bytes.
 pub(super) const RANGE_OVERHEAD_BYTES: usize = 128;
+/// Estimated memory for the record of a change in the mount log, also while that log is being shortened.
+const RECORD_BYTES: usize = 1024;
 
 /// Changes of a file's contents: first a truncation, then writes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -16,6 +18,9 @@ pub(super) struct Layer {
     /// Written bytes by offset. They do not overlap.
     ranges: BTreeMap<u64, Bytes>,
     bytes: usize,
+    /// Estimated memory for all changes, also for the replaced ones. The mount log keeps them until the commit, and the
+    /// rest of a range keeps its whole buffer.
+    pub(super) logged_bytes: usize,
 }
 
 impl Layer {
@@ -25,7 +30,7 @@ impl Layer {
 
     /// Estimated memory.
     pub(super) fn cost_bytes(&self) -> usize {
-        self.bytes + self.ranges.len() * RANGE_OVERHEAD_BYTES
+        self.bytes + (self.ranges.len() + usize::from(self.cut.is_some())) * RANGE_OVERHEAD_BYTES
     }
 
     pub(super) fn cut(&self) -> Option<u64> {
@@ -47,20 +52,26 @@ impl Layer {
         }
         self.clear(offset, offset + data.len() as u64);
         self.bytes += data.len();
+        self.logged_bytes += data.len() + RECORD_BYTES;
         self.ranges.insert(offset, data);
     }
 
     pub(super) fn truncate(&mut self, size: u64) {
         self.clear(size, u64::MAX);
+        self.logged_bytes += RECORD_BYTES;
         self.cut = Some(self.cut.map_or(size, |cut| cut.min(size)));
     }
 
-    /// Adds the writes of a later layer that has no truncation.
+    /// Adds the changes of a later layer.
     pub(super) fn absorb(&mut self, later: Self) {
-        debug_assert!(later.cut.is_none());
+        let logged_bytes = self.logged_bytes + later.logged_bytes;
+        if let Some(size) = later.cut {
+            self.truncate(size);
+        }
         for (offset, data) in later.ranges {
             self.write(offset, data);
         }
+        self.logged_bytes = logged_bytes;
     }
 
     /// Drops the written bytes in `start..end`.

@@ -21,8 +21,6 @@ const GROUP_THREADS_MIN: usize = 3;
 pub(super) enum FlushCause {
     /// An fsync waits. It may take its files ahead of all others.
     Sync,
-    /// A removal waits for earlier bytes.
-    Removal,
     /// Another call waits, or another node waits for a lease.
     Other,
 }
@@ -71,10 +69,6 @@ impl FlushRequests {
         self.waiting.iter()
     }
 
-    pub(super) fn has(&self, cause: FlushCause) -> bool {
-        self.iter().any(|request| request.cause == cause)
-    }
-
     /// The requests for which the flusher has started nothing yet.
     pub(super) fn unbatched(&self) -> usize {
         self.iter().filter(|request| !request.is_batched).count()
@@ -92,7 +86,6 @@ impl FlushRequests {
         let before = self.waiting.len();
         let is_committed = |request: &mut FlushRequest| pending.is_committed(&request.files, request.number);
         for request in self.waiting.extract_if(.., is_committed) {
-            pending.assert_committed(&request.files, request.number);
             // The caller may have gone away.
             let _ = request.done.send(Ok(()));
         }

@@ -30,7 +30,6 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 struct FlushTasks {
     committing: Option<FlushTask>,
     storing_files: FuturesUnordered<FlushTask>,
-    storing_names: Option<FlushTask>,
 }
 
 impl FlushTasks {
@@ -38,12 +37,11 @@ impl FlushTasks {
         RunningTasks {
             committing: self.committing.is_some(),
             storing_files: self.storing_files.len(),
-            storing_names: self.storing_names.is_some(),
         }
     }
 
     fn is_idle(&self) -> bool {
-        self.committing.is_none() && self.storing_files.is_empty() && self.storing_names.is_none()
+        self.committing.is_none() && self.storing_files.is_empty()
     }
 
     /// Waits until one of the tasks has ended. Without any task, it waits forever.
@@ -51,7 +49,6 @@ impl FlushTasks {
         let ended = tokio::select! {
             ended = join_task(&mut self.committing) => ended,
             Some(ended) = self.storing_files.next() => ended,
-            ended = join_task(&mut self.storing_names) => ended,
         };
         ended.map_err(BackendError::stopped)?
     }
@@ -157,14 +154,11 @@ impl WriteBehindShared {
                 FlushPlan::StoreFiles(session, job) => {
                     tasks.storing_files.push(task::spawn(this.store(session, job)));
                 }
-                FlushPlan::StoreNames(session, job) => {
-                    tasks.storing_names = Some(task::spawn(this.store(session, job)));
-                }
                 FlushPlan::Commit(session, batch) => {
                     tasks.committing = Some(task::spawn(this.commit(session, batch)));
                 }
                 FlushPlan::Idle => {
-                    self.complete_flushes();
+                    self.state().complete_flushes();
                     if tasks.is_idle() {
                         return Ok(());
                     }
@@ -177,10 +171,6 @@ impl WriteBehindShared {
                 }
             }
         }
-    }
-
-    fn complete_flushes(&self) {
-        self.state().complete_flushes(self.now());
     }
 
     async fn wait_for_refusal(&self) {
@@ -204,17 +194,18 @@ impl WriteBehindShared {
             let mut state = self.state();
             // If the session has ended, its changes are lost already.
             if state.session == Some(session) {
-                match stored {
-                    Ok(stored) => state.pending.stored(job.number, stored),
+                let stored = match stored {
+                    Ok(stored) => stored,
                     Err(error) if state.is_for_successor(&error) => return Err(error),
                     Err(error) => {
                         if !self.refuses_chunks.send_replace(true) {
                             tracing::warn!(%error, "too few devices take chunks: the journal takes the accepted bytes");
                         }
-                        state.pending.store_failed(&job);
+                        Vec::new()
                     }
-                }
-                state.complete_flushes(self.now());
+                };
+                state.pending.end_store(&job, stored)?;
+                state.complete_flushes();
             }
         }
         self.changed.notify_waiters();
@@ -224,7 +215,6 @@ impl WriteBehindShared {
     /// Commits a batch, and completes the flushes that waited for it.
     async fn commit(self: Arc<Self>, session: SessionId, batch: Batch) -> Result<(), BackendError> {
         let began = self.now();
-        let (number, upto) = (batch.number, batch.upto);
         let proposals = assemble(batch);
         // A batch with chunks shares the devices with the next ones, so its duration says little about the queue.
         let measured_changes = match &proposals[..] {
@@ -236,7 +226,7 @@ impl WriteBehindShared {
                 let now = self.now();
                 let mut state = self.state();
                 if state.session == Some(session) {
-                    state.pending.commit(number, upto);
+                    state.pending.commit();
                     // Other nodes can see the new files now, so the leader must know who has their leases.
                     if let Some(claim) = state.leases.claim() {
                         state.send_to_leader(claim);
@@ -246,7 +236,7 @@ impl WriteBehindShared {
                 }
                 state.commit_time = (3 * state.commit_time + now.since(began)) / 4;
                 state.queue_limit.note_batch(measured_changes, now.since(began));
-                let completed = state.complete_flushes(now);
+                let completed = state.complete_flushes();
                 if completed > 0 {
                     state
                         .flush_requests
@@ -318,7 +308,7 @@ impl WriteBehindShared {
     }
 
     /// Stores the bytes as chunks. Returns where each file's bytes are, in the order of `files`.
-    async fn store_chunks(&self, files: &[FileRuns]) -> Result<Vec<(Ino, StoredBytes)>, BackendError> {
+    async fn store_chunks(&self, files: &[FileRuns]) -> Result<Vec<StoredBytes>, BackendError> {
         let (packs, places) = pack(files, self.options.chunk_bytes_max);
         let mut writes = Vec::new();
         for pack in packs {
@@ -331,7 +321,7 @@ impl WriteBehindShared {
         }
         let chunks = Arc::new(chunks);
         let mut places = places.into_iter();
-        let stored = files.iter().map(|(ino, runs)| {
+        let stored = files.iter().map(|(_, runs)| {
             let pieces = runs.iter().map(|run| {
                 let (pack, offset) = places.next().unwrap_or_default();
                 let id = chunks
@@ -341,7 +331,7 @@ impl WriteBehindShared {
             });
             let pieces = pieces.collect();
             let chunks = Arc::clone(&chunks);
-            (*ino, StoredBytes { pieces, chunks })
+            StoredBytes { pieces, chunks }
         });
         Ok(stored.collect())
     }

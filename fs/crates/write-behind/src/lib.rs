@@ -6,9 +6,10 @@
 //!   machine's own `apply` on a [`raftstore::meta::Overlay`] over the committed state, so its answers are
 //!   those that the cluster will give.
 //!
-//! Changes of names and attributes wait in a queue, in their order. Written bytes wait in their file. The
-//! *flusher* commits both in batches: on fsync, when another node needs the lease, when changes get old, or
-//! when there are many. It commits one batch at a time. Changes that arrive meanwhile form the next one.
+//! Changes of names and attributes wait in a queue, in their order. Written bytes wait in their file, and enter the
+//! queue at its close, or when they must commit. The *flusher* commits the queue in batches: on fsync, when another node
+//! needs the lease, when changes get old, or when there are many. It commits one batch at a time. Changes that arrive
+//! meanwhile form the next one.
 //!
 //! Some changes only the cluster can decide: moving a directory to another parent, sharing bytes between
 //! files, or a lock for which another node waits. These are *direct* changes. This node first commits all
@@ -34,7 +35,6 @@ mod queue_limit;
 mod quota;
 mod recall;
 mod refusals;
-mod removal_turn;
 mod required_leases;
 mod schedule;
 mod state;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bramble_backend::ChunkGuard;
 use bramble_backend::mount_log::LoggedBatch;
 use bytes::{Bytes, BytesMut};
-use raftstore::meta::{BATCH_ITEMS_MAX, BatchItem, CHUNK_BYTES_MAX, FLUSH_PIECES_MAX, Op, Piece, PieceData};
+use raftstore::meta::{BatchItem, CHUNK_BYTES_MAX, FLUSH_PIECES_MAX, Op, Piece, PieceData};
 
 use super::dirty_file::{Contents, FileFlush};
 use super::pending::{Batch, Entry};
@@ -30,14 +30,10 @@ impl BatchProposal {
     }
 }
 
-/// The proposals for `batch`, in their order. There are several only if it has bytes that no chunk could take, or very many files.
+/// The proposals for `batch`, in their order. There are several only if it has bytes that no chunk could take.
 pub(super) fn assemble(batch: Batch) -> Vec<BatchProposal> {
     let (mut proposals, mut last) = (Vec::new(), BatchProposal::default());
     for entry in batch.entries {
-        // The rest is for a file with many pieces, which needs several operations.
-        if last.items.len() >= BATCH_ITEMS_MAX - 256 {
-            proposals.push(std::mem::take(&mut last));
-        }
         let mut flush = match entry {
             Entry::Change(number, item) => {
                 last.items.push(item);

@@ -30,6 +30,8 @@ pub struct WriteBehindOptions {
     pub dirty_bytes_min: usize,
     /// Written bytes that may be pending if memory allows. Beyond that, writers wait.
     pub dirty_bytes_max: usize,
+    /// The same if replaced bytes count, too. At half of this, the flusher commits them.
+    pub logged_bytes_max: usize,
     /// Additional written bytes for files that programs sync. So a database does not wait for memory that
     /// other programs have filled.
     pub synced_bytes_max: usize,
@@ -42,7 +44,8 @@ pub struct WriteBehindOptions {
     pub background_files: usize,
     /// Inode numbers that a node reserves at a time.
     pub reserved_inodes: u32,
-    /// Queued changes in one batch, at most 1,024.
+    /// Entries of the queue in one batch. A part with many pieces becomes several operations, so this must stay far
+    /// below `BATCH_ITEMS_MAX`.
     pub batch_changes_max: usize,
     /// Changes that may wait in the queue, if the cluster commits them quickly.
     pub queued_max: usize,
@@ -57,14 +60,14 @@ pub struct WriteBehindOptions {
     /// Bytes that a batch can carry in the log. If there are more, they are stored as chunks. Synced bytes that shrink
     /// count less.
     pub inline_bytes_max: usize,
-    /// Estimated memory of the closed files that travel with each batch.
+    /// Estimated memory for uncommitted bytes of closed files. Beyond that, a close waits for its commit.
     pub closed_bytes_max: usize,
-    /// Early commits that a node can make in a row, after a quiet time.
+    /// Early commits of tiny files that a node can make in a row, after a quiet time.
     pub early_commits_max: u32,
     pub chunk_bytes_max: usize,
     /// Chunks that one store operation writes in parallel.
     pub chunk_writes_max: usize,
-    /// Store operations that run at a time, without those for changes of names.
+    /// Store operations that run at a time.
     pub file_stores_max: usize,
     /// Leases that this node holds at most.
     pub leases_max: usize,
@@ -79,6 +82,7 @@ impl Default for WriteBehindOptions {
         Self {
             dirty_bytes_min: 2 * (BATCH_BYTES_MAX + BATCH_OVERHEAD_BYTES),
             dirty_bytes_max: 12 << 20,
+            logged_bytes_max: 32 << 20,
             synced_bytes_max: 256 << 10,
             large_bytes_max: 4 << 20,
             background_bytes: 3 << 19,
@@ -91,8 +95,7 @@ impl Default for WriteBehindOptions {
             memory_bytes_aim: 80 << 20,
             age_max: Duration::from_secs(5),
             inline_bytes_max: 256 << 10,
-            // 256 KiB that were written in pages.
-            closed_bytes_max: 288 << 10,
+            closed_bytes_max: 256 << 10,
             early_commits_max: 20,
             chunk_bytes_max: CHUNK_BYTES_MAX as usize,
             chunk_writes_max: 3,

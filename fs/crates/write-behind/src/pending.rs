@@ -1,26 +1,24 @@
-//! Changes of this node that are not committed yet: a queue of changes in the order in which they were
-//! acknowledged, the overlay that shows their effect, and the written bytes of each file.
+//! Changes of this node that are not committed yet: a queue in the order in which they commit, the overlay that shows
+//! their effect, and the written bytes of each file.
 
 mod batch;
 mod locks;
-pub(super) mod order;
 mod usage;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    AttrChange, BatchItem, Event, Ino, Inode, Lock, MetaError, NO_PROJECT, Op, Overlay, ProjectId, Proposal,
-    Reader, Reply, SetTime, Usage,
+    AttrChange, BatchItem, Event, Ino, Inode, Lock, LockOwner, MetaError, NO_PROJECT, Op, Overlay, ProjectId,
+    Proposal, Reader, Reply, SetTime, Usage,
 };
 
-pub(super) use self::batch::{Batch, BatchFiles, Entry, StoreJob, WaitingName};
+pub(super) use self::batch::{Batch, Entry, StoreJob};
 
 use self::usage::PendingUsage;
-use super::WriteBehindOptions;
 use super::dirty_file::{ChangeStamp, DirtyFile, Sizes};
 use bramble_backend::Unflushed;
 use bramble_backend::lease::{LeaseKey, LeaseSubject};
@@ -29,9 +27,19 @@ use bramble_backend::mount_log::{MountLog, result_of};
 /// Estimated memory for a queued change, in addition to its rows in the overlay.
 const QUEUED_BYTES: usize = 256;
 
-#[derive(Debug)]
 struct Queued {
     number: u64,
+    item: QueuedItem,
+}
+
+enum QueuedItem {
+    Change(Box<QueuedChange>),
+    /// The next part of this file.
+    Bytes(Ino),
+}
+
+/// A change of names, attributes or locks.
+struct QueuedChange {
     /// The project whose use the change affects, and the most that it adds.
     effect: Option<(ProjectId, Usage)>,
     /// When the change was made.
@@ -41,6 +49,26 @@ struct Queued {
     item: BatchItem,
     /// For a lock or an unlock: all locks that its owner had on the file before, unless they are many.
     earlier_locks: Option<Box<[Lock]>>,
+}
+
+impl Queued {
+    fn change(&self) -> Option<&QueuedChange> {
+        match &self.item {
+            QueuedItem::Change(change) => Some(change),
+            QueuedItem::Bytes(_) => None,
+        }
+    }
+
+    fn file(&self) -> Option<Ino> {
+        match self.item {
+            QueuedItem::Change(_) => None,
+            QueuedItem::Bytes(ino) => Some(ino),
+        }
+    }
+
+    fn lock_change(&self) -> Option<(Ino, LockOwner, u64, u64)> {
+        self.change()?.item.op.lock_change()
+    }
 }
 
 /// The files whose written bytes a flush covers.
@@ -53,51 +81,36 @@ pub(super) enum Files {
 /// Changes that are not committed yet.
 pub(super) struct Pending {
     log: Arc<MountLog>,
-    options: WriteBehindOptions,
-    /// No uncommitted truncation has a higher number.
-    newest_cut: u64,
-    /// Reads the committed state alone.
-    base: Reader,
     overlay: Overlay,
     queue: VecDeque<Queued>,
-    /// For each inode, the number of the newest queued change that modifies its record.
-    touched: HashMap<Ino, u64>,
-    /// Renames, links and removals that are in no batch yet, by number. Each is listed with the files whose bytes must
-    /// be committed together with it.
-    names: BTreeSet<(u64, Ino)>,
     dirty: BTreeMap<Ino, DirtyFile>,
     /// Total of all files in `dirty`.
     sizes: Sizes,
-    /// How many changes at the front of the queue are in the batch that is being committed.
+    /// How many entries at the front of the queue are in the batch that is being committed.
     batched: usize,
-    /// Files with bytes that are stored as chunks and not committed.
-    stored: BTreeSet<Ino>,
-    /// Number of the last batch or store operation.
-    batches: u64,
+    /// Number of the last store operation.
+    stores: u64,
+    /// The queue has the results of store operations up to this number.
+    stored_upto: u64,
     /// How much each project's usage can grow once everything is committed, at most.
     projects: BTreeMap<ProjectId, PendingUsage>,
-    /// Number of the newest change.
+    /// Number of the newest change or entry of the queue.
     number: u64,
     /// All changes up to this number are committed, except for written bytes.
     committed: u64,
 }
 
 impl Pending {
-    pub(super) fn new(base: &Reader, options: WriteBehindOptions, log: Arc<MountLog>) -> Self {
+    pub(super) fn new(base: &Reader, log: Arc<MountLog>) -> Self {
         Self {
             log,
-            options,
-            newest_cut: 0,
-            base: base.clone(),
             overlay: Overlay::new(base),
             queue: VecDeque::new(),
-            touched: HashMap::new(),
-            names: BTreeSet::new(),
             dirty: BTreeMap::new(),
             sizes: Sizes::default(),
             batched: 0,
-            stored: BTreeSet::new(),
-            batches: 0,
+            stores: 0,
+            stored_upto: 0,
             projects: BTreeMap::new(),
             number: 0,
             committed: 0,
@@ -113,19 +126,12 @@ impl Pending {
         self.number
     }
 
-    /// Estimated memory for written bytes.
-    pub(super) fn dirty_bytes(&self) -> usize {
-        self.sizes.cost_bytes
+    pub(super) fn sizes(&self) -> Sizes {
+        self.sizes
     }
 
-    /// Estimated memory for the written bytes of one file.
-    pub(super) fn dirty_bytes_of(&self, ino: Ino) -> usize {
-        self.dirty.get(&ino).map_or(0, |file| file.sizes().cost_bytes)
-    }
-
-    /// Written bytes alone, without the memory that is needed to manage them.
-    pub(super) fn written_bytes(&self) -> usize {
-        self.sizes.written_bytes
+    pub(super) fn sizes_of(&self, ino: Ino) -> Sizes {
+        self.dirty.get(&ino).map(DirtyFile::sizes).unwrap_or_default()
     }
 
     /// Estimated memory for the queue and the overlay.
@@ -133,30 +139,7 @@ impl Pending {
         self.overlay.bytes() + self.queue.len() * QUEUED_BYTES
     }
 
-    /// Estimated memory for written bytes that are neither in a batch nor being stored.
-    pub(super) fn active_bytes(&self) -> usize {
-        self.sizes.cost_bytes.saturating_sub(self.sizes.flushing_bytes)
-    }
-
-    /// Number of files for which [`Pending::is_active`] is true.
-    pub(super) fn active_files(&self) -> usize {
-        self.sizes.active_files
-    }
-
-    /// Estimated memory for written bytes that changes of names need.
-    pub(super) fn named_bytes(&self) -> usize {
-        self.sizes.named_bytes
-    }
-
-    /// Estimated memory for the bytes that must be committed with the newest change.
-    pub(super) fn newest_name_bytes(&self) -> usize {
-        let newest = self.names.range((self.number, 0)..);
-        let files = newest.filter_map(|(number, ino)| Some(self.dirty.get(ino)?.needs(*number)));
-        files.map(|needs| needs.waiting_bytes).sum()
-    }
-
-    /// Estimated memory for the newest bytes of one file: those that no batch, store operation, rename or
-    /// link has.
+    /// Estimated memory for the newest bytes of one file: those that are neither queued nor being stored.
     pub(super) fn active_bytes_of(&self, ino: Ino) -> usize {
         self.dirty.get(&ino).map_or(0, DirtyFile::active_cost_bytes)
     }
@@ -166,12 +149,12 @@ impl Pending {
         self.dirty.get(&ino).map_or(0, DirtyFile::active_shrinking_bytes)
     }
 
-    /// Number of changes in the queue.
+    /// Number of entries in the queue.
     pub(super) fn queued(&self) -> usize {
         self.queue.len()
     }
 
-    /// Number of queued changes that are in no batch yet.
+    /// Number of those that are in no batch yet.
     pub(super) fn unbatched(&self) -> usize {
         self.queue.len().saturating_sub(self.batched)
     }
@@ -195,35 +178,47 @@ impl Pending {
         }
     }
 
+    /// The changes in the queue, after its first `skipped` entries.
+    fn changes(&self, skipped: usize) -> impl Iterator<Item = &QueuedChange> {
+        self.queue.range(skipped..).filter_map(Queued::change)
+    }
+
     /// When the oldest uncommitted change was made.
     pub(super) fn oldest(&self) -> Option<Moment> {
-        let queued = self.queue.front().map(|queued| queued.at);
-        self.dirty.values().map(DirtyFile::oldest).chain(queued).min()
+        let queued = self.changes(0).next().map(|change| change.at);
+        self.dirty
+            .values()
+            .map(|file| file.oldest().at)
+            .chain(queued)
+            .min()
     }
 
     /// When the oldest change was made that is neither in a batch nor being stored.
     pub(super) fn waiting_since(&self) -> Option<Moment> {
-        let queued = self.queue.get(self.batched).map(|queued| queued.at);
+        let queued = self.changes(self.batched).next().map(|change| change.at);
         let written = self.dirty.values().filter_map(DirtyFile::waiting_since);
         written.chain(queued).min()
     }
 
     /// Whether an fsync of `ino` has anything to flush.
     pub(super) fn needs_flush(&self, ino: Ino) -> bool {
-        self.dirty.contains_key(&ino) || self.has_names()
+        self.dirty.contains_key(&ino) || self.sizes.closed_bytes > 0 || self.has_names()
     }
 
     /// Whether changes of names or attributes are in the queue. Locks do not count: they need not survive a
     /// crash.
     pub(super) fn has_names(&self) -> bool {
-        self.queue
-            .iter()
-            .any(|queued| queued.item.op.lock_change().is_none())
+        self.changes(0)
+            .any(|change| change.item.op.lock_change().is_none())
+    }
+
+    pub(super) fn has_only_locks(&self) -> bool {
+        self.queue.iter().all(|queued| queued.lock_change().is_some())
     }
 
     /// Whether all changes up to `number` are committed. Written bytes count only for `files`.
     pub(super) fn is_committed(&self, files: &Files, number: u64) -> bool {
-        let later = |file: &DirtyFile| file.is_clean() || file.oldest_number() > number;
+        let later = |file: &DirtyFile| file.oldest().number > number;
         let queue = self.queue.front().is_none_or(|queued| queued.number > number);
         queue
             && match files {
@@ -233,8 +228,8 @@ impl Pending {
     }
 
     /// Finds those of `files` with bytes that changes up to `number` have written and that the flusher must
-    /// take. Returns them with their estimated memory, and whether any of `files` is being stored. Bytes that
-    /// a rename or link needs are not included.
+    /// take. Returns them with their estimated memory, and whether any of `files` is being stored. Queued
+    /// bytes are not included.
     pub(super) fn files_to_flush(&self, files: &Files, number: u64) -> (Vec<(Ino, usize)>, bool) {
         let mut is_storing = false;
         let mut found = Vec::new();
@@ -276,8 +271,6 @@ impl Pending {
         now: Moment,
     ) -> Result<Result<(Reply, Vec<Event>), MetaError>, KvError> {
         let number = self.number + 1;
-        let effect_on_files = self.effect_on_files(&proposal.op)?;
-        let needed = self.files_needed_by(&effect_on_files)?;
         let earlier_locks = self.locks_of_owner(&proposal.op)?;
         let (reply, events) = match self.overlay.apply(number, proposal)? {
             Ok(done) => done,
@@ -295,21 +288,18 @@ impl Pending {
         if let Some((project, added)) = effect {
             self.projects.entry(project).or_default().enqueue(added);
         }
-        if let Some(op) = self.keep_bytes(result, &proposal.payload, &reply, now)? {
-            let inodes = changed_records(&op, &reply, leases);
-            self.touched.extend(inodes.iter().map(|ino| (*ino, number)));
-            self.queue.push_back(Queued {
-                number,
+        if let Some(op) = self.keep_bytes(result, &proposal.payload, &reply, now) {
+            let item = QueuedItem::Change(Box::new(QueuedChange {
                 effect,
                 at: now,
-                inodes,
+                inodes: changed_records(&op, &reply, leases),
                 item: BatchItem {
                     time: proposal.time,
                     op,
                 },
                 earlier_locks,
-            });
-            self.attach_files(&effect_on_files, needed);
+            }));
+            self.queue.push_back(Queued { number, item });
             self.cancel_undone_locks(&proposal.op)?;
         }
         Ok(Ok((reply, events)))
@@ -317,14 +307,8 @@ impl Pending {
 
     /// Keeps the bytes that a change writes or truncates with their file. Returns what remains of the change
     /// for the queue.
-    fn keep_bytes(
-        &mut self,
-        op: Op,
-        payload: &Bytes,
-        reply: &Reply,
-        now: Moment,
-    ) -> Result<Option<Op>, KvError> {
-        Ok(match (&op, reply) {
+    fn keep_bytes(&mut self, op: Op, payload: &Bytes, reply: &Reply, now: Moment) -> Option<Op> {
+        match (&op, reply) {
             (Op::Write { .. }, Reply::Written { offset, inode }) => {
                 let data = payload.clone();
                 self.edit_file(inode, now, |file, change| file.write(change, *offset, data));
@@ -332,14 +316,9 @@ impl Pending {
             }
             (Op::SetAttr { ino, change }, Reply::Inode(inode)) => {
                 let Some(size) = change.size else {
-                    return Ok(Some(op));
+                    return Some(op);
                 };
-                let cuts_data =
-                    inode.nlink > 0 && (self.has_data_beyond(*ino, size)? || self.may_be_copy(*ino));
-                if cuts_data {
-                    self.newest_cut = self.number;
-                }
-                self.edit_file(inode, now, |file, change| file.truncate(change, size, cuts_data));
+                self.edit_file(inode, now, |file, change| file.truncate(change, size));
                 // The file's bytes are committed with its size, times and mode. So only what the caller has
                 // set explicitly goes into the queue.
                 let mut rest = AttrChange {
@@ -355,7 +334,7 @@ impl Pending {
                 })
             }
             _ => Some(op),
-        })
+        }
     }
 
     fn edit_file(&mut self, inode: &Inode, now: Moment, edit: impl FnOnce(&mut DirtyFile, ChangeStamp)) {
@@ -364,9 +343,16 @@ impl Pending {
             at: now,
         };
         let file = self.dirty.entry(inode.ino);
-        let file = file.or_insert_with(|| DirtyFile::new(now, inode.project));
-        file.is_nameless = inode.nlink == 0;
+        let file = file.or_insert_with(|| DirtyFile::new(change, inode.project));
+        file.may_lag |= inode.nlink == 0;
         self.edit(inode.ino, |file| edit(file, change));
+    }
+
+    /// A program that syncs the file has overwritten a part of it, as a database does with its pages.
+    pub(super) fn note_pages(&mut self, ino: Ino) {
+        if let Some(file) = self.dirty.get_mut(&ino) {
+            file.may_lag = true;
+        }
     }
 
     /// Edits a dirty file and updates the totals. `None` if the file is not dirty.
@@ -413,8 +399,8 @@ impl Pending {
     pub(super) fn projects(&self) -> BTreeMap<ProjectId, Moment> {
         let written = self.dirty.values();
         let written = written.filter_map(|file| Some((file.project(), file.waiting_since()?)));
-        let waiting = self.queue.iter().skip(self.batched);
-        let made = waiting.filter_map(|queued| Some((queued.effect?.0, queued.at)));
+        let waiting = self.changes(self.batched);
+        let made = waiting.filter_map(|change| Some((change.effect?.0, change.at)));
         let mut since: BTreeMap<ProjectId, Moment> = BTreeMap::new();
         for (project, at) in written.chain(made).filter(|(project, _)| *project != NO_PROJECT) {
             let oldest = since.entry(project).or_insert(at);
@@ -433,7 +419,6 @@ impl Pending {
     pub(super) fn forget_bytes(&mut self, ino: Ino) {
         let number = self.number;
         self.edit(ino, |file| file.forget(number));
-        self.update_stored();
     }
 
     pub(super) fn uncommitted_files(&self) -> Vec<Ino> {
@@ -441,7 +426,8 @@ impl Pending {
     }
 
     pub(super) fn uncommitted_inodes(&self) -> BTreeSet<Ino> {
-        self.dirty.keys().chain(self.touched.keys()).copied().collect()
+        let changed = self.changes(0).flat_map(|change| &change.inodes);
+        self.dirty.keys().chain(changed).copied().collect()
     }
 
     /// Whether the file has uncommitted bytes.
@@ -449,7 +435,7 @@ impl Pending {
         self.dirty.contains_key(&ino)
     }
 
-    /// Whether the file has bytes that no batch, store operation, rename or link has yet.
+    /// Whether the file has bytes that are neither queued nor being stored.
     pub(super) fn is_active(&self, ino: Ino) -> bool {
         self.dirty.get(&ino).is_some_and(DirtyFile::is_active)
     }
@@ -463,87 +449,61 @@ impl Pending {
     /// Drops overlay rows that the committed state covers, or that belong to bytes which nobody needed any
     /// more. Must run before waiters are woken.
     pub(super) fn drop_committed_rows(&mut self) {
-        let upto = self.newest_unqueued();
+        let upto = self.newest_before(0);
         if upto > self.committed {
             self.drop_overlay_rows(upto);
         }
     }
 
-    /// Number of the newest change before the first one in the queue.
-    fn newest_unqueued(&self) -> u64 {
-        let next = self.queue.front().map(|queued| queued.number);
+    /// Number of the newest change before the entry at this place of the queue.
+    fn newest_before(&self, place: usize) -> u64 {
+        let next = self.queue.get(place).map(|queued| queued.number);
         next.map_or(self.number, |next| next.saturating_sub(1))
     }
 
-    /// Batch `batch` is committed, with all queued changes up to `upto`, and this node has applied it.
-    pub(super) fn commit(&mut self, batch: u64, upto: u64) {
-        debug_assert_eq!(self.sizes, self.counted_sizes());
-        while self.queue.front().is_some_and(|queued| queued.number <= upto) {
-            let Some(queued) = self.queue.pop_front() else {
-                break;
-            };
-            if let Some((project, added)) = queued.effect {
+    /// The present batch is committed, and this node has applied it.
+    pub(super) fn commit(&mut self) {
+        let mut files = BTreeSet::new();
+        for queued in self.queue.drain(..std::mem::take(&mut self.batched)) {
+            files.extend(queued.file());
+            if let Some((project, added)) = queued.change().and_then(|change| change.effect) {
                 self.projects.entry(project).or_default().dequeue(added);
             }
-            self.remove_touched(&queued);
-            assert!(self.batched > 0, "change {} was in no batch", queued.number);
-            self.batched -= 1;
         }
-        let mut files = Vec::new();
-        for (ino, file) in &mut self.dirty {
-            if file.committed(batch) {
-                files.push(*ino);
+        for ino in files {
+            self.edit(ino, DirtyFile::committed);
+            if let Some(file) = self.dirty.get(&ino) {
+                self.log.file_committed(ino, file.oldest().number);
             }
         }
-        self.recount();
-        let still_dirty = files
-            .into_iter()
-            .filter_map(|ino| Some((ino, self.dirty.get(&ino)?)));
-        for (ino, file) in still_dirty {
-            self.log.file_committed(ino, file.oldest_number());
-        }
-        self.drop_overlay_rows(self.newest_unqueued());
+        self.projects.retain(|_, usage| *usage != PendingUsage::default());
+        self.drop_overlay_rows(self.newest_before(0));
         self.log.batch_done();
         self.check_queue();
     }
 
-    /// Checks the tables that refer to the queue.
+    /// Checks the totals and the order of the queue.
     fn check_queue(&self) {
-        let is_queued = |number: &u64| {
-            self.queue
-                .binary_search_by_key(number, |queued| queued.number)
-                .is_ok()
-        };
+        debug_assert_eq!(
+            self.sizes,
+            self.dirty
+                .values()
+                .map(DirtyFile::sizes)
+                .fold(Sizes::default(), Sizes::plus)
+        );
         debug_assert!(
             self.queue.iter().is_sorted_by(|a, b| a.number < b.number),
             "changes would commit out of order"
         );
         debug_assert!(
-            self.committed <= self.newest_unqueued(),
+            self.committed <= self.newest_before(0),
             "a queued change counts as committed"
-        );
-        debug_assert!(
-            self.touched.values().all(is_queued),
-            "an inode waits for a change that has left the queue"
-        );
-        debug_assert!(
-            self.names.iter().all(|(number, _)| is_queued(number)),
-            "a new name has committed without the file's bytes"
         );
         debug_assert_eq!(
             self.projects.values().map(|usage| usage.changes).sum::<usize>(),
-            self.queue.iter().filter(|queued| queued.effect.is_some()).count(),
+            self.changes(0).filter(|change| change.effect.is_some()).count(),
             "the quotas count other changes than the queue has"
         );
-    }
-
-    /// Updates `touched` after `queued` has left the queue.
-    fn remove_touched(&mut self, queued: &Queued) {
-        for ino in &queued.inodes {
-            if self.touched.get(ino) == Some(&queued.number) {
-                self.touched.remove(ino);
-            }
-        }
     }
 
     /// Drops the overlay's rows of all changes up to this number. Rows of files with uncommitted bytes stay.
@@ -558,72 +518,14 @@ impl Pending {
             .committed(self.committed, |ino| dirty.contains_key(&ino));
     }
 
-    /// What `sizes` must be.
-    fn counted_sizes(&self) -> Sizes {
-        let add = |sum: Sizes, file: &DirtyFile| sum.with(Sizes::default(), file.sizes());
-        self.dirty.values().fold(Sizes::default(), add)
-    }
-
-    /// Checks a flush against `touched` and `names`, which [`Pending::is_committed`] does not read.
-    pub(super) fn assert_committed(&self, files: &Files, number: u64) {
-        let name = self.names.first().map(|(change, _)| change);
-        assert!(
-            name.is_none_or(|change| *change > number),
-            "a new name is not committed"
-        );
-        if let Files::These(files) = files {
-            let mut changes = files.iter().filter_map(|ino| self.touched.get(ino));
-            assert!(
-                changes.all(|change| *change > number),
-                "a change of {files:?} is not committed"
-            );
-        }
-    }
-
-    /// Computes all totals from scratch, after many dirty files have changed.
-    fn recount(&mut self) {
-        let (projects, log, next) = (&mut self.projects, &self.log, self.number + 1);
-        projects
-            .values_mut()
-            .for_each(|usage| usage.files = Sizes::default());
-        let mut sizes = Sizes::default();
-        self.dirty.retain(|ino, file| {
-            let file_sizes = file.sizes();
-            sizes = sizes.with(Sizes::default(), file_sizes);
-            if file.project() != NO_PROJECT {
-                let usage = projects.entry(file.project()).or_default();
-                usage.files = usage.files.with(Sizes::default(), file_sizes);
-            }
-            if file.is_clean() {
-                log.file_committed(*ino, next);
-            }
-            !file.is_clean()
-        });
-        projects.retain(|_, usage| *usage != PendingUsage::default());
-        self.sizes = sizes;
-        self.update_stored();
-    }
-
-    /// Removes files from `stored` that have no stored bytes any more: a batch has them, or they are dropped.
-    fn update_stored(&mut self) {
-        let dirty = &self.dirty;
-        self.stored
-            .retain(|ino| dirty.get(ino).is_some_and(DirtyFile::is_stored));
-    }
-
     /// Drops everything. Returns the inodes that had uncommitted changes.
     pub(super) fn clear(&mut self) -> BTreeSet<Ino> {
         let mut inodes: BTreeSet<Ino> = self.dirty.keys().copied().collect();
-        for queued in &self.queue {
-            inodes.extend(inodes_of(&queued.item.op));
-        }
+        inodes.extend(self.changes(0).flat_map(|change| inodes_of(&change.item.op)));
         self.queue.clear();
-        self.touched.clear();
-        self.names.clear();
         self.dirty.clear();
         self.sizes = Sizes::default();
         self.batched = 0;
-        self.stored.clear();
         self.projects.clear();
         self.overlay.clear();
         self.committed = self.number;

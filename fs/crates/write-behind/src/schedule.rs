@@ -4,9 +4,6 @@
 //! - **Larger amounts** are stored as chunks first, which takes the device much longer. Batches continue
 //!   meanwhile, so a program that syncs little data does not wait for what others have written. The next
 //!   batch commits what is stored.
-//!
-//! All later changes of names wait for the bytes that a change of a name needs, and so does every fsync. So
-//! these bytes are stored in parallel to all others, and at once if no batch can carry them.
 
 use std::collections::BTreeSet;
 
@@ -17,10 +14,10 @@ use raftstore::meta::{COMPRESSION_LEVEL, Ino, SessionId};
 
 use super::flush_requests::FlushCause;
 use super::options::INLINE_BYTES;
-use super::pending::{Batch, BatchFiles, Files, StoreJob, WaitingName};
+use super::pending::{Batch, Files, StoreJob};
 use super::state::WriteBehindState;
 
-/// Bytes that a batch carries in the log if nobody waits for it.
+/// Bytes of open files that a batch carries in the log if nobody waits for it.
 const BACKGROUND_INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// Which tasks of the flusher are running.
@@ -28,18 +25,13 @@ const BACKGROUND_INLINE_BYTES_MAX: usize = 64 << 10;
 pub(super) struct RunningTasks {
     /// A batch is being committed.
     pub(super) committing: bool,
-    /// Store operations for bytes that no change of a name needs.
     pub(super) storing_files: usize,
-    /// Bytes that a change of a name needs are being stored.
-    pub(super) storing_names: bool,
 }
 
 /// What the flusher does next.
 pub(super) enum FlushPlan {
-    /// Store bytes that no change of a name needs as chunks, under this session.
+    /// Store bytes as chunks, under this session.
     StoreFiles(SessionId, StoreJob),
-    /// Store bytes that a change of a name needs as chunks, under this session.
-    StoreNames(SessionId, StoreJob),
     /// Commit this batch under this session.
     Commit(SessionId, Batch),
     /// There is nothing to start now.
@@ -50,13 +42,13 @@ pub(super) enum FlushPlan {
 #[derive(Default)]
 struct FlushSelection {
     /// Files whose bytes travel in the log.
-    batch: BatchFiles,
+    small: BTreeSet<Ino>,
+    /// An fsync waits for these.
+    synced: BTreeSet<Ino>,
     /// Files whose bytes must be stored first. Those for which somebody waits come first.
     large: Vec<Ino>,
     /// Whether a batch is needed now, even if nothing stored waits for one.
     needs_batch: bool,
-    /// Whether a batch can commit stored bytes.
-    has_stored: bool,
 }
 
 impl WriteBehindState {
@@ -67,26 +59,14 @@ impl WriteBehindState {
             return Ok(FlushPlan::Idle);
         };
         let is_idle = self.due.is_empty() && !self.queue_is_due();
-        // A new flush takes the queue and the closed files along, so the budget need not pay for them.
-        let may_be_early = is_idle && self.flush_requests.unbatched() == 0;
         if is_idle && (self.is_due(now) || self.is_quota_flush_due(now)?) {
             self.due = self.pending.dirty_files();
             self.queue_due = self.pending.number();
             self.is_writer_waiting = false;
-        } else if may_be_early && self.early.begin(now, &self.pending, &self.options) {
-            self.due = self.pending.closed_files();
-            self.queue_due = self.pending.number();
         }
         let large_bytes = self.budget.large_bytes(&self.options);
-        if !running.storing_names {
-            let names = self.names_to_store();
-            if let Some(job) = self.pending.store_names(&names, large_bytes) {
-                self.flush_requests.mark_batched();
-                return Ok(FlushPlan::StoreNames(session, job));
-            }
-        }
-        let selection = self.select_files(running.storing_files > 0 || running.storing_names);
-        let has_stored = selection.has_stored;
+        let selection = self.select_files(running.storing_files > 0);
+        let has_stored = self.pending.has_stored();
         if running.storing_files < self.options.file_stores_max && !has_stored {
             let mut files = selection.large;
             // Other files come first, or one long write would keep them waiting.
@@ -101,17 +81,25 @@ impl WriteBehindState {
                 return Ok(FlushPlan::StoreFiles(session, job));
             }
         }
-        if running.committing || (!selection.needs_batch && !has_stored) {
-            return Ok(FlushPlan::Idle);
+        if !running.committing && (selection.needs_batch || has_stored || self.begin_early_commit(now)) {
+            for ino in selection.small {
+                self.pending.queue_bytes_of(ino)?;
+            }
+            if let Some(batch) = self.pending.next_batch(self.options.batch_changes_max) {
+                let pending = &self.pending;
+                self.due.retain(|ino| pending.is_active(*ino));
+                self.flush_requests.mark_batched();
+                return Ok(FlushPlan::Commit(session, batch));
+            }
         }
-        let inline_bytes_max = self.options.inline_bytes_max;
-        let Some(batch) = self.pending.next_batch(&selection.batch, inline_bytes_max)? else {
-            return Ok(FlushPlan::Idle);
-        };
-        let pending = &self.pending;
-        self.due.retain(|ino| pending.is_active(*ino));
-        self.flush_requests.mark_batched();
-        Ok(FlushPlan::Commit(session, batch))
+        debug_assert!(
+            running.committing
+                || running.storing_files > 0
+                || (self.flush_requests.iter())
+                    .all(|flush| self.pending.is_committed(&flush.files, flush.number)),
+            "a flush waits, and no task works for it"
+        );
+        Ok(FlushPlan::Idle)
     }
 
     /// Whether queued changes are due, although nobody waits for them.
@@ -127,34 +115,6 @@ impl WriteBehindState {
         self.flush_requests.mark_batched();
     }
 
-    /// The changes of names whose files' bytes must be stored now. The others wait for a batch that carries
-    /// their bytes.
-    fn names_to_store(&self) -> Vec<WaitingName> {
-        let inline_bytes_max = self.options.inline_bytes_max;
-        let (mut names, is_blocked) = self.pending.waiting_names(inline_bytes_max);
-        let sum = |names: &[WaitingName]| names.iter().map(|name| name.bytes).sum::<usize>();
-        if is_blocked || names.is_empty() {
-            return names;
-        }
-        if self.flush_requests.iter().next().is_none() {
-            let due = names.partition_point(|name| name.number <= self.queue_due);
-            if sum(&names[..due]) > self.background_inline_bytes_max() {
-                names.truncate(due);
-                return names;
-            }
-        }
-        let mut carried_bytes = 0;
-        let carried = names.iter().take_while(|name| {
-            carried_bytes += name.bytes;
-            carried_bytes <= inline_bytes_max
-        });
-        names.drain(..carried.count());
-        // Many small files fill a chunk. Fewer of them wait for the next batch.
-        let is_worth_it = names.iter().any(|name| name.bytes > inline_bytes_max)
-            || sum(&names) >= self.options.chunk_bytes_max;
-        if is_worth_it { names } else { Vec::new() }
-    }
-
     /// Selects the files for waiting flushes, and those that are due. `is_storing` says whether a store operation runs.
     fn select_files(&mut self, is_storing: bool) -> FlushSelection {
         let (mut selection, synced_bytes) = self.select_for_flushes();
@@ -163,40 +123,22 @@ impl WriteBehindState {
         for ino in &selection.large {
             small.remove(ino);
         }
-        let mut has_closed = false;
-        if self.flush_requests.iter().next().is_some() {
-            // A row must not point to an empty upload for long. No flush waits for a large one.
-            let closed = self.pending.closed_files();
-            has_closed = !closed.is_disjoint(&small);
-            self.due.extend(closed.difference(&small));
-        }
         self.add_due(&mut selection, &small, synced_bytes);
         // Only an fsync may take its files ahead. So a database alone never carries the bytes of other programs.
-        if has_closed
-            || self.pending.has_names()
-            || self.pending.has_stored()
-            || !selection.batch.small.is_subset(&selection.batch.synced)
-        {
-            selection.batch.small.append(&mut small);
+        if !self.pending.has_only_locks() || !selection.small.is_subset(&selection.synced) {
+            selection.small.append(&mut small);
         }
-        let cut_limit = self.pending.cut_limit(&selection.batch, u64::MAX);
-        if cut_limit < u64::MAX {
-            self.add_for_truncations(&mut selection, cut_limit);
-        }
-        selection.has_stored = self.pending.can_commit_stored(&selection.batch, cut_limit);
         // Nobody waits for these queued changes. If bytes are being stored, they can share the batch that
         // will commit those.
         selection.needs_batch |= self.queue_is_due() && selection.large.is_empty() && !is_storing;
-        let small = &selection.batch.small;
+        let small = &selection.small;
         selection.large.retain(|ino| !small.contains(ino));
         selection
     }
 
-    /// The files whose bytes travel with each batch that commits more than the files of an fsync.
+    /// The open files whose bytes travel with each batch that commits more than the files of an fsync.
     pub(super) fn small_files(&self) -> BTreeSet<Ino> {
-        let open_bytes_max = self.background_inline_bytes_max();
-        self.pending
-            .small_files(open_bytes_max, self.options.closed_bytes_max)
+        self.pending.small_files(self.background_inline_bytes_max())
     }
 
     fn background_inline_bytes_max(&self) -> usize {
@@ -212,12 +154,10 @@ impl WriteBehindState {
         let mut overflow_bytes = 0;
         for request in self.flush_requests.iter() {
             if let (FlushCause::Sync, Files::These(files)) = (request.cause, &request.files) {
-                selection.batch.synced.extend(files);
+                selection.synced.extend(files);
             }
             let (files, is_storing) = self.pending.files_to_flush(&request.files, request.number);
-            let new = files
-                .iter()
-                .filter(|(ino, _)| !selection.batch.small.contains(ino));
+            let new = files.iter().filter(|(ino, _)| !selection.small.contains(ino));
             let bytes = self.inline_cost_bytes(new.copied());
             let inodes = files.iter().map(|(ino, _)| *ino);
             if bytes > inline_bytes_max {
@@ -227,10 +167,9 @@ impl WriteBehindState {
                 overflow_bytes += bytes;
             } else {
                 // If the flush must wait for bytes that are being stored, the queue can wait with them.
-                let queued = !is_storing && self.pending.has_queued(request.number);
-                selection.needs_batch |= queued || !files.is_empty();
+                selection.needs_batch |= !is_storing || !files.is_empty();
                 small_bytes += bytes;
-                selection.batch.small.extend(inodes);
+                selection.small.extend(inodes);
             }
         }
         if overflow_bytes >= self.options.chunk_bytes_max {
@@ -273,30 +212,7 @@ impl WriteBehindState {
             selection.large.extend(&self.due);
         } else if synced_bytes + bytes <= self.options.inline_bytes_max {
             selection.needs_batch |= !self.due.is_empty();
-            selection.batch.small.extend(&self.due);
+            selection.small.extend(&self.due);
         }
-    }
-
-    /// If a truncation holds up a file that must commit, stores the older bytes for which it waits.
-    fn add_for_truncations(&mut self, selection: &mut FlushSelection, cut_limit: u64) {
-        let mut wanted = self.due.clone();
-        for request in self.flush_requests.iter() {
-            let (files, _) = self.pending.files_to_flush(&request.files, request.number);
-            wanted.extend(files.into_iter().map(|(ino, _)| ino));
-        }
-        let held = self.pending.held_files(&selection.batch, &wanted, cut_limit);
-        let Some(last_cut) = held.iter().map(|(_, cut)| *cut).max() else {
-            return;
-        };
-        // Also a small file is stored. In memory, each further truncation would make it wait for newer bytes.
-        let held = held
-            .into_iter()
-            .map(|(ino, _)| ino)
-            .filter(|ino| wanted.contains(ino));
-        let held = Vec::from_iter(held);
-        selection.batch.small.retain(|ino| !held.contains(ino));
-        selection.large.extend(held);
-        selection.large.extend(self.pending.ordered_before(last_cut));
-        self.queue_due = self.queue_due.max(last_cut);
     }
 }

@@ -15,21 +15,18 @@ use bramble_backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses
 use bytes::Bytes;
 use raftstore::clock::{Moment, Timestamp};
 use raftstore::kv::KvError;
-use raftstore::meta::{
-    Event, Fallocate, Ino, MetaError, Op, Proposal, Reader, Refusal, RenameMode, Reply, SessionId,
-};
+use raftstore::meta::{Event, Ino, MetaError, Op, Proposal, Reader, Refusal, RenameMode, Reply, SessionId};
 
 use super::WriteBehindOptions;
 use super::closed_files::EarlyCommits;
 use super::file_runs::RecentRuns;
-use super::flush_requests::{FlushCause, FlushRequests};
+use super::flush_requests::FlushRequests;
 use super::lock_waits::LockWaits;
 use super::memory_budget::MemoryBudget;
 use super::pending::{Files, Pending};
 use super::preallocation;
 use super::queue_limit::QueueLimit;
 use super::refusals;
-use super::removal_turn::RemovalTurn;
 use super::required_leases::{self, Route};
 
 /// If this node holds too many leases, it releases this share of them (one in 32) at once.
@@ -63,7 +60,7 @@ pub(super) enum Attempt {
     Unleased,
     /// These files must be flushed first. Then this node knows their exact usage.
     Flush(BTreeSet<Ino>),
-    /// A removal must wait for the bytes of these files.
+    /// A rename or link must wait for the commit of these files.
     AwaitBytes(BTreeSet<Ino>),
 }
 
@@ -109,7 +106,6 @@ pub(super) struct WriteBehindState {
     reserved_inodes: Range<Ino>,
     pub(super) lock_waits: LockWaits,
     pub(super) early: EarlyCommits,
-    pub(super) turn: RemovalTurn,
     /// The unanswered recalls, by the time of their arrival.
     pub(super) recalls: BTreeSet<(Moment, LeaseKey)>,
     /// The mean duration of the last batches.
@@ -132,7 +128,7 @@ pub(super) struct WriteBehindState {
 
 impl WriteBehindState {
     pub(super) fn new(base: &Reader, options: WriteBehindOptions, log: Arc<MountLog>) -> Self {
-        let pending = Pending::new(base, options, Arc::clone(&log));
+        let pending = Pending::new(base, Arc::clone(&log));
         Self {
             budget: MemoryBudget::minimum(&options),
             queue_limit: QueueLimit::new(options.queued_max),
@@ -152,7 +148,6 @@ impl WriteBehindState {
             reserved_inodes: 0..0,
             lock_waits: LockWaits::default(),
             early: EarlyCommits::default(),
-            turn: RemovalTurn::default(),
             recalls: BTreeSet::new(),
             commit_time: Duration::ZERO,
             is_stopping: false,
@@ -333,16 +328,11 @@ impl WriteBehindState {
     }
 
     /// Completes the flushes whose changes are committed. Returns their number.
-    pub(super) fn complete_flushes(&mut self, now: Moment) -> usize {
+    pub(super) fn complete_flushes(&mut self) -> usize {
         if self.flush_requests.iter().next().is_some() {
             self.pending.drop_committed_rows();
         }
-        let had_removal = self.flush_requests.has(FlushCause::Removal);
-        let completed = self.flush_requests.complete(&self.pending);
-        if had_removal && !self.flush_requests.has(FlushCause::Removal) {
-            self.turn.begin(now);
-        }
-        completed
+        self.flush_requests.complete(&self.pending)
     }
 
     /// Whether this daemon ends because of `error`, and the next one commits what this one could not.
@@ -503,9 +493,6 @@ impl WriteBehindState {
         if let Some(attempt) = self.check_quota(requested)? {
             return Ok(attempt);
         }
-        if let Some(attempt) = self.check_removal_turn(requested)? {
-            return Ok(attempt);
-        }
         Ok(self.change(session, requested, &keys)?)
     }
 
@@ -594,13 +581,6 @@ impl WriteBehindState {
             // A snapshot must contain everything that was written on this node before.
             Op::Volume(_) => return Files::All,
             Op::Lock { .. } | Op::Unlock { .. } | Op::Write { .. } => {}
-            // These can destroy data. A database punches holes into its own files, and must not wait for other programs.
-            Op::SetAttr { ino, .. }
-            | Op::Fallocate {
-                ino,
-                what: Fallocate::PunchHole | Fallocate::ZeroRange | Fallocate::ZeroRangeKeepSize,
-                ..
-            } if !self.leases.is_synced(*ino) => files.extend(self.pending.ordered_before(u64::MAX)),
             _ => files.extend(self.small_files()),
         }
         Files::These(files)
@@ -609,14 +589,13 @@ impl WriteBehindState {
     /// Whether the memory limits allow the change. A single write always fits if nothing else is pending.
     fn has_room(&self, requested: &RequestedChange<'_>) -> bool {
         let fits = |waiting, bytes_max| waiting == 0 || waiting + requested.payload.len() <= bytes_max;
+        let (sizes, options) = (self.pending.sizes(), &self.options);
         if let Op::Write { ino, .. } = requested.op
             && self.leases.is_synced(*ino)
-            && fits(self.pending.active_bytes_of(*ino), self.options.synced_bytes_max)
+            && fits(self.pending.active_bytes_of(*ino), options.synced_bytes_max)
             // Not the present budget: it can shrink below the bytes that other programs have written already.
-            && fits(
-                self.pending.dirty_bytes(),
-                self.options.dirty_bytes_max + self.options.synced_bytes_max,
-            )
+            && fits(sizes.cost_bytes, options.dirty_bytes_max + options.synced_bytes_max)
+            && fits(sizes.logged_bytes, options.logged_bytes_max + options.synced_bytes_max)
         {
             // This write adds nothing to the queue, so the queue may be full.
             return true;
@@ -625,24 +604,21 @@ impl WriteBehindState {
         let file_fits = match requested.op {
             Op::Write { ino, .. } => fits(
                 self.pending.active_bytes_of(*ino),
-                self.budget.large_bytes(&self.options),
+                self.budget.large_bytes(options),
             ),
-            // Every later fsync waits for the bytes that changes of names need.
-            Op::Rename { .. } | Op::Link { .. } => {
-                self.pending.named_bytes() <= self.budget.large_bytes(&self.options)
-            }
             _ => true,
         };
         file_fits
-            && fits(self.pending.dirty_bytes(), self.budget.dirty_bytes)
-            && self.pending.active_files() < 3 * self.options.background_files
+            && fits(sizes.cost_bytes, self.budget.dirty_bytes)
+            && fits(sizes.logged_bytes, options.logged_bytes_max)
+            && sizes.active_files < 3 * options.background_files
             && self.pending.queued() < self.queue_limit.changes()
             && self.pending.queue_bytes() < self.budget.queue_bytes
     }
 
     /// Adapts the memory limits to the size of the process.
     pub(super) fn update_budget(&mut self, resident_bytes: u64) {
-        let pending_bytes = self.pending.dirty_bytes() + self.pending.queue_bytes();
+        let pending_bytes = self.pending.sizes().cost_bytes + self.pending.queue_bytes();
         self.budget = MemoryBudget::for_process(&self.options, resident_bytes, pending_bytes);
     }
 
@@ -653,6 +629,12 @@ impl WriteBehindState {
         requested: &RequestedChange<'_>,
         keys: &[LeaseKey],
     ) -> Result<Attempt, KvError> {
+        let named = self.named_inodes(requested.op)?;
+        let large = self.close_named(&named)?;
+        // After one wait, all uncommitted bytes are newer than the call. A busy log would otherwise never get its new name.
+        if !large.is_empty() && !requested.has_waited_for_bytes {
+            return Ok(Attempt::AwaitBytes(large));
+        }
         let mut op = requested.op.clone();
         if let Op::Create { ino, .. } = &mut op {
             if self.reserved_inodes.is_empty() {
@@ -674,15 +656,15 @@ impl WriteBehindState {
             Err(error) => return Ok(Attempt::Refused(error)),
         };
         self.note_renamed(&proposal.op, requested.now);
-        match (&proposal.op, &reply) {
-            (Op::Rename { .. } | Op::Link { .. }, _) => self.early.last_naming = self.pending.number(),
-            // A write that reaches the end may be the next line of a log, which its program syncs only now and then.
-            (Op::Write { ino, .. }, Reply::Written { offset, inode })
-                if offset + (proposal.payload.len() as u64) < inode.size && self.leases.is_synced(*ino) =>
-            {
-                self.pending.note_pages(*ino);
-            }
-            _ => {}
+        for inode in &named {
+            self.early.note(self.pending.number(), inode);
+        }
+        // A write that reaches the end may be the next line of a log, which its program syncs only now and then.
+        if let (Op::Write { ino, .. }, Reply::Written { offset, inode }) = (&proposal.op, &reply)
+            && offset + (proposal.payload.len() as u64) < inode.size
+            && self.leases.is_synced(*ino)
+        {
+            self.pending.note_pages(*ino);
         }
         if let (Op::Create { .. }, Reply::Inode(inode)) = (&proposal.op, &reply) {
             self.reserved_inodes.start += 1;
@@ -744,6 +726,13 @@ impl WriteBehindState {
             }
             self.leases
                 .note_change(change.leases.iter().copied(), self.pending.number(), now);
+            // The mount log does not say which bytes were closed, so all keep their place.
+            if let Op::Write { ino, .. } | Op::SetAttr { ino, .. } = change.op
+                && self.pending.is_active(ino)
+            {
+                self.pending.queue_closed(ino)?;
+                self.queue_due = self.pending.number();
+            }
         }
         Ok(changes.len())
     }
@@ -775,20 +764,20 @@ impl WriteBehindState {
     }
 
     fn is_filling_up(&self) -> bool {
+        let sizes = self.pending.sizes();
         self.is_writer_waiting
-            || self.pending.active_bytes() >= self.options.background_bytes
-            || self.pending.active_files() >= self.options.background_files
+            || sizes.waiting_bytes >= self.options.background_bytes
+            || sizes.waiting_logged_bytes >= self.options.logged_bytes_max / 2
+            || sizes.active_files >= self.options.background_files
             || self.pending.unbatched() >= self.queue_limit.changes() / 2
             || self.pending.queue_bytes() >= self.budget.queue_bytes / 2
     }
 
-    /// Whether a change must wake the flusher. Either many changes are pending, or the newest change of a name
-    /// needs more bytes than a batch can carry, and all later changes of names wait for it.
+    /// Whether a change must wake the flusher.
     pub(super) fn is_urgent(&self) -> bool {
         // Each plan of the flusher visits all dirty files. It makes the next one anyway when its running task ends.
         let is_working_on_it = !self.due.is_empty() || self.pending.has_queued(self.queue_due);
-        (self.is_filling_up() && !is_working_on_it)
-            || self.pending.newest_name_bytes() > self.options.inline_bytes_max
+        self.is_filling_up() && !is_working_on_it
     }
 
     /// What `bramble status` shows of leases and pending changes.
@@ -799,7 +788,7 @@ impl WriteBehindState {
             shared,
             exclusive,
             requests: self.leases.request_count(),
-            pending_bytes: self.pending.written_bytes(),
+            pending_bytes: self.pending.sizes().written_bytes,
             pending_changes: self.pending.queued(),
             oldest: oldest.map(|at| now.since(at)),
             oldest_recall: self.recalls.first().map(|(at, _)| now.since(*at)),

@@ -11,6 +11,13 @@ use super::order::{FoundBytes, OrderRecord};
 use super::state::{BranchState, FileId, ListedFile, Listing, TOP, differences};
 use crate::os::HostId;
 
+/// If the names of one version survive, so do the bytes that a file had in another: it was synced, closed, renamed or linked.
+struct CarriedBytes {
+    names_version: usize,
+    bytes_version: usize,
+    id: FileId,
+}
+
 /// The numbers are indexes of `versions`.
 #[derive(Default)]
 pub struct BranchHistory {
@@ -22,9 +29,7 @@ pub struct BranchHistory {
     pub synced: usize,
     /// The same for its names and attributes.
     pub synced_names: usize,
-    /// If the names of a version survive, so do the bytes of this file: it was synced, renamed or linked there, or
-    /// that version has removed data.
-    carried_bytes: Vec<(usize, FileId)>,
+    carried_bytes: Vec<CarriedBytes>,
     /// The last append or copy of each file whose result depends on unsynced bytes. A loss can give it other contents.
     derived: BTreeMap<FileId, usize>,
     /// The last version that a loss has left.
@@ -74,10 +79,10 @@ impl BranchHistory {
         let (version, id) = (self.versions.len(), |path| state.resolve(path).unwrap());
         match change {
             Change::RenameTo(to, RenameFlags::EXCHANGE) => {
-                self.carried_bytes
-                    .extend([(version, id(path)), (version, id(to))]);
+                self.carry(version, version, id(path));
+                self.carry(version, version, id(to));
             }
-            Change::RenameTo(to, _) | Change::LinkTo(to) => self.carried_bytes.push((version, id(to))),
+            Change::RenameTo(to, _) | Change::LinkTo(to) => self.carry(version, version, id(to)),
             Change::Edit(ByteEdit::Append(_)) if self.is_dirty(id(path)) => {
                 _ = self.derived.insert(id(path), version)
             }
@@ -88,20 +93,45 @@ impl BranchHistory {
         }
         self.versions.push(state);
         self.writers.insert(version, writer);
-        let needed = self.note_order(change, path, page_files);
-        self.carried_bytes
-            .extend(needed.into_iter().map(|id| (version, id)));
+        self.note_order(change, path, page_files);
         true
+    }
+
+    fn carry(&mut self, names_version: usize, bytes_version: usize, id: FileId) {
+        self.carried_bytes.push(CarriedBytes {
+            names_version,
+            bytes_version,
+            id,
+        });
+    }
+
+    /// The close of a file has returned, whose last edit has made this version. No later change passes these bytes. With
+    /// `is_large`, that edit had too many bytes to stay pending.
+    pub fn note_close(&mut self, id: FileId, edited: usize, is_large: bool) {
+        if self.newest().links(id) == 0 {
+            return;
+        }
+        if is_large && edited == self.returned {
+            self.synced_names = self.returned;
+            self.carry(self.returned, edited, id);
+        } else {
+            self.carry(self.returned + 1, edited, id);
+        }
     }
 
     pub fn note_return(&mut self) {
         self.returned = self.versions.len() - 1;
     }
 
-    /// An fsync has covered the names, and the bytes of `file`.
+    /// An fsync has covered the names, the closed files, and the bytes of `file`.
     pub fn note_sync(&mut self, file: Option<FileId>) {
         self.synced_names = self.returned;
-        self.carried_bytes.extend(file.map(|id| (self.returned, id)));
+        for carried in &mut self.carried_bytes {
+            carried.names_version = carried.names_version.min(self.returned);
+        }
+        if let Some(id) = file {
+            self.carry(self.returned, self.returned, id);
+        }
     }
 
     /// An fsync has covered everything, and has reported no loss.
@@ -122,8 +152,10 @@ impl BranchHistory {
         let carried = self
             .carried_bytes
             .iter()
-            .filter(|(at, file)| *file == id && *at <= names_version);
-        carried.map(|(at, _)| *at).fold(synced, usize::max)
+            .filter(|carried| carried.id == id && carried.names_version <= names_version);
+        carried
+            .map(|carried| carried.bytes_version)
+            .fold(synced, usize::max)
     }
 
     pub fn is_dirty(&self, id: FileId) -> bool {
@@ -170,9 +202,7 @@ impl BranchHistory {
                 .iter()
                 .find(|(path, id)| !self.may_have(version, **id, &found[*path].bytes))
             {
-                failure = format!(
-                    "{path} lacks the bytes of its last fsync, rename or link, or of a later removal"
-                );
+                failure = format!("{path} lacks the bytes of its last fsync, close, rename or link");
                 continue;
             }
             let bytes = FoundBytes::from_iter(paths.iter().map(|(path, id)| (*id, &found[path].bytes[..])));

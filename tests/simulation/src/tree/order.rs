@@ -1,4 +1,4 @@
-//! Invariant 3: a loss leaves a moment of the writer, and no removal or truncation of data passes earlier bytes.
+//! Invariant 3: a loss leaves a moment of the writer, and no change passes the bytes of a closed file.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::changes::{ByteEdit, Change};
 use super::history::{BranchHistory, is_mixture};
-use super::state::FileId;
+use super::state::{BranchState, FileId};
 
 /// Checks of states that lack the writer's last changes. Without any, the runs would not test the order.
 static PARTIAL_STATES: AtomicU64 = AtomicU64::new(0);
@@ -34,37 +34,24 @@ pub struct OrderRecord {
 }
 
 impl BranchHistory {
-    /// Call this after the newest version was added. Returns the files whose bytes must commit with its names.
-    pub(super) fn note_order(&mut self, change: &Change, path: &str, page_files: Vec<FileId>) -> Vec<FileId> {
+    /// Call this after the newest version was added.
+    pub(super) fn note_order(&mut self, change: &Change, path: &str, page_files: Vec<FileId>) {
         let version = self.versions.len() - 1;
         self.order.page_files.insert(version, page_files);
-        let (before, after) = (&self.versions[version - 1], self.newest());
-        let target = match change {
-            Change::RenameTo(to, _) => to,
-            _ => path,
-        };
-        let Some(id) = before.resolve(target) else {
-            return Vec::new();
+        let (Change::Edit(ByteEdit::Empty | ByteEdit::SetLen(_)), Some(id)) =
+            (change, self.newest().resolve(path))
+        else {
+            return;
         };
         // Each of these versions may be the committed one.
         let committed = &self.versions[self.oldest_bytes(self.synced, version - 1, id)..version];
-        let lengths = committed
+        let length = |state: &BranchState| state.0.get(&id).map_or(0, |inode| inode.bytes.len());
+        if committed
             .iter()
-            .map(|state| state.0.get(&id).map_or(0, |inode| inode.bytes.len()));
-        let committed_bytes = lengths.min().unwrap();
-        match change {
-            Change::Edit(ByteEdit::Empty | ByteEdit::SetLen(_))
-                if after.0[&id].bytes.len() < committed_bytes =>
-            {
-                self.order.cuts.push((version, id));
-            }
-            Change::Remove | Change::RenameTo(..) if after.links(id) == 0 && committed_bytes > 0 => {
-                let named = after.paths().into_values();
-                return named.filter(|id| !self.has_pages(version, *id)).collect();
-            }
-            _ => {}
+            .all(|state| length(self.newest()) < length(state))
+        {
+            self.order.cuts.push((version, id));
         }
-        Vec::new()
     }
 
     pub(super) fn begin_sync(&mut self, id: FileId) {
@@ -102,10 +89,10 @@ impl BranchHistory {
             }
             for (other, bytes) in found {
                 // A node drops the bytes of a file that it has removed.
-                let may_lag = self.has_pages(cut, *other) || self.newest().links(*other) == 0;
-                if !may_lag && !self.is_at_least(cut, *other, bytes) {
+                let closed = self.oldest_bytes(self.synced, cut, *other);
+                if self.newest().links(*other) > 0 && !self.is_at_least(closed, *other, bytes) {
                     return Err(format!(
-                        "the truncation of version {cut} has passed earlier bytes of {other}"
+                        "the truncation of version {cut} has passed closed bytes of {other}"
                     ));
                 }
             }

@@ -57,8 +57,9 @@ impl BranchWriter<'_> {
             ShellCommand::Link => (path, vec![Change::LinkTo(other)]),
             ShellCommand::Remove => (path, vec![Change::Remove]),
         };
-        changes
-            .into_iter()
-            .try_for_each(|change| self.change(path, change).map(drop))
+        for change in changes {
+            self.change(path, change)?;
+        }
+        self.close_last_file()
     }
 }

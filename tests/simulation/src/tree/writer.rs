@@ -21,6 +21,15 @@ const VERSIONS_MAX: usize = 600;
 /// A call has failed, so the writer does not know the state of its branch.
 pub struct StateUnknown;
 
+struct EditedFile {
+    id: FileId,
+    file: KernelFile,
+    /// The version that the edit has made.
+    version: usize,
+    /// Its close must wait for the commit.
+    is_large: bool,
+}
+
 pub struct BranchWriter<'a> {
     pub(super) work: &'a TreeWork<'a>,
     pub(super) branch: &'a Branch,
@@ -29,7 +38,7 @@ pub struct BranchWriter<'a> {
     /// An fsync has failed. The next one would not report the same loss.
     has_loss: bool,
     /// Stays open until the next edit, as a database's file does.
-    last_file: Option<(FileId, KernelFile)>,
+    last_file: Option<EditedFile>,
     pub(super) lengths: EditLengths,
     /// [`KernelFile::mount_written_bytes`] before a sync of the whole node. Only a writer of tiny edits makes one.
     synced_bytes: Option<u64>,
@@ -127,7 +136,7 @@ impl<'a> BranchWriter<'a> {
     /// Returns false if the change is impossible.
     pub(super) fn change(&mut self, path: &str, change: Change) -> Result<bool, StateUnknown> {
         let edited = self.file_at(path).filter(|_| matches!(change, Change::Edit(_)));
-        let mut page_files = Vec::from_iter(self.last_file.iter().map(|(id, _)| *id).chain(edited));
+        let mut page_files = Vec::from_iter(self.last_file.iter().map(|last| last.id).chain(edited));
         page_files.retain(|id| self.branch.synced_files.lock().contains(id));
         if !self
             .branch
@@ -139,16 +148,36 @@ impl<'a> BranchWriter<'a> {
         }
         let what = format!("{}{path}: {change:?}", self.branch.top);
         trace::detail(self.node().host, format_args!("call {what}"));
-        match change.call(self.root(), &self.branch.top, path) {
+        let file = match change.call(self.root(), &self.branch.top, path) {
             Err(error) if self.branch.may_refuse(&change, &error) => return Err(StateUnknown),
-            result => {
-                self.last_file = edited
-                    .zip(self.note(&what, result)?)
-                    .or(self.last_file.take().filter(|_| pick(0..2) == 0))
-            }
-        }
+            result => self.note(&what, result)?,
+        };
         self.branch.history.lock().note_return();
+        if file.is_some() || pick(0..2) == 0 {
+            self.close_last_file()?;
+        }
+        if let Some((id, file)) = edited.zip(file) {
+            let closed_bytes_max = self.work.cluster.closed_bytes_max;
+            let is_large =
+                matches!(change, Change::Edit(ByteEdit::Write(_, new)) if new.len > closed_bytes_max);
+            self.last_file = Some(EditedFile {
+                id,
+                file,
+                version: self.branch.history.lock().returned,
+                // The close of a visited node does not commit the names of the writer's own one.
+                is_large: is_large && self.roots.len() == 1,
+            });
+        }
         Ok(true)
+    }
+
+    pub(super) fn close_last_file(&mut self) -> Result<(), StateUnknown> {
+        if let Some(last) = self.last_file.take() {
+            self.note(&format!("{}: close", self.branch.top), last.file.close_copy())?;
+            let mut history = self.branch.history.lock();
+            history.note_close(last.id, last.version, last.is_large);
+        }
+        Ok(())
     }
 
     fn note<T>(&self, what: &str, result: io::Result<T>) -> Result<T, StateUnknown> {
@@ -196,7 +225,7 @@ impl<'a> BranchWriter<'a> {
             let record = pick(0..u64::MAX);
             self.change(path, Change::Edit(ByteEdit::Write(0, NewBytes { record, len })))?;
         }
-        self.last_file = None;
+        self.close_last_file()?;
         match pick(0..3) {
             0 => self.change(&source, Change::Remove)?,
             1 => self.change(&source, Change::Edit(ByteEdit::Empty))?,
@@ -218,7 +247,7 @@ impl<'a> BranchWriter<'a> {
         if !self.change(&path, Change::Edit(ByteEdit::Write(pick(0..8) * 4096, new)))? {
             return Ok(());
         }
-        let (id, file) = self.last_file.as_ref().unwrap();
+        let EditedFile { id, file, .. } = self.last_file.as_ref().unwrap();
         self.branch.synced_files.lock().insert(*id);
         self.branch.history.lock().begin_sync(*id);
         self.note(&format!("{}{path}: fsync", self.branch.top), file.sync())?;

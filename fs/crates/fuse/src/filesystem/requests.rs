@@ -490,7 +490,8 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        let work = |vfs: Arc<Vfs>| async move { vfs.close_descriptor(ino.0, fh.0, owner.0).await };
+        let give_up = CallingThread(req.pid()).overdue_exit();
+        let work = |vfs: Arc<Vfs>| async move { vfs.close_descriptor(ino.0, fh.0, owner.0, give_up).await };
         self.serve(CallKind::Close.on(ino), req, reply, work, |reply, ()| reply.ok());
     }
 

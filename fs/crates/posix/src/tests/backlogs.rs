@@ -63,56 +63,38 @@ async fn many_tiny_files_are_committed_although_they_take_little_memory() {
     tokio::time::timeout(PATIENCE, flushed).await.unwrap();
 }
 
-#[tokio::test]
-async fn closed_files_commit_with_the_next_sync_of_any_file() {
+/// The mount log keeps each write until the commit, also a replaced one.
+#[tokio::test(start_paused = true)]
+async fn replaced_bytes_commit_at_half_of_their_limit_and_then_make_the_writer_wait() {
+    const PIECE: [u8; 100_000] = [1; 100_000];
     let cluster = cluster();
-    let leader = LocalLeader::new(cluster.store());
     let options = WriteBehindOptions {
         age_max: Duration::MAX,
-        inline_bytes_max: 64 << 10,
+        logged_bytes_max: 1 << 20,
         ..WriteBehindOptions::default()
     };
-    let (_, vfs) = leased_node(&cluster, &leader, small_limits(), options);
-    let (rows, _) = opened(&vfs, "rows").await;
-    let (unclosed, _) = opened(&vfs, "unclosed").await;
-    write(&vfs, unclosed, 0, b"begun").await;
-    let upload = async |name: &str, pages: u64| {
-        let (ino, handle) = opened(&vfs, name).await;
-        for page in 0..pages {
-            write(&vfs, ino, page << 12, &[1; 4096]).await;
-        }
-        vfs.close_descriptor(ino, handle, 1).await.unwrap();
-        ino
-    };
-    let sync_row = async || {
-        write(&vfs, rows, 0, b"row").await;
-        let synced = tokio::time::timeout(PATIENCE, vfs.sync(rows, None)).await;
-        synced
-            .expect("no sync waits for the chunks of other files")
-            .unwrap();
-    };
-    let size = |ino| committed(&cluster, ino).0;
-
-    cluster.set_chunks_flow(false);
-    let (small, large) = (upload("small", 64).await, upload("large", 100).await);
-    sync_row().await;
-    assert_eq!([small, large].map(size), [256 << 10, 0]);
-    let (first, second) = (upload("first", 50).await, upload("second", 50).await);
-    sync_row().await;
-    assert_eq!([first, second].map(size), [0, 0], "together they are too large");
-
-    cluster.set_chunks_flow(true);
-    let stored = async {
-        while [large, first, second].map(size) != [400 << 10, 200 << 10, 200 << 10] {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, stored).await.unwrap();
-    assert_eq!(
-        size(unclosed),
-        5,
-        "a small open file travels with the closed ones"
+    let (_, vfs) = leased_node(
+        &cluster,
+        &LocalLeader::new(cluster.store()),
+        small_limits(),
+        options,
     );
+    let (ino, _) = opened(&vfs, "overwritten").await;
+    commit_all(&vfs).await;
+    let overwrite = async |times| {
+        for _ in 0..times {
+            tokio::time::timeout(PATIENCE, write(&vfs, ino, 0, &PIECE)).await?;
+        }
+        tokio::time::sleep(PATIENCE).await;
+        Ok::<_, tokio::time::error::Elapsed>(committed(&cluster, ino).0)
+    };
+    assert_eq!(overwrite(5).await, Ok(0));
+    assert_eq!(overwrite(1).await, Ok(100_000));
+    cluster.set_chunks_flow(false);
+    overwrite(10).await.unwrap();
+    overwrite(1).await.unwrap_err();
+    cluster.set_chunks_flow(true);
+    overwrite(100).await.unwrap();
 }
 
 #[tokio::test]

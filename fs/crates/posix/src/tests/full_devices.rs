@@ -49,9 +49,9 @@ async fn an_acknowledged_rename_commits_with_its_bytes() {
     for (index, piece) in (0..).zip(contents.chunks(1 << 19)) {
         write(&one, ino, index << 19, piece).await;
     }
+    cluster.set_chunks_flow(true);
     rename(&one, "f", "f.old", RenameMode::Replace).await;
     publish(&one).await.unwrap();
-    cluster.set_chunks_flow(true);
     flush_unnoticed(&one).await;
     one.unlink(ROOT_INO, b"f.old").await.unwrap();
     assert!(contents_of_f(&other).await == contents);
@@ -60,13 +60,11 @@ async fn an_acknowledged_rename_commits_with_its_bytes() {
 
 #[tokio::test]
 async fn a_second_version_follows_one_that_found_no_room() {
-    let (cluster, one, other) = full_cluster().await;
-    cluster.set_chunks_flow(false);
+    let (_, one, other) = full_cluster().await;
     for version in [&LARGE[..], b"small"] {
         write(&one, opened(&one, "new").await.0, 0, version).await;
         publish(&one).await.unwrap();
     }
-    cluster.set_chunks_flow(true);
     assert_eq!(contents_of_f(&other).await, "small");
     commit_all(&one).await;
 }

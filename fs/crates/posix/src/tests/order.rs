@@ -14,7 +14,7 @@ use super::leases::{LocalLeader, committed, leased_node, leased_pair, opened};
 use super::replaced::{rename, written};
 use super::*;
 
-/// More than a batch carries in these tests.
+/// More than the queue takes of closed files in `leased_pair`.
 const LARGE: [u8; 5000] = [7; 5000];
 const PATIENCE: Duration = Duration::from_secs(60);
 const MOMENT: Duration = Duration::from_millis(100);
@@ -43,6 +43,20 @@ async fn empty(vfs: &Vfs, ino: Ino) {
     vfs.setattr(ino, change).await.unwrap();
 }
 
+async fn close(vfs: &Vfs, (ino, handle): (Ino, u64)) {
+    let closed = vfs.close_descriptor(ino, handle, 1, std::future::pending());
+    closed.await.unwrap();
+}
+
+/// As a program saves a file. The future ends with the close.
+async fn save(vfs: &Vfs, name: &str, data: &[u8]) -> Ino {
+    let file = opened(vfs, name).await;
+    write(vfs, file.0, 0, data).await;
+    close(vfs, file).await;
+    vfs.release(file.0, file.1).await.unwrap();
+    file.0
+}
+
 async fn sync_row(vfs: &Vfs, rows: Ino) {
     write(vfs, rows, 0, b"row").await;
     let synced = timeout(PATIENCE, vfs.sync(rows, None)).await;
@@ -59,163 +73,101 @@ fn sizes(reader: &Reader) -> BTreeMap<Bytes, u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_way_to_destroy_a_source_passes_its_copy_or_delays_a_database() {
-    for way in ["unlink", "replace", "truncate", "truncate and rename", "punch"] {
-        for is_closed in [true, false] {
-            let (cluster, _, one, other) = leased_pair();
-            let (rows, source) = (
-                written(&one, "rows", b"row").await,
-                written(&one, "old", &LARGE).await,
-            );
-            commit_all(&one).await;
-            cluster.set_chunks_flow(false);
-            sync_row(&one, rows).await;
-            let (copy, handle) = opened(&one, "copy").await;
-            write(&one, copy, 0, &LARGE).await;
-            if is_closed {
-                one.release(copy, handle).await.unwrap();
-            }
-            let vfs = one.clone();
-            let destroyer = tokio::spawn(async move {
-                match way {
-                    "unlink" => vfs.unlink(ROOT_INO, b"old").await.unwrap(),
-                    "replace" => {
-                        written(&vfs, "new", b"new").await;
-                        rename(&vfs, "new", "old", RenameMode::Replace).await;
-                    }
-                    "truncate" => empty(&vfs, source).await,
-                    "truncate and rename" => {
-                        empty(&vfs, source).await;
-                        rename(&vfs, "old", "emptied", RenameMode::Replace).await;
-                    }
-                    _ => vfs
-                        .fallocate(source, Fallocate::PunchHole, 0, 5000, ROOT)
-                        .await
-                        .unwrap(),
-                }
-            });
-            sleep(MOMENT).await;
-            // Neither a database, nor another node, nor the age may commit the change.
-            sync_row(&one, rows).await;
-            let look = tokio::spawn(async move { other.getattr(source).await });
-            sleep(Duration::from_secs(10)).await;
-            sync_row(&one, rows).await;
-            assert_eq!(sizes(&cluster.reader()).get(&b"old"[..]), Some(&5000), "{way}");
-            assert!(committed(&cluster, source).2 > 0, "{way}");
-
-            cluster.set_chunks_flow(true);
-            timeout(PATIENCE, destroyer).await.unwrap().unwrap();
-            timeout(PATIENCE, look).await.unwrap().unwrap().unwrap();
-            commit_all(&one).await;
-            assert_eq!(committed(&cluster, copy).0, 5000, "{way}");
-        }
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn without_a_database_a_removal_returns_at_once_and_commits_later() {
-    let (cluster, _, one, other) = leased_pair();
-    written(&other, "old", &LARGE).await;
-    commit_all(&other).await;
-    cluster.set_chunks_flow(false);
-    // The data moves twice. No byte of the first copy ever commits.
-    for (source, copy) in [("old", "first"), ("first", "second")] {
-        written(&one, copy, &LARGE).await;
-        timeout(MOMENT, one.unlink(ROOT_INO, source.as_bytes()))
-            .await
-            .unwrap()
-            .unwrap();
-    }
-    sleep(Duration::from_secs(10)).await;
-    assert_eq!(sizes(&cluster.reader())[&b"old"[..]], 5000);
-    cluster.set_chunks_flow(true);
-    commit_all(&one).await;
-    assert_eq!(sizes(&cluster.reader()), [("second".into(), 5000)].into());
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_truncation_waits_for_the_copy_of_its_copy() {
-    for removes_copy in [true, false] {
+async fn no_way_to_destroy_a_source_passes_its_closed_copy() {
+    for way in ["unlink", "replace", "truncate", "punch"] {
         let (cluster, _, one, other) = leased_pair();
-        let log = written(&one, "log", &LARGE).await;
+        let source = save(&one, "old", &LARGE[..600]).await;
         commit_all(&one).await;
+        // More than the log carries of an open file, which would become a chunk.
         cluster.set_chunks_flow(false);
-        let copy = written(&one, "log.1", &LARGE).await;
-        empty(&one, log).await;
-        let compressed = written(&one, "log.1.gz", &LARGE).await;
-        if removes_copy {
-            one.unlink(ROOT_INO, b"log.1").await.unwrap();
-        } else {
-            empty(&one, copy).await;
+        let copy = save(&one, "copy", &LARGE[..600]).await;
+        // Its program opens it again.
+        write(&one, copy, 600, &LARGE).await;
+        match way {
+            "unlink" => one.unlink(ROOT_INO, b"old").await.unwrap(),
+            "replace" => {
+                save(&one, "new", b"new").await;
+                rename(&one, "new", "old", RenameMode::Replace).await;
+            }
+            "truncate" => empty(&one, source).await,
+            _ => one
+                .fallocate(source, Fallocate::PunchHole, 0, 600, ROOT)
+                .await
+                .unwrap(),
         }
-        let look = tokio::spawn(async move { other.getattr(log).await });
-        sleep(Duration::from_secs(10)).await;
-        assert_eq!(committed(&cluster, log).0, 5000);
-        cluster.set_chunks_flow(true);
-        assert_eq!(timeout(PATIENCE, look).await.unwrap().unwrap().unwrap().size, 0);
-        assert_eq!(committed(&cluster, compressed).0, 5000);
+        let look = timeout(PATIENCE, other.getattr(source)).await;
+        drop(look.expect("the change waits for an open file"));
+        assert_eq!(committed(&cluster, copy).0, 600, "{way}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_database_removes_its_own_files_beside_a_bulk_copy() {
-    let (cluster, _, one, _) = leased_pair();
-    let rows = written(&one, "rows", b"row").await;
-    cluster.set_chunks_flow(false);
-    written(&one, "bulk", &LARGE).await;
-    let journal = written(&one, "rows-journal", b"pages").await;
-    one.sync(journal, None).await.unwrap();
-    written(&one, "sorted", b"rows").await;
-    for name in ["rows-journal", "sorted"] {
-        timeout(MOMENT, one.unlink(ROOT_INO, name.as_bytes()))
-            .await
-            .expect(name)
-            .unwrap();
-    }
-    sync_row(&one, rows).await;
+async fn a_close_commits_once_the_node_has_too_many_closed_bytes() {
+    let (cluster, vfs) = ageless_node();
+    let limit_bytes = WriteBehindOptions::default().closed_bytes_max;
+    // Each range counts 128 bytes more.
+    let half = vec![1; limit_bytes / 2 - 128];
+    let files = [
+        save(&vfs, "first", &half).await,
+        save(&vfs, "second", &half).await,
+    ];
+    assert_eq!(sizes(&cluster.reader()), [].into());
+    let last = save(&vfs, "last", b"x").await;
+    assert_eq!(
+        files.map(|ino| committed(&cluster, ino).0),
+        [half.len() as u64; 2]
+    );
+    assert_eq!(committed(&cluster, last).0, 1);
+    let large = save(&vfs, "large", &vec![1; limit_bytes - 127]).await;
+    assert_eq!(committed(&cluster, large).0, limit_bytes as u64 - 127);
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_removals_wait_only_once_for_a_writer_without_pauses() {
+async fn no_call_waits_for_the_large_file_of_another_program() {
     let (cluster, _, one, _) = leased_pair();
-    let names = Vec::from_iter((0..50).map(|number| format!("old{number}")));
-    for name in &names {
-        written(&one, name, b"old").await;
+    let rows = save(&one, "rows", b"row").await;
+    for number in 0..50 {
+        save(&one, &format!("old{number}"), b"old").await;
     }
-    let (rows, (bulk, _)) = (written(&one, "rows", b"row").await, opened(&one, "bulk").await);
     commit_all(&one).await;
     sync_row(&one, rows).await;
-    let (vfs, chunks) = (one.clone(), cluster.clone());
-    let writer = tokio::spawn(async move {
-        for part in 0.. {
-            write(&vfs, bulk, part * 5000, &LARGE).await;
-            sleep(Duration::from_millis(1)).await;
-        }
-    });
-    // The device takes chunks once a second.
-    let device = tokio::spawn(async move {
-        loop {
-            chunks.set_chunks_flow(false);
-            sleep(Duration::from_secs(1)).await;
-            chunks.set_chunks_flow(true);
-            sleep(Duration::from_millis(1)).await;
-        }
-    });
-    let removals = async {
-        for name in &names {
-            sleep(Duration::from_millis(2)).await;
-            one.unlink(ROOT_INO, name.as_bytes()).await.unwrap();
-        }
-    };
-    timeout(Duration::from_secs(3), removals).await.unwrap();
-    let before = one.getattr(bulk).await.unwrap().size;
+    cluster.set_chunks_flow(false);
+    // At their age, these two begin one store operation.
+    let (draft, upload) = (opened(&one, "draft").await, opened(&one, "upload").await);
+    write(&one, draft.0, 0, &LARGE[..600]).await;
+    write(&one, upload.0, 0, &LARGE).await;
+    sleep(Duration::from_secs(10)).await;
+    let vfs = one.clone();
+    let photo = tokio::spawn(async move { save(&vfs, "photo", &LARGE).await });
     sleep(MOMENT).await;
-    assert!(
-        one.getattr(bulk).await.unwrap().size > before,
-        "the writer goes on"
+    let calls = async {
+        close(&one, draft).await;
+        for number in 0..50 {
+            save(&one, "new", &LARGE[..600]).await;
+            rename(&one, "new", "page", RenameMode::Replace).await;
+            one.unlink(ROOT_INO, format!("old{number}").as_bytes())
+                .await
+                .unwrap();
+        }
+        sync_row(&one, rows).await;
+    };
+    timeout(MOMENT, calls).await.unwrap();
+    assert_eq!(
+        [draft.0, upload.0].map(|ino| committed(&cluster, ino).0),
+        [600, 0]
     );
-    writer.abort();
-    device.abort();
+    assert!(!photo.is_finished());
+
+    let given_up = one.close_descriptor(upload.0, upload.1, 1, sleep(MOMENT)).await;
+    assert_eq!(given_up.unwrap_err().errno(), libc::EINTR);
+    cluster.set_chunks_flow(true);
+    let photo = timeout(PATIENCE, photo).await.unwrap().unwrap();
+    assert_eq!(committed(&cluster, photo).0, 5000);
+    sleep(MOMENT).await;
+    assert_eq!(
+        [draft.0, upload.0].map(|ino| committed(&cluster, ino).0),
+        [600, 5000]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -246,21 +198,17 @@ async fn a_log_travels_with_its_position_and_pages_stay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn removals_keep_one_version_of_a_file_that_is_overwritten_in_a_loop() {
+async fn of_a_file_that_is_saved_in_a_loop_one_version_commits() {
     let (cluster, vfs) = ageless_node();
-    let (counter, _) = opened(&vfs, "counter").await;
+    let (counter, before) = (opened(&vfs, "counter").await, cluster.stored_bytes());
     for number in 0..20 {
-        written(&vfs, &number.to_string(), b"x").await;
-    }
-    commit_all(&vfs).await;
-    let before = cluster.stored_bytes();
-    for number in 0..20 {
-        write(&vfs, counter, 0, &[number; 1000]).await;
-        vfs.unlink(ROOT_INO, number.to_string().as_bytes()).await.unwrap();
+        empty(&vfs, counter.0).await;
+        write(&vfs, counter.0, 0, &vec![number; 1019 - usize::from(number)]).await;
+        close(&vfs, counter).await;
     }
     commit_all(&vfs).await;
     assert_eq!(cluster.stored_bytes() - before, 1000);
-    assert_eq!(read_all(&vfs, counter).await[..], [19; 1000]);
+    assert_eq!(read_all(&vfs, counter.0).await[..], [19; 1000]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -277,7 +225,7 @@ async fn each_close_and_each_new_name_commits_within_half_a_second() {
     };
     for size in 1..4 {
         write(&vfs, ino, size - 1, b"x").await;
-        vfs.close_descriptor(ino, handle, 1).await.unwrap();
+        close(&vfs, (ino, handle)).await;
         is_committed("part", size).await;
     }
     rename(&vfs, "part", "photo", RenameMode::Replace).await;
@@ -306,7 +254,7 @@ async fn an_fsync_after_a_close_takes_no_early_commit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_steady_load_uses_the_early_commits_up_and_a_quiet_time_returns_them() {
+async fn only_tiny_files_use_the_early_commits_up_and_a_quiet_time_returns_them() {
     let (cluster, vfs) = ageless_node();
     let commits_in_20_s = async |round: u32| {
         let before = cluster.store().applied_index();
@@ -318,6 +266,11 @@ async fn a_steady_load_uses_the_early_commits_up_and_a_quiet_time_returns_them()
     };
     assert!(commits_in_20_s(0).await >= 20);
     assert_eq!(commits_in_20_s(1).await, 4);
+    for number in 0..30 {
+        let upload = save(&vfs, &format!("upload {number}"), &[1; 4096]).await;
+        sleep(Duration::from_millis(510)).await;
+        assert_eq!(committed(&cluster, upload).0, 4096, "an upload needs no budget");
+    }
     sleep(Duration::from_secs(120)).await;
     assert!(commits_in_20_s(2).await >= 20);
 }
@@ -332,8 +285,13 @@ impl Observer for SizeWitness {
 }
 
 /// Makes random changes beside a database and another node. Each write gives its file a size that no file has had.
-/// Returns the program's moments, and the states that the log has passed through.
-async fn moments_and_states(seed: u64, growth_bytes_max: u64) -> [Vec<BTreeMap<Bytes, u64>>; 2] {
+/// Returns the program's moments, and the states that the log has passed through. With `closes`, a close follows each
+/// change of bytes. Otherwise that is rare.
+async fn moments_and_states(
+    seed: u64,
+    growth_bytes_max: u64,
+    closes: bool,
+) -> [Vec<BTreeMap<Bytes, u64>>; 2] {
     const NAMES: [&str; 4] = ["a", "b", "c", "d"];
     let mut rng = StdRng::seed_from_u64(seed);
     let cluster = cluster();
@@ -344,6 +302,7 @@ async fn moments_and_states(seed: u64, growth_bytes_max: u64) -> [Vec<BTreeMap<B
         background_bytes: 200 << 10,
         large_bytes_max: 300 << 10,
         file_stores_max: rng.random_range(1..4),
+        batch_changes_max: if closes { 1 << rng.random_range(0..8) } else { 1024 },
         ..WriteBehindOptions::default()
     };
     let [one, other] = [(); 2].map(|()| leased_node(&cluster, &leader, small_limits(), options).1);
@@ -369,6 +328,7 @@ async fn moments_and_states(seed: u64, growth_bytes_max: u64) -> [Vec<BTreeMap<B
     for _ in 0..80 {
         let [name, target] = [(); 2].map(|()| NAMES[rng.random_range(0..NAMES.len())]);
         let (found, vfs) = (one.lookup(ROOT_INO, name.as_bytes()).await.ok(), one.clone());
+        let ino = found.as_ref().map(|file| file.ino);
         match (rng.random_range(0..16), found) {
             (0 | 1, _) if has_database => drop(tokio::spawn(async move { sync_row(&vfs, rows).await })),
             (2, _) => sleep(Duration::from_millis(rng.random_range(0..2000))).await,
@@ -380,12 +340,14 @@ async fn moments_and_states(seed: u64, growth_bytes_max: u64) -> [Vec<BTreeMap<B
             (4, _) => one.unlink(ROOT_INO, name.as_bytes()).await.unwrap(),
             (5, _) => rename(&one, name, target, RenameMode::Replace).await,
             (6 | 7, Some(file)) => empty(&one, file.ino).await,
-            (8, Some(file)) => one.backend.note_close(file.ino),
             (_, Some(file)) => {
                 size += 1 + (rng.random_range(0..growth_bytes_max) >> rng.random_range(0..8));
                 let len = (size - file.size).min(rng.random_range(1..=growth_bytes_max));
                 write(&one, file.ino, size - len, &vec![7; len as usize]).await;
             }
+        }
+        if let Some(ino) = ino.filter(|_| closes || rng.random_ratio(1, 16)) {
+            close(&one, (ino, 0)).await;
         }
         moments.push(sizes(&one.backend.reader()));
         tokio::task::yield_now().await;
@@ -398,57 +360,22 @@ async fn moments_and_states(seed: u64, growth_bytes_max: u64) -> [Vec<BTreeMap<B
 }
 
 /// Each seed has a runtime of its own, so that the nodes of earlier ones end.
-fn play(seed: u64, growth_bytes_max: u64) -> [Vec<BTreeMap<Bytes, u64>>; 2] {
+fn play(seed: u64, growth_bytes_max: u64, closes: bool) -> [Vec<BTreeMap<Bytes, u64>>; 2] {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().unwrap();
-    let played =
-        runtime.block_on(async { timeout(10 * PATIENCE, moments_and_states(seed, growth_bytes_max)).await });
+    let played = runtime
+        .block_on(async { timeout(10 * PATIENCE, moments_and_states(seed, growth_bytes_max, closes)).await });
     played.unwrap_or_else(|_| panic!("seed {seed}: a call does not end"))
 }
 
 #[test]
-fn with_small_files_each_log_entry_leaves_a_moment_of_the_program() {
-    for seed in 0..60 {
-        let [moments, states] = play(seed, 100);
-        for state in states {
-            assert!(moments.contains(&state), "seed {seed}: no moment has {state:?}");
-        }
-    }
-}
-
-#[test]
-fn with_large_files_no_log_entry_destroys_data_ahead_of_earlier_bytes() {
-    let mut destructions = 0;
-    for seed in 0..100 {
-        let [moments, states] = play(seed, 100_000);
-        let has = |state: &BTreeMap<Bytes, u64>, size: u64| state.values().any(|found| *found == size);
-        // The moment in which a version of a file is replaced, and whether a write has done so.
-        let end_of = |size| {
-            let begin = moments.iter().position(|moment| has(moment, size))?;
-            let end = begin + moments[begin..].iter().position(|moment| !has(moment, size))?;
-            Some((end, moments[end].values().max() > moments[end - 1].values().max()))
-        };
-        for pair in states.windows(2) {
-            for (name, size) in pair[0].iter().filter(|(_, size)| !has(&pair[1], **size)) {
-                let Some((end, false)) = end_of(*size).filter(|_| *size > 0) else {
-                    continue;
-                };
-                destructions += 1;
-                // Each version of that moment must be there, or the program has gone on with its file since.
-                for kept in moments[end]
-                    .values()
-                    .filter(|kept| **kept > 0 && !has(&pair[1], **kept))
-                {
-                    let is_older =
-                        |found: &u64| *found > 0 && end_of(*found).is_some_and(|(at, _)| at <= end);
-                    assert!(
-                        end_of(*kept).is_some() && !pair[1].values().any(is_older),
-                        "seed {seed}: {name:?} has gone in {pair:?}, ahead of {:?}",
-                        moments[end]
-                    );
-                }
+fn with_small_or_closed_files_each_log_entry_leaves_a_moment_of_the_program() {
+    for seed in 0..80 {
+        for (growth_bytes_max, closes) in [(100, false), (100_000, true)] {
+            let [moments, states] = play(seed, growth_bytes_max, closes);
+            for state in states {
+                assert!(moments.contains(&state), "seed {seed}: no moment has {state:?}");
             }
         }
     }
-    assert!(destructions > 100, "{destructions}");
 }

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::leases::{leased_pair, opened};
-use super::{LocalCluster, Vfs, read_all, write};
+use super::{LocalCluster, Vfs, write};
 
 /// Creates a closed file with these contents, without a sync.
 pub(super) async fn written(vfs: &Vfs, name: &str, data: &[u8]) -> Ino {
@@ -63,40 +63,37 @@ async fn a_name_is_committed_with_the_bytes_of_its_file() {
     assert_eq!(found, [9, 9, 13, 3, 7]);
 }
 
-#[tokio::test]
-async fn names_wait_until_large_contents_are_stored() {
+#[tokio::test(start_paused = true)]
+async fn only_the_rename_of_a_large_open_file_waits_for_its_chunks() {
     let (cluster, _, one, other) = leased_pair();
     let log = written(&one, "log", b"log").await;
     written(&one, "conf", b"old").await;
     one.sync(ROOT_INO, None).await.unwrap();
     cluster.set_chunks_flow(false);
-    // The file is renamed while its first bytes are being stored. More bytes are written then.
     let (conf, _) = opened(&one, "made").await;
     write(&one, conf, 0, &[1; 3000]).await;
     let vfs = one.clone();
-    let stored = tokio::spawn(async move { vfs.sync(conf, None).await });
-    tokio::time::sleep(Duration::from_millis(20)).await;
-    write(&one, conf, 3000, &[2; 1000]).await;
-    rename(&one, "made", "conf", RenameMode::Replace).await;
-    write(&one, conf, 4000, &[3; 10]).await;
-
+    let renamed = tokio::spawn(async move { rename(&vfs, "made", "conf", RenameMode::Replace).await });
+    tokio::time::sleep(Duration::from_secs(1)).await;
     write(&one, log, 0, b"more").await;
-    let vfs = one.clone();
-    let synced = tokio::spawn(async move { vfs.sync(log, None).await });
-    let vfs = other.clone();
-    let listed = tokio::spawn(async move { vfs.lookup(ROOT_INO, b"conf").await });
-    tokio::time::sleep(Duration::from_millis(20)).await;
-    assert!(!synced.is_finished() && !listed.is_finished());
-    assert_eq!(committed_bytes(&cluster.reader(), "conf"), Some(3));
+    one.sync(log, None).await.unwrap();
+    assert_eq!(other.lookup(ROOT_INO, b"conf").await.unwrap().size, 3);
+    assert!(!renamed.is_finished());
 
+    // As a busy log: the file has many new bytes whenever a commit ends.
+    let vfs = one.clone();
+    let writer = tokio::spawn(async move {
+        loop {
+            write(&vfs, conf, 3000, &[2; 2000]).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    });
+    tokio::time::sleep(Duration::from_millis(2)).await;
     cluster.set_chunks_flow(true);
-    stored.await.unwrap().unwrap();
-    synced.await.unwrap().unwrap();
-    assert!(committed_bytes(&cluster.reader(), "conf").unwrap() >= 4000);
-    let found = listed.await.unwrap().unwrap();
-    assert_eq!(found.ino, conf);
-    let found = read_all(&other, conf).await;
-    assert_eq!(found[..], [vec![1; 3000], vec![2; 1000], vec![3; 10]].concat());
+    renamed.await.unwrap();
+    writer.abort();
+    assert_eq!(other.lookup(ROOT_INO, b"conf").await.unwrap().ino, conf);
+    assert!(committed_bytes(&cluster.reader(), "conf").unwrap() >= 3000);
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Random writes, names and flushes of one file against a plain vector of bytes.
+//! Random writes, closes and flushes of one file against a plain vector of bytes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,6 +20,11 @@ const STATE: FileState = FileState {
     contents_time: Timestamp { sec: 0, nsec: 0 },
     data_version: 0,
 };
+
+fn stamp(number: u64) -> ChangeStamp {
+    let at = Moment::START;
+    ChangeStamp { number, at }
+}
 
 /// The cluster, with a single file.
 #[derive(Default)]
@@ -72,68 +77,49 @@ impl Cluster {
 }
 
 #[test]
-fn what_is_read_is_what_was_written_last_and_names_come_with_their_bytes() {
+fn what_is_read_is_what_was_written_last_and_each_part_commits_its_version() {
     for seed in 0..500 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut file = DirtyFile::new(Moment::START, 0);
+        let mut file = DirtyFile::new(stamp(0), 0);
         let mut expected = vec![9; index(FILE_BYTES)];
         let mut cluster = Cluster {
             committed: expected.clone(),
             ..Cluster::default()
         };
         let mut storing = BTreeMap::new();
-        let mut flushing = None;
-        // The file's bytes when it got a name that is not committed yet.
-        let mut names = VecDeque::new();
+        let mut flushing = Vec::new();
+        // The file's bytes after each part.
+        let mut versions = VecDeque::new();
         for step in 1..80 {
-            let change = ChangeStamp {
-                number: step,
-                at: Moment::START,
-            };
+            let change = stamp(step);
             match rng.random_range(0..14) {
                 0 => {
                     let size = rng.random_range(0..FILE_BYTES);
-                    file.truncate(change, size, true);
+                    file.truncate(change, size);
                     expected[index(size)..].fill(0);
                 }
-                1 if file.attach_to_name(step, STATE) => names.push_back((step, expected.clone())),
-                2 => {
-                    let name = names.iter().find(|(name, _)| file.needs(*name).waiting_bytes > 0);
-                    let runs = match name {
-                        Some((name, _)) => file.store_named(step, *name),
-                        None if !file.is_storing() => file.store_active(step, STATE),
-                        None => None,
-                    };
-                    storing.extend(runs.map(|runs| (step, runs)));
+                1 if file.is_active() => {
+                    file.route_to_log(STATE, file.queued > file.batched && rng.random());
+                    versions.truncate(file.parts.len() - 1);
+                    versions.push_back(expected.clone());
+                }
+                2 if file.is_active() => {
+                    storing.insert(step, file.store_active(step, STATE));
+                    versions.push_back(expected.clone());
                 }
                 3 => {
                     if let Some((store, runs)) = storing.pop_last() {
-                        file.stored(store, cluster.store(&runs));
+                        file.end_store(store, rng.random_ratio(3, 4).then(|| cluster.store(&runs)));
                     }
                 }
-                4 if flushing.is_none() => {
-                    let is_ready = |(name, _): &mut (u64, _)| !file.needs(*name).is_storing;
-                    if let Some((name, then)) = names.pop_front_if(is_ready) {
-                        flushing = Some((step, file.commit_named(7, step, name), Some(then)));
-                    } else if names.is_empty() {
-                        let share = FileShare {
-                            upto: 0,
-                            has_stored: true,
-                            has_active: rng.random(),
-                            cut_limit: rng.random_range(0..2 * step),
-                        };
-                        let flushes = file.commit_rest(7, step, STATE, share);
-                        flushing = Some((step, flushes, None));
-                    }
-                }
+                4 if file.queued > file.batched => flushing.push(file.batch_part(7)),
                 5 => {
-                    if let Some((batch, flushes, named)) = flushing.take() {
-                        flushes.into_iter().for_each(|flush| cluster.commit(flush));
-                        file.committed(batch);
-                        if let Some(then) = named {
-                            assert_eq!(cluster.committed, then, "seed {seed}, step {step}");
-                        }
+                    for flush in flushing.drain(..) {
+                        cluster.commit(flush);
+                        let version = versions.pop_front().unwrap();
+                        assert_eq!(cluster.committed, version, "seed {seed}, step {step}");
                     }
+                    file.committed();
                 }
                 _ => {
                     let start = rng.random_range(0..FILE_BYTES);
@@ -143,6 +129,7 @@ fn what_is_read_is_what_was_written_last_and_names_come_with_their_bytes() {
                     file.write(change, start, data.into());
                 }
             }
+            file.queue_ready_parts(STATE);
             let start = rng.random_range(0..FILE_BYTES);
             let end = rng.random_range(start..=FILE_BYTES);
             let view = file.view(start, end);

@@ -1,28 +1,21 @@
-//! Chooses which pending changes form the next batch, and which bytes are stored as chunks before that.
+//! Gives the bytes of files their place in the queue, and forms batches of it.
 //!
-//! Changes of names commit in their order, each together with [the bytes that it needs](super::order). If a batch
-//! cannot carry these bytes, they are stored first, and the queue stops before that change.
-//!
-//! All other bytes can be committed once the queue has no earlier change of their file's own record.
+//! Everything commits through the queue, and in its order. A batch is the front of the queue. Bytes enter the queue only
+//! when a batch can commit them, so no entry ever waits for anything but earlier ones.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raftstore::kv::KvError;
-use raftstore::meta::{BATCH_ITEMS_MAX, BatchItem, FileState, Ino, Op};
+use raftstore::meta::{BatchItem, CHUNK_BYTES_MAX, FileState, Ino, Op};
 
-use super::Pending;
-use crate::dirty_file::{DirtyFile, FileFlush, FileShare, StoredBytes};
+use super::{Pending, Queued, QueuedItem};
+use crate::dirty_file::{DirtyFile, FileFlush, StoredBytes};
 
-/// Queued changes in one batch.
-const ITEMS_MAX: usize = 1024;
-/// Estimated bytes of the queued changes in one batch.
+/// Estimated bytes of the changes in one batch, without those of files.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 /// Estimated bytes of a change, in addition to its names and values.
 const ITEM_BYTES: usize = 64;
-/// Flushes of files in one batch. The rest is a reserve, since a flush with many pieces becomes several
-/// operations.
-const FLUSHES_MAX: usize = BATCH_ITEMS_MAX - ITEMS_MAX - 256;
 
 /// One element of a batch.
 pub(crate) enum Entry {
@@ -33,7 +26,6 @@ pub(crate) enum Entry {
 
 /// Changes that are committed together. Earlier batches must be committed before.
 pub(crate) struct Batch {
-    pub(crate) number: u64,
     /// Once this batch is committed, all changes up to this number are, except for written bytes.
     pub(crate) upto: u64,
     /// The elements, in the order in which they must be applied.
@@ -42,183 +34,56 @@ pub(crate) struct Batch {
     pub(crate) files: Vec<(Ino, u64)>,
 }
 
-/// The files whose newest bytes a batch should take.
-#[derive(Default)]
-pub(crate) struct BatchFiles {
-    pub(crate) small: BTreeSet<Ino>,
-    /// An fsync waits for these, so their truncations may pass the bytes of other files.
-    pub(crate) synced: BTreeSet<Ino>,
-}
-
 /// A store operation: bytes of files that must be stored as chunks before they are committed. Batches
 /// continue without them meanwhile.
 pub(crate) struct StoreJob {
     pub(crate) number: u64,
-    /// Runs of bytes by offset. A file can occur more than once.
+    /// Runs of bytes by offset.
     pub(crate) files: Vec<(Ino, Vec<(u64, Bytes)>)>,
 }
 
-/// A change of a name that needs bytes of this file which are neither stored nor in a batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct WaitingName {
-    pub(crate) number: u64,
-    pub(crate) ino: Ino,
-    /// Estimated memory for these bytes.
-    pub(crate) bytes: usize,
-}
-
 impl Pending {
-    /// Whether any bytes are stored as chunks and not committed.
+    /// Whether the result of a store operation waits for a batch.
     pub(crate) fn has_stored(&self) -> bool {
-        !self.stored.is_empty()
+        self.has_queued(self.stored_upto)
     }
 
-    /// The number up to which all changes are committed after the next `items` changes of the queue.
-    fn upto(&self, items: usize) -> u64 {
-        let next = self.queue.get(self.batched + items);
-        next.map_or(self.number, |next| next.number.saturating_sub(1))
+    /// Puts all bytes of the file into the queue. The log carries those that are not in chunks yet.
+    pub(crate) fn queue_bytes_of(&mut self, ino: Ino) -> Result<(), KvError> {
+        let mut entries = self.queue.range(self.batched..).rev();
+        let last = entries.find(|queued| queued.lock_change().is_none());
+        let has_last_entry = last.is_some_and(|last| last.file() == Some(ino));
+        self.queue_parts(ino, |file, now| file.route_to_log(now, has_last_entry))
     }
 
-    /// How many queued changes fit into a batch.
-    fn fitting_items(&self) -> usize {
-        let mut bytes = 0;
-        let next = self
-            .queue
-            .iter()
-            .skip(self.batched)
-            .take(self.options.batch_changes_max.min(ITEMS_MAX));
-        next.take_while(|queued| {
-            bytes += bytes_of(&queued.item.op);
-            bytes <= BATCH_BYTES_MAX
-        })
-        .count()
+    /// The same for bytes that a program has finished.
+    pub(crate) fn queue_closed(&mut self, ino: Ino) -> Result<(), KvError> {
+        self.queue_bytes_of(ino)?;
+        self.edit(ino, DirtyFile::mark_closed);
+        Ok(())
     }
 
-    /// How many queued changes the next batch can commit if it carries at most `inline_bytes_max` bytes of
-    /// files.
-    fn next_items(&self, inline_bytes_max: usize) -> usize {
-        let mut items = self.fitting_items();
-        // A shorter batch can need more bytes. An example is a file that a later change removes: if both
-        // changes are in the batch, it does not need the file's bytes.
-        while let Some(blocked) = self.first_blocked(self.upto(items), inline_bytes_max) {
-            let next = self.queue.iter().skip(self.batched).take(items);
-            items = next.take_while(|queued| queued.number < blocked).count();
-        }
-        items
-    }
-
-    /// The first change of a name up to change `upto` that must wait, because a batch cannot carry the bytes
-    /// that are needed until there.
-    fn first_blocked(&self, upto: u64, inline_bytes_max: usize) -> Option<u64> {
-        let mut bytes = 0;
-        for (number, file) in self.names_upto(upto, false) {
-            let needs = file.needs(number.0);
-            bytes += needs.waiting_bytes;
-            if needs.is_storing || bytes > inline_bytes_max {
-                return Some(number.0);
-            }
-        }
-        None
-    }
-
-    /// The changes of names up to change `upto`, with the files whose bytes they need. Without `all`, it
-    /// leaves out files that nobody can read once all changes up to `upto` are committed.
-    fn names_upto(&self, upto: u64, all: bool) -> impl Iterator<Item = ((u64, Ino), &DirtyFile)> {
-        let names = self.names.range(..=(upto, Ino::MAX));
-        names
-            .filter_map(|name| Some((*name, self.dirty.get(&name.1)?)))
-            .filter(move |(_, file)| all || !file.is_unreadable_after(upto))
-    }
-
-    /// The changes of names for the next batch whose files' bytes are not stored. Also returns whether the
-    /// queue stops before the first of them.
-    pub(crate) fn waiting_names(&self, inline_bytes_max: usize) -> (Vec<WaitingName>, bool) {
-        if self.names.is_empty() {
-            return (Vec::new(), false);
-        }
-        let is_blocked = self.unbatched() > 0 && self.next_items(inline_bytes_max) == 0;
-        let names = self.names_upto(self.upto(self.fitting_items()), is_blocked);
-        let waiting = names.map(|((number, ino), file)| WaitingName {
-            number,
-            ino,
-            bytes: file.needs(number).waiting_bytes,
-        });
-        (waiting.filter(|name| name.bytes > 0).collect(), is_blocked)
-    }
-
-    /// Forms the next batch. It takes as much of the queue as possible with the bytes that belong to it, then
-    /// stored bytes, then the bytes of `files`. A file whose own record has a later change in the queue must
-    /// wait. `None` if there is nothing to commit.
-    ///
-    /// [`Pending::commit`] must follow before the next call.
-    pub(crate) fn next_batch(
+    /// Adds an entry for each part that can commit after `prepare`, which gets the file's present attributes.
+    fn queue_parts(
         &mut self,
-        files: &BatchFiles,
-        inline_bytes_max: usize,
-    ) -> Result<Option<Batch>, KvError> {
-        let items = self.next_items(inline_bytes_max);
-        let upto = self.upto(items);
-        let number = self.batches + 1;
-        let cut_limit = self.cut_limit(files, upto);
-        let mut entries = self.take_changes(items, upto, number);
-        let mut flushes = entries.len() - items;
-        for ino in self.truncated_last(self.stored.union(&files.small).copied()) {
-            let share = self.share_of(ino, files, upto, cut_limit);
-            if !share.has_stored || flushes >= FLUSHES_MAX {
-                continue;
-            }
-            let rest = self.take_rest(ino, number, share)?;
-            flushes += rest.len();
-            entries.extend(rest.into_iter().map(Entry::Bytes));
-        }
-        self.recount();
-        if entries.is_empty() {
-            return Ok(None);
-        }
-        self.batches = number;
-        self.batched += items;
-        let next = self.number + 1;
-        let files = self.dirty.iter();
-        let files = files.filter_map(|(ino, file)| Some((*ino, file.oldest_after(number, next)?)));
-        Ok(Some(Batch {
-            number,
-            upto,
-            entries,
-            files: files.collect(),
-        }))
-    }
-
-    /// Takes the next `items` changes of the queue. The bytes that a change needs come before it, because a
-    /// batch can become several log entries.
-    fn take_changes(&mut self, items: usize, upto: u64, batch: u64) -> Vec<Entry> {
-        let mut entries = Vec::with_capacity(items);
-        for queued in self.queue.iter().skip(self.batched).take(items) {
-            let number = queued.number;
-            let needed = self.names.range((number, 0)..=(number, Ino::MAX));
-            for ino in self.truncated_last(needed.map(|(_, ino)| *ino)) {
-                let Some(file) = self.dirty.get_mut(&ino) else {
-                    continue;
-                };
-                if file.is_unreadable_after(upto) {
-                    file.drop_named();
-                } else {
-                    let flushes = file.commit_named(ino, batch, number);
-                    entries.extend(flushes.into_iter().map(Entry::Bytes));
-                }
-            }
-            entries.push(Entry::Change(number, queued.item.clone()));
-        }
-        self.names = self.names.split_off(&(upto.saturating_add(1), 0));
-        entries
-    }
-
-    /// Takes the bytes of a file that no change of a name needs.
-    fn take_rest(&mut self, ino: Ino, batch: u64, share: FileShare) -> Result<Vec<FileFlush>, KvError> {
+        ino: Ino,
+        prepare: impl FnOnce(&mut DirtyFile, FileState),
+    ) -> Result<(), KvError> {
         let Some(now) = self.state_of(ino)? else {
-            return Ok(Vec::new());
+            return Ok(());
         };
-        let file = self.dirty.get_mut(&ino);
-        Ok(file.map_or_else(Vec::new, |file| file.commit_rest(ino, batch, now, share)))
+        let parts = self.edit(ino, |file| {
+            prepare(file, now);
+            file.queue_ready_parts(now)
+        });
+        for _ in 0..parts.unwrap_or_default() {
+            self.number += 1;
+            self.queue.push_back(Queued {
+                number: self.number,
+                item: QueuedItem::Bytes(ino),
+            });
+        }
+        Ok(())
     }
 
     /// The present attributes of a dirty file. If the file does not exist any more, nobody can read it: then
@@ -231,6 +96,64 @@ impl Pending {
         Ok(inode.map(|inode| FileState::from(&inode)))
     }
 
+    /// Forms the next batch from as much of the queue as one log entry carries. The first entry always fits. `None` if
+    /// the queue is empty.
+    ///
+    /// [`Pending::commit`] must follow before the next call.
+    pub(crate) fn next_batch(&mut self, entries_max: usize) -> Option<Batch> {
+        let (mut entries, mut change_bytes, mut payload_bytes) = (Vec::new(), 0, 0);
+        while let Some(queued) = self.queue.get(self.batched) {
+            match &queued.item {
+                QueuedItem::Change(change) => change_bytes += bytes_of(&change.item.op),
+                QueuedItem::Bytes(ino) => payload_bytes += self.dirty[ino].next_payload_bytes(),
+            }
+            let is_full = self.batched >= entries_max
+                || change_bytes > BATCH_BYTES_MAX
+                || payload_bytes > CHUNK_BYTES_MAX as usize;
+            if is_full && self.batched > 0 {
+                break;
+            }
+            self.batched += 1;
+            entries.extend(match queued.item {
+                QueuedItem::Change(ref change) => Some(Entry::Change(queued.number, change.item.clone())),
+                QueuedItem::Bytes(ino) => self.edit(ino, |file| Entry::Bytes(file.batch_part(ino))),
+            });
+        }
+        if entries.is_empty() {
+            return None;
+        }
+        let (upto, mut files) = (self.newest_before(self.batched), BTreeMap::new());
+        entries.retain(|entry| {
+            let Entry::Bytes(FileFlush { ino, .. }) = entry else {
+                return true;
+            };
+            let file = &self.dirty[ino];
+            let below = file.oldest_unbatched();
+            files.insert(*ino, below.map_or(self.number + 1, |change| change.number));
+            // The same batch removes the file, so no state needs its bytes.
+            !file.is_unreadable_after(upto)
+        });
+        Some(Batch {
+            upto,
+            entries,
+            files: files.into_iter().collect(),
+        })
+    }
+
+    /// The open files whose newest bytes are few enough to travel with other changes, the smallest first.
+    pub(crate) fn small_files(&self, bytes_max: usize) -> BTreeSet<Ino> {
+        let files = self.dirty.iter();
+        let files = files.filter(|(_, file)| file.is_active() && !file.is_storing() && !file.may_lag);
+        let mut files = Vec::from_iter(files.map(|(ino, file)| (file.active_cost_bytes(), *ino)));
+        files.sort_unstable();
+        let mut sum_bytes = 0;
+        let small = files.into_iter().take_while(|(bytes, _)| {
+            sum_bytes += bytes;
+            sum_bytes <= bytes_max
+        });
+        small.map(|(_, ino)| ino).collect()
+    }
+
     /// The files that are being stored, and have got at least `bytes_min` more meanwhile.
     pub(crate) fn streamed_files(&self, bytes_min: usize) -> Vec<Ino> {
         let is_streamed = |file: &DirtyFile| file.active_cost_bytes() >= bytes_min && file.is_storing();
@@ -241,90 +164,48 @@ impl Pending {
             .collect()
     }
 
-    /// Takes bytes of `files` that must be stored and that no change of a name needs. Takes at most
-    /// `bytes_max`, unless a single file has more. `None` if there are none.
+    /// Takes the newest bytes of `files` for a store operation. Takes at most `bytes_max`, unless a single file has more.
+    /// `None` if there are none.
     ///
-    /// [`Pending::stored`] or [`Pending::store_failed`] must follow.
+    /// [`Pending::end_store`] must follow.
     pub(crate) fn store_files(
         &mut self,
         files: impl Iterator<Item = Ino>,
         bytes_max: usize,
     ) -> Result<Option<StoreJob>, KvError> {
-        let number = self.batches + 1;
+        let number = self.stores + 1;
         let (mut runs, mut bytes) = (Vec::new(), 0);
         for ino in files {
             bytes += self.active_bytes_of(ino);
-            if runs.len() >= self.options.batch_changes_max || (bytes > bytes_max && !runs.is_empty()) {
+            if bytes > bytes_max && !runs.is_empty() {
                 break;
             }
-            if !self.is_active(ino) {
-                continue;
-            }
-            let Some(now) = self.state_of(ino)? else {
-                continue;
-            };
-            let taken = self.edit(ino, |file| file.store_active(number, now)).flatten();
-            runs.extend(taken.map(|taken| (ino, taken)));
-        }
-        Ok(self.begin_store(runs))
-    }
-
-    /// Like [`Pending::store_files`], for the bytes that these changes of names need.
-    pub(crate) fn store_names(&mut self, names: &[WaitingName], bytes_max: usize) -> Option<StoreJob> {
-        let number = self.batches + 1;
-        let (mut runs, mut bytes) = (Vec::new(), 0);
-        for name in names {
-            bytes += name.bytes;
-            if runs.len() >= self.options.batch_changes_max || (bytes > bytes_max && !runs.is_empty()) {
-                break;
-            }
-            let taken = self.edit(name.ino, |file| file.store_named(number, name.number));
-            runs.extend(taken.flatten().map(|taken| (name.ino, taken)));
-        }
-        self.begin_store(runs)
-    }
-
-    fn begin_store(&mut self, files: Vec<(Ino, Vec<(u64, Bytes)>)>) -> Option<StoreJob> {
-        if files.is_empty() {
-            return None;
-        }
-        self.batches += 1;
-        Some(StoreJob {
-            number: self.batches,
-            files,
-        })
-    }
-
-    /// The bytes of store operation `job` are in chunks. `files` has the order of [`StoreJob::files`].
-    pub(crate) fn stored(&mut self, job: u64, files: Vec<(Ino, StoredBytes)>) {
-        for (ino, bytes) in files {
-            let name = self.edit(ino, |file| file.stored(job, bytes)).flatten();
-            self.stored.insert(ino);
-            let is_needed = name.is_some() || !self.is_unreadable(ino);
-            if !is_needed {
-                self.forget_bytes(ino);
+            if self.is_active(ino)
+                && let Some(now) = self.state_of(ino)?
+            {
+                runs.extend(self.edit(ino, |file| (ino, file.store_active(number, now))));
             }
         }
-        self.update_stored();
+        if runs.is_empty() {
+            return Ok(None);
+        }
+        self.stores = number;
+        Ok(Some(StoreJob { number, files: runs }))
     }
 
-    fn is_unreadable(&self, ino: Ino) -> bool {
-        let file = self.dirty.get(&ino);
-        file.is_some_and(|file| file.is_unreadable_after(self.number))
-    }
-
-    /// No device has taken the bytes of a store operation. They count as stored, and the log carries them.
-    pub(crate) fn store_failed(&mut self, job: &StoreJob) {
+    /// `stored` has the chunks of the job's files, in their order. It is empty if no device has taken them.
+    pub(crate) fn end_store(&mut self, job: &StoreJob, stored: Vec<StoredBytes>) -> Result<(), KvError> {
+        let mut stored = stored.into_iter();
         for (ino, _) in &job.files {
-            self.edit(*ino, |file| file.store_failed(job.number));
-            self.stored.insert(*ino);
+            let bytes = stored.next();
+            self.queue_parts(*ino, |file, _| file.end_store(job.number, bytes))?;
         }
-        self.update_stored();
+        self.stored_upto = self.number;
+        Ok(())
     }
 }
 
-/// Estimated size of a change in a batch. Even with the largest attribute, it is less than
-/// [`BATCH_BYTES_MAX`].
+/// Estimated size of a change in a batch.
 fn bytes_of(op: &Op) -> usize {
     let own = match op {
         Op::Create { name, new, .. } => name.len() + new.target.len(),

@@ -4,7 +4,7 @@ use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{Ino, Lock, Op};
 
-use super::{Pending, Queued};
+use super::{Pending, QueuedChange};
 
 /// A search for changes of locks reads this many of the newest queued changes.
 const SEARCHED_CHANGES_MAX: usize = 64;
@@ -30,10 +30,12 @@ impl Pending {
     }
 
     /// The newest changes of the file's locks that are in no batch yet, the newest first, each with its place in the queue.
-    fn lock_changes(&self, ino: Ino) -> impl Iterator<Item = (usize, &Queued)> {
+    fn lock_changes(&self, ino: Ino) -> impl Iterator<Item = (usize, &QueuedChange)> {
         let waiting = self.queue.iter().enumerate().skip(self.batched);
         let newest = waiting.rev().take(SEARCHED_CHANGES_MAX);
-        newest.filter(move |(_, queued)| queued.item.op.lock_change().is_some_and(|(file, ..)| file == ino))
+        newest
+            .filter(move |(_, queued)| queued.lock_change().is_some_and(|(file, ..)| file == ino))
+            .filter_map(|(place, queued)| Some((place, queued.change()?)))
     }
 
     /// If the owner of `op` has the same locks as before one of its queued changes, removes its changes from there on.
