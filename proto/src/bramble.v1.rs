@@ -763,7 +763,7 @@ pub struct Member {
 pub struct VolumeRequest {
     #[prost(
         oneof = "volume_request::Action",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17"
     )]
     pub action: ::core::option::Option<volume_request::Action>,
 }
@@ -804,6 +804,12 @@ pub mod volume_request {
         Hold(super::VolumeUser),
         #[prost(message, tag = "15")]
         Release(super::VolumeUser),
+        /// Makes all nodes commit their changes. The answer lists those that have not.
+        #[prost(message, tag = "16")]
+        CommitNodes(super::CommitChangesRequest),
+        /// As `snapshot`, but asks no other node to commit.
+        #[prost(message, tag = "17")]
+        SnapshotCommitted(super::VolumeSnapshot),
     }
 }
 /// A user of a volume on this node, other than Docker.
@@ -2263,6 +2269,31 @@ pub mod meta_client {
                 .insert(GrpcMethod::new("bramble.v1.Meta", "UnfinishedFiles"));
             self.inner.unary(req, path, codec).await
         }
+        /// Before a snapshot: the callee commits all changes that its programs have made so far.
+        pub async fn commit_changes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CommitChangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CommitChangesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::ReservingCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/bramble.v1.Meta/CommitChanges",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("bramble.v1.Meta", "CommitChanges"));
+            self.inner.unary(req, path, codec).await
+        }
         /// The leader asks the node of a suspended session which files its programs have open for writing.
         pub async fn written_files(
             &mut self,
@@ -2439,6 +2470,14 @@ pub mod meta_server {
             request: tonic::Request<super::UnfinishedFilesRequest>,
         ) -> std::result::Result<
             tonic::Response<super::UnfinishedFilesResponse>,
+            tonic::Status,
+        >;
+        /// Before a snapshot: the callee commits all changes that its programs have made so far.
+        async fn commit_changes(
+            &self,
+            request: tonic::Request<super::CommitChangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CommitChangesResponse>,
             tonic::Status,
         >;
         /// The leader asks the node of a suspended session which files its programs have open for writing.
@@ -2807,6 +2846,49 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UnfinishedFilesSvc(inner);
+                        let codec = crate::codec::ReservingCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Meta/CommitChanges" => {
+                    #[allow(non_camel_case_types)]
+                    struct CommitChangesSvc<T: Meta>(pub Arc<T>);
+                    impl<T: Meta> tonic::server::UnaryService<super::CommitChangesRequest>
+                    for CommitChangesSvc<T> {
+                        type Response = super::CommitChangesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CommitChangesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Meta>::commit_changes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CommitChangesSvc(inner);
                         let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

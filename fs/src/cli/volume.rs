@@ -16,7 +16,7 @@ use bramble_proto::volume_request::Action;
 use bramble_proto::{
     QuotaSet, VolumeCreate, VolumeList as ListRequest, VolumeRemove, VolumeRestore, VolumeSet, VolumeSnapshot,
 };
-use bramble_volumes::{ALL_VOLUMES_OPTION, SnapshotStatus, VolumeList, VolumeStatus};
+use bramble_volumes::{ALL_VOLUMES_OPTION, MissedNode, SnapshotStatus, VolumeList, VolumeStatus};
 use raftstore::clock::SystemClock;
 use raftstore::meta::Project;
 use tonic::transport::Channel;
@@ -70,6 +70,7 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             let action = Action::Snapshot(VolumeSnapshot { volume, name });
             let taken: SnapshotStatus = parse_answer(&run(&store, action)?)?;
             println!("{}@{}: {}", taken.volume, taken.name, taken.path);
+            warn_of_missed_nodes("snapshot", &taken.missed_nodes);
             if taken.name == BACKUP_SNAPSHOT {
                 eprintln!(
                     "WARNING: each backup run removes the snapshots with this name. Take another snapshot."
@@ -320,11 +321,19 @@ fn show(store: &Path, action: Action) -> CommandResult {
     if shows_schedule {
         println!("snapshots: {}", volume.schedule_text());
     }
+    warn_of_missed_nodes("clone", &volume.missed_nodes);
     warn_of_excess([
         (volume.used_bytes, volume.size_bytes.unwrap_or(0)),
         (volume.inodes, volume.inodes_max.unwrap_or(0)),
     ]);
     Ok(())
+}
+
+/// `copy` is the word for what the command has made.
+pub(super) fn warn_of_missed_nodes(copy: &str, nodes: &[MissedNode]) {
+    for node in nodes {
+        eprintln!("WARNING: {node}. The {copy} can lack what its programs have written without a sync.");
+    }
 }
 
 /// Takes the use and the limit of bytes, then of inodes. 0 means no limit.

@@ -74,6 +74,8 @@ pub(super) enum VolumeCommand {
         options: VolumeOptionArgs,
     },
     /// Take a snapshot of a volume. Its files appear in .snapshots/VOLUME/NAME, and cannot be changed.
+    ///
+    /// It has all files that programs on any node have closed. A warning names each node that did not answer.
     Snapshot {
         #[command(flatten)]
         store: StoreArg,

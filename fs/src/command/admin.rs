@@ -60,6 +60,8 @@ pub(crate) fn volume_timeout(action: &Action) -> Duration {
         | Action::Set(_)
         | Action::HideSnapshots(_)
         | Action::Snapshot(_)
+        | Action::SnapshotCommitted(_)
+        | Action::CommitNodes(_)
         | Action::CheckUnused(_) => TIMEOUT,
     }
 }

@@ -63,7 +63,7 @@ fn an_upload_is_whole_if_a_later_row_was_synced() {
 }
 
 /// Cuts the link of `victim`, and returns once the other nodes have suspended or ended its session.
-fn cut_until_suspended(cluster: &Cluster, victim: usize) {
+pub(crate) fn cut_until_suspended(cluster: &Cluster, victim: usize) {
     let suspensions = || -> usize {
         let logs = cluster.nodes().iter().map(|node| read_or_empty(&node.log));
         logs.map(|log| log.matches("the session of a silent node").count())

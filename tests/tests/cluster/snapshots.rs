@@ -3,6 +3,7 @@
 //! The tests print their figures with `--nocapture`. `BRAMBLE_TEST_FILES` sets the number of files.
 
 mod faults;
+mod other_nodes;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

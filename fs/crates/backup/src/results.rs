@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bramble_base::human::DAY_S;
+use bramble_volumes::MissedNode;
 use serde::{Deserialize, Serialize};
 
 use super::outside::OUTSIDE_NAME;
@@ -116,6 +117,8 @@ pub enum RunEvent {
         /// The snapshot of restic that a failed save has left.
         failed_snapshot: Option<String>,
     },
+    /// These nodes have not committed their changes for this run.
+    Missed(Vec<MissedNode>),
     /// The warnings about the list of backups.
     Listed(Vec<String>),
     /// The result of `restic check`.
@@ -142,6 +145,8 @@ pub struct BackupResults {
     pub error: Option<String>,
     pub check_error: Option<String>,
     pub warnings: Vec<String>,
+    /// The nodes whose unsynced changes the newest run can lack.
+    pub missed_nodes: Vec<MissedNode>,
     pub lock: Option<ForeignLock>,
     /// The ids of the last snapshots that failed saves have left. An older node drops this list, and the snapshots stay.
     pub failed_snapshots: Vec<String>,
@@ -177,6 +182,7 @@ impl BackupResults {
         }
         let is_weekly = task == BackupTask::Nightly && now_s.abs_diff(self.weekly_at_s) >= WEEK_S;
         self.runs += 1;
+        self.missed_nodes.clear();
         self.run = Some(BackupRun {
             claim: RunClaim {
                 run: self.runs,
@@ -297,6 +303,7 @@ impl BackupResults {
                     runs,
                 });
             }
+            RunEvent::Missed(nodes) => self.missed_nodes = nodes,
             RunEvent::Listed(warnings) => self.warnings = warnings,
             RunEvent::Volume {
                 name,

@@ -156,9 +156,13 @@ impl SessionKeeper {
         self.continued.get()
     }
 
+    pub(super) fn is_starting(&self) -> bool {
+        self.is_starting.load(Ordering::Acquire)
+    }
+
     /// Called when this node can use and return its leases.
     pub(super) fn end_start(&self) {
-        if self.is_starting.swap(false, Ordering::Relaxed) {
+        if self.is_starting.swap(false, Ordering::Release) {
             self.wake.notify_one();
         }
     }

@@ -7,6 +7,7 @@ mod adoption;
 mod copies;
 mod dissolution;
 mod docker_access;
+mod node_commits;
 mod options;
 mod ownership;
 mod path_claims;
@@ -20,6 +21,7 @@ mod tests;
 mod users;
 
 pub use docker_access::{ADOPTED_LABEL, DockerAccess};
+pub use node_commits::{COMMIT_WAIT_MAX, CommitAnswer, MissCause, MissedNode};
 pub use options::{ALL_VOLUMES_OPTION, OPTIONS, parse_change, parse_options, take_exclusive, take_schedule};
 pub use path_claims::PathClaims;
 pub use request::NewVolume;

@@ -21,6 +21,7 @@ use raftstore::meta::{
 };
 
 use super::copies::RunningCopies;
+use super::node_commits::CommitAnswer;
 use super::ownership::{EXCLUSIVE_LABEL, OwnerTurns, check_level, is_exclusive};
 use super::request::{NewVolume, below_mount};
 use super::schedule::ScheduleTable;
@@ -83,7 +84,7 @@ impl From<KvError> for VolumesError {
     }
 }
 
-/// Reports on the nodes of the cluster.
+/// Reaches the nodes of the cluster.
 #[async_trait]
 pub trait Nodes: Send + Sync + 'static {
     /// Problems with copies, in a few words each. Empty if all copies exist.
@@ -100,6 +101,9 @@ pub trait Nodes: Send + Sync + 'static {
         volume: &str,
         directory: Option<&str>,
     ) -> Option<VolumeContainers>;
+
+    /// Asks another node once to commit all changes that its programs have made.
+    async fn commit(&self, node: NodeId) -> CommitAnswer;
 }
 
 /// Finds out which files are open on any node.
@@ -178,7 +182,7 @@ impl Volumes {
     }
 
     /// Creates a volume with the files of another volume or of a snapshot. Shares the data, and copies only
-    /// metadata.
+    /// metadata. The clone of a volume has the same changes as [`Volumes::snapshot`].
     pub async fn clone_of(
         &self,
         source: TreeSource,
@@ -231,6 +235,10 @@ impl Volumes {
         };
         // Docker repeats the request for each container.
         let is_new = reader.volume(name)?.is_none();
+        let missed_nodes = match source {
+            Some(TreeSource::Volume(_)) if is_free => self.commit_before_copy().await?,
+            _ => Vec::new(),
+        };
         let copy = match source.clone().filter(|_| is_free) {
             Some(source) => Some(self.prepare_copy(&reader, source, None).await?),
             None => None,
@@ -263,9 +271,9 @@ impl Volumes {
                 keep: Some(false),
                 ..VolumeChange::default()
             };
-            return self.set(name, change).await;
+            made = self.set(name, change).await?;
         }
-        Ok(made)
+        Ok(VolumeStatus { missed_nodes, ..made })
     }
 
     /// Refuses a size that is larger than the cluster.
@@ -388,9 +396,19 @@ impl Volumes {
         Ok(())
     }
 
-    /// Takes a snapshot of a volume. It contains all changes of this node, and those that other nodes have
-    /// committed.
+    /// Takes a snapshot of a volume. It contains the earlier changes of all nodes, except those that the result names.
     pub async fn snapshot(&self, volume: &str, name: &str) -> Result<SnapshotStatus, VolumesError> {
+        let missed_nodes = self.commit_before_copy().await?;
+        let taken = self.snapshot_committed(volume, name).await?;
+        Ok(SnapshotStatus {
+            missed_nodes,
+            ..taken
+        })
+    }
+
+    /// Takes a snapshot with all changes of this node, and those that other nodes have committed. So several snapshots
+    /// can share one [`Volumes::commit_before_copy`].
+    pub async fn snapshot_committed(&self, volume: &str, name: &str) -> Result<SnapshotStatus, VolumesError> {
         // Without schedules, scripts that use such names keep working.
         if is_scheduled_name(name)
             && ScheduleTable::read_or_empty(&self.reader().await?) != ScheduleTable::default()
@@ -401,7 +419,7 @@ impl Volumes {
         self.take_snapshot(volume, name).await
     }
 
-    /// As [`Volumes::snapshot`], but accepts the names of the schedules.
+    /// As [`Volumes::snapshot_committed`], but accepts the names of the schedules.
     pub(super) async fn take_snapshot(
         &self,
         volume: &str,
@@ -646,6 +664,7 @@ impl Volumes {
             snapshots,
             snapshot_schedule: schedules.of(&volume.name).filter(|text| *text != "none").cloned(),
             has_own_schedule: schedules.volumes.contains_key(&volume.name),
+            missed_nodes: Vec::new(),
         })
     }
 }
@@ -680,5 +699,6 @@ fn snapshot_status(reader: &Reader, snapshot: Snapshot) -> Result<SnapshotStatus
         created: rfc3339(snapshot.created),
         bytes: usage.allocated_bytes,
         inodes: usage.inodes,
+        missed_nodes: Vec::new(),
     })
 }

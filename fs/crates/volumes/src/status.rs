@@ -6,6 +6,8 @@ use bramble_base::human::{human_bytes, human_table};
 use raftstore::meta::{Ino, ProjectId};
 use serde::{Deserialize, Serialize};
 
+use super::node_commits::MissedNode;
+
 /// The label with the namespace and the name of a volume's last claim in Kubernetes.
 pub const CLAIM_LABEL: &str = "bramble.claim";
 
@@ -53,6 +55,9 @@ pub struct VolumeStatus {
     /// False if it follows the default schedule.
     #[serde(default)]
     pub has_own_schedule: bool,
+    /// Only in the answer to the command that has cloned it: the nodes whose unsynced changes it can lack.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missed_nodes: Vec<MissedNode>,
 }
 
 impl VolumeStatus {
@@ -94,6 +99,9 @@ pub struct SnapshotStatus {
     /// frees at most this. `None` for a snapshot that is a copy.
     #[serde(default)]
     pub saved_bytes: Option<u64>,
+    /// Only in the answer to the command that has taken it: the nodes whose unsynced changes it can lack.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missed_nodes: Vec<MissedNode>,
 }
 
 /// A clone or a restore that is under way.

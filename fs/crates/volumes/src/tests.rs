@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use raftstore::clock::SystemClock;
 use raftstore::meta::{Ino, NewInode, NodeId, Op, ROOT_INO, TreeSource, VolumeChange, VolumeOp};
 
+mod node_commits;
 mod schedules;
 
 use super::*;
@@ -23,6 +24,10 @@ struct FakeNodes {
     problems: Mutex<Vec<String>>,
     open: Mutex<Vec<Ino>>,
     containers: Mutex<BTreeMap<NodeId, VolumeContainers>>,
+    /// The nodes that were asked to commit, once for each request.
+    asked: Mutex<Vec<NodeId>>,
+    /// `None` never answers. A node without an entry commits.
+    commit_answers: Mutex<BTreeMap<NodeId, Option<CommitAnswer>>>,
 }
 
 #[async_trait]
@@ -34,6 +39,15 @@ impl Nodes for FakeNodes {
         _directory: Option<&str>,
     ) -> Option<VolumeContainers> {
         self.containers.lock().get(&node).cloned()
+    }
+
+    async fn commit(&self, node: NodeId) -> CommitAnswer {
+        self.asked.lock().push(node);
+        let answer = self.commit_answers.lock().get(&node).copied();
+        match answer.unwrap_or(Some(CommitAnswer::Done)) {
+            Some(answer) => answer,
+            None => std::future::pending().await,
+        }
     }
 
     fn without_data(&self) -> Vec<NodeId> {

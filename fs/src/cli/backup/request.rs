@@ -12,6 +12,7 @@ use raftstore::meta::WHOLE_TREE_LEVEL;
 
 use super::LocalDaemon;
 use super::target::explain_outside;
+use crate::cli::volume::warn_of_missed_nodes;
 use crate::command::CommandResult;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -56,6 +57,7 @@ pub(super) fn request(daemon: &LocalDaemon<'_>, task: BackupTask) -> CommandResu
             .iter()
             .map(|error| format!("the check of the repository has failed: {error}")),
     );
+    warn_of_missed_nodes("backup", &results.missed_nodes);
     for warning in &results.warnings {
         eprintln!("WARNING: {warning}");
     }

@@ -7,6 +7,7 @@ use bramble_tests::run::bramble;
 use bramble_tests::{Cluster, Options, sh, wait_for};
 
 use super::{Installation, PATIENCE, old_stores, previous_program};
+use crate::backups::admin;
 use crate::membership::short_log;
 
 #[test]
@@ -44,6 +45,13 @@ fn update_node_by_node(name: &str, old: &Path) {
         if updated == 2 {
             break;
         }
+        let said = admin(
+            cluster.node(0),
+            &format!("volume snapshot old mixed{updated}"),
+            true,
+        );
+        assert_eq!(said.matches("runs an older version").count(), 2 - updated);
+        admin(cluster.node(0), &format!("volume rm old@mixed{updated}"), true);
         // The only node of its release gets its snapshot, and each vote, from the other release.
         let single = 2 * updated;
         return_by_snapshot(&cluster, single, start);

@@ -17,7 +17,7 @@ use raftstore::clock::{Clock as _, Moment, SystemClock};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group};
 
 use super::catalog::BackupCatalog;
-use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshot};
+use super::daemon::{BackupDaemon, commit_nodes, list_volumes, remove_snapshot, snapshot_committed};
 use super::description::BackupDescription;
 use super::error::BackupError;
 use super::repository::{ResticRepository, SNAPSHOT_NAME};
@@ -62,10 +62,16 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
     let catalog = worker.repository.catalog()?;
     // This removes only locks whose owner has died. If one stays, the command that it hinders says so.
     let _ = worker.repository.run(&["unlock"]);
+    // Once for all volumes, so that each does not wait for the same silent node. The daemon also looks for files outside
+    // of volumes in the committed state.
+    let missed = commit_nodes(daemon)?;
+    if !missed.is_empty() {
+        worker.report(RunEvent::Missed(missed))?;
+    }
     // The snapshots may belong to another node by now, so the report checks the claim first.
-    worker.step("preparing")?;
+    let prepared = worker.step("preparing")?;
     remove_snapshots(daemon)?;
-    let outside = (!overview.outside.is_empty()).then_some(OUTSIDE_NAME);
+    let outside = (!prepared.outside.is_empty()).then_some(OUTSIDE_NAME);
     for name in overview
         .volumes
         .iter()
@@ -176,7 +182,7 @@ impl BackupWorker<'_> {
             .canonicalize()
             .map_err(BackupError::at(&overview.mount))?;
         let (top, skipped) = if let Some(directory) = directory {
-            take_snapshot(self.daemon, name, SNAPSHOT_NAME)?;
+            snapshot_committed(self.daemon, name, SNAPSHOT_NAME)?;
             (directory.join(SNAPSHOT_NAME), BTreeSet::new())
         } else {
             let mut volumes = list_volumes(self.daemon)?.volumes;

@@ -72,6 +72,7 @@ peer_requests! {
     ClusterClient.virtual_address(VirtualAddressRequest) -> VirtualAddressResponse;
     ClusterClient.vitals(VitalsRequest) -> VitalsResponse;
     ClusterClient.volume_containers(VolumeContainersRequest) -> VolumeContainersResponse;
+    MetaClient.commit_changes(CommitChangesRequest) -> CommitChangesResponse;
     MetaClient.guard_files(GuardFilesRequest) -> GuardFilesResponse;
     MetaClient.keep_alive(KeepAliveRequest) -> KeepAliveResponse;
     MetaClient.open_inodes(OpenInodesRequest) -> OpenInodesResponse;

@@ -7,11 +7,11 @@ use bramble_backend::lease::LeaseKey;
 use bramble_base::task;
 use bramble_proto::meta_server::Meta;
 use bramble_proto::{
-    GuardFilesRequest, GuardFilesResponse, KeepAliveRequest, KeepAliveResponse, LeaseRequest, LeaseResponse,
-    LinkProbe, OpenInodesRequest, OpenInodesResponse, ProposeRequest, ProposeResponse, ReadIndexRequest,
-    ReadIndexResponse, TakenLeasesRequest, TakenLeasesResponse, UncommittedInodesRequest,
-    UncommittedInodesResponse, UnfinishedFilesRequest, UnfinishedFilesResponse, WrittenFilesRequest,
-    WrittenFilesResponse,
+    CommitChangesRequest, CommitChangesResponse, GuardFilesRequest, GuardFilesResponse, KeepAliveRequest,
+    KeepAliveResponse, LeaseRequest, LeaseResponse, LinkProbe, OpenInodesRequest, OpenInodesResponse,
+    ProposeRequest, ProposeResponse, ReadIndexRequest, ReadIndexResponse, TakenLeasesRequest,
+    TakenLeasesResponse, UncommittedInodesRequest, UncommittedInodesResponse, UnfinishedFilesRequest,
+    UnfinishedFilesResponse, WrittenFilesRequest, WrittenFilesResponse,
 };
 use bytes::Bytes;
 use futures::StreamExt;
@@ -57,10 +57,18 @@ pub trait OpenFiles: Send + Sync + 'static {
     fn uncommitted(&self) -> Vec<(Ino, bool)>;
 }
 
+/// The changes that programs have made through this node's mount.
+#[tonic::async_trait]
+pub trait MountChanges: Send + Sync + 'static {
+    /// Commits all that were made before this call.
+    async fn commit(&self) -> Result<(), WireError>;
+}
+
 pub struct MetaService {
     pub leadership: Arc<Leadership>,
     pub meta: Arc<MetaStore>,
     pub open_files: Arc<dyn OpenFiles>,
+    pub changes: Arc<dyn MountChanges>,
     pub waiters: Arc<CommitWaiters>,
     pub session: Arc<SessionKeeper>,
     pub opens: Arc<OpenRecord>,
@@ -215,6 +223,18 @@ impl Meta for MetaService {
         let inodes = self.open_files.unfinished_of(&request.get_ref().inodes);
         let log_index = self.meta.applied_state().index();
         Ok(Response::new(UnfinishedFilesResponse { inodes, log_index }))
+    }
+
+    async fn commit_changes(
+        &self,
+        _request: Request<CommitChangesRequest>,
+    ) -> Result<Response<CommitChangesResponse>, Status> {
+        if self.session.is_starting() {
+            let why = "this daemon has not taken over the changes of the last one yet";
+            return Err(WireError::NotNow(why.into()).into());
+        }
+        self.changes.commit().await?;
+        Ok(Response::new(CommitChangesResponse {}))
     }
 
     async fn written_files(

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bramble_backup::BackupService;
 use bramble_cluster::client::wire::WireError;
+use bramble_cluster::server::meta::MountChanges as _;
 use bramble_data_dir::token::{CARD_VALID_S, token_id};
 use bramble_proto::admin_server::Admin;
 use bramble_proto::{
@@ -210,7 +211,7 @@ impl Admin for AdminService {
         &self,
         _request: Request<CommitChangesRequest>,
     ) -> Result<Response<CommitChangesResponse>, Status> {
-        self.volumes.flush().await?;
+        self.volumes.commit().await?;
         Ok(Response::new(CommitChangesResponse {}))
     }
 }

@@ -21,7 +21,9 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
         })
     };
     let text = match action {
-        Action::Snapshot(request) => return snapshot("took", &request.volume, &request.name),
+        Action::Snapshot(request) | Action::SnapshotCommitted(request) => {
+            return snapshot("took", &request.volume, &request.name);
+        }
         Action::Remove(request) if !request.snapshot.is_empty() => {
             return snapshot("removed", &request.name, &request.snapshot);
         }
@@ -47,6 +49,7 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
         | Action::Hold(_)
         | Action::Release(_)
         | Action::CheckUnused(_)
+        | Action::CommitNodes(_)
         | Action::Survey(_)
         | Action::TopDirectories(_)
         | Action::PathClaims(_) => return None,

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bramble_cluster::client::wire::WireError;
+use bramble_cluster::server::meta::MountChanges;
 use bramble_posix::FsError;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{QuotaSet, VolumeCreate, VolumeRemove, VolumeSet};
@@ -27,16 +29,6 @@ impl VolumesSlot {
         let _ = self.0.set(volumes);
     }
 
-    /// Commits all changes that programs on this node have made.
-    pub(crate) async fn flush(&self) -> Result<(), WireError> {
-        // Without a mount, no program can have changed anything.
-        let Some(volumes) = self.0.get() else {
-            return Ok(());
-        };
-        let flushed = volumes.flush().await;
-        flushed.map_err(refused)
-    }
-
     /// Runs a request. Returns the answer as JSON.
     pub(crate) async fn run(&self, action: Action) -> Result<String, WireError> {
         let volumes = self
@@ -44,7 +36,7 @@ impl VolumesSlot {
             .get()
             .ok_or_else(|| WireError::NotNow("the filesystem is not mounted yet: try again".into()))?;
         let late = match action {
-            Action::List(_) | Action::Get(_) | Action::CheckUnused(_) | Action::Survey(_) | Action::TopDirectories(_) | Action::PathClaims(_) => {
+            Action::List(_) | Action::Get(_) | Action::CheckUnused(_) | Action::Survey(_) | Action::TopDirectories(_) | Action::PathClaims(_) | Action::CommitNodes(_) => {
                 WireError::NotNow("no answer within 20 s: see `bramble status`".into())
             }
             _ => WireError::Unknown(
@@ -61,6 +53,18 @@ impl VolumesSlot {
                 Err(_) => return Err(late),
             }
         }
+    }
+}
+
+#[async_trait]
+impl MountChanges for VolumesSlot {
+    async fn commit(&self) -> Result<(), WireError> {
+        // Without a mount, no program can have changed anything.
+        let Some(volumes) = self.0.get() else {
+            return Ok(());
+        };
+        let flushed = volumes.flush().await;
+        flushed.map_err(refused)
     }
 }
 
@@ -95,6 +99,14 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
         Action::Set(request) => set(volumes, request).await,
         Action::Snapshot(request) => {
             let taken = volumes.snapshot(&request.volume, &request.name).await;
+            json(&taken.map_err(refused)?)
+        }
+        Action::CommitNodes(_) => {
+            volumes.flush().await.map_err(refused)?;
+            json(&volumes.commit_before_copy().await.map_err(refused)?)
+        }
+        Action::SnapshotCommitted(request) => {
+            let taken = volumes.snapshot_committed(&request.volume, &request.name).await;
             json(&taken.map_err(refused)?)
         }
         Action::Restore(request) => {

@@ -44,9 +44,10 @@ impl MountSlots {
         open_files: Arc<dyn OpenFiles>,
         volumes: Arc<Volumes>,
     ) {
+        // First, because the holder ends the start. Other nodes can then ask for a commit, which needs the volumes.
+        self.volumes.set(volumes);
         self.lease_holder.set(holder);
         self.open_files.set(open_files);
-        self.volumes.set(volumes);
     }
 
     pub(crate) fn set_mounted(&self, mounted: bool) {

@@ -11,7 +11,7 @@ use bramble_cluster::server::auth::MemberAuth;
 use bramble_cluster::server::chunk::ChunkService;
 use bramble_cluster::server::cluster::ClusterService;
 use bramble_cluster::server::listen::{self, Services};
-use bramble_cluster::server::meta::{MetaService, OpenFiles};
+use bramble_cluster::server::meta::{MetaService, MountChanges, OpenFiles};
 use bramble_cluster::server::program::RunningProgram;
 use bramble_cluster::server::raft::RaftService;
 use bramble_data_dir::layout::Store;
@@ -66,6 +66,7 @@ pub(crate) fn serve(
             leadership: Arc::clone(&shared.leadership),
             meta: Arc::clone(&shared.meta),
             open_files: files,
+            changes: Arc::clone(&parts.volumes) as Arc<dyn MountChanges>,
             waiters: parts.waiters,
             session: Arc::clone(&shared.session),
             opens: Arc::clone(&shared.opens),

@@ -1,4 +1,4 @@
-//! Tells the volumes which nodes have problems, containers, or open files.
+//! Tells the volumes which nodes have problems, containers, or open files, and asks nodes to commit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,10 +6,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bramble_chunk::roles;
 use bramble_cluster::ClusterParts;
+use bramble_cluster::client::calls::CallError;
 use bramble_cluster::server::meta::OpenFiles;
 use bramble_cluster::session::SessionKeeper;
-use bramble_proto::{OpenInodesRequest, VolumeContainersRequest, VolumeContainersResponse};
-use bramble_volumes::{Nodes, OpenFileSearch, VolumeContainers};
+use bramble_proto::{
+    CommitChangesRequest, OpenInodesRequest, VolumeContainersRequest, VolumeContainersResponse,
+};
+use bramble_volumes::{COMMIT_WAIT_MAX, CommitAnswer, Nodes, OpenFileSearch, VolumeContainers};
 use raftstore::meta::{Ino, NodeId};
 
 /// A node that does not answer within this time counts as down, with no open files.
@@ -53,6 +56,21 @@ impl Nodes for VolumeHost {
         let answer = self.cluster.call(node, CONTAINERS_TIMEOUT, request).await;
         let VolumeContainersResponse { active, stopped } = answer.ok()?;
         Some(VolumeContainers { active, stopped })
+    }
+
+    async fn commit(&self, node: NodeId) -> CommitAnswer {
+        match self
+            .cluster
+            .call(node, COMMIT_WAIT_MAX, CommitChangesRequest {})
+            .await
+        {
+            Ok(_) => CommitAnswer::Done,
+            Err(CallError::Unsupported) => CommitAnswer::Unsupported,
+            Err(error) => {
+                tracing::debug!(node, %error, "another node has not committed its changes yet");
+                CommitAnswer::Failed
+            }
+        }
     }
 
     fn without_data(&self) -> Vec<NodeId> {

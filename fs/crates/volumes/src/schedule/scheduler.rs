@@ -9,12 +9,12 @@ use bramble_base::backoff::next_backoff;
 use bramble_base::human::HOUR_S;
 use bramble_base::task;
 use raftstore::clock::Clock;
-use raftstore::meta::{Reader, RecordCopy, VolumeError, record_names};
+use raftstore::meta::{ROOT_INO, Reader, RecordCopy, SNAPSHOTS_DIRECTORY, VolumeError, record_names};
 
 use super::ledger::{RunningClock, SnapshotLedger};
 use super::plan::{PlanInput, ScheduledVolume, SnapshotAction, SnapshotPlan, SnapshotStep, plan};
 use super::records::ScheduleTable;
-use crate::{Volumes, VolumesError};
+use crate::{MissedNode, Volumes, VolumesError};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The space of a removed snapshot is free after about 40 seconds.
@@ -130,7 +130,16 @@ impl SnapshotScheduler {
         // A new leader may not have applied the last snapshots of its predecessor yet.
         let reader = self.volumes.reader().await?;
         let (plan, mut ledger) = self.plan(&reader, pressure)?;
+        let is_first = reader.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)?.is_none();
         drop(reader);
+        // One request serves the snapshots of all volumes.
+        if plan.steps.iter().any(|step| step.action == SnapshotAction::Take) {
+            let missed = self.volumes.commit_before_copy().await?;
+            // The cluster's first snapshot changes the root directory, in which a silent node may have changes.
+            if is_first && missed.iter().any(MissedNode::may_be_silent) {
+                return Ok(());
+            }
+        }
         if let Some(planned) = plan.ledger {
             ledger.value = planned;
             if !self.volumes.commit_record(&mut ledger).await? {

@@ -1,0 +1,117 @@
+//! Asks the other nodes to commit their changes, without a lease. A lease could end the session of a silent node.
+
+use std::fmt;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use raftstore::kv::KvError;
+use raftstore::meta::{NodeId, Session, SessionId};
+use serde::{Deserialize, Serialize};
+
+use super::service::{Volumes, VolumesError, node_name};
+
+/// Longer than the cluster needs to suspend a silent node, and half of the time that a command has.
+pub const COMMIT_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Time between two requests to a node, and between two looks at its session.
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The outcome of one request to commit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CommitAnswer {
+    Done,
+    /// The node's version does not know the request.
+    Unsupported,
+    /// A later request may succeed.
+    Failed,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MissCause {
+    /// Its session is suspended, or has ended during the request.
+    Silent,
+    /// Its session goes on, but it has not answered within [`COMMIT_WAIT_MAX`].
+    Late,
+    OlderVersion,
+}
+
+/// A node that may still have uncommitted changes from before a request to commit.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissedNode {
+    pub name: String,
+    pub cause: MissCause,
+}
+
+impl MissedNode {
+    /// Whether a lease that the node must return could end its session.
+    pub(super) fn may_be_silent(&self) -> bool {
+        self.cause != MissCause::OlderVersion
+    }
+}
+
+impl fmt::Display for MissedNode {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "node {} ", self.name)?;
+        match self.cause {
+            MissCause::Silent => write!(out, "was silent"),
+            MissCause::Late => write!(
+                out,
+                "did not confirm a commit within {} s",
+                COMMIT_WAIT_MAX.as_secs()
+            ),
+            MissCause::OlderVersion => write!(out, "runs an older version, and could not be asked to commit"),
+        }
+    }
+}
+
+impl Volumes {
+    /// Makes the other nodes commit their changes, before a snapshot or a clone. Returns those that have not.
+    pub async fn commit_before_copy(&self) -> Result<Vec<MissedNode>, VolumesError> {
+        let missed = self.commit_other_nodes().await?;
+        for node in &missed {
+            tracing::warn!("{node}: a snapshot, a clone or a backup can lack its unsynced changes");
+        }
+        Ok(missed)
+    }
+
+    async fn commit_other_nodes(&self) -> Result<Vec<MissedNode>, VolumesError> {
+        // A node without a session has no change that can still commit.
+        let mut sessions = self.reader().await?.sessions()?;
+        sessions.retain(|session| session.node != self.parts.node);
+        let missed = try_join_all(sessions.iter().map(|session| self.commit_session(session))).await?;
+        Ok(missed.into_iter().flatten().collect())
+    }
+
+    async fn commit_session(&self, session: &Session) -> Result<Option<MissedNode>, KvError> {
+        let name = node_name(&self.parts.cluster.reader(), session.node)?;
+        let cause = tokio::select! {
+            biased;
+            silent = self.until_silent(session.id) => Some(silent.map(|()| MissCause::Silent)?),
+            cause = self.ask_until_answered(session.node) => cause,
+            () = tokio::time::sleep(COMMIT_WAIT_MAX) => Some(MissCause::Late),
+        };
+        Ok(cause.map(|cause| MissedNode { name, cause }))
+    }
+
+    /// Returns once `apply` refuses the changes of the session.
+    async fn until_silent(&self, session: SessionId) -> Result<(), KvError> {
+        loop {
+            let reader = self.parts.cluster.reader();
+            if reader.session(session)?.is_none() || reader.suspension(session)?.is_some() {
+                return Ok(());
+            }
+            tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Repeats the request, because the next daemon of a node continues the changes of one that has ended.
+    async fn ask_until_answered(&self, node: NodeId) -> Option<MissCause> {
+        loop {
+            match self.parts.nodes.commit(node).await {
+                CommitAnswer::Done => return None,
+                CommitAnswer::Unsupported => return Some(MissCause::OlderVersion),
+                CommitAnswer::Failed => tokio::time::sleep(COMMIT_POLL_INTERVAL).await,
+            }
+        }
+    }
+}

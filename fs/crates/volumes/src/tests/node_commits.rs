@@ -1,0 +1,137 @@
+//! Tests which nodes a snapshot asks to commit, and how long it waits for them.
+
+use std::time::Duration;
+
+use raftstore::meta::{FEATURE_LEVEL, Suspension};
+use raftstore::testing::ManualClock;
+use tokio::time::Instant;
+
+use super::*;
+
+/// Another node.
+struct Peer {
+    id: NodeId,
+    name: String,
+    backend: Arc<dyn Backend>,
+}
+
+impl Bench {
+    /// With the volume `web`.
+    async fn with_peers<const COUNT: usize>() -> (Self, [Peer; COUNT]) {
+        let mut bench = Self::new();
+        let level = Op::SetFeatureLevel { level: FEATURE_LEVEL };
+        bench.cluster.system(level).unwrap();
+        let peer = |backend: Arc<dyn Backend>| {
+            let reader = backend.reader();
+            let id = reader.session(backend.session()).unwrap().unwrap().node;
+            let name = crate::service::node_name(&reader, id).unwrap();
+            Peer { id, name, backend }
+        };
+        bench.volumes.parts.node = peer(bench.volumes.parts.cluster.clone()).id;
+        let peers = std::array::from_fn(|_| peer(bench.cluster.node().unwrap()));
+        bench.create("web", &[]).await.unwrap();
+        (bench, peers)
+    }
+
+    fn set_answer(&self, peer: &Peer, answer: Option<CommitAnswer>) {
+        self.nodes.commit_answers.lock().insert(peer.id, answer);
+    }
+}
+
+impl Peer {
+    fn set_suspended(&self, cluster: &LocalCluster, is_suspended: bool) {
+        let op = Op::SetSuspension {
+            session: self.backend.session(),
+            suspension: is_suspended.then_some(Suspension::LeasesKept),
+        };
+        cluster.system(op).unwrap();
+    }
+
+    fn missed(&self, cause: MissCause) -> MissedNode {
+        let name = self.name.clone();
+        MissedNode { name, cause }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn five_nodes_cost_one_wait_and_the_result_names_those_that_have_not_committed() {
+    let (bench, [_healthy, hanging, failing, older]) = Bench::with_peers().await;
+    bench.set_answer(&hanging, None);
+    bench.set_answer(&failing, Some(CommitAnswer::Failed));
+    bench.set_answer(&older, Some(CommitAnswer::Unsupported));
+    let expected = [
+        hanging.missed(MissCause::Late),
+        failing.missed(MissCause::Late),
+        older.missed(MissCause::OlderVersion),
+    ];
+    let begun = Instant::now();
+    let taken = bench.volumes.snapshot("web", "s").await.unwrap();
+    assert_eq!(taken.missed_nodes, expected);
+    assert_eq!(begun.elapsed().as_secs(), COMMIT_WAIT_MAX.as_secs());
+
+    let clone = async |source, name| {
+        let made = bench
+            .volumes
+            .clone_of(source, name, NewVolume::default(), BTreeMap::new());
+        made.await.unwrap().missed_nodes
+    };
+    assert_eq!(clone(TreeSource::Volume("web".into()), "one").await, expected);
+    let (volume, name) = ("web".into(), "s".into());
+    assert_eq!(clone(TreeSource::Snapshot { volume, name }, "two").await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_a_node_ends_with_its_suspension_or_with_its_late_answer() {
+    let (bench, [silent, restarting]) = Bench::with_peers().await;
+    bench.set_answer(&silent, None);
+    bench.set_answer(&restarting, Some(CommitAnswer::Failed));
+    let begun = Instant::now();
+    let (taken, ()) = tokio::join!(bench.volumes.snapshot("web", "first"), async {
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        silent.set_suspended(&bench.cluster, true);
+        bench.set_answer(&restarting, Some(CommitAnswer::Done));
+    });
+    assert_eq!(taken.unwrap().missed_nodes, [silent.missed(MissCause::Silent)]);
+    let taken = bench.volumes.snapshot("web", "second").await.unwrap();
+    assert_eq!(taken.missed_nodes, [silent.missed(MissCause::Silent)]);
+
+    let session = silent.backend.session();
+    bench.cluster.system(Op::ExpireSession { session }).unwrap();
+    let taken = bench.volumes.snapshot("web", "third").await.unwrap();
+    assert_eq!(taken.missed_nodes, [], "a node without a session has no changes");
+    assert_eq!(begun.elapsed().as_secs(), 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_schedule_asks_once_for_all_volumes_and_only_the_first_snapshot_awaits_a_silent_node() {
+    const VOLUMES: usize = 300;
+    let (bench, [peer]) = Bench::with_peers().await;
+    for number in 0..VOLUMES {
+        let name = format!("v{number}");
+        bench.create(&name, &[("snapshots", "hourly:2")]).await.unwrap();
+    }
+    let clock = ManualClock::at_wall(1_797_948_000);
+    let mut scheduler = SnapshotScheduler::new(Arc::new(bench.volumes), clock.clone(), || true);
+    let counts = || {
+        let snapshots = bench.cluster.reader().snapshots(None).unwrap();
+        let asked = bench.nodes.asked.lock();
+        (
+            snapshots.len(),
+            asked.iter().filter(|node| **node == peer.id).count(),
+        )
+    };
+    peer.set_suspended(&bench.cluster, true);
+    scheduler.check().await;
+    assert_eq!(counts(), (0, 0));
+
+    peer.set_suspended(&bench.cluster, false);
+    for _ in 0..2 {
+        scheduler.check().await;
+        assert_eq!(counts(), (VOLUMES, 1));
+    }
+
+    peer.set_suspended(&bench.cluster, true);
+    clock.pass(Duration::from_secs(3600));
+    scheduler.check().await;
+    assert_eq!(counts(), (2 * VOLUMES, 1));
+}
