@@ -116,7 +116,7 @@ impl BranchWriter<'_> {
             snapshot: name.clone(),
             state: BranchState::empty(),
         };
-        if !succeeds(node, Action::Snapshot(VolumeSnapshot { volume, name })) {
+        if !succeeds(node, Action::SnapshotCommitted(VolumeSnapshot { volume, name })) {
             return;
         }
         let top = copy.top();
