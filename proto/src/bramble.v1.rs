@@ -2864,7 +2864,9 @@ pub mod meta_server {
                 "/bramble.v1.Meta/CommitChanges" => {
                     #[allow(non_camel_case_types)]
                     struct CommitChangesSvc<T: Meta>(pub Arc<T>);
-                    impl<T: Meta> tonic::server::UnaryService<super::CommitChangesRequest>
+                    impl<
+                        T: Meta,
+                    > tonic::server::UnaryService<super::CommitChangesRequest>
                     for CommitChangesSvc<T> {
                         type Response = super::CommitChangesResponse;
                         type Future = BoxFuture<
