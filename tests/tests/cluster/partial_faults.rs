@@ -382,3 +382,27 @@ fn the_log_names_a_failed_call_once_and_counts_its_repeats() {
     assert!(lines[0].contains(r#"call="write" file="/volumes/small/file" program="cluster-"#));
     assert!(lines.len() < 8);
 }
+
+#[test]
+fn a_directory_becomes_plain_only_when_a_silent_node_is_back() {
+    let cluster = with_links("silent_at_dissolution");
+    let victim = cluster.follower();
+    let (node, other) = (cluster.node(victim), cluster.node(cluster.leader()));
+    sh(&other.mount, "mkdir plain; touch plain/file");
+    let _ = other.cli_ok(&["volume", "create", "kept", "--keep"]);
+    let mut log = node.open("plain/log");
+    log.sync_all().unwrap();
+    log.write_all(b"late").unwrap();
+    // The command begins before the leader has suspended the node.
+    cluster.network().cut(victim);
+    let _ = other.cli_ok(&["volume", "rm", "kept"]);
+    // Each node looks for unused projects twice in this time.
+    sleep(Duration::from_secs(brief_or_full(0, 25)));
+    let seen = fs::read(other.path("plain/log")).unwrap();
+    cluster.network().heal(victim);
+    log.sync_all().expect("a background step has ended the mount");
+    wait_for("the border to fall", PATIENCE, || {
+        fs::hard_link(other.path("plain/file"), other.path("volumes/kept/link")).ok()
+    });
+    assert_in_time!(seen.is_empty(), "the changes were committed before the cut");
+}

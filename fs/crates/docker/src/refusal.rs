@@ -50,7 +50,7 @@ impl Refusal {
         let is_certain = match self {
             Self::BadRequest(_) | Self::BadOption(_) | Self::InUse { .. } => true,
             Self::Directory(error) => *error != DirectoryError::Silent,
-            Self::Stopping => false,
+            Self::Stopping | Self::Volumes(VolumesError::Postponed(_)) => false,
             Self::Volumes(
                 VolumesError::Refused(_)
                 | VolumesError::Open { .. }

@@ -6,6 +6,7 @@ use raftstore::kv::KvError;
 use raftstore::meta::{ADOPTIONS_LEVEL, Ino, ProjectId, Reader, Reply, VolumeError, VolumeOp};
 use tokio::time::Instant;
 
+use super::node_commits::StepUrgency;
 use super::service::{Volumes, VolumesError, unexpected};
 
 pub(super) fn progress(reader: &Reader) -> Result<BTreeMap<Ino, u64>, KvError> {
@@ -54,7 +55,7 @@ impl Volumes {
         };
         loop {
             let begun = Instant::now();
-            if self.step_adoption(project).await? {
+            if self.step_adoption(project, StepUrgency::Command).await? {
                 return Ok(());
             }
             self.count_step();
@@ -64,13 +65,14 @@ impl Volumes {
     }
 
     /// Returns whether the adoption has ended.
-    async fn step_adoption(&self, project: ProjectId) -> Result<bool, VolumesError> {
+    async fn step_adoption(&self, project: ProjectId, urgency: StepUrgency) -> Result<bool, VolumesError> {
         let rows_max = u32::MAX;
         let is_complete = self
             .submit(VolumeOp::ContinueAdoption { project, rows_max })
             .await?
             == Reply::Done;
         if is_complete {
+            self.check_step(urgency).await?;
             self.submit_without_result(VolumeOp::EndAdoption { project })
                 .await?;
         }
@@ -80,7 +82,7 @@ impl Volumes {
     /// Makes one step of each adoption, because its command may have been interrupted.
     pub(super) async fn step_adoptions(&self) -> Result<(), VolumesError> {
         for project in self.parts.cluster.reader().adoptions()? {
-            self.step_adoption(project).await?;
+            self.step_adoption(project, StepUrgency::Background).await?;
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use raftstore::kv::KvError;
 use raftstore::meta::{DISSOLUTIONS_LEVEL, Project, ProjectId, ProjectKind, Reader, VolumeOp};
 use tokio::time::Instant;
 
+use super::node_commits::StepUrgency;
 use super::service::{Volumes, VolumesError};
 
 fn can_end(reader: &Reader, project: &Project) -> Result<bool, KvError> {
@@ -19,12 +20,12 @@ fn can_end(reader: &Reader, project: &Project) -> Result<bool, KvError> {
 impl Volumes {
     /// For the end of a command, which has succeeded already. After a failure, the nodes continue in the background.
     pub async fn dissolve_if_unused(&self, project: ProjectId) {
-        if let Err(error) = self.dissolve(project).await {
+        if let Err(error) = self.dissolve(project, StepUrgency::Background).await {
             tracing::debug!(project, %error, "cannot end an unused project yet");
         }
     }
 
-    async fn dissolve(&self, project: ProjectId) -> Result<(), VolumesError> {
+    async fn dissolve(&self, project: ProjectId, urgency: StepUrgency) -> Result<(), VolumesError> {
         loop {
             let (reader, begun) = (self.reader().await?, Instant::now());
             let record = match reader.project(project)? {
@@ -36,7 +37,10 @@ impl Volumes {
             let op = match record.kind {
                 ProjectKind::Dissolving if reader.has_sweeps()? => VolumeOp::Sweep { rows_max },
                 ProjectKind::Directory if reader.has_recounts()? => VolumeOp::Recount { rows_max },
-                _ => VolumeOp::Dissolve { project },
+                _ => {
+                    self.check_step(urgency).await?;
+                    VolumeOp::Dissolve { project }
+                }
             };
             self.submit(op).await?;
             self.count_step();
@@ -57,7 +61,7 @@ impl Volumes {
     pub(super) async fn finish_dissolutions(&self) -> Result<(), VolumesError> {
         for project in self.reader().await?.projects()? {
             if project.kind == ProjectKind::Dissolving {
-                self.dissolve(project.id).await?;
+                self.dissolve(project.id, StepUrgency::Command).await?;
             }
         }
         Ok(())
@@ -73,7 +77,7 @@ impl Volumes {
             }
         }
         for project in seen.intersection(&before) {
-            self.dissolve(*project).await?;
+            self.dissolve(*project, StepUrgency::Background).await?;
         }
         Ok(())
     }

@@ -64,6 +64,14 @@ impl fmt::Display for MissedNode {
     }
 }
 
+/// Who waits for a step that takes the lease of all files outside of volumes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StepUrgency {
+    Command,
+    /// Nobody, so the step must not end the session of a silent node.
+    Background,
+}
+
 impl Volumes {
     /// Makes the other nodes commit their changes, before a snapshot or a clone. Returns those that have not.
     pub async fn commit_before_copy(&self) -> Result<Vec<MissedNode>, VolumesError> {
@@ -72,6 +80,16 @@ impl Volumes {
             tracing::warn!("{node}: a snapshot, a clone or a backup can lack its unsynced changes");
         }
         Ok(missed)
+    }
+
+    /// Fails if such a step must wait. It asks each node, because the leader suspends a silent one only after 6 seconds.
+    pub(super) async fn check_step(&self, urgency: StepUrgency) -> Result<(), VolumesError> {
+        if urgency == StepUrgency::Command {
+            return Ok(());
+        }
+        let missed = self.commit_other_nodes().await?;
+        let silent = missed.into_iter().find(MissedNode::may_be_silent);
+        silent.map_or(Ok(()), |node| Err(VolumesError::Postponed(node)))
     }
 
     async fn commit_other_nodes(&self) -> Result<Vec<MissedNode>, VolumesError> {

@@ -21,7 +21,7 @@ use raftstore::meta::{
 };
 
 use super::copies::RunningCopies;
-use super::node_commits::CommitAnswer;
+use super::node_commits::{CommitAnswer, MissedNode};
 use super::ownership::{EXCLUSIVE_LABEL, OwnerTurns, check_level, is_exclusive};
 use super::request::{NewVolume, below_mount};
 use super::schedule::ScheduleTable;
@@ -59,6 +59,9 @@ pub enum VolumesError {
         /// Name of a node on which files are open.
         node: String,
     },
+    /// A background step could end the session of this node.
+    #[error("{0}")]
+    Postponed(MissedNode),
 }
 
 impl VolumesError {

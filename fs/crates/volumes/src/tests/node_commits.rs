@@ -1,4 +1,4 @@
-//! Tests which nodes a snapshot asks to commit, and how long it waits for them.
+//! Tests which nodes a snapshot or a background step asks to commit, and how long it waits for them.
 
 use std::time::Duration;
 
@@ -134,4 +134,29 @@ async fn a_schedule_asks_once_for_all_volumes_and_only_the_first_snapshot_awaits
     clock.pass(Duration::from_secs(3600));
     scheduler.check().await;
     assert_eq!(counts(), (2 * VOLUMES, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn background_steps_wait_until_each_node_answers() {
+    let (bench, [peer]) = Bench::with_peers().await;
+    let unused = bench.create("unused", &[]).await.unwrap().project;
+    bench.volumes.remove("unused", Some(true), true).await.unwrap();
+    let exists = || bench.cluster.reader().project(unused).unwrap().is_some();
+    for (answer, stays) in [(None, true), (Some(CommitAnswer::Unsupported), false)] {
+        bench.set_answer(&peer, answer);
+        bench.volumes.dissolve_if_unused(unused).await;
+        assert_eq!(exists(), stays);
+    }
+
+    let directory = bench.ino("volumes/unused").await.unwrap();
+    let begin = VolumeOp::BeginAdoption { directory };
+    bench.volumes.submit(begin).await.unwrap();
+    for is_silent in [true, false] {
+        peer.set_suspended(&bench.cluster, is_silent);
+        assert_eq!(bench.volumes.step_adoptions().await.is_err(), is_silent);
+        assert_eq!(
+            bench.cluster.reader().adoptions().unwrap().len(),
+            usize::from(is_silent)
+        );
+    }
 }
