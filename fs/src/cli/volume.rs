@@ -108,8 +108,19 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             if options.is_empty() {
                 bail!("no limit is given: add --size 10G, for example, or --size none to remove the limit");
             }
-            let Project { usage, limits, .. } =
-                parse_answer(&run(&store, Action::Quota(QuotaSet { path, options }))?)?;
+            let Project { usage, limits, .. } = parse_answer(&run(
+                &store,
+                Action::Quota(QuotaSet {
+                    path: path.clone(),
+                    options,
+                }),
+            )?)?;
+            if limits.bytes > 0 || limits.inodes > 0 {
+                eprintln!(
+                    "Renames and hard links across the border of {path} fail while it has a limit, as between two disks. \
+                     Some programs copy the files instead."
+                );
+            }
             warn_of_excess([
                 (usage.allocated_bytes, limits.bytes),
                 (usage.inodes, limits.inodes),

@@ -113,6 +113,8 @@ pub(super) enum VolumeCommand {
     /// Limit the size of a directory that is not a volume, with everything below it.
     ///
     /// Give --size, --inodes or both. The directory has no other limits afterwards.
+    ///
+    /// While it has a limit, hard links and renames into or out of it fail, as between two disks. `mv` then copies.
     #[command(mut_args(hide_unless_limit))]
     Quota {
         #[command(flatten)]

@@ -11,6 +11,8 @@ use bramble_tests::run::{describe, try_sh};
 use bramble_tests::{Cluster, SharedCluster, outcome, sh, wait_for, wait_for_ok};
 use serde_json::Value;
 
+use crate::backups::admin;
+
 /// Runs `bramble volume ARGS` on a node, which must succeed.
 fn volume(cluster: &SharedCluster, node: usize, args: &[&str]) -> String {
     let args: Vec<&str> = ["volume"].iter().chain(args).copied().collect();
@@ -117,15 +119,26 @@ fn moving_out_of_a_volume_copies() {
     fails(&mount, "rmdir volumes/across1", "busy");
     sh(&mount, "mv across/file volumes/across1/");
     // A directory that is not a volume can have a limit, too.
-    let quota = |size: &str| volume(&cluster, 0, &["quota", "across/limited", "--size", size]);
+    let quota = |size: &str| {
+        admin(
+            cluster.node(0),
+            &format!("volume quota across/limited --size {size}"),
+            true,
+        )
+    };
     sh(&mount, "mkdir across/limited");
-    quota("1M");
+    assert!(quota("1M").contains("hard links across the border of across/limited fail"));
+    fails(
+        &mount,
+        "touch across/file; ln across/file across/limited/",
+        "cross-device",
+    );
     fails(
         &mount,
         "dd if=/dev/zero of=across/limited/x bs=1M count=2",
         "Disk quota exceeded",
     );
-    quota("none");
+    assert_eq!(quota("none"), "");
     sh(
         &mount,
         "dd if=/dev/zero of=across/limited/x bs=1M count=2 status=none; rm -r across/limited",
