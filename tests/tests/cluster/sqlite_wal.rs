@@ -237,3 +237,77 @@ fn lmdb_on_a_second_node_waits_and_loses_no_row() {
         (6..=10).for_each(|key| put(&mut second, key));
     }
 }
+
+#[test]
+fn readers_give_up_and_writers_go_on_waiting() {
+    const LMDB: &str = "import lmdb, sys\ndb = lmdb.open('env', readonly=sys.argv[1] == 'reader')\n\
+        print('open', flush=True)\nsys.stdin.read()";
+    let cluster = Cluster::own("wal_readers", Options::default());
+    let (first, second) = (cluster.node(0), cluster.node(1));
+    let lmdb_writer = |node: &Node| {
+        let mut command = Command::new("/usr/bin/python3");
+        command.args(["-c", LMDB, "writer"]).current_dir(&node.mount);
+        Connection::of(command)
+    };
+    let fails = |command: &str, words: &str| {
+        let said = sh(
+            &second.mount,
+            &format!("timeout --signal=KILL 60 {command} 2>&1 || true"),
+        );
+        assert!(said.contains(words), "{command}: {said}");
+    };
+    std::thread::scope(|scope| {
+        let mut services = [Connection::create(&first.path("db")), lmdb_writer(first)];
+        services[1].answers.next().unwrap().unwrap();
+        let writers = [
+            scope.spawn(|| Connection::open(&second.path("db")).execute(INSERT).is_some()),
+            scope.spawn(|| lmdb_writer(second).answers.next().is_some()),
+        ];
+        wait_for_warning(second, "db", first);
+        wait_for_warning(second, "env/", first);
+        let begun = Instant::now();
+        let readers = [
+            scope.spawn(|| fails(&format!("sqlite3 -readonly db '{COUNT}'"), "disk I/O error")),
+            scope.spawn(|| fails(&format!("/usr/bin/python3 -c \"{LMDB}\" reader"), "busy")),
+        ];
+        readers.into_iter().for_each(|reader| reader.join().unwrap());
+        eprintln!("the readers have ended after {:?}", begun.elapsed());
+        assert!(begun.elapsed() >= Duration::from_secs(10));
+        assert!(writers.iter().all(|writer| !writer.is_finished()));
+        drop(services);
+        assert!(writers.into_iter().all(|writer| writer.join().unwrap()));
+    });
+}
+
+#[test]
+fn the_documented_job_dumps_a_database_that_another_node_uses() {
+    let cluster = Cluster::own("wal_dump", Options::default());
+    let (first, second) = (cluster.node(0), cluster.node(1));
+    let manual = include_str!("../../../docs/PROGRAMS.md");
+    let job = manual
+        .split("```")
+        .find_map(|block| block.strip_prefix("sh\n"))
+        .unwrap();
+    let script = format!(
+        "bramble() {{ '{}' \"$@\" --store '{}' >&2; }}\n{}",
+        second.program.display(),
+        second.store.display(),
+        job.replace("/mnt/cluster", second.mount.to_str().unwrap())
+    );
+    let dumped_rows = || {
+        sh(&second.mount, &script);
+        sh(
+            &second.mount,
+            &format!("sqlite3 :memory: '.read app.sql' '{COUNT}'"),
+        )
+    };
+    let _ = first.cli_ok(&["volume", "create", "app"]);
+    let mut service = Connection::create(&first.path("volumes/app/app.db"));
+    // Without a sync, and only in the WAL.
+    service.execute("pragma synchronous=normal").unwrap();
+    (0..40).for_each(|_| drop(service.execute(INSERT).unwrap()));
+    assert_eq!(dumped_rows(), "40\n");
+    service.execute(INSERT).unwrap();
+    drop(service);
+    assert_eq!(dumped_rows(), "41\n");
+}

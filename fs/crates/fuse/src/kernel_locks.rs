@@ -17,14 +17,14 @@ use rustix::fs::{major, minor};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use tokio::task::{JoinHandle, spawn_blocking};
 
+use super::descriptors::descriptors_of;
+
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// Within these checks, the daemon reads a request that the kernel does not hold back.
 const SHORT_QUEUE_CHECKS_MAX: u32 = 30;
 /// The limit for a daemon without root, which cannot see the kernel's queue.
 const UNKNOWN_QUEUE_CHECKS_MAX: u32 = 300;
-/// Descriptors of one process that a search reads.
-const DESCRIPTORS_MAX: usize = 4096;
 
 pub(super) struct KernelLocks {
     vfs: Arc<Vfs>,
@@ -108,16 +108,9 @@ impl Drop for KernelLocks {
 
 /// Whether the process has a descriptor of the file, besides the one through which `thread` asks for a lock.
 fn has_open(pid: u32, ino: Ino, thread: u32) -> bool {
-    // Not stat of `fd/N`: the daemon must never wait for its own mount.
-    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fdinfo")) else {
-        return false;
-    };
     let is_caller = Path::new(&format!("/proc/{pid}/task/{thread}")).exists();
-    let line = format!("\nino:\t{ino}\n");
-    descriptors
-        .take(DESCRIPTORS_MAX)
-        .filter_map(|entry| fs::read_to_string(entry.ok()?.path()).ok())
-        .filter(|info| info.contains(&line))
+    descriptors_of(pid)
+        .filter(|open| open.ino == ino)
         .nth(is_caller.into())
         .is_some()
 }

@@ -8,6 +8,7 @@ mod call;
 mod call_log;
 mod calling_thread;
 mod convert;
+mod descriptors;
 mod filesystem;
 mod kernel_locks;
 mod lock_processes;

@@ -36,6 +36,9 @@ pub enum FsError {
     /// EBUSY.
     #[error("a running PostgreSQL has created the postmaster.pid of this directory: stop that server first")]
     PidFileInUse,
+    /// EBUSY.
+    #[error("another node keeps using this database")]
+    DatabaseInUse,
     /// ENXIO: there is no data (or no hole) at or after this offset.
     #[error("no such data or hole at or after the offset")]
     BeyondEnd,
@@ -69,7 +72,7 @@ impl FsError {
             Self::Deadlock => libc::EDEADLK,
             Self::NoLocks => libc::ENOLCK,
             Self::Interrupted => libc::EINTR,
-            Self::PidFileInUse => libc::EBUSY,
+            Self::PidFileInUse | Self::DatabaseInUse => libc::EBUSY,
             Self::Running => libc::ETXTBSY,
             Self::BeyondEnd => libc::ENXIO,
             Self::BufferTooSmall => libc::ERANGE,

@@ -4,6 +4,7 @@
 //! Two nodes would overwrite each other's changes, and so lose rows or hang. Each process holds a read lock on one byte
 //! of the file while it has the mapping, and first asks for the write lock to learn whether it is alone. That request
 //! waits while another node holds the read lock. An error would be worse: some programs take it for a damaged database.
+//! Only a process that has opened the database for reading gives up.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -26,12 +27,14 @@ const QUESTION_SHARE: u32 = 8;
 const QUESTION_PAUSE_MIN: Duration = Duration::from_millis(5);
 /// Between its questions, a waiter reads the committed locks at this interval.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+/// Without a limit, a viewer or a backup job would take the database from its service at the next restart, even days later.
+const READER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A library that shares memory through a file.
 struct MemoryLibrary {
     name: &'static str,
-    /// The ends of the file's name. The database has the name without them.
-    suffixes: &'static [&'static [u8]],
+    /// The ends of the file's name, each with the end that the name of the data file has in its place.
+    suffixes: &'static [(&'static [u8], &'static [u8])],
     in_use_byte: u64,
     /// Whether a file of this size can be in use.
     fits_size: fn(u64) -> bool,
@@ -43,7 +46,7 @@ struct MemoryLibrary {
 const LIBRARIES: [MemoryLibrary; 2] = [
     MemoryLibrary {
         name: "SQLite",
-        suffixes: &[b"-shm"],
+        suffixes: &[(b"-shm", b"")],
         in_use_byte: 128,
         fits_size: |_| true,
         has_rare_byte: true,
@@ -51,7 +54,7 @@ const LIBRARIES: [MemoryLibrary; 2] = [
     },
     MemoryLibrary {
         name: "LMDB",
-        suffixes: &[b"lock.mdb", b"-lock"],
+        suffixes: &[(b"lock.mdb", b"data.mdb"), (b"-lock", b"")],
         in_use_byte: 0,
         // The file is a table of cache lines. Plain lock files are empty, or have a process id.
         fits_size: |size| size > 0 && size.is_multiple_of(64),
@@ -69,7 +72,14 @@ impl MemoryLibrary {
     }
 
     fn database_of<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
-        self.suffixes.iter().find_map(|suffix| name.strip_suffix(*suffix))
+        self.suffixes
+            .iter()
+            .find_map(|(suffix, _)| name.strip_suffix(*suffix))
+    }
+
+    fn data_file_of(&self, name: &[u8]) -> Option<Vec<u8>> {
+        let mut suffixes = self.suffixes.iter();
+        suffixes.find_map(|(suffix, of_data)| Some([name.strip_suffix(*suffix)?, *of_data].concat()))
     }
 
     fn owns(&self, name: &SearchedName) -> bool {
@@ -95,6 +105,8 @@ pub(super) struct MemoryFiles {
     names: Mutex<VecDeque<(Ino, SearchedName)>>,
     /// By inode and lock owner. Each waiter is a request of the kernel, which limits their number.
     waiters: Mutex<BTreeMap<(Ino, u64), MemoryWaiter>>,
+    /// The inodes and lock owners of the last readers that have given up, the oldest first.
+    refused: Mutex<VecDeque<(Ino, u64)>>,
 }
 
 #[derive(Clone)]
@@ -141,6 +153,23 @@ impl MemoryFiles {
         }
         names.push_back((ino, name));
     }
+
+    fn note_refusal(&self, request: &LockRequest) {
+        let mut refused = self.refused.lock();
+        if refused.len() == FILES_MAX {
+            refused.pop_front();
+        }
+        refused.push_back((request.ino, request.token));
+    }
+
+    /// Whether the owner's previous request has given up.
+    fn take_refusal(&self, request: &LockRequest) -> bool {
+        let mut refused = self.refused.lock();
+        let at = refused
+            .iter()
+            .position(|key| *key == (request.ino, request.token));
+        at.and_then(|at| refused.remove(at)).is_some()
+    }
 }
 
 /// How a warning names a process of another node. Only that node knows its program.
@@ -151,16 +180,27 @@ pub fn remote_process_words(pid: u32, node: &str) -> String {
 
 impl Vfs {
     /// If `request` asks whether its process is alone with a database, waits until no other node uses that database, or
-    /// until `interrupted` completes.
-    pub async fn wait_for_shared_memory(
+    /// until `interrupted` completes. Gives up after 10 seconds if `only_reads` says that the process has opened
+    /// the given data file only for reading.
+    pub async fn wait_for_shared_memory<F: Future<Output = bool>>(
         &self,
         request: &LockRequest,
         interrupted: impl Future<Output = ()>,
+        only_reads: impl FnOnce(Ino) -> F,
     ) -> Result<(), FsError> {
-        // A request for the read lock is refused. After a wait, its process would trust what a dead node has left.
-        let Some(library) = MemoryLibrary::of_request(request).filter(|_| request.exclusive) else {
+        let Some(library) = MemoryLibrary::of_request(request) else {
             return Ok(());
         };
+        let has_given_up = self.memory_files.take_refusal(request);
+        // A request for the read lock is refused. After a wait, its process would trust what a dead node has left.
+        if !request.exclusive {
+            // LMDB takes each error for a sign of other users, and then waits for the read lock.
+            return if has_given_up {
+                Err(FsError::DatabaseInUse)
+            } else {
+                Ok(())
+            };
+        }
         if self.shared_memory_blocker(request).await?.is_none() {
             return Ok(());
         }
@@ -169,7 +209,42 @@ impl Vfs {
             // In a box, because few requests need this large future.
             waited = Box::pin(self.wait_as_listed(request, library)) => waited,
             () = interrupted => Err(FsError::Interrupted),
+            Err(error) = Box::pin(self.limit_reader(request, library, only_reads)) => Err(error),
         }
+    }
+
+    /// Fails once a reader has waited long enough. Succeeds if the process may go on waiting.
+    async fn limit_reader<F: Future<Output = bool>>(
+        &self,
+        request: &LockRequest,
+        library: &MemoryLibrary,
+        only_reads: impl FnOnce(Ino) -> F,
+    ) -> Result<(), FsError> {
+        tokio::time::sleep(READER_WAIT_MAX).await;
+        let Some(data_file) = self.data_file(request.ino, library)? else {
+            return Ok(());
+        };
+        if !only_reads(data_file).await {
+            return Ok(());
+        }
+        let database = self.describe_database(request.ino, library).await?;
+        tracing::warn!(%database, "a program that only reads gets an error, because another node keeps using this database");
+        self.memory_files.note_refusal(request);
+        Err(FsError::DatabaseInUse)
+    }
+
+    fn data_file(&self, ino: Ino, library: &MemoryLibrary) -> Result<Option<Ino>, FsError> {
+        let Some(SearchedName::Found { parent, name }) = self.memory_files.get(ino) else {
+            return Ok(None);
+        };
+        let Some(name) = library.data_file_of(&name) else {
+            return Ok(None);
+        };
+        Ok(self
+            .backend
+            .reader()
+            .lookup(parent, &name)?
+            .map(|entry| entry.ino))
     }
 
     async fn wait_as_listed(

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bramble_posix::{LockRange, LockRequest};
+use bramble_posix::{FsError, LockRange, LockRequest, Vfs};
 use fuser::{INodeNo, LockType, ReplyEmpty, ReplyLock, Request};
 use futures::FutureExt as _;
 use tokio::sync::Notify;
@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 use super::BrambleFilesystem;
 use crate::calling_thread::CallingThread;
 use crate::convert;
+use crate::descriptors::only_reads;
 use crate::request_times::CallKind;
 use crate::tasks::InterruptPolicy;
 
@@ -30,6 +31,12 @@ impl LockAction {
     }
 }
 
+async fn wait_for_database(vfs: &Vfs, request: &LockRequest, thread: CallingThread) -> Result<(), FsError> {
+    let is_reader = |data_file| only_reads(thread.0, data_file, request.ino);
+    vfs.wait_for_shared_memory(request, thread.stop_request(), is_reader)
+        .await
+}
+
 impl BrambleFilesystem {
     pub(super) fn test_lock(&self, req: &Request, request: LockRequest, reply: ReplyLock) {
         let (start, end) = convert::kernel_range(request.range);
@@ -43,8 +50,7 @@ impl BrambleFilesystem {
                     pid: thread,
                     ..request
                 };
-                vfs.wait_for_shared_memory(&asking, CallingThread(thread).stop_request())
-                    .await?;
+                wait_for_database(&vfs, &asking, CallingThread(thread)).await?;
                 kernel_locks.await_release(&request, thread).await?;
                 vfs.get_lock(&request).await
             },
@@ -82,8 +88,7 @@ impl BrambleFilesystem {
             if action == LockAction::Unlock {
                 return vfs.unlock(&request).await;
             }
-            vfs.wait_for_shared_memory(&request, thread.stop_request())
-                .await?;
+            wait_for_database(&vfs, &request, thread).await?;
             let request = processes.prepare(request, thread).await;
             if action == LockAction::Wait {
                 vfs.lock_until(request, interrupt.notified()).await

@@ -1,6 +1,6 @@
 //! The locks with which SQLite and LMDB mark their use of shared memory.
 
-use std::future::pending;
+use std::future::{pending, ready};
 use std::time::Duration;
 
 use raftstore::meta::{LockKind, Op};
@@ -33,7 +33,10 @@ async fn waiter(vfs: &Arc<Vfs>, request: LockRequest) -> JoinHandle<Result<(), F
         exclusive: true,
         ..request
     };
-    let waiter = tokio::spawn(async move { node.wait_for_shared_memory(&request, pending()).await });
+    let waiter = tokio::spawn(async move {
+        node.wait_for_shared_memory(&request, pending(), |_| ready(false))
+            .await
+    });
     while warnings(vfs).len() == before {
         assert!(!waiter.is_finished(), "the request does not wait");
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -61,9 +64,16 @@ async fn one_rule_serves_both_libraries_and_a_signal_ends_the_wait() {
             exclusive: true,
             ..in_use
         };
-        one.wait_for_shared_memory(&alone, pending()).await.unwrap();
+        one.wait_for_shared_memory(&alone, pending(), |_| ready(false))
+            .await
+            .unwrap();
         let signal = tokio::time::sleep(Duration::from_millis(20));
-        refused(other.wait_for_shared_memory(&alone, signal).await, libc::EINTR);
+        refused(
+            other
+                .wait_for_shared_memory(&alone, signal, |_| ready(false))
+                .await,
+            libc::EINTR,
+        );
         assert_eq!(warnings(&other), [""; 0]);
 
         let waiter = waiter(&other, in_use).await;
@@ -202,4 +212,37 @@ async fn any_file_counts_as_an_index_if_the_search_ends_at_its_limit() {
         waiter(&other, in_use(ino, 1)).await;
     }
     assert!(warnings(&other)[0].contains("has inode"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_reader_gives_up_and_then_gets_no_read_lock() {
+    let (_cluster, one, other) = two_nodes();
+    for (name, data_name, byte) in [
+        ("db-shm", "db", 128),
+        ("lock.mdb", "data.mdb", 0),
+        ("env-lock", "env", 0),
+    ] {
+        let (ino, data_file) = (file(&one, name).await, file(&one, data_name).await);
+        write(&one, ino, 8191, b"x").await;
+        let in_use = read_lock(ino, 1, byte, byte);
+        one.lock(in_use, false).await.unwrap();
+        other.lookup(ROOT_INO, name.as_bytes()).await.unwrap();
+        let ask = async |exclusive, is_reader: bool, signal_after_ms| {
+            let request = LockRequest { exclusive, ..in_use };
+            let signal = tokio::time::sleep(Duration::from_millis(signal_after_ms));
+            let only_reads = |file| ready(is_reader && file == data_file);
+            other.wait_for_shared_memory(&request, signal, only_reads).await
+        };
+        refused(ask(true, false, 60_000).await, libc::EINTR);
+        refused(ask(true, true, 9_900).await, libc::EINTR);
+        refused(ask(true, true, 10_100).await, libc::EBUSY);
+        assert_eq!(warnings(&other), [""; 0]);
+
+        // The other node ends between the two requests, and may have left outdated memory.
+        one.unlock_process(ino, 1).await.unwrap();
+        refused(ask(false, true, 0).await, libc::EBUSY);
+        for exclusive in [true, false] {
+            ask(exclusive, true, 0).await.unwrap();
+        }
+    }
 }
