@@ -378,6 +378,9 @@ pub struct PutChunkRequest {
     /// The chunk frees more than it takes, so it may use a part of the device's reserve.
     #[prost(bool, tag = "6")]
     pub from_cleaner: bool,
+    /// The chunk lets the journal of a full cluster reuse its segments, so it may use a smaller part.
+    #[prost(bool, tag = "7")]
+    pub frees_journal: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutChunkResponse {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use bramble_tests::cluster::second;
 use bramble_tests::{Cluster, Node, Options, Seed, assert_in_time, figure, sh, wait_for, wait_for_ok};
@@ -338,4 +338,76 @@ fn a_program_saves_its_settings_on_a_full_cluster() {
     );
     sh(&other.mount, "seq 700 | cmp - settings");
     sh(dir, "rm upload; head -c 20M /dev/urandom >again; sync again");
+}
+
+/// Journals that could grow far beyond the reserve, as on devices that have filled before their nodes were idle.
+fn with_unprepared_journals() -> Options {
+    Options {
+        device_mib: Some(256),
+        limits: vec![("journal_segment_bytes", 4 << 20), ("journal_ready_bytes", 0)],
+        ..Options::default()
+    }
+}
+
+fn device_free_mib(node: &Node) -> u64 {
+    let space = rustix::fs::statvfs(&node.store).unwrap();
+    (space.f_bavail * space.f_frsize) / MIB
+}
+
+/// Commits `count` changes that take no space, and a block of the journal each.
+fn touch_and_sync(file: &fs::File, count: u64) -> std::io::Result<()> {
+    (0..count).try_for_each(|_| {
+        file.set_modified(SystemTime::now())
+            .and_then(|()| file.sync_all())
+    })
+}
+
+fn restart_all_and_delete(cluster: &Cluster) {
+    cluster.nodes().iter().for_each(Node::kill9);
+    (0..cluster.nodes().len()).for_each(|index| cluster.start(index));
+    cluster.wait_healthy();
+    sh(&cluster.node(1).mount, "rm film; sync .");
+    wait_for_ok("a write into the room of the film", PATIENCE, || {
+        succeeds(
+            &cluster.node(2).mount,
+            "sleep 1; head -c 1M /dev/urandom >new; sync new",
+        )
+    });
+}
+
+#[test]
+fn the_journal_of_a_full_cluster_stops_growing() {
+    let cluster = Cluster::own("full_journal", with_unprepared_journals());
+    let node = cluster.node(cluster.leader());
+    sh(&node.mount, "head -c 80M /dev/urandom >film; sync film");
+    // Small files still fit, but the chunks of programs do not.
+    cluster.nodes().iter().for_each(|node| leave_free(node, 47));
+    wait_for("a full cluster", PATIENCE, || {
+        (offered_bytes(node) == 0).then_some(())
+    });
+    sh(&node.mount, "head -c 60K /dev/urandom >settings; sync settings");
+    let first_index = node.status().applied_index();
+    // These entries take more than the devices have left.
+    touch_and_sync(&node.open("settings"), 14_000).unwrap();
+    assert!(node.status().log_first_index() > first_index);
+    for node in cluster.nodes() {
+        assert!(device_free_mib(node) > 16, "{} MiB", device_free_mib(node));
+    }
+    restart_all_and_delete(&cluster);
+}
+
+#[test]
+fn a_journal_that_cannot_shrink_keeps_room_for_removals() {
+    let cluster = Cluster::own("last_room", with_unprepared_journals());
+    let node = cluster.node(cluster.leader());
+    sh(
+        &node.mount,
+        "head -c 80M /dev/urandom >film; sync film; head -c 60K /dev/urandom >settings; sync settings",
+    );
+    // No chunk takes the payload of the settings, so it keeps all later segments in use.
+    cluster.nodes().iter().for_each(|node| leave_free(node, 21));
+    let refusal = touch_and_sync(&node.open("settings"), 14_000).unwrap_err();
+    assert_eq!(refusal.raw_os_error(), Some(libc::ENOSPC));
+    assert!(node.log_contains("cannot move payloads into chunks"));
+    restart_all_and_delete(&cluster);
 }

@@ -19,6 +19,8 @@ pub struct ClusterSpace {
     pub is_estimated: bool,
     /// Whether the reserve of the devices has room for small files.
     pub takes_small_files: bool,
+    /// If not, the last room of the journals is for removals and truncations.
+    pub takes_changes: bool,
     /// An absence never raises it.
     pub pressure: SpacePressure,
     /// The same without the nodes that still count their garbage. Only this justifies a deletion.
@@ -39,6 +41,7 @@ impl ClusterSpace {
             is_presumed: false,
             is_estimated: false,
             takes_small_files: false,
+            takes_changes: true,
             pressure: SpacePressure::of_device(capacity_bytes, available_bytes),
             proven_pressure: SpacePressure::of_device(capacity_bytes, available_bytes),
             paced_bytes_per_s: None,

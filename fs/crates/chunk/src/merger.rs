@@ -19,11 +19,6 @@ use super::view::PAGE_EXTENTS;
 
 /// Live payloads for each read of the metadata.
 const PAGE_ITEMS: usize = 4096;
-const TERMS: MoveTerms = MoveTerms {
-    origin: ChunkOrigin::Program,
-    needs_all_homes: false,
-    cost_factor: 1.0,
-};
 
 /// Limits and intervals of a [`Merger`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,12 +89,16 @@ impl Merger {
     }
 
     /// Merges until it is dropped. `target` returns the log index below which no payload should be in use. It
-    /// returns `None` if there is nothing to do: this node does not lead, or the journal is small.
-    pub async fn run(&self, target: impl Fn() -> Option<u64> + Send + Sync) {
+    /// returns `None` if there is nothing to do: this node does not lead, or the journal is small. The index comes
+    /// with the origin of the new chunks.
+    pub async fn run(&self, target: impl Fn() -> Option<(u64, ChunkOrigin)> + Send + Sync) {
         loop {
             let mut idle = true;
-            if let Some(target) = target() {
-                match self.merge_once(target, self.options.round_bytes_max).await {
+            if let Some((target, origin)) = target() {
+                match self
+                    .merge_once(target, self.options.round_bytes_max, origin)
+                    .await
+                {
                     Ok(progress) => {
                         idle = progress.bytes == 0;
                         for (id, _) in &progress.lost {
@@ -119,12 +118,22 @@ impl Merger {
 
     /// Moves payloads below `target` into chunks, oldest first, file by file, until about `bytes_max` bytes
     /// were moved. The journal segments of lost payloads cannot be deleted.
-    pub(crate) async fn merge_once(&self, target: u64, bytes_max: u64) -> Result<MovedData, RelocationError> {
+    pub(crate) async fn merge_once(
+        &self,
+        target: u64,
+        bytes_max: u64,
+        origin: ChunkOrigin,
+    ) -> Result<MovedData, RelocationError> {
+        let terms = MoveTerms {
+            origin,
+            needs_all_homes: false,
+            cost_factor: 1.0,
+        };
         let mut lost = BTreeSet::new();
         loop {
             let (replicator, skipped) = (Arc::clone(&self.replicator), lost.clone());
             let chunks = blocking(move || plan_merge(&replicator, target, bytes_max, &skipped)).await?;
-            let moved = self.move_chunks(chunks, &self.budget, || Some(TERMS)).await?;
+            let moved = self.move_chunks(chunks, &self.budget, || Some(terms)).await?;
             // Lost payloads must not hide the others.
             let is_done = moved.bytes > 0 || moved.lost.is_empty();
             lost.extend(moved.lost);

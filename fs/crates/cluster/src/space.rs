@@ -82,9 +82,12 @@ impl SpaceModel {
         let homes = takers.iter().filter(|taker| self.homes.contains(taker)).count();
         let sized = if homes == 0 { &takers } else { &takers[..homes] };
         let needed = takers.len().min(*self.copies.start());
-        let taking_small = takers
-            .iter()
-            .filter(|(_, device)| device.room().is_none_or(|room| room.takes_small_files));
+        let do_enough = |takes: fn(DeviceRoom) -> bool| {
+            let taking = takers
+                .iter()
+                .filter(|(_, device)| device.room().is_none_or(takes));
+            taking.count() >= needed
+        };
         ClusterSpace {
             capacity_bytes: fitting(sized, |room| room.capacity_bytes),
             available_bytes: fitting(&takers, DeviceRoom::free_bytes),
@@ -92,7 +95,8 @@ impl SpaceModel {
             uncommitted_bytes: 0,
             is_presumed: self.ranked().len() < needed,
             is_estimated: self.is_estimated,
-            takes_small_files: taking_small.count() >= needed,
+            takes_small_files: do_enough(|room| room.takes_small_files),
+            takes_changes: do_enough(|room| room.takes_changes),
             pressure: self.pressure(&[]),
             proven_pressure: self.pressure(&self.counting),
             paced_bytes_per_s: self.deciding().and_then(|room| room.overwrite_bytes_per_s_max()),

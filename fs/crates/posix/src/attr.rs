@@ -37,9 +37,14 @@ impl Vfs {
             }
             // chown clears setuid and setgid on all files except directories, even if root calls it.
             change.kill_suid_sgid |= changes_owner && inode.kind != FileKind::Directory;
-            self.drop_capability(&inode).await?;
             earlier_size = inode.size;
             cut_bytes = change.size.map_or(0, |size| cut_bytes_max(&inode, size));
+            if cut_bytes == 0 {
+                self.check_journal_room().await?;
+            }
+            self.drop_capability(&inode).await?;
+        } else {
+            self.check_journal_room().await?;
         }
         let inode = self
             .submit_in_for_inode(session, Op::SetAttr { ino, change })

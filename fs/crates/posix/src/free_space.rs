@@ -4,7 +4,7 @@
 //! into their range may use that much.
 //!
 //! On a full cluster, small and truncated files *borrow* from the reserve of the devices. So programs can still save
-//! their settings.
+//! their settings. When the devices are nearly exhausted, only the calls that free space succeed.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -68,6 +68,10 @@ impl SpaceAccount {
     fn free_bytes(&self) -> u64 {
         self.devices
             .free_bytes(self.reserved_bytes.saturating_add(self.pending_bytes))
+    }
+
+    fn admits(&mut self, fits: impl Fn(&mut Self) -> bool) -> bool {
+        self.devices.takes_changes && fits(self)
     }
 
     /// Counts a write of `len` bytes if it fits. `reserved` of them go into allocated ranges.
@@ -209,6 +213,11 @@ impl Vfs {
             .await
     }
 
+    /// ENOSPC if only removals and truncations may use the journal. For a change that neither takes nor frees space.
+    pub(super) async fn check_journal_room(&self) -> Result<(), FsError> {
+        self.admit(|_| true).await
+    }
+
     /// As [`Vfs::check_space`], for a write, which may use the space that its range has reserved.
     pub(super) async fn check_write_space(&self, ino: Ino, offset: u64, len: u64) -> Result<(), FsError> {
         if self.admits_at_once(|space| space.take(len, 0)) {
@@ -299,7 +308,7 @@ impl Vfs {
         let (now, mut space) = (self.clock.monotonic(), self.space.lock());
         space.measured_at.is_some_and(|at| now.since(at) < SPACE_AGE_MAX)
             && !self.backend.refuses_chunks()
-            && fits(&mut space)
+            && space.admits(&fits)
     }
 
     async fn admit(&self, fits: impl Fn(&mut SpaceAccount) -> bool) -> Result<(), FsError> {
@@ -309,11 +318,11 @@ impl Vfs {
         let mut has_waited = false;
         for _ in 0..MEASUREMENTS_MAX {
             let mut flushed = self.measure_space().await?;
-            if fits(&mut self.space.lock()) {
+            if self.space.lock().admits(&fits) {
                 return Ok(());
             }
             flushed.devices.uncommitted_bytes = 0;
-            if fits(&mut flushed) {
+            if flushed.admits(&fits) {
                 // Only the store can tell how much these bytes shrink.
                 self.backend.sync(SyncWhat::Everything).await?;
             } else if !std::mem::replace(&mut has_waited, true) {

@@ -248,6 +248,9 @@ impl Vfs {
         if !flags.truncate || inode.kind != FileKind::Regular {
             return Ok(inode);
         }
+        if inode.allocated_bytes == 0 {
+            self.check_journal_room().await?;
+        }
         self.drop_capability(&inode).await?;
         let ino = inode.ino;
         let session = self.call_session();

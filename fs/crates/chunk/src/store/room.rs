@@ -31,6 +31,8 @@ const WORKING_PARTS: u64 = 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChunkOrigin {
     Program,
+    /// The merger of a full cluster. Payload that stayed in the journal would keep all later segments in use.
+    Journal,
     /// The chunk frees more than it takes, so it may use a part of the reserve.
     Cleaner,
 }
@@ -55,6 +57,8 @@ pub struct DeviceRoom {
     pub garbage_bytes: u64,
     /// Whether the reserve can spare room for small files. The journal and the cleaner need the rest.
     pub takes_small_files: bool,
+    /// Whether the journal may grow for changes that free nothing. Removals need the rest.
+    pub takes_changes: bool,
     /// The spare bytes that garbage may take.
     slack_bytes: u64,
     pack_bytes: u64,
@@ -67,21 +71,16 @@ impl StoreOptions {
         let reserve_bytes = self.reserve_share_bytes(space).max(self.reserve_bytes);
         let spare = |bytes: u64| bytes.saturating_sub(reserve_bytes);
         let spare_bytes = spare(space.available_bytes);
-        let free_bytes = spare(
-            space
-                .available_bytes
-                .saturating_add(garbage_bytes)
-                .min(space.capacity_bytes),
-        )
-        .max(spare_bytes);
+        let unused_bytes = space.available_bytes.saturating_add(garbage_bytes);
+        let free_bytes = spare(unused_bytes.min(space.capacity_bytes)).max(spare_bytes);
         let courtesy_bytes = spare(space.capacity_bytes / COURTESY_PARTS)
             .min(free_bytes.saturating_sub(space.capacity_bytes / WORKING_PARTS));
         DeviceRoom {
             capacity_bytes: spare(space.capacity_bytes),
             spare_bytes,
             garbage_bytes: free_bytes - spare_bytes,
-            takes_small_files: space.available_bytes.saturating_add(garbage_bytes)
-                >= self.upkeep_bytes(space),
+            takes_small_files: unused_bytes >= self.upkeep_bytes(space),
+            takes_changes: unused_bytes >= self.reserve_bytes / 4,
             slack_bytes: spare_bytes.saturating_sub(if is_shared { courtesy_bytes } else { 0 }),
             pack_bytes: self.pack_bytes_on(space),
         }
@@ -109,6 +108,8 @@ impl StoreOptions {
         match origin {
             // This is always less than the reserve, because the journal can grow after a node has accepted a write.
             ChunkOrigin::Program => (self.reserve_share_bytes(space) / 2).max(self.reserve_bytes / 4 * 3),
+            // The payload of small files must fit above this, and the cleaner must keep room of its own below it.
+            ChunkOrigin::Journal => upkeep_bytes.midpoint(self.kept_bytes(space, ChunkOrigin::Cleaner)),
             // The rest is for the journal and for compaction, which frees nothing until it has moved a whole pack.
             ChunkOrigin::Cleaner => self.pack_bytes_on(space).clamp(upkeep_bytes / 2, upkeep_bytes),
         }
@@ -193,6 +194,26 @@ mod tests {
             space.available_bytes = options.kept_bytes(space, ChunkOrigin::Program) + (16 << 20);
             assert_eq!(options.room(space, 0, false).free_bytes(), 0, "{space:?}");
         }
+    }
+
+    #[test]
+    fn small_files_stop_before_the_merger_and_the_merger_before_the_cleaner() {
+        let options = StoreOptions {
+            reserve_percent: 3,
+            ..StoreOptions::default()
+        };
+        for capacity_mib in (256..100_000).step_by(256) {
+            let space = |available_bytes| Space {
+                capacity_bytes: capacity_mib << 20,
+                available_bytes,
+            };
+            let [merger_bytes, cleaner_bytes] = [ChunkOrigin::Journal, ChunkOrigin::Cleaner]
+                .map(|origin| options.kept_bytes(space(0), origin));
+            let room = options.room(space(merger_bytes + (7 << 20)), 0, false);
+            assert!(!room.takes_small_files && room.takes_changes, "{capacity_mib}");
+            assert!(merger_bytes > cleaner_bytes + (7 << 20), "{capacity_mib}");
+        }
+        assert!(room(16, 0).takes_changes && !room(15, 0).takes_changes);
     }
 
     #[test]

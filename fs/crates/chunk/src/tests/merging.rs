@@ -6,6 +6,7 @@ use bytes::Bytes;
 use raftstore::meta::{AttrChange, Op, Reply};
 
 use super::support::*;
+use crate::store::ChunkOrigin;
 use crate::{Merger, MergerOptions};
 
 /// The index of the oldest payload that is in use.
@@ -32,14 +33,20 @@ async fn payloads_move_into_full_chunks_and_the_floor_moves() {
     let young = cluster.write_inline(1, b, 0, &bytes(1000, 10));
     let target = young.seq;
     let merger = cluster.merger(1);
-    let first = merger.merge_once(target, 1 << 20).await.expect("merge");
+    let first = merger
+        .merge_once(target, 1 << 20, ChunkOrigin::Program)
+        .await
+        .expect("merge");
     assert!(
         first.bytes >= 1 << 20 && oldest(&cluster).is_some_and(|oldest| oldest < target),
         "{first:?}"
     );
     let mut rounds = 1;
     loop {
-        let progress = merger.merge_once(target, 1 << 20).await.expect("merge");
+        let progress = merger
+            .merge_once(target, 1 << 20, ChunkOrigin::Program)
+            .await
+            .expect("merge");
         assert_eq!(progress.lost, [].into());
         rounds += 1;
         if oldest(&cluster) == Some(target) {
@@ -58,7 +65,10 @@ async fn payloads_move_into_full_chunks_and_the_floor_moves() {
         cluster.read_file(2, b).await.expect("read").slice(10..),
         expected_b.slice(10..)
     );
-    let idle = merger.merge_once(target, 1 << 20).await.expect("merge");
+    let idle = merger
+        .merge_once(target, 1 << 20, ChunkOrigin::Program)
+        .await
+        .expect("merge");
     assert_eq!(idle.bytes, 0);
 }
 
@@ -110,7 +120,10 @@ async fn what_is_written_meanwhile_stays() {
     let end = cluster.write_inline(1, ino, 20_000, &bytes(20, 1000)).seq + 1;
     content.extend_from_slice(&bytes(20, 1000));
     content[3500..5500].copy_from_slice(&bytes(77, 2000));
-    let progress = merger.merge_once(end, 1 << 20).await.expect("merge");
+    let progress = merger
+        .merge_once(end, 1 << 20, ChunkOrigin::Program)
+        .await
+        .expect("merge");
     assert!(oldest(&cluster) >= Some(end), "{progress:?}");
     for node in 1..=3 {
         assert_eq!(cluster.read_file(node, ino).await.expect("read"), content);
@@ -141,7 +154,10 @@ async fn files_that_vanish_or_shrink_meanwhile_do_no_harm() {
             );
         });
     });
-    merger.merge_once(u64::MAX, 1 << 20).await.expect("merge");
+    merger
+        .merge_once(u64::MAX, 1 << 20, ChunkOrigin::Program)
+        .await
+        .expect("merge");
     assert_eq!(oldest(&cluster), None);
     let content = cluster.read_file(3, cut).await.expect("read");
     assert_eq!((content.len(), content.slice(..1000)), (1500, bytes(0, 1000)));
@@ -177,7 +193,7 @@ async fn clones_are_merged_too() {
     assert!(cluster.propose(1, copy, Bytes::new()).1.is_ok());
     let progress = cluster
         .merger(2)
-        .merge_once(u64::MAX, 1 << 20)
+        .merge_once(u64::MAX, 1 << 20, ChunkOrigin::Program)
         .await
         .expect("merge");
     assert_eq!((progress.bytes, oldest(&cluster)), (60_000, None));
@@ -195,7 +211,11 @@ async fn a_payload_that_is_lost_is_told_and_does_not_stop_the_rest() {
         node.journal.damaged.lock().insert(lost.seq);
     }
     // The lost payload alone fills a round.
-    let progress = cluster.merger(1).merge_once(u64::MAX, 500).await.expect("merge");
+    let progress = cluster
+        .merger(1)
+        .merge_once(u64::MAX, 500, ChunkOrigin::Program)
+        .await
+        .expect("merge");
     assert_eq!(
         (progress.lost, oldest(&cluster)),
         ([(lost, a)].into(), Some(lost.seq))
@@ -205,7 +225,7 @@ async fn a_payload_that_is_lost_is_told_and_does_not_stop_the_rest() {
     cluster.node(3).journal.damaged.lock().clear();
     let progress = cluster
         .merger(1)
-        .merge_once(u64::MAX, 1 << 20)
+        .merge_once(u64::MAX, 1 << 20, ChunkOrigin::Program)
         .await
         .expect("merge");
     assert_eq!((progress.lost, oldest(&cluster)), ([].into(), None));

@@ -13,6 +13,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::support::*;
+use crate::store::ChunkOrigin;
 
 /// Expected contents of the files.
 #[derive(Default)]
@@ -134,7 +135,7 @@ impl Run {
                 };
                 self.cluster
                     .merger(node)
-                    .merge_once(target, 100_000)
+                    .merge_once(target, 100_000, ChunkOrigin::Program)
                     .await
                     .expect(what);
             }

@@ -130,6 +130,7 @@ impl ChunkTransport for GrpcChunkTransport {
             chain,
             enough,
             from_cleaner: origin == ChunkOrigin::Cleaner,
+            frees_journal: origin == ChunkOrigin::Journal,
         };
         let response = self.call(to, Some(id), client.put(request)).await?;
         self.pace.note_traffic(to, bytes);

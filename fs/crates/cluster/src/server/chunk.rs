@@ -55,6 +55,8 @@ impl Chunk for ChunkService {
         }
         let origin = if request.from_cleaner {
             ChunkOrigin::Cleaner
+        } else if request.frees_journal {
+            ChunkOrigin::Journal
         } else {
             ChunkOrigin::Program
         };

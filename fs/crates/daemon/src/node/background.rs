@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bramble_backend::Propose;
 use bramble_base::task::SpawnBoxed as _;
+use bramble_chunk::store::ChunkOrigin;
 use bramble_chunk::{Cleaner, Merger, MergerOptions};
 use bramble_cluster::backend::NodeBackend;
 use bramble_cluster::checksums::ChecksumParts;
@@ -61,6 +62,7 @@ pub(crate) fn start(
         raft: shared.raft.clone(),
         meta: Arc::clone(&shared.meta),
         journal: Arc::clone(&shared.journal),
+        chunks: Arc::clone(shared.chunks.store()),
         transfers: handles.transfers,
         checksums: Arc::clone(&shared.checksums),
         layout: store.layout.clone(),
@@ -169,11 +171,18 @@ fn start_merger(
                 .space_model()
                 .map_or(u64::MAX, |model| model.space().available_bytes);
             let for_room = early.target(&stats, free_bytes, clock.monotonic());
-            purge_target(&stats, &limits).max(in_idle_time).max(for_room)
+            let last = purge_target(&stats, &limits).max(in_idle_time).max(for_room)?;
+            // While the other devices have room, or the cleaner can make some, a full one keeps its reserve.
+            let origin = if free_bytes == 0 {
+                ChunkOrigin::Journal
+            } else {
+                ChunkOrigin::Program
+            };
+            // Entries up to `last` can be purged only if no file uses their payload. `run` takes the first
+            // entry that may keep its payload.
+            Some((last + 1, origin))
         };
-        // Entries up to the target can be purged only if no file uses their payload. `run` takes the first
-        // entry that may keep its payload.
-        let payloads = merger.run(|| target().map(|last| last + 1));
+        let payloads = merger.run(target);
         let leader = || raft::leader(&raft).filter(|leader| has_session() && (*leader != id || leads()));
         let (cleaner, rest) = (Cleaner::new(&merger), IdleDetector::default());
         let need = || {

@@ -13,10 +13,11 @@ use std::time::Duration;
 use bramble_base::device::DeviceSpeed;
 use bramble_base::task;
 use bramble_base::timing::FOLLOWS_WITHIN;
+use bramble_chunk::store::ChunkStore;
 use bramble_cluster::checksums::MetaChecksums;
 use bramble_cluster::client::transfers::Transfers;
 use bramble_cluster::raft::Raft;
-use bramble_data_dir::config::ResourceLimits;
+use bramble_data_dir::config::{ResourceLimits, SEGMENTS_MIN};
 use bramble_data_dir::layout::Layout;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
@@ -43,6 +44,7 @@ pub struct Housekeeping {
     pub raft: Raft,
     pub meta: Arc<MetaStore>,
     pub journal: Arc<Journal>,
+    pub chunks: Arc<ChunkStore>,
     /// For a while, the log keeps the entries that a node needs after one of these snapshots.
     pub transfers: Arc<Transfers>,
     pub checksums: Arc<MetaChecksums>,
@@ -116,7 +118,8 @@ impl Housekeeping {
         *floor = payload_floor(&self.meta, *floor)?;
         self.journal.set_payload_floor(*floor);
         let stats = self.journal.stats();
-        let Some(wanted) = purge_target(&stats, &self.limits) else {
+        let limits = limits_within(self.chunks.room().free_bytes(), &stats, &self.limits);
+        let Some(wanted) = purge_target(&stats, &limits) else {
             return Ok(());
         };
         let wanted = wanted.min(floor.saturating_sub(1));
@@ -193,6 +196,17 @@ fn payload_floor(meta: &MetaStore, last: u64) -> Result<u64, KvError> {
         .first()
         .map(|payload| payload.log_index);
     Ok(oldest.unwrap_or(applied + 1))
+}
+
+/// A journal that has not reached its limit must not grow into the reserve, so it reuses the segments that it has.
+fn limits_within(free_bytes: u64, stats: &JournalStats, limits: &ResourceLimits) -> ResourceLimits {
+    let fitting_bytes = stats.total_bytes.saturating_add(free_bytes);
+    ResourceLimits {
+        journal_bytes_max: fitting_bytes
+            .max(SEGMENTS_MIN * limits.journal_segment_bytes)
+            .min(limits.journal_bytes_max),
+        ..limits.clone()
+    }
 }
 
 /// The last entry to purge so that the journal keeps within its limits; `None` if it does already. Leaves
@@ -332,6 +346,19 @@ mod tests {
             u64::MAX
         );
         assert_eq!(transfer_limit(None, &stats(1, 1000, 1 << 20), &limits), u64::MAX);
+    }
+
+    #[test]
+    fn the_log_of_a_full_device_is_cut_before_its_limit() {
+        let target = |live_mib: u64, free_mib: u64| {
+            let stats = stats(1, 1000, live_mib << 20);
+            purge_target(
+                &stats,
+                &limits_within(free_mib << 20, &stats, &ResourceLimits::default()),
+            )
+        };
+        assert_eq!((target(48, 16), target(48, 0)), (None, Some(500)));
+        assert_eq!((target(24, 0), target(32, 0)), (None, Some(500)));
     }
 
     #[test]

@@ -130,3 +130,36 @@ async fn a_truncated_file_regains_its_length() {
     }
     refused(one.write(at(saved, 1 << 20, b"more")).await, libc::ENOSPC);
 }
+
+#[tokio::test]
+async fn the_last_room_of_the_journal_is_for_removals_and_truncations() {
+    let (cluster, one, other) = full_cluster().await;
+    let ino = written(&one, "cut", &LARGE).await;
+    cluster.set_space(ClusterSpace {
+        takes_changes: false,
+        ..ClusterSpace::of_device(CAPACITY_BYTES, 0)
+    });
+    one.statfs(ROOT_INO).await.unwrap();
+    let change = |size, mode| raftstore::meta::AttrChange {
+        size,
+        mode,
+        ..Default::default()
+    };
+    let emptying = OpenFlags {
+        truncate: true,
+        ..READ_WRITE
+    };
+    refused(one.setattr(ino, change(None, Some(0o600))).await, libc::ENOSPC);
+    refused(one.setattr(ino, change(Some(5000), None)).await, libc::ENOSPC);
+    refused(
+        one.rename(ROOT_INO, b"f", ROOT_INO, b"g", RenameMode::Replace)
+            .await,
+        libc::ENOSPC,
+    );
+    one.setattr(ino, change(Some(4999), None)).await.unwrap();
+    one.open(ino, emptying).await.unwrap();
+    refused(one.open(ino, emptying).await, libc::ENOSPC);
+    one.unlink(ROOT_INO, b"f").await.unwrap();
+    commit_all(&one).await;
+    refused(other.lookup(ROOT_INO, b"f").await, libc::ENOENT);
+}
