@@ -312,6 +312,7 @@ fn a_program_saves_its_settings_on_a_full_cluster() {
         dir,
         &format!("seq 700 >settings; sync settings; {save_certificates}"),
     );
+    sh(dir, "head -c 4M /dev/urandom >database; sync database");
     for _ in 0..2 {
         assert!(is_refused("head -c 200M /dev/urandom >>upload"));
         sh(dir, "sleep 2");
@@ -324,6 +325,10 @@ fn a_program_saves_its_settings_on_a_full_cluster() {
     // Traefik writes its file in place.
     sh(dir, save_certificates);
     assert_eq!(fs::read(other.path("acme.json")).unwrap().len(), 400 << 10);
+    sh(
+        dir,
+        "for n in $(seq 10); do dd if=/dev/urandom of=database bs=64K count=1 seek=$n conv=notrunc,fsync status=none; done",
+    );
 
     // Many small files meet the limit, too. Even then, a file can get back what it has given up.
     assert!(is_refused(

@@ -3,11 +3,12 @@
 //! Bytes that a file has allocated and not written are *reserved*. They take no space on the devices, but only writes
 //! into their range may use that much.
 //!
-//! On a full cluster, small and truncated files *borrow* from the reserve of the devices. So programs can still save
-//! their settings. When the devices are nearly exhausted, only the calls that free space succeed.
+//! On a full cluster, overwrites and small or truncated files *borrow* from the reserve of the devices. So databases go
+//! on, and programs can still save their settings. When the devices are nearly exhausted, only the calls that free space succeed.
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bramble_backend::{ClusterSpace, SyncWhat};
@@ -25,8 +26,11 @@ pub(super) const ENTRY_BYTES: u64 = 1;
 const SMALL_FILE_BYTES_MAX: u64 = 256 << 10;
 /// Files in [`TruncatedFiles`].
 const TRUNCATED_FILES_MAX: usize = 256;
-/// The small files of a node can grow by this much on a full cluster.
+/// The files of a node can grow by this much on a full cluster.
 const BORROWED_BYTES_MAX: u64 = 4 << 20;
+/// Replaced bytes take room until the cleaner has freed them, and the devices report that seconds later. At this rate,
+/// three nodes do not use up the merger's part of the reserve meanwhile.
+const BORROWED_BYTES_PER_S: u64 = 512 << 10;
 /// What a new name or attribute borrows at least.
 const BORROWED_ENTRY_BYTES: u64 = 4096;
 /// Other writers can take the room that a flush has shown, so a call measures several times.
@@ -60,6 +64,8 @@ pub(super) struct SpaceAccount {
     pending_bytes: u64,
     /// The growth of small files since the cluster is full, less what programs have removed since.
     borrowed_bytes: u64,
+    /// When the borrowed writes so far would end at [`BORROWED_BYTES_PER_S`].
+    paced_until: Moment,
     /// A call has been refused since the cluster last had room. Further calls do not wait for reports.
     has_refused: bool,
 }
@@ -94,6 +100,13 @@ impl SpaceAccount {
             self.borrowed_bytes += growth_bytes;
         }
         fits
+    }
+
+    /// How long a borrowed write of `len` bytes must wait. After a pause, the whole allowance passes at once.
+    fn borrowing_delay(&mut self, len: u64, now: Moment) -> Duration {
+        let time_of = |bytes: u64| Duration::from_micros(bytes * 1_000_000 / BORROWED_BYTES_PER_S);
+        self.paced_until = self.paced_until.max(now) + time_of(len);
+        self.paced_until.since(now + time_of(BORROWED_BYTES_MAX))
     }
 }
 
@@ -235,10 +248,25 @@ impl Vfs {
         // A program that saves a file in place has no other copy of it after the truncation.
         let earlier_size = self.truncated_files.earlier_size(ino).min(BORROWED_BYTES_MAX);
         let is_small = size.max(end) <= SMALL_FILE_BYTES_MAX + earlier_size;
+        let growth_bytes = if end <= size {
+            Some(self.hole_bytes(ino, offset, len).await?)
+        } else {
+            is_small.then_some(end - size)
+        };
+        let is_borrowed = AtomicBool::new(false);
         self.admit(|space| {
-            space.take(len, reserved) || (is_small && space.borrow(len, end.saturating_sub(size)))
+            let fits = space.take(len, reserved);
+            is_borrowed.store(!fits, Ordering::Relaxed);
+            fits || growth_bytes.is_some_and(|bytes| space.borrow(len, bytes))
         })
-        .await
+        .await?;
+        if is_borrowed.into_inner() {
+            let delay = self.space.lock().borrowing_delay(len, self.clock.monotonic());
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
+        }
+        Ok(())
     }
 
     /// A truncation has taken `cut_bytes` from a file that had `size` bytes.

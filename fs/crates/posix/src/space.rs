@@ -41,7 +41,10 @@ impl Vfs {
         let session = self.call_session();
         let _reservation = match what {
             Fallocate::PunchHole => None,
-            _ => Some(self.reserve(self.hole_bytes(ino, offset, len).await?).await?),
+            _ => {
+                self.refresh(ReadSet::whole(&[ino])).await?;
+                Some(self.reserve(self.hole_bytes(ino, offset, len).await?).await?)
+            }
         };
         let op = Op::Fallocate {
             ino,
@@ -54,8 +57,7 @@ impl Vfs {
     }
 
     /// The bytes of a range that are neither allocated nor written. Uncommitted overwrites make it a little too low.
-    async fn hole_bytes(&self, ino: Ino, offset: u64, len: u64) -> Result<u64, FsError> {
-        self.refresh(ReadSet::whole(&[ino])).await?;
+    pub(super) async fn hole_bytes(&self, ino: Ino, offset: u64, len: u64) -> Result<u64, FsError> {
         let end = offset.saturating_add(len);
         let unflushed: u64 = self
             .backend

@@ -163,3 +163,29 @@ async fn the_last_room_of_the_journal_is_for_removals_and_truncations() {
     commit_all(&one).await;
     refused(other.lookup(ROOT_INO, b"f").await, libc::ENOENT);
 }
+
+#[tokio::test(start_paused = true)]
+async fn overwrites_borrow_at_a_limited_rate_and_holes_count_as_growth() {
+    const MIB: u64 = 1 << 20;
+    let (cluster, one, _) = two_nodes();
+    let (ino, piece) = (file(&one, "database").await, vec![7; MIB as usize]);
+    for offset in [0, 20 * MIB] {
+        write(&one, ino, offset, &piece).await;
+    }
+    cluster.set_space(ClusterSpace {
+        takes_small_files: true,
+        ..ClusterSpace::of_device(CAPACITY_BYTES, 0)
+    });
+    one.statfs(ROOT_INO).await.unwrap();
+    let begun = tokio::time::Instant::now();
+    for waited_s in [0, 0, 0, 0, 2] {
+        write(&one, ino, 0, &piece).await;
+        assert_eq!(begun.elapsed().as_secs_f64().round(), f64::from(waited_s));
+    }
+    refused(one.write(at(ino, 21 * MIB, b"x")).await, libc::ENOSPC);
+    for number in 1..=4 {
+        write(&one, ino, number * MIB, &piece).await;
+    }
+    refused(one.write(at(ino, 5 * MIB, b"x")).await, libc::ENOSPC);
+    write(&one, ino, 0, b"x").await;
+}
