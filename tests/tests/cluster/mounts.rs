@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
-use bramble_tests::run::run;
-use bramble_tests::{Cluster, Options, wait_for};
+use bramble_tests::run::{run, try_run};
+use bramble_tests::{Cluster, Options, sh, wait_for};
 
 #[test]
 fn a_filesystem_that_someone_unmounts_is_mounted_again() {
@@ -23,6 +23,35 @@ fn a_filesystem_that_someone_unmounts_is_mounted_again() {
         assert_eq!(fs::read(node.path("file")).unwrap(), b"text");
         assert_eq!(node.pid(), pid);
     }
+}
+
+#[test]
+fn a_forced_unmount_of_a_bind_mount_is_followed_by_a_new_mount() {
+    let options = Options {
+        parents: true,
+        ..Options::one_node()
+    };
+    let cluster = Cluster::own("aborted", options);
+    let (node, bound) = (cluster.node(0), cluster.local_dir("bound"));
+    cluster.janitor().add_mount(&bound);
+    sh(
+        &node.mount,
+        &format!("mkdir site; mount --bind site {}", bound.display()),
+    );
+    let reader = fs::File::open(&node.mount).unwrap();
+    fs::write(bound.join("unsynced"), b"text").unwrap();
+    try_run("umount", ["-f", bound.to_str().unwrap()]);
+    assert_eq!(
+        reader.sync_all().unwrap_err().raw_os_error(),
+        Some(libc::ENOTCONN)
+    );
+    drop(reader);
+    let text = wait_for("the mount", Duration::from_secs(60), || {
+        fs::read(node.path("site/unsynced")).ok()
+    });
+    assert_eq!(text, b"text");
+    node.wait_healthy();
+    assert!(node.cli_ok(&["events"]).contains("a program had unmounted it"));
 }
 
 #[test]

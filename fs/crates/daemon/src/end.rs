@@ -20,7 +20,7 @@ pub(super) enum EndCause {
     Signal(StopRequest),
     /// `bramble upgrade` asks for the newly installed program.
     ProgramReplaced,
-    /// Someone else has unmounted the filesystem.
+    /// Someone else has unmounted the filesystem, or has ended its connection.
     Unmounted,
     /// The session has ended, and programs have relied on it.
     Fenced,

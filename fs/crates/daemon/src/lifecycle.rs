@@ -13,6 +13,7 @@ use bramble_cluster::session::SessionState;
 use bramble_data_dir::layout::Store;
 use bramble_docker::PluginSocket;
 use bramble_fuse as fuse;
+use bramble_status::events::EventKind;
 use bramble_status::web;
 use raftstore::clock::SystemClock;
 use tokio::runtime::Handle;
@@ -202,7 +203,11 @@ async fn serve(
             TemporaryEnd::DeviceReady => EndCause::DeviceReady,
             TemporaryEnd::MemoryFull => EndCause::MemoryFull,
         },
-        () = unmounted => EndCause::Unmounted,
+        () = unmounted => {
+            let event = "mounted the filesystem again, because a program had unmounted it";
+            node.commands().events.record(EventKind::Repair, event);
+            EndCause::Unmounted
+        }
         () = removed => EndCause::Removed { is_temporary },
         _ = log.fenced() => {
             // The removal of a node ends its session, too.

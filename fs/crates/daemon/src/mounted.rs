@@ -201,14 +201,15 @@ impl MountedFilesystem {
         }
     }
 
-    /// Returns once someone else has unmounted the filesystem, for example with `umount`.
+    /// Returns once someone else has unmounted the filesystem, or has ended its connection. `umount -f` of any bind mount
+    /// does the latter, and leaves the dead mount in the list.
     pub(super) fn removed_by_others(&self) -> impl Future<Output = ()> + 'static {
-        let mount = self.handle.path().to_owned();
+        let (mount, has_ended) = (self.handle.path().to_owned(), self.handle.end_check());
         async move {
             // Reads only the kernel's list of mounts, so it never waits for the filesystem. The list can lack an
             // entry while other mounts change, so one check is not enough.
             let mut missing = 0;
-            while missing < 2 {
+            while missing < 2 && !has_ended() {
                 task::next_round(MOUNT_CHECK_INTERVAL).await;
                 let is_gone = matches!(mount_point::is_mounted(&mount), Ok(false));
                 missing = if is_gone { missing + 1 } else { 0 };

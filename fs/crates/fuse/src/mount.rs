@@ -103,7 +103,7 @@ pub enum Unmounted {
 pub struct MountHandle {
     path: PathBuf,
     vfs: Arc<Vfs>,
-    connection: OwnedFd,
+    connection: Arc<OwnedFd>,
     session: Option<BackgroundSession>,
     notifiers: Vec<JoinHandle<()>>,
     changes: Arc<RemoteChanges>,
@@ -223,7 +223,7 @@ fn serve(
     Ok(MountHandle {
         path,
         vfs,
-        connection,
+        connection: Arc::new(connection),
         session: Some(session),
         notifiers,
         changes,
@@ -285,6 +285,12 @@ impl MountHandle {
     /// The connection to the kernel. While anyone has it open, the mount exists.
     pub fn connection(&self) -> BorrowedFd<'_> {
         self.connection.as_fd()
+    }
+
+    /// The result tells whether the kernel has ended the connection.
+    pub fn end_check(&self) -> impl Fn() -> bool + use<> {
+        let connection = Arc::downgrade(&self.connection);
+        move || connection.upgrade().is_none_or(mount_point::has_ended)
     }
 
     /// Unmounts. If programs still use the filesystem, frees the mount point at once, and they can continue.

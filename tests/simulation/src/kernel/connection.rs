@@ -107,6 +107,10 @@ impl Connection {
         queue.is_aborted || !queue.unread.is_empty()
     }
 
+    pub fn has_ended(&self) -> bool {
+        self.0.lock().is_aborted
+    }
+
     pub fn next_request(&self, buffer: &mut [u8]) -> Result<usize, Errno> {
         loop {
             {

@@ -172,6 +172,10 @@ impl CharacterDevice for Kernel {
         self.connection.is_readable()
     }
 
+    fn has_ended(&self) -> bool {
+        self.connection.has_ended()
+    }
+
     fn read(&self, buffer: &mut [u8]) -> Result<usize, Errno> {
         self.connection.next_request(buffer)
     }

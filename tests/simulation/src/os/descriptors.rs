@@ -21,6 +21,7 @@ const POLL_TIME: Duration = Duration::from_micros(30);
 pub trait CharacterDevice: Send + Sync {
     /// Whether a read would return at once.
     fn is_readable(&self) -> bool;
+    fn has_ended(&self) -> bool;
     fn read(&self, buffer: &mut [u8]) -> Result<usize, Errno>;
     fn write(&self, bytes: &[u8]) -> Result<(), Errno>;
 }
@@ -246,16 +247,19 @@ fn target_of(fd: RawFd) -> Option<Target> {
     })
 }
 
-/// Whether a read would return at once. `None` if `fd` is not a simulated device.
-pub(super) fn poll_device(fd: RawFd) -> Option<bool> {
+/// The events that `poll` returns. `None` if `fd` is not a simulated device.
+pub(super) fn poll_device(fd: RawFd, events: i16) -> Option<i16> {
     let Target::Device(device) = target_of(fd)? else {
         return None;
     };
-    let is_readable = device.is_readable();
-    if !is_readable {
-        with_world(|world, _| world.now += POLL_TIME);
+    if device.has_ended() {
+        return Some(libc::POLLERR | (events & libc::POLLIN));
     }
-    Some(is_readable)
+    if device.is_readable() {
+        return Some(events & libc::POLLIN);
+    }
+    with_world(|world, _| world.now += POLL_TIME);
+    Some(0)
 }
 
 /// `None` if `fd` is not simulated.

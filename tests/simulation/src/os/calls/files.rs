@@ -104,10 +104,9 @@ replace! {
 
     fn poll(fds: *mut libc::pollfd, count: libc::nfds_t, timeout_ms: c_int) -> c_int {
         let [polled] = slice::from_raw_parts_mut(fds, count as usize) else { return None };
-        let is_readable = descriptors::poll_device(polled.fd)?;
+        polled.revents = descriptors::poll_device(polled.fd, polled.events)?;
         assert_eq!(timeout_ms, 0, "the daemons wait for a device with read");
-        polled.revents = if is_readable { libc::POLLIN } else { 0 };
-        Some(Ok(is_readable.into()))
+        Some(Ok((polled.revents != 0).into()))
     }
 
     fn close(fd: c_int) -> c_int {
