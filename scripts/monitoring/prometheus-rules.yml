@@ -47,6 +47,13 @@ groups:
         annotations:
           summary: "All nodes with a part of the data are away"
           description: "`bramble status` names the nodes to start."
+      - alert: BrambleChangesStuck
+        expr: max by (job, subject) (bramble_finding{name="changes_stuck"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.subject }} does not commit its changes"
+          description: "Programs there wait. Run `bramble status`."
       - alert: BrambleNodeAway
         expr: max by (job, subject) (bramble_finding{name="node_away"})
         for: 10m
@@ -283,14 +290,14 @@ groups:
         # generated:begin
         expr: |
           max by (job, name, subject) (bramble_finding_urgency{
-            name!~"no_quorum|second_cluster|no_space|data_unreachable|node_away",
-            name!~"node_slow|link_down|not_mounted|containers_cut_off|mount_ended",
-            name!~"volume_shadowed|device_failed|store_in_memory|node_unstable|filesystem_errors",
-            name!~"low_voltage|clock_differs|device_full|volume_full|snapshots_given_up",
-            name!~"damage_repeated|device_slow|device_worn|chunks_damaged|files_damaged",
-            name!~"alerts_failing|backup_failing|backup_overdue|backup_unproven|files_not_saved",
-            name!~"docker_down|swarm_down|swarm_degraded|service_down|volume_local",
-            name!~"address_down|keepalived_down|blackouts"
+            name!~"no_quorum|second_cluster|no_space|data_unreachable|changes_stuck",
+            name!~"node_away|node_slow|link_down|not_mounted|containers_cut_off",
+            name!~"mount_ended|volume_shadowed|device_failed|store_in_memory|node_unstable",
+            name!~"filesystem_errors|low_voltage|clock_differs|device_full|volume_full",
+            name!~"snapshots_given_up|damage_repeated|device_slow|device_worn|chunks_damaged",
+            name!~"files_damaged|alerts_failing|backup_failing|backup_overdue|backup_unproven",
+            name!~"files_not_saved|docker_down|swarm_down|swarm_degraded|service_down",
+            name!~"volume_local|address_down|keepalived_down|blackouts"
           })
         # generated:end
       - alert: BrambleOtherFinding

@@ -631,6 +631,26 @@ zabbix_export:
                   error_handler: DISCARD_VALUE
                 - {type: DISCARD_UNCHANGED_HEARTBEAT, parameters: ['1h']}
             # generated:begin
+            - uuid: '52cce7ca30b54153b60f10bf1f25ef5d'
+              name: 'Node {#NODE}: Finding changes_stuck'
+              type: DEPENDENT
+              key: 'bramble.finding.changes_stuck[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="changes_stuck",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: 'c1304c0b95454020982c067226f67267'
+                  name: "Bramble: {#NODE} does not commit its changes"
+                  expression: 'min(/Bramble by HTTP/bramble.finding.changes_stuck[{#NODE}],{$BRAMBLE.DELAY.SHORT})>0 and last(/Bramble by HTTP/bramble.finding.changes_stuck[{#NODE}],#1:now-{$BRAMBLE.DELAY.SHORT})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: HIGH
+                  description: "Programs there wait. Run `bramble status`."
+                  manual_close: 'YES'
             - uuid: 'cc8ef7fe90a041efb3c45c6d0631c3c2'
               name: 'Node {#NODE}: Finding node_away'
               type: DEPENDENT
@@ -1520,14 +1540,14 @@ zabbix_export:
                 - |
                   var covered = [
                     // generated:begin
-                    'no_quorum', 'second_cluster', 'no_space', 'data_unreachable', 'node_away',
-                    'node_slow', 'link_down', 'not_mounted', 'containers_cut_off', 'mount_ended',
-                    'volume_shadowed', 'device_failed', 'store_in_memory', 'node_unstable', 'filesystem_errors',
-                    'low_voltage', 'clock_differs', 'device_full', 'volume_full', 'snapshots_given_up',
-                    'damage_repeated', 'device_slow', 'device_worn', 'chunks_damaged', 'files_damaged',
-                    'alerts_failing', 'backup_failing', 'backup_overdue', 'backup_unproven', 'files_not_saved',
-                    'docker_down', 'swarm_down', 'swarm_degraded', 'service_down', 'volume_local',
-                    'address_down', 'keepalived_down', 'blackouts'
+                    'no_quorum', 'second_cluster', 'no_space', 'data_unreachable', 'changes_stuck',
+                    'node_away', 'node_slow', 'link_down', 'not_mounted', 'containers_cut_off',
+                    'mount_ended', 'volume_shadowed', 'device_failed', 'store_in_memory', 'node_unstable',
+                    'filesystem_errors', 'low_voltage', 'clock_differs', 'device_full', 'volume_full',
+                    'snapshots_given_up', 'damage_repeated', 'device_slow', 'device_worn', 'chunks_damaged',
+                    'files_damaged', 'alerts_failing', 'backup_failing', 'backup_overdue', 'backup_unproven',
+                    'files_not_saved', 'docker_down', 'swarm_down', 'swarm_degraded', 'service_down',
+                    'volume_local', 'address_down', 'keepalived_down', 'blackouts'
                     // generated:end
                   ];
                   return JSON.stringify(JSON.parse(value).filter(function (sample) {

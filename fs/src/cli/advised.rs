@@ -40,7 +40,7 @@ const TROUBLES: &str = r#"
 /cluster/rivals=["pi-4"] /node/mounted=false /chunks/damaged=1 /warnings=["x"] 2/version="0"
 2/reachable=false /cluster/copies={"synced":2,"reachable_homes_min":0}
 2/reachable=false 2/lacks_device=true 3/without_data=true /cluster/copies={"synced":2,"reachable_homes_min":1}
-2/vitals/fenced_s_ago=5
+2/vitals/fenced_s_ago=5 3/vitals/stuck_s=60
 1/leaving=true 2/role="joining" 3/chunks_complete=false
 1/draining=true 2/without_data=true 3/without_data=true
 1/is_slow=true 2/is_slow=true 2/slow_link_bits_per_s=0 3/cut_from=["pi-1"]

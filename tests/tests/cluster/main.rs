@@ -61,6 +61,7 @@ mod package;
 mod partial_faults;
 mod processes;
 mod programs;
+mod progress;
 mod quick_start;
 mod readers;
 mod recovery;

@@ -306,6 +306,8 @@ pub struct NodeVitals {
     pub mounted: bool,
     /// The mount point of another filesystem that hides the cluster's. `mounted` is false then.
     pub covering_mount: Option<String>,
+    /// For how long a change has waited for its commit although the node has had a majority. `null` below a minute.
+    pub stuck_s: Option<u64>,
     /// `null` from an older program, and in the first seconds of a daemon.
     pub host: Option<crate::host::HostReport>,
     /// The services of its last view of Swarm. Unlike `host`, also known while Docker does not answer.

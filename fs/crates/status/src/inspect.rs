@@ -52,6 +52,7 @@ use super::load::LoadRecorder;
 use super::machine::MachineReader;
 use super::probe::{ProbedNodes, probe_others};
 use super::process::{self, WriteRate};
+use super::progress::MajoritySpan;
 use super::space::SpaceMeter;
 use super::store_device::StoreDevice;
 use super::wear::{DaemonCounters, WearRecorder};
@@ -123,6 +124,7 @@ pub struct Inspector {
     web: Mutex<WebStatus>,
     samples: Mutex<SampleMemory>,
     growth: Mutex<ChunkGrowth>,
+    majority: Mutex<MajoritySpan>,
 }
 
 impl Inspector {
@@ -137,6 +139,7 @@ impl Inspector {
             web: Mutex::default(),
             samples: Mutex::default(),
             growth: Mutex::default(),
+            majority: Mutex::default(),
         }
     }
 
@@ -234,12 +237,30 @@ impl Inspector {
         }
     }
 
-    /// Whether this node has no vote, and a majority has just confirmed its session. Sends no request.
+    /// Whether this node has no vote, and a majority has just confirmed its session. Sends no request, and counts as a
+    /// check of the majority if so.
     #[must_use]
     pub fn is_learner_with_quorum(&self) -> bool {
-        let validity = *self.parts.session.validity().borrow();
-        bramble_cluster::raft::is_learner(&self.parts.raft)
-            && validity.is_some_and(|(_, until)| until > self.parts.clock.monotonic())
+        let (validity, now) = (
+            *self.parts.session.validity().borrow(),
+            self.parts.clock.monotonic(),
+        );
+        let is_so = bramble_cluster::raft::is_learner(&self.parts.raft)
+            && validity.is_some_and(|(_, until)| until > now);
+        if is_so {
+            self.majority.lock().note(true, now);
+        }
+        is_so
+    }
+
+    /// See [`NodeVitals::stuck_s`].
+    fn stuck_s(&self) -> Option<u64> {
+        let age = self.parts.daemon.leases().oldest?;
+        let time = self
+            .majority
+            .lock()
+            .stuck_time(age, self.parts.clock.monotonic())?;
+        Some(time.as_secs())
     }
 
     /// Checks that a majority confirms the leader now. Otherwise returns the reason.
@@ -247,10 +268,14 @@ impl Inspector {
         if let SessionState::Removed = *self.parts.session.state().borrow() {
             return Err(WireError::Removed);
         }
-        match tokio::time::timeout(HEALTH_TIMEOUT, self.parts.leader.read_index()).await {
+        let answer = match tokio::time::timeout(HEALTH_TIMEOUT, self.parts.leader.read_index()).await {
             Ok(answer) => answer.map(drop),
             Err(_) => Err(WireError::unconfirmed_leader()),
-        }
+        };
+        self.majority
+            .lock()
+            .note(answer.is_ok(), self.parts.clock.monotonic());
+        answer
     }
 
     /// Other nodes wait only briefly for the answer, so no detail may wait for the device or for Docker.
@@ -295,6 +320,7 @@ impl Inspector {
             commit: commit(),
             mounted: parts.daemon.is_mounted() && covering_mount.is_none(),
             covering_mount,
+            stuck_s: self.stuck_s(),
             host: parts.daemon.host().report(),
             known_services: parts.daemon.host().known_services(),
             store_device: self.store_device.clone(),
@@ -618,8 +644,8 @@ impl Inspector {
         warnings
     }
 
-    /// Checks that the filesystem is mounted and answers, and that the cluster has a quorum. Otherwise
-    /// returns the reason.
+    /// Checks that the filesystem is mounted and answers, that the cluster has a quorum, and that this node
+    /// commits its changes. Otherwise returns the reason.
     pub async fn health(&self) -> Result<(), WireError> {
         if let Some(error) = self.parts.journal.poisoned().borrow().as_ref() {
             return Err(WireError::NotNow(error.to_string()));
@@ -638,6 +664,11 @@ impl Inspector {
         // Most often, a missing quorum is why the mount is late.
         let quorum = tokio::time::timeout_at(end, self.quorum()).await;
         quorum.map_err(|_| WireError::unconfirmed_leader())??;
+        if let Some(stuck_s) = self.stuck_s() {
+            return Err(WireError::NotNow(format!(
+                "a change has waited for its commit for {stuck_s} s"
+            )));
+        }
         mount.map_err(|_| WireError::NotNow("the filesystem does not answer".into()))
     }
 

@@ -20,6 +20,7 @@ mod machine;
 mod outlook;
 mod probe;
 pub mod process;
+mod progress;
 mod snapshot_use;
 pub mod space;
 mod store_device;

@@ -113,15 +113,16 @@ impl Status {
         self.cluster.nodes.iter().find(|node| node.id == self.node.id)
     }
 
-    /// What works, and how many nodes may fail. `None` without a quorum or a mount, because the first finding
+    /// What works, and how many nodes may fail. `None` without a quorum, a mount or commits, because the first finding
     /// then says enough.
     #[must_use]
     pub fn state(&self) -> Option<String> {
         let cluster = &self.cluster;
-        if cluster.waiting_for.is_some() || !self.node.mounted {
+        let mut vitals = cluster.nodes.iter().filter_map(|node| node.vitals.as_ref());
+        let is_stuck = vitals.clone().any(|vitals| vitals.stuck_s.is_some());
+        if cluster.waiting_for.is_some() || !self.node.mounted || is_stuck {
             return None;
         }
-        let mut vitals = cluster.nodes.iter().filter_map(|node| node.vitals.as_ref());
         let has_damage = self.chunks.damaged > 0
             || vitals.any(|vitals| vitals.files_damaged > 0 || vitals.chunks_damaged > 0);
         let has_warning = !self.warnings.is_empty() || !self.volume_warnings.is_empty();

@@ -22,8 +22,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::ops::RangeBounds;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -57,6 +57,7 @@ const CARRIED_REQUESTS_MAX: usize = 1024;
 pub struct MountLog {
     writer: Mutex<Option<LogWriter>>,
     is_enabled: AtomicBool,
+    failure: OnceLock<io::Error>,
     /// Answers for requests that the kernel repeats.
     earlier_answers: Mutex<BTreeMap<u64, EarlierAnswers>>,
     fence: SetOnce<(FenceCause, Ino)>,
@@ -195,6 +196,12 @@ impl MountLog {
         self.is_enabled.load(Ordering::Relaxed)
     }
 
+    /// The failed write that has switched the log off.
+    #[must_use]
+    pub fn failure(&self) -> Option<&io::Error> {
+        self.failure.get()
+    }
+
     fn write(&self, write: impl FnOnce(&mut LogWriter) -> io::Result<()>) {
         if !self.is_enabled() {
             return;
@@ -202,6 +209,7 @@ impl MountLog {
         let written = self.writer.lock().as_mut().map_or(Ok(()), write);
         if let Err(error) = written {
             tracing::warn!(%error, "a new daemon will not be able to continue this mount");
+            let _ = self.failure.set(error);
             self.disable();
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bramble_backend::lease::HolderStatus;
+use bramble_backend::mount_log::MountLog;
 use bramble_backup::BackupService;
 use bramble_base::device::health::BlockDevice;
 use bramble_base::task::{self, SpawnBoxed as _};
@@ -32,6 +33,7 @@ use crate::upkeep::storage::Storage;
 
 struct ThisDaemon {
     mount: MountSlots,
+    mount_log: Arc<MountLog>,
     drain: Arc<Drain>,
     host: Arc<HostWatch>,
     leftovers: Arc<Leftovers>,
@@ -64,6 +66,12 @@ impl DaemonState for ThisDaemon {
         let mut warnings = self.start_warnings.clone();
         warnings.extend(self.mount.lost_programs.container_warning());
         warnings.extend(self.mount.local_volumes.warning());
+        warnings.extend(self.mount_log.failure().map(|error| {
+            format!(
+                "the mount log is off ({error}), so a crash or an update of the daemon ends the mount. To switch it on, run \
+                 there: `bramble drain --swarm`, `systemctl restart bramble`, `bramble drain --undo --swarm`"
+            )
+        }));
         warnings
     }
 
@@ -198,6 +206,7 @@ impl Monitoring {
             backups: Arc::clone(&backups),
             daemon: Box::new(ThisDaemon {
                 mount: mount.clone(),
+                mount_log: Arc::clone(&environment.mount_log),
                 drain: Arc::clone(&shared.drain),
                 host: Arc::clone(&host),
                 leftovers: Arc::clone(&shared.leftovers),

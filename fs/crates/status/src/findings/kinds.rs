@@ -68,6 +68,10 @@ finding_kinds! {
         manual "All nodes that store a part of the data are away. The others still have a majority",
         monitor "All nodes with a part of the data are away" "`bramble status` names the nodes to start.",
         zabbix HIGH availability "234014b307474acb8855c040fd0ed466" "6c42f66d3be844eabef6f0b24272318d";
+    ChangesStuck "changes_stuck" of Node, after 60, over "{} commits its changes again.",
+        manual "A node has a majority, but a change has waited there for a minute",
+        monitor "{} does not commit its changes" "Programs there wait. Run `bramble status`.",
+        zabbix HIGH availability "52cce7ca30b54153b60f10bf1f25ef5d" "c1304c0b95454020982c067226f67267";
     NodeAway "node_away" of Node, after 600, over "{} is back.",
         manual "A node does not answer",
         monitor "{} is away" "Is it powered and connected? To replace it, run `bramble bootstrap` on a blank machine.",

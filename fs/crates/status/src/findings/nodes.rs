@@ -131,6 +131,17 @@ fn not_mounted(name: &str, place: &str) -> Finding {
         .run("journalctl -u bramble")
 }
 
+fn stuck(name: &str, stuck_s: u64) -> Finding {
+    let text = format!(
+        "A change on {name} has waited {} for its commit, although a majority answers. Programs that sync there wait",
+        human_time(stuck_s)
+    );
+    Finding::new(FindingKind::ChangesStuck, name, text)
+        .urgent()
+        .advise("Check its device, and `journalctl -u bramble` there. A stop of its daemon loses the changes that wait")
+        .run("journalctl -u bramble")
+}
+
 /// The problems that a node has reported.
 pub(super) fn reported(status: &Status, node: &MemberStatus) -> Vec<Finding> {
     let (name, mut findings) = (&node.name, Vec::new());
@@ -147,6 +158,7 @@ pub(super) fn reported(status: &Status, node: &MemberStatus) -> Vec<Finding> {
         );
     }
     findings.extend(covered(node));
+    findings.extend(vitals.stuck_s.map(|stuck_s| stuck(name, stuck_s)));
     // The status has the rest about this node itself, even if its daemon is too old for vitals.
     if node.id == status.node.id {
         return findings;

@@ -20,6 +20,20 @@ fn with_wear(change: impl FnOnce(&mut WearStatus)) -> String {
 }
 
 #[test]
+fn a_stuck_change_on_any_node_is_urgent() {
+    for index in 0..3 {
+        let mut status = three();
+        vitals_of(&mut status, index).stuck_s = Some(60);
+        assert_eq!(names(&status), ["changes_stuck"]);
+        let headline = status.headline();
+        assert!(
+            headline.starts_with("ACT") && !headline.contains("writable"),
+            "{headline}"
+        );
+    }
+}
+
+#[test]
 fn snapshots_that_the_schedules_give_up_are_reported() {
     for (is_skipping, removed_at_s, words) in [
         (true, None, "schedules skip new snapshots."),

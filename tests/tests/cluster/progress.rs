@@ -1,0 +1,119 @@
+//! `status` tells whether a node commits its changes, and whether they would outlive its daemon.
+
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use bramble_tests::run::{run, try_run};
+use bramble_tests::{Cluster, Node, Options, sh, wait_for, wait_for_ok};
+
+use crate::advice::{finding_in, wait_end, wait_finding};
+use crate::copies::with_devices;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// All writes to the node's device wait until this is dropped.
+struct FrozenDevice<'a>(&'a str);
+
+impl<'a> FrozenDevice<'a> {
+    fn of(node: &'a Node) -> Self {
+        let dir = node.store.parent().unwrap().to_str().unwrap();
+        run("fsfreeze", ["-f", dir]);
+        Self(dir)
+    }
+}
+
+impl Drop for FrozenDevice<'_> {
+    fn drop(&mut self) {
+        try_run("fsfreeze", ["-u", self.0]);
+    }
+}
+
+/// Returns a file of which the node has the lease, so that a write needs no commit.
+fn leased_file(node: &Node) -> fs::File {
+    let file = node.open("file");
+    file.write_all_at(b"old", 0).unwrap();
+    file.sync_all().unwrap();
+    file
+}
+
+#[test]
+fn a_node_that_commits_nothing_for_a_minute_is_urgent() {
+    let cluster = Cluster::own("stuck", with_devices(3, 512));
+    let node = cluster.node(cluster.leader());
+    let others = Vec::from_iter(cluster.nodes().iter().filter(|other| other.name != node.name));
+    let file = leased_file(node);
+    // These nodes confirm their leader, but store none of its entries.
+    let frozen = Vec::from_iter(others.iter().copied().map(FrozenDevice::of));
+    let begun = Instant::now();
+    file.write_all_at(b"new", 0).unwrap();
+    let finding = wait_for_ok("the finding", 2 * MINUTE, || {
+        finding_in(&node.status().0, "changes_stuck")
+    });
+    assert!(begun.elapsed() >= MINUTE);
+    assert!(
+        finding["urgency"] == "ACT" && finding["subject"] == *node.name,
+        "{finding}"
+    );
+    wait_finding(others[0], "changes_stuck");
+    let refusal = format!("{:?}", node.cli(&["health", "--no-docker"]));
+    assert!(refusal.contains("has waited for its commit"), "{refusal}");
+    drop(frozen);
+    wait_end(node, "changes_stuck");
+    node.wait_healthy();
+}
+
+#[test]
+fn the_end_of_a_long_outage_is_not_urgent() {
+    let cluster = Cluster::own("returned", with_devices(1, 512));
+    let node = cluster.node(0);
+    let file = leased_file(node);
+    // This keeps the change pending after the outage, until `status` has seen it.
+    let _frozen = FrozenDevice::of(node);
+    file.write_all_at(b"new", 0).unwrap();
+    node.signal("STOP");
+    std::thread::sleep(MINUTE + Duration::from_secs(1));
+    node.signal("CONT");
+    wait_for("the majority", MINUTE, || {
+        node.status().0["cluster"]["quorum"].as_bool()?.then_some(())
+    });
+    let status = node.status();
+    assert!(status.number("/pending/oldest_ms") > 60_000);
+    assert!(finding_in(&status.0, "changes_stuck").is_err());
+}
+
+#[test]
+fn status_names_a_mount_log_that_is_off() {
+    let options = Options {
+        parents: true,
+        ..Options::one_node()
+    };
+    let cluster = Cluster::own("log_off", options);
+    let node = cluster.node(0);
+    assert!(!node.status_text().contains("mount log"));
+    // The log frees the bytes of committed writes with this call.
+    let mut strace = Command::new("strace")
+        .args([
+            "-fq",
+            "--trace=fallocate",
+            "--inject=fallocate:error=ENOMEM",
+            "-o",
+        ])
+        .arg(cluster.local_dir("strace").join("calls"))
+        .arg(format!("--attach={}", node.pid()))
+        .spawn()
+        .unwrap();
+    wait_for("the log to fail", MINUTE, || {
+        sh(&node.mount, "head -c 8M /dev/zero >file; sync file");
+        node.log_contains("a new daemon will not be able to continue this mount")
+            .then_some(())
+    });
+    let finding = wait_finding(node, "node_warning");
+    assert!(
+        finding["text"].to_string().contains("the mount log is off"),
+        "{finding}"
+    );
+    node.stop();
+    strace.wait().unwrap();
+}
