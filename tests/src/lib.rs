@@ -12,6 +12,7 @@
     reason = "tests use the real clock, disk and randomness, and a failed step is a failed test"
 )]
 
+pub mod background;
 pub mod boot;
 pub mod cluster;
 pub mod consistency;

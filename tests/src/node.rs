@@ -1,6 +1,7 @@
 //! One `bramble` daemon.
 
 use std::fs::{self, File, OpenOptions};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
@@ -448,6 +449,21 @@ impl Node {
     #[must_use]
     pub fn rss_peak_bytes(&self) -> u64 {
         proc_field(&format!("/proc/{}/status", self.pid()), "VmHWM:") * 1024
+    }
+
+    /// The daemon's heap and stacks, and its mount log. Most pages of that file are in no mapping.
+    ///
+    /// # Panics
+    /// If the daemon does not run, or has no mount log.
+    #[must_use]
+    pub fn held_bytes(&self) -> u64 {
+        let pid = self.pid();
+        let files = fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten();
+        let mount_log = files.map(|file| file.path()).find(|file| {
+            fs::read_link(file).is_ok_and(|name| name.to_string_lossy().starts_with("/memfd:bramble-mount"))
+        });
+        let mount_log = fs::metadata(mount_log.expect("the daemon has no mount log")).unwrap();
+        proc_field(&format!("/proc/{pid}/status"), "RssAnon:") * 1024 + mount_log.blocks() * 512
     }
 
     /// Makes [`Self::rss_peak_bytes`] count from now on.

@@ -1,19 +1,19 @@
 //! What a failover keeps of changes that no program has synced. The programs are processes of their own, because an open
 //! file on a cut mount would make each command of the test wait.
 
+mod closed_files;
 mod queue;
 mod wear;
 
 use std::fs;
-use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::Duration;
 
+use bramble_tests::background::BackgroundScript;
 use bramble_tests::gluster::GlusterPool;
 use bramble_tests::run::try_sh;
-use bramble_tests::{Cluster, Options, assert_in_time, figure, sh, try_run, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, figure, sh, wait_for};
 
 use crate::top::throttle;
 
@@ -38,26 +38,6 @@ const UPLOADS: [(&str, &str); 7] = [
     ),
     ("rewritten", "echo old >$n; sync $n; cat $photo >$n"),
 ];
-
-/// A shell script in the background. Dropping this kills all its processes.
-struct BackgroundScript(Child);
-
-impl BackgroundScript {
-    fn start(cluster: &Cluster, dir: &Path, script: &str) -> Self {
-        let mut command = Command::new("sh");
-        command.args(["-ec", script]).current_dir(dir).process_group(0);
-        let child = command.stdin(Stdio::null()).spawn().unwrap();
-        cluster.janitor().add_pid(child.id());
-        Self(child)
-    }
-}
-
-impl Drop for BackgroundScript {
-    fn drop(&mut self) {
-        let _ = try_run("kill", ["-KILL", "--", &format!("-{}", self.0.id())]);
-        let _ = self.0.wait();
-    }
-}
 
 fn on_usb_sticks(test: &str) -> bramble_tests::cluster::OwnCluster {
     let options = Options {

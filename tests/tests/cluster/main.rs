@@ -59,6 +59,7 @@ mod outages;
 mod owner;
 mod package;
 mod partial_faults;
+mod pending;
 mod processes;
 mod programs;
 mod progress;

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use bramble_tests::{Cluster, assert_in_time, figure, sh};
+use bramble_tests::{Cluster, assert_in_time, assert_success, figure, sh};
 
 use super::{BackgroundScript, on_usb_sticks};
 use crate::replicas::log_index;
@@ -66,18 +66,18 @@ fn neither_a_move_nor_removals_beside_a_copy_delay_a_database() {
         let (begun, mut waits) = (Instant::now(), Vec::new());
         rows.sync_data().unwrap();
         let mut work = BackgroundScript::start(&cluster, &node.mount, &format!("{script}; sync ."));
-        let status = loop {
+        let output = loop {
             let call = Instant::now();
             rows.write_all_at(&[1; 4096], 0)
                 .and_then(|()| rows.sync_data())
                 .unwrap();
             waits.push(call.elapsed());
             sleep(Duration::from_millis(130));
-            if let Some(status) = work.0.try_wait().unwrap() {
-                break status;
+            if let Some(output) = work.output_within(Duration::ZERO) {
+                break output;
             }
         };
-        assert!(status.success(), "{name}");
+        assert_success(&output, || name);
         waits.sort();
         let p95 = waits[waits.len() * 95 / 100];
         figure::time(format!("sync beside {name}: p95"), p95);
