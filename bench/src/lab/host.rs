@@ -293,14 +293,18 @@ impl Host {
         run(find.args(words.split(' '))).map(drop)
     }
 
+    /// All daemons and other programs on the host.
+    pub fn pids(&self) -> Result<Vec<u32>> {
+        let listed = run_line(&format!("ip netns pids {}", self.name))?;
+        let pids = listed.split_whitespace().filter_map(|pid| pid.parse().ok());
+        Ok(pids.filter(|pid| *pid != self.holder.id()).collect())
+    }
+
     /// Kills all daemons and other programs on the host.
     pub fn kill_all(&self) -> Result<()> {
-        let holder = self.holder.id().to_string();
-        for pid in run_line(&format!("ip netns pids {}", self.name))?.split_whitespace() {
-            if pid != holder {
-                // The process may have exited in the meantime.
-                let _ = run_line(&format!("kill -9 {pid}"));
-            }
+        for pid in self.pids()? {
+            // The process may have exited in the meantime.
+            let _ = run_line(&format!("kill -9 {pid}"));
         }
         Ok(())
     }
@@ -312,9 +316,8 @@ impl Host {
         let Traffic { sent, received } =
             traffic(&files::read(Path::new(&format!("/proc/{holder}/net/dev")))?)?;
         (used.sent_bytes, used.received_bytes) = (sent, received);
-        let pids = run_line(&format!("ip netns pids {}", self.name))?;
         let mut program_bytes = 0;
-        for pid in pids.split_whitespace().filter(|pid| *pid != holder) {
+        for pid in self.pids()? {
             // The process may have exited in the meantime.
             let (Ok(stat), Ok(status)) = (
                 files::read(Path::new(&format!("/proc/{pid}/stat"))),
@@ -385,7 +388,7 @@ fn start_holder(name: &str, number: u8, device: &Device, device_dir: &Path) -> R
     Err(Error::Usage(format!("cannot set up {name}; the reason is above")))
 }
 
-fn kib(status: &str, name: &str) -> u64 {
+pub(super) fn kib(status: &str, name: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok())
         .unwrap_or(0)

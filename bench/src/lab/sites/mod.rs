@@ -4,10 +4,14 @@
     reason = "these rows measure the calls that programs make"
 )]
 
+mod copies;
 mod empty_fuse;
+mod failovers;
+mod memory;
 mod neighbours;
 mod pages;
 mod readers;
+mod removals;
 mod replicas;
 mod stalls;
 mod wear;
@@ -15,11 +19,13 @@ mod wear;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
+use super::aged::{in_parallel, join};
 use super::device::DeviceKind;
 use super::figures::{Figures, side_by_side};
 use super::host::{Hardware, Host, Hosts};
@@ -59,6 +65,9 @@ pub struct SitesOptions {
     /// Seconds of each row.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
+    /// MiB that each of the rows `copy_*` copies.
+    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..=2000))]
+    copy_mib: u32,
     /// Number of runs of each row. The table shows medians.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
@@ -74,7 +83,10 @@ fn single_rows() -> impl Iterator<Item = (&'static str, SingleRow)> {
     readers::READER_ROWS
         .into_iter()
         .chain(stalls::STALL_ROWS)
-        .chain([neighbours::TEXT_ROW, wear::WEAR_ROW])
+        .chain([neighbours::TEXT_ROW, wear::WEAR_ROW, memory::MEMORY_ROW])
+        .chain(removals::REMOVAL_ROWS)
+        .chain(copies::COPY_ROWS)
+        .chain(failovers::FAILOVER_ROWS)
 }
 
 fn default_rows() -> impl Iterator<Item = &'static str> {
@@ -144,12 +156,32 @@ impl<'a> SiteLab<'a> {
     /// Waits until the devices have finished all earlier work.
     fn settle(&self) -> Result<()> {
         SystemClock.sleep(WRITE_BEHIND_TIME);
-        self.nodes
-            .as_ref()
-            .map(|nodes| nodes.make_first_lead(&self.hosts))
-            .transpose()?;
+        self.make_first_lead()?;
         Meter::new(&self.hosts, &[], self.options.device_kind, &Progress::new(""))
             .wait_for_quiet(&[&self.hosts])
+    }
+
+    fn make_first_lead(&self) -> Result<()> {
+        let nodes = self.nodes.as_ref();
+        nodes.map_or(Ok(()), |nodes| nodes.make_first_lead(&self.hosts).map(drop))
+    }
+
+    /// Makes all changes of one of three hosts durable.
+    fn sync_all(&self, host: usize) -> Result<()> {
+        let host = &self.hosts.all()[host % self.hosts.all().len()];
+        let root = host.reach(self.system.mount(host));
+        File::open(&root)
+            .and_then(|root| root.sync_all())
+            .map_err(Error::io("sync", &root))?;
+        // Only Bramble syncs all files with its root, and GlusterFS has no call for that.
+        if self.nodes.is_none() {
+            self.sync_devices()?;
+        }
+        Ok(())
+    }
+
+    fn sync_devices(&self) -> Result<()> {
+        in_parallel(self.hosts.all(), Host::sync).map(drop)
     }
 
     fn log_index(&self) -> Option<u64> {
@@ -186,6 +218,64 @@ fn random_bytes(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     StdRng::seed_from_u64(0).fill_bytes(&mut bytes);
     bytes
+}
+
+/// Files of one size. Their bytes do not shrink, also if a filesystem compresses neighbours together.
+struct DistinctFiles {
+    count: usize,
+    file_bytes: usize,
+    pool: Vec<u8>,
+}
+
+impl DistinctFiles {
+    /// Contents repeat only after this distance.
+    const POOL_BYTES_MAX: usize = 32 << 20;
+
+    fn new(count: usize, file_bytes: usize) -> Self {
+        Self {
+            count,
+            file_bytes,
+            pool: random_bytes((count * file_bytes).min(Self::POOL_BYTES_MAX)),
+        }
+    }
+
+    /// The name and the bytes of each file.
+    fn iter(&self) -> impl Iterator<Item = (String, &[u8])> {
+        let names = (0..self.count).map(|number| number.to_string());
+        names.zip(self.pool.chunks_exact(self.file_bytes).cycle())
+    }
+
+    /// Makes the directory, and writes the files without a sync.
+    fn write_into(&self, directory: &Path) -> Result<()> {
+        crate::files::make_dir(directory)?;
+        self.iter()
+            .try_for_each(|(name, bytes)| std::fs::write(directory.join(name), bytes))
+            .map_err(Error::io("fill", directory))
+    }
+}
+
+/// Runs `work`, while another thread makes a numbered `call` once in each `interval`, or as often as it can.
+fn repeat_beside<T>(
+    interval: Duration,
+    mut call: impl FnMut(usize) -> std::io::Result<()> + Send,
+    work: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    std::thread::scope(|scope| {
+        let (working, ended) = channel::<()>();
+        let neighbour = scope.spawn(move || {
+            let (mut number, mut next) = (0, SystemClock.now());
+            while ended.recv_timeout(next.saturating_sub(SystemClock.now())) == Err(RecvTimeoutError::Timeout)
+            {
+                call(number)?;
+                (number, next) = (number + 1, (next + interval).max(SystemClock.now()));
+            }
+            Ok(())
+        });
+        let outcome = work();
+        drop(working);
+        join(neighbour).map_err(Error::io("use", "the measured filesystem"))?;
+        outcome
+    })
 }
 
 /// Makes a file with these bytes, and syncs it. Returns it open for reading and writing.
