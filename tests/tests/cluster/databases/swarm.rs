@@ -331,13 +331,11 @@ fn databases_and_their_neighbours_survive_forty_faults() {
     }
 }
 
-/// Only an updated node brings its programs back. Its leader and the nodes of the successors may be older.
+/// The victim is updated. Its leader and the nodes of the successors are older.
 #[test]
 #[ignore = "needs the program of the previous release in BRAMBLE_PREVIOUS"]
 fn databases_survive_a_pulled_cable_between_older_nodes() {
-    let (home, mut services) = (home(), Service::all());
-    // A cluster with older nodes has no exclusive volumes.
-    services.retain(|service| !service.needs_exclusive_volume());
+    let (home, services) = (home(), Service::all());
     std::fs::copy(previous_program(), home.dir().join("srv/program")).unwrap();
     let pis = home.three_pis();
     let hosts = machines(&home, &pis);

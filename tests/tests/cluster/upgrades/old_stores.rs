@@ -206,6 +206,11 @@ fn stores_of_b8a4cdfc_open_whole() {
 }
 
 #[test]
+fn stores_of_27d25fb7_open_whole() {
+    open_with_clone_and_quota("27d25fb7");
+}
+
+#[test]
 fn stores_of_c512385_open_whole_and_take_a_new_authority() {
     let cluster = open_all_at_once("c512385");
     let expected = listing(cluster.node(0));

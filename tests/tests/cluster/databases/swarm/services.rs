@@ -112,7 +112,7 @@ impl Service {
     }
 
     /// The other programs must keep a second instance out by themselves.
-    pub(crate) fn needs_exclusive_volume(&self) -> bool {
+    fn needs_exclusive_volume(&self) -> bool {
         self.program.name == REDIS.name
     }
 
