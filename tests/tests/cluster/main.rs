@@ -76,6 +76,7 @@ mod same_times;
 mod schedules;
 mod security;
 mod share;
+mod shell;
 mod signals;
 mod simulation;
 mod snapshots;
