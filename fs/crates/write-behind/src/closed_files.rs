@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bramble_backend::BackendError;
 use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{FileKind, Ino, Inode, Op, RenameMode};
@@ -65,7 +66,9 @@ impl WriteBehindState {
     }
 
     /// A program closes the file. Returns whether the call must wait for the commit of the file's bytes.
-    pub(super) fn close_file(&mut self, ino: Ino) -> Result<bool, KvError> {
+    pub(super) fn close_file(&mut self, ino: Ino) -> Result<bool, BackendError> {
+        // The daemon before may have ended during this call. If the session ended, too, this one has never had the bytes.
+        self.failure()?;
         let is_over_limit =
             |state: &Self| state.pending.sizes().closed_bytes > state.options.closed_bytes_max;
         Ok(

@@ -36,6 +36,8 @@ async fn a_writer_a_lock_or_a_lost_change_fences_the_whole_mount() {
             refused(one.write(at(ino, 0, b"late")).await, libc::EIO);
             refused(one.lock(flock(ino, 1), true).await, libc::EIO);
             refused(one.sync(ino, None).await, libc::EIO);
+            let closed = one.close_descriptor(ino, 0, 1, std::future::pending());
+            refused(closed.await, libc::EIO);
             assert_eq!(read_all(&other, ino).await, "");
         }
         refused(one.unlink(ROOT_INO, b"g").await, libc::EIO);
