@@ -108,7 +108,7 @@ impl BranchHistory {
     /// The close of a file has returned, whose last edit has made this version. No later change passes these bytes. With
     /// `is_large`, that edit had too many bytes to stay pending.
     pub fn note_close(&mut self, id: FileId, edited: usize, is_large: bool) {
-        if self.newest().links(id) == 0 {
+        if !self.newest().has_name(id) {
             return;
         }
         if is_large && edited == self.returned {

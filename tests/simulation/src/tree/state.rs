@@ -87,6 +87,10 @@ impl BranchState {
         Arc::make_mut(self.0.get_mut(&id).unwrap())
     }
 
+    pub fn has_name(&self, id: FileId) -> bool {
+        self.0.contains_key(&id) && self.links(id) > 0
+    }
+
     pub fn links(&self, id: FileId) -> u32 {
         let entries = self.0.values().flat_map(|dir| dir.entries.values());
         let (names, inode) = (entries.filter(|named| **named == id).count(), &self.0[&id]);

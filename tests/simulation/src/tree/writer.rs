@@ -21,7 +21,8 @@ const VERSIONS_MAX: usize = 600;
 /// A call has failed, so the writer does not know the state of its branch.
 pub struct StateUnknown;
 
-struct EditedFile {
+struct EditedFile<'a> {
+    node: &'a Node,
     id: FileId,
     file: KernelFile,
     /// The version that the edit has made.
@@ -38,7 +39,7 @@ pub struct BranchWriter<'a> {
     /// An fsync has failed. The next one would not report the same loss.
     has_loss: bool,
     /// Stays open until the next edit, as a database's file does.
-    last_file: Option<EditedFile>,
+    last_file: Option<EditedFile<'a>>,
     pub(super) lengths: EditLengths,
     /// [`KernelFile::mount_written_bytes`] before a sync of the whole node. Only a writer of tiny edits makes one.
     synced_bytes: Option<u64>,
@@ -161,6 +162,7 @@ impl<'a> BranchWriter<'a> {
             let is_large =
                 matches!(change, Change::Edit(ByteEdit::Write(_, new)) if new.len > closed_bytes_max);
             self.last_file = Some(EditedFile {
+                node: self.node(),
                 id,
                 file,
                 version: self.branch.history.lock().returned,
@@ -173,7 +175,11 @@ impl<'a> BranchWriter<'a> {
 
     pub(super) fn close_last_file(&mut self) -> Result<(), StateUnknown> {
         if let Some(last) = self.last_file.take() {
-            self.note(&format!("{}: close", self.branch.top), last.file.close_copy())?;
+            self.note_on(
+                last.node,
+                &format!("{}: close", self.branch.top),
+                last.file.close_copy(),
+            )?;
             let mut history = self.branch.history.lock();
             history.note_close(last.id, last.version, last.is_large);
         }
@@ -181,8 +187,12 @@ impl<'a> BranchWriter<'a> {
     }
 
     fn note<T>(&self, what: &str, result: io::Result<T>) -> Result<T, StateUnknown> {
+        self.note_on(self.node(), what, result)
+    }
+
+    fn note_on<T>(&self, node: &Node, what: &str, result: io::Result<T>) -> Result<T, StateUnknown> {
         trace::detail(
-            self.node().host,
+            node.host,
             format_args!("ends {what}: {:?}", result.as_ref().err()),
         );
         result.map_err(|error| {
@@ -190,8 +200,8 @@ impl<'a> BranchWriter<'a> {
                 error.raw_os_error(),
                 Some(libc::EIO | libc::ENOSPC | libc::ENOTCONN)
             );
-            assert!(may_be_fault, "{} has refused {what}: {error}", self.node().name());
-            self.work.note_error(self.node(), what.to_owned(), &error);
+            assert!(may_be_fault, "{} has refused {what}: {error}", node.name());
+            self.work.note_error(node, what.to_owned(), &error);
             StateUnknown
         })
     }
