@@ -58,8 +58,9 @@ fn crash_at_every_sync_keeps_what_was_acknowledged() {
         };
         let (disk, caller) = run(None);
         let syncs = disk.counters().syncs;
+        // On a busy machine, more appends share a sync.
         assert!(
-            syncs > 100 && caller.records() > 100,
+            syncs > 50 && caller.records() > 100,
             "a workload worth the name: {syncs} syncs"
         );
         for at in 1..=syncs {
