@@ -60,7 +60,11 @@ async fn an_acknowledged_rename_commits_with_its_bytes() {
 
 #[tokio::test]
 async fn a_second_version_follows_one_that_found_no_room() {
-    let (_, one, other) = full_cluster().await;
+    let (cluster, one, other) = full_cluster().await;
+    cluster.set_space(ClusterSpace {
+        takes_small_files: true,
+        ..ClusterSpace::of_device(CAPACITY_BYTES, CAPACITY_BYTES)
+    });
     for version in [&LARGE[..], b"small"] {
         write(&one, opened(&one, "new").await.0, 0, version).await;
         publish(&one).await.unwrap();
@@ -167,7 +171,7 @@ async fn the_last_room_of_the_journal_is_for_removals_and_truncations() {
 #[tokio::test(start_paused = true)]
 async fn overwrites_borrow_at_a_limited_rate_and_holes_count_as_growth() {
     const MIB: u64 = 1 << 20;
-    let (cluster, one, _) = two_nodes();
+    let (cluster, _, one, _) = leased_pair();
     let (ino, piece) = (file(&one, "database").await, vec![7; MIB as usize]);
     for offset in [0, 20 * MIB] {
         write(&one, ino, offset, &piece).await;
