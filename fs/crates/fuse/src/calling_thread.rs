@@ -11,10 +11,8 @@ const SLEEP_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A process that exits by itself waits this long for the commit of its files. A failover takes less time.
+/// A process that exits by itself waits this long for each close. A failover takes less time.
 const EXIT_TIME_MAX: Duration = Duration::from_secs(30);
-/// `PF_EXITING` among the flags of a thread.
-const EXITING_FLAG: u64 = 4;
 
 /// Signals whose default action does not end a process.
 const HARMLESS_SIGNALS: [i32; 8] = [
@@ -75,11 +73,30 @@ impl CallingThread {
         loop {
             tokio::time::sleep(SIGNAL_CHECK_INTERVAL).await;
             waited += SIGNAL_CHECK_INTERVAL;
-            let status = self.read("stat").as_deref().and_then(exit_status);
-            if status.is_some_and(|status| libc::WIFSIGNALED(status) || waited >= EXIT_TIME_MAX) {
+            if self
+                .exit_status()
+                .is_some_and(|status| libc::WIFSIGNALED(status) || waited >= EXIT_TIME_MAX)
+            {
                 return;
             }
         }
+    }
+
+    /// What the parent will get from `wait`, if the thread is exiting.
+    fn exit_status(self) -> Option<i32> {
+        // `do_exit` drops the memory before it closes the files. No other thread's `stat` may be read: in some kernels,
+        // that takes `exec_update_lock`, which a thread holds while its `exec` waits for a close.
+        if self.read("status")?.contains("\nVmSize:") {
+            return None;
+        }
+        // proc_pid_stat(5) counts from 1, and the name is field 2.
+        let stat = self.read("stat")?;
+        stat.rsplit_once(')')?
+            .1
+            .split_whitespace()
+            .nth(52 - 3)?
+            .parse()
+            .ok()
     }
 
     /// The effective uid and gid.
@@ -173,18 +190,6 @@ fn has_fatal_signal(status: &str) -> Option<bool> {
     Some(pending & !(set("SigBlk:")? | set("SigIgn:")? | set("SigCgt:")? | harmless) != 0)
 }
 
-/// What the parent will get from `wait`, if the thread with this line of `stat` is exiting.
-fn exit_status(stat: &str) -> Option<i32> {
-    // proc_pid_stat(5) counts from 1, and the name is field 2.
-    let fields = Vec::from_iter(stat.rsplit_once(')')?.1.split_whitespace());
-    let flags: u64 = fields.get(9 - 3)?.parse().ok()?;
-    fields
-        .get(52 - 3)?
-        .parse()
-        .ok()
-        .filter(|_| flags & EXITING_FLAG != 0)
-}
-
 fn signal_set(status: &str, name: &str) -> Option<u64> {
     let value = status.lines().find_map(|line| line.strip_prefix(name))?;
     u64::from_str_radix(value.trim(), 16).ok()
@@ -211,13 +216,12 @@ mod tests {
     fn only_an_exiting_thread_has_an_exit_status() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let thread = CallingThread(child.id());
-        let status = || exit_status(&thread.read("stat").unwrap());
-        assert_eq!(status(), None);
+        assert_eq!(thread.exit_status(), None);
         child.kill().unwrap();
         while !thread.read("stat").unwrap().contains(") Z ") {
             std::thread::yield_now();
         }
-        assert_eq!(status(), Some(libc::SIGKILL));
+        assert_eq!(thread.exit_status(), Some(libc::SIGKILL));
         child.wait().unwrap();
     }
 
