@@ -2,6 +2,7 @@
 //! their place in the queue.
 
 use std::collections::VecDeque;
+use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use bramble_backend::{ChunkGuard, Unflushed};
@@ -64,9 +65,21 @@ struct Part {
     state: FileState,
     route: PartRoute,
     is_closed: bool,
+    is_batched: bool,
 }
 
 impl Part {
+    fn sizes(&self) -> Sizes {
+        Sizes::of(&self.layer, !self.is_batched && self.is_for_log(), self.is_closed)
+    }
+
+    /// Keeps the `total` of the file's parts right.
+    fn edit(&mut self, total: &mut Sizes, edit: impl FnOnce(&mut Self)) {
+        let before = self.sizes();
+        edit(self);
+        *total = total.with(before, self.sizes());
+    }
+
     fn is_storing(&self) -> bool {
         matches!(self.route, PartRoute::Storing(_))
     }
@@ -140,6 +153,8 @@ pub(super) struct DirtyFile {
     project: ProjectId,
     /// Oldest first. They are committed in this order.
     parts: VecDeque<Part>,
+    /// Their total. A daemon that continues a mount can have a part for each write.
+    part_sizes: Sizes,
     /// So many parts have an entry in the queue. The next one is being stored.
     queued: usize,
     /// So many of those are in the batch that is being committed.
@@ -160,6 +175,7 @@ impl DirtyFile {
         Self {
             project,
             parts: VecDeque::new(),
+            part_sizes: Sizes::default(),
             queued: 0,
             batched: 0,
             active: Layer::default(),
@@ -226,15 +242,10 @@ impl DirtyFile {
     }
 
     pub(super) fn sizes(&self) -> Sizes {
-        let active = Sizes {
+        self.part_sizes.plus(Sizes {
             active_files: usize::from(self.is_active()),
             ..Sizes::of(&self.active, true, false)
-        };
-        let parts = self.parts.iter().enumerate().map(|(index, part)| {
-            let is_waiting = index >= self.batched && part.is_for_log();
-            Sizes::of(&part.layer, is_waiting, part.is_closed)
-        });
-        parts.fold(active, Sizes::plus)
+        })
     }
 
     pub(super) fn write(&mut self, change: ChangeStamp, offset: u64, data: Bytes) {
@@ -266,13 +277,22 @@ impl DirtyFile {
 
     /// Makes a part of the bytes that were written after the last one.
     fn end_part(&mut self, state: FileState, route: PartRoute) {
-        self.parts.push_back(Part {
+        let part = Part {
             layer: std::mem::take(&mut self.active),
             first: self.first,
             state,
             route,
             is_closed: false,
-        });
+            is_batched: false,
+        };
+        self.part_sizes = self.part_sizes.plus(part.sizes());
+        self.parts.push_back(part);
+    }
+
+    fn drop_parts(&mut self, places: impl RangeBounds<usize>) {
+        for part in self.parts.drain(places) {
+            self.part_sizes = self.part_sizes.with(part.sizes(), Sizes::default());
+        }
     }
 
     /// Lets the log carry all bytes that are not in chunks yet. A store operation can also have large files of other
@@ -284,14 +304,14 @@ impl DirtyFile {
             .range_mut(self.queued..)
             .filter(|part| part.is_storing())
         {
-            part.route = PartRoute::Log;
+            part.edit(&mut self.part_sizes, |part| part.route = PartRoute::Log);
         }
         match self.parts.back_mut() {
             _ if self.active.is_empty() => {}
-            Some(last) if may_join && last.is_for_log() => {
+            Some(last) if may_join && last.is_for_log() => last.edit(&mut self.part_sizes, |last| {
                 last.layer.absorb(std::mem::take(&mut self.active));
                 last.state = now;
-            }
+            }),
             _ => self.end_part(now, PartRoute::Log),
         }
     }
@@ -319,19 +339,24 @@ impl DirtyFile {
     }
 
     pub(super) fn mark_closed(&mut self) {
-        self.parts.iter_mut().for_each(|part| part.is_closed = true);
+        for part in self.parts.iter_mut().rev().take_while(|part| !part.is_closed) {
+            part.edit(&mut self.part_sizes, |part| part.is_closed = true);
+        }
     }
 
     /// Drops bytes, because nobody can read the file once all changes up to `number` are committed. Queued parts stay:
     /// they can be committed before the file loses its name.
     pub(super) fn forget(&mut self, number: u64) {
         self.unreadable_since.get_or_insert(number);
-        let parts = self.parts.drain(self.queued..).map(|part| part.layer);
-        let dropped = parts.chain([std::mem::take(&mut self.active)]);
-        let logged_bytes: usize = dropped.map(|layer| layer.logged_bytes).sum();
+        let logged_bytes = self.sizes().logged_bytes;
+        self.drop_parts(self.queued..);
+        self.active = Layer::default();
+        let dropped_bytes = logged_bytes - self.part_sizes.logged_bytes;
         // The mount log frees the changes of a file in their order.
         if let Some(last) = self.parts.back_mut() {
-            last.layer.logged_bytes += logged_bytes;
+            last.edit(&mut self.part_sizes, |last| {
+                last.layer.logged_bytes += dropped_bytes
+            });
         }
     }
 
@@ -349,7 +374,8 @@ impl DirtyFile {
     /// Gives that part to a batch.
     pub(super) fn batch_part(&mut self, ino: Ino) -> FileFlush {
         assert!(self.batched < self.queued, "an entry of the queue has no part");
-        let part = &self.parts[self.batched];
+        let part = &mut self.parts[self.batched];
+        part.edit(&mut self.part_sizes, |part| part.is_batched = true);
         self.batched += 1;
         let contents = match &part.route {
             PartRoute::Stored(stored) => Contents::Stored(stored.clone()),
@@ -365,7 +391,7 @@ impl DirtyFile {
 
     /// The present batch is committed.
     pub(super) fn committed(&mut self) {
-        self.parts.drain(..self.batched);
+        self.drop_parts(..self.batched);
         self.queued -= std::mem::take(&mut self.batched);
     }
 
@@ -380,7 +406,8 @@ impl DirtyFile {
     pub(super) fn end_store(&mut self, store: u64, bytes: Option<StoredBytes>) {
         let is_meant = |part: &&mut Part| matches!(part.route, PartRoute::Storing(by) if by == store);
         if let Some(part) = self.parts.iter_mut().find(is_meant) {
-            part.route = bytes.map_or(PartRoute::Log, PartRoute::Stored);
+            let route = bytes.map_or(PartRoute::Log, PartRoute::Stored);
+            part.edit(&mut self.part_sizes, |part| part.route = route);
         }
     }
 }

@@ -130,6 +130,15 @@ fn what_is_read_is_what_was_written_last_and_each_part_commits_its_version() {
                 }
             }
             file.queue_ready_parts(STATE);
+            if step % 7 == 0 {
+                file.mark_closed();
+            }
+            let total = file
+                .parts
+                .iter()
+                .map(Part::sizes)
+                .fold(Sizes::default(), Sizes::plus);
+            assert_eq!(file.part_sizes, total, "seed {seed}, step {step}");
             let start = rng.random_range(0..FILE_BYTES);
             let end = rng.random_range(start..=FILE_BYTES);
             let view = file.view(start, end);
