@@ -83,6 +83,8 @@ pub(super) struct Pending {
     log: Arc<MountLog>,
     overlay: Overlay,
     queue: VecDeque<Queued>,
+    /// The names and values in `queue`. The overlay has only the last value of an attribute.
+    value_bytes: usize,
     dirty: BTreeMap<Ino, DirtyFile>,
     /// Total of all files in `dirty`.
     sizes: Sizes,
@@ -106,6 +108,7 @@ impl Pending {
             log,
             overlay: Overlay::new(base),
             queue: VecDeque::new(),
+            value_bytes: 0,
             dirty: BTreeMap::new(),
             sizes: Sizes::default(),
             batched: 0,
@@ -136,7 +139,7 @@ impl Pending {
 
     /// Estimated memory for the queue and the overlay.
     pub(super) fn queue_bytes(&self) -> usize {
-        self.overlay.bytes() + self.queue.len() * QUEUED_BYTES
+        self.overlay.bytes() + self.queue.len() * QUEUED_BYTES + self.value_bytes
     }
 
     /// Estimated memory for the newest bytes of one file: those that are neither queued nor being stored.
@@ -289,6 +292,7 @@ impl Pending {
             self.projects.entry(project).or_default().enqueue(added);
         }
         if let Some(op) = self.keep_bytes(result, &proposal.payload, &reply, now) {
+            self.value_bytes += batch::value_bytes_of(&op);
             let item = QueuedItem::Change(Box::new(QueuedChange {
                 effect,
                 at: now,
@@ -466,6 +470,9 @@ impl Pending {
         let mut files = BTreeSet::new();
         for queued in self.queue.drain(..std::mem::take(&mut self.batched)) {
             files.extend(queued.file());
+            self.value_bytes -= queued
+                .change()
+                .map_or(0, |change| batch::value_bytes_of(&change.item.op));
             if let Some((project, added)) = queued.change().and_then(|change| change.effect) {
                 self.projects.entry(project).or_default().dequeue(added);
             }
@@ -523,6 +530,7 @@ impl Pending {
         let mut inodes: BTreeSet<Ino> = self.dirty.keys().copied().collect();
         inodes.extend(self.changes(0).flat_map(|change| inodes_of(&change.item.op)));
         self.queue.clear();
+        self.value_bytes = 0;
         self.dirty.clear();
         self.sizes = Sizes::default();
         self.batched = 0;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bramble_write_behind::WriteBehindOptions;
-use raftstore::meta::{AttrChange, COMPRESSION_LEVEL, Source};
+use raftstore::meta::{AttrChange, COMPRESSION_LEVEL, Source, XattrMode};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -95,6 +95,31 @@ async fn replaced_bytes_commit_at_half_of_their_limit_and_then_make_the_writer_w
     overwrite(1).await.unwrap_err();
     cluster.set_chunks_flow(true);
     overwrite(100).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_values_of_an_attribute_count_against_the_memory_of_the_queue() {
+    let cluster = cluster();
+    let options = WriteBehindOptions {
+        age_max: Duration::MAX,
+        ..WriteBehindOptions::default()
+    };
+    let (_, vfs) = leased_node(
+        &cluster,
+        &LocalLeader::new(cluster.store()),
+        small_limits(),
+        options,
+    );
+    let (ino, _) = opened(&vfs, "tagged").await;
+    commit_all(&vfs).await;
+    let before = cluster.store().applied_index();
+    for number in 0..=options.queue_bytes_max / 60_000 {
+        let value = Bytes::from(vec![number as u8; 60_000]);
+        vfs.set_xattr(ino, b"user.tag", value, XattrMode::Set, false)
+            .await
+            .unwrap();
+    }
+    assert!(cluster.store().applied_index() > before);
 }
 
 #[tokio::test]

@@ -104,7 +104,7 @@ impl Pending {
         let (mut entries, mut change_bytes, mut payload_bytes) = (Vec::new(), 0, 0);
         while let Some(queued) = self.queue.get(self.batched) {
             match &queued.item {
-                QueuedItem::Change(change) => change_bytes += bytes_of(&change.item.op),
+                QueuedItem::Change(change) => change_bytes += ITEM_BYTES + value_bytes_of(&change.item.op),
                 QueuedItem::Bytes(ino) => payload_bytes += self.dirty[ino].next_payload_bytes(),
             }
             let is_full = self.batched >= entries_max
@@ -205,9 +205,9 @@ impl Pending {
     }
 }
 
-/// Estimated size of a change in a batch.
-fn bytes_of(op: &Op) -> usize {
-    let own = match op {
+/// The names and values of a change.
+pub(super) fn value_bytes_of(op: &Op) -> usize {
+    match op {
         Op::Create { name, new, .. } => name.len() + new.target.len(),
         Op::Link { name, .. }
         | Op::Unlink { name, .. }
@@ -216,6 +216,5 @@ fn bytes_of(op: &Op) -> usize {
         Op::Rename { name, new_name, .. } => name.len() + new_name.len(),
         Op::SetXattr { name, value, .. } => name.len() + value.len(),
         _ => 0,
-    };
-    own + ITEM_BYTES
+    }
 }
