@@ -243,13 +243,15 @@ pub trait Backend: Propose {
     fn forget_unreadable(&self, _ino: Ino, _is_open: &dyn Fn() -> bool) {}
 
     /// A program closes a descriptor of this file, so its written bytes must commit before any later change. If this node
-    /// has too many such bytes, their commit begins, and the close must wait for the returned future.
+    /// has too many such bytes, their commit begins, and the close must wait for the returned future. Programs have
+    /// written `written_bytes` since they opened the file, or since the last such wait.
     ///
     /// # Errors
     /// If this node cannot commit them.
     fn begin_close(
         &self,
         _ino: Ino,
+        _written_bytes: u64,
     ) -> Result<Option<BoxFuture<'_, Result<(), BackendError>>>, BackendError> {
         Ok(None)
     }

@@ -284,6 +284,17 @@ impl LockTable {
         self.lock().open.get(ino, handle?).copied()
     }
 
+    /// See [`OpenHandles::written_bytes`].
+    pub(super) fn written_bytes(&self, ino: Ino) -> u64 {
+        self.lock().open.written_bytes.get(&ino).copied().unwrap_or(0)
+    }
+
+    pub(super) fn update_written_bytes(&self, ino: Ino, update: impl FnOnce(u64) -> u64) {
+        if let Some(bytes) = self.lock().open.written_bytes.get_mut(&ino) {
+            *bytes = update(*bytes);
+        }
+    }
+
     /// An fsync through `handle` has reported all losses up to `upto`.
     pub(super) fn set_reported(&self, ino: Ino, handle: Option<u64>, upto: LossMark) {
         let mut inner = self.lock();

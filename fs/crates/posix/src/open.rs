@@ -157,7 +157,7 @@ impl Vfs {
             .is_some_and(|open| open.writes)
         {
             // No program waits for this request, or could get its error.
-            drop(self.backend.begin_close(ino));
+            drop(self.backend.begin_close(ino, self.locks.written_bytes(ino)));
         }
         let unlocked = self.unlock_handle(ino, handle).await;
         self.close(ino, handle);

@@ -31,11 +31,14 @@ pub(super) struct OpenHandles {
     handles: BTreeMap<(Ino, u64), Arc<OpenHandle>>,
     last_reader: Option<Arc<OpenHandle>>,
     last_writer: Option<Arc<OpenHandle>>,
+    /// For each file with a writer: the bytes since it was opened, or since the last close that has waited for their commit.
+    pub(super) written_bytes: BTreeMap<Ino, u64>,
 }
 
 impl OpenHandles {
     pub(super) fn insert(&mut self, ino: Ino, handle: u64, open: OpenHandle) {
         let last = if open.writes {
+            self.written_bytes.entry(ino).or_default();
             &mut self.last_writer
         } else {
             &mut self.last_reader
@@ -47,7 +50,11 @@ impl OpenHandles {
 
     /// Returns false if it was not open.
     pub(super) fn remove(&mut self, ino: Ino, handle: u64) -> bool {
-        self.handles.remove(&(ino, handle)).is_some()
+        let removed = self.handles.remove(&(ino, handle));
+        if removed.as_ref().is_some_and(|open| open.writes) && !self.of_inode(ino).any(|open| open.writes) {
+            self.written_bytes.remove(&ino);
+        }
+        removed.is_some()
     }
 
     pub(super) fn get(&self, ino: Ino, handle: u64) -> Option<&OpenHandle> {

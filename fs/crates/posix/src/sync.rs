@@ -64,7 +64,7 @@ impl Vfs {
     }
 
     /// A process closes a writable descriptor. Other descriptors may still refer to `handle`.
-    /// While the node has too many closed bytes, this waits for their commit, or until `give_up` completes.
+    /// If the file or the node has too many closed bytes, this waits for their commit, or until `give_up` completes.
     pub async fn close_descriptor(
         &self,
         ino: Ino,
@@ -72,7 +72,8 @@ impl Vfs {
         owner: u64,
         give_up: impl Future<Output = ()>,
     ) -> Result<(), FsError> {
-        let commit = self.backend.begin_close(ino);
+        let written_bytes = self.locks.written_bytes(ino);
+        let commit = self.backend.begin_close(ino, written_bytes);
         // The locks go first, because a signal can end the wait.
         self.unlock_process(ino, owner).await?;
         if let Some(commit) = commit? {
@@ -81,6 +82,8 @@ impl Vfs {
                 committed = commit => committed?,
                 () = give_up => return Err(FsError::Interrupted),
             }
+            self.locks
+                .update_written_bytes(ino, |bytes| bytes.saturating_sub(written_bytes));
         }
         self.check_written(ino, Some(handle))
     }

@@ -210,6 +210,8 @@ impl Vfs {
                 reported: LossMark(earlier.losses.marks.get(&(*ino, *handle)).copied().unwrap_or(0)),
             };
             self.locks.opened(*ino, *handle, open);
+            // The mount log lacks this count, so the next close waits.
+            self.locks.update_written_bytes(*ino, |_| u64::MAX);
             if *handle < FIRST_REQUEST_HANDLE {
                 self.next_handle.fetch_max(*handle + 1, Ordering::Relaxed);
             }

@@ -96,6 +96,8 @@ impl Vfs {
         } else {
             self.write_pieces(session, request).await?
         };
+        self.locks
+            .update_written_bytes(ino, |bytes| bytes.saturating_add(len));
         if appends && written.offset != kernels_end {
             // The kernel had an old size, so it has changed its cache in the wrong place.
             self.invalidations().push(ino);

@@ -771,8 +771,12 @@ impl Backend for LeasedBackend {
         CachePermit::new(time, Box::new(on_drop))
     }
 
-    fn begin_close(&self, ino: Ino) -> Result<Option<BoxFuture<'_, Result<(), BackendError>>>, BackendError> {
-        if !self.shared.state().close_file(ino)? {
+    fn begin_close(
+        &self,
+        ino: Ino,
+        written_bytes: u64,
+    ) -> Result<Option<BoxFuture<'_, Result<(), BackendError>>>, BackendError> {
+        if !self.shared.state().close_file(ino, written_bytes)? {
             return Ok(None);
         }
         let flush = self

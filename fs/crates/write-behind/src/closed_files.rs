@@ -17,7 +17,7 @@ use super::state::WriteBehindState;
 const EARLY_INTERVAL: Duration = Duration::from_millis(400);
 /// The budget gains one commit in this time.
 const REFILL_INTERVAL: Duration = Duration::from_secs(5);
-/// The early commit of a smaller file would write several times its size.
+/// The early commit of fewer bytes would write several times as many.
 const UPLOAD_BYTES_MIN: u64 = 4096;
 
 /// A web application stores an upload, and syncs only its row in a database, which may run on another node. After a
@@ -35,13 +35,18 @@ pub(super) struct EarlyCommits {
 }
 
 impl EarlyCommits {
-    /// Change `number` has closed or named this inode.
-    pub(super) fn note(&mut self, number: u64, inode: &Inode) {
-        if inode.size >= UPLOAD_BYTES_MIN || inode.kind == FileKind::Directory {
+    /// Change `number` has closed or named so many bytes.
+    fn note(&mut self, number: u64, bytes: u64) {
+        if bytes >= UPLOAD_BYTES_MIN {
             self.uploads_upto = number;
         } else {
             self.tiny_upto = number;
         }
+    }
+
+    pub(super) fn note_name(&mut self, number: u64, inode: &Inode) {
+        let is_folder = inode.kind == FileKind::Directory;
+        self.note(number, if is_folder { u64::MAX } else { inode.size });
     }
 }
 
@@ -65,34 +70,34 @@ impl WriteBehindState {
         true
     }
 
-    /// A program closes the file. Returns whether the call must wait for the commit of the file's bytes.
-    pub(super) fn close_file(&mut self, ino: Ino) -> Result<bool, BackendError> {
+    /// See [`bramble_backend::Backend::begin_close`]. Returns whether the call must wait for the commit of the file's bytes.
+    pub(super) fn close_file(&mut self, ino: Ino, written_bytes: u64) -> Result<bool, BackendError> {
         // The daemon before may have ended during this call. If the session ended, too, this one has never had the bytes.
         self.failure()?;
-        let is_over_limit =
-            |state: &Self| state.pending.sizes().closed_bytes > state.options.closed_bytes_max;
-        Ok(
-            !self.queue_if_small(ino)?
-                || (self.pending.sizes_of(ino).closed_bytes > 0 && is_over_limit(self)),
-        )
+        let limit_bytes = self.options.closed_bytes_max;
+        if !self.queue_if_small(ino)? {
+            return Ok(true);
+        }
+        if self.pending.sizes_of(ino).closed_bytes == 0 {
+            return Ok(false);
+        }
+        self.early.note(self.pending.number(), written_bytes);
+        // Of a slow copy, only the end is uncommitted. Another node may remove its source next.
+        Ok(written_bytes > limit_bytes as u64 || self.pending.sizes().closed_bytes > limit_bytes)
     }
 
     /// Puts the file's bytes into the queue, as closed ones. Returns false if they are too many.
     fn queue_if_small(&mut self, ino: Ino) -> Result<bool, KvError> {
         let sizes = self.pending.sizes_of(ino);
         let open_bytes = sizes.cost_bytes - sizes.closed_bytes;
-        if open_bytes == 0 {
+        // Nobody finds a file without a name after a failover.
+        if open_bytes == 0 || self.reader_ref().inode(ino)?.is_none_or(|inode| inode.nlink == 0) {
             return Ok(true);
         }
-        // Nobody finds a file without a name after a failover.
-        let Some(inode) = self.reader_ref().inode(ino)?.filter(|inode| inode.nlink > 0) else {
-            return Ok(true);
-        };
         if open_bytes > self.options.closed_bytes_max {
             return Ok(false);
         }
         self.pending.queue_closed(ino)?;
-        self.early.note(self.pending.number(), &inode);
         Ok(true)
     }
 

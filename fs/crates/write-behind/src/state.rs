@@ -657,7 +657,7 @@ impl WriteBehindState {
         };
         self.note_renamed(&proposal.op, requested.now);
         for inode in &named {
-            self.early.note(self.pending.number(), inode);
+            self.early.note_name(self.pending.number(), inode);
         }
         // A write that reaches the end may be the next line of a log, which its program syncs only now and then.
         if let (Op::Write { ino, .. }, Reply::Written { offset, inode }) = (&proposal.op, &reply)

@@ -123,6 +123,22 @@ async fn a_close_commits_once_the_node_has_too_many_closed_bytes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_close_of_a_slow_copy_waits_for_its_end_and_that_of_a_log_seldom() {
+    let (cluster, vfs) = ageless_node();
+    let limit_bytes = WriteBehindOptions::default().closed_bytes_max;
+    let (copy, end) = (opened(&vfs, "copy").await, limit_bytes as u64);
+    write(&vfs, copy.0, 0, &vec![1; limit_bytes]).await;
+    commit_all(&vfs).await;
+    write(&vfs, copy.0, end, b"x").await;
+    close(&vfs, copy).await;
+    assert_eq!(committed(&cluster, copy.0).0, end + 1);
+    // Each command of a script closes its copy of the script's output.
+    write(&vfs, copy.0, end + 1, b"x").await;
+    close(&vfs, copy).await;
+    assert_eq!(committed(&cluster, copy.0).0, end + 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_call_waits_for_the_large_file_of_another_program() {
     let (cluster, _, one, _) = leased_pair();
     let rows = save(&one, "rows", b"row").await;
@@ -266,6 +282,15 @@ async fn only_tiny_files_use_the_early_commits_up_and_a_quiet_time_returns_them(
     };
     assert!(commits_in_20_s(0).await >= 20);
     assert_eq!(commits_in_20_s(1).await, 4);
+    let (log, before) = (save(&vfs, "log", &LARGE).await, cluster.store().applied_index());
+    for line in 0..80 {
+        let handle = vfs.open(log, READ_WRITE).await.unwrap().handle;
+        write(&vfs, log, 5000 + line, b"x").await;
+        vfs.release(log, handle).await.unwrap();
+        sleep(Duration::from_millis(250)).await;
+    }
+    let commits = cluster.store().applied_index() - before;
+    assert!(commits <= 5, "the lines of a long log need the budget: {commits}");
     for number in 0..30 {
         let upload = save(&vfs, &format!("upload {number}"), &[1; 4096]).await;
         sleep(Duration::from_millis(510)).await;
