@@ -42,8 +42,8 @@ fn a_file_that_is_replaced_as_the_devices_fill_up_is_whole() {
     let cluster = Cluster::own("acknowledged_rename", options);
     let node = cluster.node(0);
     sh(&node.mount, "echo old >file; sync .");
-    // This amount waits in memory until its close, or for five seconds, and then goes to a chunk.
-    let new = vec![7; 400 << 10];
+    // This amount waits in memory until its close, or for five seconds. No batch carries so much in the log.
+    let new = vec![7; 600 << 10];
     let (mut open, written_at) = (File::create(node.path("new")).unwrap(), Instant::now());
     open.write_all(&new).unwrap();
     // Without a child process, because that would close the file.
