@@ -228,7 +228,7 @@ impl ChunkStore {
             poison: watch::Sender::new(None),
             written_bytes: AtomicU64::new(0),
             bad_blocks: AtomicU64::new(recovered.bad_blocks),
-            damage_changed: AtomicBool::new(false),
+            damage_changed: AtomicBool::new(recovered.bad_blocks > 0),
             has_neighbours: AtomicBool::new(false),
             compresses: AtomicBool::new(false),
             sync_priority: Mutex::default(),

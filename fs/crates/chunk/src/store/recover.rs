@@ -126,6 +126,11 @@ pub(super) fn recover(
                 Err(error) if is_unreadable(&error) => {
                     tracing::error!(pack, %error, "cannot write to the newest pack; using a new one");
                     recovered.bad_blocks += 1;
+                    // The last records may be only in the kernel's cache. No node may drop its copy for them.
+                    for entry in scan.entries.iter().filter(|entry| entry.block >= scan.durable_to) {
+                        let location = Location::new(pack, entry.block, entry.size);
+                        recovered.index.mark_damaged(entry.id, location);
+                    }
                     continue;
                 }
                 made => made.map_err(io)?,

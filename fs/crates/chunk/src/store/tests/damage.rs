@@ -246,6 +246,9 @@ async fn a_pack_that_cannot_be_written_any_more_is_read_and_followed_by_another(
             let seq = seq as u64;
             assert_eq!(store.read(id(seq), 0, 0), Ok(body(seq, *len)));
         }
+        let last = id(lens.len() as u64 - 1);
+        assert_eq!(store.damaged(100), [last], "only the kernel's cache may have it");
+        store.save_damage();
         store.put(id(100 + start), body(100, 7000)).await.expect("put");
     }
 }
