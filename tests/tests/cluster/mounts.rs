@@ -51,7 +51,11 @@ fn a_forced_unmount_of_a_bind_mount_is_followed_by_a_new_mount() {
     });
     assert_eq!(text, b"text");
     node.wait_healthy();
-    assert!(node.cli_ok(&["events"]).contains("a program had unmounted it"));
+    let events = node.cli_ok(&["events"]);
+    assert!(
+        events.contains("a program had unmounted it") && !events.contains("error"),
+        "{events}"
+    );
 }
 
 #[test]

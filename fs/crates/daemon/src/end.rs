@@ -99,6 +99,8 @@ pub(super) struct DaemonEnd {
     pub(super) process: ProcessEnd,
     pub(super) mount: MountEnd,
     pub(super) device: DeviceEnd,
+    /// The daemon ends because of what an administrator or a program has done. The events do not call that a crash.
+    pub(super) is_planned: bool,
 }
 
 impl DaemonEnd {
@@ -115,6 +117,7 @@ impl DaemonEnd {
             Served | Continuable => Unmount,
         };
         let given_up = || Failure(RunError::LeftQuorum(WireError::Removed.to_string()));
+        let is_unmounted = matches!(cause, EndCause::Unmounted);
         let (process, mount, device) = match (cause, stage) {
             (EndCause::Signal(StopRequest::Restart), Continuable) => (Success, HandOver, Recheck),
             // The next daemon can take over from the last one just as well.
@@ -137,6 +140,7 @@ impl DaemonEnd {
             (EndCause::Error(error), _) => (Failure(error), stop, Remember),
         };
         Self {
+            is_planned: is_unmounted || matches!(process, Success),
             process,
             mount,
             device,

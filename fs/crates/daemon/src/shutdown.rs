@@ -3,7 +3,7 @@
 use bramble_status::events::RunState;
 use sd_notify::NotifyState;
 
-use super::end::{DaemonEnd, DeviceEnd, FAILURE_STATUS, MountEnd, ProcessEnd};
+use super::end::{DaemonEnd, DeviceEnd, FAILURE_STATUS, MountEnd};
 use super::mounted::{MountedFilesystem, STOP_TIMEOUT};
 use super::node::{RunningNode, events};
 use super::predecessor;
@@ -22,8 +22,7 @@ pub(super) async fn shut_down(
         node.mount().set_mounted(false);
         mounted.abort(&node).await;
     }
-    let is_planned =
-        matches!(end.process, ProcessEnd::Success) && (end.mount != MountEnd::Abandon || mounted.is_none());
+    let is_planned = end.is_planned && (end.mount != MountEnd::Abandon || mounted.is_none());
     let state = if end.mount == MountEnd::Abort {
         node.commands().events.state_without_session()
     } else if is_planned {
