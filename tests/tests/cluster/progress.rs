@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::run::{run, try_run};
 use bramble_tests::{Cluster, Node, Options, sh, wait_for, wait_for_ok};
+use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::advice::{finding_in, wait_end, wait_finding};
 use crate::copies::with_devices;
@@ -38,16 +39,18 @@ fn leased_file(node: &Node) -> fs::File {
     file
 }
 
-#[test]
-fn a_node_that_commits_nothing_for_a_minute_is_urgent() {
-    let cluster = Cluster::own("stuck", with_devices(3, 512));
+fn check_stuck_change_is_urgent(test: &str, change: fn(&fs::File)) {
+    let cluster = Cluster::own(test, with_devices(3, 512));
     let node = cluster.node(cluster.leader());
     let others = Vec::from_iter(cluster.nodes().iter().filter(|other| other.name != node.name));
     let file = leased_file(node);
     // These nodes confirm their leader, but store none of its entries.
     let frozen = Vec::from_iter(others.iter().copied().map(FrozenDevice::of));
     let begun = Instant::now();
-    file.write_all_at(b"new", 0).unwrap();
+    let call = std::thread::spawn(move || {
+        change(&file);
+        file
+    });
     let finding = wait_for_ok("the finding", 2 * MINUTE, || {
         finding_in(&node.status().0, "changes_stuck")
     });
@@ -60,8 +63,21 @@ fn a_node_that_commits_nothing_for_a_minute_is_urgent() {
     let refusal = format!("{:?}", node.cli(&["health", "--no-docker"]));
     assert!(refusal.contains("has waited for its commit"), "{refusal}");
     drop(frozen);
+    call.join().unwrap();
     wait_end(node, "changes_stuck");
     node.wait_healthy();
+}
+
+#[test]
+fn a_node_that_commits_nothing_for_a_minute_is_urgent() {
+    check_stuck_change_is_urgent("stuck", |file| file.write_all_at(b"new", 0).unwrap());
+}
+
+#[test]
+fn a_node_that_commits_nothing_is_also_urgent_if_the_call_waits() {
+    check_stuck_change_is_urgent("stuck_call", |file| {
+        fallocate(file, FallocateFlags::empty(), 0, 1 << 20).unwrap();
+    });
 }
 
 #[test]
@@ -105,7 +121,7 @@ fn status_names_a_mount_log_that_is_off() {
         .spawn()
         .unwrap();
     wait_for("the log to fail", MINUTE, || {
-        sh(&node.mount, "head -c 8M /dev/zero >file; sync file");
+        sh(&node.mount, "head -c 32M /dev/zero >file; sync file");
         node.log_contains("a new daemon will not be able to continue this mount")
             .then_some(())
     });

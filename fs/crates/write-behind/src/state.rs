@@ -1,7 +1,7 @@
 //! The leases and pending changes of one node. One lock protects them, so each function here decides in one
 //! step.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -100,8 +100,9 @@ pub(super) struct WriteBehindState {
     reader: Reader,
     /// Reads the committed state alone.
     base: Reader,
-    /// Inodes that a direct change is about to touch. Until it has ended, no other change may touch them.
-    gated: BTreeSet<LeaseKey>,
+    /// Inodes that a direct change is about to touch, each with its beginning. Until it has ended, no other change may
+    /// touch them.
+    gated: BTreeMap<LeaseKey, Moment>,
     /// Reserved numbers for new inodes.
     reserved_inodes: Range<Ino>,
     pub(super) lock_waits: LockWaits,
@@ -144,7 +145,7 @@ impl WriteBehindState {
             reader: pending.reader(),
             base: base.clone(),
             pending,
-            gated: BTreeSet::new(),
+            gated: BTreeMap::new(),
             reserved_inodes: 0..0,
             lock_waits: LockWaits::default(),
             early: EarlyCommits::default(),
@@ -240,7 +241,7 @@ impl WriteBehindState {
         if answer
             .read_set()
             .inodes()
-            .any(|ino| self.gated.contains(&LeaseKey::of_inode(ino)))
+            .any(|ino| self.gated.contains_key(&LeaseKey::of_inode(ino)))
         {
             return None;
         }
@@ -457,7 +458,7 @@ impl WriteBehindState {
         visited.iter().for_each(|lease| self.runs.note_use(*lease));
         match self.leases.usable(all, requested.pinned) {
             None if requested.pages.is_some() && self.may_write_back(&required.leases, requested.applied) => {
-                return Ok(self.gate(session, keys));
+                return Ok(self.gate(session, keys, requested.now));
             }
             None => {
                 self.request_ahead(visited.iter().copied());
@@ -470,7 +471,7 @@ impl WriteBehindState {
             Some(_) => {}
         }
         keys.extend(required.project.map(|lease| lease.key));
-        if keys.iter().any(|key| self.gated.contains(key)) {
+        if keys.iter().any(|key| self.gated.contains_key(key)) {
             return Ok(Attempt::Wait);
         }
         for Lease { key, mode } in &required.leases {
@@ -484,7 +485,7 @@ impl WriteBehindState {
             );
         }
         if required.route == Route::Direct {
-            return Ok(self.gate(session, keys));
+            return Ok(self.gate(session, keys, requested.now));
         }
         if !self.has_room(requested) {
             self.is_writer_waiting = true;
@@ -559,11 +560,11 @@ impl WriteBehindState {
         let keys = || leases.iter().map(|lease| lease.key);
         let is_held = self.leases.usable(shared(keys()), &[]);
         is_held.is_some_and(|since| since <= applied)
-            && keys().all(|key| self.leases.is_recalled(key) && !self.gated.contains(&key))
+            && keys().all(|key| self.leases.is_recalled(key) && !self.gated.contains_key(&key))
     }
 
-    fn gate(&mut self, session: SessionId, keys: Vec<LeaseKey>) -> Attempt {
-        self.gated.extend(&keys);
+    fn gate(&mut self, session: SessionId, keys: Vec<LeaseKey>, now: Moment) -> Attempt {
+        self.gated.extend(keys.iter().map(|key| (*key, now)));
         Attempt::Direct(session, self.leases.pin(keys))
     }
 
@@ -783,7 +784,7 @@ impl WriteBehindState {
     /// What `bramble status` shows of leases and pending changes.
     pub(super) fn status(&self, now: Moment) -> HolderStatus {
         let (shared, exclusive) = self.leases.counts();
-        let oldest = self.pending.oldest();
+        let oldest = self.gated.values().copied().chain(self.pending.oldest()).min();
         HolderStatus {
             shared,
             exclusive,

@@ -138,7 +138,7 @@ fn stuck(name: &str, stuck_s: u64) -> Finding {
     );
     Finding::new(FindingKind::ChangesStuck, name, text)
         .urgent()
-        .advise("Check its device, and `journalctl -u bramble` there. A stop of its daemon loses the changes that wait")
+        .advise("Check the devices of all nodes, and `journalctl -u bramble` there. A stop of its daemon loses the changes that wait")
         .run("journalctl -u bramble")
 }
 
