@@ -19,6 +19,8 @@ pub struct ClusterSpace {
     pub is_estimated: bool,
     /// Whether the reserve of the devices has room for small files.
     pub takes_small_files: bool,
+    /// The same for overwrites of other files.
+    pub takes_overwrites: bool,
     /// If not, the last room of the journals is for removals and truncations.
     pub takes_changes: bool,
     /// An absence never raises it.
@@ -41,6 +43,7 @@ impl ClusterSpace {
             is_presumed: false,
             is_estimated: false,
             takes_small_files: false,
+            takes_overwrites: false,
             takes_changes: true,
             pressure: SpacePressure::of_device(capacity_bytes, available_bytes),
             proven_pressure: SpacePressure::of_device(capacity_bytes, available_bytes),

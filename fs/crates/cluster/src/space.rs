@@ -96,6 +96,7 @@ impl SpaceModel {
             is_presumed: self.ranked().len() < needed,
             is_estimated: self.is_estimated,
             takes_small_files: do_enough(|room| room.takes_small_files),
+            takes_overwrites: do_enough(|room| room.takes_overwrites),
             takes_changes: do_enough(|room| room.takes_changes),
             pressure: self.pressure(&[]),
             proven_pressure: self.pressure(&self.counting),

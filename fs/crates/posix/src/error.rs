@@ -18,7 +18,7 @@ pub enum FsError {
     /// EDEADLK: the caller would wait for its own lock.
     #[error("waiting for this lock would be a deadlock")]
     Deadlock,
-    /// ENOLCK: this node's lock table is full.
+    /// ENOLCK: this node's lock table is full, or the journals are.
     #[error("this node has too many lock owners")]
     NoLocks,
     /// EIO: other nodes may have changed the same files since the call began.

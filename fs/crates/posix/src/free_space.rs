@@ -231,6 +231,12 @@ impl Vfs {
         self.admit(|_| true).await
     }
 
+    /// The same for an exclusive lock, which commits if another node wants it next. It does not wait for room.
+    pub(super) async fn check_lock_room(&self) -> Result<(), FsError> {
+        let has_room = self.admits_at_once(|_| true) || self.measure_space().await?.devices.takes_changes;
+        has_room.then_some(()).ok_or(FsError::NoLocks)
+    }
+
     /// As [`Vfs::check_space`], for a write, which may use the space that its range has reserved.
     pub(super) async fn check_write_space(&self, ino: Ino, offset: u64, len: u64) -> Result<(), FsError> {
         if self.admits_at_once(|space| space.take(len, 0)) {
@@ -257,7 +263,8 @@ impl Vfs {
         self.admit(|space| {
             let fits = space.take(len, reserved);
             is_borrowed.store(!fits, Ordering::Relaxed);
-            fits || growth_bytes.is_some_and(|bytes| space.borrow(len, bytes))
+            let may_borrow = is_small || space.devices.takes_overwrites;
+            fits || (may_borrow && growth_bytes.is_some_and(|bytes| space.borrow(len, bytes)))
         })
         .await?;
         if is_borrowed.into_inner() {

@@ -57,6 +57,8 @@ pub struct DeviceRoom {
     pub garbage_bytes: u64,
     /// Whether the reserve can spare room for small files. The journal and the cleaner need the rest.
     pub takes_small_files: bool,
+    /// The same for overwrites. They stop earlier, because below a snapshot they free nothing, and have no other bound.
+    pub takes_overwrites: bool,
     /// Whether the journal may grow for changes that free nothing. Removals need the rest.
     pub takes_changes: bool,
     /// The spare bytes that garbage may take.
@@ -80,6 +82,10 @@ impl StoreOptions {
             spare_bytes,
             garbage_bytes: free_bytes - spare_bytes,
             takes_small_files: unused_bytes >= self.upkeep_bytes(space),
+            takes_overwrites: unused_bytes
+                >= self
+                    .upkeep_bytes(space)
+                    .midpoint(self.kept_bytes(space, ChunkOrigin::Program)),
             takes_changes: unused_bytes >= self.reserve_bytes / 4,
             slack_bytes: spare_bytes.saturating_sub(if is_shared { courtesy_bytes } else { 0 }),
             pack_bytes: self.pack_bytes_on(space),
@@ -213,6 +219,7 @@ mod tests {
             assert!(!room.takes_small_files && room.takes_changes, "{capacity_mib}");
             assert!(merger_bytes > cleaner_bytes + (7 << 20), "{capacity_mib}");
         }
+        assert!(room(40, 0).takes_overwrites && !room(39, 0).takes_overwrites);
         assert!(room(16, 0).takes_changes && !room(15, 0).takes_changes);
     }
 

@@ -6,8 +6,10 @@ use bramble_backend::ClusterSpace;
 use raftstore::meta::RenameMode;
 
 use super::leases::{leased_pair, opened};
+use super::locks::flock;
 use super::replaced::{rename, written};
 use super::*;
+use crate::LockRequest;
 
 /// More than a batch carries in these tests.
 const LARGE: [u8; 5000] = [7; 5000];
@@ -160,6 +162,12 @@ async fn the_last_room_of_the_journal_is_for_removals_and_truncations() {
             .await,
         libc::ENOSPC,
     );
+    refused(one.lock(flock(ino, 1), true).await, libc::ENOLCK);
+    let shared = LockRequest {
+        exclusive: false,
+        ..flock(ino, 1)
+    };
+    one.lock(shared, true).await.unwrap();
     one.setattr(ino, change(Some(4999), None)).await.unwrap();
     one.open(ino, emptying).await.unwrap();
     refused(one.open(ino, emptying).await, libc::ENOSPC);
@@ -178,6 +186,7 @@ async fn overwrites_borrow_at_a_limited_rate_and_holes_count_as_growth() {
     }
     cluster.set_space(ClusterSpace {
         takes_small_files: true,
+        takes_overwrites: true,
         ..ClusterSpace::of_device(CAPACITY_BYTES, 0)
     });
     one.statfs(ROOT_INO).await.unwrap();
@@ -192,4 +201,10 @@ async fn overwrites_borrow_at_a_limited_rate_and_holes_count_as_growth() {
     }
     refused(one.write(at(ino, 5 * MIB, b"x")).await, libc::ENOSPC);
     write(&one, ino, 0, b"x").await;
+    cluster.set_space(ClusterSpace {
+        takes_small_files: true,
+        ..ClusterSpace::of_device(CAPACITY_BYTES, 0)
+    });
+    one.statfs(ROOT_INO).await.unwrap();
+    refused(one.write(at(ino, 0, b"x")).await, libc::ENOSPC);
 }
