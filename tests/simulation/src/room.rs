@@ -30,6 +30,8 @@ const LASTING_S: usize = 8;
 /// A schedule gives snapshots up after three minutes of pressure.
 const PRESSURE_TIME: Duration = Duration::from_secs(200);
 const JOURNAL_PREPARATION_TIME: Duration = Duration::from_secs(30);
+/// For so long after an fsync, the log carries small closed files. `df` counts them late, and the journal grows.
+const SYNC_MEMORY: Duration = Duration::from_secs(30);
 const WRITE_TIME_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -157,6 +159,7 @@ fn fill_and_delete(cluster: &Cluster, order: &[Arc<Node>], mut album: Album<'_>,
     watch_df(album.node, if trouble == Trouble::Restarts { order } else { &[] });
     album.write_again();
     album.remove("kept");
+    sleep(SYNC_MEMORY);
 
     // As a restore does, this writes at full speed.
     copy.add_pairs(album.pairs * 19 / 20);
@@ -168,6 +171,7 @@ fn fill_and_delete(cluster: &Cluster, order: &[Arc<Node>], mut album: Album<'_>,
 /// Only the garbage between the text keeps the devices above the line at which snapshots go.
 fn keep_snapshots(order: &[Arc<Node>], mut album: Album<'_>) {
     let scheduled = Belonging::make(Claim::Schedule, album.node);
+    sleep(SYNC_MEMORY);
     album.add_pairs(20 * PAIRS_PER_SYNC);
     let needed_bytes = (album.pairs * DELETED_BYTES) as u64 * 8 / 10;
     for node in order {

@@ -454,6 +454,7 @@ impl WriteBehindShared {
                 let needs_flush = {
                     let mut state = self.state();
                     state.leases.note_synced(ino);
+                    state.note_file_sync(ino, self.now());
                     state.pending.needs_flush(ino)
                 };
                 if !needs_flush {
@@ -776,7 +777,8 @@ impl Backend for LeasedBackend {
         ino: Ino,
         written_bytes: u64,
     ) -> Result<Option<BoxFuture<'_, Result<(), BackendError>>>, BackendError> {
-        if !self.shared.state().close_file(ino, written_bytes)? {
+        let now = self.shared.now();
+        if !self.shared.state().close_file(ino, written_bytes, now)? {
             return Ok(None);
         }
         let flush = self

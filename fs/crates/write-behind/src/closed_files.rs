@@ -1,7 +1,7 @@
 //! Commits soon what programs have finished: a file that they have closed, or a name that they have given.
 //!
 //! Few bytes enter the queue at their close, so no later change passes them. With more, the call waits for their commit.
-//! So the queue never waits for a chunk, and no call waits for the large file of another program.
+//! So no call waits for the large file of another program.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,6 +19,10 @@ const EARLY_INTERVAL: Duration = Duration::from_millis(400);
 const REFILL_INTERVAL: Duration = Duration::from_secs(5);
 /// The early commit of fewer bytes would write several times as many.
 const UPLOAD_BYTES_MIN: u64 = 4096;
+/// After the fsync of written bytes, the node expects the next one for so long.
+const SYNC_MEMORY: Duration = Duration::from_secs(30);
+/// So many times `closed_bytes_max` fill a chunk. A smaller one is not worth its sync.
+const BULK_FACTOR: usize = 4;
 
 /// A web application stores an upload, and syncs only its row in a database, which may run on another node. After a
 /// failover, that row must not point to a missing file. But PHP also closes a session file in each request, so a budget
@@ -51,6 +55,18 @@ impl EarlyCommits {
 }
 
 impl WriteBehindState {
+    pub(super) fn note_file_sync(&mut self, ino: Ino, now: Moment) {
+        if self.pending.sizes_of(ino).written_bytes > 0 {
+            self.expects_sync_until = now + SYNC_MEMORY;
+        }
+    }
+
+    /// Whether closed files may gather for a chunk, which spares their second write by the merger. Not beside a database:
+    /// each of its fsyncs would wait for that chunk.
+    pub(super) fn allows_bulk(&self, now: Moment) -> bool {
+        now >= self.expects_sync_until
+    }
+
     /// Whether an early commit must begin now.
     pub(super) fn begin_early_commit(&mut self, now: Moment) -> bool {
         let early = &mut self.early;
@@ -71,7 +87,12 @@ impl WriteBehindState {
     }
 
     /// See [`bramble_backend::Backend::begin_close`]. Returns whether the call must wait for the commit of the file's bytes.
-    pub(super) fn close_file(&mut self, ino: Ino, written_bytes: u64) -> Result<bool, BackendError> {
+    pub(super) fn close_file(
+        &mut self,
+        ino: Ino,
+        written_bytes: u64,
+        now: Moment,
+    ) -> Result<bool, BackendError> {
         // The daemon before may have ended during this call. If the session ended, too, this one has never had the bytes.
         self.failure()?;
         let limit_bytes = self.options.closed_bytes_max;
@@ -82,8 +103,9 @@ impl WriteBehindState {
             return Ok(false);
         }
         self.early.note(self.pending.number(), written_bytes);
+        let node_limit_bytes = limit_bytes * if self.allows_bulk(now) { BULK_FACTOR } else { 1 };
         // Of a slow copy, only the end is uncommitted. Another node may remove its source next.
-        Ok(written_bytes > limit_bytes as u64 || self.pending.sizes().closed_bytes > limit_bytes)
+        Ok(written_bytes > limit_bytes as u64 || self.pending.sizes().closed_bytes > node_limit_bytes)
     }
 
     /// Puts the file's bytes into the queue, as closed ones. Returns false if they are too many.

@@ -12,9 +12,9 @@ use raftstore::meta::{ChunkId, Ino, MetaError, Op, PieceData, Reply, SessionId};
 use tokio::task::{JoinError, JoinHandle};
 
 use super::backend::{LeasedBackend, WriteBehindShared};
-use super::dirty_file::StoredBytes;
+use super::dirty_file::{Contents, StoredBytes};
 use super::log_entries::{BatchProposal, assemble, piece_of};
-use super::pending::{Batch, StoreJob};
+use super::pending::{Batch, Entry, StoreJob};
 use super::refusals;
 use super::schedule::{FlushPlan, RunningTasks};
 
@@ -178,32 +178,42 @@ impl WriteBehindShared {
         let _ = self.refuses_chunks.subscribe().wait_for(|refuses| *refuses).await;
     }
 
-    /// Stores files' bytes as chunks. If too few devices take them, the log carries them.
+    /// Stores files' bytes as chunks. The result is empty if too few devices take them. Then the log must carry them.
     ///
     /// # Errors
     /// If this daemon cannot go on, and another one will follow. The bytes stay uncommitted, so the next daemon stores
     /// them.
-    async fn store(self: Arc<Self>, session: SessionId, job: StoreJob) -> Result<(), BackendError> {
+    async fn offer_chunks(
+        &self,
+        session: SessionId,
+        files: &[FileRuns],
+    ) -> Result<Vec<StoredBytes>, BackendError> {
         let stored = tokio::select! {
             biased;
             // Beside an absent node, a refusal takes long. No call should wait for a second one.
             () = self.wait_for_refusal() => Err(BackendError::NoSpace),
-            stored = self.store_chunks(&job.files) => stored,
+            stored = self.store_chunks(files) => stored,
         };
+        let state = self.state();
+        match stored {
+            Ok(stored) => return Ok(stored),
+            // Its changes are lost already.
+            Err(_) if state.session != Some(session) => {}
+            Err(error) if state.is_for_successor(&error) => return Err(error),
+            Err(error) => {
+                if !self.refuses_chunks.send_replace(true) {
+                    tracing::warn!(%error, "too few devices take chunks: the journal takes the accepted bytes");
+                }
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    async fn store(self: Arc<Self>, session: SessionId, job: StoreJob) -> Result<(), BackendError> {
+        let stored = self.offer_chunks(session, &job.files).await?;
         {
             let mut state = self.state();
-            // If the session has ended, its changes are lost already.
             if state.session == Some(session) {
-                let stored = match stored {
-                    Ok(stored) => stored,
-                    Err(error) if state.is_for_successor(&error) => return Err(error),
-                    Err(error) => {
-                        if !self.refuses_chunks.send_replace(true) {
-                            tracing::warn!(%error, "too few devices take chunks: the journal takes the accepted bytes");
-                        }
-                        Vec::new()
-                    }
-                };
                 state.pending.end_store(&job, stored)?;
                 state.complete_flushes();
             }
@@ -212,9 +222,33 @@ impl WriteBehindShared {
         Ok(())
     }
 
+    /// Stores the bytes of the batch's small files as chunks, if they are too many for the log.
+    async fn store_bulk(&self, session: SessionId, batch: &mut Batch) -> Result<(), BackendError> {
+        let (mut files, mut places) = (Vec::<FileRuns>::new(), Vec::new());
+        for entry in &mut batch.entries {
+            if let Entry::Bytes(flush) = entry
+                && let Contents::InMemory(runs) = &flush.contents
+            {
+                files.push((flush.ino, runs.clone()));
+                places.push(&mut flush.contents);
+            }
+        }
+        let runs = files.iter().flat_map(|(_, runs)| runs);
+        let bytes: usize = runs.map(|(_, run)| run.len()).sum();
+        if bytes > self.options.inline_bytes_max.max(self.options.closed_bytes_max) {
+            for (contents, stored) in places.into_iter().zip(self.offer_chunks(session, &files).await?) {
+                *contents = Contents::Stored(stored);
+            }
+        }
+        Ok(())
+    }
+
     /// Commits a batch, and completes the flushes that waited for it.
-    async fn commit(self: Arc<Self>, session: SessionId, batch: Batch) -> Result<(), BackendError> {
+    async fn commit(self: Arc<Self>, session: SessionId, mut batch: Batch) -> Result<(), BackendError> {
         let began = self.now();
+        if self.state().allows_bulk(began) {
+            self.store_bulk(session, &mut batch).await?;
+        }
         let proposals = assemble(batch);
         // A batch with chunks shares the devices with the next ones, so its duration says little about the queue.
         let measured_changes = match &proposals[..] {

@@ -30,7 +30,7 @@ impl BatchProposal {
     }
 }
 
-/// The proposals for `batch`, in their order. There are several only if it has bytes that no chunk could take.
+/// The proposals for `batch`, in their order. There are several only if its bytes exceed the payload of a log entry.
 pub(super) fn assemble(batch: Batch) -> Vec<BatchProposal> {
     let (mut proposals, mut last) = (Vec::new(), BatchProposal::default());
     for entry in batch.entries {

@@ -60,7 +60,8 @@ pub struct WriteBehindOptions {
     /// Bytes that a batch can carry in the log. If there are more, they are stored as chunks. Synced bytes that shrink
     /// count less.
     pub inline_bytes_max: usize,
-    /// Estimated memory for uncommitted bytes of closed files. Beyond that, a close waits for its commit.
+    /// Estimated memory for uncommitted bytes of closed files. Beyond that, a close waits for its commit. Small files
+    /// together may have more while no program syncs.
     pub closed_bytes_max: usize,
     /// Early commits of tiny files that a node can make in a row, after a quiet time.
     pub early_commits_max: u32,

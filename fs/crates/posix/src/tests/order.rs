@@ -102,22 +102,48 @@ async fn no_way_to_destroy_a_source_passes_its_closed_copy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_close_commits_once_the_node_has_too_many_closed_bytes() {
+async fn small_files_gather_for_a_chunk_while_no_program_syncs() {
+    for is_full in [false, true] {
+        let (cluster, vfs) = ageless_node();
+        sync_row(&vfs, save(&vfs, "rows", b"row").await).await;
+        sleep(Duration::from_secs(30)).await;
+        cluster.set_full(is_full);
+        // Each range counts 128 bytes more.
+        let eighth = vec![1; (1 << 17) - 128];
+        for number in 0..8 {
+            save(&vfs, &format!("file{number}"), &eighth).await;
+        }
+        assert_eq!(sizes(&cluster.reader()).len(), 1);
+        cluster.set_chunks_flow(false);
+        let mut closing = std::pin::pin!(save(&vfs, "last", &eighth));
+        assert!(timeout(MOMENT, &mut closing).await.is_err());
+        cluster.set_chunks_flow(true);
+        assert_eq!(committed(&cluster, closing.await).0, eighth.len() as u64);
+        assert_eq!(sizes(&cluster.reader()).len(), 10);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn beside_a_database_few_closed_bytes_commit_and_need_no_chunk() {
     let (cluster, vfs) = ageless_node();
     let limit_bytes = WriteBehindOptions::default().closed_bytes_max;
+    sync_row(&vfs, save(&vfs, "rows", b"row").await).await;
+    sleep(Duration::from_secs(29)).await;
+    cluster.set_chunks_flow(false);
     // Each range counts 128 bytes more.
     let half = vec![1; limit_bytes / 2 - 128];
     let files = [
         save(&vfs, "first", &half).await,
         save(&vfs, "second", &half).await,
     ];
-    assert_eq!(sizes(&cluster.reader()), [].into());
+    assert_eq!(sizes(&cluster.reader()).len(), 1);
     let last = save(&vfs, "last", b"x").await;
     assert_eq!(
         files.map(|ino| committed(&cluster, ino).0),
         [half.len() as u64; 2]
     );
     assert_eq!(committed(&cluster, last).0, 1);
+    cluster.set_chunks_flow(true);
     let large = save(&vfs, "large", &vec![1; limit_bytes - 127]).await;
     assert_eq!(committed(&cluster, large).0, limit_bytes as u64 - 127);
 }

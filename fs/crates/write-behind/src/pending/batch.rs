@@ -14,6 +14,8 @@ use crate::dirty_file::{DirtyFile, FileFlush, StoredBytes};
 
 /// Estimated bytes of the changes in one batch, without those of files.
 const BATCH_BYTES_MAX: usize = 512 << 10;
+/// Bytes of files that one batch takes from memory. The file whose close fills a chunk must fit, too.
+const BATCH_FILE_BYTES_MAX: usize = 2 * CHUNK_BYTES_MAX as usize;
 /// Estimated bytes of a change, in addition to its names and values.
 const ITEM_BYTES: usize = 64;
 
@@ -96,7 +98,7 @@ impl Pending {
         Ok(inode.map(|inode| FileState::from(&inode)))
     }
 
-    /// Forms the next batch from as much of the queue as one log entry carries. The first entry always fits. `None` if
+    /// Forms the next batch from the front of the queue. The first entry always fits. `None` if
     /// the queue is empty.
     ///
     /// [`Pending::commit`] must follow before the next call.
@@ -109,7 +111,7 @@ impl Pending {
             }
             let is_full = self.batched >= entries_max
                 || change_bytes > BATCH_BYTES_MAX
-                || payload_bytes > CHUNK_BYTES_MAX as usize;
+                || payload_bytes > BATCH_FILE_BYTES_MAX;
             if is_full && self.batched > 0 {
                 break;
             }
