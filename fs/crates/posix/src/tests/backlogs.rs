@@ -66,7 +66,7 @@ async fn many_tiny_files_are_committed_although_they_take_little_memory() {
 /// The mount log keeps each write until the commit, also a replaced one.
 #[tokio::test(start_paused = true)]
 async fn replaced_bytes_commit_at_half_of_their_limit_and_then_make_the_writer_wait() {
-    const PIECE: [u8; 100_000] = [1; 100_000];
+    static PIECE: [u8; 100_000] = [1; 100_000];
     let cluster = cluster();
     let options = WriteBehindOptions {
         age_max: Duration::MAX,
