@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bramble_tests::run::{run, try_run};
-use bramble_tests::{Cluster, Node, Options, sh, wait_for, wait_for_ok};
+use bramble_tests::{Cluster, Node, Options, wait_for, wait_for_ok};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::advice::{finding_in, wait_end, wait_finding};
@@ -120,8 +120,11 @@ fn status_names_a_mount_log_that_is_off() {
         .arg(format!("--attach={}", node.pid()))
         .spawn()
         .unwrap();
+    let (file, piece) = (fs::File::create(node.path("file")).unwrap(), vec![1; 256 << 10]);
     wait_for("the log to fail", MINUTE, || {
-        sh(&node.mount, "head -c 32M /dev/zero >file; sync file");
+        // It frees at least 2 MiB at a time. Replaced bytes gather, however fast the commits are.
+        (0..40).for_each(|_| file.write_all_at(&piece, 0).unwrap());
+        file.sync_all().unwrap();
         node.log_contains("a new daemon will not be able to continue this mount")
             .then_some(())
     });
@@ -130,6 +133,7 @@ fn status_names_a_mount_log_that_is_off() {
         finding["text"].to_string().contains("the mount log is off"),
         "{finding}"
     );
+    drop(file);
     node.stop();
     strace.wait().unwrap();
 }
