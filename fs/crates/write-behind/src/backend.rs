@@ -454,7 +454,9 @@ impl WriteBehindShared {
                 let needs_flush = {
                     let mut state = self.state();
                     state.leases.note_synced(ino);
-                    state.note_file_sync(ino, self.now());
+                    if state.pending.sizes_of(ino).written_bytes > 0 {
+                        state.pause_bulk(self.now());
+                    }
                     state.pending.needs_flush(ino)
                 };
                 if !needs_flush {

@@ -19,8 +19,8 @@ const EARLY_INTERVAL: Duration = Duration::from_millis(400);
 const REFILL_INTERVAL: Duration = Duration::from_secs(5);
 /// The early commit of fewer bytes would write several times as many.
 const UPLOAD_BYTES_MIN: u64 = 4096;
-/// After the fsync of written bytes, the node expects the next one for so long.
-const SYNC_MEMORY: Duration = Duration::from_secs(30);
+/// See [`WriteBehindState::pause_bulk`]. A database that is in use syncs more often.
+const BULK_PAUSE: Duration = Duration::from_secs(30);
 /// So many times `closed_bytes_max` fill a chunk. A smaller one is not worth its sync.
 const BULK_FACTOR: usize = 4;
 
@@ -55,16 +55,14 @@ impl EarlyCommits {
 }
 
 impl WriteBehindState {
-    pub(super) fn note_file_sync(&mut self, ino: Ino, now: Moment) {
-        if self.pending.sizes_of(ino).written_bytes > 0 {
-            self.expects_sync_until = now + SYNC_MEMORY;
-        }
+    /// Whether closed files may gather for a chunk, which spares their second write by the merger.
+    pub(super) fn allows_bulk(&self, now: Moment) -> bool {
+        now >= self.bulk_paused_until
     }
 
-    /// Whether closed files may gather for a chunk, which spares their second write by the merger. Not beside a database:
-    /// each of its fsyncs would wait for that chunk.
-    pub(super) fn allows_bulk(&self, now: Moment) -> bool {
-        now >= self.expects_sync_until
+    /// The queue should wait for no such chunk: a program syncs, or the devices are slow to take one.
+    pub(super) fn pause_bulk(&mut self, now: Moment) {
+        self.bulk_paused_until = now + BULK_PAUSE;
     }
 
     /// Whether an early commit must begin now.

@@ -25,6 +25,9 @@ const TICK: Duration = Duration::from_millis(500);
 const PROBE_CHUNK: Bytes = Bytes::from_static(&[0; 4096]);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The queue waits so long for the chunk of a batch. A refusal can take 30 seconds.
+const BULK_WAIT_MAX: Duration = Duration::from_secs(2);
+
 /// Tasks that run while the flusher plans the next one.
 #[derive(Default)]
 struct FlushTasks {
@@ -235,10 +238,16 @@ impl WriteBehindShared {
         }
         let runs = files.iter().flat_map(|(_, runs)| runs);
         let bytes: usize = runs.map(|(_, run)| run.len()).sum();
-        if bytes > self.options.inline_bytes_max.max(self.options.closed_bytes_max) {
-            for (contents, stored) in places.into_iter().zip(self.offer_chunks(session, &files).await?) {
-                *contents = Contents::Stored(stored);
+        if bytes <= self.options.inline_bytes_max {
+            return Ok(());
+        }
+        match tokio::time::timeout(BULK_WAIT_MAX, self.offer_chunks(session, &files)).await {
+            Ok(stored) => {
+                for (contents, stored) in places.into_iter().zip(stored?) {
+                    *contents = Contents::Stored(stored);
+                }
             }
+            Err(_) => self.state().pause_bulk(self.now()),
         }
         Ok(())
     }

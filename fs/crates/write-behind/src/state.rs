@@ -108,7 +108,7 @@ pub(super) struct WriteBehindState {
     pub(super) lock_waits: LockWaits,
     pub(super) early: EarlyCommits,
     /// See [`WriteBehindState::allows_bulk`].
-    pub(super) expects_sync_until: Moment,
+    pub(super) bulk_paused_until: Moment,
     /// The unanswered recalls, by the time of their arrival.
     pub(super) recalls: BTreeSet<(Moment, LeaseKey)>,
     /// The mean duration of the last batches.
@@ -151,7 +151,7 @@ impl WriteBehindState {
             reserved_inodes: 0..0,
             lock_waits: LockWaits::default(),
             early: EarlyCommits::default(),
-            expects_sync_until: Moment::START,
+            bulk_paused_until: Moment::START,
             recalls: BTreeSet::new(),
             commit_time: Duration::ZERO,
             is_stopping: false,

@@ -124,6 +124,18 @@ async fn small_files_gather_for_a_chunk_while_no_program_syncs() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_log_carries_small_files_whose_chunk_is_late() {
+    let (cluster, vfs) = ageless_node();
+    cluster.set_chunks_flow(false);
+    let begun = tokio::time::Instant::now();
+    for number in 0..50 {
+        save(&vfs, &format!("file{number}"), &vec![1; 200_000]).await;
+    }
+    assert_eq!(begun.elapsed().as_secs(), 2);
+    assert_eq!(sizes(&cluster.reader()).len(), 50);
+}
+
+#[tokio::test(start_paused = true)]
 async fn beside_a_database_few_closed_bytes_commit_and_need_no_chunk() {
     let (cluster, vfs) = ageless_node();
     let limit_bytes = WriteBehindOptions::default().closed_bytes_max;
