@@ -23,6 +23,8 @@ pub struct ClusterSpace {
     pub takes_overwrites: bool,
     /// If not, the last room of the journals is for removals and truncations.
     pub takes_changes: bool,
+    /// Exclusive locks stop last, because programs take them in order to remove files.
+    pub takes_locks: bool,
     /// An absence never raises it.
     pub pressure: SpacePressure,
     /// The same without the nodes that still count their garbage. Only this justifies a deletion.
@@ -45,6 +47,7 @@ impl ClusterSpace {
             takes_small_files: false,
             takes_overwrites: false,
             takes_changes: true,
+            takes_locks: true,
             pressure: SpacePressure::of_device(capacity_bytes, available_bytes),
             proven_pressure: SpacePressure::of_device(capacity_bytes, available_bytes),
             paced_bytes_per_s: None,

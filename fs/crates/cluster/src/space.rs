@@ -98,6 +98,7 @@ impl SpaceModel {
             takes_small_files: do_enough(|room| room.takes_small_files),
             takes_overwrites: do_enough(|room| room.takes_overwrites),
             takes_changes: do_enough(|room| room.takes_changes),
+            takes_locks: do_enough(|room| room.takes_locks),
             pressure: self.pressure(&[]),
             proven_pressure: self.pressure(&self.counting),
             paced_bytes_per_s: self.deciding().and_then(|room| room.overwrite_bytes_per_s_max()),

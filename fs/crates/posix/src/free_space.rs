@@ -233,7 +233,7 @@ impl Vfs {
 
     /// The same for an exclusive lock, which commits if another node wants it next. It does not wait for room.
     pub(super) async fn check_lock_room(&self) -> Result<(), FsError> {
-        let has_room = self.admits_at_once(|_| true) || self.measure_space().await?.devices.takes_changes;
+        let has_room = self.admits_at_once(|_| true) || self.measure_space().await?.devices.takes_locks;
         has_room.then_some(()).ok_or(FsError::NoLocks)
     }
 

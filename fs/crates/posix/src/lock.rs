@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raftstore::meta::{Ino, Lock, LockKind, LockOwner, MetaError, Op, Reply, SessionId};
 use tokio::sync::OwnedMutexGuard;
 
-use super::lock_table::{ActiveHolder, Edge, LockHolder, VOLUME_HANDLE, Waiting};
+use super::lock_table::{ActiveHolder, Edge, LockHolder, PID_FILE_HANDLE, VOLUME_HANDLE, Waiting};
 use super::{FsError, LockRange, Vfs};
 
 /// A lock that a process on this node requests or queries.
@@ -296,8 +296,8 @@ impl Vfs {
     /// Proposes the lock. Returns the conflicting lock if there is one. If this future is dropped, a lock
     /// that is granted later is released again.
     async fn propose_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
-        // The removal of files in an exclusive volume needs the volume's lock.
-        if request.exclusive && request.handle != VOLUME_HANDLE {
+        // A removal needs the lock of its exclusive volume, or that of PostgreSQL's file.
+        if request.exclusive && ![VOLUME_HANDLE, PID_FILE_HANDLE].contains(&request.handle) {
             self.check_lock_room().await?;
         }
         if let Some(blocker) = self.shared_memory_blocker(request).await? {

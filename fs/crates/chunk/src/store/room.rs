@@ -61,6 +61,8 @@ pub struct DeviceRoom {
     pub takes_overwrites: bool,
     /// Whether the journal may grow for changes that free nothing. Removals need the rest.
     pub takes_changes: bool,
+    /// The same for exclusive locks. They stop later, because programs take them in order to remove files.
+    pub takes_locks: bool,
     /// The spare bytes that garbage may take.
     slack_bytes: u64,
     pack_bytes: u64,
@@ -87,6 +89,7 @@ impl StoreOptions {
                     .upkeep_bytes(space)
                     .midpoint(self.kept_bytes(space, ChunkOrigin::Program)),
             takes_changes: unused_bytes >= self.reserve_bytes / 4,
+            takes_locks: unused_bytes >= self.reserve_bytes / 8,
             slack_bytes: spare_bytes.saturating_sub(if is_shared { courtesy_bytes } else { 0 }),
             pack_bytes: self.pack_bytes_on(space),
         }
@@ -221,6 +224,7 @@ mod tests {
         }
         assert!(room(40, 0).takes_overwrites && !room(39, 0).takes_overwrites);
         assert!(room(16, 0).takes_changes && !room(15, 0).takes_changes);
+        assert!(room(8, 0).takes_locks && !room(7, 0).takes_locks);
     }
 
     #[test]

@@ -141,11 +141,19 @@ async fn a_truncated_file_regains_its_length() {
 async fn the_last_room_of_the_journal_is_for_removals_and_truncations() {
     let (cluster, one, other) = full_cluster().await;
     let ino = written(&one, "cut", &LARGE).await;
-    cluster.set_space(ClusterSpace {
-        takes_changes: false,
-        ..ClusterSpace::of_device(CAPACITY_BYTES, 0)
-    });
-    one.statfs(ROOT_INO).await.unwrap();
+    written(&one, "postmaster.pid", b"123").await;
+    for takes_locks in [true, false] {
+        cluster.set_space(ClusterSpace {
+            takes_changes: false,
+            takes_locks,
+            ..ClusterSpace::of_device(CAPACITY_BYTES, 0)
+        });
+        one.statfs(ROOT_INO).await.unwrap();
+        if takes_locks {
+            one.lock(flock(ino, 1), true).await.unwrap();
+        }
+    }
+    one.unlink(ROOT_INO, b"postmaster.pid").await.unwrap();
     let change = |size, mode| raftstore::meta::AttrChange {
         size,
         mode,
@@ -162,12 +170,12 @@ async fn the_last_room_of_the_journal_is_for_removals_and_truncations() {
             .await,
         libc::ENOSPC,
     );
-    refused(one.lock(flock(ino, 1), true).await, libc::ENOLCK);
     let shared = LockRequest {
         exclusive: false,
         ..flock(ino, 1)
     };
     one.lock(shared, true).await.unwrap();
+    refused(one.lock(flock(ino, 1), true).await, libc::ENOLCK);
     one.setattr(ino, change(Some(4999), None)).await.unwrap();
     one.open(ino, emptying).await.unwrap();
     refused(one.open(ino, emptying).await, libc::ENOSPC);
