@@ -109,7 +109,8 @@ fn what_a_cluster_holds_returns_by_restore_and_by_import() {
     );
     for _ in 0..empty_bytes * 9 / 10 / MIB {
         dump.write_all(&piece).unwrap();
-        dump.sync_data().unwrap();
+        // After the fsync of a file, the log would carry the site, and `df` would count it too late for `write_site`.
+        sh(&source.mount, "sync .");
     }
     write_site(source, &site, empty_bytes / 5);
     admin(source, "backup now", true);
