@@ -124,7 +124,10 @@ impl ReplayedStore {
     }
 
     fn has_damaged(&self, id: ChunkId, known: ChunkHistory) -> bool {
-        self.chunks.contains(id) && !self.has_dropped(known) && self.chunks.read_device(id).is_err()
+        let is_bad =
+            self.chunks.contains(id) && !self.has_dropped(known) && self.chunks.read_device(id).is_err();
+        // No scrub reads a dropped copy, and a start finds it again.
+        is_bad && known.once_dropped_by & (1 << self.host) == 0
     }
 
     fn has(&self, id: ChunkId, known: ChunkHistory) -> bool {

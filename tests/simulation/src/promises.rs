@@ -38,6 +38,8 @@ pub struct ChunkHistory {
     stored_by: u8,
     /// The same for those that have dropped it since.
     pub dropped_by: u8,
+    /// As `dropped_by`, also after the node's next start.
+    pub once_dropped_by: u8,
     pub is_dead: bool,
 }
 
@@ -122,8 +124,10 @@ fn note_chunk(host: HostId, id: ChunkId, promise: &Promise) -> ChunkHistory {
         );
         chunk.stored_by |= 1 << host;
         chunk.dropped_by &= !(1 << host);
+        chunk.once_dropped_by &= !(1 << host);
     } else {
         chunk.dropped_by |= 1 << host;
+        chunk.once_dropped_by |= 1 << host;
         chunk.is_dead |= promise.kind == "chunk dead";
     }
     *chunk
