@@ -307,12 +307,12 @@ impl RunningNode {
         }
     }
 
-    /// Prepares the end of this process. Unlike [`RunningNode::stop`], it leaves a temporary node in the cluster.
+    /// Prepares the end of this process. Unlike [`RunningNode::stop_with`], it leaves a temporary node in the cluster.
     pub(super) async fn prepare_new_mount(self) {
         if self.store.identity.is_temporary {
             self.prepare_successor().await;
         } else {
-            self.stop().await;
+            self.stop_with(true).await;
         }
     }
 
@@ -346,14 +346,29 @@ impl RunningNode {
         self.leadership.leases().end();
         let _ = self.raft.shutdown().await;
         self.journal.shutdown();
+        let closed = self.engine_closed();
+        drop(self);
+        closed.await;
     }
 
-    /// Hands leadership over, ends the session, flushes the metadata, and stops.
+    /// Ends when the metadata engine has closed its files. The engine goes on merging until the node's last task has
+    /// ended, and would delete the files of a successor. Only tests start a successor in the same process.
+    #[cfg(test)]
+    fn engine_closed(&self) -> impl Future<Output = ()> + use<> {
+        let mut failure = self.meta.failure();
+        async move { while failure.changed().await.is_ok() {} }
+    }
+
+    /// Stops in order, as if the process had ended.
+    #[cfg(test)]
     pub async fn stop(self) {
+        let closed = self.engine_closed();
         self.stop_with(true).await;
+        closed.await;
     }
 
-    /// As [`RunningNode::stop`]. Without `ends_session`, other nodes wait until the leases have run out.
+    /// Hands leadership over, ends the session, flushes the metadata, and stops. Without `ends_session`, other nodes
+    /// wait until the leases have run out.
     pub(super) async fn stop_with(mut self, ends_session: bool) {
         self.transfer.step_down().await;
         if ends_session {
