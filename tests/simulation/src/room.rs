@@ -30,8 +30,9 @@ const LASTING_S: usize = 8;
 /// A schedule gives snapshots up after three minutes of pressure.
 const PRESSURE_TIME: Duration = Duration::from_secs(200);
 const JOURNAL_PREPARATION_TIME: Duration = Duration::from_secs(30);
-/// For so long after an fsync, the log carries small closed files. `df` counts them late, and the journal grows.
-const SYNC_MEMORY: Duration = Duration::from_secs(30);
+/// For 30 s after an fsync, the log carries small closed files. `df` counts them late, and the journal grows. A node's
+/// clock may be a twentieth slow.
+const SYNC_MEMORY: Duration = Duration::from_secs(32);
 const WRITE_TIME_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -151,6 +151,9 @@ fn refuse_starts(node: &Node, cluster: &Cluster) {
     for node in &cluster.nodes {
         fail_while_catching_up(node, cluster);
     }
+    let repairs = Path::new(STORE_PATH).join("repairs");
+    // A repair after an earlier fault would use up one of the three starts that a device gets.
+    let _ = node.device.contents().remove(&repairs);
     let refuse = || {
         node.device.set_trap(Some((Trap::FailedSync, StoreFile::Pack, 0)));
         fail_start(node);
@@ -169,10 +172,7 @@ fn refuse_starts(node: &Node, cluster: &Cluster) {
     );
     progress::check_writes(node);
     // The administrator follows the advice of the error, and gives the device another chance.
-    node.device
-        .contents()
-        .remove(&Path::new(STORE_PATH).join("repairs"))
-        .unwrap();
+    node.device.contents().remove(&repairs).unwrap();
     await_return(node, cluster);
 }
 
