@@ -124,6 +124,41 @@ async fn small_files_gather_for_a_chunk_while_no_program_syncs() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn closed_files_that_pass_the_size_of_a_batch_commit_in_order() {
+    // Eight of these files fill a batch. Without room for chunks, each batch needs several log entries.
+    let quarter = vec![1; (1 << 18) - 128];
+    for is_full in [false, true] {
+        let (cluster, vfs) = ageless_node();
+        let mut files = Vec::new();
+        for number in 0..15 {
+            files.push(opened(&vfs, &format!("file{number:02}")).await);
+        }
+        commit_all(&vfs).await;
+        let witness = Arc::new(SizeWitness(cluster.store(), Mutex::default()));
+        cluster.store().observe(witness.clone());
+        cluster.set_full(is_full);
+        cluster.set_quorum(false);
+        let closes = files.iter().map(async |file| {
+            write(&vfs, file.0, 0, &quarter).await;
+            close(&vfs, *file).await;
+        });
+        let mut closes = std::pin::pin!(futures::future::join_all(closes));
+        assert!(timeout(MOMENT, &mut closes).await.is_err());
+        cluster.set_quorum(true);
+        timeout(PATIENCE, closes).await.unwrap();
+        let states = witness.1.lock();
+        let whole = |state: &BTreeMap<_, u64>| state.values().filter(|size| **size > 0).count();
+        assert!(
+            states.len() > 1 && states.last().map(whole) == Some(15),
+            "{states:?}"
+        );
+        for state in states.iter() {
+            assert!(state.values().is_sorted_by(|a, b| a >= b), "{state:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_log_carries_small_files_whose_chunk_is_late() {
     let (cluster, vfs) = ageless_node();
     cluster.set_chunks_flow(false);
