@@ -49,7 +49,7 @@ const TROUBLES: &str = r#"
 1/available_bytes=1
 1/available_bytes=1 1/capacity_bytes=1000
 1/vitals/store_in_memory=true 1/vitals/files_damaged=1 2/vitals/covering_mount="/it's"
-2/vitals/warnings=["these_containers_cannot_use_the_filesystem"]
+2/vitals/warnings=["x"] 2/vitals/warning_kinds={"x":"containers_cut_off"}
 1/vitals/presence={"absences":["crash","crash","crash"],"unseen_power_losses":3} 2/vitals/presence={"unseen_power_losses":3}
 1/vitals/wear={"repair_days":2,"repaired_s_ago":1,"sync_new_us":1,"sync_day_us":99999,"life_used_percent":99}
 1/vitals/wear={"filesystem_errors":1,"filesystem_error_s_ago":1}
@@ -99,12 +99,7 @@ fn troubled(changes: &str) -> Status {
         if let Ok(number) = start.parse::<usize>() {
             field = &mut field["cluster"]["nodes"][number - 1];
         }
-        let value = if path.ends_with("warnings") {
-            value.replace('_', " ")
-        } else {
-            value.into()
-        };
-        *path.split('/').fold(field, |field, name| &mut field[name]) = serde_json::from_str(&value).unwrap();
+        *path.split('/').fold(field, |field, name| &mut field[name]) = serde_json::from_str(value).unwrap();
     }
     serde_json::from_value(status).unwrap()
 }

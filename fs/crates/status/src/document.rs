@@ -35,6 +35,8 @@ pub struct Status {
     /// Problems of containers with their volumes. They do not prevent an upgrade.
     #[serde(default)]
     pub volume_warnings: Vec<String>,
+    #[serde(default)]
+    pub warning_kinds: crate::WarningKinds,
     pub config: Option<Config>,
     #[serde(default)]
     pub volumes: Vec<VolumeUse>,
@@ -323,6 +325,7 @@ pub struct NodeVitals {
     pub store_in_memory: bool,
     /// These texts can contain paths.
     pub warnings: Vec<String>,
+    pub warning_kinds: crate::WarningKinds,
     /// Chunks that are damaged now.
     pub chunks_damaged: u64,
     /// Files with bytes of which this node has found no good copy on any node.

@@ -55,6 +55,7 @@ use super::process::{self, WriteRate};
 use super::progress::MajoritySpan;
 use super::space::SpaceMeter;
 use super::store_device::StoreDevice;
+use super::warnings::{NodeWarning, WarningKinds};
 use super::wear::{DaemonCounters, WearRecorder};
 
 /// Each part of a health check must succeed within this time.
@@ -73,12 +74,12 @@ pub trait DaemonState: Send + Sync + 'static {
     /// Damaged data that was moved aside.
     fn leftovers(&self) -> Vec<Leftover>;
     /// For [`Status::warnings`].
-    fn warnings(&self) -> Vec<String>;
+    fn warnings(&self) -> Vec<NodeWarning>;
     /// For [`NodeVitals::database_programs`].
     fn database_programs(&self) -> BTreeMap<u32, String>;
 
     /// For [`Status::volume_warnings`].
-    fn volume_warnings(&self) -> Vec<String>;
+    fn volume_warnings(&self) -> Vec<NodeWarning>;
     /// The time of the last fence.
     fn fenced_s(&self) -> Option<u64>;
 }
@@ -188,7 +189,8 @@ impl Inspector {
                 ..vitals
             }),
         );
-        let mut volume_warnings = parts.daemon.volume_warnings();
+        let mut warning_kinds = WarningKinds::default();
+        let mut volume_warnings = warning_kinds.note(parts.daemon.volume_warnings());
         let volumes = self.volumes().unwrap_or_else(|error| {
             volume_warnings.push(format!("the volumes cannot be read: {error}"));
             Vec::new()
@@ -221,8 +223,9 @@ impl Inspector {
                 changes: count(held.pending_changes),
                 oldest_ms: held.oldest.map(millis),
             },
-            warnings: self.warnings(),
+            warnings: warning_kinds.note(self.warnings()),
             volume_warnings,
+            warning_kinds,
             volumes,
             // The warning about the volumes covers metadata that cannot be read.
             files: details.space.then(|| parts.space.files().ok()).flatten(),
@@ -316,6 +319,11 @@ impl Inspector {
         let sync_time = parts.journal.stats().sync_latency.max(parts.journal.waited());
         let covering_mount =
             mount_point::find_cover(&mount_table::read_own().unwrap_or_default(), &parts.config.mount);
+        let (mut warnings, mut warning_kinds) = (self.warnings(), WarningKinds::default());
+        warnings.extend(parts.daemon.volume_warnings());
+        warnings.extend(
+            super::findings::scrub_warning(&parts.maintenance.scrub_progress()).map(NodeWarning::from),
+        );
         NodeVitals {
             commit: commit(),
             mounted: parts.daemon.is_mounted() && covering_mount.is_none(),
@@ -329,14 +337,8 @@ impl Inspector {
                 .fenced_s()
                 .map(|fenced_s| now_s.saturating_sub(fenced_s)),
             store_in_memory: self.store_in_memory,
-            warnings: self
-                .warnings()
-                .into_iter()
-                .chain(parts.daemon.volume_warnings())
-                .chain(super::findings::scrub_warning(
-                    &parts.maintenance.scrub_progress(),
-                ))
-                .collect(),
+            warnings: warning_kinds.note(warnings),
+            warning_kinds,
             database_programs: parts.daemon.database_programs(),
             chunks_damaged: stored.damaged_chunks,
             files_damaged: count(parts.chunks.damaged_files().len()),
@@ -605,9 +607,8 @@ impl Inspector {
         Ok(volumes)
     }
 
-    fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.parts.daemon.warnings();
-        warnings.extend(self.parts.checksums.warning());
+    fn warnings(&self) -> Vec<NodeWarning> {
+        let mut warnings = Vec::from_iter(self.parts.checksums.warning());
         warnings.extend(self.parts.alerts.warning());
         if self.parts.meta.lacks_space() {
             warnings.push("no space: the metadata stays in memory until the device has room for it".into());
@@ -641,7 +642,10 @@ impl Inspector {
                 unfit.count, unfit.log_index, unfit.what
             ));
         }
-        warnings
+        let of_daemon = self.parts.daemon.warnings().into_iter();
+        of_daemon
+            .chain(warnings.into_iter().map(NodeWarning::from))
+            .collect()
     }
 
     /// Checks that the filesystem is mounted and answers, that the cluster has a quorum, and that this node
@@ -651,7 +655,7 @@ impl Inspector {
             return Err(WireError::NotNow(error.to_string()));
         }
         if !self.parts.daemon.is_mounted() {
-            let warnings = self.warnings().join("; ");
+            let warnings = Vec::from_iter(self.warnings().into_iter().map(|warning| warning.text)).join("; ");
             return Err(WireError::NotNow(format!(
                 "the filesystem is not mounted yet: {warnings}"
             )));

@@ -27,6 +27,7 @@ mod store_device;
 #[cfg(test)]
 mod testing;
 mod text;
+mod warnings;
 pub mod wear;
 pub mod web;
 
@@ -36,4 +37,5 @@ pub use self::inspect::{DaemonState, Inspector, InspectorParts};
 pub use self::last_seen::LastSeen;
 pub use self::machine::MachineReader;
 pub use self::store_device::StoreDevice;
+pub use self::warnings::{NodeWarning, WarningKinds};
 pub use commit::set_commit;

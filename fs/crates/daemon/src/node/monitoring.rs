@@ -17,7 +17,9 @@ use bramble_status::events::EventRecorder;
 use bramble_status::host::HostWatch;
 use bramble_status::space::{SpaceMeter, SpaceSources};
 use bramble_status::wear::WearRecorder;
-use bramble_status::{DaemonState, Inspector, InspectorParts, Leftover, MachineReader};
+use bramble_status::{
+    DaemonState, FindingKind, Inspector, InspectorParts, Leftover, MachineReader, NodeWarning,
+};
 use raftstore::blocking;
 use raftstore::clock::Clock;
 use tokio::task::JoinSet;
@@ -62,17 +64,24 @@ impl DaemonState for ThisDaemon {
         self.leftovers.list()
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<NodeWarning> {
         let mut warnings = self.start_warnings.clone();
-        warnings.extend(self.mount.lost_programs.container_warning());
-        warnings.extend(self.mount.local_volumes.warning());
         warnings.extend(self.mount_log.failure().map(|error| {
             format!(
                 "the mount log is off ({error}), so a crash or an update of the daemon ends the mount. To switch it on, run \
                  there: `bramble drain --swarm`, `systemctl restart bramble`, `bramble drain --undo --swarm`"
             )
         }));
-        warnings
+        of_kind(FindingKind::NodeWarning, warnings)
+            .chain(of_kind(
+                FindingKind::ContainersCutOff,
+                self.mount.lost_programs.container_warning(),
+            ))
+            .chain(of_kind(
+                FindingKind::VolumeShadowed,
+                self.mount.local_volumes.warning(),
+            ))
+            .collect()
     }
 
     fn fenced_s(&self) -> Option<u64> {
@@ -87,19 +96,25 @@ impl DaemonState for ThisDaemon {
             .collect()
     }
 
-    fn volume_warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::from_iter(self.mount.given_up_containers.warning());
-        warnings.extend(self.mount.lost_programs.program_warnings());
+    fn volume_warnings(&self) -> Vec<NodeWarning> {
+        let mut programs = self.mount.lost_programs.program_warnings();
+        programs.extend(self.mount.given_up_containers.warning());
         // Not among the warnings of the node, because those stop an upgrade.
         let vfs = self.mount.vfs.lock().upgrade();
-        warnings.extend(
+        let mut warnings = Vec::from_iter(
             vfs.iter()
                 .flat_map(|vfs| vfs.shared_memory_warnings(describe_process)),
         );
         warnings.extend(vfs.iter().flat_map(|vfs| vfs.directory_lock_warnings()));
         warnings.extend(crate::process::variables::warnings());
-        warnings
+        of_kind(FindingKind::ContainersCutOff, programs)
+            .chain(of_kind(FindingKind::NodeWarning, warnings))
+            .collect()
     }
+}
+
+fn of_kind(kind: FindingKind, texts: impl IntoIterator<Item = String>) -> impl Iterator<Item = NodeWarning> {
+    texts.into_iter().map(move |text| NodeWarning { kind, text })
 }
 
 /// A learner skips so many checks in a row. Each check asks all nodes, and a learner alerts only about a missing quorum.

@@ -18,6 +18,7 @@ use super::message::AlertMessage;
 use super::program::SendError;
 use super::sender::AlertSender;
 use super::*;
+use crate::FindingKind;
 use crate::document::{Status, Urgency, VolumeUse};
 use crate::host::ServiceReport;
 use crate::testing::{add_sites, switch_off, three, vitals_of};
@@ -453,24 +454,29 @@ async fn a_late_alert_waits_for_its_end() {
 #[tokio::test]
 async fn each_finding_that_lasts_sends_a_message() {
     let mut lab = Lab::new().await;
-    for (warning, has_stopped, minutes, title) in [
+    for (kind, has_stopped, minutes, title) in [
         (
-            "these containers cannot use the filesystem: secret",
+            FindingKind::ContainersCutOff,
             false,
             10,
-            "LOOK: Containers on pi-1 cannot",
+            "LOOK: Programs on pi-1 have",
         ),
         (
-            "Docker has volumes on this machine's own disk: secret",
+            FindingKind::VolumeShadowed,
             false,
             10,
             "LOOK: Containers on pi-1 may",
         ),
-        ("secret", false, 24 * 60, "LOOK: pi-1 has a warning"),
-        ("secret", true, 10, "ACT: pi-1 has a warning"),
+        (
+            FindingKind::NodeWarning,
+            false,
+            24 * 60,
+            "LOOK: pi-1 has a warning",
+        ),
+        (FindingKind::NodeWarning, true, 10, "ACT: pi-1 has a warning"),
     ] {
-        let mut status = three();
-        status.warnings.push(warning.into());
+        let (mut status, text) = (three(), "secret".into());
+        status.warnings = status.warning_kinds.note(vec![crate::NodeWarning { kind, text }]);
         status.journal.poisoned = has_stopped.then(String::new);
         assert_eq!(lab.pass(minutes, &status).await, "");
         assert!(lab.pass(1, &status).await.starts_with(title));

@@ -97,7 +97,7 @@ impl Finding {
         self
     }
 
-    /// For a finding whose text quotes an error, which can contain paths or secrets.
+    /// For a finding whose text, advice or command can contain paths, secrets or the names of programs.
     pub(super) fn in_public(mut self, text: impl Into<String>) -> Self {
         self.public_text = Some(sentence(text.into()));
         self
@@ -115,6 +115,15 @@ impl Finding {
     #[must_use]
     pub fn public_text(&self) -> &str {
         self.public_text.as_ref().unwrap_or(&self.text)
+    }
+
+    /// The advice and the command, without paths and secrets.
+    #[must_use]
+    pub fn public_advice(&self) -> (&str, &str) {
+        match self.public_text {
+            Some(_) => ("The command says more.", "bramble status"),
+            None => (&self.advice, &self.command),
+        }
     }
 }
 

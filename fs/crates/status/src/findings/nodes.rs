@@ -7,11 +7,6 @@ use super::devices::unrepaired;
 use super::{Finding, FindingKind};
 use crate::document::{MemberStatus, Status};
 
-/// The first words of two warnings. Nodes of all versions send their warnings as plain text.
-const CUT_OFF_WORDS: &str = "these containers cannot use the filesystem";
-const LOST_PROGRAMS_WORDS: &str = "these programs have lost the filesystem";
-const SHADOWED_WORDS: &str = "Docker has volumes on this machine's own disk";
-
 pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
     // Other nodes reach such a node, and it has its own finding.
     if node.reachable || node.is_slow || node.cut_from.contains(&status.node.name) {
@@ -118,9 +113,12 @@ fn covered(node: &MemberStatus) -> Option<Finding> {
     let (name, point) = (&node.name, node.vitals.as_ref()?.covering_mount.as_ref()?);
     let command = format!("umount --lazy '{}'", point.replace('\'', r"'\''"));
     let text = format!("Another mount hides the filesystem on {name}, so programs there use other files");
-    Some(Finding::new(FindingKind::NotMounted, name, text).urgent()
-.advise(format!("Run `{command}` there, and restart the containers that have started since. Disable the service or the \
-                 line of fstab that mounts it")).run(command))
+    let advice = format!(
+        "Run `{command}` there, and restart the containers that have started since. Disable the service or the line of \
+         fstab that mounts it"
+    );
+    let finding = Finding::new(FindingKind::NotMounted, name, &text).in_public(text);
+    Some(finding.urgent().advise(advice).run(command))
 }
 
 fn not_mounted(name: &str, place: &str) -> Finding {
@@ -171,23 +169,24 @@ pub(super) fn reported(status: &Status, node: &MemberStatus) -> Vec<Finding> {
         vitals
             .warnings
             .iter()
-            .map(|text| warning(name, &format!("On {name}, "), &with_programs(status, text))),
+            .map(|text| warning(status, name, vitals.warning_kinds.of(text), text)),
     );
     findings
 }
 
 pub(super) fn own_warnings(status: &Status) -> impl Iterator<Item = Finding> {
     let (name, has_stopped) = (&status.node.name, status.journal.poisoned.is_some());
+    let judge = move |text: &str| warning(status, name, status.warning_kinds.of(text), text);
     let of_node = status
         .warnings
         .iter()
-        .map(move |text| warning(name, "", text).urgent_if(has_stopped));
+        .map(move |text| judge(text).urgent_if(has_stopped));
     let others = status
         .volume_warnings
         .iter()
         .cloned()
         .chain(status.scrub_problem());
-    of_node.chain(others.map(|text| warning(name, "", &with_programs(status, &text))))
+    of_node.chain(others.map(move |text| judge(&text)))
 }
 
 /// Puts the names of programs into a warning that mentions processes of other nodes.
@@ -202,48 +201,23 @@ fn with_programs(status: &Status, text: &str) -> String {
     text
 }
 
-fn warning(name: &str, prefix: &str, text: &str) -> Finding {
-    let (kind, public) = if text.starts_with(CUT_OFF_WORDS) {
-        (
-            FindingKind::ContainersCutOff,
-            format!("Containers on {name} cannot use the filesystem until they are restarted"),
-        )
-    } else if text.starts_with(LOST_PROGRAMS_WORDS) {
-        (
-            FindingKind::ContainersCutOff,
-            format!("Programs on {name} have lost the filesystem"),
-        )
-    } else if text.starts_with(SHADOWED_WORDS) {
-        (
-            FindingKind::VolumeShadowed,
-            format!("Containers on {name} may write to a local volume in place of the cluster's"),
-        )
-    } else {
-        (FindingKind::NodeWarning, format!("{name} has a warning"))
-    };
-    Finding::new(kind, name, format!("{prefix}{text}"))
-        .in_public(public)
-        .about(text)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_warnings_about_containers_begin_with_the_known_words() {
-        for (source, words) in [
-            (include_str!("../../../programs/src/report.rs"), CUT_OFF_WORDS),
-            (
-                include_str!("../../../programs/src/report.rs"),
-                LOST_PROGRAMS_WORDS,
-            ),
-            (
-                include_str!("../../../docker/src/local_volumes.rs"),
-                SHADOWED_WORDS,
-            ),
-        ] {
-            assert!(source.contains(&format!("\"{words}")), "{words}");
+fn warning(status: &Status, name: &str, kind: FindingKind, text: &str) -> Finding {
+    let public = match kind {
+        FindingKind::ContainersCutOff => {
+            format!("Programs on {name} have lost the filesystem, or do not run")
         }
-    }
+        FindingKind::VolumeShadowed => {
+            format!("Containers on {name} may write to a local volume in place of the cluster's")
+        }
+        _ => format!("{name} has a warning"),
+    };
+    let text = with_programs(status, text);
+    let place = if name == status.node.name {
+        String::new()
+    } else {
+        format!("On {name}, ")
+    };
+    Finding::new(kind, name, format!("{place}{text}"))
+        .in_public(public)
+        .about(&text)
 }

@@ -232,7 +232,8 @@ fn not_shared(files: &LocalFiles<'_>) -> Option<Finding> {
     // With the same name, `docker volume rm` would remove the local volume on one machine, and the new one on another.
     let command = format!("bramble import {} --volume {volume}-shared", directory.display());
     Some(
-        Finding::new(FindingKind::VolumeLocal, service, text)
+        Finding::new(FindingKind::VolumeLocal, service, &text)
+            .in_public(text)
             .about(volume)
             .advise(format!(
                 "Run `{command}` on {name}. When it asks, run `docker service scale{stopped}` on a manager. Then give the volume \

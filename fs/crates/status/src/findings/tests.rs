@@ -118,6 +118,29 @@ fn a_full_device_names_the_largest_snapshots() {
 }
 
 #[test]
+fn a_warning_has_the_kind_that_its_node_gives_it() {
+    let mut status = three();
+    let warning = |kind| {
+        let text = "any words".to_owned();
+        vec![crate::NodeWarning { kind, text }]
+    };
+    status.volume_warnings = status
+        .warning_kinds
+        .note(warning(super::FindingKind::VolumeShadowed));
+    let vitals = vitals_of(&mut status, 1);
+    vitals.warnings = vitals
+        .warning_kinds
+        .note(warning(super::FindingKind::ContainersCutOff));
+    let vitals = vitals_of(&mut status, 2);
+    vitals.warnings.push("new".into());
+    vitals.warning_kinds = serde_json::from_str(r#"{"new": "of_a_later_release"}"#).unwrap();
+    assert_eq!(
+        names(&status),
+        ["containers_cut_off", "node_warning", "volume_shadowed"]
+    );
+}
+
+#[test]
 fn quoted_errors_are_not_public() {
     let mut status = three();
     status.warnings.push("/secret".into());

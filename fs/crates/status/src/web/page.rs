@@ -138,9 +138,10 @@ impl<'a> StatusPage<'a> {
                     &[&word, &finding.public_text()],
                 );
             }
-            self.html.prose(&finding.advice);
-            self.html.add("<pre>{}</pre>", &[&finding.command]);
-            if finding.command.contains("--token TOKEN") {
+            let (advice, command) = finding.public_advice();
+            self.html.prose(advice);
+            self.html.add("<pre>{}</pre>", &[&command]);
+            if command.contains("--token TOKEN") {
                 self.note("`bramble token` on a working node prints the TOKEN.");
             }
             self.html.markup("</div>");

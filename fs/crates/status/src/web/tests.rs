@@ -32,6 +32,7 @@ fn paths_and_errors_stay_private() {
     status.node.store = "/secret".into();
     status.warnings = vec!["/secret".into()];
     vitals_of(&mut status, 1).warnings = vec!["/secret".into()];
+    vitals_of(&mut status, 1).covering_mount = Some("/secret".into());
     status.alerts.targets.push(TargetStatus {
         label: "ntfy".into(),
         error: Some("secret".into()),
