@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use bramble_base::process::{FileMapping, file_mappings, process_ids};
 use bramble_base::tree::OpenTree;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::process::{Flock, FlockType};
@@ -23,42 +24,20 @@ pub(super) struct WritableFile {
     pub(super) ino: u64,
 }
 
-fn processes() -> impl Iterator<Item = u32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-}
-
 /// Files with a shared mapping that can write. Such a write often changes no time of the file.
 pub(super) fn mapped_files() -> Vec<WritableFile> {
-    let mut found = Vec::new();
-    for pid in processes() {
-        let maps = fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
-        found.extend(
-            String::from_utf8_lossy(&maps)
-                .lines()
-                .filter_map(|line| parse_mapping(pid, line)),
-        );
-    }
-    found
-}
-
-fn parse_mapping(pid: u32, line: &str) -> Option<WritableFile> {
-    let mut fields = line.split(' ');
-    fields
-        .nth(1)
-        .filter(|access| access.contains('w') && access.ends_with('s'))?;
-    let (major, minor) = fields.nth(1)?.split_once(':')?;
-    let number = |text| u32::from_str_radix(text, 16).ok();
-    Some(WritableFile {
-        pid,
-        device: rustix::fs::makedev(number(major)?, number(minor)?),
-        ino: fields.next()?.parse().ok()?,
-    })
+    let of_process = |pid| {
+        let mappings = file_mappings(pid)
+            .into_iter()
+            .filter(|mapping| mapping.changes_file);
+        mappings.map(move |FileMapping { device, ino, .. }| WritableFile { pid, device, ino })
+    };
+    process_ids().flat_map(of_process).collect()
 }
 
 fn files_open_for_writing() -> Vec<WritableFile> {
     let mut found = Vec::new();
-    for pid in processes() {
+    for pid in process_ids() {
         for link in fs::read_dir(format!("/proc/{pid}/fd"))
             .into_iter()
             .flatten()
@@ -116,17 +95,4 @@ pub(super) fn find_lock(source: &OpenTree, copies: &CopyStates) -> ImportResult<
     })?;
     let path = still_locked.into_iter().flatten().next();
     Ok(path.map(|path| format!("a program still has a lock on {}", source.show(path).display())))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_shared_mappings_that_can_write_count() {
-        let parse = |access| parse_mapping(7, &format!("7f00-7f10 {access} 00000000 fe:1a 42     /a b"));
-        let (pid, device, ino) = (7, rustix::fs::makedev(254, 26), 42);
-        assert_eq!(parse("rw-s"), Some(WritableFile { pid, device, ino }));
-        assert_eq!((parse("rw-p"), parse("r--s")), (None, None));
-    }
 }

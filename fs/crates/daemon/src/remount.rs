@@ -5,10 +5,10 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use bramble_base::mount::mount_table;
+use bramble_base::systemctl::systemctl_blocking;
 use bramble_base::task;
 use rustix::fs::{major, minor};
 use rustix::mount::UnmountFlags;
@@ -98,12 +98,9 @@ fn request_mount(point: &str) {
     if !sd_notify::booted().unwrap_or(false) {
         return;
     }
-    match Command::new("systemctl")
-        .args(["--no-block", "start", point])
-        .output()
-    {
-        Ok(output) if output.status.success() => tracing::info!(point, "asked systemd to mount the device"),
-        answer => tracing::warn!(point, ?answer, "cannot ask systemd to mount the device"),
+    match systemctl_blocking(&["--no-block", "start", point]) {
+        Ok(_) => tracing::info!(point, "asked systemd to mount the device"),
+        Err(error) => tracing::warn!(point, %error, "cannot ask systemd to mount the device"),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
+use bramble_base::process::container_id;
 use bramble_posix::load::CallingProgram;
 
 /// A thread needs a core before it can go to sleep in its call, and only then /proc shows the call.
@@ -123,7 +124,11 @@ impl CallingThread {
         let name = Self(self.process()?).read("comm")?;
         Some(CallingProgram {
             name: name.trim_end().to_owned(),
-            container_id: self.read("cgroup").as_deref().and_then(container_id),
+            container_id: self
+                .read("cgroup")
+                .as_deref()
+                .and_then(container_id)
+                .map(String::from),
         })
     }
 
@@ -175,12 +180,6 @@ pub fn describe_process(id: u32) -> Option<String> {
     ))
 }
 
-/// Both of Docker's drivers put the 64 digits of the id into the path of the control group.
-fn container_id(control_groups: &str) -> Option<String> {
-    let mut words = control_groups.rsplit(|letter: char| !letter.is_ascii_hexdigit());
-    words.find(|word| word.len() == 64).map(String::from)
-}
-
 /// The kernel turns most fatal signals into SIGKILL. It does not if the signal dumps core, or if the thread has a
 /// pending signal already. So all pending signals count.
 fn has_fatal_signal(status: &str) -> Option<bool> {
@@ -202,15 +201,6 @@ const fn bit(signal: i32) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_control_group_names_the_container() {
-        let id = "0f".repeat(32);
-        for path in ["0::/system.slice/docker-ID.scope\n", "1:cpu:/docker/ID\n0::/\n"] {
-            assert_eq!(container_id(&path.replace("ID", &id)).as_ref(), Some(&id));
-        }
-        assert_eq!(container_id("0::/system.slice/cron.service\n"), None);
-    }
 
     #[test]
     fn only_an_exiting_thread_has_an_exit_status() {

@@ -9,8 +9,7 @@ use std::path::Path;
 
 use bramble_base::mount::mount_point::MOUNT_TYPE;
 use bramble_base::mount::mount_table;
-
-const PROCESSES: &str = "/proc";
+use bramble_base::process::process_ids;
 
 /// Describes one bind mount of `directory`, or of a path below it. `directory` is relative to the mount point `mount`.
 pub async fn find_bind_mount(mount: &Path, directory: &str) -> Option<String> {
@@ -23,8 +22,8 @@ pub async fn find_bind_mount(mount: &Path, directory: &str) -> Option<String> {
 fn search_processes(device: &str, directory: &str) -> Option<String> {
     let mut searched = BTreeSet::new();
     // A process that cannot be read has ended.
-    fs::read_dir(PROCESSES).ok()?.flatten().find_map(|entry| {
-        let (pid, process): (u32, _) = (entry.file_name().to_str()?.parse().ok()?, entry.path());
+    process_ids().find_map(|pid| {
+        let process = Path::new("/proc").join(pid.to_string());
         let namespace = fs::read_link(process.join("ns/mnt")).ok();
         if namespace
             .as_ref()

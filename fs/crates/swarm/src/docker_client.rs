@@ -7,11 +7,11 @@ mod volumes;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bramble_base::systemctl::systemctl;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1;
@@ -66,13 +66,8 @@ pub fn pid_file(socket: &Path) -> PathBuf {
 /// Whether Docker is a service of systemd that does not run. systemd may listen on its socket all the same, and a
 /// connection would start Docker again.
 pub async fn is_service_stopped() -> bool {
-    let asked = tokio::process::Command::new("systemctl")
-        .args(["is-active", "docker.service"])
-        .stdin(Stdio::null())
-        .stderr(Stdio::null())
-        .output();
-    let answer = asked.await.map(|output| output.stdout).unwrap_or_default();
-    matches!(answer.trim_ascii(), b"inactive" | b"failed")
+    let state = systemctl(&["show", "--value", "--property=ActiveState", "docker.service"]).await;
+    matches!(state.unwrap_or_default().trim(), "inactive" | "failed")
 }
 
 impl DockerSocket {
@@ -102,20 +97,15 @@ impl DockerSocket {
         if self.socket != Path::new(DEFAULT_SOCKET) {
             return false;
         }
-        let asked = tokio::process::Command::new("systemctl")
-            .args([
-                "list-jobs",
-                "--no-legend",
-                "docker.service",
-                "bramble-drain.service",
-            ])
-            .stdin(Stdio::null())
-            .stderr(Stdio::null())
-            .kill_on_drop(true)
-            .output();
-        let jobs = asked.await.map(|output| output.stdout).unwrap_or_default();
+        let jobs = systemctl(&[
+            "list-jobs",
+            "--no-legend",
+            "docker.service",
+            "bramble-drain.service",
+        ])
+        .await;
         // Each line has the number, the unit, the type and the state of a job.
-        String::from_utf8_lossy(&jobs)
+        jobs.unwrap_or_default()
             .split_whitespace()
             .any(|word| matches!(word, "start" | "restart"))
     }

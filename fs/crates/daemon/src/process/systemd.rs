@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bramble_base::mount::probe::{MountProbe, ProbeError, ProbeTarget};
+use bramble_base::systemctl::systemctl;
 use bramble_base::task;
 use sd_notify::NotifyState;
 use tokio::task::JoinHandle;
@@ -31,14 +32,9 @@ pub(crate) fn set_status(what: &str) {
 /// files away from all programs, and bramble.service sends another signal for a stop.
 pub(crate) async fn may_be_restarting() -> bool {
     let Some(unit) = own_unit() else { return false };
-    let mut command = tokio::process::Command::new("systemctl");
-    command
-        .args(["list-jobs", "--no-legend", "--plain"])
-        .kill_on_drop(true);
-    match tokio::time::timeout(JOBS_TIMEOUT, command.output()).await {
-        Ok(Ok(output)) if output.status.success() => {
-            has_restart(&String::from_utf8_lossy(&output.stdout), &unit)
-        }
+    let jobs = systemctl(&["list-jobs", "--no-legend", "--plain"]);
+    match tokio::time::timeout(JOBS_TIMEOUT, jobs).await {
+        Ok(Ok(jobs)) => has_restart(&jobs, &unit),
         answer => {
             tracing::warn!(?answer, "systemd does not say whether it restarts this service");
             // A container may show the service of its host, and have no systemd itself.

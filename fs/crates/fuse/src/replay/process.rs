@@ -12,12 +12,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bramble_base::mount::probe::THIS_PROGRAM;
+use bramble_base::process::process_ids;
 use bramble_posix::watches::{Replay, ReplayError};
 use parking_lot::Mutex;
 use raftstore::clock::{Clock as _, Moment, SystemClock};
 
 use super::calls::{COMMAND, PROCESS_NAME};
-use super::programs::process_ids;
 
 const RESTART_PAUSE: Duration = Duration::from_secs(5);
 const EXIT_CHECKS_MAX: u32 = 100;
@@ -42,9 +42,8 @@ struct ReplayChild {
 impl ReplayCallers {
     /// For a daemon that continues a mount. Must be called before it reads a request.
     pub(crate) fn with_earlier() -> Self {
-        let ids = process_ids().into_iter().flatten().map(i32::cast_unsigned);
         Self {
-            earlier: ids.filter(|id| has_replay_name(*id)).collect(),
+            earlier: process_ids().filter(|id| has_replay_name(*id)).collect(),
             ..Self::default()
         }
     }

@@ -35,8 +35,7 @@ pub(super) struct Programs {
 /// `None` if /proc is not mounted.
 pub(super) fn process_ids() -> Option<impl Iterator<Item = i32>> {
     fs::read("/proc/self/comm").ok()?;
-    let entries = fs::read_dir("/proc").ok()?.flatten();
-    Some(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
+    Some(bramble_base::process::process_ids().map(u32::cast_signed))
 }
 
 impl Programs {

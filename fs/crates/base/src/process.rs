@@ -1,0 +1,93 @@
+//! Reads the processes of this machine from /proc. The files of a process that has ended count as empty.
+
+const CONTAINER_ID_CHARS: usize = 64;
+
+/// Empty if /proc is not mounted.
+pub fn process_ids() -> impl Iterator<Item = u32> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+/// Names and paths can have any bytes.
+#[must_use]
+pub fn process_text(id: u32, file: &str) -> String {
+    String::from_utf8_lossy(&std::fs::read(format!("/proc/{id}/{file}")).unwrap_or_default()).into_owned()
+}
+
+/// The innermost container in the text of `/proc/PID/cgroup`.
+///
+/// Each runtime puts the id into the name of a group: `ID`, `docker-ID.scope`, `libpod-ID`, `cri-containerd-ID.scope`.
+#[must_use]
+pub fn container_id(control_groups: &str) -> Option<&str> {
+    let groups = control_groups.lines().flat_map(|line| line.rsplit('/'));
+    // Podman's monitor runs outside of the container.
+    groups
+        .filter(|group| !group.contains("conmon"))
+        .find_map(|group| {
+            let id = group.trim_end_matches(".scope").rsplit('-').next()?;
+            (id.len() == CONTAINER_ID_CHARS && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
+        })
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FileMapping {
+    pub device: u64,
+    pub ino: u64,
+    /// It is shared and writable.
+    pub changes_file: bool,
+}
+
+impl FileMapping {
+    fn parse(line: &str) -> Option<Self> {
+        let mut fields = line.split(' ');
+        let (access, (major, minor)) = (fields.nth(1)?, fields.nth(1)?.split_once(':')?);
+        let number = |text| u32::from_str_radix(text, 16).ok();
+        Some(Self {
+            device: rustix::fs::makedev(number(major)?, number(minor)?),
+            ino: fields.next()?.parse().ok()?,
+            changes_file: access.contains('w') && access.ends_with('s'),
+        })
+    }
+}
+
+#[must_use]
+pub fn file_mappings(id: u32) -> Vec<FileMapping> {
+    process_text(id, "maps")
+        .lines()
+        .filter_map(FileMapping::parse)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_control_group_names_the_container() {
+        let id = "0f".repeat(32);
+        for (groups, is_container) in [
+            ("0::/system.slice/docker-ID.scope\n", true),
+            ("1:cpu:/docker/ID\n0::/\n", true),
+            ("0::/system.slice/web.service/libpod-payload-ID", true),
+            ("0::/machine.slice/libpod-ID.scope/container", true),
+            ("0::/machine.slice/libpod-conmon-ID.scope", false),
+            ("0::/system.slice/cron.service\n", false),
+        ] {
+            let expected = is_container.then_some(&*id);
+            assert_eq!(container_id(&groups.replace("ID", &id)), expected, "{groups}");
+        }
+    }
+
+    #[test]
+    fn only_a_shared_and_writable_mapping_changes_its_file() {
+        for (access, changes_file) in [("rw-s", true), ("rw-p", false), ("r--s", false)] {
+            let expected = FileMapping {
+                device: rustix::fs::makedev(254, 26),
+                ino: 42,
+                changes_file,
+            };
+            let line = format!("7f00-7f10 {access} 00000000 fe:1a 42     /a b");
+            assert_eq!(FileMapping::parse(&line), Some(expected));
+        }
+    }
+}
