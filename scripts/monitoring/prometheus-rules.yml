@@ -257,6 +257,13 @@ groups:
         annotations:
           summary: "A service lacks replicas"
           description: "`bramble status` names it."
+      - alert: BrambleDeploymentFailed
+        expr: max by (job, subject) (bramble_finding{name="deployment_failed"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "An update of a service or a job has failed"
+          description: "`bramble status` names it."
       - alert: BrambleVolumeLocal
         expr: max by (job, subject) (bramble_finding{name="volume_local"})
         for: 10m
@@ -297,7 +304,7 @@ groups:
             name!~"snapshots_given_up|damage_repeated|device_slow|device_worn|chunks_damaged",
             name!~"files_damaged|alerts_failing|backup_failing|backup_overdue|backup_unproven",
             name!~"files_not_saved|docker_down|swarm_down|swarm_degraded|service_down",
-            name!~"volume_local|address_down|keepalived_down|blackouts"
+            name!~"deployment_failed|volume_local|address_down|keepalived_down|blackouts"
           })
         # generated:end
       - alert: BrambleOtherFinding

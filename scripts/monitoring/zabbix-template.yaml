@@ -368,6 +368,26 @@ zabbix_export:
               priority: HIGH
               description: "`bramble status` names it."
               manual_close: 'YES'
+        - uuid: '1e0e25dd137b4535807c54d5c2d5581f'
+          name: 'Bramble: Finding deployment_failed'
+          type: DEPENDENT
+          key: 'bramble.finding.deployment_failed'
+          tags: [{tag: component, value: health}]
+          delay: '0'
+          history: '7d'
+          trends: '0'
+          master_item: {key: bramble.metrics}
+          preprocessing:
+            - type: PROMETHEUS_PATTERN
+              parameters: ['bramble_finding{name="deployment_failed"}', function, count]
+          triggers:
+            - uuid: '7c462cda327a4a048e5f00064a6e118d'
+              name: "Bramble: An update of a service or a job has failed"
+              expression: 'min(/Bramble by HTTP/bramble.finding.deployment_failed,{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.deployment_failed,#1:now-{$BRAMBLE.DELAY.LONG})>0'
+              tags: [{tag: scope, value: notice}]
+              priority: WARNING
+              description: "`bramble status` names it."
+              manual_close: 'YES'
         - uuid: 'fc9c7f12c2f74e2f93788ad80479f6f9'
           name: 'Bramble: Finding volume_local'
           type: DEPENDENT
@@ -1547,7 +1567,7 @@ zabbix_export:
                     'snapshots_given_up', 'damage_repeated', 'device_slow', 'device_worn', 'chunks_damaged',
                     'files_damaged', 'alerts_failing', 'backup_failing', 'backup_overdue', 'backup_unproven',
                     'files_not_saved', 'docker_down', 'swarm_down', 'swarm_degraded', 'service_down',
-                    'volume_local', 'address_down', 'keepalived_down', 'blackouts'
+                    'deployment_failed', 'volume_local', 'address_down', 'keepalived_down', 'blackouts'
                     // generated:end
                   ];
                   return JSON.stringify(JSON.parse(value).filter(function (sample) {

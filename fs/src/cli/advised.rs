@@ -11,13 +11,12 @@ use serde_json::{Value, json};
 use super::args::Cli;
 
 /// The commands of other programs. The cluster tests run those that change something.
-const FOREIGN_COMMANDS: [&str; 18] = [
+const FOREIGN_COMMANDS: [&str; 17] = [
     "docker node demote ",
     "docker node promote ",
     "docker node update --availability active ",
     "docker node update --availability drain ",
     "docker service inspect --pretty ",
-    "docker service update --detach --restart-condition any ",
     "docker service ps --no-trunc ",
     "docker service update --detach --force ",
     "docker swarm init --force-new-cluster --advertise-addr 192.0.2.",
@@ -68,6 +67,7 @@ const TROUBLES: &str = r#"
 1/vitals/host/docker/swarm/services=[{"name":"a","has_ended":true},{"name":"b","state":"starting"}]
 1/vitals/host/docker/swarm/services=[{"name":"a","is_movable":true,"files":[{"is_writable":true},{"is_writable":true,"path":"/it's"}]}]
 1/vitals/host/docker/swarm={"knows_files":true,"machines":[{"id":"x"}],"services":[{"name":"a","running_on":["x"],"files":[{"place":"bramble"}]}]}
+1/vitals/host/docker/swarm/setbacks=[{"service":"a","kind":"paused","attempt":""}]
 1/vitals/known_services=["a"]
 1/vitals/host/address={"ip":"::1","is_held":false,"runs_keepalived":false}
 1/vitals/host/address={"ip":"::1","is_held":true,"runs_keepalived":true} 2/vitals/host/docker/swarm_node_id="b"

@@ -80,6 +80,7 @@ pub fn add_sites(status: &mut Status) {
             ..ServiceReport::default()
         }],
         knows_files: true,
+        setbacks: Vec::new(),
     };
     for node in &mut status.cluster.nodes {
         node.vitals.get_or_insert_default().host = Some(HostReport {

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::docker::SwarmNode;
 use super::path_users::{DockerMount, LOCAL_DRIVER};
+use super::setbacks::Setback;
 use super::storage::{MountKind, ServiceFiles};
 use super::tasks::{ReplicaHistory, ReplicaState, SwarmTask};
 
@@ -42,9 +43,12 @@ pub struct SwarmService {
     /// Swarm does not soon replace a task that ends with status 0. A database ends so at each shutdown.
     stays_ended: bool,
     /// A task that ends well has done its job: Swarm never restarts it, and no client expects its port.
-    may_finish: bool,
+    pub may_finish: bool,
     /// A new leader of Swarm can start a task that has no network without its published ports.
     may_lose_ports: bool,
+    failed_update: Option<Setback>,
+    /// When a job has last begun.
+    job_run: String,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -98,6 +102,8 @@ impl From<Value> for SwarmService {
             stays_ended,
             may_finish: ports.is_empty() && restart["Condition"] == "none",
             may_lose_ports: !has_network && ports.iter().any(|port| port["PublishMode"] == "host"),
+            failed_update: Setback::of_update(&service),
+            job_run: string(&service["JobStatus"]["LastExecution"]),
         }
     }
 }
@@ -162,6 +168,17 @@ impl SwarmService {
             .filter(|_| self.start_period_s > 0);
         self.check_interval_s
             .map_or(0, |interval_s| early_s.unwrap_or(interval_s))
+    }
+
+    #[must_use]
+    pub fn setback(&self, tasks: &[SwarmTask]) -> Option<Setback> {
+        match self.mode {
+            ServiceMode::Job => {
+                let own = Vec::from_iter(tasks.iter().filter(|task| task.service_id == self.id));
+                Setback::of_job(&self.name, &self.job_run, &own)
+            }
+            _ => self.failed_update.clone(),
+        }
     }
 
     fn allows(&self, node: &SwarmNode) -> bool {

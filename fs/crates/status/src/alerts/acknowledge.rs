@@ -50,7 +50,7 @@ pub(super) fn change(
             .iter()
             .all(|finding| Acknowledgement::of(finding).is_for_job)
     {
-        text += "This lasts as long as the service. It still counts if the service fails.";
+        text += "This lasts as long as the service. It counts again if the service ends in another way.";
     } else if !undo {
         text += "A finding counts again if it gets worse, or if it ends and returns.";
     }

@@ -202,6 +202,10 @@ finding_kinds! {
             files](OPERATIONS.md#do-the-sites-run)",
         monitor "A service lacks replicas" "`bramble status` names it.",
         zabbix HIGH availability "fce585c070f04c3b9a89beba3e8b0d48" "92029ce0425b4421a85aa3aa4e038771";
+    DeploymentFailed "deployment_failed" of Service, after 600, over "The last deployment of {} has not failed.",
+        manual "Swarm has [paused an update or rolled it back](OPERATIONS.md#do-the-sites-run), or a job has failed",
+        monitor "An update of a service or a job has failed" "`bramble status` names it.",
+        zabbix WARNING notice "1e0e25dd137b4535807c54d5c2d5581f" "7c462cda327a4a048e5f00064a6e118d";
     VolumeLocal "volume_local" of Service, after 600, over "The service {} keeps no files outside of Bramble now.",
         manual "A service that can move [keeps files outside of Bramble](VOLUMES.md#move-a-local-volume-in)",
         monitor "A service keeps files outside of Bramble" "`bramble status` says how to move them in.",

@@ -217,7 +217,13 @@ fn warning(status: &Status, name: &str, kind: FindingKind, text: &str) -> Findin
     } else {
         format!("On {name}, ")
     };
-    Finding::new(kind, name, format!("{place}{text}"))
+    let finding = Finding::new(kind, name, format!("{place}{text}"))
         .in_public(public)
-        .about(&text)
+        .about(&text);
+    match kind {
+        FindingKind::ContainersCutOff => finding.advise(format!(
+            "If you no longer need what it names, run `bramble alert ack containers_cut_off {name}`"
+        )),
+        _ => finding,
+    }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use bramble_base::human::{human_list, printable};
-use bramble_swarm::{FilesPlace, ReplicaState, ServiceFiles};
+use bramble_swarm::{FilesPlace, ReplicaState, ServiceFiles, Setback, SetbackKind};
 
 use super::{Finding, FindingKind};
 use crate::document::ClusterStatus;
@@ -26,6 +26,7 @@ pub(super) fn all(cluster: &ClusterStatus) -> Vec<Finding> {
                     .map(|files| outside(cluster, swarm, service, &files)),
             );
         }
+        findings.extend(swarm.setbacks.iter().map(setback));
         findings.extend(cluster.local_files(swarm).filter_map(|files| not_shared(&files)));
     }
     findings.extend(unknown(cluster));
@@ -70,7 +71,8 @@ fn ended(service: &ServiceReport) -> Finding {
     let ServiceReport {
         name, steady, wanted, ..
     } = service;
-    let command = format!("docker service update --detach --restart-condition any --restart-delay 5s {name}");
+    // A new restart policy would run a job without pause.
+    let command = format!("docker service update --detach --force {name}");
     let text = format!(
         "The service {name} has ended with status 0, and its restart policy leaves it down: {steady} of {wanted} replicas work"
     );
@@ -79,8 +81,31 @@ fn ended(service: &ServiceReport) -> Finding {
         .urgent_if(*steady == 0)
         .unless_intended()
         .advise(format!(
-            "On a manager, `{command}` starts it. Change its stack file, too. If it is a job, run `bramble alert ack \
-             service_down {name}`"
+            "On a manager, `{command}` starts it once. A server needs the restart condition \"any\" and a short delay in its \
+             stack file. If it is a job, run `bramble alert ack service_down {name}`"
+        ))
+        .run(command)
+}
+
+fn setback(
+    Setback {
+        service,
+        kind,
+        attempt,
+    }: &Setback,
+) -> Finding {
+    let text = match kind {
+        SetbackKind::RolledBack => {
+            format!("Swarm has rolled the update of {service} back, so its old version runs")
+        }
+        SetbackKind::Paused => format!("Swarm has paused the update of {service}, because a task has failed"),
+        SetbackKind::JobFailed => format!("The job {service} has failed"),
+    };
+    let command = format!("docker service ps --no-trunc {service}");
+    Finding::new(FindingKind::DeploymentFailed, service, text)
+        .about(attempt)
+        .advise(format!(
+            "On a manager, `{command}` says why. Correct that, and deploy again"
         ))
         .run(command)
 }
@@ -133,6 +158,9 @@ fn lacking(service: &ServiceReport) -> Option<Finding> {
         ),
         ReplicaState::Unplaced => ("waits for a machine that can take it", show_tasks, "says why"),
         ReplicaState::Crashing => ("fails again and again", show_tasks, "says why"),
+        ReplicaState::Stuck if service.may_be_job => {
+            ("has failed, and Swarm leaves it down", show_tasks, "says why")
+        }
         ReplicaState::Stuck => ("does not start", show_tasks, "says why"),
     };
     let text = format!("The service {name} {trouble}: {steady} of {wanted} replicas work");
@@ -141,14 +169,17 @@ fn lacking(service: &ServiceReport) -> Option<Finding> {
     } else {
         format!(". The last error: {error}")
     };
-    Some(
-        Finding::new(FindingKind::ServiceDown, name, format!("{text}{cause}"))
-            .in_public(text)
-            .urgent_if(*steady == 0)
-            .extent(wanted.saturating_sub(*steady) as u64, 0)
-            .advise(format!("On a manager, `{command}` {effect}"))
-            .run(command),
-    )
+    let finding = Finding::new(FindingKind::ServiceDown, name, format!("{text}{cause}"))
+        .in_public(text)
+        .urgent_if(*steady == 0)
+        .extent(wanted.saturating_sub(*steady) as u64, 0)
+        .advise(format!("On a manager, `{command}` {effect}"))
+        .run(command);
+    Some(if service.may_be_job {
+        finding.about(error).unless_intended()
+    } else {
+        finding
+    })
 }
 
 fn outside(

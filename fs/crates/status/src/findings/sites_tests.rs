@@ -390,12 +390,37 @@ fn only_the_end_of_a_service_can_be_acknowledged() {
     (service.steady, service.state, service.has_ended) = (0, Some(ReplicaState::Stuck), true);
     check(&status, "ACT service_down(db)", "");
     let finding = &status.findings()[0];
-    assert!(finding.command.contains("--restart-condition any"));
+    assert!(
+        !finding.command.contains("--restart"),
+        "a job would run without pause"
+    );
+    assert!(!status.summary().contains("Replicas are missing"));
     status.alerts.acknowledgements.push(Acknowledgement::of(finding));
     check(&status, "", "");
     db(&mut status).has_ended = false;
     check(&status, "ACT service_down(db)", "");
     assert!(!status.findings()[0].can_be_acknowledged());
+    db(&mut status).may_be_job = true;
+    check(&status, "ACT service_down(db)", "");
+    assert!(status.findings()[0].can_be_acknowledged());
+}
+
+#[test]
+fn the_acknowledgement_of_a_failed_update_does_not_cover_the_next_one() {
+    let mut status = sites();
+    swarm(&mut status).setbacks.push(bramble_swarm::Setback {
+        service: "db".into(),
+        kind: bramble_swarm::SetbackKind::RolledBack,
+        attempt: "first".into(),
+    });
+    check(&status, "LOOK deployment_failed(db)", "");
+    status
+        .alerts
+        .acknowledgements
+        .push(Acknowledgement::of(&status.findings()[0]));
+    check(&status, "", "");
+    swarm(&mut status).setbacks[0].attempt = "second".into();
+    check(&status, "LOOK deployment_failed(db)", "");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use bramble_swarm::{ReplicaState, ServiceFiles, ShutdownStep, SwarmNode};
+use bramble_swarm::{ReplicaState, ServiceFiles, Setback, ShutdownStep, SwarmNode};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -56,6 +56,7 @@ pub struct SwarmView {
     pub services: Vec<ServiceReport>,
     /// An older node reports no `files`, and leaves out the services that have ended.
     pub knows_files: bool,
+    pub setbacks: Vec<Setback>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -90,6 +91,8 @@ pub struct ServiceReport {
     pub is_movable: bool,
     /// Whether it is stuck only because tasks have ended with status 0, and its restart policy leaves them so.
     pub has_ended: bool,
+    /// Swarm never restarts it, and it publishes no port.
+    pub may_be_job: bool,
     /// Its mounts, without those of the system.
     pub files: Vec<ServiceFiles>,
 }

@@ -67,9 +67,15 @@ impl SwarmView {
                 plain_volumes,
                 is_movable,
                 has_ended: replicas.has_ended,
+                may_be_job: service.may_finish,
                 files,
             })
         };
+        let setbacks = services
+            .iter()
+            .filter_map(|service| service.setback(tasks))
+            .take(SERVICES_MAX)
+            .collect();
         let mut services: Vec<_> = services.iter().filter_map(report).collect();
         services.sort_by(|a, b| (b.state, &a.name).cmp(&(a.state, &b.name)));
         services.truncate(SERVICES_MAX);
@@ -77,6 +83,7 @@ impl SwarmView {
             machines,
             services,
             knows_files: true,
+            setbacks,
         }
     }
 

@@ -131,7 +131,16 @@ impl ClusterStatus {
                 " lack their files",
             ),
         ] {
-            let names = self.services_with(verdict);
+            let mut names = self.services_with(verdict);
+            // Such a service may be a job, so only its finding speaks of it.
+            names.retain(|name| {
+                !self.swarm().is_some_and(|swarm| {
+                    swarm
+                        .services
+                        .iter()
+                        .any(|service| service.name == **name && service.has_ended)
+                })
+            });
             let after = match names.len() {
                 0 => continue,
                 1 => after_one,
