@@ -26,7 +26,7 @@ container() {
 }
 
 podman_container() {
-    podman create --name "$1" --network host --stop-signal KILL --cgroup-parent "$group/podman" --volume $tree:/data \
+    podman create --name "$1" --restart always --network host --stop-signal KILL --cgroup-parent "$group/podman" --volume $tree:/data \
         --rootfs /srv/busybox sh -c "$2" >/dev/null
 }
 
@@ -43,7 +43,7 @@ case $1 in
         container above '--restart always -v /mnt:/mnt' "$(reader 9003 $tree/www)"
         container above-slave '--restart always -v /mnt:/mnt:rslave' "$(reader 9004 $tree/www)"
         container bound '--restart always -v /srv/www:/data:ro' "$(reader 9005 /data)"
-        container fragile "-v $tree/www:/data" "$(fragile 9006 /data)"
+        container fragile "--restart on-failure -v $tree/www:/data" "$(fragile 9006 /data)"
 
         # This machine has no D-Bus, and its root directory is an overlay.
         printf '[engine]\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n[containers]\ndefault_ulimits = []\n' \
@@ -85,14 +85,15 @@ ExecStart=/bin/sh $0 with-docker" docker.service
         ;;
     with-docker)
         docker start fragile
-        docker run --detach --rm --network none --stop-signal KILL -v "$log:/data" -v /var/lib/jobs:/jobs databases \
+        docker rm --force job
+        docker run --detach --rm --name job --network none --stop-signal KILL -v "$log:/data" -v /var/lib/jobs:/jobs databases \
             sh -c "echo row >>/jobs/$(cat /proc/sys/kernel/random/uuid); exec sleep 100000 3>>/data/job"
         ;;
-    # A person works in the tree, with a file that is open for writing.
+    # A person works in the tree.
     shell)
         echo $$ >/run/shell.pid
         while sleep 1; do
-            { cd $tree && command exec 3>>"$log/shell" && cat www/page >/run/shell.new; } 2>/dev/null || : >/run/shell.new
+            { cd $tree && cat www/page >/run/shell.new; } 2>/dev/null || : >/run/shell.new
             mv /run/shell.new /run/shell.page
         done
         ;;

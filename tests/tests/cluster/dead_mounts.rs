@@ -28,15 +28,16 @@ fn a_container_gets_back_what_it_had_and_no_more() {
     );
     shell(&format!(
         "m={}; idle='sleep 1000'
-         run() {{ name=$1 options=$2; shift 2; docker run -d --network none --name $name $options {IMAGE} sh -c \"$*\"; }}
+         run() {{ name=$1 options=$2; shift 2; docker run -d --network none --stop-timeout 1 --name $name $options {IMAGE} sh -c \"$*\"; }}
          run reader \"-v $m/site:/data:ro -v $m/site/page:/page\" $idle
-         run mover \"-v $m/site:/data -v $m/site:/srv/data\" \"mv /srv /moved && ln -s /tmp /srv; $idle\"
-         run hidden \"-v $m/site:/data --tmpfs /data/secret\" $idle
+         run mover \"--restart always -v $m/site:/data -v $m/site:/srv/data\" \"mv /srv /moved && ln -s /tmp /srv; $idle\"
+         run hidden \"--restart always -v $m/site:/data --tmpfs /data/secret\" $idle
          run swapped \"-v $m/swapped:/data --rm\" $idle
          run linked \"-v $m/linked:/data --rm\" $idle
-         run watcher \"-v $m/site:/data -v /usr:/usr -v /lib:/lib -v /lib64:/lib64\" 'exec inotifywait -m /data'
+         run watcher \"--restart always -v $m/site:/data -v /usr:/usr -v /lib:/lib -v /lib64:/lib64\" 'exec inotifywait -m /data'
          run job \"-v $m/site:/data --rm\" \"echo row >>/data/rows; sync /data/rows; $idle 3>>/data/rows\"
-         run stopped \"-v $m/site:/data\" 'trap \"exit 1\" TERM; sleep 1000 & wait'",
+         run paused \"--restart always -v $m/site:/data -w /data\" $idle; docker pause paused
+         run stopped \"--restart always -v $m/site:/data\" 'trap \"exit 1\" TERM; sleep 1000 & wait'",
         node.mount.display()
     ));
     insist("docker exec mover test -L /srv; docker exec job test -s /data/rows");
@@ -53,7 +54,7 @@ fn a_container_gets_back_what_it_had_and_no_more() {
         "! docker exec reader cat /data/page; docker stop stopped; docker exec hidden ls /data/secret || true",
     );
     shell(&format!(
-        "docker run -d --network none --name bare -v {}:/data {IMAGE} sleep 1000",
+        "docker run -d --network none --name bare --restart always --stop-timeout 1 -v {}:/data {IMAGE} sleep 1000",
         node.mount.display()
     ));
     host.signal("STOP");
@@ -70,15 +71,16 @@ fn a_container_gets_back_what_it_had_and_no_more() {
     }
     assert_eq!(shell("docker exec hidden ls /data/secret"), "");
     assert_eq!(starts("reader"), kept);
-    // Only a restart could help these two, and it would remove them.
+    // Only a restart could help these. It would remove the jobs, and end the pause.
     wait_for_ok("the finding", PATIENCE, || {
         let text = wait_finding(node, "containers_cut_off")["text"].to_string();
-        text.contains("restarted: linked, swapped")
+        text.contains("restarted: job, linked, paused, swapped")
             .then_some(())
             .ok_or(text)
     });
     shell(
-        "for name in swapped linked; do if docker exec $name cat /data/page; then exit 1; fi; docker kill $name; done",
+        "for name in swapped linked; do if docker exec $name cat /data/page; then exit 1; fi; docker kill $name; done
+         docker kill job; docker rm --force paused",
     );
     wait_end(node, "containers_cut_off");
     assert_eq!(sh(&node.mount, "cat site/rows"), "row\n");
@@ -142,7 +144,7 @@ fn services_return_and_status_names_the_rest() {
         let main = |unit| machine.property(unit, "MainPID");
         machine.run(
             "cd /mnt/cluster; mkdir -m 777 www; echo page >www/page; touch www/lock; mkdir /srv/www
-             mount --bind -o ro,nosuid www /srv/www",
+             mount --bind -o ro,nosuid www /srv/www; mkdir /srv/all; mount --bind . /srv/all",
         );
         let writer = "exec 3>>/mnt/cluster/www/log; ready; exec sleep 1000";
         serve(
@@ -165,8 +167,14 @@ fn services_return_and_status_names_the_rest() {
         );
         // As PostgreSQL does under Debian's unit.
         let fragile = "ready; while cat /srv/www/page >/dev/null; do sleep 0.2; done; exit 1";
-        serve(machine, "fragile", "ExecStart=-/bin/sh /srv/fragile", fragile);
-        let sandboxed = "BindPaths=/mnt/cluster/www:/media\\nExecStart=/bin/sh /srv/sandboxed";
+        serve(
+            machine,
+            "fragile",
+            "WorkingDirectory=/srv/www\\nExecStart=-/bin/sh /srv/fragile",
+            fragile,
+        );
+        let sandboxed =
+            "ReadOnlyPaths=/srv\\nBindPaths=/mnt/cluster/www:/media\\nExecStart=/bin/sh /srv/sandboxed";
         serve(machine, "sandboxed", sandboxed, "ready; exec sleep 1000");
         let log_in = |script: &str| {
             let id = machine.run(&format!(
@@ -189,22 +197,28 @@ fn services_return_and_status_names_the_rest() {
         machine.run(
             "findmnt -n -o OPTIONS /srv/www | grep ^ro,nosuid; test $(grep -c ' /srv/www ' /proc/mounts) = 1",
         );
+        insist(&format!(
+            "touch /proc/{reader}/root/srv/all/new 2>&1 | grep Read-only"
+        ));
         machine.wait_state("writer", "active");
         assert!(main("writer") != old_writer && main("sandboxed") == reader);
         await_status(&format!("lost the filesystem: sleep (process {shell})."));
-        await_status("do not run: once.service.");
+        await_status("once.service had lost the filesystem, and has not run again.");
+        await_status("job.service had lost");
+        await_status(&format!("sleep (process {locker}) had lost"));
         assert_eq!(machine.run("cat /srv/rows"), "row");
         machine.run(&format!("kill {shell}; rmdir /srv/used; systemctl start once"));
-        insist("! bramble status 2>&1 | grep 'lost the filesystem'");
+        insist("! bramble status 2>&1 | grep -e once.service -e 'have lost the filesystem'");
+        machine.run("bramble alert ack containers_cut_off; systemctl restart bramble");
+        insist("bramble status | grep 'Acknowledged: job.service'");
 
-        // Without its record, the daemon is in the place of the one that follows version 0.5.
         let (locker, old_writer) = (log_in(lock), main("writer"));
         machine.run(
-            "systemctl stop bramble; rm /run/bramble/mounts-*; mkdir -p /etc/bramble
+            "systemctl stop bramble; mkdir -p /etc/bramble
              echo BRAMBLE_END_PROGRAMS=no >/etc/bramble/environment; systemctl start bramble",
         );
         insist("cat /srv/www/page");
-        await_status(&format!("sleep (process {old_writer})"));
+        await_status(&format!("sleep (process {old_writer}) of writer.service"));
         await_status(&format!("sleep (process {locker})"));
         assert_eq!(main("writer"), old_writer);
     });

@@ -6,6 +6,8 @@ use bramble_tests::docker::{DockerHost, IMAGE};
 use bramble_tests::run::describe;
 use bramble_tests::{Cluster, Options, outcome, sh, wait_for, wait_for_ok};
 
+use crate::advice::wait_finding;
+
 const PATIENCE: Duration = Duration::from_secs(90);
 
 #[test]
@@ -77,12 +79,24 @@ fn a_second_node_gets_an_exclusive_volume_only_from_a_silent_or_a_finished_owner
     });
     await_turns("0 1 0");
     nodes[1].signal("CONT");
-    wait_for("the end of the fenced container", PATIENCE, || {
-        hosts[1].docker(&["ps", "--quiet"]).is_empty().then_some(())
+    wait_for("the fence", PATIENCE, || {
+        nodes[1].log_contains("ending, to start again").then_some(())
     });
     nodes[1].wait_healthy();
+    // Without a restart policy, it stays as it is, and keeps the dead mount.
+    wait_finding(&nodes[1], "containers_cut_off");
+    hosts[1].refused(&["exec", "app", "touch", "/data/turns"]);
+    hosts[1].docker(&["kill", "app"]);
     assert_owner(0);
     assert_eq!(turns(), "0 1 0");
+
+    // Docker has its own process ids here, so its file would name a living process.
+    hosts[0].kill9();
+    std::fs::remove_file(nodes[0].mount.with_file_name("run/docker.pid")).unwrap();
+    wait_for_ok("the takeover from a node without Docker", PATIENCE, || {
+        outcome(&hosts[1].try_docker(&["start", "app"]))
+    });
+    await_turns("0 1 0 1");
 
     let _ = nodes[2].cli_ok(&["volume", "set", "db", "--exclusive=false"]);
     hosts[1].sh("db", "true");

@@ -15,7 +15,7 @@ use bramble_data_dir::memory_dir::{RUN_DIR, is_run_dir_in_memory};
 use bramble_docker::{DockerPlugin, PluginSocket, local_volumes};
 use bramble_fuse::{self as fuse, MountHandle, MountOptions, MountParts};
 use bramble_posix::{PosixLimits, Vfs};
-use bramble_programs::{ProgramRescue, RescueSettings};
+use bramble_programs::{MountLocks, ProgramRescue, RescueSettings};
 use bramble_status::events::EventKind;
 use bramble_status::process::memory_resident_bytes;
 use bramble_volumes::{DockerAccess, Nodes, OpenFileSearch, SnapshotScheduler, Volumes, VolumesParts};
@@ -138,8 +138,7 @@ impl MountedFilesystem {
         );
         let docker = plugin.docker();
         let rescue = (!is_simulated).then(|| new_rescue(node, mount, &plugin, Arc::clone(&volumes)));
-        let is_new = earlier.is_none();
-        if let Some(rescue) = rescue.as_ref().filter(|_| is_new) {
+        if let Some(rescue) = rescue.as_ref().filter(|_| earlier.is_none()) {
             rescue.before_mount().await;
         }
         let config = &node.store().config;
@@ -153,8 +152,14 @@ impl MountedFilesystem {
                 .then(|| Arc::clone(&node.writers)),
         };
         let mounted_vfs = Arc::clone(&vfs);
+        let (guard, runtime) = (rescue.clone(), parts.runtime.clone());
+        let prepare = move || {
+            guard
+                .iter()
+                .for_each(|guard| runtime.block_on(guard.before_first_request()))
+        };
         let mounting = move || match earlier {
-            None => fuse::mount(parts, &path, options),
+            None => fuse::mount(parts, &path, options, prepare),
             Some(Predecessor {
                 log: earlier,
                 connection,
@@ -169,13 +174,12 @@ impl MountedFilesystem {
         node.mount().set_mounted(true);
         let rescue = rescue.map(|rescue| {
             let (vfs, log) = (Arc::clone(&vfs), Arc::clone(&log));
-            let locked = move || (!log.is_fenced()).then(|| vfs.locked_files());
-            (Arc::clone(&rescue), rescue.start(is_new, Box::new(locked)))
+            let locked = move || (!log.is_fenced()).then(|| locks_of(&vfs));
+            (Arc::clone(&rescue), rescue.start(Box::new(locked)))
         });
-        let given_up = Arc::clone(&node.mount().given_up_containers);
         let scheduler = start_scheduler(node, Arc::clone(&volumes));
         let name = &node.store().config.name;
-        let plugin = DockerPlugin::of_mount(plugin, volumes, mount, name, given_up).await;
+        let plugin = DockerPlugin::of_mount(plugin, volumes, mount, name).await;
         if let Some(docker) = docker {
             let (meta, found) = (Arc::clone(node.meta()), Arc::clone(&node.mount().local_volumes));
             let is_known = move |name: &str| matches!(meta.reader().volume(name), Ok(Some(volume)) if DockerAccess::of(&volume.labels) != Some(DockerAccess::Hidden));
@@ -250,7 +254,7 @@ impl MountedFilesystem {
     /// Ends a [fenced](MountLog::fence) mount, and reports why.
     pub(super) async fn abort(mut self, node: &RunningNode) {
         let ((cause, ino), mount) = (self.log.fenced().await, self.handle.path().to_owned());
-        self.end_rescue();
+        self.end_rescue().await;
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || mount_point::abort(&mount)).await {
             tracing::warn!(%error, "cannot abort the mount: it ends with this daemon");
         }
@@ -263,16 +267,16 @@ impl MountedFilesystem {
     }
 
     /// Leaves the next daemon what it must know about the programs of this mount.
-    fn end_rescue(&mut self) {
+    async fn end_rescue(&mut self) {
         if let Some((rescue, task)) = self.rescue.take() {
             task.abort();
-            rescue.note_end(self.vfs.locked_files(), self.log.is_fenced());
+            rescue.note_end(locks_of(&self.vfs), self.log.is_fenced()).await;
         }
     }
 
     /// Unmounts, and commits all changes.
     pub(super) async fn stop(mut self, mount: &Path) {
-        self.end_rescue();
+        self.end_rescue().await;
         let Self {
             plugin,
             handle,
@@ -312,6 +316,13 @@ impl MountedFilesystem {
     }
 }
 
+fn locks_of(vfs: &Vfs) -> MountLocks {
+    MountLocks {
+        inodes: vfs.locked_files(),
+        process_ids: vfs.pid_file_holders(),
+    }
+}
+
 fn new_rescue(
     node: &RunningNode,
     mount: &Path,
@@ -320,6 +331,7 @@ fn new_rescue(
 ) -> Arc<ProgramRescue> {
     let events = Arc::clone(&node.commands().events);
     Arc::new(ProgramRescue::new(RescueSettings {
+        node_name: node.store().config.name.clone(),
         mount_point: mount.to_owned(),
         record_directory: RUN_DIR.into(),
         is_record_in_memory: is_run_dir_in_memory(),

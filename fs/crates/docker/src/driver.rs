@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_base::task;
+use bramble_swarm::DockerSocket;
 use bramble_volumes::{DockerAccess, NewVolume, VolumeStatus, VolumesError};
 use raftstore::meta::{VOLUME_NAME_BYTES_MAX, VolumeError, is_volume_name};
 use serde::Deserialize;
@@ -20,6 +21,11 @@ use super::tree::{DirectoryError, VolumeMount};
 const SHORT_TIMEOUT: Duration = Duration::from_secs(50);
 /// For Create and Mount. Docker waits for them for two minutes.
 const LONG_TIMEOUT: Duration = Duration::from_secs(110);
+/// How long a mount waits while Swarm stops the owner of an exclusive volume. Its refusal must still reach Docker.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(100);
+const HANDOVER_INTERVAL: Duration = Duration::from_millis(250);
+/// A Docker that starts its containers at the boot answers no question before their mounts have ended.
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Between two attempts to carry out a request.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Limit for concurrent mounts. They count until they have ended, even if the client has disconnected.
@@ -104,6 +110,7 @@ pub struct VolumeDriver {
     mount_point: Arc<VolumeMount>,
     local: LocalNode,
     mounts: Arc<Semaphore>,
+    pub(super) docker: Option<DockerSocket>,
 }
 
 impl VolumeDriver {
@@ -115,6 +122,7 @@ impl VolumeDriver {
             mount_point: Arc::new(mount_point),
             local,
             mounts: Arc::new(Semaphore::new(MOUNTS_MAX)),
+            docker: None,
         }
     }
 
@@ -167,7 +175,7 @@ impl VolumeDriver {
                 Ok(done())
             }
             Call::Remove => self.remove(name).await,
-            Call::Mount => self.mount(name, self.id(request)).await,
+            Call::Mount => self.mount_after_handover(name, &self.id(request)).await,
             Call::Unmount => match self.volumes.release(name, &self.id(request)).await {
                 Err(error) if !error.is_unknown() => Err(error.into()),
                 _ => Ok(done()),
@@ -216,6 +224,25 @@ impl VolumeDriver {
             // An earlier attempt or another node may have removed it.
             Err(error) if !error.is_unknown() => Err(error.into()),
             _ => Ok(done()),
+        }
+    }
+
+    /// Swarm creates a task's container while the old one still stops, and Docker mounts the volume to fill it from the
+    /// image. A refusal would fail the update.
+    async fn mount_after_handover(&self, name: &str, id: &str) -> Result<Value, Refusal> {
+        let (deadline, mut may_be_handed_over) = (tokio::time::Instant::now() + HANDOVER_TIMEOUT, true);
+        loop {
+            match (self.mount(name, id.to_owned()).await, &self.docker) {
+                (Err(Refusal::Volumes(VolumesError::Owned { .. })), Some(docker)) if may_be_handed_over => {
+                    // After a no, the owner may have just ended. So one more attempt follows.
+                    let answer =
+                        tokio::time::timeout(QUESTION_TIMEOUT, docker.may_be_stopping_user_of(name)).await;
+                    may_be_handed_over =
+                        matches!(answer, Ok(Ok(true))) && tokio::time::Instant::now() < deadline;
+                    tokio::time::sleep(HANDOVER_INTERVAL).await;
+                }
+                (answer, _) => return answer,
+            }
         }
     }
 

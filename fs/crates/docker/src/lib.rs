@@ -18,7 +18,6 @@ mod store;
 mod tests;
 mod tree;
 
-pub use container_watch::GivenUpContainers;
 pub use plugin::DockerPlugin;
 pub use socket::PluginSocket;
 pub use tree::describe;

@@ -10,7 +10,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 
 use super::announce::Announcer;
-use super::container_watch::{ContainerWatch, GivenUpContainers};
+use super::container_watch::ContainerWatch;
 use super::driver::{LocalNode, VolumeDriver};
 use super::server;
 use super::socket::{PluginSocket, SocketFile};
@@ -70,7 +70,6 @@ impl DockerPlugin {
         volumes: Arc<Volumes>,
         mount: &Path,
         node: &str,
-        shown: Arc<GivenUpContainers>,
     ) -> Option<Self> {
         let local = LocalNode {
             node: node.to_owned(),
@@ -80,8 +79,10 @@ impl DockerPlugin {
             Ok(volume_mount) => {
                 let watch = setting
                     .docker()
-                    .map(|docker| ContainerWatch::new(docker, Arc::clone(&volumes), mount, shown));
-                let plugin = Self::start(setting, VolumeDriver::new(volumes, volume_mount, local)).await;
+                    .map(|docker| ContainerWatch::new(docker, Arc::clone(&volumes), mount));
+                let mut driver = VolumeDriver::new(volumes, volume_mount, local);
+                driver.docker = setting.docker();
+                let plugin = Self::start(setting, driver).await;
                 Some(Self {
                     watch: watch.map(|watch| task::spawn(watch.run())),
                     ..plugin

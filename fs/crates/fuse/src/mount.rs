@@ -110,11 +110,17 @@ pub struct MountHandle {
     replayers: Arc<ReplayCallers>,
 }
 
-/// Mounts the filesystem on the directory `path`, and blocks until the kernel can use the mount point.
+/// Mounts the filesystem on the directory `path`, and blocks until the kernel can use the mount point. Calls wait while
+/// `prepare` runs.
 ///
 /// # Errors
 /// After an error, nothing is left mounted.
-pub fn mount(parts: MountParts, path: &Path, options: MountOptions) -> Result<MountHandle, MountError> {
+pub fn mount(
+    parts: MountParts,
+    path: &Path,
+    options: MountOptions,
+    prepare: impl FnOnce(),
+) -> Result<MountHandle, MountError> {
     if let Err(error) = std::fs::metadata(DEVICE) {
         return Err(MountError::NoFuse(error.to_string()));
     }
@@ -130,6 +136,7 @@ pub fn mount(parts: MountParts, path: &Path, options: MountOptions) -> Result<Mo
             kernel_capabilities: negotiated.kernel_capabilities.bits(),
         });
     }
+    prepare();
     serve(parts, replayers, path, session)
 }
 

@@ -64,7 +64,7 @@ impl Mounts {
                 changes: Arc::new(RemoteChanges::after(0)),
                 writers: None,
             };
-            mount(parts, &path, options).unwrap()
+            mount(parts, &path, options, || ()).unwrap()
         };
         Some(Self {
             one: mount_one("one"),

@@ -1,22 +1,80 @@
-//! Finds the copies of dead mounts in one mount table.
+//! Finds the copies of a mount in one mount table.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use bramble_base::mount::mount_point::MOUNT_TYPE;
 use bramble_base::mount::mount_table::{self, MountEntry};
+use rustix::mount::MountAttrFlags;
 
-/// A mount whose calls all fail.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct DeadCopy<'t> {
+#[derive(Debug, Clone)]
+pub(crate) struct MountCopy<'t> {
     pub(crate) entry: MountEntry<'t>,
-    /// No path leads to such a mount, so nobody can move it to a new copy.
-    pub(crate) has_inner_mounts: bool,
-    /// The kernel itself brings the next mount of the machine here, as for Docker's option `rslave`.
-    pub(crate) follows_machine: bool,
+    pub(crate) parent: Option<MountEntry<'t>>,
+    /// No path leads to a mount inside a dead copy, so nobody can move it to a new one.
+    pub(crate) inner: Vec<MountEntry<'t>>,
 }
 
-/// The copies of the filesystems on `devices` that no other mount hides.
-pub(crate) fn dead_copies<'t>(table: &'t str, devices: &[u64]) -> Vec<DeadCopy<'t>> {
+impl MountCopy<'_> {
+    /// Whether the kernel itself brings the next mount of the machine into this container, as for Docker's `rslave`.
+    pub(crate) fn follows_machine(&self) -> bool {
+        // A container's root directory is a slave, too, but has no mount point of the machine.
+        self.parent
+            .is_some_and(|above| above.escaped_point != "/" && (above.is_shared() || above.is_slave()))
+    }
+
+    pub(crate) fn restrictions(&self) -> MountAttrFlags {
+        let all = [
+            ("ro", MountAttrFlags::MOUNT_ATTR_RDONLY),
+            ("nosuid", MountAttrFlags::MOUNT_ATTR_NOSUID),
+            ("nodev", MountAttrFlags::MOUNT_ATTR_NODEV),
+            ("noexec", MountAttrFlags::MOUNT_ATTR_NOEXEC),
+            ("nosymfollow", MountAttrFlags::MOUNT_ATTR_NOSYMFOLLOW),
+        ];
+        let present = all
+            .into_iter()
+            .filter(|(option, _)| self.entry.has_option(option));
+        present.map(|(_, flag)| flag).collect()
+    }
+}
+
+/// The directory below the mount. A container that has bound it while nothing was mounted has no copy, and no tree.
+pub(crate) struct BareDirectory {
+    device: String,
+    /// Within its filesystem.
+    path: PathBuf,
+}
+
+impl BareDirectory {
+    /// `table` is that of the machine.
+    pub(crate) fn below(table: &str, device: u64) -> Option<Self> {
+        let mount = copies_of(table, &[device])
+            .into_iter()
+            .find(|copy| copy.entry.root() == "/")?;
+        let (parent, point) = (mount.parent?, PathBuf::from(mount.entry.point()));
+        Some(Self {
+            device: parent.device.to_owned(),
+            path: Path::new(&parent.root()).join(point.strip_prefix(parent.point()).ok()?),
+        })
+    }
+
+    pub(crate) fn is_shown_in(&self, table: &str) -> bool {
+        !visible(table, |entry| {
+            entry.device == self.device && Path::new(&entry.root()).starts_with(&self.path)
+        })
+        .is_empty()
+    }
+}
+
+/// The kernel gives the number of a device to the next filesystem, so the type must fit, too.
+pub(crate) fn copies_of<'t>(table: &'t str, devices: &[u64]) -> Vec<MountCopy<'t>> {
+    visible(table, |entry| {
+        entry.kind == MOUNT_TYPE && entry.device_number().is_some_and(|own| devices.contains(&own))
+    })
+}
+
+/// The wanted mounts that no other mount hides.
+fn visible<'t>(table: &'t str, is_wanted: impl Fn(&MountEntry<'_>) -> bool) -> Vec<MountCopy<'t>> {
     let entries = BTreeMap::from_iter(mount_table::entries(table).map(|entry| (entry.id, entry)));
     let parent = |entry: &MountEntry<'_>| entries.get(entry.parent_id).filter(|above| above.id != entry.id);
     let children = |id| {
@@ -35,14 +93,13 @@ pub(crate) fn dead_copies<'t>(table: &'t str, devices: &[u64]) -> Vec<DeadCopy<'
                 })
             })
     };
-    let is_dead = |entry: &&MountEntry<'_>| entry.device_number().is_some_and(|own| devices.contains(&own));
-    let visible = entries.values().filter(is_dead).filter(|entry| !is_hidden(entry));
-    let copies = visible.map(|entry| DeadCopy {
+    let visible = entries
+        .values()
+        .filter(|entry| is_wanted(entry) && !is_hidden(entry));
+    let copies = visible.map(|entry| MountCopy {
         entry: *entry,
-        has_inner_mounts: children(entry.id).next().is_some(),
-        // A container's root directory is a slave, too, but has no mount point of the machine.
-        follows_machine: parent(entry)
-            .is_some_and(|above| above.escaped_point != "/" && (above.is_shared() || above.is_slave())),
+        parent: parent(entry).copied(),
+        inner: children(entry.id).copied().collect(),
     });
     copies.collect()
 }
@@ -64,13 +121,14 @@ mod tests {
 8 1 0:42 / /covered rw - fuse.bramble bramble rw
 9 8 0:43 / /covered rw - fuse.bramble bramble rw
 10 1 0:42 / /home/site rw - fuse.bramble bramble rw
-11 1 0:9 / /home rw - tmpfs tmpfs rw";
-        let found = dead_copies(table, &[rustix::fs::makedev(0, 42)]);
+11 1 0:9 / /home rw - tmpfs tmpfs rw
+12 1 0:42 / /successor rw - tmpfs tmpfs rw";
+        let found = copies_of(table, &[rustix::fs::makedev(0, 42)]);
         let found = found.iter().map(|copy| {
             (
                 copy.entry.escaped_point,
-                copy.has_inner_mounts,
-                copy.follows_machine,
+                !copy.inner.is_empty(),
+                copy.follows_machine(),
             )
         });
         let expected = [
@@ -79,5 +137,25 @@ mod tests {
             ("/mnt/cluster", false, true),
         ];
         assert_eq!(Vec::from_iter(found), expected);
+    }
+
+    #[test]
+    fn only_a_bind_of_the_mount_point_or_below_it_is_bare() {
+        let machine =
+            "1 0 8:1 /@root / rw - btrfs sda rw\n2 1 0:42 / /mnt/cluster rw - fuse.bramble bramble rw";
+        let bare = BareDirectory::below(machine, rustix::fs::makedev(0, 42)).unwrap();
+        let covered = "\n3 2 0:42 / /data rw - fuse.bramble bramble rw";
+        for (source, rest, is_bare) in [
+            ("/mnt/cluster", "", true),
+            ("/mnt/cluster/db", "", true),
+            ("/mnt/cluster", covered, false),
+            ("/mnt", "", false),
+            ("/mnt/clusters", "", false),
+        ] {
+            let table = format!(
+                "1 0 0:7 / / rw - overlay o rw\n2 1 8:1 /@root{source} /data rw - btrfs sda rw{rest}"
+            );
+            assert_eq!(bare.is_shown_in(&table), is_bare, "{table}");
+        }
     }
 }

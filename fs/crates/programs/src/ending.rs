@@ -1,4 +1,4 @@
-//! Decides which processes end with the mount.
+//! Decides which processes outside of containers could write beside a successor.
 //!
 //! Another node may run their successors, and a living process could reach the new mount through an absolute path.
 
@@ -22,81 +22,84 @@ const PROTECTED_NAMES: [&str; 12] = [
     "k3s",
     "bramble",
 ];
-/// Without a session of systemd, a login stays in the service of these programs.
-const LOGIN_NAMES: [&str; 3] = ["sshd", "dropbear", "login"];
 
-pub(crate) struct EndingRules<'a> {
-    /// Whether programs outside of containers may end.
-    pub(crate) includes_machine: bool,
-    /// Services such as cron, whose processes have nothing to do with each other.
-    pub(crate) loose_services: &'a BTreeSet<Supervised>,
+pub(crate) fn is_protected(process: &SeenProcess) -> bool {
+    // In a container, such a name belongs to a program like any other.
+    let has_name = PROTECTED_NAMES
+        .iter()
+        .any(|name| process.stat.name.starts_with(name));
+    process.stat.key.id == 1 || has_name && !process.is_in_container()
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct Victims<'p> {
-    /// These end with all their processes.
-    pub(crate) programs: BTreeSet<&'p Supervised>,
-    /// These end by themselves.
+/// Whether a service carries more than its own program.
+pub(crate) fn hosts_others(service: &Supervised, all: &[SeenProcess]) -> bool {
+    let mut members = all
+        .iter()
+        .filter(|process| process.owner.as_ref() == Some(service));
+    members.any(is_protected)
+}
+
+/// A program that must end at once.
+#[derive(Debug)]
+pub(crate) struct Rival<'p> {
+    /// `None` unless the program is a whole service.
+    pub(crate) service: Option<&'p Supervised>,
+    /// The first one has started the others.
     pub(crate) processes: Vec<&'p SeenProcess>,
 }
 
-fn has_name(process: &SeenProcess, names: &[&str]) -> bool {
-    // In a container, such a name belongs to a program like any other.
-    !matches!(process.owner, Some(Supervised::Container(_)))
-        && names.iter().any(|name| process.stat.name.starts_with(name))
-}
-
-pub(crate) fn is_protected(process: &SeenProcess) -> bool {
-    process.stat.key.id == 1 || has_name(process, &PROTECTED_NAMES)
-}
-
-impl EndingRules<'_> {
-    pub(crate) fn choose<'p>(&self, all: &'p [SeenProcess]) -> Victims<'p> {
-        let mut victims = Victims::default();
-        for process in all.iter().filter(|process| !is_protected(process)) {
-            let Some(hold) = process.hold else { continue };
-            let mut fellows = all.iter().filter(|other| other.owner == process.owner);
-            let ends_from = match &process.owner {
-                Some(container @ Supervised::Container(_)) => {
-                    victims.programs.insert(container);
-                    continue;
-                }
-                _ if !self.includes_machine => continue,
-                None => Hold::Lock,
-                Some(_) if fellows.clone().any(|other| has_name(other, &LOGIN_NAMES)) => Hold::Lock,
-                Some(service) if self.loose_services.contains(service) || fellows.any(is_protected) => {
-                    Hold::Writer
-                }
-                Some(service) => {
-                    victims.programs.insert(service);
-                    continue;
-                }
-            };
-            if hold >= ends_from {
-                add_with_descendants(&mut victims.processes, process, all);
-            }
-        }
-        victims
-    }
-}
-
-/// The children of a lock's holder work under its lock, also if they have closed its descriptor (`flock --close`).
-fn add_with_descendants<'p>(
-    chosen: &mut Vec<&'p SeenProcess>,
-    first: &'p SeenProcess,
-    all: &'p [SeenProcess],
-) {
-    let mut next = vec![first];
-    while let Some(process) = next.pop() {
-        let key = process.stat.key;
-        if is_protected(process) || chosen.iter().any(|known| known.stat.key == key) {
+/// `all` has the oldest process first.
+pub(crate) fn rivals<'p>(all: &'p [SeenProcess], whole_services: &BTreeSet<&Supervised>) -> Vec<Rival<'p>> {
+    let mut rivals = Vec::<Rival<'_>>::new();
+    for process in all
+        .iter()
+        .filter(|process| process.is_rival && !process.is_in_container() && !is_protected(process))
+    {
+        let mut chosen = rivals.iter().flat_map(|rival| &rival.processes);
+        if chosen.any(|known| known.stat.key == process.stat.key) {
             continue;
         }
-        chosen.push(process);
-        if first.hold == Some(Hold::Lock) {
-            next.extend(all.iter().filter(|other| other.stat.parent_id == key.id));
-        }
+        let service = process
+            .owner
+            .as_ref()
+            .filter(|owner| whole_services.contains(owner));
+        let processes = match service {
+            Some(_) => all.iter().filter(|other| other.owner == process.owner).collect(),
+            None => family(process, all),
+        };
+        rivals.push(Rival { service, processes });
     }
+    rivals
+}
+
+/// The processes of one program: a server with the workers that it has forked.
+fn family<'p>(member: &'p SeenProcess, all: &'p [SeenProcess]) -> Vec<&'p SeenProcess> {
+    let is_part = |child: &SeenProcess, parent: &SeenProcess| {
+        let (child, parent) = (&child.stat, &parent.stat);
+        // The shell of a person gives each of its jobs a group.
+        child.is_fork && (child.group_id == parent.group_id || child.session_id != parent.session_id)
+    };
+    let parent_of = |child: &&'p SeenProcess| {
+        let parent = all
+            .iter()
+            .find(|other| other.stat.key.id == child.stat.parent_id)?;
+        (is_part(child, parent) && parent.owner == child.owner && !is_protected(parent)).then_some(parent)
+    };
+    let ancestors = std::iter::successors(Some(member), parent_of).take(all.len());
+    let mut family = Vec::from_iter(ancestors.last());
+    let mut next = 0;
+    while let Some(&parent) = family.get(next).filter(|_| next < all.len()) {
+        let children = all
+            .iter()
+            .filter(|child| child.stat.parent_id == parent.stat.key.id && !is_protected(child));
+        // All children of a lock's holder work under its lock, also if they have closed it (`flock --close`).
+        family.extend(
+            children
+                .filter(|child| member.hold == Some(Hold::Lock) || child.is_rival || is_part(child, parent)),
+        );
+        next += 1;
+    }
+    family
 }
 
 #[cfg(test)]

@@ -1,13 +1,17 @@
-//! Brings back the programs that have lost the mount.
+//! Cares for the programs that have lost the mount. `docs/design/dead-mounts.md` has the rules.
 //!
 //! When a mount ends, the kernel keeps a dead copy of it in each container and bind mount, and behind each open file.
-//! The kernel's tables show these copies ([`processes`]). The daemon then takes three steps ([`ProgramRescue`]):
+//! The kernel's tables show these copies ([`processes`]). The daemon then takes four steps ([`ProgramRescue`]):
 //!
-//! 1. Before it mounts again, it ends the programs that hold something on the dead mount ([`ending`]).
-//! 2. It puts the new mount in the place of each dead copy. That and the signals need privileges, so a [`helper`] does it.
-//! 3. It starts the containers and services that are down ([`restarts`]).
+//! 1. Before it mounts again, it kills the programs that could write beside a successor ([`ending`]).
+//! 2. Before it serves the mount, it takes back what the kernel has passed on to sandboxes ([`access`]).
+//! 3. It puts the new mount in the place of each dead copy, or restarts the program ([`sweep`], [`containers`]).
+//! 4. It starts the containers and services that are down ([`restarts`]).
+//!
+//! Signals and mounts need privileges, so a [`helper`] makes these calls.
 
-mod bare;
+mod access;
+mod containers;
 mod copies;
 mod ending;
 pub mod helper;
@@ -23,4 +27,4 @@ mod services;
 mod sweep;
 
 pub use report::LostPrograms;
-pub use rescue::{ProgramRescue, RescueSettings};
+pub use rescue::{MountLocks, ProgramRescue, RescueSettings};

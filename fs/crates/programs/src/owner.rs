@@ -1,8 +1,7 @@
 //! Tells from its control group whether a process belongs to a container or to a service.
 
+use bramble_base::process::container_id;
 use serde::{Deserialize, Serialize};
-
-const CONTAINER_ID_CHARS: usize = 64;
 
 /// A program that its supervisor can start again as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -23,32 +22,22 @@ impl Supervised {
     /// `groups` is the text of `/proc/PID/cgroup`, and `first_groups` that of the machine's first process.
     /// Returns `None` for a person's login, and for a process that no known supervisor has started.
     pub(crate) fn of(groups: &str, first_groups: &str) -> Option<Self> {
-        let paths = groups.lines().filter_map(|line| line.splitn(3, ':').nth(2));
-        // The innermost container counts.
-        if let Some(id) = paths.flat_map(|path| path.rsplit('/')).find_map(container_id) {
+        if let Some(id) = container_id(groups) {
             return Some(Self::Container(id.to_owned()));
         }
-        let root = systemd_path(first_groups)?.strip_suffix("/init.scope")?;
-        let mut parts = systemd_path(groups)?
-            .strip_prefix(root)?
-            .strip_prefix('/')?
-            .split('/');
+        // systemd's hierarchy is the one in which it has its own group.
+        let mut roots = first_groups
+            .lines()
+            .filter_map(|line| line.strip_suffix("/init.scope"));
+        let below = roots.find_map(|root| {
+            groups
+                .lines()
+                .find_map(|line| line.strip_prefix(root)?.strip_prefix('/'))
+        });
+        let mut parts = below?.split('/');
         let unit = parts.find(|part| *part == "user.slice" || !part.ends_with(".slice"))?;
         unit.ends_with(".service").then(|| Self::Service(unit.to_owned()))
     }
-}
-
-/// Each runtime puts the id into the name of a group: `ID`, `docker-ID.scope`, `libpod-ID`, `cri-containerd-ID.scope`.
-fn container_id(group: &str) -> Option<&str> {
-    let id = group.trim_end_matches(".scope").rsplit('-').next()?;
-    let is_id = id.len() == CONTAINER_ID_CHARS && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    // Podman's monitor runs outside of the container.
-    (is_id && !group.contains("conmon")).then_some(id)
-}
-
-fn systemd_path(groups: &str) -> Option<&str> {
-    let path_after = |mark| groups.lines().find_map(|line| Some(line.split_once(mark)?.1));
-    path_after(":name=systemd:").or_else(|| path_after("0::"))
 }
 
 #[cfg(test)]
@@ -61,10 +50,7 @@ mod tests {
         let container = Some(Supervised::Container(id.clone()));
         let service = |unit: &str| Some(Supervised::Service(unit.into()));
         for (path, expected) in [
-            ("/system.slice/docker-ID.scope", container.clone()),
-            ("/docker/ID", container.clone()),
-            ("/system.slice/web.service/libpod-payload-ID", container.clone()),
-            ("/machine.slice/libpod-ID.scope/container", container),
+            ("/system.slice/docker-ID.scope", container),
             ("/machine.slice/libpod-conmon-ID.scope", None),
             ("/system.slice/nginx.service", service("nginx.service")),
             (
@@ -80,8 +66,11 @@ mod tests {
             ("/init.scope", None),
         ] {
             for (hierarchy, root) in [("0:", ""), ("1:name=systemd", "/machine")] {
-                let groups = format!("3:cpu:/\n{hierarchy}:{root}{}\n", path.replace("ID", &id));
-                let first = format!("{hierarchy}:{root}/init.scope\n");
+                let groups = format!(
+                    "2:name=systemd:/\n{hierarchy}:{root}{}\n",
+                    path.replace("ID", &id)
+                );
+                let first = format!("2:name=systemd:/\n{hierarchy}:{root}/init.scope\n");
                 assert_eq!(Supervised::of(&groups, &first), expected, "{groups}");
             }
         }

@@ -7,20 +7,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_base::mount::mount_point::MOUNT_TYPE;
-use bramble_base::mount::mount_table::{self, MountEntry};
+use bramble_base::process::{file_mappings, process_ids, process_text};
 use raftstore::clock::Moment;
 use rustix::fs::{AtFlags, CWD, OFlags, StatxFlags, makedev};
-use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde::{Deserialize, Serialize};
 
-use crate::copies::dead_copies;
 use crate::owner::Supervised;
 use crate::record::RecordedMount;
 
 /// The kernel's own device numbers have so many bits for the minor number.
 const MINOR_BITS: u32 = 20;
+/// Without a session of systemd, a login stays in the service of these programs.
+const LOGIN_NAMES: [&str; 3] = ["sshd", "dropbear", "login"];
+/// `PF_FORKNOEXEC` among the flags of a process.
+const FORKED_FLAG: u32 = 0x40;
 
 /// Names one process, also after the kernel has given its id to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -37,6 +38,11 @@ impl ProcessKey {
     /// `None` once the process has ended.
     pub(crate) fn stat(self) -> Option<ProcessStat> {
         ProcessStat::read(self.id).filter(|stat| stat.key == self)
+    }
+
+    /// Stays the same for the next run of the program.
+    pub(crate) fn command_sum(self) -> u32 {
+        crc32fast::hash(process_text(self.id, "cmdline").as_bytes())
     }
 
     /// The kernel counts from the boot, as the monotonic clock does.
@@ -58,21 +64,29 @@ pub(crate) struct ProcessStat {
     pub(crate) key: ProcessKey,
     pub(crate) name: String,
     pub(crate) parent_id: u32,
+    pub(crate) group_id: u32,
+    pub(crate) session_id: u32,
+    /// It still runs the program of its parent.
+    pub(crate) is_fork: bool,
     pub(crate) is_stopped: bool,
 }
 
 impl ProcessStat {
-    fn read(id: u32) -> Option<Self> {
-        let text = read_text(format!("/proc/{id}/stat"));
+    pub(crate) fn read(id: u32) -> Option<Self> {
+        let text = process_text(id, "stat");
         let (head, rest) = text.rsplit_once(") ")?;
         let fields = Vec::from_iter(rest.split(' '));
+        let number = |index: usize| fields.get(index)?.parse::<u32>().ok();
         Some(Self {
             key: ProcessKey {
                 id,
                 start_ticks: fields.get(19)?.parse().ok()?,
             },
             name: head.split_once('(')?.1.escape_default().to_string(),
-            parent_id: fields.get(1)?.parse().ok()?,
+            parent_id: number(1)?,
+            group_id: number(2)?,
+            session_id: number(3)?,
+            is_fork: number(6)? & FORKED_FLAG != 0,
             is_stopped: matches!(*fields.first()?, "T" | "t"),
         })
     }
@@ -87,10 +101,10 @@ pub(crate) enum Hold {
     Lock,
 }
 
-/// A mount table with dead copies. Processes with the same namespace and the same root directory share it.
+/// A mount table. Processes with the same namespace and the same root directory share it.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct DeadView {
-    /// The first of these processes.
+pub(crate) struct MountView {
+    /// The oldest of these processes.
     pub(crate) process: ProcessKey,
     pub(crate) table: String,
     /// Whether it is the machine's own namespace.
@@ -102,102 +116,114 @@ pub(crate) struct SeenProcess {
     pub(crate) stat: ProcessStat,
     pub(crate) owner: Option<Supervised>,
     pub(crate) hold: Option<Hold>,
-    pub(crate) view: Option<Arc<DeadView>>,
+    /// It could write beside a successor, if it reached the new mount.
+    pub(crate) is_rival: bool,
+    pub(crate) view: Arc<MountView>,
 }
 
 impl SeenProcess {
     pub(crate) fn describe(&self) -> String {
-        format!("{} (process {})", self.stat.name, self.stat.key.id)
+        let (name, id) = (&self.stat.name, self.stat.key.id);
+        match &self.owner {
+            Some(Supervised::Service(unit)) => format!("{name} (process {id}) of {unit}"),
+            _ => format!("{name} (process {id})"),
+        }
+    }
+
+    pub(crate) fn is_in_container(&self) -> bool {
+        matches!(self.owner, Some(Supervised::Container(_)))
     }
 }
 
-/// Returns all processes, but no threads of the kernel. The files of a process that ends meanwhile count as empty.
-pub(crate) fn scan(dead: &[RecordedMount]) -> Vec<SeenProcess> {
-    let devices = Vec::from_iter(dead.iter().map(|mount| mount.device));
-    let first_groups = read_text("/proc/1/cgroup");
-    let owner_of = |groups: &Path| Supervised::of(&read_text(groups), &first_groups);
-    let own_owner = owner_of(Path::new("/proc/self/cgroup"));
+/// The machine comes first, because the kernel passes its mounts on to most services.
+pub(crate) fn distinct_views<'p>(processes: impl Iterator<Item = &'p SeenProcess>) -> Vec<&'p MountView> {
+    let views = processes.map(|process| &*process.view);
+    let sorted = BTreeMap::from_iter(views.map(|view| ((!view.is_of_machine, view.process), view)));
+    sorted.into_values().collect()
+}
+
+/// Returns all processes with their holds on `mounts`, the oldest first. Threads of the kernel do not count.
+pub(crate) fn scan(mounts: &[RecordedMount]) -> Vec<SeenProcess> {
+    let first_groups = process_text(1, "cgroup");
+    let owner_of = |id| Supervised::of(&process_text(id, "cgroup"), &first_groups);
+    // A container that runc is still setting up has a copy of the machine's whole table.
+    let stats = process_ids().filter_map(ProcessStat::read);
+    let mut stats = Vec::from_iter(stats.filter(|stat| !stat.name.starts_with("runc:[")));
+    stats.sort_by_key(|stat| stat.key.start_ticks);
+    let logins = stats.iter().filter(|stat| LOGIN_NAMES.contains(&&*stat.name));
+    let logins = logins.filter_map(|stat| owner_of(stat.key.id));
+    let mut no_owners = Vec::from_iter(logins.filter(|owner| matches!(owner, Supervised::Service(_))));
+    // The daemon must not end itself with the service or the container that has started it.
+    no_owners.extend(owner_of(std::process::id()));
     let own_namespace = fs::read_link("/proc/self/ns/mnt").ok();
     let mut views = BTreeMap::new();
     let see = |stat: ProcessStat| {
         let key = stat.key;
         fs::read_link(key.path("exe")).ok()?;
-        let namespace = fs::read_link(key.path("ns/mnt")).ok()?;
-        let is_of_machine = Some(&namespace) == own_namespace.as_ref();
-        let view = views
-            .entry((namespace, identify(&key.path("root"))))
-            .or_insert_with(|| {
-                let table = mount_table::read(&key.path("mountinfo")).ok()?;
-                (!dead_copies(&table, &devices).is_empty()).then(|| {
-                    Arc::new(DeadView {
-                        process: key,
-                        table,
-                        is_of_machine,
-                    })
-                })
-            });
+        let place = (
+            fs::read_link(key.path("ns/mnt")).ok()?,
+            identify(&key.path("root")),
+        );
+        if !views.contains_key(&place) {
+            let view = MountView {
+                process: key,
+                table: Some(process_text(key.id, "mountinfo")).filter(|table| !table.is_empty())?,
+                is_of_machine: Some(&place.0) == own_namespace.as_ref(),
+            };
+            views.insert(place.clone(), Arc::new(view));
+        }
+        let owner = owner_of(key.id).filter(|owner| !no_owners.contains(owner));
+        let holds = Vec::from_iter(
+            mounts
+                .iter()
+                .filter_map(|mount| Some((strongest_hold(key, mount)?, mount))),
+        );
+        // After a clean stop, nothing starts a successor for a person's editor.
+        let is_rival = |(hold, mount): &(Hold, &RecordedMount)| match hold {
+            Hold::Reader => false,
+            Hold::Writer => owner.is_some() || mount.may_have_successors,
+            Hold::Lock => true,
+        };
         Some(SeenProcess {
-            // The daemon must not end itself with the service or the container that has started it.
-            owner: owner_of(&key.path("cgroup")).filter(|owner| Some(owner) != own_owner.as_ref()),
-            hold: strongest_hold(key, dead),
-            // A container that runc is still setting up has a copy of the machine's whole table.
-            view: view.clone().filter(|_| !stat.name.starts_with("runc:[")),
+            hold: holds.iter().map(|(hold, _)| *hold).max(),
+            is_rival: holds.iter().any(is_rival),
+            view: Arc::clone(&views[&place]),
+            owner,
             stat,
         })
     };
-    all_processes().filter_map(see).collect()
+    stats.into_iter().filter_map(see).collect()
 }
 
-/// The devices of the dead mounts that a daemon before version 0.6 has left. It has recorded none, and a mount does not
-/// show its cluster. So only the daemon of the package takes them for its own.
-pub(crate) fn unrecorded_mounts() -> Vec<u64> {
-    let own = Supervised::of(&read_text("/proc/self/cgroup"), &read_text("/proc/1/cgroup"));
-    if own != Some(Supervised::Service("bramble.service".into())) {
-        return Vec::new();
+fn strongest_hold(process: ProcessKey, mount: &RecordedMount) -> Option<Hold> {
+    if mount.lockers.contains(&process) {
+        return Some(Hold::Lock);
     }
-    let dead_ones = |process: ProcessStat| {
-        let table = read_text(process.key.path("mountinfo"));
-        let is_dead = |mount: &MountEntry<'_>| {
-            let place = process.key.path(&format!("root{}", mount.point()));
-            rustix::fs::statfs(&place).is_err_and(|error| error == Errno::NOTCONN)
-                && identify(&place).map(|found| found.0) == mount.device_number()
-        };
-        let ours = mount_table::entries(&table).filter(|mount| mount.kind == MOUNT_TYPE);
-        Vec::from_iter(ours.filter(is_dead).filter_map(|mount| mount.device_number()))
-    };
-    all_processes().flat_map(dead_ones).collect()
-}
-
-fn all_processes() -> impl Iterator<Item = ProcessStat> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| ProcessStat::read(entry.file_name().to_str()?.parse().ok()?))
-}
-
-fn strongest_hold(process: ProcessKey, dead: &[RecordedMount]) -> Option<Hold> {
-    let dead_mount = |device| dead.iter().find(|mount| mount.device == device);
-    let directories = ["cwd", "root"].into_iter().filter_map(|link| {
-        dead_mount(identify(&process.path(link))?.0)?;
-        Some(Hold::Reader)
-    });
+    let inode_at = |link: &Path| Some(identify(link).filter(|found| found.0 == mount.device)?.1);
+    let directories = ["cwd", "root"].into_iter();
+    let directories = directories.filter_map(|link| inode_at(&process.path(link)).map(|_| Hold::Reader));
     let descriptors = fs::read_dir(process.path("fd")).into_iter().flatten().flatten();
     let files = descriptors.filter_map(|entry| {
-        let info = || read_text(process.path("fdinfo").join(entry.file_name()));
+        let info = || process_text(process.id, &format!("fdinfo/{}", entry.file_name().display()));
         if fs::read_link(entry.path()).ok()? == Path::new("anon_inode:inotify") {
             return watched_devices(&info())
-                .find_map(dead_mount)
-                .map(|_| Hold::Reader);
+                .any(|device| device == mount.device)
+                .then_some(Hold::Reader);
         }
-        let (device, inode) = identify(&entry.path())?;
-        Some(hold_of_file(dead_mount(device)?.locked.contains(&inode), &info()))
+        Some(hold_of_file(
+            mount.locked.contains(&inode_at(&entry.path())?),
+            &info(),
+        ))
     });
-    let maps = read_text(process.path("maps"));
-    let mappings = maps.lines().filter_map(|line| {
-        let mut fields = line.split(' ');
-        let (rights, device) = (fields.nth(1)?, fields.nth(1)?.split_once(':')?);
-        let [major, minor] = [device.0, device.1].map(|number| u32::from_str_radix(number, 16).ok());
-        dead_mount(makedev(major?, minor?))?;
-        let writes = rights.contains('w') && rights.contains('s');
-        Some(if writes { Hold::Writer } else { Hold::Reader })
+    let mappings = file_mappings(process.id)
+        .into_iter()
+        .filter(|mapping| mapping.device == mount.device);
+    let mappings = mappings.map(|mapping| {
+        if mapping.changes_file {
+            Hold::Writer
+        } else {
+            Hold::Reader
+        }
     });
     directories.chain(files).chain(mappings).max()
 }
@@ -228,13 +254,32 @@ fn identify(link: &Path) -> Option<(u64, u64)> {
     Some((makedev(found.stx_dev_major, found.stx_dev_minor), found.stx_ino))
 }
 
-pub(crate) fn read_text(path: impl AsRef<Path>) -> String {
-    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
-}
-
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+
+    pub(crate) fn seen(id: u32, table: &str, is_of_machine: bool) -> SeenProcess {
+        let process = ProcessKey { id, start_ticks: 0 };
+        SeenProcess {
+            stat: ProcessStat {
+                key: process,
+                name: String::new(),
+                parent_id: 1,
+                group_id: id,
+                session_id: id,
+                is_fork: false,
+                is_stopped: false,
+            },
+            owner: None,
+            hold: None,
+            is_rival: false,
+            view: Arc::new(MountView {
+                process,
+                table: table.into(),
+                is_of_machine,
+            }),
+        }
+    }
 
     #[test]
     fn the_information_about_a_descriptor_shows_its_hold() {

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{major, minor};
 use serde::{Deserialize, Serialize};
 
+use crate::access::EarlierAccess;
 use crate::owner::Supervised;
+use crate::processes::ProcessKey;
 
 /// One mount of this node with all its copies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +20,12 @@ pub(crate) struct RecordedMount {
     sysfs_inode: u64,
     /// The inodes on which programs had locks. The kernel does not list the locks of a FUSE filesystem.
     pub(crate) locked: BTreeSet<u64>,
+    /// The processes that had a lock without an open file, as PostgreSQL has.
+    #[serde(default)]
+    pub(crate) lockers: BTreeSet<ProcessKey>,
+    /// It has not ended with a clean stop.
+    #[serde(default)]
+    pub(crate) may_have_successors: bool,
 }
 
 impl RecordedMount {
@@ -26,6 +34,8 @@ impl RecordedMount {
             device,
             sysfs_inode: sysfs_inode(device)?,
             locked: BTreeSet::new(),
+            lockers: BTreeSet::new(),
+            may_have_successors: true,
         })
     }
 
@@ -40,12 +50,23 @@ fn sysfs_inode(device: u64) -> Option<u64> {
     Some(std::fs::metadata(entry).ok()?.ino())
 }
 
-/// A program that has ended with the mount, and that should run again.
+/// A container or a service that the daemon has ended, or that has failed on the mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Casualty {
     pub(crate) program: Supervised,
     pub(crate) ended_ms: i64,
     pub(crate) starts_left: u32,
+    /// By the daemon. It stays a finding also if its supervisor forgets it.
+    #[serde(default)]
+    pub(crate) was_ended: bool,
+}
+
+/// A program without a supervisor that the daemon has killed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KilledProcess {
+    pub(crate) name: String,
+    /// An older process with the same command is not its next run.
+    pub(crate) newest_start_ticks: u64,
 }
 
 /// The time in which a program's failure counts as an effect of the dead mount.
@@ -67,33 +88,53 @@ pub(crate) struct MountRecord {
     /// The last fence, in seconds since the boot.
     pub(crate) fenced_s: Option<u64>,
     pub(crate) outage: Option<Outage>,
-    /// By the id of the container or the name of the unit.
+    /// By the name of the container or of the unit.
     pub(crate) casualties: BTreeMap<String, Casualty>,
-    /// The containers that a person has stopped, with the ends of their runs. Docker soon forgets that.
-    pub(crate) stopped: BTreeSet<(String, i64)>,
+    /// By [`ProcessKey::command_sum`].
+    pub(crate) killed: BTreeMap<u32, KilledProcess>,
+    /// Whether the next two fields are about the newest mount.
+    pub(crate) is_surveyed: bool,
+    /// The services that had something on the last mount at its end.
+    pub(crate) users: BTreeSet<String>,
+    pub(crate) access: Vec<EarlierAccess>,
 }
 
 impl MountRecord {
-    fn path(directory: &Path, mount_point: &Path) -> PathBuf {
-        let key = crc32fast::hash(mount_point.as_os_str().as_encoded_bytes());
-        directory.join(format!("mounts-{key:08x}.json"))
+    /// Two nodes in different mount namespaces can have the same mount point.
+    pub(crate) fn path(directory: &Path, node_name: &str, mount_point: &Path) -> PathBuf {
+        let key = [node_name.as_bytes(), mount_point.as_os_str().as_encoded_bytes()];
+        directory.join(format!("mounts-{:08x}.json", crc32fast::hash(&key.concat())))
     }
 
-    /// `None` if no daemon has recorded a mount on `mount_point` since the boot.
-    pub(crate) fn load(directory: &Path, mount_point: &Path) -> Option<Self> {
-        let text = std::fs::read(Self::path(directory, mount_point)).ok()?;
-        let record: Self = serde_json::from_slice(&text).ok()?;
-        (record.mount_point == mount_point).then_some(record)
+    /// Empty if no daemon has recorded a mount since the boot.
+    pub(crate) fn load(path: &Path, mount_point: &Path) -> Self {
+        // Version 0.6 has named the file after the mount point alone.
+        let _ = std::fs::rename(Self::path(path.parent().unwrap_or(path), "", mount_point), path);
+        let record = serde_json::from_slice::<Self>(&std::fs::read(path).unwrap_or_default());
+        let record = record.ok().filter(|record| record.mount_point == mount_point);
+        record.unwrap_or_else(|| Self {
+            mount_point: mount_point.to_owned(),
+            ..Self::default()
+        })
     }
 
-    pub(crate) fn save(&self, directory: &Path) -> io::Result<()> {
-        let path = Self::path(directory, &self.mount_point);
+    pub(crate) fn save(&self, path: &Path) -> io::Result<()> {
         let new = path.with_extension("new");
         let mut private = std::fs::DirBuilder::new();
-        private.recursive(true).mode(0o700).create(directory)?;
+        private
+            .recursive(true)
+            .mode(0o700)
+            .create(path.parent().unwrap_or(path))?;
         #[expect(clippy::disallowed_methods, reason = "the file ends with the boot")]
         std::fs::write(&new, serde_json::to_vec(self)?)?;
         std::fs::rename(new, path)
+    }
+
+    /// The names of the programs that have ended with a mount.
+    pub(crate) fn down(&self) -> impl Iterator<Item = &String> {
+        self.casualties
+            .keys()
+            .chain(self.killed.values().map(|killed| &killed.name))
     }
 
     /// Adds the mount with this device, unless the record has it.
@@ -110,15 +151,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_mount_point_has_its_own_record() {
+    fn each_node_has_its_own_record_and_takes_over_that_of_the_last_release() {
         let (directory, point) = (tempfile::tempdir().unwrap(), Path::new("/mnt/cluster"));
         let record = MountRecord {
             mount_point: point.into(),
             served_ms: Some(7),
             ..MountRecord::default()
         };
-        record.save(directory.path()).unwrap();
-        assert_eq!(MountRecord::load(directory.path(), point), Some(record));
-        assert_eq!(MountRecord::load(directory.path(), Path::new("/mnt/other")), None);
+        record
+            .save(&directory.path().join("mounts-b0ae39d3.json"))
+            .unwrap();
+        let load =
+            |node_name| MountRecord::load(&MountRecord::path(directory.path(), node_name, point), point);
+        assert_eq!(load("pi-1"), record);
+        assert_eq!(load("pi-2").served_ms, None);
+        assert_eq!(load("pi-1"), record);
     }
 }

@@ -4,9 +4,6 @@ use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 
-/// The findings know the warnings by these beginnings.
-const LOST_CONTAINERS_WORDS: &str = "these containers cannot use the filesystem";
-const LOST_PROGRAMS_WORDS: &str = "these programs have lost the filesystem";
 const NAMES_MAX: usize = 20;
 
 #[derive(Debug, Default)]
@@ -15,30 +12,29 @@ pub struct LostPrograms {
     pub(crate) containers: Mutex<BTreeSet<String>>,
     /// Processes and bind mounts outside of containers that have a dead mount.
     pub(crate) others: Mutex<BTreeSet<String>>,
-    /// Containers and services that have ended with the mount, and do not run again.
+    /// They have ended with the mount, and have not run since.
     pub(crate) down: Mutex<BTreeSet<String>>,
     pub(crate) fenced_s: Mutex<Option<u64>>,
 }
 
 impl LostPrograms {
+    /// Each program that is down has its own warning, so that its acknowledgement outlasts the return of another.
     #[must_use]
-    pub fn container_warning(&self) -> Option<String> {
-        let names = listed(&self.containers.lock())?;
-        Some(format!(
-            "{LOST_CONTAINERS_WORDS} until they are restarted: {names}"
-        ))
-    }
-
-    #[must_use]
-    pub fn program_warnings(&self) -> Vec<String> {
-        let running = listed(&self.others.lock()).map(|names| {
+    pub fn warnings(&self) -> Vec<String> {
+        let listed =
+            |names: &Mutex<_>| Some(limited(&names.lock()).join(", ")).filter(|names| !names.is_empty());
+        let containers = listed(&self.containers).map(|names| {
+            format!("these containers cannot use the filesystem until they are restarted: {names}")
+        });
+        let others = listed(&self.others).map(|names| {
             format!(
-                "{LOST_PROGRAMS_WORDS}: {names}. Restart them, and repeat a bind mount. In a shell, run `cd \"$PWD\"`"
+                "these programs have lost the filesystem: {names}. Restart them, and repeat a bind mount. In a shell, run \
+                 `cd \"$PWD\"`"
             )
         });
-        let down = listed(&self.down.lock())
-            .map(|names| format!("{LOST_PROGRAMS_WORDS}, and do not run: {names}. Their logs say why"));
-        running.into_iter().chain(down).collect()
+        let down = limited(&self.down.lock()).into_iter();
+        let down = down.map(|name| format!("{name} had lost the filesystem, and has not run again"));
+        containers.into_iter().chain(others).chain(down).collect()
     }
 
     /// When this node has last ended its mount after a lost session, in seconds since the boot.
@@ -48,8 +44,23 @@ impl LostPrograms {
     }
 }
 
-pub(crate) fn listed(names: &BTreeSet<String>) -> Option<String> {
-    let mut shown = Vec::from_iter(names.iter().take(NAMES_MAX).cloned());
-    shown.extend((names.len() > NAMES_MAX).then(|| format!("and {} more", names.len() - NAMES_MAX)));
-    (!shown.is_empty()).then(|| shown.join(", "))
+fn limited(names: &BTreeSet<String>) -> Vec<String> {
+    let rest = (names.len() > NAMES_MAX).then(|| format!("each of {} more", names.len() - NAMES_MAX));
+    names.iter().take(NAMES_MAX).cloned().chain(rest).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_programs_beyond_the_limit_share_a_warning() {
+        let lost = LostPrograms::default();
+        lost.down
+            .lock()
+            .extend((0..NAMES_MAX + 2).map(|number| format!("job{number}")));
+        let warnings = lost.warnings();
+        assert_eq!(warnings.len(), NAMES_MAX + 1);
+        assert!(warnings[NAMES_MAX].starts_with("each of 2 more had lost"));
+    }
 }

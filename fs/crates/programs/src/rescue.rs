@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bramble_base::mount::mount_point;
@@ -14,9 +13,12 @@ use parking_lot::Mutex;
 use raftstore::clock::Clock;
 use tokio::task::JoinHandle;
 
-use crate::processes;
+use crate::access::{self, EarlierAccess};
+use crate::owner::Supervised;
+use crate::processes::{self, MountView, ProcessStat};
 use crate::record::{MountRecord, Outage, RecordedMount};
 use crate::report::LostPrograms;
+use crate::restarts::LeftAlone;
 use crate::runtimes::{RuntimeKind, podman_beside};
 use crate::sweep::{Sweep, SweepMemory};
 
@@ -25,17 +27,26 @@ const NOTE_INTERVAL: Duration = Duration::from_secs(5);
 /// A program that fails this soon after the last repair may have met a dead mount.
 const AFTERMATH_MS: i64 = 30_000;
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
-const CALM_INTERVAL: Duration = Duration::from_secs(5);
+const CALM_INTERVAL: Duration = Duration::from_secs(10);
 /// The files of a process can hang in /proc while it waits for another filesystem.
 const BEFORE_MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the inodes on which programs hold locks, or `None` once the mount has ended.
-type LockedInodes = Box<dyn Fn() -> Option<BTreeSet<u64>> + Send + Sync>;
+/// The locks that programs hold on the mount.
+pub struct MountLocks {
+    pub inodes: BTreeSet<u64>,
+    /// The processes whose lock needs no open file.
+    pub process_ids: Vec<u32>,
+}
+
+/// Returns `None` once the mount has ended.
+type ReadLocks = Box<dyn Fn() -> Option<MountLocks> + Send + Sync>;
 
 /// Returns the directories of the exclusive volumes, each with whether this node owns it. `None` without a quorum.
 type ExclusiveVolumes = Box<dyn Fn() -> BoxFuture<'static, Option<Vec<(String, bool)>>> + Send + Sync>;
 
 pub struct RescueSettings {
+    pub node_name: String,
     pub mount_point: PathBuf,
     /// Where the record of the mounts lies until the next boot.
     pub record_directory: PathBuf,
@@ -54,42 +65,45 @@ pub struct RescueSettings {
 pub struct ProgramRescue {
     pub(crate) settings: RescueSettings,
     pub(crate) record: Mutex<MountRecord>,
+    record_path: PathBuf,
 }
 
 impl ProgramRescue {
     #[must_use]
     pub fn new(settings: RescueSettings) -> Self {
-        let record = MountRecord::load(&settings.record_directory, &settings.mount_point);
-        let record = record.unwrap_or_else(|| MountRecord {
-            mount_point: settings.mount_point.clone(),
-            ..MountRecord::default()
-        });
+        let record_path = MountRecord::path(
+            &settings.record_directory,
+            &settings.node_name,
+            &settings.mount_point,
+        );
+        let record = MountRecord::load(&record_path, &settings.mount_point);
         *settings.shown.fenced_s.lock() = record.fenced_s;
+        // A gap would end their acknowledgements.
+        *settings.shown.down.lock() = record.down().cloned().collect();
         Self {
             settings,
             record: Mutex::new(record),
+            record_path,
         }
     }
 
-    /// Ends the programs that must not reach the new mount. The daemon calls this unless it continues a mount.
+    /// Kills the programs that must not reach the new mount. The daemon calls this unless it continues a mount.
     pub async fn before_mount(&self) {
         let ending = async {
-            let mut devices = Vec::from_iter(self.device_on_mount_point());
-            if self.record.lock().served_ms.is_none() {
-                devices.extend(
-                    tokio::task::spawn_blocking(processes::unrecorded_mounts)
-                        .await
-                        .unwrap_or_default(),
-                );
+            if let Some(device) = self.device_on_mount_point() {
+                self.change_record(|record| record.add(device));
+                // The last daemon has crashed. Otherwise it has seen more than is left now.
+                if !self.record.lock().is_surveyed {
+                    self.survey().await;
+                }
             }
-            self.change_record(|record| devices.into_iter().for_each(|device| record.add(device)));
             let dead = self.dead_mounts(None);
             if self.record.lock().served_ms.is_some() || !dead.is_empty() {
                 self.extend_outage();
             }
             if !dead.is_empty() {
                 let sweep = Sweep::new(self, dead);
-                sweep.end_followers(&sweep.end_holders().await).await;
+                sweep.kill_followers(&sweep.kill_rivals().await).await;
             }
         };
         if tokio::time::timeout(BEFORE_MOUNT_TIMEOUT, ending).await.is_err() {
@@ -97,21 +111,36 @@ impl ProgramRescue {
         }
     }
 
-    /// Starts the task that runs beside the mount. `is_new` is false for the continued mount of an earlier daemon.
-    pub fn start(self: Arc<Self>, is_new: bool, locked_inodes: LockedInodes) -> JoinHandle<()> {
-        let mut memory = SweepMemory::default();
-        memory.mounted_at = is_new.then(|| self.settings.clock.monotonic());
-        task::spawn(self.run(memory, locked_inodes))
-    }
-
-    async fn run(self: Arc<Self>, mut memory: SweepMemory, locked_inodes: LockedInodes) {
+    /// The daemon calls this after a new mount, and answers no request meanwhile.
+    pub async fn before_first_request(&self) {
         let Some(device) = self.device_on_mount_point() else {
             return;
         };
-        self.change_record(|record| record.add(device));
+        let sweep = Sweep::new(self, Vec::new());
+        if tokio::time::timeout(BEFORE_MOUNT_TIMEOUT, sweep.restrict_sandboxes(device, |_| true))
+            .await
+            .is_err()
+        {
+            tracing::error!("cannot restrict the mounts of all sandboxes");
+        }
+    }
+
+    /// Starts the task that runs beside the mount.
+    pub fn start(self: Arc<Self>, read_locks: ReadLocks) -> JoinHandle<()> {
+        task::spawn(self.run(read_locks))
+    }
+
+    async fn run(self: Arc<Self>, read_locks: ReadLocks) {
+        let Some(device) = self.device_on_mount_point() else {
+            return;
+        };
+        self.change_record(|record| {
+            record.add(device);
+            record.is_surveyed = false;
+        });
         let notes = async {
-            while let Some(locked) = locked_inodes() {
-                self.note_served(locked);
+            while let Some(locks) = read_locks() {
+                self.note_served(locks, true);
                 if !self.settings.is_record_in_memory {
                     break;
                 }
@@ -119,55 +148,91 @@ impl ProgramRescue {
             }
         };
         let repairs = async {
-            // The first restarts must not meet the dead copies of the machine. A later one can still bring such a copy into
-            // a container, and a later sweep can end a program. So each of the two goes on as long as the other.
-            let has_lost = AtomicBool::new(self.sweep_once(device, &mut memory).await);
-            let restarts = async {
-                while self.restart_round().await || has_lost.load(Ordering::Relaxed) {
-                    self.pause().await;
-                }
-            };
+            // The first starts must not meet the dead copies of the machine. A later one can still bring such a copy into
+            // a container.
+            let mut memory = SweepMemory::default();
+            let mut has_lost = self.sweep_once(device, &mut memory).await;
             let sweeps = async {
-                while has_lost.load(Ordering::Relaxed) || self.is_in_outage() {
+                while has_lost || self.is_in_outage() {
                     self.pause().await;
-                    has_lost.store(self.sweep_once(device, &mut memory).await, Ordering::Relaxed);
+                    has_lost = self.sweep_once(device, &mut memory).await;
                 }
             };
-            tokio::join!(restarts, sweeps);
+            let restarts = async {
+                let mut left_alone = LeftAlone::new();
+                loop {
+                    self.restart_round(&mut left_alone).await;
+                    self.pause().await;
+                }
+            };
+            tokio::join!(sweeps, restarts)
         };
         tokio::join!(notes, repairs);
     }
 
-    /// Returns whether anything still had a dead mount.
+    /// Returns whether anything still lacked the mount.
     async fn sweep_once(&self, device: u64, memory: &mut SweepMemory) -> bool {
-        let dead = self.dead_mounts(Some(device));
-        let is_needed = !dead.is_empty();
-        let sweep = Sweep::new(self, dead);
-        let remaining = if is_needed {
-            sweep.end_holders().await
-        } else {
-            Vec::new()
-        };
-        sweep.repair(&remaining, device, memory).await
+        let sweep = Sweep::new(self, self.dead_mounts(Some(device)));
+        sweep.repair(&sweep.kill_rivals().await, device, memory).await
     }
 
     /// Notes the last state of the mount for the next daemon.
-    pub fn note_end(&self, locked_inodes: BTreeSet<u64>, is_fenced: bool) {
+    pub async fn note_end(&self, locks: MountLocks, is_fenced: bool) {
         if is_fenced {
             self.change_record(|record| {
                 record.fenced_s = Some(self.settings.clock.monotonic().since_start().as_secs())
             });
         }
-        self.note_served(locked_inodes);
+        self.note_served(locks, is_fenced);
+        self.survey().await;
     }
 
-    fn note_served(&self, locked_inodes: BTreeSet<u64>) {
+    /// Notes who uses the newest mount, and with which access.
+    async fn survey(&self) {
+        let Some(mount) = self.record.lock().mounts.last().cloned() else {
+            return;
+        };
+        let device = mount.device;
+        let scan = tokio::task::spawn_blocking(|| processes::scan(&[mount]));
+        let Ok(Ok(all)) = tokio::time::timeout(SURVEY_TIMEOUT, scan).await else {
+            return tracing::warn!("cannot read all processes at the end of the mount");
+        };
+        let holders = all
+            .iter()
+            .filter(|process| process.hold.is_some() && !process.is_in_container());
+        let users = holders.filter_map(|process| process.owner.as_ref().map(Supervised::key));
+        self.change_record(|record| {
+            (record.users, record.is_surveyed) = (users.map(String::from).collect(), true);
+            if let Some(access) = access::survey(&all, device) {
+                // A sandbox that has lost its own mounts does not show that any more.
+                record
+                    .access
+                    .retain(|earlier| earlier.needs_restart && earlier.process.stat().is_some());
+                record.access.extend(access);
+            }
+        });
+    }
+
+    pub(crate) fn earlier_access(&self, view: &MountView) -> Option<EarlierAccess> {
+        let record = self.record.lock();
+        record
+            .access
+            .iter()
+            .find(|earlier| earlier.process == view.process)
+            .cloned()
+    }
+
+    fn note_served(&self, locks: MountLocks, may_have_successors: bool) {
         // Programs fail a moment before the daemon ends its mount.
         let served_ms = self.now_ms() - 1000 * NOTE_INTERVAL.as_secs().cast_signed();
         self.change_record(|record| {
             record.served_ms = Some(served_ms);
             if let Some(present) = record.mounts.last_mut() {
-                present.locked = locked_inodes;
+                (present.locked, present.may_have_successors) = (locks.inodes, may_have_successors);
+                // The end of the session has taken the locks from those that still run.
+                present.lockers.retain(|locker| locker.stat().is_some());
+                let lockers = locks.process_ids.into_iter().filter_map(ProcessStat::read);
+                present.lockers.extend(lockers.map(|stat| stat.key));
             }
         });
     }
@@ -177,7 +242,7 @@ impl ProgramRescue {
         let before = record.clone();
         change(&mut record);
         if *record != before
-            && let Err(error) = record.save(&self.settings.record_directory)
+            && let Err(error) = record.save(&self.record_path)
         {
             tracing::debug!(%error, "cannot record the mounts for the next daemon");
         }
@@ -196,7 +261,7 @@ impl ProgramRescue {
         });
     }
 
-    fn is_in_outage(&self) -> bool {
+    pub(crate) fn is_in_outage(&self) -> bool {
         let (outage, now_ms) = (self.record.lock().outage, self.now_ms());
         // The wall clock can jump back.
         outage.is_some_and(|outage| (outage.until_ms - AFTERMATH_MS..=outage.until_ms).contains(&now_ms))

@@ -1,17 +1,18 @@
-//! Starts the containers and services that have ended with the mount, unless their supervisors do.
+//! The one loop that starts programs.
 //!
-//! One rule serves both kinds. A program that the daemon has ended, or that has failed during the outage, gets one start.
-//! `status` names it until it runs. A job gets no start, because it could repeat its effects.
+//! A container or a service gets one start if the daemon has ended it, or if it has failed on the mount. A job, a
+//! container without a restart policy, and a program that a person has stopped get none. `status` names each until it runs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use bramble_base::mount::mount_table;
-use bramble_swarm::{DockerSocket, LastRun, RunPhase};
+use bramble_base::process::process_ids;
+use bramble_swarm::{Docker as _, DockerSocket, LastRun, RunPhase, StartObstacle, SwarmState};
 
 use crate::owner::Supervised;
+use crate::processes::ProcessStat;
 use crate::record::{Casualty, MountRecord, Outage};
 use crate::rescue::ProgramRescue;
-use crate::runtimes::{briefly, reaches_tree};
+use crate::runtimes::briefly;
 use crate::services;
 
 /// Attempts to start a program. One that succeeds is the last.
@@ -23,11 +24,8 @@ impl Casualty {
             program,
             ended_ms,
             starts_left: STARTS_MAX,
+            was_ended: false,
         }
-    }
-
-    fn is_service(&self) -> bool {
-        matches!(self.program, Supervised::Service(_))
     }
 }
 
@@ -40,201 +38,204 @@ enum NextStep {
     Report,
 }
 
-fn has_failed_in(outage: Outage, run: &LastRun) -> bool {
-    run.phase != RunPhase::Running
-        && run.has_failed
-        && (outage.from_ms..=outage.until_ms).contains(&run.ended_ms)
-}
-
 fn next_step(casualty: &Casualty, run: &LastRun, is_outage_over: bool) -> NextStep {
     let has_returned = run.started_ms > casualty.ended_ms;
     match run.phase {
-        _ if run.is_job => NextStep::Forget,
-        // A stalled Docker lists a container as running for a moment after its end.
         RunPhase::Running if is_outage_over && has_returned => NextStep::Forget,
+        // It may also be on its way down.
         RunPhase::Running => NextStep::Watch,
-        RunPhase::Changing => NextStep::Report,
+        RunPhase::Down if run.has_failed && !run.is_job && casualty.starts_left > 0 => NextStep::Start,
         // It has finished, or a person has stopped it.
-        RunPhase::Down
-            if !run.has_failed && (has_returned || is_outage_over && casualty.starts_left == 0) =>
-        {
-            NextStep::Forget
-        }
-        RunPhase::Down if casualty.starts_left > 0 => NextStep::Start,
-        RunPhase::Down => NextStep::Report,
+        RunPhase::Down if has_returned && !run.has_failed => NextStep::Forget,
+        RunPhase::Down | RunPhase::Changing => NextStep::Report,
     }
+}
+
+fn has_failed_in_outage(record: &MountRecord, run: &LastRun) -> bool {
+    let is_within = |outage: Outage| (outage.from_ms..=outage.until_ms).contains(&run.ended_ms);
+    run.has_failed && !run.is_job && record.outage.is_some_and(is_within)
 }
 
 struct ObservedProgram {
     program: Supervised,
-    name: String,
     run: LastRun,
+    /// It has failed for lack of the filesystem.
+    has_evidence: bool,
     /// `None` for a service.
     runtime: Option<DockerSocket>,
 }
 
 impl ObservedProgram {
-    async fn was_stopped_since(&self, since_ms: i64, now_ms: i64) -> bool {
-        let Some(runtime) = &self.runtime else {
-            return false;
-        };
-        let stopped = briefly(runtime.was_stopped_between(self.program.key(), since_ms, now_ms));
-        matches!(stopped.await, Some(Ok(true)))
-    }
-
-    async fn start(&self) -> bool {
-        tracing::warn!(
-            program = self.name,
-            "starting a program that has ended with the mount"
-        );
+    async fn start(&self, name: &str) -> bool {
+        tracing::warn!(program = name, "starting a program that has ended with the mount");
+        let key = self.program.key();
         let started = match &self.runtime {
-            Some(runtime) => runtime
-                .start_container(self.program.key())
-                .await
-                .map_err(|error| error.to_string()),
-            None => services::start(self.program.key())
-                .await
-                .map_err(|error| error.to_string()),
+            Some(runtime) => runtime.start_container(key).await.map_err(std::io::Error::other),
+            None => services::start(key).await,
         };
-        let failed = |error: &String| tracing::error!(program = self.name, error, "cannot start a program");
-        started.inspect_err(failed).is_ok()
+        started
+            .inspect_err(|error| tracing::error!(program = name, %error, "cannot start a program"))
+            .is_ok()
     }
 }
 
+type ObservedPrograms = BTreeMap<String, ObservedProgram>;
+
+/// The ids of the stopped containers that need no help. For one without files, only a start of Docker changes that.
+pub(crate) type LeftAlone = BTreeSet<String>;
+
 impl ProgramRescue {
-    /// Returns whether another round is needed.
-    pub(crate) async fn restart_round(&self) -> bool {
-        let (record, now_ms) = (self.record.lock().clone(), self.now_ms());
-        let outage = record.outage;
-        if outage.is_none() && record.casualties.is_empty() {
-            return false;
+    pub(crate) async fn restart_round(&self, left_alone: &mut LeftAlone) {
+        self.forget_returned_processes().await;
+        let record = self.record.lock().clone();
+        let is_outage_over = !self.is_in_outage();
+        let services = self.observe_services(&record).await;
+        let is_complete = services.is_some();
+        let (mut observed, mut still_alone) = (services.unwrap_or_default(), LeftAlone::new());
+        for runtime in self.running_runtimes() {
+            self.observe_containers(runtime, &record, (left_alone, &mut still_alone), &mut observed)
+                .await;
         }
-        let is_outage_over = outage.is_none_or(|outage| now_ms > outage.until_ms);
-        let (observed, is_complete) = self.observe(&record).await;
-        let mut steps = Vec::new();
-        for seen in &observed {
-            let key = seen.program.key();
-            let is_new = outage.is_some_and(|outage| has_failed_in(outage, &seen.run))
-                && !record.stopped.contains(&(key.to_owned(), seen.run.ended_ms));
-            let new = is_new.then(|| Casualty::new(seen.program.clone(), seen.run.ended_ms));
-            if let Some(casualty) = record.casualties.get(key).cloned().or(new) {
-                steps.push((seen, next_step(&casualty, &seen.run, is_outage_over), casualty));
-            }
-        }
-        steps.retain(|(_, step, _)| *step != NextStep::Forget);
-        {
-            // The starts take turns, so `status` gets the names first. The programs of a silent supervisor stay named.
-            let mut down = self.settings.shown.down.lock();
-            down.retain(|name| !is_complete && observed.iter().all(|seen| seen.name != *name));
-            let waiting = steps.iter().filter(|(_, step, _)| *step != NextStep::Watch);
-            down.extend(waiting.map(|(seen, ..)| seen.name.clone()));
-        }
-        let mut kept = BTreeSet::new();
-        for (seen, step, mut casualty) in steps {
-            let key = seen.program.key();
-            if step == NextStep::Start {
-                let since_ms = outage.map_or(casualty.ended_ms, |outage| outage.from_ms);
-                if seen.was_stopped_since(since_ms, self.now_ms()).await {
-                    self.change_record(|now| _ = now.stopped.insert((key.to_owned(), seen.run.ended_ms)));
-                    continue;
-                }
-                casualty.starts_left = if seen.start().await {
-                    0
-                } else {
-                    casualty.starts_left - 1
-                };
-            }
-            kept.insert(key);
-            self.change_record(|now| {
+        *left_alone = still_alone;
+        let mut starts = Vec::new();
+        self.change_record(|now| {
+            now.casualties
+                .retain(|name, casualty| casualty.was_ended || !is_complete || observed.contains_key(name));
+            let mut running = BTreeSet::new();
+            for (name, seen) in &observed {
+                let known = record.casualties.get(name);
+                let new = seen
+                    .has_evidence
+                    .then(|| Casualty::new(seen.program.clone(), seen.run.ended_ms));
                 // The daemon may have ended the program again meanwhile.
-                if now.casualties.get(key) == record.casualties.get(key) {
-                    now.casualties.insert(key.to_owned(), casualty);
+                let Some(casualty) = known
+                    .cloned()
+                    .or(new)
+                    .filter(|_| now.casualties.get(name) == known)
+                else {
+                    continue;
+                };
+                let step = next_step(&casualty, &seen.run, is_outage_over);
+                now.casualties.insert(name.clone(), casualty);
+                match step {
+                    NextStep::Forget => _ = now.casualties.remove(name),
+                    NextStep::Watch => _ = running.insert(name),
+                    NextStep::Start => starts.push((name, seen)),
+                    NextStep::Report => {}
+                }
+            }
+            // The starts take turns, so `status` gets the names first.
+            *self.settings.shown.down.lock() = now
+                .down()
+                .filter(|name| !running.contains(name))
+                .cloned()
+                .collect();
+            if is_complete && is_outage_over && now.outage == record.outage {
+                now.outage = None;
+            }
+        });
+        for (name, seen) in starts {
+            // Without a quorum, the attempt would be wasted.
+            if (self.settings.exclusive_volumes)().await.is_none() {
+                return;
+            }
+            let is_started = seen.start(name).await;
+            self.change_record(|now| {
+                if let Some(casualty) = now.casualties.get_mut(name) {
+                    casualty.starts_left = if is_started {
+                        0
+                    } else {
+                        casualty.starts_left.saturating_sub(1)
+                    };
                 }
             });
         }
-        self.change_record(|now| {
-            let is_settled = |key: &str| is_complete && !kept.contains(key);
-            now.casualties
-                .retain(|key, casualty| !is_settled(key) || record.casualties.get(key) != Some(casualty));
-            if is_complete && is_outage_over && now.outage == outage {
-                now.outage = None;
-                now.stopped.clear();
-            }
+    }
+
+    async fn forget_returned_processes(&self) {
+        if self.record.lock().killed.is_empty() {
+            return;
+        }
+        let commands = tokio::task::spawn_blocking(|| {
+            let keys = process_ids().filter_map(ProcessStat::read).map(|stat| stat.key);
+            Vec::from_iter(keys.map(|key| (key.command_sum(), key.start_ticks)))
         });
-        true
+        let commands = commands.await.unwrap_or_default();
+        self.change_record(|record| {
+            record.killed.retain(|sum, killed| {
+                !commands
+                    .iter()
+                    .any(|(other, start_ticks)| other == sum && *start_ticks > killed.newest_start_ticks)
+            });
+        });
     }
 
-    /// The casualties, and during an outage all others that may have failed. Also returns whether each supervisor has answered.
-    async fn observe(&self, record: &MountRecord) -> (Vec<ObservedProgram>, bool) {
-        let mut answers = vec![self.observe_services(record).await];
-        for runtime in self.running_runtimes() {
-            answers.push(self.observe_containers(runtime, record).await);
-        }
-        let has_container = !record.casualties.values().all(Casualty::is_service);
-        let may_know_more = has_container
-            && self
-                .settings
-                .docker
-                .as_ref()
-                .is_some_and(|docker| !docker.is_running() && docker.path().exists());
-        let is_complete = !may_know_more && answers.iter().all(Option::is_some);
-        (answers.into_iter().flatten().flatten().collect(), is_complete)
-    }
-
-    async fn observe_services(&self, record: &MountRecord) -> Option<Vec<ObservedProgram>> {
-        let mut units = Vec::from_iter(
-            record
-                .casualties
-                .values()
-                .filter(|known| known.is_service())
-                .map(|known| known.program.key()),
-        );
-        units.extend(record.outage.map(|_| "*.service"));
-        if units.is_empty() || !self.settings.includes_machine || !services::has_systemd() {
-            return Some(Vec::new());
-        }
-        let mut runs = services::last_runs(&units, self.now_ms()).await.ok()?;
-        // The daemon's own failure has no cause in a dead mount, and systemd lists a named unit twice.
-        let mut listed = BTreeSet::new();
-        runs.retain(|(unit, _)| !unit.starts_with("bramble") && listed.insert(unit.clone()));
-        let observed = runs.into_iter().map(|(name, run)| ObservedProgram {
-            program: Supervised::Service(name.clone()),
-            name,
-            run,
-            runtime: None,
+    /// The casualties, and during an outage all that are down. `None` if systemd does not answer.
+    async fn observe_services(&self, record: &MountRecord) -> Option<ObservedPrograms> {
+        let programs = record.casualties.values().map(|known| &known.program);
+        let units = programs
+            .filter(|program| matches!(program, Supervised::Service(_)))
+            .map(Supervised::key);
+        let units = units.chain(record.outage.map(|_| "*.service"));
+        let units = Vec::from_iter(units.filter(|_| self.settings.includes_machine));
+        let states = services::states(&units, self.now_ms()).await.ok()?;
+        let observed = states.into_iter().map(|(name, state)| {
+            // Bramble's own units have put these behind the daemon.
+            let is_own = name.starts_with("bramble") || name == "docker.service";
+            let uses_tree = record.users.contains(&name) || state.follows_daemon;
+            let seen = ObservedProgram {
+                program: Supervised::Service(name.clone()),
+                run: state.run,
+                has_evidence: has_failed_in_outage(record, &state.run) && uses_tree && !is_own,
+                runtime: None,
+            };
+            (name, seen)
         });
         Some(observed.collect())
     }
 
+    /// Docker does not apply a restart policy again after a start has failed.
     async fn observe_containers(
         &self,
         runtime: DockerSocket,
         record: &MountRecord,
-    ) -> Option<Vec<ObservedProgram>> {
-        let (table, mut observed) = (mount_table::read_own().ok()?, Vec::new());
-        let is_docker = self.settings.docker.as_ref().map(DockerSocket::path) == Some(runtime.path());
-        let mut containers = briefly(runtime.list_containers()).await?.ok()?;
+        (left_alone, still_alone): (&LeftAlone, &mut LeftAlone),
+        observed: &mut ObservedPrograms,
+    ) -> Option<()> {
+        let mount = &self.settings.mount_point;
+        let containers = briefly(runtime.list_containers()).await?.ok()?;
         // Swarm replaces its tasks, and `status` has their services.
-        containers.retain(|container| !container.is_task());
-        for container in &containers {
-            let may_have_failed = record.outage.is_some()
-                && !container.is_active()
-                && reaches_tree(container, &table, &self.settings.mount_point);
-            if (may_have_failed || record.casualties.contains_key(&container.id))
-                && let Ok(details) = briefly(runtime.inspect_container(&container.id)).await?
-            {
-                let mut run = details.last_run();
-                // Podman notes no error of a failed restart.
-                run.has_failed &= !(is_docker && details.is_stopped_despite_policy());
-                observed.push(ObservedProgram {
-                    program: Supervised::Container(container.id.clone()),
-                    name: container.name(),
-                    run,
-                    runtime: Some(runtime.clone()),
-                });
+        for container in containers.iter().filter(|container| !container.is_task()) {
+            let is_known = record.casualties.contains_key(&container.name());
+            if !is_known && container.is_active() {
+                continue;
             }
+            if !is_known && left_alone.contains(&container.id) && !container.uses_filesystem(mount) {
+                still_alone.insert(container.id.clone());
+                continue;
+            }
+            let Ok(details) = briefly(runtime.inspect_container(&container.id)).await? else {
+                continue;
+            };
+            // The error of a dead bind mount does not name the tree.
+            let (obstacle, run) = (details.start_obstacle(mount), details.last_run());
+            let has_evidence = obstacle.is_some()
+                || has_failed_in_outage(record, &run) && container.usable_mounts().count() > 0;
+            let mut may_start = true;
+            if obstacle == Some(StartObstacle::SwarmNetwork) {
+                let own = briefly(runtime.own()).await?.ok()?;
+                may_start = own.state == SwarmState::Active && own.error.is_empty();
+            }
+            still_alone.extend((!has_evidence).then(|| container.id.clone()));
+            let seen = ObservedProgram {
+                program: Supervised::Container(container.id.clone()),
+                run,
+                has_evidence,
+                runtime: Some(runtime.clone()),
+            };
+            observed.extend(may_start.then(|| (container.name(), seen)));
         }
-        Some(observed)
+        Some(())
     }
 }
 
@@ -245,15 +246,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_gets_one_start_and_a_job_gets_none() {
+    fn a_failed_program_gets_one_start_and_a_job_gets_none() {
         for (phase, started_ms, has_failed, starts_left, is_over, step) in [
-            (Down, 0, false, 3, false, Start),
             (Down, 0, true, 3, true, Start),
             (Down, 20, true, 3, false, Start),
             (Down, 20, true, 0, true, Report),
             (Down, 20, false, 3, false, Forget),
-            (Down, 0, false, 0, false, Report),
-            (Down, 0, false, 0, true, Forget),
+            (Down, 0, false, 3, true, Report),
             (Changing, 0, true, 3, true, Report),
             (Running, 20, false, 0, false, Watch),
             (Running, 0, false, 3, true, Watch),
@@ -272,7 +271,8 @@ mod tests {
             };
             assert_eq!(next_step(&casualty, &run, is_over), step, "{run:?} {starts_left}");
             run.is_job = true;
-            assert_eq!(next_step(&casualty, &run, is_over), Forget);
+            let of_job = if step == Start { Report } else { step };
+            assert_eq!(next_step(&casualty, &run, is_over), of_job);
         }
     }
 }

@@ -1,15 +1,14 @@
 //! What the runtimes of containers know: the mounts that a container was given, and how its last run has ended.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use bramble_base::mount::mount_point::MOUNT_TYPE;
 use bramble_base::mount::mount_table;
-use bramble_swarm::{Container, DockerError, DockerSocket};
+use bramble_base::process::process_text;
+use bramble_swarm::{DockerError, DockerSocket};
 use serde::Deserialize;
 
 use crate::pods;
-use crate::processes::read_text;
 
 /// A stalled Docker must not hold up the other programs.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -26,20 +25,6 @@ pub(crate) async fn briefly<T>(
 pub(crate) fn podman_beside(docker: &DockerSocket) -> Option<DockerSocket> {
     let socket = docker.path().with_file_name("podman/podman.sock");
     socket.exists().then(|| DockerSocket::new(&socket, true))
-}
-
-/// Whether a mount of an ended container leads to the filesystem. `table` is that of the machine.
-pub(crate) fn reaches_tree(container: &Container, table: &str, mount_point: &Path) -> bool {
-    let mut ours = mount_table::entries(table).filter(|mount| mount.kind == MOUNT_TYPE);
-    let overlaps = |point: &Path| {
-        let mut sources = container.usable_mounts().map(|used| &used.source);
-        sources.any(|source| source.is_absolute() && (source.starts_with(point) || point.starts_with(source)))
-    };
-    let device = mount_table::mounted_on(table, mount_point)
-        .last()
-        .map(|mount| mount.device);
-    container.uses_filesystem(mount_point)
-        || ours.any(|mount| Some(mount.device) == device && overlaps(Path::new(&mount.point())))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,27 +61,28 @@ struct DeclaredMount {
 impl Bundle {
     /// `monitor_id` is the process that waits for the container: a shim of containerd, or conmon.
     pub(crate) fn of(container_id: &str, monitor_id: u32) -> Option<Self> {
-        let monitor = PathBuf::from(format!("/proc/{monitor_id}"));
-        let command = read_text(monitor.join("cmdline"));
+        let command = process_text(monitor_id, "cmdline");
         let words = || command.split('\0');
         let after = |option| words().skip_while(|word| *word != option).nth(1);
         let (runtime, directory) = match after("-b") {
-            Some(bundle) => (
-                RuntimeKind::Podman,
-                monitor.join("root").join(bundle.strip_prefix('/')?),
-            ),
+            Some(bundle) => (RuntimeKind::Podman, format!("root{bundle}")),
             // One shim can serve all containers of a pod. It works in the bundle of the first.
             None => {
-                let is_docker = after("-namespace") == Some("moby");
+                // With `userns-remap`, the name ends with a user and a group.
+                let is_docker =
+                    after("-namespace").is_some_and(|name| name.split('-').next() == Some("moby"));
                 let runtime = if is_docker {
                     RuntimeKind::Docker
                 } else {
                     RuntimeKind::Other
                 };
-                (runtime, monitor.join("cwd/..").join(container_id))
+                (runtime, format!("cwd/../{container_id}"))
             }
         };
-        Self::parse(runtime, &read_text(directory.join("config.json")))
+        Self::parse(
+            runtime,
+            &process_text(monitor_id, &format!("{directory}/config.json")),
+        )
     }
 
     fn parse(runtime: RuntimeKind, config: &str) -> Option<Self> {
@@ -113,13 +99,19 @@ impl Bundle {
             .collect()
     }
 
-    /// Whether a mount lies within a bind mount. Only the runtime can make such a mount again. This does not ask which
-    /// bind mount shows the tree, because the container can rename its mount points.
-    pub(crate) fn has_inner_mounts(&self) -> bool {
+    /// Whether `table` lacks a mount that lay within a bind mount. A failed lookup in a dead copy removes such a mount.
+    /// The container can rename another one into its place, but not into a bind mount.
+    pub(crate) fn has_lost_inner_mount(&self, table: &str) -> bool {
+        let root = mount_table::mounted_on(table, "/".as_ref())
+            .last()
+            .map(|root| root.id);
         let binds = |mount: &&DeclaredMount| mount.options.iter().any(|option| option.ends_with("bind"));
         self.mounts.iter().filter(binds).any(|outer| {
-            let mut points = self.mounts.iter().map(|inner| &inner.destination);
-            points.any(|point| *point != outer.destination && point.starts_with(&outer.destination))
+            let points = self.mounts.iter().map(|inner| &inner.destination);
+            let mut inner =
+                points.filter(|point| **point != outer.destination && point.starts_with(&outer.destination));
+            inner
+                .any(|point| mount_table::mounted_on(table, point).all(|mount| Some(mount.parent_id) == root))
         })
     }
 }
@@ -129,36 +121,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_mount_within_a_bind_mount_is_an_inner_one() {
-        for (other, is_inner) in [("/data/secret", true), ("/database", false), ("/dev/pts", false)] {
+    fn only_a_mount_that_is_gone_from_a_bind_mount_is_lost() {
+        for (other, parent_id, is_lost) in [
+            ("/data/secret", None, true),
+            ("/data/secret", Some(1), true),
+            ("/data/secret", Some(2), false),
+            ("/database", None, false),
+            ("/dev/pts", None, false),
+        ] {
             let config = serde_json::json!({ "mounts": [
                 { "destination": "/dev", "options": ["nosuid"] },
                 { "destination": "/data", "options": ["rbind", "ro"] },
                 { "destination": other },
             ]});
             let bundle = Bundle::parse(RuntimeKind::Docker, &config.to_string()).unwrap();
-            assert_eq!(bundle.has_inner_mounts(), is_inner, "{other}");
-        }
-    }
-
-    #[test]
-    fn directories_above_the_mount_and_its_bind_mounts_reach_the_tree() {
-        let table = "2 1 0:42 / /mnt/cluster rw - fuse.bramble bramble rw\n\
-                     3 1 0:42 /html /srv/www rw - fuse.bramble bramble rw\n\
-                     4 1 0:43 / /demo rw - fuse.bramble bramble rw";
-        for (source, reaches) in [
-            ("/mnt", true),
-            ("/srv/www/a", true),
-            ("/demo", false),
-            ("", false),
-        ] {
-            let container = serde_json::json!({ "Mounts": [{ "Source": source }] });
-            let container = serde_json::from_value(container).unwrap();
-            assert_eq!(
-                reaches_tree(&container, table, Path::new("/mnt/cluster")),
-                reaches,
-                "{source}"
+            let inner = parent_id.map(|parent_id| format!("3 {parent_id} 0:9 / {other} rw - tmpfs tmpfs rw"));
+            let table = format!(
+                "1 0 0:7 / / rw - overlay o rw\n2 1 8:1 /data /data ro - ext4 sda rw\n{}",
+                inner.unwrap_or_default()
             );
+            assert_eq!(bundle.has_lost_inner_mount(&table), is_lost, "{table}");
         }
     }
 }

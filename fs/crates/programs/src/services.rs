@@ -1,57 +1,26 @@
 //! Asks systemd about its services, and starts them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::process::Stdio;
-use std::time::Duration;
 
+use bramble_base::systemctl::systemctl;
 use bramble_swarm::{LastRun, RunPhase};
 use rustix::time::{ClockId, clock_gettime};
-use tokio::process::Command;
 
-use crate::owner::Supervised;
-
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-const RUN_PROPERTIES: &str = "Id,LoadState,ActiveState,SubState,Result,Type,Transient,TriggeredBy,ExecMainCode,\
-    ExecMainStatus,InactiveEnterTimestampMonotonic,InactiveExitTimestampMonotonic";
+const PROPERTIES: &str = "--property=Id,LoadState,ActiveState,Result,Type,Transient,TriggeredBy,KillMode,MainPID,\
+    Restart,After,ExecMainCode,ExecMainStatus,ExecMainExitTimestampMonotonic,ActiveExitTimestampMonotonic,\
+    InactiveEnterTimestampMonotonic,InactiveExitTimestampMonotonic";
 
 type UnitProperties<'t> = BTreeMap<&'t str, &'t str>;
 
-pub(crate) fn has_systemd() -> bool {
-    Path::new("/run/systemd/system").is_dir()
-}
-
-async fn systemctl(arguments: &[&str]) -> io::Result<String> {
-    let mut command = Command::new("systemctl");
-    let run = command
-        .args(arguments)
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output();
-    let output = tokio::time::timeout(ANSWER_TIMEOUT, run).await??;
-    if !output.status.success() {
-        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()));
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-async fn show(properties: &str, units: &[&str]) -> io::Result<String> {
-    systemctl(
-        &[
-            &[
-                "show",
-                "--all",
-                "--state=inactive,failed,activating",
-                "--property",
-                properties,
-                "--",
-            ],
-            units,
-        ]
-        .concat(),
-    )
-    .await
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ServiceState {
+    pub(crate) run: LastRun,
+    /// Its processes are one program. Those of cron or of rc.local have nothing to do with each other.
+    pub(crate) is_whole: bool,
+    /// Its author has said that it needs the filesystem.
+    pub(crate) follows_daemon: bool,
 }
 
 fn units(shown: &str) -> impl Iterator<Item = UnitProperties<'_>> {
@@ -60,64 +29,71 @@ fn units(shown: &str) -> impl Iterator<Item = UnitProperties<'_>> {
         .map(|unit| unit.lines().filter_map(|line| line.split_once('=')).collect())
 }
 
-/// Those of `services` whose other processes systemd itself leaves alone at a stop. Without an answer, these are all.
-pub(crate) async fn loose_among(mut services: BTreeSet<Supervised>) -> BTreeSet<Supervised> {
-    if services.is_empty() {
-        return services;
+/// By the name of the unit. A pattern matches those that are in systemd's memory, and do not run.
+pub(crate) async fn states(names: &[&str], now_ms: i64) -> io::Result<BTreeMap<String, ServiceState>> {
+    if names.is_empty() || !Path::new("/run/systemd/system").is_dir() {
+        return Ok(BTreeMap::new());
     }
-    let names = Vec::from_iter(services.iter().map(Supervised::key));
-    let shown = show("Id,KillMode", &names).await;
-    for unit in units(&shown.unwrap_or_default()) {
-        if matches!(unit.get("KillMode"), Some(&("control-group" | "mixed"))) {
-            services.retain(|service| Some(&service.key()) != unit.get("Id"));
-        }
-    }
-    services
-}
-
-/// The last run of each service in `names`. A pattern matches those that are in systemd's memory, and do not run.
-pub(crate) async fn last_runs(names: &[&str], now_ms: i64) -> io::Result<Vec<(String, LastRun)>> {
     let since_boot = clock_gettime(ClockId::Monotonic);
     let boot_ms = now_ms - since_boot.tv_sec * 1000 - since_boot.tv_nsec / 1_000_000;
-    let shown = show(RUN_PROPERTIES, names).await?;
+    let show = ["show", "--all", "--state=inactive,failed", PROPERTIES, "--"];
+    let shown = systemctl(&[&show, names].concat()).await?;
     Ok(units(&shown)
-        .filter_map(|unit| last_run(&unit, boot_ms))
+        .filter_map(|unit| state_of(&unit, boot_ms))
         .collect())
 }
 
-fn last_run(unit: &UnitProperties<'_>, boot_ms: i64) -> Option<(String, LastRun)> {
+fn state_of(unit: &UnitProperties<'_>, boot_ms: i64) -> Option<(String, ServiceState)> {
     let value = |name| unit.get(name).copied().unwrap_or_default();
-    let time_ms = |name| boot_ms + value(name).parse::<i64>().unwrap_or(0) / 1000;
-    let phase = match (value("ActiveState"), value("SubState")) {
-        ("inactive" | "failed", _) => RunPhase::Down,
-        ("active" | "reloading", _) => RunPhase::Running,
-        _ => RunPhase::Changing,
-    };
+    let time_us = |name| value(name).parse::<i64>().unwrap_or(0);
+    let started_us = time_us("InactiveExitTimestampMonotonic");
+    // A stop takes the unit out of the state `active` before its process ends. The status of that process says nothing.
+    let was_stopped = (started_us + 1..time_us("ExecMainExitTimestampMonotonic"))
+        .contains(&time_us("ActiveExitTimestampMonotonic"));
     // Debian's unit for PostgreSQL tells systemd to ignore the exit status, so the state alone shows no failure.
-    // The codes are those of waitid(2). A stop ends a program with SIGHUP, SIGINT or SIGTERM.
+    // The codes are those of waitid(2). SIGHUP, SIGINT and SIGTERM come from a person.
     let has_failed = match (value("ExecMainCode"), value("ExecMainStatus")) {
-        _ if value("Result") == "timeout" => false,
+        _ if was_stopped || value("Result") == "timeout" => false,
         ("1", "130" | "143") => false,
         ("0", _) | ("1", "0") | ("2", "1" | "2" | "15") => value("ActiveState") == "failed",
-        _ => true,
+        // With a policy, only a stop during the pause leaves a unit inactive.
+        _ => value("ActiveState") == "failed" || value("Restart") != "always" && value("Result") == "success",
     };
     let run = LastRun {
-        phase,
-        started_ms: time_ms("InactiveExitTimestampMonotonic"),
-        ended_ms: time_ms("InactiveEnterTimestampMonotonic"),
+        phase: match value("ActiveState") {
+            "inactive" | "failed" => RunPhase::Down,
+            "active" | "reloading" => RunPhase::Running,
+            _ => RunPhase::Changing,
+        },
+        started_ms: boot_ms + started_us / 1000,
+        ended_ms: boot_ms + time_us("InactiveEnterTimestampMonotonic") / 1000,
         has_failed,
-        // A second run of a job could repeat its effects. `systemd-run` makes transient units.
+        // `systemd-run` makes transient units.
         is_job: value("Type") == "oneshot"
             || value("Transient") == "yes"
             || value("TriggeredBy").contains(".timer"),
     };
-    (value("LoadState") == "loaded").then(|| (value("Id").to_owned(), run))
+    let state = ServiceState {
+        run,
+        is_whole: matches!(value("KillMode"), "control-group" | "mixed") && value("MainPID") != "0",
+        follows_daemon: value("After").split(' ').any(|unit| unit == "bramble.service"),
+    };
+    (value("LoadState") == "loaded").then(|| (value("Id").to_owned(), state))
 }
 
 pub(crate) async fn start(unit: &str) -> io::Result<()> {
     // The unit may have used up its starts while the mount was dead. This fails for a unit that is not in memory.
     let _ = systemctl(&["reset-failed", "--", unit]).await;
-    systemctl(&["start", "--no-block", "--", unit]).await.map(drop)
+    systemctl(&["start", "--no-block", "--job-mode=fail", "--", unit])
+        .await
+        .map(drop)
+}
+
+/// Does nothing to a unit that a person is stopping.
+pub(crate) async fn restart(unit: &str) -> io::Result<()> {
+    systemctl(&["try-restart", "--no-block", "--job-mode=fail", "--", unit])
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]
@@ -126,22 +102,35 @@ mod tests {
 
     #[test]
     fn a_crash_is_a_failure_and_a_stop_is_none() {
-        for (state, result, code, status, has_failed) in [
-            ("failed", "signal", 2, 9, true),
-            ("failed", "start-limit-hit", 0, 0, true),
-            ("inactive", "success", 1, 1, true),
-            ("inactive", "success", 1, 0, false),
-            ("inactive", "success", 2, 15, false),
-            ("failed", "exit-code", 1, 143, false),
-            ("failed", "timeout", 2, 9, false),
+        for (state, result, code, status, inactive_from_us, has_failed) in [
+            ("failed", "signal", 2, 9, 41, true),
+            ("failed", "start-limit-hit", 0, 0, 41, true),
+            ("inactive", "success", 1, 1, 41, true),
+            // It has failed before it became active.
+            ("failed", "exit-code", 1, 1, 7, true),
+            ("inactive", "success", 1, 0, 41, false),
+            ("inactive", "success", 2, 15, 41, false),
+            ("failed", "exit-code", 1, 143, 41, false),
+            ("failed", "timeout", 2, 9, 41, false),
+            ("failed", "exit-code", 1, 1, 39, false),
+            // A person has stopped it while systemd waited with its restart.
+            ("inactive", "exit-code", 1, 1, 41, false),
         ] {
             let shown = format!(
                 "Id=db.service\nLoadState=loaded\nActiveState={state}\nResult={result}\nExecMainCode={code}\n\
-                 ExecMainStatus={status}\nInactiveEnterTimestampMonotonic=5000000\n\nId=gone.service\nLoadState=not-found\n"
+                 ExecMainStatus={status}\nInactiveExitTimestampMonotonic=10\nExecMainExitTimestampMonotonic=40\n\
+                 ActiveExitTimestampMonotonic={inactive_from_us}\nInactiveEnterTimestampMonotonic=5000000\n\n\
+                 Id=gone.service\nLoadState=not-found\n"
             );
-            let runs = Vec::from_iter(units(&shown).filter_map(|unit| last_run(&unit, 100)));
-            let [(_, run)] = &runs[..] else { panic!("{runs:?}") };
-            assert_eq!((run.has_failed, run.ended_ms), (has_failed, 5100), "{shown}");
+            let states = Vec::from_iter(units(&shown).filter_map(|unit| state_of(&unit, 100)));
+            let [(_, state)] = &states[..] else {
+                panic!("{states:?}")
+            };
+            assert_eq!(
+                (state.run.has_failed, state.run.ended_ms),
+                (has_failed, 5100),
+                "{shown}"
+            );
         }
     }
 }

@@ -8,6 +8,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::path_users::{DRIVER, DockerMount};
+use super::services::list;
+use super::storage::is_of_system;
 
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
@@ -105,7 +107,7 @@ pub struct LastRun {
     pub ended_ms: i64,
     /// It has ended with an error, or could not start. A stop is no failure.
     pub has_failed: bool,
-    /// It is meant to run once.
+    /// A second run could repeat its effects. For a container, only a restart policy says otherwise.
     pub is_job: bool,
 }
 
@@ -114,13 +116,17 @@ pub struct LastRun {
 pub struct ContainerDetails(Value);
 
 impl ContainerDetails {
+    /// As [`Container::short_name`].
     #[must_use]
     pub fn name(&self) -> String {
-        self.0["Name"]
+        let name = self.0["Name"]
             .as_str()
             .unwrap_or_default()
-            .trim_start_matches('/')
-            .to_owned()
+            .trim_start_matches('/');
+        let slot = self
+            .task_id()
+            .and_then(|task| name.strip_suffix(task)?.strip_suffix('.'));
+        slot.unwrap_or(name).to_owned()
     }
 
     /// `None` unless Swarm runs the container.
@@ -136,8 +142,7 @@ impl ContainerDetails {
             let time = state[name].as_str().and_then(parse_rfc3339).unwrap_or_default();
             time.sec * 1000 + i64::from(time.nsec / 1_000_000)
         };
-        // A stop ends a program with SIGINT, SIGKILL or SIGTERM.
-        let is_plain_end = matches!(state["ExitCode"].as_i64(), Some(0 | 130 | 137 | 143));
+        let policy = self.0["HostConfig"]["RestartPolicy"]["Name"].as_str();
         LastRun {
             phase: match state["Status"].as_str() {
                 Some("running" | "paused") => RunPhase::Running,
@@ -146,27 +151,31 @@ impl ContainerDetails {
             },
             started_ms: time_ms("StartedAt"),
             ended_ms: time_ms("FinishedAt"),
-            has_failed: !is_plain_end || state["Error"].as_str().is_some_and(|error| !error.is_empty()),
-            // `docker run --rm` and `docker compose run`.
-            is_job: self.0["HostConfig"]["AutoRemove"] == true
-                || self.0["Config"]["Labels"]["com.docker.compose.oneoff"] == "True",
+            // The runtime applies the policy to each other end. An exit status cannot tell a failure from a stop.
+            has_failed: state["Error"].as_str().is_some_and(|error| !error.is_empty()),
+            is_job: !matches!(policy, Some("always" | "unless-stopped" | "on-failure")),
         }
     }
 
-    /// Docker always restarts such a container, unless a person has stopped it or its start has failed.
     #[must_use]
-    pub fn is_stopped_despite_policy(&self) -> bool {
-        let (policy, state) = (&self.0["HostConfig"]["RestartPolicy"]["Name"], &self.0["State"]);
-        matches!(policy.as_str(), Some("always" | "unless-stopped"))
-            && state["Status"] == "exited"
-            && state["Error"] == ""
+    pub fn is_paused(&self) -> bool {
+        self.0["State"]["Status"] == "paused"
+    }
+
+    /// Whether it can write to a volume or a directory outside of the filesystem at `mount`.
+    #[must_use]
+    pub fn saves_outside_of(&self, mount: &Path) -> bool {
+        let writable = list(&self.0["Mounts"])
+            .iter()
+            .filter(|used| used["RW"] == true && used["Type"] != "tmpfs");
+        let mut writable = writable.filter_map(|used| DockerMount::deserialize(used).ok());
+        writable.any(|used| !used.uses_filesystem(mount) && !is_of_system(&used.source))
     }
 
     /// `None` unless the container has a restart policy, and its last start has failed. The filesystem is at `mount`.
     /// A container that a person has stopped has no such error.
     #[must_use]
     pub fn start_obstacle(&self, mount: &Path) -> Option<StartObstacle> {
-        let policy = self.0["HostConfig"]["RestartPolicy"]["Name"].as_str();
         let state = &self.0["State"];
         let error = state["Error"].as_str().unwrap_or_default();
         let signs = [
@@ -177,8 +186,7 @@ impl ContainerDetails {
         ]
         .map(|sign| error.contains(sign));
         // A container that is only created has never run, and its creator has seen the error.
-        if state["Status"] != "exited" || !matches!(policy, Some("always" | "unless-stopped" | "on-failure"))
-        {
+        if state["Status"] != "exited" || self.last_run().is_job {
             None
         } else if error.contains("network ") {
             // "attaching to network failed", and in the next attempt "network ID not found".

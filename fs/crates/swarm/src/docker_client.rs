@@ -92,6 +92,13 @@ impl DockerSocket {
         pid_file(&self.socket).exists()
     }
 
+    /// A Docker that was killed leaves the file with its process id behind. One that stalls still has its process.
+    #[must_use]
+    pub fn has_process(&self) -> bool {
+        let id = std::fs::read_to_string(pid_file(&self.socket));
+        id.is_ok_and(|id| Path::new("/proc").join(id.trim()).exists())
+    }
+
     /// Whether systemd is about to start this Docker, or has yet to end the drain of its last stop.
     pub async fn is_starting(&self) -> bool {
         if self.socket != Path::new(DEFAULT_SOCKET) {

@@ -26,7 +26,7 @@ mod tests;
 pub use bind_mounts::find_bind_mount;
 pub use containers::{Container, ContainerDetails, LastRun, RunPhase, StartObstacle};
 pub use docker::{Docker, DockerError, DrainOrigin, JoinTokens, SwarmNode, SwarmState};
-pub use docker_client::runs::TaskVerdict;
+pub use docker_client::runs::{TaskRestart, TaskVerdict};
 pub use docker_client::{DEFAULT_SOCKET, DockerSocket, is_service_stopped, pid_file};
 pub use enroll::{Enroll, EnrollLock, RECORD_NAME, SwarmPeers, SwarmRegister};
 pub use images::has_image;

@@ -104,7 +104,7 @@ impl MountKind {
 }
 
 /// A socket may exist only on another machine, so its name must tell.
-fn is_of_system(path: &Path) -> bool {
+pub(crate) fn is_of_system(path: &Path) -> bool {
     SYSTEM_PATHS.iter().any(|system| path.starts_with(system))
         || path
             .extension()

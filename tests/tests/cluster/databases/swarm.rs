@@ -3,10 +3,11 @@
 
 pub(super) mod faults;
 mod figures;
-pub(super) mod hosts;
-pub(super) mod judge;
+pub mod hosts;
+pub mod judge;
 mod neighbours;
 pub(super) mod services;
+mod unsupervised;
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -272,8 +273,13 @@ fn databases_and_their_neighbours_survive_a_pulled_cable_and_a_stalled_docker() 
     let (home, services) = (home(), Service::all());
     let pis = home.three_pis();
     let trial = Trial::begin(machines(&home, &pis), &services, 1, &[1, 2]);
-    trial.play(SwarmFault::Machine(MachineFault::Cable(TAKEOVER_S)), &services[0]);
+    unsupervised::install(&trial.hosts[1]);
+    scope(|scope| {
+        scope.spawn(|| unsupervised::start(&trial.hosts[0]));
+        trial.play(SwarmFault::Machine(MachineFault::Cable(TAKEOVER_S)), &services[0]);
+    });
     assert!(trial.fences() > 0);
+    unsupervised::check(&trial.hosts[1], &trial.hosts[0]);
     trial.play(SwarmFault::StalledDocker(15), &services[1]);
 }
 

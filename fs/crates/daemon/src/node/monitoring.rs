@@ -74,10 +74,6 @@ impl DaemonState for ThisDaemon {
         }));
         of_kind(FindingKind::NodeWarning, warnings)
             .chain(of_kind(
-                FindingKind::ContainersCutOff,
-                self.mount.lost_programs.container_warning(),
-            ))
-            .chain(of_kind(
                 FindingKind::VolumeShadowed,
                 self.mount.local_volumes.warning(),
             ))
@@ -97,8 +93,7 @@ impl DaemonState for ThisDaemon {
     }
 
     fn volume_warnings(&self) -> Vec<NodeWarning> {
-        let mut programs = self.mount.lost_programs.program_warnings();
-        programs.extend(self.mount.given_up_containers.warning());
+        let programs = self.mount.lost_programs.warnings();
         // Not among the warnings of the node, because those stop an upgrade.
         let vfs = self.mount.vfs.lock().upgrade();
         let mut warnings = Vec::from_iter(

@@ -7,7 +7,6 @@ use std::sync::{Arc, Weak};
 use bramble_backend::lease::LeaseHolder;
 use bramble_cluster::lease_client::LeaseHolderSlot;
 use bramble_cluster::server::meta::OpenFiles;
-use bramble_docker::GivenUpContainers;
 use bramble_docker::local_volumes::LocalVolumes;
 use bramble_posix::Vfs;
 use bramble_programs::LostPrograms;
@@ -23,7 +22,6 @@ pub struct MountSlots {
     pub(crate) lease_holder: Arc<LeaseHolderSlot>,
     pub(crate) volumes: Arc<VolumesSlot>,
     pub(crate) lost_programs: Arc<LostPrograms>,
-    pub(crate) given_up_containers: Arc<GivenUpContainers>,
     pub(crate) local_volumes: Arc<LocalVolumes>,
     pub(crate) vfs: Arc<Mutex<Weak<Vfs>>>,
     mounted: Arc<AtomicBool>,

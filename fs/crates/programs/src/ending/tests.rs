@@ -1,74 +1,77 @@
 use super::*;
-use crate::processes::{ProcessKey, ProcessStat};
+use crate::processes::tests::seen;
 
-/// Each line has the name of a process, that of its parent, its owner, and its hold.
-fn victims(includes_machine: bool, lines: &[&str]) -> String {
+/// Each line has the name of a process, that of its parent, its owner, and its hold. A `+` marks a fork with its own
+/// session, and a `&` a fork that is a job of a shell.
+fn killed(lines: &[&str]) -> String {
     let rows = Vec::from_iter(lines.iter().map(|line| Vec::from_iter(line.split(' '))));
     let id_of = |name| {
         rows.iter()
             .position(|row| row[0] == name)
             .map_or(1, |index| index as u32 + 2)
     };
-    let all = Vec::from_iter(rows.iter().map(|row| SeenProcess {
-        stat: ProcessStat {
-            key: ProcessKey {
-                id: id_of(row[0]),
-                start_ticks: 0,
-            },
-            name: row[0].into(),
-            parent_id: id_of(row[1]),
-            is_stopped: false,
-        },
-        owner: match row[2] {
+    let all = Vec::from_iter(rows.iter().map(|row| {
+        let mut process = seen(id_of(row[0]), "", true);
+        (process.stat.name, process.stat.parent_id) = (row[0].into(), id_of(row[1]));
+        process.stat.is_fork = row[0].ends_with(['+', '&']);
+        if row[0].ends_with('&') {
+            process.stat.session_id = id_of(row[1]);
+        }
+        process.owner = match row[2] {
             "login" => None,
             unit if unit.ends_with(".service") => Some(Supervised::Service(unit.into())),
             id => Some(Supervised::Container(id.into())),
-        },
-        hold: match row[3] {
+        };
+        process.hold = match row[3] {
             "reads" => Some(Hold::Reader),
             "writes" => Some(Hold::Writer),
             "locks" => Some(Hold::Lock),
             _ => None,
-        },
-        view: None,
+        };
+        process.is_rival = process.hold > Some(Hold::Reader);
+        process
     }));
-    let rules = EndingRules {
-        includes_machine,
-        loose_services: &[Supervised::Service("cron.service".into())].into(),
+    let owners = all.iter().filter_map(|process| process.owner.as_ref());
+    let whole = owners.filter(|owner| owner.key() != "cron.service" && !hosts_others(owner, &all));
+    let describe = |rival: Rival<'_>| match rival.service {
+        Some(service) => service.key().to_owned(),
+        None => Vec::from_iter(rival.processes.iter().map(|process| &*process.stat.name)).join(" "),
     };
-    let chosen = rules.choose(&all);
-    let programs = chosen.programs.iter().map(|program| program.key());
-    Vec::from_iter(programs.chain(chosen.processes.iter().map(|process| &*process.stat.name))).join(" ")
+    Vec::from_iter(rivals(&all, &whole.collect()).into_iter().map(describe)).join(", ")
 }
 
 #[test]
-fn containers_and_services_end_whole_if_they_hold_anything() {
+fn a_service_ends_whole_but_only_if_it_writes() {
     let all = [
-        "httpd - web -",
-        "sshd - gateway reads",
-        "redis - redis.service writes",
+        "httpd - web writes",
+        "redis - redis.service -",
+        "saver redis redis.service writes",
         "nginx - nginx.service reads",
         "exim - exim.service -",
     ];
-    assert_eq!(victims(true, &all), "gateway nginx.service redis.service");
-    assert_eq!(victims(false, &all), "gateway");
+    assert_eq!(killed(&all), "redis.service");
 }
 
 #[test]
-fn a_login_loses_only_the_holders_of_locks_and_their_children() {
+fn a_login_loses_its_writers_with_their_forks_and_its_lockers_with_their_children() {
     for owner in ["login", "ssh.service"] {
         let all = [
             "sshd - OWNER -",
-            "bash sshd OWNER writes",
-            "vim bash OWNER writes",
+            "bash sshd OWNER reads",
+            "postgres bash OWNER reads",
+            "checkpointer+ postgres OWNER reads",
+            "walwriter+ postgres OWNER writes",
+            "archiver postgres OWNER -",
+            "loop& bash OWNER writes",
             "flock bash OWNER locks",
             "script flock OWNER -",
             "podman script OWNER -",
         ]
         .map(|line| line.replace("OWNER", owner));
-        let all = all.each_ref().map(String::as_str);
-        assert_eq!(victims(true, &all), "flock script");
-        assert_eq!(victims(false, &all), "");
+        assert_eq!(
+            killed(&all.each_ref().map(String::as_str)),
+            "postgres checkpointer+ walwriter+, loop&, flock script"
+        );
     }
 }
 
@@ -82,5 +85,5 @@ fn cron_and_runtimes_outlive_their_writers() {
         "plugin dockerd docker.service writes",
         "systemd-journal - journald.service writes",
     ];
-    assert_eq!(victims(true, &all), "dump plugin");
+    assert_eq!(killed(&all), "dump, plugin");
 }

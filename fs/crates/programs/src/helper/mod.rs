@@ -4,6 +4,7 @@
 //! each connection to `bramble-repair.socket`. A daemon without that socket starts it as its own child.
 
 mod replace;
+mod restrict;
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -18,6 +19,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::replace::Replacement;
+pub(crate) use self::restrict::{MountLimit, Restriction};
 use crate::processes::ProcessKey;
 
 /// The name of the command that calls [`serve`].
@@ -31,6 +33,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum HelperRequest {
     End(Vec<ProcessKey>),
+    Terminate(ProcessKey),
+    Restrict(Restriction),
     Replace(Replacement),
 }
 
@@ -52,13 +56,13 @@ pub(crate) enum HelperError {
 pub fn serve() -> io::Result<()> {
     let mut socket = BufReader::new(UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?));
     while let Some(request) = receive(&mut socket)? {
-        let answer: HelperAnswer = match request {
-            HelperRequest::End(processes) => {
-                signal_all(&processes, Signal::KILL).map_err(|error| format!("cannot end a process: {error}"))
-            }
-            HelperRequest::Replace(replacement) => replacement.run().map_err(|error| error.to_string()),
+        let answer = match request {
+            HelperRequest::End(processes) => signal_all(&processes, Signal::KILL).map_err(Into::into),
+            HelperRequest::Terminate(process) => signal_all(&[process], Signal::TERM).map_err(Into::into),
+            HelperRequest::Restrict(restriction) => restriction.run(),
+            HelperRequest::Replace(replacement) => replacement.run(),
         };
-        send(socket.get_ref(), &answer)?;
+        send(socket.get_ref(), &answer.map_err(|error| error.to_string()))?;
     }
     Ok(())
 }

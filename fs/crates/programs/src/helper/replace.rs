@@ -17,7 +17,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde::{Deserialize, Serialize};
 
 use super::signal_all;
-use crate::copies::{DeadCopy, dead_copies};
+use crate::copies::{MountCopy, copies_of};
 use crate::processes::ProcessKey;
 
 const PLACE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
@@ -64,23 +64,55 @@ impl From<Errno> for ReplaceError {
     }
 }
 
-struct OpenTable {
+pub(super) struct OpenTable {
     root: OwnedFd,
     namespace: OwnedFd,
+    own_namespace: OwnedFd,
+    own_descriptors: OwnedFd,
     /// Root in that namespace could lift the restrictions of a new mount.
     has_own_users: bool,
+}
+
+impl OpenTable {
+    pub(super) fn of(process: ProcessKey) -> Result<Self, ReplaceError> {
+        let path = |file| process.path(file);
+        Ok(Self {
+            root: rustix::fs::open(path("root"), PLACE, Mode::empty())?,
+            namespace: open_namespace(&path("ns/mnt"))?,
+            own_namespace: open_namespace(Path::new("/proc/self/ns/mnt"))?,
+            own_descriptors: rustix::fs::open("/proc/self/fd", PLACE, Mode::empty())?,
+            has_own_users: path("ns/user").read_link()? != Path::new("/proc/self/ns/user").read_link()?,
+        })
+    }
+
+    /// Returns the root of the mount, and its inode.
+    pub(super) fn open_mount(&self, point: &str, mount_id: &str) -> Result<(OwnedFd, u64), ReplaceError> {
+        let mount = open_within(&self.root, point)?;
+        let found = describe(&mount)?;
+        (found.stx_mnt_id.to_string() == mount_id)
+            .then_some((mount, found.stx_ino))
+            .ok_or(ReplaceError::Changed)
+    }
+
+    /// Makes calls in the other namespace.
+    pub(super) fn inside<T>(&self, calls: impl FnOnce() -> T) -> Result<T, Errno> {
+        enter(&self.namespace)?;
+        let result = calls();
+        enter(&self.own_namespace).map(|()| result)
+    }
+
+    /// umount(2) takes only a path, and the other namespace may have no /proc.
+    pub(super) fn unmount(&self, mount: &OwnedFd) -> Result<(), Errno> {
+        rustix::process::fchdir(&self.own_descriptors)?;
+        rustix::mount::unmount(mount.as_raw_fd().to_string(), UnmountFlags::DETACH)
+    }
 }
 
 impl Replacement {
     /// Replaces all copies that it can, and returns the first error. The process must have only one thread.
     pub(super) fn run(&self) -> Result<(), ReplaceError> {
-        let path = |file| self.process.path(file);
-        let open = OpenTable {
-            root: rustix::fs::open(path("root"), PLACE, Mode::empty())?,
-            namespace: open_namespace(&path("ns/mnt"))?,
-            has_own_users: path("ns/user").read_link()? != Path::new("/proc/self/ns/user").read_link()?,
-        };
-        let table = mount_table::read(&path("mountinfo"))?;
+        let open = OpenTable::of(self.process)?;
+        let table = mount_table::read(&self.process.path("mountinfo"))?;
         self.process.stat().ok_or(ReplaceError::Changed)?;
         // A failed lookup in a dead mount removes the mounts inside it. They may have hidden a part of the tree.
         let is_lost = |point: &&PathBuf| {
@@ -89,56 +121,39 @@ impl Replacement {
         if let Some(point) = self.declared.iter().find(is_lost) {
             return Err(ReplaceError::LostMount(point.clone()));
         }
-        let copies = dead_copies(&table, &self.dead_devices);
+        let copies = copies_of(&table, &self.dead_devices);
         let results = Vec::from_iter(copies.iter().map(|copy| self.replace(copy, &open)));
         results.into_iter().collect()
     }
 
-    fn replace(&self, copy: &DeadCopy<'_>, open: &OpenTable) -> Result<(), ReplaceError> {
+    fn replace(&self, copy: &MountCopy<'_>, open: &OpenTable) -> Result<(), ReplaceError> {
         let (entry, point) = (&copy.entry, copy.entry.point());
-        let limits = restrictions(entry);
+        let limits = copy.restrictions();
         let root = shown_directory(entry);
         if !entry.has_option("ro") && self.withheld.iter().any(|volume| root.starts_with(volume)) {
             return Err(ReplaceError::Withheld(point));
         }
-        if copy.has_inner_mounts {
+        if !copy.inner.is_empty() {
             return Err(ReplaceError::InnerMount(point));
         }
         if entry.has_option("idmapped") || (open.has_own_users && !limits.is_empty()) {
             return Err(ReplaceError::Options(point));
         }
-        let dead = open_within(&open.root, &point)?;
-        let found = describe(&dead)?;
-        if found.stx_mnt_id.to_string() != entry.id {
-            return Err(ReplaceError::Changed);
-        }
-        let new = self.clone_directory(entry, found.stx_ino)?;
+        let (dead, inode) = open.open_mount(&point, entry.id)?;
+        let new = self.clone_directory(entry, inode)?;
         set_options(&new, limits, propagation(entry))?;
-
-        let own_namespace = open_namespace(Path::new("/proc/self/ns/mnt"))?;
-        let own_descriptors = rustix::fs::open("/proc/self/fd", PLACE, Mode::empty())?;
-        enter(&open.namespace)?;
-        // umount(2) takes only a path, and the other namespace may have no /proc.
-        let unmount = || {
-            rustix::process::fchdir(&own_descriptors)?;
-            rustix::mount::unmount(dead.as_raw_fd().to_string(), UnmountFlags::DETACH)
-        };
-        let tucked = attach(&new, &dead, MoveMountFlags::MOVE_MOUNT_BENEATH).map(|()| unmount());
-        let result = match tucked {
+        let tuck = || attach(&new, &dead, MoveMountFlags::MOVE_MOUNT_BENEATH).map(|()| open.unmount(&dead));
+        let result = match open.inside(tuck)? {
             // Linux before 6.5 cannot mount beneath another mount.
             Err(Errno::INVAL) => {
-                enter(&own_namespace)?;
                 let paused = pause(&self.paused);
-                let unmounted = enter(&open.namespace).and_then(|()| unmount());
-                let swapped = unmounted
-                    .and_then(|()| attach(&new, &open_within(&open.root, &point)?, MoveMountFlags::empty()));
-                enter(&own_namespace)?;
-                let is_bare = unmounted.is_ok() && swapped.is_err();
-                signal_all(&paused, if is_bare { Signal::KILL } else { Signal::CONT }).and(swapped)
+                let mount = || attach(&new, &open_within(&open.root, &point)?, MoveMountFlags::empty());
+                let swapped = open.inside(|| open.unmount(&dead).map(|()| mount())).flatten();
+                let is_bare = matches!(swapped, Ok(Err(_)));
+                signal_all(&paused, if is_bare { Signal::KILL } else { Signal::CONT }).and(swapped.flatten())
             }
             tucked => tucked.flatten(),
         };
-        enter(&own_namespace)?;
         Ok(result?)
     }
 
@@ -216,18 +231,6 @@ fn pause(processes: &[ProcessKey]) -> Vec<ProcessKey> {
     running
 }
 
-fn restrictions(entry: &MountEntry<'_>) -> MountAttrFlags {
-    let all = [
-        ("ro", MountAttrFlags::MOUNT_ATTR_RDONLY),
-        ("nosuid", MountAttrFlags::MOUNT_ATTR_NOSUID),
-        ("nodev", MountAttrFlags::MOUNT_ATTR_NODEV),
-        ("noexec", MountAttrFlags::MOUNT_ATTR_NOEXEC),
-        ("nosymfollow", MountAttrFlags::MOUNT_ATTR_NOSYMFOLLOW),
-    ];
-    let present = all.into_iter().filter(|(option, _)| entry.has_option(option));
-    present.map(|(_, flag)| flag).collect()
-}
-
 /// A clone begins as a peer of the machine's mount, so the later mounts of a container would appear there.
 fn propagation(entry: &MountEntry<'_>) -> MountPropagationFlags {
     if entry.is_slave() {
@@ -239,8 +242,12 @@ fn propagation(entry: &MountEntry<'_>) -> MountPropagationFlags {
     }
 }
 
-/// Only adds restrictions. The mount has them before any process can reach it.
-fn set_options(mount: &OwnedFd, added: MountAttrFlags, propagation: MountPropagationFlags) -> io::Result<()> {
+/// Only adds restrictions.
+pub(super) fn set_options(
+    mount: &OwnedFd,
+    added: MountAttrFlags,
+    propagation: MountPropagationFlags,
+) -> io::Result<()> {
     let options = libc::mount_attr {
         attr_set: added.bits().into(),
         attr_clr: 0,

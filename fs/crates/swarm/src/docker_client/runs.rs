@@ -1,18 +1,28 @@
-//! Asks whether a container should run.
+//! Asks whether a container should run, and stops it.
 
 use hyper::Method;
 use serde_json::Value;
 
 use super::{DockerSocket, node_path};
-use crate::DockerError;
+use crate::services::list;
+use crate::{Docker as _, DockerError, SwarmState};
 
 /// Whether Swarm wants a task to go on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TaskVerdict {
-    Wanted,
+    Wanted(TaskRestart),
     /// Swarm has not heard from the task's machine yet, and may still give it up.
     Undecided,
     Unwanted,
+}
+
+/// When Swarm replaces a task that has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TaskRestart {
+    Always,
+    OnFailure,
+    /// Also for a job, which could repeat its effects.
+    Never,
 }
 
 impl DockerSocket {
@@ -29,25 +39,39 @@ impl DockerSocket {
         let machine: Value = self
             .get(&node_path(task["NodeID"].as_str().unwrap_or_default())?)
             .await?;
+        let restart = match task["Spec"]["RestartPolicy"]["Condition"].as_str() {
+            _ if task["JobIteration"].is_object() => TaskRestart::Never,
+            Some("none") => TaskRestart::Never,
+            Some("on-failure") => TaskRestart::OnFailure,
+            _ => TaskRestart::Always,
+        };
         Ok(match machine["Status"]["State"].as_str() {
-            Some("ready") => TaskVerdict::Wanted,
+            Some("ready") => TaskVerdict::Wanted(restart),
             Some("down") => TaskVerdict::Unwanted,
             _ => TaskVerdict::Undecided,
         })
     }
 
-    /// Whether somebody has run `docker stop` or `docker kill` for a container. Docker remembers only its last 256 events.
-    pub async fn was_stopped_between(
-        &self,
-        id: &str,
-        from_ms: i64,
-        until_ms: i64,
-    ) -> Result<bool, DockerError> {
-        // {"container":["ID"],"event":["kill","stop"]}
-        let filters =
-            format!("%7B%22container%22%3A%5B%22{id}%22%5D%2C%22event%22%3A%5B%22kill%22%2C%22stop%22%5D%7D");
-        let [since, until] = [from_ms, until_ms].map(|ms| format!("{}.{:03}", ms / 1000, ms % 1000));
-        let path = format!("/events?stream=false&since={since}&until={until}&filters={filters}");
-        Ok(!self.call(Method::GET, &path, None).await?.trim_ascii().is_empty())
+    /// Whether Swarm is stopping a task that has this volume. A worker cannot ask, so there it may be so.
+    pub async fn may_be_stopping_user_of(&self, volume: &str) -> Result<bool, DockerError> {
+        // {"desired-state":["shutdown","remove"]}
+        let path = "/tasks?filters=%7B%22desired-state%22%3A%5B%22shutdown%22%2C%22remove%22%5D%7D";
+        let tasks: Vec<Value> = match self.get(path).await {
+            Err(DockerError::Refused(_)) => return Ok(self.own().await?.state == SwarmState::Active),
+            tasks => tasks?,
+        };
+        Ok(tasks.iter().any(|task| {
+            let mut mounts = list(&task["Spec"]["ContainerSpec"]["Mounts"]).iter();
+            matches!(task["Status"]["State"].as_str(), Some("starting" | "running"))
+                && mounts.any(|mount| mount["Source"] == volume)
+        }))
+    }
+
+    /// With the container's own signal and grace period.
+    pub async fn stop_container(&self, id: &str, starts_again: bool) -> Result<(), DockerError> {
+        let verb = if starts_again { "restart" } else { "stop" };
+        self.call(Method::POST, &format!("/containers/{id}/{verb}"), None)
+            .await
+            .map(drop)
     }
 }

@@ -22,8 +22,17 @@ pub(crate) fn findings_on(host: &Host<'_>) -> Option<Vec<String>> {
 }
 
 /// The trial kills each task after each fault. `status` rightly names such a series until a task has run twice as long.
+/// It also names the job that has lost its mount, and the programs of logins that the daemon has killed.
 pub(crate) fn is_ok(findings: &[String]) -> bool {
-    findings.iter().all(|text| text.contains("fails again and again"))
+    let expected = [
+        "fails again and again",
+        "restarted: job.",
+        "flock (process",
+        "postgres (process",
+    ];
+    findings
+        .iter()
+        .all(|text| expected.iter().any(|words| text.contains(words)))
 }
 
 /// A program's name, and the index of its machine unless Swarm chooses that.

@@ -1,0 +1,434 @@
+//! Gives a container the new mount, or ends it in the way that its supervisor allows.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bramble_base::task;
+use bramble_swarm::{ContainerDetails, DockerSocket, TaskRestart, TaskVerdict};
+use futures::future::join_all;
+
+use crate::copies::{BareDirectory, MountCopy};
+use crate::helper::{HelperError, HelperRequest};
+use crate::owner::Supervised;
+use crate::processes::{MountView, SeenProcess, distinct_views};
+use crate::runtimes::{Bundle, RuntimeKind, briefly};
+use crate::sweep::{Sweep, SweepMemory};
+
+/// A task ends if Swarm has not confirmed it after this time.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Kubernetes's default. The kubelet offers no way to stop one container.
+const POD_GRACE: Duration = Duration::from_secs(30);
+
+/// Who starts a container again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Supervisor {
+    /// Docker or Podman, by a restart policy.
+    Runtime,
+    /// Podman's monitor is a service of systemd.
+    Systemd,
+    Swarm(TaskVerdict),
+    Kubelet,
+    /// It is a job, or its runtime does not answer.
+    Nobody,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    Kill,
+    /// With its own signal and grace period.
+    Stop,
+    /// Only `status` names it.
+    Spare,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Repair {
+    Done,
+    Later,
+    NeedsRestart,
+}
+
+/// What a container could still do to the tree.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Danger {
+    None,
+    /// A program can write without an open file, as Redis does at its stop.
+    WritableCopy,
+    /// It has a writable or a locked file open.
+    Rival,
+}
+
+/// For a container that cannot work without a restart. It keeps its dead copy until its end, so it has time for the
+/// files that it `saves_elsewhere`.
+fn ending(supervisor: Supervisor, danger: Danger, saves_elsewhere: bool) -> Ending {
+    use TaskVerdict::Wanted;
+    match supervisor {
+        Supervisor::Swarm(_) | Supervisor::Kubelet if danger == Danger::Rival => Ending::Kill,
+        Supervisor::Swarm(Wanted(TaskRestart::Never)) | Supervisor::Nobody => Ending::Spare,
+        // After a stop, its status would be 0, and Swarm would leave it down.
+        Supervisor::Swarm(Wanted(TaskRestart::OnFailure)) if saves_elsewhere => Ending::Spare,
+        Supervisor::Swarm(Wanted(TaskRestart::OnFailure)) => Ending::Kill,
+        Supervisor::Swarm(Wanted(TaskRestart::Always)) | Supervisor::Systemd => Ending::Stop,
+        _ if saves_elsewhere => Ending::Stop,
+        Supervisor::Runtime if danger == Danger::Rival => Ending::Kill,
+        Supervisor::Swarm(_) | Supervisor::Kubelet if danger == Danger::WritableCopy => Ending::Kill,
+        _ => Ending::Stop,
+    }
+}
+
+pub(crate) struct LostContainer<'p> {
+    owner: &'p Supervised,
+    /// The oldest comes first.
+    pub(crate) members: Vec<&'p SeenProcess>,
+    /// The process that waits for the container: a shim of containerd, or conmon.
+    monitor: Option<&'p SeenProcess>,
+    pub(crate) bundle: Option<Bundle>,
+    /// `None` unless its runtime has answered.
+    runtime: Option<(DockerSocket, ContainerDetails)>,
+}
+
+impl LostContainer<'_> {
+    fn views(&self) -> Vec<&MountView> {
+        distinct_views(self.members.iter().copied())
+    }
+
+    fn is_of(&self, runtime: RuntimeKind) -> bool {
+        self.bundle
+            .as_ref()
+            .is_some_and(|bundle| bundle.runtime == runtime)
+    }
+
+    fn is_rival(&self) -> bool {
+        self.members.iter().any(|member| member.is_rival)
+    }
+
+    fn pod(&self) -> Option<&String> {
+        self.bundle.as_ref()?.pod.as_ref()
+    }
+
+    fn name(&self) -> String {
+        let name = self.runtime.as_ref().map(|(_, details)| details.name());
+        let by_program = || {
+            format!(
+                "{} (container {:.12})",
+                self.members[0].stat.name,
+                self.owner.key()
+            )
+        };
+        name.or(self.pod().cloned()).unwrap_or_else(by_program)
+    }
+}
+
+impl Sweep<'_> {
+    /// Asks the runtimes about each container of which a process fulfils `is_lost`.
+    async fn containers<'p>(
+        &self,
+        all: &'p [SeenProcess],
+        is_lost: impl Fn(&SeenProcess) -> bool,
+    ) -> Vec<LostContainer<'p>> {
+        let lost = all
+            .iter()
+            .filter(|process| process.is_in_container() && is_lost(process));
+        let owners = BTreeSet::from_iter(lost.filter_map(|process| process.owner.as_ref()));
+        let inspected = owners.into_iter().map(async |owner| {
+            let members = Vec::from_iter(all.iter().filter(|process| process.owner.as_ref() == Some(owner)));
+            let parents = members.iter().filter_map(|member| {
+                all.iter()
+                    .find(|other| other.stat.key.id == member.stat.parent_id && other.owner != member.owner)
+            });
+            let mut monitors =
+                parents.filter_map(|parent| Some((parent, Bundle::of(owner.key(), parent.stat.key.id)?)));
+            let (monitor, bundle) = monitors.next().unzip();
+            let mut runtime = None;
+            if let Some(socket) = bundle
+                .as_ref()
+                .and_then(|bundle| self.rescue.socket_of(bundle.runtime))
+                && let Some(Ok(details)) = briefly(socket.inspect_container(owner.key())).await
+            {
+                runtime = Some((socket, details));
+            }
+            LostContainer {
+                owner,
+                members,
+                monitor,
+                bundle,
+                runtime,
+            }
+        });
+        join_all(Vec::from_iter(inspected)).await
+    }
+
+    async fn supervisor(&self, container: &LostContainer<'_>) -> Supervisor {
+        let of_podman = container.monitor.filter(|_| container.is_of(RuntimeKind::Podman));
+        if container.pod().is_some() {
+            return Supervisor::Kubelet;
+        } else if self
+            .whole_services(of_podman)
+            .await
+            .values()
+            .any(|state| !state.run.is_job)
+        {
+            return Supervisor::Systemd;
+        }
+        let Some((socket, details)) = &container.runtime else {
+            return Supervisor::Nobody;
+        };
+        match details.task_id() {
+            Some(_) if container.is_rival() => Supervisor::Swarm(TaskVerdict::Unwanted),
+            Some(task) => Supervisor::Swarm(match briefly(socket.judge_task(task)).await {
+                // A worker cannot ask Swarm.
+                Some(answer) => answer.unwrap_or(TaskVerdict::Unwanted),
+                None => TaskVerdict::Undecided,
+            }),
+            None if details.last_run().is_job => Supervisor::Nobody,
+            None => Supervisor::Runtime,
+        }
+    }
+
+    /// Whether it is a task that may have a successor, and that could write through one of the chosen copies.
+    fn is_unconfirmed(
+        &self,
+        container: &LostContainer<'_>,
+        supervisor: Supervisor,
+        is_chosen: fn(&MountCopy<'_>) -> bool,
+    ) -> bool {
+        let may_be_task = match supervisor {
+            Supervisor::Swarm(verdict) => !matches!(verdict, TaskVerdict::Wanted(_)),
+            _ => container.is_of(RuntimeKind::Docker) && container.runtime.is_none(),
+        };
+        may_be_task && self.has_writable_copy(container, is_chosen)
+    }
+
+    fn has_writable_copy(
+        &self,
+        container: &LostContainer<'_>,
+        is_chosen: fn(&MountCopy<'_>) -> bool,
+    ) -> bool {
+        let mut copies = container
+            .views()
+            .into_iter()
+            .flat_map(|view| self.dead_copies(view));
+        copies.any(|copy| is_chosen(&copy) && !copy.entry.has_option("ro"))
+    }
+
+    fn note_container_end(&self, container: &LostContainer<'_>, supervisor: Supervisor, how: &str) {
+        // These two may start it on another node, and report what they cannot start.
+        let is_orchestrated = matches!(supervisor, Supervisor::Swarm(_) | Supervisor::Kubelet);
+        self.note_end(
+            &container.name(),
+            (!is_orchestrated).then_some(container.owner),
+            how,
+        );
+    }
+
+    /// The kernel passes the next mount on to some containers by itself. So their writers must end before that mount.
+    pub(crate) async fn kill_followers(&self, all: &[SeenProcess]) {
+        let follows = |process: &SeenProcess| {
+            let (copies, earlier) = (
+                self.dead_copies(&process.view),
+                self.rescue.earlier_access(&process.view),
+            );
+            // The end of a mount removes only such copies.
+            let has_lost_copy =
+                process.is_rival && earlier.map_or(copies.is_empty(), |earlier| earlier.follows_machine);
+            has_lost_copy || copies.iter().any(MountCopy::follows_machine)
+        };
+        let containers = self.containers(all, follows).await;
+        let supervisors = join_all(containers.iter().map(|container| self.supervisor(container))).await;
+        for (container, supervisor) in containers.iter().zip(supervisors) {
+            if container.is_rival()
+                || self.is_unconfirmed(container, supervisor, |copy| copy.follows_machine())
+            {
+                self.note_container_end(container, supervisor, "killing");
+                self.kill(&container.members).await;
+            }
+        }
+    }
+
+    /// Returns the names of the containers that stay without the mount for now. `None` if none had lost it.
+    pub(crate) async fn repair_containers(
+        &self,
+        all: &[SeenProcess],
+        new_device: u64,
+        memory: &mut SweepMemory,
+    ) -> Option<BTreeSet<String>> {
+        let mut views = distinct_views(all.iter());
+        let bare = views
+            .first()
+            .and_then(|machine| BareDirectory::below(&machine.table, new_device));
+        let is_bare = |view: &MountView| bare.as_ref().is_some_and(|bare| bare.is_shown_in(&view.table));
+        views.retain(|view| !self.dead_copies(view).is_empty() || self.needs_restart(view) || is_bare(view));
+        let is_lost = |process: &SeenProcess| {
+            process.hold.is_some() || views.iter().any(|view| view.process == process.view.process)
+        };
+        let containers = Some(self.containers(all, is_lost).await).filter(|lost| !lost.is_empty())?;
+        // The questions about the others can take seconds while Swarm has no leader.
+        let (rivals, others): (Vec<_>, _) = containers.iter().partition(|container| container.is_rival());
+        let mut lost = BTreeSet::new();
+        for group in [rivals, others] {
+            let supervisors = join_all(group.iter().map(|container| self.supervisor(container))).await;
+            for (container, supervisor) in group.into_iter().zip(supervisors) {
+                let repair = match container.views().into_iter().any(is_bare) {
+                    true => Repair::NeedsRestart,
+                    false => {
+                        self.repair_container(container, supervisor, new_device, memory)
+                            .await
+                    }
+                };
+                match repair {
+                    Repair::Done => {
+                        tracing::info!(container = container.name(), "gave a container the new mount")
+                    }
+                    Repair::Later => {}
+                    Repair::NeedsRestart => self.end_container(container, supervisor, memory).await,
+                }
+                lost.extend((repair != Repair::Done).then(|| container.name()));
+            }
+        }
+        Some(lost)
+    }
+
+    async fn repair_container(
+        &self,
+        container: &LostContainer<'_>,
+        supervisor: Supervisor,
+        new_device: u64,
+        memory: &mut SweepMemory,
+    ) -> Repair {
+        if container.members.iter().any(|member| member.hold.is_some()) {
+            return Repair::NeedsRestart;
+        }
+        if self.is_unconfirmed(container, supervisor, |_| true) {
+            let now = self.rescue.settings.clock.monotonic();
+            let asked_at = *memory
+                .asked_at
+                .entry(container.members[0].stat.key)
+                .or_insert(now);
+            let may_wait = now < asked_at + CONFIRMATION_TIMEOUT
+                && supervisor != Supervisor::Swarm(TaskVerdict::Unwanted);
+            return if may_wait {
+                Repair::Later
+            } else {
+                Repair::NeedsRestart
+            };
+        }
+        match (&container.bundle, &container.views()[..]) {
+            (Some(bundle), [view]) if !bundle.has_lost_inner_mount(&view.table) => {
+                let replaced = self.replace(view, new_device, Some(container)).await;
+                match replaced.inspect_err(|error| memory.log_refusal(&container.name(), error)) {
+                    Ok(()) => Repair::Done,
+                    Err(HelperError::Silent(_)) => Repair::Later,
+                    Err(HelperError::Refused(_)) => Repair::NeedsRestart,
+                }
+            }
+            _ => Repair::NeedsRestart,
+        }
+    }
+
+    async fn end_container(
+        &self,
+        container: &LostContainer<'_>,
+        supervisor: Supervisor,
+        memory: &mut SweepMemory,
+    ) {
+        let (now, first) = (
+            self.rescue.settings.clock.monotonic(),
+            container.members[0].stat.key,
+        );
+        let details = container.runtime.as_ref().map(|(_, details)| details);
+        let stopped_at = memory.stopped_at.get(&first).copied();
+        let is_overdue =
+            supervisor == Supervisor::Kubelet && stopped_at.is_some_and(|at| now >= at + POD_GRACE);
+        let danger = if container.is_rival() || is_overdue {
+            Danger::Rival
+        } else if self.has_writable_copy(container, |_| true) {
+            Danger::WritableCopy
+        } else {
+            Danger::None
+        };
+        let mount = &self.rescue.settings.mount_point;
+        match ending(
+            supervisor,
+            danger,
+            details.is_some_and(|details| details.saves_outside_of(mount)),
+        ) {
+            // Its next run would not be paused.
+            _ if details.is_some_and(ContainerDetails::is_paused) || !memory.may_gain_from_restart(first) => {
+            }
+            Ending::Kill => {
+                self.note_container_end(container, supervisor, "killing");
+                self.kill(&container.members).await;
+            }
+            Ending::Stop if supervisor == Supervisor::Systemd => {
+                if let Some(service) = container.monitor.and_then(|monitor| monitor.owner.as_ref()) {
+                    self.restart_service(service, first, memory).await;
+                }
+            }
+            Ending::Stop if stopped_at.is_none() => {
+                memory.stopped_at.insert(first, now);
+                self.note_container_end(container, supervisor, "restarting");
+                match container
+                    .runtime
+                    .as_ref()
+                    .filter(|_| supervisor != Supervisor::Kubelet)
+                {
+                    // The runtime answers after the grace period.
+                    Some((socket, _)) => {
+                        let (socket, id) = (socket.clone(), container.owner.key().to_owned());
+                        let starts_again = supervisor == Supervisor::Runtime;
+                        task::spawn(async move {
+                            if let Err(error) = socket.stop_container(&id, starts_again).await {
+                                tracing::warn!(id, %error, "the restart of a container has not ended well yet");
+                            }
+                        });
+                    }
+                    // Without this signal, the end of the grace period kills it.
+                    None => _ = self.ask(HelperRequest::Terminate(first)).await,
+                }
+            }
+            Ending::Stop | Ending::Spare => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Ending::{Kill, Spare, Stop};
+    use super::Supervisor::{Kubelet, Nobody, Runtime, Swarm, Systemd};
+    use super::*;
+
+    #[test]
+    fn only_a_container_that_could_write_is_killed() {
+        let wanted = |restart| Swarm(TaskVerdict::Wanted(restart));
+        let dangers = [Danger::Rival, Danger::WritableCopy, Danger::None];
+        for (supervisor, only_on_tree, saving_elsewhere) in [
+            (Runtime, [Kill, Stop, Stop], [Stop, Stop, Stop]),
+            (Systemd, [Stop, Stop, Stop], [Stop, Stop, Stop]),
+            (Nobody, [Spare, Spare, Spare], [Spare, Spare, Spare]),
+            (Kubelet, [Kill, Kill, Stop], [Kill, Stop, Stop]),
+            (
+                Swarm(TaskVerdict::Unwanted),
+                [Kill, Kill, Stop],
+                [Kill, Stop, Stop],
+            ),
+            (
+                wanted(TaskRestart::Always),
+                [Kill, Stop, Stop],
+                [Kill, Stop, Stop],
+            ),
+            (
+                wanted(TaskRestart::OnFailure),
+                [Kill, Kill, Kill],
+                [Kill, Spare, Spare],
+            ),
+            (
+                wanted(TaskRestart::Never),
+                [Kill, Spare, Spare],
+                [Kill, Spare, Spare],
+            ),
+        ] {
+            let found = [false, true].map(|saves| dangers.map(|danger| ending(supervisor, danger, saves)));
+            assert_eq!(found, [only_on_tree, saving_elsewhere], "{supervisor:?}");
+        }
+    }
+}
