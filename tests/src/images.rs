@@ -63,16 +63,18 @@ fn busybox(tree: &Path) {
     }
 }
 
-/// Copies Debian's MariaDB programs and the libraries that they need.
+/// Copies Debian's MariaDB programs and the libraries that they need. As in MariaDB's image, its user has a directory for
+/// the data, so Docker mounts a volume there already when it creates the container.
 fn mariadb(tree: &Path) {
     sh(
         tree,
         "programs='/usr/sbin/mariadbd /usr/bin/mariadb /usr/bin/mariadb-install-db /usr/bin/my_print_defaults /usr/bin/resolveip'
          libraries=$(for program in $programs; do ldd $program 2>/dev/null || true; done | grep -o '/[^ ]*' | sort -u)
          cp --dereference --parents $programs $libraries .
-         mkdir -p usr/share var/lib
+         mkdir -p usr/share
+         install -d -o 999 -g 999 var/lib/mysql; chmod 1777 tmp
          cp -r /usr/share/mysql usr/share/
-         echo 'root:x:0:0::/:/bin/sh' >etc/passwd
+         printf 'root:x:0:0::/:/bin/sh\\nmysql:x:999:999::/:/bin/sh\\n' >etc/passwd
          echo 'hosts: files dns' >etc/nsswitch.conf",
     );
 }
@@ -84,7 +86,6 @@ fn other_databases(tree: &Path) {
              /usr/bin/sqlite3 /usr/bin/redis-server /usr/bin/redis-check-aof\"
          cp --dereference --parents $files $(ldd $files | grep -o '[[:space:]]/[^ ]*' | sort -u) /usr/share/zoneinfo/UTC .
          cp -r --parents /usr/share/postgresql/$version .
-         chmod 1777 tmp
          echo 'nobody:x:65534:65534::/:/bin/sh' >>etc/passwd");
 }
 
@@ -103,7 +104,7 @@ fn apache(tree: &Path) {
              $modules/mod_dir.so $(echo $modules/libphp*.so)\"
          cp --dereference --parents $files $(ldd $files | grep -o '[[:space:]]/[^ ]*' | sort -u) .
          mv .$modules/libphp*.so .$modules/libphp.so
-         chmod 1777 tmp
+         chmod 1777 tmp; install -d -o 33 -g 33 -m 1777 var/www/html
          printf 'root:x:0:0::/:/bin/sh\\nwww-data:x:33:33::/:/bin/sh\\n' >etc/passwd
          echo 'hosts: files dns' >etc/nsswitch.conf");
 }

@@ -64,6 +64,14 @@ impl<'a> Machine<'a> {
         std::os::unix::fs::symlink(root, self.dir.join("system")).unwrap();
     }
 
+    /// As on a Pi. The controllers that the real machine has given to older hierarchies are missing then.
+    ///
+    /// # Panics
+    /// If that does not work.
+    pub fn use_only_cgroup_v2(&self) {
+        File::create(self.dir.join("only-cgroup-v2")).unwrap();
+    }
+
     /// Puts a directory of the real machine's disk at `/var/lib/bramble`.
     ///
     /// # Panics

@@ -7,6 +7,7 @@
 # - `seed`, with files that are copied to the root directory before the first boot;
 # - `loops`, a list of the loop devices that the machine sees;
 # - `system`, a link to the root directory of another Debian, if the machine does not run that of the real machine;
+# - `only-cgroup-v2`, if the machine does not get the older hierarchies of the real machine;
 # - `device`, which becomes /var/lib/bramble if it exists.
 #
 # The systemd of Debian 12 must not detect a container, because it would then ignore the disks in fstab. So it does everything
@@ -105,6 +106,7 @@ UNIT
 }
 
 grep ' cgroup2\{0,1\} ' /proc/mounts >"$dir/controllers"
+if [ -e "$dir/only-cgroup-v2" ]; then echo 'cgroup2 /sys/fs/cgroup cgroup2' >"$dir/controllers"; fi
 new=
 [ -d "$dir/disk/files" ] || new=yes
 mkdir -p "$root" "$dir/disk/files" "$dir/disk/work"

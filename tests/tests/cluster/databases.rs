@@ -4,7 +4,7 @@ mod kubernetes;
 mod pid_file;
 mod sizes;
 mod slow_nodes;
-mod swarm;
+pub mod swarm;
 mod volume_commands;
 
 use std::io::{BufRead as _, BufReader, Write as _};

@@ -1,9 +1,11 @@
 //! WordPress and MariaDB go through all that happens to three Pis. `status` must say OK only while the site answers.
 
 mod blackouts;
+mod bystanders;
 mod example;
 pub mod home;
 mod manual;
+mod ordinary_days;
 mod outages;
 pub mod page;
 mod reboots;

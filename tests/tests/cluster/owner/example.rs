@@ -16,11 +16,11 @@ pub const SERVICES: usize = 4;
 pub const DATABASE: &str = "wordpress_db";
 pub const WEB: &str = "wordpress_wordpress";
 
-/// Gives the stack's images the programs of this machine.
-const IMPORT: &str = r#"set -- $(sed -n 's/^    image: //p' $stack)
-docker import --change 'ENTRYPOINT ["entrypoint.sh"]' /srv/database.tar $1
-docker import --change 'ENTRYPOINT ["entrypoint.sh"]' --change 'CMD ["apache2-foreground"]' /srv/wordpress.tar $2
-docker tag $2 mesh; sync -f /var/lib/docker"#;
+/// These give the stack's images the programs of this machine.
+const IMPORT_DATABASE: &str = r#"set -- $(sed -n 's/^    image: //p' wordpress.yml)
+docker import --change 'ENTRYPOINT ["entrypoint.sh"]' /srv/database.tar $1"#;
+const IMPORT_WEB: &str = r#"docker import --change 'ENTRYPOINT ["entrypoint.sh"]' --change 'CMD ["apache2-foreground"]' /srv/wordpress.tar $2
+docker tag $2 mesh"#;
 
 /// Takes out of an example what needs IPVS, a registry or Let's Encrypt.
 const WITHOUT_INTERNET: &str = r"sed -i 's/^    deploy:$/&\n      endpoint_mode: dnsrr/; /^    ports:/d
@@ -37,13 +37,25 @@ pub fn start_mesh(node: &BootedMachine<'_>, network: &str, service: &str) {
 
 /// Imports the images, and adapts the package's examples to this machine.
 pub fn prepare(node: &BootedMachine<'_>) {
+    prepare_with(node, IMPORT_WEB);
+}
+
+/// The same for a stack that has only its database.
+pub fn prepare_only_database(node: &BootedMachine<'_>) {
+    prepare_with(
+        node,
+        "sed -i '/^  wordpress:/,/^networks:/{/^networks:/!d}' wordpress.yml",
+    );
+}
+
+fn prepare_with(node: &BootedMachine<'_>, script: &str) {
     node.run(&format!(
-        "cd {STACKS}; stack=wordpress.yml; {IMPORT}; {WITHOUT_INTERNET} *.yml; {}",
+        "cd {STACKS}; {IMPORT_DATABASE}; {script}; sync -f /var/lib/docker; {WITHOUT_INTERNET} *.yml; {}",
         adapt_to_docker("*.yml")
     ));
 }
 
-fn deploy(node: &BootedMachine<'_>, file: &str) {
+pub fn deploy(node: &BootedMachine<'_>, file: &str) {
     let commands = commands(&node.run(&format!("cat {STACKS}/{file}")));
     node.run(&format!("cd {STACKS}\n{commands}"));
 }
@@ -76,18 +88,21 @@ pub fn put_behind_traefik(blog: &mut Blog<'_>, nodes: &[BootedMachine<'_>]) {
 
 /// Must run before the machines are made.
 pub fn pack_images(home: &Home) {
-    for (name, programs) in [("database", images::MARIADB), ("wordpress", images::APACHE)] {
-        let tree = home.dir().join(name);
-        images::fill(programs, &tree);
-        let scripts = stack_dir().join(format!("{name}-image"));
-        sh(
-            &tree,
-            &format!(
-                "cp {}/* bin; cp ../srv/site.tar.gz .; tar -cf ../srv/{name}.tar .",
-                scripts.display()
-            ),
-        );
-    }
+    pack_image(home, "database", images::MARIADB);
+    pack_image(home, "wordpress", images::APACHE);
+}
+
+pub fn pack_image(home: &Home, name: &str, programs: &str) {
+    let tree = home.dir().join(name);
+    images::fill(programs, &tree);
+    let scripts = stack_dir().join(format!("{name}-image"));
+    sh(
+        &tree,
+        &format!(
+            "cp {}/* bin; cp ../srv/site.tar.gz .; tar -cf ../srv/{name}.tar .",
+            scripts.display()
+        ),
+    );
 }
 
 pub fn start<'a>(home: &'a Home, pis: &'a [Pi<'a>]) -> (Blog<'a>, Vec<BootedMachine<'a>>) {
