@@ -2,7 +2,7 @@
 //!
 //! Each node runs this program as a service, and as a client of its [`daemon`]. The service mounts volumes for the kubelet
 //! ([`node`]). If it has an account in Kubernetes, it also serves the [`claims`], and moves the pods of a silent node
-//! ([`failover`]). [`setup`] installs and removes it.
+//! ([`failover`]). [`setup`] installs and removes it. Another unit stops the pods in a [`shutdown`].
 
 mod api;
 mod claims;
@@ -15,11 +15,12 @@ mod mount_table;
 mod node;
 mod settings;
 mod setup;
+mod shutdown;
 mod tree;
 
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use clap::Parser;
 
 use self::daemon::Daemon;
@@ -41,6 +42,9 @@ enum KubernetesCommand {
     /// Run the service. systemd does this.
     #[command(hide = true)]
     Run,
+    /// Stop the pods that have Bramble's files. systemd does this in a shutdown.
+    #[command(hide = true)]
+    StopPods,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -63,6 +67,7 @@ async fn run(command: KubernetesCommand) -> Result<()> {
         KubernetesCommand::Setup(args) => setup::install(args).await,
         KubernetesCommand::Remove(args) => setup::remove(args).await,
         KubernetesCommand::Run => serve().await,
+        KubernetesCommand::StopPods => Ok(shutdown::stop_pods().await?),
     }
 }
 
@@ -82,6 +87,23 @@ async fn serve() -> Result<()> {
         tokio::spawn(failover::watch(client, presence.clone()));
     }
     node::serve(&settings.socket(), daemon, presence).await
+}
+
+fn systemctl(words: &[&str], unit: &str) -> Result<()> {
+    let mut command = std::process::Command::new("systemctl");
+    let output = command
+        .args(words)
+        .arg(unit)
+        .output()
+        .context("cannot run systemctl")?;
+    if !output.status.success() {
+        bail!(
+            "`systemctl {} {unit}` has failed: {}",
+            words.join(" "),
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
+    }
+    Ok(())
 }
 
 /// Logs a failure that repeats only once, because the journal may be on an SD card.

@@ -18,9 +18,10 @@ use crate::api::{self, DRIVER, MEMBER_LABEL, ask, list_all, registered_name};
 use crate::daemon::Daemon;
 use crate::failover::{self, FailoverDelay};
 use crate::settings::{REGISTRATION_PATH, SETTINGS_PATH, ServiceSettings, unless_missing};
-use crate::{mount_table, node};
+use crate::{mount_table, node, systemctl};
 
 const UNIT: &str = "bramble-kubernetes.service";
+const SHUTDOWN_UNIT: &str = "bramble-pods.service";
 /// Where k3s and kubeadm leave the administrator's rights on a node of the control plane.
 const ADMIN_KUBECONFIGS: [&str; 2] = ["/etc/rancher/k3s/k3s.yaml", "/etc/kubernetes/admin.conf"];
 /// That of both k3s and kubeadm.
@@ -87,23 +88,6 @@ fn account_of(admin: &Kubeconfig, token: &str) -> Result<Kubeconfig> {
     }))?)
 }
 
-fn systemctl(words: &[&str]) -> Result<()> {
-    let mut command = std::process::Command::new("systemctl");
-    let output = command
-        .args(words)
-        .arg(UNIT)
-        .output()
-        .context("cannot run systemctl")?;
-    if !output.status.success() {
-        bail!(
-            "`systemctl {} {UNIT}` has failed: {}",
-            words.join(" "),
-            String::from_utf8_lossy(&output.stderr).trim()
-        );
-    }
-    Ok(())
-}
-
 pub async fn install(args: SetupArgs) -> Result<()> {
     let mut settings = ServiceSettings::load().unwrap_or_else(|_| ServiceSettings {
         kubelet_dir: DEFAULT_KUBELET_DIR.into(),
@@ -135,8 +119,8 @@ pub async fn install(args: SetupArgs) -> Result<()> {
         None => {}
     }
     settings.save()?;
-    systemctl(&["enable"])?;
-    systemctl(&["restart"])?;
+    systemctl(&["enable"], UNIT)?;
+    systemctl(&["restart"], UNIT)?;
     await_registration().await?;
     println!("Pods on {node} can use Bramble's volumes.");
     if settings.account.is_none() {
@@ -179,7 +163,8 @@ pub async fn remove(args: AdminArgs) -> Result<()> {
         Some((client, _)) => list_all::<Node>(client).await?.items,
         None => Vec::new(),
     };
-    systemctl(&["disable", "--now"])?;
+    systemctl(&["disable", "--now"], UNIT)?;
+    systemctl(&["stop"], SHUTDOWN_UNIT)?;
     if let Ok(settings) = ServiceSettings::load() {
         settings.remove_socket()?;
     }

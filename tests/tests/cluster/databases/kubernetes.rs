@@ -3,6 +3,7 @@
 mod claims;
 mod figures;
 mod manual;
+mod stops;
 mod trial;
 
 use std::fs;
