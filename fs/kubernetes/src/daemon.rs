@@ -1,6 +1,6 @@
 //! Asks this node's daemon, as the command line does.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use bramble_proto::admin_client::AdminClient;
@@ -25,6 +25,8 @@ const PRESENCE_INTERVAL: Duration = Duration::from_secs(1);
 const PRESENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Enough for the list of 4,096 volumes with their snapshots.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
+/// In the id of a hold, the uid of the pod follows.
+pub const USER_PREFIX: &str = "pod ";
 
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
@@ -57,6 +59,16 @@ pub struct ListedVolume {
     pub users: Vec<ListedUser>,
     pub exclusive: bool,
     pub owner: Option<String>,
+}
+
+impl ListedVolume {
+    /// The uids of the pods that hold this volume on `node`.
+    pub fn pods_on(&self, node: &str) -> BTreeSet<&str> {
+        let users = self.users.iter().filter(|user| user.node == node);
+        users
+            .filter_map(|user| user.id.strip_prefix(USER_PREFIX)?.split(' ').next())
+            .collect()
+    }
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -119,6 +131,10 @@ impl Daemon {
         let request = VolumeRequest { action: Some(action) };
         let json = self.0.clone().volume(request).await?.into_inner().json;
         serde_json::from_str(&json).map_err(|_| DaemonError::Outdated)
+    }
+
+    pub async fn volume(&self, name: &str) -> Result<ListedVolume, DaemonError> {
+        self.act(Action::Get(name.to_owned())).await
     }
 
     pub async fn volumes(&self) -> Result<Vec<ListedVolume>, DaemonError> {

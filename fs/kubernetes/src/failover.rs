@@ -1,7 +1,8 @@
 //! Moves the pods of a silent node.
 //!
 //! Kubernetes waits for a dead node, because it cannot know that the old pods have stopped writing. Here their successors
-//! fence that node. All nodes with an account do the same steps, and each step can be repeated.
+//! fence that node, or wait there for the old pods ([`evictions`]). All nodes with an account do the same
+//! steps, and each step can be repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,8 +19,9 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::FailureLog;
 use crate::api::{DRIVER, MEMBER_LABEL, ask, list_all, registered_name, volume_of};
+use crate::daemon::{Daemon, DaemonError};
+use crate::{FailureLog, evictions};
 
 /// On the CSIDriver: a [`FailoverDelay`].
 pub const DELAY_ANNOTATION: &str = "bramble/failover-after";
@@ -32,6 +34,8 @@ const HEARD_WITHIN: Duration = Duration::from_secs(3);
 /// After each change, the pause between two rounds doubles from the first time to the second.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// After a longer wait for the daemon, the verdict is too old for a deletion.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The silence after which a node's pods move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,7 +101,7 @@ fn contacts(
         .collect()
 }
 
-pub async fn watch(client: Client, mut presence: watch::Receiver<PresenceResponse>) {
+pub async fn watch(client: Client, daemon: Daemon, mut presence: watch::Receiver<PresenceResponse>) {
     let (mut majority_since, mut delay, mut log) = (Instant::now(), DEFAULT_DELAY, FailureLog::default());
     let (mut known, mut pause, mut due_at) = (BTreeMap::new(), PAUSE_MIN, Instant::now());
     while presence.changed().await.is_ok() {
@@ -117,7 +121,7 @@ pub async fn watch(client: Client, mut presence: watch::Receiver<PresenceRespons
             delay = FailoverDelay::read(&client).await?;
             // The request may have waited, and the node may be back.
             let present = contacts(&presence.borrow(), watched, delay);
-            act(&client, &present).await
+            act(&client, &daemon, &present).await
         };
         // Further rounds find a pod that the scheduler has placed before it knew of the taint.
         let has_worked = log.note("move the pods of silent nodes", round.await).is_some();
@@ -130,15 +134,16 @@ pub async fn watch(client: Client, mut presence: watch::Receiver<PresenceRespons
     }
 }
 
-async fn act(client: &Client, contacts: &BTreeMap<String, Contact>) -> Result<()> {
+async fn act(client: &Client, daemon: &Daemon, contacts: &BTreeMap<String, Contact>) -> Result<()> {
     let nodes = Api::<Node>::all(client.clone());
     for node in ask(nodes.list(&ListParams::default().labels(MEMBER_LABEL))).await? {
-        match contacts.get(&registered_name(&node).unwrap_or_else(|| node.name_any())) {
+        let member = registered_name(&node).unwrap_or_else(|| node.name_any());
+        match contacts.get(&member) {
             Some(Contact::Heard) => set_taint(client, &node, false).await?,
             Some(Contact::Silent) => {
                 // The scheduler takes the node for ready for another half minute.
                 set_taint(client, &node, true).await?;
-                delete_pods(client, &node.name_any()).await?;
+                delete_pods(client, daemon, &node.name_any(), &member).await?;
             }
             Some(Contact::Doubtful) | None => {}
         }
@@ -174,19 +179,35 @@ pub async fn set_taint(client: &Client, node: &Node, is_wanted: bool) -> Result<
     Ok(())
 }
 
-async fn delete_pods(client: &Client, node: &str) -> Result<()> {
+/// `member` is the name of `node` in Bramble.
+async fn delete_pods(client: &Client, daemon: &Daemon, node: &str, member: &str) -> Result<()> {
     let persistent = list_all::<PersistentVolume>(client).await?.items;
-    let ours = persistent.into_iter().filter(|own| volume_of(own).is_some());
-    let claims = ours
-        .filter_map(|own| {
-            own.spec?
-                .claim_ref
-                .and_then(|claim| claim.namespace.zip(claim.name))
-        })
-        .collect();
+    let claims = BTreeMap::from_iter(persistent.iter().filter_map(|own| {
+        let claim = own.spec.as_ref()?.claim_ref.clone()?;
+        Some((claim.namespace.zip(claim.name)?, volume_of(own)?))
+    }));
     let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
     let pods = ask(Api::<Pod>::all(client.clone()).list(&on_node)).await?;
-    for pod in pods.iter().filter(|pod| must_move(pod, &claims)) {
+    let moving = Vec::from_iter(pods.iter().filter(|pod| must_move(pod, &claims)));
+    let mut pods_by_volume = BTreeMap::<_, BTreeSet<_>>::new();
+    for pod in &moving {
+        for volume in volumes_of(pod, &claims) {
+            pods_by_volume
+                .entry(volume)
+                .or_default()
+                .extend(pod.metadata.uid.as_deref());
+        }
+    }
+    for (volume, pod_uids) in pods_by_volume {
+        let recording = evictions::record(daemon, volume, member, &pod_uids);
+        let recorded = tokio::time::timeout(RECORD_TIMEOUT, recording).await;
+        match recorded.map_err(|late| DaemonError::Silent(late.to_string()))? {
+            // The volume is gone, or the daemon is too old for the label. Pods must also move during an update.
+            Err(DaemonError::Refused(why)) => tracing::warn!(volume, "cannot record an eviction: {why}"),
+            recorded => recorded?,
+        }
+    }
+    for pod in moving {
         let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
         // A StatefulSet gives the successor the same name, and another node may have deleted this pod already.
         let same = Preconditions {
@@ -213,8 +234,24 @@ async fn delete_pods(client: &Client, node: &str) -> Result<()> {
     Ok(())
 }
 
-/// `claims` has the namespace and the name of each claim with one of our volumes.
-fn must_move(pod: &Pod, claims: &BTreeSet<(String, String)>) -> bool {
+/// Our volumes, by the namespace and the name of their claims.
+type ClaimedVolumes<'v> = BTreeMap<(String, String), &'v str>;
+
+fn volumes_of<'v>(pod: &Pod, claims: &ClaimedVolumes<'v>) -> impl Iterator<Item = &'v str> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    volumes.filter_map(|volume| {
+        let name = match &volume.persistent_volume_claim {
+            Some(source) => source.claim_name.clone(),
+            None => volume
+                .ephemeral
+                .as_ref()
+                .map(|_| format!("{}-{}", pod.name_any(), volume.name))?,
+        };
+        claims.get(&(pod.namespace()?, name)).copied()
+    })
+}
+
+fn must_move(pod: &Pod, claims: &ClaimedVolumes<'_>) -> bool {
     let Some(spec) = &pod.spec else { return false };
     let mut owners = pod.owner_references().iter();
     let gets_successor =
@@ -228,18 +265,7 @@ fn must_move(pod: &Pod, claims: &BTreeSet<(String, String)>) -> bool {
         matches!(toleration.key.as_deref(), None | Some("" | SILENT_TAINT))
             && matches!(toleration.effect.as_deref(), None | Some("" | "NoSchedule"))
     });
-    let mut own_claims =
-        spec.volumes
-            .iter()
-            .flatten()
-            .filter_map(|volume| match &volume.persistent_volume_claim {
-                Some(source) => Some(source.claim_name.clone()),
-                None => volume
-                    .ephemeral
-                    .as_ref()
-                    .map(|_| format!("{}-{}", pod.name_any(), volume.name)),
-            });
-    let uses_bramble = own_claims.any(|name| claims.contains(&(pod.namespace().unwrap_or_default(), name)));
+    let uses_bramble = volumes_of(pod, claims).next().is_some();
     uses_bramble && gets_successor && !has_ended && !ignores_taint
 }
 
@@ -276,7 +302,7 @@ mod tests {
     #[test]
     fn only_a_pod_with_our_claim_and_a_successor_moves() {
         let claims = ["data", "db-0-scratch"]
-            .map(|name| ("shop".into(), name.into()))
+            .map(|name| (("shop".into(), name.into()), "volume"))
             .into();
         for (place, value, moves) in [
             ("/status/phase", json!("Pending"), true),

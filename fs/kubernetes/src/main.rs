@@ -7,6 +7,7 @@
 mod api;
 mod claims;
 mod daemon;
+mod evictions;
 mod failover;
 // The crate of this file would bring all of Raft and the storage engines along.
 #[expect(dead_code, reason = "the daemon uses the rest")]
@@ -84,7 +85,7 @@ async fn serve() -> Result<()> {
         let client = api::connect(account).await?;
         let mount = presence.borrow().mount.clone().into();
         tokio::spawn(claims::serve(client.clone(), daemon.clone(), mount));
-        tokio::spawn(failover::watch(client, presence.clone()));
+        tokio::spawn(failover::watch(client, daemon.clone(), presence.clone()));
     }
     node::serve(&settings.socket(), daemon, presence).await
 }

@@ -77,7 +77,9 @@ impl From<PublishError> for Status {
         match error {
             PublishError::Invalid(_) => Self::invalid_argument(text),
             PublishError::Busy => Self::aborted(text),
-            PublishError::Daemon(DaemonError::Refused(_)) => Self::failed_precondition(text),
+            PublishError::Predecessor(_) | PublishError::Daemon(DaemonError::Refused(_)) => {
+                Self::failed_precondition(text)
+            }
             PublishError::Daemon(_) | PublishError::Mount(_) => Self::unavailable(text),
         }
     }

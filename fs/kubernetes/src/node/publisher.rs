@@ -18,14 +18,13 @@ use tokio::time::Instant;
 use super::bind_mounts::{self, pod_mounts};
 use super::csi::{UsageUnit, VolumeUsage};
 use super::group;
-use crate::daemon::{Daemon, DaemonError, ListedVolume};
+use crate::daemon::{Daemon, DaemonError, ListedVolume, USER_PREFIX};
 use crate::tree::{self, off_thread};
-use crate::{FailureLog, mount_table};
+use crate::{FailureLog, evictions, mount_table};
 
-/// After a refusal, the kubelet doubles its pause up to two minutes. So a call waits this long for an owner that is stopping.
+/// After a refusal, the kubelet doubles its pause up to two minutes. So a call waits this long for an owner or a pod that is stopping.
 const OWNER_PATIENCE: Duration = Duration::from_secs(15);
 const OWNER_INTERVAL: Duration = Duration::from_millis(250);
-const USER_PREFIX: &str = "pod ";
 
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
@@ -33,6 +32,10 @@ pub enum PublishError {
     Invalid(String),
     #[error("an earlier call for this pod and volume is under way")]
     Busy,
+    #[error(
+        "the failover has evicted the pod with the uid {0}, which still has the volume: wait for its end, or delete it"
+    )]
+    Predecessor(String),
     #[error(transparent)]
     Daemon(#[from] DaemonError),
     #[error("cannot use the volume's directory: {0}")]
@@ -135,7 +138,7 @@ impl Publisher {
             group,
         } = wanted;
         let only_reads = flags.contains(MountFlags::RDONLY);
-        let volume: ListedVolume = self.daemon.act(Action::Get(place.volume.clone())).await?;
+        let volume = self.daemon.volume(&place.volume).await?;
         if volume.exclusive && only_reads && !pod_only_reads {
             // A reader takes no lock, and a runtime can bind a read-only mount as writable.
             let advice = "give the pod's claim `readOnly: true`";
@@ -149,6 +152,9 @@ impl Publisher {
             self.daemon.set(&volume.name, "exclusive", "true").await?;
         }
         let deadline = Instant::now() + OWNER_PATIENCE;
+        if !only_reads {
+            self.await_evicted_pods(volume, &place.pod_uid, deadline).await?;
+        }
         let volume = loop {
             match turn.hold(only_reads).await {
                 Err(DaemonError::Refused(_)) if Instant::now() < deadline => {
@@ -173,6 +179,25 @@ impl Publisher {
         Ok(off_thread(mounting).await?)
     }
 
+    /// Their holds end only when no container can write.
+    async fn await_evicted_pods(
+        &self,
+        mut volume: ListedVolume,
+        own_uid: &str,
+        deadline: Instant,
+    ) -> Result<(), PublishError> {
+        loop {
+            let mut lingering = evictions::lingering(&volume, &self.node);
+            lingering.remove(own_uid);
+            match lingering.into_iter().next() {
+                None => return Ok(()),
+                Some(uid) if Instant::now() > deadline => return Err(PublishError::Predecessor(uid.into())),
+                Some(_) => tokio::time::sleep(OWNER_INTERVAL).await,
+            }
+            volume = self.daemon.volume(&volume.name).await?;
+        }
+    }
+
     /// Leaves the hold to [`Publisher::keep_holds`], so that a pod can end while the daemon is away.
     pub async fn unpublish(&self, place: PodVolume) -> Result<(), PublishError> {
         let _turn = self.turn(&place.volume, &place.pod_uid)?;
@@ -183,7 +208,7 @@ impl Publisher {
 
     pub async fn usage(&self, place: PodVolume) -> Result<Vec<VolumeUsage>, PublishError> {
         // This fails without a quorum, so no thread begins to wait in the mount.
-        let volume: ListedVolume = self.daemon.act(Action::Get(place.volume)).await?;
+        let volume = self.daemon.volume(&place.volume).await?;
         let space = off_thread(move || Ok(rustix::fs::statvfs(&place.target)?)).await?;
         let usage = |unit: UsageUnit, numbers: [u64; 3]| {
             let [total, available, used] = numbers.map(|number| number.try_into().unwrap_or(i64::MAX));
@@ -229,10 +254,7 @@ impl Publisher {
         let mounts = pod_mounts(&mount_table::read_own()?);
         for volume in &volumes {
             let directory = Path::new(volume.path.as_deref().unwrap_or("/"));
-            let own_users = volume.users.iter().filter(|user| user.node == self.node);
-            let held = BTreeSet::from_iter(
-                own_users.filter_map(|user| user.id.strip_prefix(USER_PREFIX)?.split(' ').next()),
-            );
+            let held = volume.pods_on(&self.node);
             let mounted = mounts.iter().filter(|mount| mount.directory == directory);
             let mounted =
                 BTreeMap::from_iter(mounted.map(|mount| (mount.pod_uid.as_str(), mount.only_reads)));

@@ -140,6 +140,9 @@ async fn create(volumes: &Volumes, request: VolumeCreate) -> Result<String, Wire
     json(&made.map_err(refused)?)
 }
 
+/// The name of a node follows. The label has the pods there that Kubernetes's failover has deleted.
+const EVICTED_LABEL_PREFIX: &str = "bramble.evicted.";
+
 async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError> {
     let mut given: BTreeMap<_, _> = request.options.into_iter().collect();
     let schedule = take_schedule(&mut given).map_err(WireError::Refused)?;
@@ -156,13 +159,10 @@ async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError>
         let hidden = volumes.set_docker_access(&request.name, DockerAccess::Hidden);
         return json(&hidden.await.map_err(refused)?);
     }
-    if let Some(claim) = given.remove(CLAIM_LABEL) {
-        return json(
-            &volumes
-                .set_label(&request.name, CLAIM_LABEL, &claim)
-                .await
-                .map_err(refused)?,
-        );
+    let is_of_kubernetes = |key: &str| key == CLAIM_LABEL || key.starts_with(EVICTED_LABEL_PREFIX);
+    if let Some((key, value)) = given.iter().find(|(key, _)| is_of_kubernetes(key)) {
+        let labelled = volumes.set_label(&request.name, key, value);
+        return json(&labelled.await.map_err(refused)?);
     }
     let exclusive = take_exclusive(&mut given).map_err(WireError::Refused)?;
     let change = parse_change(&given).map_err(WireError::Refused)?;

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use super::trial::WRITER;
 use super::{ControlPlane, claim, node_name, pod_spec, workload};
 use crate::databases::swarm::faults::MachineFault;
 
@@ -50,4 +51,23 @@ fn a_reboot_lets_pods_save() {
         ));
         assert_eq!(left.trim(), "kept start signal saved", "{fault:?}");
     }
+}
+
+#[test]
+#[ignore = "needs Kubernetes"]
+fn a_successor_on_the_same_node_waits_for_the_old_pod() {
+    let plane = ControlPlane::start();
+    let pis = plane.home.three_pis();
+    let hosts = plane.cluster(&pis);
+    let host = &hosts[VICTIM];
+    plane.pin("writer", WRITER);
+    let file = plane.directory_of("writer").join("turns");
+    let runs = format!("uniq {}", file.display());
+    host.insist(&format!("test $({runs} | wc -l) = 1"));
+    // After so long, the kubelet has lost its watch. It then gives the deleted pod its whole grace period.
+    MachineFault::Cable(60).strike(&hosts, VICTIM, || ());
+    host.insist(&format!("test $({runs} | wc -l) -gt 1"));
+    host.insist("test $(grep -c 'kubernetes.io~csi' /proc/mounts) = 1");
+    let runs = host.run(&runs);
+    assert_eq!(runs.lines().count(), 2, "two pods have written in turns:\n{runs}");
 }

@@ -17,7 +17,7 @@ use crate::databases::swarm::services::Service;
 use crate::databases::swarm::{ALL, PATIENCE, PAUSE, ROW_INTERVAL, others};
 
 /// It has no lock and no open file, and no error ends it. So only Bramble keeps it from its successor.
-const WRITER: &str = r#"run=$(cat /proc/sys/kernel/random/uuid)
+pub(super) const WRITER: &str = r#"run=$(cat /proc/sys/kernel/random/uuid)
     while :; do (echo "$NODE $run" >>/data/turns && sync /data/turns) 2>/dev/null; sleep 0.3; done"#;
 
 /// The numbers are seconds.
