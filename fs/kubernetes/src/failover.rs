@@ -25,7 +25,7 @@ use crate::{FailureLog, evictions};
 
 /// On the CSIDriver: a [`FailoverDelay`].
 pub const DELAY_ANNOTATION: &str = "bramble/failover-after";
-const SILENT_TAINT: &str = "bramble/silent";
+pub const SILENT_TAINT: &str = "bramble/silent";
 /// No session ends sooner, so a successor would have to wait in any case.
 const DELAY_MIN: Duration = Duration::from_secs(6);
 const DEFAULT_DELAY: FailoverDelay = FailoverDelay(Duration::from_secs(10));

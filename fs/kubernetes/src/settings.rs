@@ -15,6 +15,8 @@ pub const REGISTRATION_PATH: &str = "/run/bramble-kubernetes/registration";
 #[derive(Serialize, Deserialize)]
 pub struct ServiceSettings {
     pub kubelet_dir: PathBuf,
+    /// The name in Bramble, for a removal without the daemon. `None` after a setup by version 0.6.0.
+    pub node: Option<String>,
     /// `None` on a node whose setup had no administrator's rights. Its service only mounts volumes.
     pub account: Option<Kubeconfig>,
 }

@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::api::{self, DRIVER, MEMBER_LABEL, ask, list_all, registered_name};
 use crate::daemon::Daemon;
-use crate::failover::{self, FailoverDelay};
+use crate::failover::{self, FailoverDelay, SILENT_TAINT};
 use crate::settings::{REGISTRATION_PATH, SETTINGS_PATH, ServiceSettings, unless_missing};
 use crate::{mount_table, node, systemctl};
 
@@ -91,6 +91,7 @@ fn account_of(admin: &Kubeconfig, token: &str) -> Result<Kubeconfig> {
 pub async fn install(args: SetupArgs) -> Result<()> {
     let mut settings = ServiceSettings::load().unwrap_or_else(|_| ServiceSettings {
         kubelet_dir: DEFAULT_KUBELET_DIR.into(),
+        node: None,
         account: None,
     });
     if let Some(directory) = args.kubelet_dir {
@@ -118,6 +119,7 @@ pub async fn install(args: SetupArgs) -> Result<()> {
         }
         None => {}
     }
+    settings.node = Some(node.clone());
     settings.save()?;
     systemctl(&["enable"], UNIT)?;
     systemctl(&["restart"], UNIT)?;
@@ -157,7 +159,12 @@ pub async fn remove(args: AdminArgs) -> Result<()> {
             pods.len()
         );
     }
-    let (admin, name) = (args.connect().await?, Daemon::new().presence().await?.node);
+    let (admin, settings) = (args.connect().await?, ServiceSettings::load().ok());
+    // A node that has left Bramble has no daemon.
+    let name = match Daemon::new().presence().await {
+        Ok(presence) => Some(presence.node),
+        Err(_) => settings.as_ref().and_then(|settings| settings.node.clone()),
+    };
     // Before the kubelet forgets this node's name in Bramble.
     let members = match &admin {
         Some((client, _)) => list_all::<Node>(client).await?.items,
@@ -165,13 +172,19 @@ pub async fn remove(args: AdminArgs) -> Result<()> {
     };
     systemctl(&["disable", "--now"], UNIT)?;
     systemctl(&["stop"], SHUTDOWN_UNIT)?;
-    if let Ok(settings) = ServiceSettings::load() {
+    if let Some(settings) = settings {
         settings.remove_socket()?;
     }
     unless_missing(std::fs::remove_file(Path::new(SETTINGS_PATH)))?;
-    println!("{name} serves Kubernetes no more. All volumes stay: see `bramble volume ls`.");
-    let Some((client, _)) = admin else {
-        println!("Keep new pods with claims away from it: kubectl label node {name} {MEMBER_LABEL}-");
+    println!(
+        "{} serves Kubernetes no more. All volumes stay: see `bramble volume ls`.",
+        name.as_deref().unwrap_or("This node")
+    );
+    let (Some((client, _)), Some(name)) = (admin, name) else {
+        println!("Run this with its name in Kubernetes, so that it gets only pods without claims:");
+        // While the node has the label, the failover would bring the taint back.
+        println!("  kubectl label node NAME {MEMBER_LABEL}-");
+        println!("  kubectl taint node NAME {SILENT_TAINT}-    # if it has this taint");
         return Ok(());
     };
     let mut others = Vec::new();

@@ -55,8 +55,13 @@ fn the_manual_leads_to_a_database_that_survives_a_pulled_plug() {
     follow("--failover-after", &hosts[1]);
 
     plane.run("kubectl delete statefulset postgres --cascade=foreground");
-    hosts[2].run("bramble-kubernetes remove");
+    hosts[2].run("bramble-kubernetes remove | grep 'kubectl taint'");
+    // This node leaves Bramble first, as after the death of its stick.
+    hosts[1].run("systemctl stop bramble");
+    plane.insist("kubectl get node node-2 -o json | grep bramble/silent");
+    hosts[0].insist("bramble node rm pi-2");
     hosts[1].run("bramble-kubernetes remove | grep 'stay for.*pi-1'");
+    plane.run("kubectl get node node-2 -o json >listed; ! grep -e bramble/silent -e bramble/member listed");
     plane.insist("test $(kubectl get nodes -o json | grep -c 'nodeid.*bramble') = 1");
     follow("bramble-kubernetes remove", &hosts[0]);
     plane.run(
