@@ -285,6 +285,13 @@ groups:
         annotations:
           summary: "{{ $labels.subject }} cannot take the virtual address"
           description: "Run `bramble bootstrap --no-swarm` there."
+      - alert: BrambleKubernetesFailing
+        expr: max by (job, subject) (bramble_finding{name="kubernetes_failing"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The service for Kubernetes fails on {{ $labels.subject }}"
+          description: "`bramble status` says why."
       - alert: BrambleBlackouts
         expr: max by (job) (bramble_finding{name="blackouts"})
         labels: {severity: warning}
@@ -304,7 +311,8 @@ groups:
             name!~"snapshots_given_up|damage_repeated|device_slow|device_worn|chunks_damaged",
             name!~"files_damaged|alerts_failing|backup_failing|backup_overdue|backup_unproven",
             name!~"files_not_saved|docker_down|swarm_down|swarm_degraded|service_down",
-            name!~"deployment_failed|volume_local|address_down|keepalived_down|blackouts"
+            name!~"deployment_failed|volume_local|address_down|keepalived_down|kubernetes_failing",
+            name!~"blackouts"
           })
         # generated:end
       - alert: BrambleOtherFinding

@@ -1098,6 +1098,26 @@ zabbix_export:
                   priority: AVERAGE
                   description: "Run `bramble bootstrap --no-swarm` there."
                   manual_close: 'YES'
+            - uuid: '1276102d793343bca912dc57b675943a'
+              name: 'Node {#NODE}: Finding kubernetes_failing'
+              type: DEPENDENT
+              key: 'bramble.finding.kubernetes_failing[{#NODE}]'
+              tags: [{tag: component, value: health}, {tag: node, value: '{#NODE}'}]
+              delay: '0'
+              history: '7d'
+              trends: '0'
+              master_item: {key: bramble.metrics}
+              preprocessing:
+                - type: PROMETHEUS_PATTERN
+                  parameters: ['bramble_finding{name="kubernetes_failing",subject="{#NODE}"}', function, count]
+              trigger_prototypes:
+                - uuid: '621850006efa49f6b62cf96cf994b820'
+                  name: "Bramble: The service for Kubernetes fails on {#NODE}"
+                  expression: 'min(/Bramble by HTTP/bramble.finding.kubernetes_failing[{#NODE}],{$BRAMBLE.DELAY.LONG})>0 and last(/Bramble by HTTP/bramble.finding.kubernetes_failing[{#NODE}],#1:now-{$BRAMBLE.DELAY.LONG})>0'
+                  tags: [{tag: scope, value: availability}]
+                  priority: AVERAGE
+                  description: "`bramble status` says why."
+                  manual_close: 'YES'
             # generated:end
             - uuid: '84e1bae9efe14f62848130aed92bc4f2'
               name: 'Node {#NODE}: Syncs a second'
@@ -1567,7 +1587,8 @@ zabbix_export:
                     'snapshots_given_up', 'damage_repeated', 'device_slow', 'device_worn', 'chunks_damaged',
                     'files_damaged', 'alerts_failing', 'backup_failing', 'backup_overdue', 'backup_unproven',
                     'files_not_saved', 'docker_down', 'swarm_down', 'swarm_degraded', 'service_down',
-                    'deployment_failed', 'volume_local', 'address_down', 'keepalived_down', 'blackouts'
+                    'deployment_failed', 'volume_local', 'address_down', 'keepalived_down', 'kubernetes_failing',
+                    'blackouts'
                     // generated:end
                   ];
                   return JSON.stringify(JSON.parse(value).filter(function (sample) {

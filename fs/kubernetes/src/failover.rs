@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use crate::api::{DRIVER, MEMBER_LABEL, ask, list_all, registered_name, volume_of};
 use crate::daemon::{Daemon, DaemonError};
+use crate::settings::{FAILOVER_PATH, announce};
 use crate::{FailureLog, evictions};
 
 /// On the CSIDriver: a [`FailoverDelay`].
@@ -123,8 +124,14 @@ pub async fn watch(client: Client, daemon: Daemon, mut presence: watch::Receiver
             let present = contacts(&presence.borrow(), watched, delay);
             act(&client, &daemon, &present).await
         };
+        let had_failed = log.failure().is_some();
         // Further rounds find a pod that the scheduler has placed before it knew of the taint.
         let has_worked = log.note("move the pods of silent nodes", round.await).is_some();
+        // A single round also fails if another node has just changed the same taint.
+        announce(
+            FAILOVER_PATH,
+            log.failure().filter(|_| had_failed).unwrap_or_default(),
+        );
         pause = if has_worked {
             PAUSE_MAX.min(2 * pause)
         } else {

@@ -112,6 +112,10 @@ fn systemctl(words: &[&str], unit: &str) -> Result<()> {
 struct FailureLog(Option<String>);
 
 impl FailureLog {
+    fn failure(&self) -> Option<&str> {
+        self.0.as_deref()
+    }
+
     fn note<T>(&mut self, work: &str, result: Result<T>) -> Option<T> {
         let text = result.as_ref().err().map(|error| format!("{error:#}"));
         if let Some(error) = text.as_ref().filter(|_| text != self.0) {

@@ -1,4 +1,4 @@
-//! What `setup` tells the service, and what the service tells `setup`.
+//! What `setup` tells the service, and what the service tells `setup` and the daemon.
 
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub const SETTINGS_PATH: &str = "/etc/bramble/kubernetes.json";
 /// Empty if the kubelet has accepted the service, and otherwise its reason. systemd removes it with the service.
 pub const REGISTRATION_PATH: &str = "/run/bramble-kubernetes/registration";
+/// Empty while the failover works, and otherwise the reason. The daemon makes a finding of it.
+pub const FAILOVER_PATH: &str = "/run/bramble-kubernetes/failover";
 
 #[derive(Serialize, Deserialize)]
 pub struct ServiceSettings {
@@ -57,6 +59,14 @@ impl ServiceSettings {
     pub fn remove_socket(&self) -> Result<()> {
         unless_missing(std::fs::remove_file(self.socket()))
             .context("cannot remove the socket for the kubelet")
+    }
+}
+
+/// Replaces one of the service's files in /run. A reader never sees a part of the text.
+pub fn announce(path: &str, text: &str) {
+    let draft = Path::new(path).with_extension("new");
+    if let Err(error) = std::fs::write(&draft, text).and_then(|()| std::fs::rename(draft, path)) {
+        tracing::warn!(%error, "cannot write {path}");
     }
 }
 

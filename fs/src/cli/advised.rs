@@ -49,6 +49,7 @@ const TROUBLES: &str = r#"
 1/available_bytes=1 1/capacity_bytes=1000
 1/vitals/store_in_memory=true 1/vitals/files_damaged=1 2/vitals/covering_mount="/it's"
 2/vitals/warnings=["x"] 2/vitals/warning_kinds={"x":"containers_cut_off"}
+2/vitals/warnings=["x"] 2/vitals/warning_kinds={"x":"kubernetes_failing"}
 1/vitals/presence={"absences":["crash","crash","crash"],"unseen_power_losses":3} 2/vitals/presence={"unseen_power_losses":3}
 1/vitals/wear={"repair_days":2,"repaired_s_ago":1,"sync_new_us":1,"sync_day_us":99999,"life_used_percent":99}
 1/vitals/wear={"filesystem_errors":1,"filesystem_error_s_ago":1}

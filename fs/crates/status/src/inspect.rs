@@ -190,7 +190,7 @@ impl Inspector {
             }),
         );
         let mut warning_kinds = WarningKinds::default();
-        let mut volume_warnings = warning_kinds.note(parts.daemon.volume_warnings());
+        let mut volume_warnings = warning_kinds.note(self.volume_warnings());
         let volumes = self.volumes().unwrap_or_else(|error| {
             volume_warnings.push(format!("the volumes cannot be read: {error}"));
             Vec::new()
@@ -320,7 +320,7 @@ impl Inspector {
         let covering_mount =
             mount_point::find_cover(&mount_table::read_own().unwrap_or_default(), &parts.config.mount);
         let (mut warnings, mut warning_kinds) = (self.warnings(), WarningKinds::default());
-        warnings.extend(parts.daemon.volume_warnings());
+        warnings.extend(self.volume_warnings());
         warnings.extend(
             super::findings::scrub_warning(&parts.maintenance.scrub_progress()).map(NodeWarning::from),
         );
@@ -605,6 +605,12 @@ impl Inspector {
             }));
         }
         Ok(volumes)
+    }
+
+    fn volume_warnings(&self) -> Vec<NodeWarning> {
+        let mut warnings = self.parts.daemon.volume_warnings();
+        warnings.extend(self.parts.machine.kubernetes_warning());
+        warnings
     }
 
     fn warnings(&self) -> Vec<NodeWarning> {

@@ -30,7 +30,7 @@ use self::registration::registration_server::{Registration, RegistrationServer};
 use self::registration::{NoFields, PluginInfo, RegistrationStatus};
 use crate::api::{DRIVER, MEMBER_LABEL};
 use crate::daemon::{Daemon, DaemonError};
-use crate::settings::REGISTRATION_PATH;
+use crate::settings::{REGISTRATION_PATH, announce};
 
 mod csi {
     tonic::include_proto!("csi.v1");
@@ -141,12 +141,7 @@ impl Registration for KubeletPlugin {
             status.error,
             "the kubelet has answered the registration"
         );
-        let draft = Path::new(REGISTRATION_PATH).with_extension("new");
-        if let Err(error) =
-            std::fs::write(&draft, status.error).and_then(|()| std::fs::rename(draft, REGISTRATION_PATH))
-        {
-            tracing::warn!(%error, "cannot write {REGISTRATION_PATH}");
-        }
+        announce(REGISTRATION_PATH, &status.error);
         Ok(Response::new(NoFields {}))
     }
 }

@@ -218,6 +218,10 @@ finding_kinds! {
         manual "A [part that the sites need](OPERATIONS.md#do-the-sites-run) fails",
         monitor "{} cannot take the virtual address" "Run `bramble bootstrap --no-swarm` there.",
         zabbix AVERAGE availability "9e07bc26a1964657a2efdb0501ca0c8d" "91600353e064491aae67404a97ac3861";
+    KubernetesFailing "kubernetes_failing" of Node, after 600, over "The service for Kubernetes works on {} again.",
+        manual "A node is set up for Kubernetes, but its service does not run, or [cannot move pods](KUBERNETES.md#pull-the-plug)",
+        monitor "The service for Kubernetes fails on {}" "`bramble status` says why.",
+        zabbix AVERAGE availability "1276102d793343bca912dc57b675943a" "621850006efa49f6b62cf96cf994b820";
     Blackouts "blackouts" of Cluster, after 0, over "There were fewer than three blackouts in the last day.",
         manual "All nodes lost power together for the third time within a day. This replaces `node_unstable`",
         monitor "The nodes lose power together again and again" "Check what they share: socket, power strip and power supply.",

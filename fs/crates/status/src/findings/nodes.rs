@@ -209,6 +209,7 @@ fn warning(status: &Status, name: &str, kind: FindingKind, text: &str) -> Findin
         FindingKind::VolumeShadowed => {
             format!("Containers on {name} may write to a local volume in place of the cluster's")
         }
+        FindingKind::KubernetesFailing => format!("The service for Kubernetes fails on {name}"),
         _ => format!("{name} has a warning"),
     };
     let text = with_programs(status, text);

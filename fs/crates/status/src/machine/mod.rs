@@ -13,6 +13,7 @@ use raftstore::clock::Clock;
 use raftstore::disk::RealDisk;
 
 use crate::document::MachineFacts;
+use crate::{FindingKind, NodeWarning};
 
 /// Names a directory that stands in for `/`, so that a test can imitate a machine.
 const ROOT_VARIABLE: &str = "BRAMBLE_MACHINE_ROOT";
@@ -22,6 +23,9 @@ const VOLTAGE_INTERVAL: Duration = Duration::from_secs(1);
 const SENSOR_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// The uptime at the last drop. It lies in memory, because a drop can take the disk away and end the daemon.
 const LOW_VOLTAGE_FILE: &str = "run/bramble-low-voltage";
+/// `bramble-kubernetes setup` writes this file. systemd keeps the directory only while that program's service runs.
+const KUBERNETES_SETTINGS_FILE: &str = "etc/bramble/kubernetes.json";
+const KUBERNETES_DIRECTORY: &str = "run/bramble-kubernetes";
 
 #[derive(Debug, Clone)]
 pub struct MachineReader {
@@ -54,6 +58,24 @@ impl MachineReader {
             needs_cached_writes: bramble_fuse::needs_cached_writes(),
             has_default_host_name: host_name.split('.').next() == Some("raspberrypi"),
         }
+    }
+
+    pub(crate) fn kubernetes_warning(&self) -> Option<NodeWarning> {
+        let directory = Path::new(KUBERNETES_DIRECTORY);
+        let text = if self.root.join(directory).exists() {
+            let failure = self
+                .read(directory.join("failover"))
+                .filter(|text| !text.is_empty())?;
+            format!("this node cannot move the pods of a silent node: {failure}")
+        } else if self.root.join(KUBERNETES_SETTINGS_FILE).exists() {
+            "the service for Kubernetes does not run, so it neither moves pods nor mounts their volumes. \
+             `journalctl -u bramble-kubernetes` says why"
+                .into()
+        } else {
+            return None;
+        };
+        let kind = FindingKind::KubernetesFailing;
+        Some(NodeWarning { kind, text })
     }
 
     /// Empty if the kernel does not tell.

@@ -22,6 +22,22 @@ fn blank_machine() -> (tempfile::TempDir, MachineReader) {
 }
 
 #[test]
+fn a_node_with_kubernetes_warns_while_its_service_is_off_or_fails() {
+    let (_dir, machine) = blank_machine();
+    let warning = || machine.kubernetes_warning().map(|warning| warning.text);
+    assert_eq!(warning(), None);
+    write(&machine, "etc/bramble/kubernetes.json", "{}");
+    assert!(warning().unwrap().contains("does not run"));
+    // A service of version 0.6.0, or one without an account, says nothing about the failover.
+    write(&machine, "run/bramble-kubernetes/registration", "");
+    assert_eq!(warning(), None);
+    write(&machine, "run/bramble-kubernetes/failover", "no right");
+    assert!(warning().unwrap().ends_with("silent node: no right"));
+    write(&machine, "run/bramble-kubernetes/failover", "");
+    assert_eq!(warning(), None);
+}
+
+#[test]
 fn notes_appear_only_in_the_details() {
     let (_dir, machine) = blank_machine();
     let (controllers, host_name) = ("sys/fs/cgroup/cgroup.controllers", "proc/sys/kernel/hostname");

@@ -52,7 +52,16 @@ fn the_manual_leads_to_a_database_that_survives_a_pulled_plug() {
     let (second, rows) = ask("select n from t");
     assert!(second != first && rows == "1", "{second} has {rows}");
     plane.insist("kubectl get nodes -o json >listed; ! grep bramble/silent listed");
+
+    let await_status =
+        |test: &str| hosts[2].insist(&format!("bramble status >/tmp/said || true; {test} /tmp/said"));
+    plane.run("kubectl delete secret --namespace kube-system bramble");
+    await_status("grep 'On pi-1, this node cannot move the pods'");
+    hosts[0].run("systemctl stop bramble-kubernetes");
+    await_status("grep 'On pi-1, the service for Kubernetes does not run'");
+    follow("apt install", &hosts[0]);
     follow("--failover-after", &hosts[1]);
+    await_status("! grep Kubernetes");
 
     plane.run("kubectl delete statefulset postgres --cascade=foreground");
     hosts[2].run("bramble-kubernetes remove | grep 'kubectl taint'");
