@@ -79,9 +79,11 @@ case $1 in
         for name in legacy innocent; do sh $self run $name & done
         ;;
     run)
-        name=$2 status=0
+        name=$2 status=0 pause_s=0.5
         case $name in
             writer | legacy | migration) exec 3>>"$tree/$name.log" ;;
+            # These try also in the first moments of a new mount.
+            hidden | read-only) pause_s=0.02 ;;
             reader | cache) cd $tree ;;
             # It cannot save to a dead mount.
             stopped) cd $tree && status=1 ;;
@@ -94,7 +96,7 @@ case $1 in
         [ "$name" != report ] || exit 3
         while [ "$name" != fragile ] || [ -e $tree/page ]; do
             if [ -z "$may_trespass" ] && trespasses; then may_trespass=noted && note trespass; fi
-            sleep 0.5 &
+            sleep $pause_s &
             wait $! || true
         done
         note fail

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use bramble_base::mount::mount_table::MountEntry;
+use bramble_base::mount::mount_table::{self, MountEntry};
 use rustix::mount::MountAttrFlags;
 use serde::{Deserialize, Serialize};
 
-use crate::copies::copies_of;
+use crate::copies::{MountCopy, copies_of};
 use crate::helper::{HelperError, HelperRequest, MountLimit, Restriction};
 use crate::processes::{ProcessKey, SeenProcess, distinct_views};
 use crate::sweep::Sweep;
@@ -19,8 +19,8 @@ use crate::sweep::Sweep;
 pub(crate) struct EarlierAccess {
     /// The oldest of them.
     pub(crate) process: ProcessKey,
-    /// The flags of `mount_setattr` by mount point.
-    restrictions: BTreeMap<String, u32>,
+    /// The flags of `mount_setattr` by mount point. `None` where the tree must be hidden.
+    restrictions: BTreeMap<String, Option<u32>>,
     /// The kernel will bring the next mount here.
     pub(crate) follows_machine: bool,
     /// Own mounts inside the tree hid or opened parts of it. Only a restart brings them back.
@@ -37,50 +37,69 @@ pub(crate) fn survey(all: &[SeenProcess], device: u64) -> Option<Vec<EarlierAcce
     let passed_on = Vec::from_iter(of_machine.iter().flat_map(|copy| &copy.inner).map(identity));
     let sandboxes = views.iter().filter(|view| !view.is_of_machine).map(|view| {
         let copies = copies_of(&view.table, &[device]);
-        let mut inner = copies.iter().flat_map(|copy| &copy.inner);
+        let has_own_inner = |copy: &MountCopy<'_>| {
+            copy.inner
+                .iter()
+                .any(|inner| !passed_on.contains(&identity(inner)))
+        };
+        // A container can have a mount point of the machine below a prefix.
+        let places = mount_table::entries(&view.table).filter(|entry| {
+            of_machine
+                .iter()
+                .any(|copy| entry.escaped_point.ends_with(copy.entry.escaped_point))
+        });
+        let mut restrictions = BTreeMap::from_iter(places.map(|entry| (entry.point(), None)));
+        for copy in &copies {
+            restrictions.insert(
+                copy.entry.point(),
+                (!has_own_inner(copy)).then(|| copy.restrictions().bits()),
+            );
+        }
         EarlierAccess {
             process: view.process,
-            restrictions: BTreeMap::from_iter(
-                copies
-                    .iter()
-                    .map(|copy| (copy.entry.point(), copy.restrictions().bits())),
-            ),
-            follows_machine: copies.iter().any(|copy| copy.follows_machine()),
-            needs_restart: inner.any(|inner| !passed_on.contains(&identity(inner))),
+            restrictions,
+            follows_machine: copies.iter().any(MountCopy::follows_machine),
+            needs_restart: copies.iter().any(has_own_inner),
         }
     });
     Some(sandboxes.collect())
 }
 
-/// What must change about the mounts of `device` that the kernel has brought into `table`.
-fn limits(table: &str, device: u64, earlier: Option<&EarlierAccess>) -> Vec<MountLimit> {
-    let copies = copies_of(table, &[device]).into_iter();
-    let limits = copies.filter(|copy| copy.entry.is_slave()).filter_map(|copy| {
+/// What `table` lacks of its earlier limits. `device` is that of the new mount, once that exists.
+fn limits(table: &str, device: Option<u64>, earlier: Option<&EarlierAccess>) -> Vec<MountLimit> {
+    let limit = |point: String, mount: MountEntry<'_>, flags| MountLimit {
+        point,
+        mount_id: mount.id.to_owned(),
+        flags,
+    };
+    let hidden = earlier
+        .iter()
+        .flat_map(|earlier| &earlier.restrictions)
+        .filter(|(_, flags)| flags.is_none());
+    let uncovered = hidden.filter_map(|(point, _)| {
+        let mount = mount_table::containing(table, point.as_ref())?;
+        (mount.point() != *point).then(|| limit(point.clone(), mount, None))
+    });
+    let copies = copies_of(table, device.as_slice()).into_iter();
+    let too_open = copies.filter(|copy| copy.entry.is_slave()).filter_map(|copy| {
         let point = copy.entry.point();
-        let flags = match earlier {
-            Some(earlier) => earlier
-                .restrictions
-                .get(&point)
-                .copied()
-                .filter(|_| !earlier.needs_restart),
+        let flags = match earlier.and_then(|earlier| earlier.restrictions.get(&point)) {
+            Some(flags) => *flags,
             // This sandbox was made without the mount, so its rules lie on the directory below.
             None if copy.parent?.has_option("ro") => Some(MountAttrFlags::MOUNT_ATTR_RDONLY.bits()),
             None => return None,
         };
-        let mount_id = copy.entry.id.to_owned();
         let lacks = |flags| flags & !copy.restrictions().bits() != 0;
-        flags.is_none_or(lacks).then_some(MountLimit {
-            point,
-            mount_id,
-            flags,
-        })
+        flags.is_none_or(lacks).then(|| limit(point, copy.entry, flags))
     });
-    limits.collect()
+    uncovered.chain(too_open).collect()
 }
 
 impl Sweep<'_> {
     /// Call this when the machine has got mounts of `device`. `is_new` tells these by their mount points in a sandbox.
-    pub(crate) async fn restrict_sandboxes(&self, device: u64, is_new: impl Fn(&str) -> bool) {
+    ///
+    /// A cover must come before the mount, which the kernel then puts beneath it. It would not stop a call that already waits.
+    pub(crate) async fn restrict_sandboxes(&self, device: Option<u64>, is_new: impl Fn(&str) -> bool) {
         let all = self.scan().await;
         for view in distinct_views(all.iter())
             .into_iter()
@@ -141,8 +160,8 @@ mod tests {
 
     #[test]
     fn a_sandbox_gets_the_options_that_it_had() {
-        let machine = table("rw", "rw");
-        let inaccessible = ROOT.replace("OPTION", "rw") + "2 1 0:9 / /mnt/cluster ro - tmpfs tmpfs rw";
+        let (machine, unmounted) = (table("rw", "rw"), ROOT.replace("OPTION", "rw"));
+        let inaccessible = unmounted.clone() + "2 1 0:9 / /mnt/cluster ro - tmpfs tmpfs rw";
         for (before, root, change) in [
             (table("rw", "rw"), "rw", None),
             (table("ro", "rw"), "ro", None),
@@ -151,16 +170,19 @@ mod tests {
             (inaccessible, "rw", Some(None)),
             (table("rw", "rw") + INNER, "rw", Some(None)),
         ] {
-            let earlier = access_of(&machine, &before).unwrap();
-            let found = limits(&table(root, "rw"), makedev(0, 42), Some(&earlier));
+            let earlier = access_of(&machine, &before);
+            let found = limits(&table(root, "rw"), Some(makedev(0, 42)), earlier.as_ref());
             assert_eq!(found.first().map(|limit| limit.flags), change, "{before}");
+            let covers = limits(&unmounted, None, earlier.as_ref());
+            assert_eq!(covers.len(), usize::from(change == Some(None)), "{before}");
+            assert_eq!(limits(&before, None, earlier.as_ref()).len(), 0, "{before}");
         }
     }
 
     #[test]
     fn a_new_sandbox_gets_a_read_only_mount_below_a_read_only_one() {
         for (root, flags) in [("rw", None), ("ro", Some(RDONLY))] {
-            let found = limits(&table(root, "rw"), makedev(0, 42), None);
+            let found = limits(&table(root, "rw"), Some(makedev(0, 42)), None);
             assert_eq!(found.first().and_then(|limit| limit.flags), flags);
         }
     }

@@ -101,9 +101,15 @@ impl ProgramRescue {
             if self.record.lock().served_ms.is_some() || !dead.is_empty() {
                 self.extend_outage();
             }
-            if !dead.is_empty() {
-                let sweep = Sweep::new(self, dead);
+            let (has_dead, sweep) = (!dead.is_empty(), Sweep::new(self, dead));
+            if has_dead {
                 sweep.kill_followers(&sweep.kill_rivals().await).await;
+            }
+            if !self.record.lock().access.is_empty() {
+                // The removal of a dead mount would remove the covers, too. The mount reports an error of this step.
+                let path = self.settings.mount_point.clone();
+                let _ = tokio::task::spawn_blocking(move || mount_point::prepare(&path)).await;
+                sweep.restrict_sandboxes(None, |_| true).await;
             }
         };
         if tokio::time::timeout(BEFORE_MOUNT_TIMEOUT, ending).await.is_err() {
@@ -117,9 +123,12 @@ impl ProgramRescue {
             return;
         };
         let sweep = Sweep::new(self, Vec::new());
-        if tokio::time::timeout(BEFORE_MOUNT_TIMEOUT, sweep.restrict_sandboxes(device, |_| true))
-            .await
-            .is_err()
+        if tokio::time::timeout(
+            BEFORE_MOUNT_TIMEOUT,
+            sweep.restrict_sandboxes(Some(device), |_| true),
+        )
+        .await
+        .is_err()
         {
             tracing::error!("cannot restrict the mounts of all sandboxes");
         }

@@ -246,8 +246,10 @@ impl<'a> Sweep<'a> {
             if view.is_of_machine {
                 // A container can have a mount point of the machine below a prefix.
                 let points = Vec::from_iter(self.dead_copies(view).iter().map(|copy| copy.entry.point()));
-                self.restrict_sandboxes(new_device, |point| points.iter().any(|new| point.ends_with(new)))
-                    .await;
+                self.restrict_sandboxes(Some(new_device), |point| {
+                    points.iter().any(|new| point.ends_with(new))
+                })
+                .await;
             }
             let Err(error) = replaced else { continue };
             let first = all.iter().find(|process| process.stat.key == view.process);

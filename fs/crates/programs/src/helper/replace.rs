@@ -85,7 +85,7 @@ impl OpenTable {
         })
     }
 
-    /// Returns the root of the mount, and its inode.
+    /// Returns the place, which must lie in this mount, and its inode.
     pub(super) fn open_mount(&self, point: &str, mount_id: &str) -> Result<(OwnedFd, u64), ReplaceError> {
         let mount = open_within(&self.root, point)?;
         let found = describe(&mount)?;
@@ -102,7 +102,7 @@ impl OpenTable {
     }
 
     /// umount(2) takes only a path, and the other namespace may have no /proc.
-    pub(super) fn unmount(&self, mount: &OwnedFd) -> Result<(), Errno> {
+    fn unmount(&self, mount: &OwnedFd) -> Result<(), Errno> {
         rustix::process::fchdir(&self.own_descriptors)?;
         rustix::mount::unmount(mount.as_raw_fd().to_string(), UnmountFlags::DETACH)
     }
@@ -215,7 +215,7 @@ fn describe(place: &OwnedFd) -> Result<Statx, Errno> {
     rustix::fs::statx(place, "", flags, StatxFlags::INO | StatxFlags::MNT_ID)
 }
 
-fn attach(mount: &OwnedFd, place: &OwnedFd, flags: MoveMountFlags) -> Result<(), Errno> {
+pub(super) fn attach(mount: &OwnedFd, place: &OwnedFd, flags: MoveMountFlags) -> Result<(), Errno> {
     let by_descriptors = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     rustix::mount::move_mount(mount, "", place, "", flags | by_descriptors)
 }

@@ -1,16 +1,19 @@
 //! Limits the mounts that the kernel has passed on to a sandbox. That sends no request to their filesystem.
 
-use rustix::mount::{MountAttrFlags, MountPropagationFlags};
+use std::os::fd::OwnedFd;
+
+use rustix::io::Errno;
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MountPropagationFlags, MoveMountFlags};
 use serde::{Deserialize, Serialize};
 
-use super::replace::{OpenTable, ReplaceError, set_options};
+use super::replace::{OpenTable, ReplaceError, attach, set_options};
 use crate::processes::ProcessKey;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct MountLimit {
     pub(crate) point: String,
     pub(crate) mount_id: String,
-    /// The flags of `mount_setattr` to add. `None` removes the mount.
+    /// The flags of `mount_setattr` to add. `None` hides the mount point below an empty directory.
     pub(crate) flags: Option<u32>,
 }
 
@@ -30,10 +33,21 @@ impl Restriction {
             Ok(
                 open.inside(|| match limit.flags.map(MountAttrFlags::from_bits_retain) {
                     Some(flags) => set_options(&mount, flags, MountPropagationFlags::empty()),
-                    None => Ok(open.unmount(&mount)?),
+                    None => Ok(attach(&empty_mount()?, &mount, MoveMountFlags::empty())?),
                 })??,
             )
         }));
         results.into_iter().collect()
     }
+}
+
+fn empty_mount() -> Result<OwnedFd, Errno> {
+    let filesystem = rustix::mount::fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    rustix::mount::fsconfig_set_string(&filesystem, "mode", "0")?;
+    rustix::mount::fsconfig_create(&filesystem)?;
+    rustix::mount::fsmount(
+        &filesystem,
+        FsMountFlags::FSMOUNT_CLOEXEC,
+        MountAttrFlags::MOUNT_ATTR_RDONLY,
+    )
 }
