@@ -36,6 +36,7 @@ fn a_container_gets_back_what_it_had_and_no_more() {
          run linked \"-v $m/linked:/data --rm\" $idle
          run watcher \"--restart always -v $m/site:/data -v /usr:/usr -v /lib:/lib -v /lib64:/lib64\" 'exec inotifywait -m /data'
          run job \"-v $m/site:/data --rm\" \"echo row >>/data/rows; sync /data/rows; $idle 3>>/data/rows\"
+         run leaving \"--restart always --stop-timeout 6 -v $m/site:/data -w /data\" 'trap \"touch /tmp/term\" TERM; while :; do sleep 0.1; done'
          run paused \"--restart always -v $m/site:/data -w /data\" $idle; docker pause paused
          run stopped \"--restart always -v $m/site:/data\" 'trap \"exit 1\" TERM; sleep 1000 & wait'",
         node.mount.display()
@@ -63,6 +64,9 @@ fn a_container_gets_back_what_it_had_and_no_more() {
     sh(&node.mount, rename);
     host.signal("CONT");
 
+    // A person's stop wins against the restart that has begun.
+    insist("docker exec -w / leaving test -e /tmp/term");
+    shell("docker stop leaving");
     insist("docker exec reader cat /data/page /page; docker exec bare cat /data/site/page");
     shell("docker exec reader sh -c 'touch /data/new 2>&1 | grep Read-only'");
     for (name, before) in restarted {
@@ -84,10 +88,7 @@ fn a_container_gets_back_what_it_had_and_no_more() {
     );
     wait_end(node, "containers_cut_off");
     assert_eq!(sh(&node.mount, "cat site/rows"), "row\n");
-    assert_eq!(
-        shell("docker ps --format '{{.Names}}' | sort | xargs"),
-        "bare hidden mover reader watcher\n"
-    );
+    insist("docker ps --format '{{.Names}}' | sort | xargs | grep -x 'bare hidden mover reader watcher'");
 
     // Linux before 6.5 refuses each first attempt, which mounts beneath the dead copy.
     node.stop();
@@ -176,6 +177,12 @@ fn services_return_and_status_names_the_rest() {
         let sandboxed =
             "ReadOnlyPaths=/srv\\nBindPaths=/mnt/cluster/www:/media\\nExecStart=/bin/sh /srv/sandboxed";
         serve(machine, "sandboxed", sandboxed, "ready; exec sleep 1000");
+        // systemd itself reads this file as soon as it sees the new mount.
+        machine.run(
+            "touch /mnt/cluster/env; printf '[Unit]\\nBindsTo=mnt-cluster.mount\\nAfter=mnt-cluster.mount\\n[Service]\\n\
+             EnvironmentFile=/mnt/cluster/env\\nExecStart=/bin/sleep 1000\\n[Install]\\nWantedBy=mnt-cluster.mount\\n' \
+             >/etc/systemd/system/eager.service; systemctl enable --now eager",
+        );
         let log_in = |script: &str| {
             let id = machine.run(&format!(
                 "sh -c '{script}; exec sleep 1000' >/dev/null 2>&1 & echo $!"
@@ -189,7 +196,7 @@ fn services_return_and_status_names_the_rest() {
 
         machine.run("systemctl stop bramble");
         machine.wait_state("fragile", "inactive");
-        machine.run("systemctl start bramble");
+        machine.run("timeout 15 systemctl start bramble");
         machine.run(&format!("! grep -s sleep /proc/{locker}/cmdline"));
         insist(&format!(
             "cat /srv/www/page /proc/{reader}/root/media/page; systemctl is-active fragile"
@@ -211,6 +218,16 @@ fn services_return_and_status_names_the_rest() {
         insist("! bramble status 2>&1 | grep -e once.service -e 'have lost the filesystem'");
         machine.run("bramble alert ack containers_cut_off; systemctl restart bramble");
         insist("bramble status | grep 'Acknowledged: job.service'");
+
+        // Version 0.6.0 has left no notes about sandboxes.
+        let strict = "ProtectSystem=strict\\nReadWritePaths=/mnt/cluster\\nExecStart=/bin/sh /srv/strict";
+        serve(machine, "strict", strict, "ready; exec sleep 1000");
+        machine.run(
+            "systemctl stop bramble; sed -i 's/\"access\":/\"unknown\":/' /run/bramble/mounts-*; systemctl start bramble",
+        );
+        insist(
+            "touch /proc/$(systemctl show --value --property MainPID strict)/root/mnt/cluster/new; systemctl is-active writer",
+        );
 
         let (locker, old_writer) = (log_in(lock), main("writer"));
         machine.run(

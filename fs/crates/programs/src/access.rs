@@ -100,7 +100,7 @@ impl Sweep<'_> {
     ///
     /// A cover must come before the mount, which the kernel then puts beneath it. It would not stop a call that already waits.
     pub(crate) async fn restrict_sandboxes(&self, device: Option<u64>, is_new: impl Fn(&str) -> bool) {
-        let all = self.scan().await;
+        let (all, mut is_helper_silent) = (self.scan().await, false);
         for view in distinct_views(all.iter())
             .into_iter()
             .filter(|view| !view.is_of_machine)
@@ -111,29 +111,56 @@ impl Sweep<'_> {
                 continue;
             }
             let process = view.process;
-            match self
-                .ask(HelperRequest::Restrict(Restriction { process, limits }))
-                .await
-            {
-                Ok(()) => {}
-                Err(HelperError::Refused(reason)) => {
-                    tracing::warn!(
-                        process = process.id,
-                        reason,
-                        "cannot restrict the mount of a sandbox"
-                    );
-                    let access = EarlierAccess {
-                        process,
-                        restrictions: BTreeMap::new(),
-                        follows_machine: true,
-                        needs_restart: true,
-                    };
-                    self.rescue
-                        .change_record(|record| record.access.insert(0, access));
+            // Each further request to a silent helper would keep all programs waiting.
+            let answer = match is_helper_silent {
+                true => Err(HelperError::Silent(std::io::ErrorKind::TimedOut.into())),
+                false => {
+                    self.ask(HelperRequest::Restrict(Restriction { process, limits }))
+                        .await
                 }
-                Err(error) => return tracing::error!(%error, "cannot restrict the mounts of sandboxes"),
+            };
+            if let Err(error) = answer {
+                tracing::warn!(process = process.id, %error, "cannot restrict the mount of a sandbox");
+                is_helper_silent = matches!(error, HelperError::Silent(_));
+                self.note_lost_rules(process);
             }
         }
+    }
+
+    /// A mount that has ended without a survey has taken with it what a service's unit says about the tree.
+    pub(crate) async fn note_unsurveyed_services(&self) {
+        let (mut all, mount_point) = (self.scan().await, &self.rescue.settings.mount_point);
+        // A sandbox that was made without the mount has its rules on the mount point.
+        all.retain(|process| {
+            let view = &process.view;
+            !view.is_of_machine
+                && self.rescue.earlier_access(view).is_none()
+                && mount_table::mounted_on(&view.table, mount_point).next().is_none()
+        });
+        let services = self.whole_services(&all).await;
+        let has_rule = |process: &&SeenProcess| {
+            let state = process.owner.as_ref().and_then(|owner| services.get(owner));
+            state.is_some_and(|state| {
+                state
+                    .sandbox_paths
+                    .iter()
+                    .any(|path| path.starts_with(mount_point))
+            })
+        };
+        for view in distinct_views(all.iter().filter(has_rule)) {
+            self.note_lost_rules(view.process);
+        }
+    }
+
+    fn note_lost_rules(&self, process: ProcessKey) {
+        let access = EarlierAccess {
+            process,
+            restrictions: [(self.rescue.settings.mount_point.display().to_string(), None)].into(),
+            follows_machine: true,
+            needs_restart: true,
+        };
+        self.rescue
+            .change_record(|record| record.access.insert(0, access));
     }
 }
 

@@ -16,6 +16,8 @@ use crate::sweep::{Sweep, SweepMemory};
 
 /// A task ends if Swarm has not confirmed it after this time.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// A task that writes ends in any case, unless Swarm wants it as a job.
+const RIVAL_QUESTION_TIMEOUT: Duration = Duration::from_millis(300);
 /// Kubernetes's default. The kubelet offers no way to stop one container.
 const POD_GRACE: Duration = Duration::from_secs(30);
 
@@ -63,8 +65,8 @@ enum Danger {
 fn ending(supervisor: Supervisor, danger: Danger, saves_elsewhere: bool) -> Ending {
     use TaskVerdict::Wanted;
     match supervisor {
-        Supervisor::Swarm(_) | Supervisor::Kubelet if danger == Danger::Rival => Ending::Kill,
         Supervisor::Swarm(Wanted(TaskRestart::Never)) | Supervisor::Nobody => Ending::Spare,
+        Supervisor::Swarm(_) | Supervisor::Kubelet if danger == Danger::Rival => Ending::Kill,
         // After a stop, its status would be 0, and Swarm would leave it down.
         Supervisor::Swarm(Wanted(TaskRestart::OnFailure)) if saves_elsewhere => Ending::Spare,
         Supervisor::Swarm(Wanted(TaskRestart::OnFailure)) => Ending::Kill,
@@ -174,7 +176,10 @@ impl Sweep<'_> {
             return Supervisor::Nobody;
         };
         match details.task_id() {
-            Some(_) if container.is_rival() => Supervisor::Swarm(TaskVerdict::Unwanted),
+            Some(task) if container.is_rival() => {
+                let answer = tokio::time::timeout(RIVAL_QUESTION_TIMEOUT, socket.judge_task(task)).await;
+                Supervisor::Swarm(answer.ok().and_then(Result::ok).unwrap_or(TaskVerdict::Unwanted))
+            }
             Some(task) => Supervisor::Swarm(match briefly(socket.judge_task(task)).await {
                 // A worker cannot ask Swarm.
                 Some(answer) => answer.unwrap_or(TaskVerdict::Unwanted),
@@ -375,9 +380,13 @@ impl Sweep<'_> {
                     // The runtime answers after the grace period.
                     Some((socket, _)) => {
                         let (socket, id) = (socket.clone(), container.owner.key().to_owned());
-                        let starts_again = supervisor == Supervisor::Runtime;
+                        let now_ms = self.rescue.now_ms();
                         task::spawn(async move {
-                            if let Err(error) = socket.stop_container(&id, starts_again).await {
+                            let stopped = match supervisor {
+                                Supervisor::Runtime => socket.restart_container(&id, now_ms).await,
+                                _ => socket.stop_container(&id).await,
+                            };
+                            if let Err(error) = stopped {
                                 tracing::warn!(id, %error, "the restart of a container has not ended well yet");
                             }
                         });
@@ -423,8 +432,8 @@ mod tests {
             ),
             (
                 wanted(TaskRestart::Never),
-                [Kill, Spare, Spare],
-                [Kill, Spare, Spare],
+                [Spare, Spare, Spare],
+                [Spare, Spare, Spare],
             ),
         ] {
             let found = [false, true].map(|saves| dangers.map(|danger| ending(supervisor, danger, saves)));

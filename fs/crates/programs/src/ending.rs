@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use crate::owner::Supervised;
 use crate::processes::{Hold, SeenProcess};
 
-/// The beginnings of the names of processes that the machine needs, or that others depend on.
+/// The beginnings of the names of executables that the machine needs, or that others depend on.
 const PROTECTED_NAMES: [&str; 12] = [
     "systemd",
     "sshd",
@@ -27,7 +27,7 @@ pub(crate) fn is_protected(process: &SeenProcess) -> bool {
     // In a container, such a name belongs to a program like any other.
     let has_name = PROTECTED_NAMES
         .iter()
-        .any(|name| process.stat.name.starts_with(name));
+        .any(|name| process.executable.starts_with(name));
     process.stat.key.id == 1 || has_name && !process.is_in_container()
 }
 

@@ -114,6 +114,8 @@ pub(crate) struct MountView {
 #[derive(Debug, Clone)]
 pub(crate) struct SeenProcess {
     pub(crate) stat: ProcessStat,
+    /// The name of the executable file. For a script, that is its interpreter.
+    pub(crate) executable: String,
     pub(crate) owner: Option<Supervised>,
     pub(crate) hold: Option<Hold>,
     /// It could write beside a successor, if it reached the new mount.
@@ -159,7 +161,11 @@ pub(crate) fn scan(mounts: &[RecordedMount]) -> Vec<SeenProcess> {
     let mut views = BTreeMap::new();
     let see = |stat: ProcessStat| {
         let key = stat.key;
-        fs::read_link(key.path("exe")).ok()?;
+        let executable = fs::read_link(key.path("exe"))
+            .ok()?
+            .file_name()?
+            .display()
+            .to_string();
         let place = (
             fs::read_link(key.path("ns/mnt")).ok()?,
             identify(&key.path("root")),
@@ -188,6 +194,7 @@ pub(crate) fn scan(mounts: &[RecordedMount]) -> Vec<SeenProcess> {
             hold: holds.iter().map(|(hold, _)| *hold).max(),
             is_rival: holds.iter().any(is_rival),
             view: Arc::clone(&views[&place]),
+            executable,
             owner,
             stat,
         })
@@ -270,6 +277,7 @@ pub(crate) mod tests {
                 is_fork: false,
                 is_stopped: false,
             },
+            executable: String::new(),
             owner: None,
             hold: None,
             is_rival: false,

@@ -14,6 +14,7 @@ use raftstore::clock::Clock;
 use tokio::task::JoinHandle;
 
 use crate::access::{self, EarlierAccess};
+use crate::helper::{Helper, HelperRequest};
 use crate::owner::Supervised;
 use crate::processes::{self, MountView, ProcessStat};
 use crate::record::{MountRecord, Outage, RecordedMount};
@@ -66,6 +67,8 @@ pub struct ProgramRescue {
     pub(crate) settings: RescueSettings,
     pub(crate) record: Mutex<MountRecord>,
     record_path: PathBuf,
+    /// From before the mount until its first request.
+    early_helper: Mutex<Arc<Mutex<Helper>>>,
 }
 
 impl ProgramRescue {
@@ -84,6 +87,7 @@ impl ProgramRescue {
             settings,
             record: Mutex::new(record),
             record_path,
+            early_helper: Mutex::default(),
         }
     }
 
@@ -98,19 +102,23 @@ impl ProgramRescue {
                 }
             }
             let dead = self.dead_mounts(None);
-            if self.record.lock().served_ms.is_some() || !dead.is_empty() {
+            let is_remount = self.record.lock().served_ms.is_some() || !dead.is_empty();
+            let sweep = Sweep::new(self, dead);
+            if is_remount {
                 self.extend_outage();
-            }
-            let (has_dead, sweep) = (!dead.is_empty(), Sweep::new(self, dead));
-            if has_dead {
-                sweep.kill_followers(&sweep.kill_rivals().await).await;
-            }
-            if !self.record.lock().access.is_empty() {
+                let all = sweep.kill_rivals().await;
+                sweep.kill_followers(&all).await;
                 // The removal of a dead mount would remove the covers, too. The mount reports an error of this step.
                 let path = self.settings.mount_point.clone();
                 let _ = tokio::task::spawn_blocking(move || mount_point::prepare(&path)).await;
+                sweep.note_unsurveyed_services().await;
                 sweep.restrict_sandboxes(None, |_| true).await;
             }
+            // systemd could not start the helper later: it may wait for the new mount, as for an `EnvironmentFile=`.
+            if Helper::comes_from_systemd() {
+                let _ = sweep.ask(HelperRequest::End(Vec::new())).await;
+            }
+            *self.early_helper.lock() = Arc::clone(&sweep.helper);
         };
         if tokio::time::timeout(BEFORE_MOUNT_TIMEOUT, ending).await.is_err() {
             tracing::error!("cannot read all processes before the mount: their programs end later");
@@ -122,7 +130,8 @@ impl ProgramRescue {
         let Some(device) = self.device_on_mount_point() else {
             return;
         };
-        let sweep = Sweep::new(self, Vec::new());
+        let mut sweep = Sweep::new(self, Vec::new());
+        sweep.helper = std::mem::take(&mut self.early_helper.lock());
         if tokio::time::timeout(
             BEFORE_MOUNT_TIMEOUT,
             sweep.restrict_sandboxes(Some(device), |_| true),

@@ -108,7 +108,7 @@ impl ProgramRescue {
                     .has_evidence
                     .then(|| Casualty::new(seen.program.clone(), seen.run.ended_ms));
                 // The daemon may have ended the program again meanwhile.
-                let Some(casualty) = known
+                let Some(mut casualty) = known
                     .cloned()
                     .or(new)
                     .filter(|_| now.casualties.get(name) == known)
@@ -116,6 +116,10 @@ impl ProgramRescue {
                     continue;
                 };
                 let step = next_step(&casualty, &seen.run, is_outage_over);
+                // systemd forgets the times of a unit that a person stops next.
+                if step == NextStep::Watch && seen.run.started_ms > casualty.ended_ms {
+                    (casualty.ended_ms, casualty.was_ended) = (0, false);
+                }
                 now.casualties.insert(name.clone(), casualty);
                 match step {
                     NextStep::Forget => _ = now.casualties.remove(name),

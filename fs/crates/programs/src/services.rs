@@ -2,25 +2,28 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bramble_base::systemctl::systemctl;
 use bramble_swarm::{LastRun, RunPhase};
 use rustix::time::{ClockId, clock_gettime};
 
 const PROPERTIES: &str = "--property=Id,LoadState,ActiveState,Result,Type,Transient,TriggeredBy,KillMode,MainPID,\
+    SubState,ReadWritePaths,ReadOnlyPaths,InaccessiblePaths,\
     Restart,After,ExecMainCode,ExecMainStatus,ExecMainExitTimestampMonotonic,ActiveExitTimestampMonotonic,\
     InactiveEnterTimestampMonotonic,InactiveExitTimestampMonotonic";
 
 type UnitProperties<'t> = BTreeMap<&'t str, &'t str>;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct ServiceState {
     pub(crate) run: LastRun,
     /// Its processes are one program. Those of cron or of rc.local have nothing to do with each other.
     pub(crate) is_whole: bool,
     /// Its author has said that it needs the filesystem.
     pub(crate) follows_daemon: bool,
+    /// The paths for which its sandbox has a rule.
+    pub(crate) sandbox_paths: Vec<PathBuf>,
 }
 
 fn units(shown: &str) -> impl Iterator<Item = UnitProperties<'_>> {
@@ -62,6 +65,8 @@ fn state_of(unit: &UnitProperties<'_>, boot_ms: i64) -> Option<(String, ServiceS
     let run = LastRun {
         phase: match value("ActiveState") {
             "inactive" | "failed" => RunPhase::Down,
+            // With `RemainAfterExit=`, a unit stays active without its processes.
+            "active" if value("SubState") == "exited" => RunPhase::Down,
             "active" | "reloading" => RunPhase::Running,
             _ => RunPhase::Changing,
         },
@@ -73,8 +78,13 @@ fn state_of(unit: &UnitProperties<'_>, boot_ms: i64) -> Option<(String, ServiceS
             || value("Transient") == "yes"
             || value("TriggeredBy").contains(".timer"),
     };
+    let rules = ["ReadWritePaths", "ReadOnlyPaths", "InaccessiblePaths"].map(value);
+    let paths = rules.iter().flat_map(|paths| paths.split_whitespace());
     let state = ServiceState {
         run,
+        sandbox_paths: paths
+            .map(|path| path.trim_start_matches(['-', '+']).into())
+            .collect(),
         is_whole: matches!(value("KillMode"), "control-group" | "mixed") && value("MainPID") != "0",
         follows_daemon: value("After").split(' ').any(|unit| unit == "bramble.service"),
     };

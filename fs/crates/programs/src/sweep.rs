@@ -51,7 +51,7 @@ impl SweepMemory {
 pub(crate) struct Sweep<'a> {
     pub(crate) rescue: &'a ProgramRescue,
     dead: Mutex<Vec<RecordedMount>>,
-    helper: Arc<Mutex<Helper>>,
+    pub(crate) helper: Arc<Mutex<Helper>>,
     /// The programs that this pass has killed or stopped.
     ended: Mutex<BTreeSet<String>>,
 }
@@ -145,8 +145,12 @@ impl<'a> Sweep<'a> {
         let states = services::states(&names, self.rescue.now_ms())
             .await
             .unwrap_or_default();
-        let state_of =
-            |owner: &'p Supervised| Some((owner, *states.get(owner.key()).filter(|state| state.is_whole)?));
+        let state_of = |owner: &'p Supervised| {
+            Some((
+                owner,
+                states.get(owner.key()).filter(|state| state.is_whole)?.clone(),
+            ))
+        };
         owners.into_iter().filter_map(state_of).collect()
     }
 
@@ -298,9 +302,11 @@ impl<'a> Sweep<'a> {
             memory
                 .stopped_at
                 .insert(first, self.rescue.settings.clock.monotonic());
-            match services::restart(service.key()).await {
-                Ok(()) => self.note_end(service.key(), Some(service), "restarting"),
-                Err(error) => tracing::warn!(program = service.key(), %error, "cannot restart a program"),
+            self.note_end(service.key(), Some(service), "restarting");
+            if let Err(error) = services::restart(service.key()).await {
+                tracing::warn!(program = service.key(), %error, "cannot restart a program");
+                self.rescue
+                    .change_record(|record| _ = record.casualties.remove(service.key()));
             }
         }
     }

@@ -55,7 +55,7 @@ pub struct SwarmService {
 enum ServiceMode {
     Replicated(usize),
     Global,
-    Job,
+    Job { is_global: bool },
 }
 
 impl From<Value> for SwarmService {
@@ -93,7 +93,9 @@ impl From<Value> for SwarmService {
             mode: match usize::deserialize(&spec["Mode"]["Replicated"]["Replicas"]) {
                 Ok(replicas) => ServiceMode::Replicated(replicas),
                 Err(_) if spec["Mode"]["Global"].is_object() => ServiceMode::Global,
-                Err(_) => ServiceMode::Job,
+                Err(_) => ServiceMode::Job {
+                    is_global: spec["Mode"]["GlobalJob"].is_object(),
+                },
             },
             constraints: list(&task["Placement"]["Constraints"])
                 .iter()
@@ -173,9 +175,9 @@ impl SwarmService {
     #[must_use]
     pub fn setback(&self, tasks: &[SwarmTask]) -> Option<Setback> {
         match self.mode {
-            ServiceMode::Job => {
+            ServiceMode::Job { is_global } => {
                 let own = Vec::from_iter(tasks.iter().filter(|task| task.service_id == self.id));
-                Setback::of_job(&self.name, &self.job_run, &own)
+                Setback::of_job(&self.name, &self.job_run, is_global, &own)
             }
             _ => self.failed_update.clone(),
         }
@@ -257,7 +259,7 @@ impl SwarmService {
             }
             // A global service cannot be scaled down, so people stop it with a constraint that no machine fulfils.
             ServiceMode::Global => placed.max(nodes.iter().any(is_allowed).into()),
-            ServiceMode::Job => 0,
+            ServiceMode::Job { .. } => 0,
         }
         .saturating_sub(finished);
         let failing = replicas

@@ -40,12 +40,15 @@ impl Setback {
         })
     }
 
-    /// `tasks` are those of the job. A later task in the same slot can still succeed.
-    pub(crate) fn of_job(service: &str, run: &str, tasks: &[&SwarmTask]) -> Option<Self> {
+    /// `tasks` are those of the job. A later task can still do the work of a failed one.
+    pub(crate) fn of_job(service: &str, run: &str, is_global: bool, tasks: &[&SwarmTask]) -> Option<Self> {
+        // Docker leaves out the slot 0, so that looks like the slot of a global job: the id of a node.
+        let slot =
+            |task: &SwarmTask| Some(task.slot.clone()).filter(|slot| is_global || !slot.starts_with('"'));
         let is_made_good = |failed: &SwarmTask| {
             let mut later = tasks
                 .iter()
-                .filter(|task| task.slot == failed.slot && task.version > failed.version);
+                .filter(|task| slot(task) == slot(failed) && task.version > failed.version);
             later.any(|task| task.state == "complete")
         };
         let mut failed = tasks
@@ -85,17 +88,20 @@ mod tests {
 
     #[test]
     fn a_job_has_failed_until_a_later_task_completes() {
-        for (states, has_failed) in [
-            (&["running"][..], false),
-            (&["failed"], true),
-            (&["rejected", "ready"], true),
-            (&["failed", "complete"], false),
+        for (states, is_global, has_failed) in [
+            (&["running"][..], false, false),
+            (&["failed"], false, true),
+            (&["rejected", "ready"], false, true),
+            (&["failed", "complete"], false, false),
+            (&["failed", "complete"], true, true),
         ] {
-            let task = |(index, state)| {
-                SwarmTask::from(json!({ "Version": { "Index": index }, "Status": { "State": state } }))
+            let task = |(index, state): (usize, _)| {
+                SwarmTask::from(
+                    json!({ "NodeID": index.to_string(), "Version": { "Index": index }, "Status": { "State": state } }),
+                )
             };
             let tasks = Vec::from_iter(states.iter().enumerate().map(task));
-            let found = Setback::of_job("dump", "1", &Vec::from_iter(&tasks));
+            let found = Setback::of_job("dump", "1", is_global, &Vec::from_iter(&tasks));
             assert_eq!(found.is_some(), has_failed, "{states:?}");
         }
     }

@@ -13,6 +13,7 @@ fn killed(lines: &[&str]) -> String {
     let all = Vec::from_iter(rows.iter().map(|row| {
         let mut process = seen(id_of(row[0]), "", true);
         (process.stat.name, process.stat.parent_id) = (row[0].into(), id_of(row[1]));
+        process.executable = row[0].into();
         process.stat.is_fork = row[0].ends_with(['+', '&']);
         if row[0].ends_with('&') {
             process.stat.session_id = id_of(row[1]);

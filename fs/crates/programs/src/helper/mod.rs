@@ -97,6 +97,10 @@ pub(crate) struct Helper {
 }
 
 impl Helper {
+    pub(crate) fn comes_from_systemd() -> bool {
+        std::path::Path::new(SOCKET).exists()
+    }
+
     /// Blocks.
     pub(crate) fn ask(&mut self, request: &HelperRequest) -> Result<(), HelperError> {
         // After an error, the socket is closed, so no late answer can pass for that of the next request.

@@ -104,9 +104,7 @@ fn setback(
     let command = format!("docker service ps --no-trunc {service}");
     Finding::new(FindingKind::DeploymentFailed, service, text)
         .about(attempt)
-        .advise(format!(
-            "On a manager, `{command}` says why. Correct that, and deploy again"
-        ))
+        .advise(format!("On a manager, `{command}` says why"))
         .run(command)
 }
 

@@ -68,10 +68,27 @@ impl DockerSocket {
     }
 
     /// With the container's own signal and grace period.
-    pub async fn stop_container(&self, id: &str, starts_again: bool) -> Result<(), DockerError> {
-        let verb = if starts_again { "restart" } else { "stop" };
-        self.call(Method::POST, &format!("/containers/{id}/{verb}"), None)
+    pub async fn stop_container(&self, id: &str) -> Result<(), DockerError> {
+        self.call(Method::POST, &format!("/containers/{id}/stop"), None)
             .await
             .map(drop)
+    }
+
+    /// The same, with a start afterwards. A person's stop at the same time wins. `now_ms` is the time of the wall clock.
+    pub async fn restart_container(&self, id: &str, now_ms: i64) -> Result<(), DockerError> {
+        let begun = tokio::time::Instant::now();
+        self.call(Method::POST, &format!("/containers/{id}/restart"), None)
+            .await?;
+        // Docker starts the container in any case, but each of the two calls leaves an event at its end.
+        let [since, until] = [now_ms, now_ms + begun.elapsed().as_millis() as i64]
+            .map(|ms| format!("{}.{:03}", ms / 1000, ms % 1000));
+        // {"container":["ID"],"event":["stop"]}
+        let filters = format!("%7B%22container%22%3A%5B%22{id}%22%5D%2C%22event%22%3A%5B%22stop%22%5D%7D");
+        let path = format!("/events?stream=false&since={since}&until={until}&filters={filters}");
+        let events = self.call(Method::GET, &path, None).await?;
+        if events.trim_ascii().contains(&b'\n') {
+            self.stop_container(id).await?;
+        }
+        Ok(())
     }
 }
