@@ -171,7 +171,7 @@ END"
             }
             Remount => self.bystanders.remount(),
             UpgradeDocker(index) => {
-                hosts[index].run("systemctl restart containerd docker");
+                hosts[index].run("systemctl restart docker");
                 if index == 0 {
                     self.bystanders.after_restart_of_docker();
                 }
