@@ -45,13 +45,8 @@ struct LocalChunks {
 impl LocalCluster {
     /// An empty filesystem with this capacity.
     pub fn new(capacity_bytes: u64) -> Result<Arc<Self>, KvError> {
-        Self::at_level(capacity_bytes, raftstore::meta::FEATURE_LEVEL)
-    }
-
-    /// As [`LocalCluster::new`], with the feature level of an older release.
-    pub fn at_level(capacity_bytes: u64, level: u32) -> Result<Arc<Self>, KvError> {
         Ok(Arc::new(Self {
-            meta: LocalMeta::at_level(level)?,
+            meta: LocalMeta::new()?,
             chunks: Mutex::default(),
             clock: Arc::new(SystemClock),
             space: Mutex::new(ClusterSpace::of_device(capacity_bytes, capacity_bytes)),

@@ -363,12 +363,6 @@ async fn a_close_that_the_kernel_reports_late_does_not_keep_a_volume() {
 #[tokio::test]
 async fn the_list_shows_the_bytes_of_a_running_copy() {
     let bench = Bench::new();
-    bench
-        .cluster
-        .system(Op::SetFeatureLevel {
-            level: raftstore::meta::FEATURE_LEVEL,
-        })
-        .unwrap();
     bench.create("web", &[]).await.unwrap();
     bench.write("volumes/web", "old", 5000).await;
     bench.volumes.snapshot("web", "first").await.unwrap();

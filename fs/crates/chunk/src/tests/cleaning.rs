@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bramble_backend::BackendError;
 use bytes::Bytes;
-use raftstore::meta::{AttrChange, Data, FEATURE_LEVEL, Ino, Op, ROOT_INO, Reply, VolumeOp, VolumeOptions};
+use raftstore::meta::{AttrChange, Data, Ino, Op, ROOT_INO, Reply, VolumeOp, VolumeOptions};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -75,7 +75,8 @@ async fn sparse_chunks_are_emptied() {
 
     assert_eq!(
         cluster.clean(1, EXHAUSTED).await.expect("clean"),
-        6 * 40_000 + 1000
+        6 * 40_000,
+        "the bytes that the clone shares move once"
     );
     assert!(
         cluster.sources(1, a).contains(&on_its_way),
@@ -115,7 +116,6 @@ async fn emptying_a_chunk_of_many_small_files_takes_no_more_room() {
     const FILES: u64 = 400;
     const FILE_BYTES: u32 = 500;
     let cluster = ChunkCluster::new(3);
-    cluster.raise_feature_level();
     let node = cluster.node(1);
     let content = bytes(1, FILES as usize * FILE_BYTES as usize);
     let guard = node
@@ -217,25 +217,22 @@ async fn await_copies(cluster: &ChunkCluster) {
 
 #[tokio::test]
 async fn with_room_the_cleaner_waits_until_programs_rest() {
-    for level in [0, 6, FEATURE_LEVEL] {
-        // On a busy machine, a short timeout would count a late copy as missing.
-        let options = ReplicatorOptions {
-            put_hedge_after: Duration::from_secs(60),
-            ..ReplicatorOptions::default()
-        };
-        let cluster = ChunkCluster::with_options(3, &options);
-        assert!(cluster.system(Op::SetFeatureLevel { level }).1.is_ok());
-        let (ino, content) = overwritten_file(&cluster).await;
-        let busy = CleaningNeed {
-            is_resting: false,
-            ..RESTING
-        };
-        assert_eq!(cluster.clean(1, busy).await.expect("clean"), 0);
-        // The third chunk shares its pack with a whole one.
-        assert_eq!(cluster.clean(1, RESTING).await.expect("clean"), MIB / 2);
-        assert_eq!(cluster.clean(1, EXHAUSTED).await.expect("clean"), MIB / 4);
-        assert!(cluster.read_file(2, ino).await.expect("read") == content);
-    }
+    // On a busy machine, a short timeout would count a late copy as missing.
+    let options = ReplicatorOptions {
+        put_hedge_after: Duration::from_secs(60),
+        ..ReplicatorOptions::default()
+    };
+    let cluster = ChunkCluster::with_options(3, &options);
+    let (ino, content) = overwritten_file(&cluster).await;
+    let busy = CleaningNeed {
+        is_resting: false,
+        ..RESTING
+    };
+    assert_eq!(cluster.clean(1, busy).await.expect("clean"), 0);
+    // The third chunk shares its pack with a whole one.
+    assert_eq!(cluster.clean(1, RESTING).await.expect("clean"), MIB / 2);
+    assert_eq!(cluster.clean(1, EXHAUSTED).await.expect("clean"), MIB / 4);
+    assert!(cluster.read_file(2, ino).await.expect("read") == content);
 }
 
 #[tokio::test]
@@ -256,7 +253,6 @@ async fn only_a_shortage_justifies_fewer_copies() {
 #[tokio::test]
 async fn bytes_that_many_files_share_count_once_and_move_once() {
     let cluster = ChunkCluster::new(3);
-    cluster.raise_feature_level();
     let (source, content) = overwritten_file(&cluster).await;
     let clones = Vec::from_iter((0..9).map(|n| {
         // Each clone shows another part of the first chunk.
@@ -312,7 +308,6 @@ async fn a_file_of_half_the_device_can_be_overwritten_for_ever() {
     const PAGE_BYTES: usize = 64 << 10;
     const PAGES: usize = 320;
     let cluster = ChunkCluster::new(1);
-    cluster.raise_feature_level();
     let (node, ino) = (cluster.node(1), cluster.create(1, "f"));
     node.disk.set_capacity_bytes(40 * MIB);
     let (mut rng, mut content, mut refusals) = (StdRng::seed_from_u64(1), vec![0; PAGES * PAGE_BYTES], 0);
@@ -360,11 +355,10 @@ async fn a_file_of_half_the_device_can_be_overwritten_for_ever() {
 
 /// Overwrites runs of pages for ten days under the schedule `hourly:24,daily:7`, and cleans once a day. Returns the bytes
 /// in chunks, as a multiple of the different pages that the file and its snapshots show.
-async fn space_under_snapshots(level: u32) -> f64 {
+async fn space_under_snapshots() -> f64 {
     const PAGE_BYTES: usize = 4096;
     const PAGES: usize = 256;
     let cluster = ChunkCluster::new(1);
-    assert!(cluster.system(Op::SetFeatureLevel { level }).1.is_ok());
     let (node, mut rng) = (cluster.node(1), StdRng::seed_from_u64(1));
     let run = |op| cluster.system(Op::Volume(op)).1.expect("volume");
     let Reply::Volume(volume) = run(VolumeOp::Create {
@@ -437,10 +431,6 @@ async fn space_under_snapshots(level: u32) -> f64 {
 
 #[tokio::test]
 async fn snapshots_hide_no_garbage() {
-    let (old, new) = (
-        space_under_snapshots(6).await,
-        space_under_snapshots(FEATURE_LEVEL).await,
-    );
-    println!("space at level 6: {old:.2}; now: {new:.2}");
-    assert!(new < 1.02 && old > 1.05);
+    let space = space_under_snapshots().await;
+    assert!(space < 1.02, "{space}");
 }

@@ -180,10 +180,10 @@ async fn a_payload_that_was_not_applied_is_not_served() {
     let cluster = ChunkCluster::new(3);
     let ino = cluster.create(1, "f");
     cluster.hold_back(2);
-    cluster.node(2).journal.payloads.lock().insert(10, bytes(9, 9000));
+    cluster.node(2).journal.payloads.lock().insert(11, bytes(9, 9000));
     let data = bytes(1, 9000);
     let id = cluster.write_inline(1, ino, 0, &data);
-    assert_eq!(id, ChunkId::payload(10), "the test means this entry");
+    assert_eq!(id, ChunkId::payload(11), "the test means this entry");
     assert!(cluster.node(2).replicator.serve_get(id, 0, 0).await.is_err());
     assert_eq!(
         cluster.node(2).replicator.serve_has(vec![id]).await.expect("has"),

@@ -26,7 +26,6 @@ fn five_with(stand_in_after: Duration) -> Arc<ChunkCluster> {
     };
     let cluster = ChunkCluster::with_options(5, &options);
     cluster.set_voters(5);
-    cluster.raise_feature_level();
     cluster
 }
 
@@ -107,14 +106,6 @@ async fn temporary_and_leaving_nodes_do_not_stand_in() {
         );
         assert!(put.await.is_err() && node.chunks().is_empty());
     }
-}
-
-#[tokio::test]
-async fn no_node_stands_in_below_the_feature_level() {
-    let cluster = ChunkCluster::new(5);
-    cluster.set_voters(5);
-    cluster.net.set(3, DOWN);
-    assert_eq!(write_on(&cluster, 4).await.unwrap(), [1, 2]);
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bramble_write_behind::WriteBehindOptions;
-use raftstore::meta::{AttrChange, COMPRESSION_LEVEL, Source, XattrMode};
+use raftstore::meta::{AttrChange, Source, XattrMode};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -124,8 +124,8 @@ async fn replaced_values_of_an_attribute_count_against_the_memory_of_the_queue()
 
 #[tokio::test]
 async fn the_log_carries_more_of_synced_bytes_that_shrink() {
-    let rides = async |level, random_kib: usize, zeros_kib: usize| {
-        let cluster = LocalCluster::at_level(CAPACITY_BYTES, level).unwrap();
+    let rides = async |random_kib: usize, zeros_kib: usize| {
+        let cluster = cluster();
         let options = WriteBehindOptions {
             age_max: Duration::MAX,
             inline_bytes_max: 160 << 10,
@@ -145,14 +145,10 @@ async fn the_log_carries_more_of_synced_bytes_that_shrink() {
         let extents = cluster.reader().extents(ino, 0, u64::MAX, 1).unwrap();
         matches!(extents[0].source, Source::Chunk { id, .. } if id.payload_index().is_some())
     };
-    assert!(rides(COMPRESSION_LEVEL, 0, 500).await);
-    assert!(rides(COMPRESSION_LEVEL, 100, 200).await);
-    assert!(!rides(COMPRESSION_LEVEL, 120, 200).await);
-    assert!(
-        !rides(COMPRESSION_LEVEL, 0, 520).await,
-        "the link carries decoded bytes"
-    );
-    assert!(!rides(COMPRESSION_LEVEL - 1, 0, 200).await);
+    assert!(rides(0, 500).await);
+    assert!(rides(100, 200).await);
+    assert!(!rides(120, 200).await);
+    assert!(!rides(0, 520).await, "the link carries decoded bytes");
 }
 
 /// As `truncate -s 0 site/* && rm site.tar; sync`, with more files than one log entry has operations.

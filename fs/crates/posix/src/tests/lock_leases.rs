@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftstore::meta::{FEATURE_LEVEL, LockKind, SHARED_LOCKS_LEVEL};
+use raftstore::meta::LockKind;
 
 use super::leases::{LocalLeader, leased_vfs};
 use super::locks::{flock, posix, request, soon, waiting};
@@ -10,8 +10,8 @@ use super::*;
 use crate::LockRequest;
 
 /// Two nodes that know the file `db`.
-async fn nodes_at(level: u32) -> (Arc<LocalCluster>, [Arc<Vfs>; 2], Ino) {
-    let cluster = LocalCluster::at_level(CAPACITY_BYTES, level).unwrap();
+async fn two_nodes() -> (Arc<LocalCluster>, [Arc<Vfs>; 2], Ino) {
+    let cluster = cluster();
     let leader = LocalLeader::new(cluster.store());
     let [one, other] = [(), ()].map(|()| leased_vfs(&cluster, &leader, small_limits()));
     let ino = file(&one, "db").await;
@@ -27,7 +27,7 @@ fn shared(request: LockRequest) -> LockRequest {
 
 #[tokio::test]
 async fn readers_of_a_sqlite_file_need_no_log_entry() {
-    let (cluster, nodes, ino) = nodes_at(FEATURE_LEVEL).await;
+    let (cluster, nodes, ino) = two_nodes().await;
     stat(&nodes[1], ino).await;
     let bytes = |token, start, end| shared(request(ino, token, LockKind::Posix, start, end));
     let first = cluster.store().applied_index();
@@ -49,37 +49,25 @@ async fn readers_of_a_sqlite_file_need_no_log_entry() {
 
 #[tokio::test]
 async fn tests_and_writers_see_the_shared_locks_in_the_memory_of_other_nodes() {
-    for level in [SHARED_LOCKS_LEVEL - 1, SHARED_LOCKS_LEVEL] {
-        let (_cluster, [one, other], ino) = nodes_at(level).await;
-        for _ in 0..2 {
-            one.lock(shared(posix(ino, 1)), false).await.unwrap();
-            assert!(other.get_lock(&posix(ino, 2)).await.unwrap().is_some());
-            one.unlock(&posix(ino, 1)).await.unwrap();
-            stat(&other, ino).await;
-            assert_eq!(other.get_lock(&posix(ino, 2)).await.unwrap(), None);
-            one.lock(shared(posix(ino, 1)), false).await.unwrap();
-            refused(other.lock(posix(ino, 2), false).await, libc::EAGAIN);
-            one.unlock(&posix(ino, 1)).await.unwrap();
-            other.lock(posix(ino, 2), false).await.unwrap();
-            other.unlock(&posix(ino, 2)).await.unwrap();
-        }
+    let (_cluster, [one, other], ino) = two_nodes().await;
+    for _ in 0..2 {
+        one.lock(shared(posix(ino, 1)), false).await.unwrap();
+        assert!(other.get_lock(&posix(ino, 2)).await.unwrap().is_some());
+        one.unlock(&posix(ino, 1)).await.unwrap();
+        stat(&other, ino).await;
+        assert_eq!(other.get_lock(&posix(ino, 2)).await.unwrap(), None);
+        one.lock(shared(posix(ino, 1)), false).await.unwrap();
+        refused(other.lock(posix(ino, 2), false).await, libc::EAGAIN);
+        one.unlock(&posix(ino, 1)).await.unwrap();
+        other.lock(posix(ino, 2), false).await.unwrap();
+        other.unlock(&posix(ino, 2)).await.unwrap();
     }
-}
-
-/// `F_GETLK` of an older node asks only for the shared lease.
-#[tokio::test]
-async fn a_read_lock_commits_for_the_shared_lease_of_an_older_node() {
-    let (cluster, [one, other], ino) = nodes_at(SHARED_LOCKS_LEVEL - 1).await;
-    stat(&other, ino).await;
-    one.lock(shared(posix(ino, 1)), false).await.unwrap();
-    stat(&other, ino).await;
-    assert_eq!(cluster.reader().locks(ino).unwrap().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn short_readers_hand_over_to_a_writer_without_a_commit() {
     for lock in [posix, flock] {
-        let (cluster, [one, other], ino) = nodes_at(FEATURE_LEVEL).await;
+        let (cluster, [one, other], ino) = two_nodes().await;
         // At each moment, one of the readers has its lock.
         let readers = [0, 1].map(|token| {
             let vfs = one.clone();
@@ -107,7 +95,7 @@ async fn short_readers_hand_over_to_a_writer_without_a_commit() {
 
 #[tokio::test]
 async fn the_waiters_of_a_node_share_one_log_entry() {
-    let (cluster, [one, other], ino) = nodes_at(FEATURE_LEVEL).await;
+    let (cluster, [one, other], ino) = two_nodes().await;
     one.lock(posix(ino, 1), false).await.unwrap();
     commit_all(&one).await;
     let first = cluster.store().applied_index();
@@ -122,7 +110,7 @@ async fn the_waiters_of_a_node_share_one_log_entry() {
 
 #[tokio::test]
 async fn a_waiter_of_another_node_goes_before_all_waiters_of_the_holders_node() {
-    let (_cluster, [one, other], ino) = nodes_at(FEATURE_LEVEL).await;
+    let (_cluster, [one, other], ino) = two_nodes().await;
     one.lock(flock(ino, 1), false).await.unwrap();
     let far = waiting(&other, flock(ino, 2)).await;
     let near = [

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftstore::meta::{FEATURE_LEVEL, Suspension};
+use raftstore::meta::Suspension;
 use raftstore::testing::ManualClock;
 use tokio::time::Instant;
 
@@ -19,8 +19,6 @@ impl Bench {
     /// With the volume `web`.
     async fn with_peers<const COUNT: usize>() -> (Self, [Peer; COUNT]) {
         let mut bench = Self::new();
-        let level = Op::SetFeatureLevel { level: FEATURE_LEVEL };
-        bench.cluster.system(level).unwrap();
         let peer = |backend: Arc<dyn Backend>| {
             let reader = backend.reader();
             let id = reader.session(backend.session()).unwrap().unwrap().node;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bramble_backend::ClusterSpace;
-use raftstore::meta::{FEATURE_LEVEL, SNAPSHOTS_MAX};
+use raftstore::meta::SNAPSHOTS_MAX;
 use raftstore::testing::ManualClock;
 
 use super::*;
@@ -30,10 +30,6 @@ struct ScheduleBench {
 impl ScheduleBench {
     async fn new(schedule: &str) -> Self {
         let bench = Bench::new();
-        bench
-            .cluster
-            .system(Op::SetFeatureLevel { level: FEATURE_LEVEL })
-            .unwrap();
         bench.create("web", &[("snapshots", schedule)]).await.unwrap();
         let file = bench.write("volumes/web", "file", 0).await;
         let volumes = Arc::new(bench.volumes);

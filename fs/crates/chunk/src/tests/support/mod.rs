@@ -169,6 +169,8 @@ impl ChunkCluster {
             let opened = cluster.system(Op::OpenSession { node: node.id }).1;
             assert_eq!(opened, Ok(Reply::Session(node.namer.session())));
         }
+        let level = FEATURE_LEVEL;
+        assert!(cluster.system(Op::SetFeatureLevel { level }).1.is_ok());
         cluster
     }
 
@@ -178,12 +180,6 @@ impl ChunkCluster {
 
     fn log(&self) -> MutexGuard<'_, Log> {
         self.log.lock()
-    }
-
-    /// Raises the cluster's feature level to that of this version.
-    pub fn raise_feature_level(&self) {
-        let level = FEATURE_LEVEL;
-        assert!(self.system(Op::SetFeatureLevel { level }).1.is_ok());
     }
 
     /// Makes nodes 1 to `count` the voters.
