@@ -79,13 +79,13 @@ pub struct KeepAliveRequest {
     /// The address on which the caller listens now. The leader records a changed one for all nodes.
     #[prost(string, tag = "6")]
     pub listen: ::prost::alloc::string::String,
-    /// The highest feature level that the caller supports. Programs older than feature levels send 0.
+    /// The highest feature level that the caller supports. 0 until it has mounted, except below the floor.
     #[prost(uint32, tag = "7")]
     pub feature_level: u32,
     /// Sessions whose locks or open files have held up a program of the caller since its last keep-alive.
     #[prost(uint64, repeated, tag = "8")]
     pub wanted_sessions: ::prost::alloc::vec::Vec<u64>,
-    /// Absent while the daemon starts, and from programs below feature level 12.
+    /// Absent while the daemon starts.
     #[prost(message, optional, tag = "9")]
     pub pace: ::core::option::Option<NodePace>,
     /// The caller's leases stay valid for seconds, so the answer may wait for the leader's next heartbeat.
@@ -141,7 +141,7 @@ pub struct LinkReport {
     /// Whether enough probes in a row had this result.
     #[prost(bool, tag = "3")]
     pub is_certain: bool,
-    /// Whether enough probes in a row have passed, fast or slowly. Nodes before 0.5.0 never set it.
+    /// Whether enough probes in a row have passed, fast or slowly.
     #[prost(bool, tag = "4")]
     pub is_steady: bool,
 }
@@ -173,7 +173,7 @@ pub struct GuardFilesRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuardFilesResponse {
     /// A program has locked one of the files or opened it for writing within `absent_ms`, or the callee cannot rule that
-    /// out. Programs below feature level 14 count each open, and no lock.
+    /// out.
     #[prost(bool, tag = "1")]
     pub was_opened: bool,
 }
@@ -309,7 +309,7 @@ pub struct LeaseClaim {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseResponse {
-    #[prost(oneof = "lease_response::Order", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "lease_response::Order", tags = "1, 2, 3, 5")]
     pub order: ::core::option::Option<lease_response::Order>,
 }
 /// Nested message and enum types in `LeaseResponse`.
@@ -323,9 +323,6 @@ pub mod lease_response {
         Granted(super::LeaseGranted),
         #[prost(message, tag = "3")]
         Recalled(super::LeaseRecalled),
-        /// The leader has accepted this claim.
-        #[prost(message, tag = "4")]
-        Claimed(super::LeaseClaim),
         /// Another session holds these leases, which the caller has reported or claimed.
         #[prost(message, tag = "5")]
         Refused(super::LeaseClaim),
@@ -414,7 +411,7 @@ pub struct HasChunksResponse {
     #[prost(message, repeated, tag = "1")]
     pub present: ::prost::alloc::vec::Vec<ChunkName>,
 }
-/// The parts of a status that a node collects only on request. Older programs ignore them.
+/// The parts of a status that a node collects only on request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusDetails {
     /// The calls of programs, and the work of the device.
@@ -563,17 +560,16 @@ pub struct JoinRequest {
     /// As in KeepAliveRequest. A program that supports less than the cluster uses is refused.
     #[prost(uint32, tag = "6")]
     pub feature_level: u32,
-    /// Bytes of chunks that the node's device can take. 0 if an older program does not report it; it is not
-    /// checked then.
+    /// Bytes of chunks that the node's device can take. 0 if that is unknown.
     #[prost(uint64, tag = "7")]
     pub room_bytes: u64,
     /// Size of the device, which decides the node's share of the data. 0 if the node does not report it.
     #[prost(uint64, tag = "8")]
     pub capacity_bytes: u64,
-    /// The caller knows FinishJoin.
+    /// Always true. Version 0.6.0 reads it.
     #[prost(bool, tag = "9")]
     pub can_finish: bool,
-    /// If absent, a node keeps data, unless it replaces one without. Older nodes ignore this: ask Forecast first.
+    /// If absent, a node keeps data, unless it replaces one without.
     #[prost(bool, optional, tag = "10")]
     pub keeps_data: ::core::option::Option<bool>,
 }
@@ -1059,7 +1055,7 @@ pub struct HealthResponse {
     /// The node refuses the virtual address: it is draining, or has found a second cluster.
     #[prost(bool, tag = "3")]
     pub draining: bool,
-    /// The node is not healthy because the cluster has removed it. Older daemons say that only in `reason`.
+    /// The node is not healthy because the cluster has removed it.
     #[prost(bool, optional, tag = "4")]
     pub removed: ::core::option::Option<bool>,
 }
@@ -1127,7 +1123,7 @@ pub struct NodeStats {
     #[prost(uint64, tag = "7")]
     pub chunks_missing: u64,
     /// The newest checksum of the node's metadata, and the log entry after which the metadata had this state. 0
-    /// if there is none since the node's start, or if its program is older than these fields.
+    /// if there is none since the node's start.
     #[prost(uint64, tag = "20")]
     pub state_log_index: u64,
     #[prost(uint64, tag = "21")]
@@ -1335,31 +1331,6 @@ pub mod raft_client {
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Raft", "Append"));
             self.inner.unary(req, path, codec).await
         }
-        /// A pipelined stream of Append requests; answers come in the order of the requests.
-        pub async fn append_stream(
-            &mut self,
-            request: impl tonic::IntoStreamingRequest<Message = super::RaftRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::Blob>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::ReservingCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/bramble.v1.Raft/AppendStream",
-            );
-            let mut req = request.into_streaming_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("bramble.v1.Raft", "AppendStream"));
-            self.inner.streaming(req, path, codec).await
-        }
         pub async fn vote(
             &mut self,
             request: impl tonic::IntoRequest<super::RaftRequest>,
@@ -1464,8 +1435,7 @@ pub mod raft_client {
                 .insert(GrpcMethod::new("bramble.v1.Raft", "FetchSnapshot"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// A new leader asks each voter when it last had contact with an earlier leader. Older nodes do not support
-        /// this call. The new leader then waits longer before it ends sessions.
+        /// A new leader asks each voter when it last had contact with an earlier leader.
         pub async fn last_contact(
             &mut self,
             request: impl tonic::IntoRequest<super::LastContactRequest>,
@@ -1509,20 +1479,6 @@ pub mod raft_server {
             &self,
             request: tonic::Request<super::RaftRequest>,
         ) -> std::result::Result<tonic::Response<super::Blob>, tonic::Status>;
-        /// Server streaming response type for the AppendStream method.
-        type AppendStreamStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::Blob, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        /// A pipelined stream of Append requests; answers come in the order of the requests.
-        async fn append_stream(
-            &self,
-            request: tonic::Request<tonic::Streaming<super::RaftRequest>>,
-        ) -> std::result::Result<
-            tonic::Response<Self::AppendStreamStream>,
-            tonic::Status,
-        >;
         async fn vote(
             &self,
             request: tonic::Request<super::RaftRequest>,
@@ -1554,8 +1510,7 @@ pub mod raft_server {
             tonic::Response<Self::FetchSnapshotStream>,
             tonic::Status,
         >;
-        /// A new leader asks each voter when it last had contact with an earlier leader. Older nodes do not support
-        /// this call. The new leader then waits longer before it ends sessions.
+        /// A new leader asks each voter when it last had contact with an earlier leader.
         async fn last_contact(
             &self,
             request: tonic::Request<super::LastContactRequest>,
@@ -1681,50 +1636,6 @@ pub mod raft_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/bramble.v1.Raft/AppendStream" => {
-                    #[allow(non_camel_case_types)]
-                    struct AppendStreamSvc<T: Raft>(pub Arc<T>);
-                    impl<T: Raft> tonic::server::StreamingService<super::RaftRequest>
-                    for AppendStreamSvc<T> {
-                        type Response = super::Blob;
-                        type ResponseStream = T::AppendStreamStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<tonic::Streaming<super::RaftRequest>>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Raft>::append_stream(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AppendStreamSvc(inner);
-                        let codec = crate::codec::ReservingCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3851,8 +3762,7 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// The caller reports how far its journal has come, before it takes part in Raft and every few seconds after
-        /// that. The callee answers from what it has saved, without a leader. If it has an older program that does
-        /// not support this call, the caller goes on without its answer.
+        /// that. The callee answers from what it has saved, without a leader.
         pub async fn compare_journal(
             &mut self,
             request: impl tonic::IntoRequest<super::CompareJournalRequest>,
@@ -4212,8 +4122,7 @@ pub mod cluster_server {
             tonic::Status,
         >;
         /// The caller reports how far its journal has come, before it takes part in Raft and every few seconds after
-        /// that. The callee answers from what it has saved, without a leader. If it has an older program that does
-        /// not support this call, the caller goes on without its answer.
+        /// that. The callee answers from what it has saved, without a leader.
         async fn compare_journal(
             &self,
             request: tonic::Request<super::CompareJournalRequest>,

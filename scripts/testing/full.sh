@@ -125,10 +125,7 @@ full_cluster() {
             [ -n "${BRAMBLE_TEST_BACKUP_TOOLS:-}" ] || unpack_backup_tools
             [ -n "${BRAMBLE_PREVIOUS:-}" ] || build_previous_release
             ;;
-        upgrade)
-            [ -n "${BRAMBLE_PREVIOUS:-}" ] || build_previous_release
-            [ -n "${BRAMBLE_OLDEST:-}" ] || ! grep -q the_oldest "$logs/selected" || build_release BRAMBLE_OLDEST tail
-            ;;
+        upgrade) [ -n "${BRAMBLE_PREVIOUS:-}" ] || build_previous_release ;;
     esac
     # The long tests measure, so each has the machine to itself.
     show_output=--show-output
@@ -207,22 +204,20 @@ unpack_backup_tools() {
     install_from_conda rclone "$tools/conda"
 }
 
-# build_release VARIABLE head|tail: builds the newest or the oldest release in CHANGELOG.md that has another version, and
-# exports its program. A heading names the commit, or the release has a tag. Sets $previous to its sources.
-build_release() {
+# Builds the newest release in CHANGELOG.md that has another version, and exports its program. A heading names the commit,
+# or the release has a tag. Sets $previous to its sources.
+build_previous_release() {
     release=$(changelog_releases | awk -v current="$(program_version)" \
-        '$1 != current { print ($2 ~ /^\([0-9a-f]+\)$/ ? $2 : "v" $1) }' | "$2" -n 1 | tr -d '()')
+        '$1 != current { print ($2 ~ /^\([0-9a-f]+\)$/ ? $2 : "v" $1) }' | head -n 1 | tr -d '()')
     commit=$(git rev-parse --quiet --verify "$release^{commit}") ||
-        die "git lacks the release '$release': run 'git fetch --unshallow --tags', or set $1 to its program"
+        die "git lacks the release '$release': run 'git fetch --unshallow --tags', or set BRAMBLE_PREVIOUS to its program"
     say "building the release $release"
     previous=$CARGO_TARGET_DIR/previous/$commit
     mkdir -p "$previous"
     git archive "$commit" | tar -x -C "$previous"
     (cd "$previous" && cargo build --locked --quiet --target-dir target -p bramble)
-    export "$1=$previous/target/debug/bramble"
+    export "BRAMBLE_PREVIOUS=$previous/target/debug/bramble"
 }
-
-build_previous_release() { build_release BRAMBLE_PREVIOUS head; }
 
 package_previous_release() {
     build_previous_release

@@ -15,11 +15,8 @@ install_guests() {
     if grep -q -E 'guests::(faults|twins|watchers)::' "$logs/selected"; then
         make_guest amd64 trixie amd64 mariadb-server-core,mariadb-client-core
     fi
-    if grep -q -E 'guests::(twins|watchers)::' "$logs/selected"; then
-        make_guest amd64.bookworm bookworm amd64 procps
-    fi
     if grep -q guests::arm64:: "$logs/selected"; then
-        make_guest arm64 bookworm arm64 sqlite3
+        make_guest arm64 trixie arm64 sqlite3
         make_guest arm64-16k trixie arm64 sqlite3
         build_arm64_fsx
         [ -n "${BRAMBLE_TEST_ARM64_PACKAGE:-}" ] || env -u BRAMBLE scripts/package --out "$guests" arm64
@@ -34,14 +31,14 @@ build_arm64_fsx() (
         --target-dir "$CARGO_TARGET_DIR/tools-build" --root "$guests" "$FSX"
 )
 
-# make_guest KERNEL[.SUFFIX] SUITE ARCH PACKAGES: makes the files kernel, initramfs and card in a directory of that name.
+# make_guest KERNEL SUITE ARCH PACKAGES: makes the files kernel, initramfs and card in a directory of that name.
 make_guest() {
     guest=$guests/$1 root=$guests/$1/root
     [ ! -e "$guest/card" ] || return 0
-    say "making a guest from Debian $2 with linux-image-${1%.*}"
+    say "making a guest from Debian $2 with linux-image-$1"
     rm -rf "$guest"
     mkdir "$guest"
-    unpack_debian "$root" "$2" "$3" "linux-image-${1%.*},$4,base-files,base-passwd,bash,busybox-static,coreutils,curl,dash,dbus,
+    unpack_debian "$root" "$2" "$3" "linux-image-$1,$4,base-files,base-passwd,bash,busybox-static,coreutils,curl,dash,dbus,
         diffutils,dpkg,e2fsprogs,findutils,fuse3,grep,init-system-helpers,iproute2,libc-bin,mount,perl-base,python3,sed,
         systemd-sysv,udev,util-linux"
     mv "$root"/boot/vmlinuz-* "$guest/kernel"

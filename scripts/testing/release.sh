@@ -26,8 +26,6 @@ release() {
 
     [ -n "${BRAMBLE_PREVIOUS:-}" ] || build_previous_release
     select_cluster 'full upgrade'
-    # That test needs a build of its own.
-    sed -i /the_oldest/d "$logs/selected"
     run_groups upgrade
 
     install_sites

@@ -35,12 +35,7 @@ pub const AMD64: GuestModel = GuestModel {
     emulator: "qemu-system-x86_64 -M q35 -cpu Nehalem",
     console: "ttyS0",
 };
-/// Debian 12, with Linux 6.1.
-pub const AMD64_BOOKWORM: GuestModel = GuestModel {
-    image: "amd64.bookworm",
-    ..AMD64
-};
-/// Debian 12 on the processor of a Pi 3.
+/// Debian 13 on the processor of a Pi 3.
 pub const ARM64_4K: GuestModel = GuestModel {
     image: "arm64",
     emulator: "qemu-system-aarch64 -M virt -cpu cortex-a53",

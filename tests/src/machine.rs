@@ -203,8 +203,6 @@ impl BootedMachine<'_> {
         command
             .args(["--all", "--target", &self.init.to_string()])
             .args(["/bin/sh", "-euc", script])
-            // The machine has its own program, and scripts/bootstrap would prefer this one.
-            .env_remove("BRAMBLE")
             .stdin(Stdio::null());
         command
     }

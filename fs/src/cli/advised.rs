@@ -63,7 +63,7 @@ const TROUBLES: &str = r#"
 1/vitals/host/docker/error="x" 2/vitals/host/docker/swarm_error="x" 2/vitals/host/docker/swarm_node_id="b" 3/vitals/host/docker/outdated_volumes=["a","b"]
 1/vitals/host/docker/swarm/machines=[{"id":"a"},{"id":"b"},{"id":"c","is_manager":true},{"hostname":"pi-2","is_down":true}]
 1/vitals/host/docker/swarm/machines=[{"is_manager":true,"availability":"drain","labels":{"bramble.availability-before-drain":"active"}}]
-1/vitals/host/docker/swarm/services=[{"name":"a","wanted":1,"lacking_s":999},{"name":"b","wanted":1,"state":"portless"}]
+1/vitals/host/docker/swarm/services=[{"name":"a","wanted":1,"lacking_s":999,"state":"stuck"},{"name":"b","wanted":1,"state":"portless"}]
 1/vitals/host/docker/swarm/services=[{"name":"a","plain_volumes":["b"]}] 1/vitals/host/docker/own_disk_volumes={"b":"/b"}
 1/vitals/host/docker/swarm/services=[{"name":"a","has_ended":true},{"name":"b","state":"starting"}]
 1/vitals/host/docker/swarm/services=[{"name":"a","is_movable":true,"files":[{"is_writable":true},{"is_writable":true,"path":"/it's"}]}]

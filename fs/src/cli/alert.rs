@@ -193,18 +193,9 @@ pub(super) fn run(args: AlertArgs) -> CommandResult {
     };
     let json = serde_json::to_string(&command)?;
     let answer = ask(&store, ALERT_TIMEOUT, async |mut client| {
-        match client.alert(AlertRequest { json }).await {
-            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
-            Err(status) if status.message().contains("unknown variant") => Ok(None),
-            answer => Ok(Some(answer?.into_inner().text)),
-        }
+        Ok(client.alert(AlertRequest { json }).await?.into_inner().text)
     })?;
-    println!(
-        "{}",
-        answer.ok_or_else(|| anyhow!(
-            "the daemon still runs a version without this command: run `bramble upgrade`"
-        ))?
-    );
+    println!("{answer}");
     Ok(())
 }
 

@@ -149,9 +149,6 @@ pub(super) enum Command {
         /// How long the token is valid: 30s, 10m, 1h or 2d, at most 30d.
         #[arg(long, value_parser = parse::duration, default_value = "1h")]
         valid: Duration,
-        /// Like --valid, in seconds. Existing scripts use it.
-        #[arg(long, hide = true, conflicts_with = "valid")]
-        valid_s: Option<u64>,
     },
     /// List or remove nodes, or change their address or data.
     Node {
@@ -229,9 +226,6 @@ pub(super) enum Command {
         /// Start a scrub now. It continues in the background.
         #[arg(long)]
         now: bool,
-        /// Has no effect. Existing scripts use it.
-        #[arg(long, hide = true, conflicts_with = "now")]
-        status: bool,
     },
     /// Restart the cluster from this node alone, after most nodes were lost for good.
     ///

@@ -8,7 +8,7 @@ mod target;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Error, Result, anyhow};
+use anyhow::{Error, Result};
 use bramble_backup::client::{self, BackupDaemon, BackupError};
 use bramble_backup::{BackupCall, BackupOverview, BackupTask, RunClaim};
 use bramble_cluster::client::wire::WireError;
@@ -79,13 +79,7 @@ impl BackupDaemon for LocalDaemon<'_> {
         let ask_daemon = || {
             let json = serde_json::to_string(call)?;
             let answer = ask(self.0, CALL_TIMEOUT, async |mut client| {
-                match client.backup(BackupRequest { json }).await {
-                    Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
-                    answer => Ok(Some(answer?.into_inner().json)),
-                }
-            })?;
-            let answer = answer.ok_or_else(|| {
-                anyhow!("the daemon still runs a version without backups: run `bramble upgrade`")
+                Ok(client.backup(BackupRequest { json }).await?.into_inner().json)
             })?;
             Ok(serde_json::from_str(&answer)?)
         };

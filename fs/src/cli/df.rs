@@ -36,7 +36,7 @@ pub(super) fn df(store: &Path, all: bool, json: bool) -> CommandResult {
         Err(why) if all => bail!("cannot count the directories: {why}"),
         Err(_) => report
             .notes
-            .push("The daemon lists no directories. It has no mount yet, or is an older program.".into()),
+            .push("The daemon lists no directories. It has no mount yet.".into()),
     }
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);

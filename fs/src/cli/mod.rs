@@ -122,11 +122,7 @@ fn dispatch(command: Command) -> CommandResult {
             command: None,
             store,
             valid,
-            valid_s,
-        } => {
-            let valid = valid_s.map_or(valid, std::time::Duration::from_secs);
-            node::token(&store, valid)
-        }
+        } => node::token(&store, valid),
         Command::Node {
             command: NodeCommand::Ls { store },
         } => node::nodes(&store),
@@ -182,7 +178,7 @@ fn dispatch(command: Command) -> CommandResult {
         Command::Top(args) => top::run(&args),
         Command::Undelete(args) => undelete::run(&args),
         Command::Upgrade { store } => upgrade::upgrade(&store),
-        Command::Scrub { store, now, .. } => node::scrub(&store, now),
+        Command::Scrub { store, now } => node::scrub(&store, now),
         Command::Generate { man, completions } => generate::generate(man.as_deref(), completions.as_deref()),
         Command::ReplayCalls { mount } => Ok(replay_process::serve(&mount)?),
         Command::RepairMounts => Ok(bramble_programs::helper::serve()?),

@@ -13,7 +13,6 @@ use std::time::Duration;
 use anyhow::Result;
 use bramble_daemon::end::RESTART_STATUS;
 use bramble_daemon::process::{failed_starts, fd_store, instance_locks};
-use bramble_data_dir::layout::StoreError;
 use bramble_data_dir::memory_dir::MemoryDir;
 use rustix::io::FdFlags;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
@@ -55,8 +54,6 @@ struct Parent {
     /// The descriptors that the daemon has stored, by name.
     kept: BTreeMap<String, OwnedFd>,
     memory: MemoryDir,
-    /// Whether `memory` existed before this process. Then an older daemon of systemd may use it.
-    has_found_memory: bool,
 }
 
 /// The signals that the parent passes on to the daemon.
@@ -97,11 +94,8 @@ fn bind(address: PathBuf) -> io::Result<(UnixDatagram, PathBuf)> {
 impl Drop for Parent {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.address);
-        // A daemon stores its socket only after it has locked the store.
-        if !self.has_found_memory || self.kept.contains_key(fd_store::LISTENER) {
-            // Fails if a daemon has left something there.
-            let _ = self.memory.remove();
-        }
+        // Fails if a daemon has left something there.
+        let _ = self.memory.remove();
     }
 }
 
@@ -115,14 +109,6 @@ impl Parent {
             rustix::io::fcntl_setfd(&locks, FdFlags::empty())?;
             kept.insert(fd_store::LOCKS.to_owned(), locks);
         }
-        let has_found_memory = memory.copies().root().exists();
-        // An older parent process has no locks.
-        if std::os::unix::net::UnixDatagram::unbound()?
-            .connect(memory.parent_socket())
-            .is_ok()
-        {
-            return Err(io::Error::other(StoreError::Locked(store.to_owned())));
-        }
         // The device of the store may fail, so the socket is in memory if possible.
         let in_memory = memory.create().and_then(|()| bind(memory.parent_socket()));
         let in_store = || bind(std::path::absolute(store)?.join("parent.sock"));
@@ -132,7 +118,6 @@ impl Parent {
             address,
             kept,
             memory,
-            has_found_memory,
         })
     }
 

@@ -4,12 +4,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
+use bramble_backup::BackupCall;
+use bramble_backup::client::BackupDaemon as _;
 use bramble_cluster::client::calls::CallError;
 use bramble_cluster::client::peers::{Lane, Peers};
-use bramble_cluster::client::wire::WireError;
+use bramble_cluster::floor::UPDATE_STEPS;
 use bramble_proto::{StartNewProgramRequest, StartNewProgramResponse};
 use bramble_status::Status;
+use raftstore::meta::LEVEL_MIN;
 
+use super::backup::LocalDaemon;
 use crate::bootstrap::settle::{ClusterProgress, cluster_progress};
 use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, admin};
@@ -35,6 +39,7 @@ struct Member {
 pub(super) fn upgrade(store: &Path) -> CommandResult {
     let runtime = Runtime::new()?;
     let peers = all_nodes::connect(store)?;
+    check_floor(store)?;
     let complete = |limit| runtime.block_on(wait_complete(store, limit));
     let status = complete(CHECK_INTERVAL * COMPLETE_CHECKS_MIN * 2)
         .explain("an upgrade needs a cluster without problems")?;
@@ -60,6 +65,32 @@ pub(super) fn upgrade(store: &Path) -> CommandResult {
         _ => println!("done: the cluster is complete"),
     }
     Ok(())
+}
+
+/// Below the floor, the first new daemon would wait for the others, and its programs would hang.
+fn check_floor(store: &Path) -> Result<()> {
+    let status = admin::parsed_status(store)?;
+    let level = match status.cluster.feature_level {
+        Some(level) => Ok(level),
+        // The next check refuses such a cluster.
+        None if !status.cluster.quorum => return Ok(()),
+        // Version 0.6.0 tells its level only there.
+        None => LocalDaemon(store)
+            .call(&BackupCall::Read)
+            .map(|overview| overview.feature_level),
+    };
+    let why = match level {
+        Ok(LEVEL_MIN..) => return Ok(()),
+        Ok(_) => format!("the cluster has a feature level below {LEVEL_MIN}"),
+        Err(error) => format!(
+            "the daemon of version {} does not tell its feature level ({error})",
+            status.version
+        ),
+    };
+    bail!(
+        "{why}. Nothing was changed. Only a cluster of the previous release can be updated node by node. For an older \
+         one, stop the programs that use its files, {UPDATE_STEPS}"
+    )
 }
 
 fn way_back(name: &str) -> String {
@@ -113,13 +144,7 @@ fn describe(progress: ClusterProgress) -> String {
 /// Makes a node start the installed program, and waits until that answers. Returns its version, or `None` if it ran
 /// already.
 async fn start_new_program(peers: &Peers, member: &Member) -> Result<Option<String>> {
-    let Some(answer) = ask(peers, member).await? else {
-        bail!(
-            "its program is too old for this command. Run there: `bramble drain --swarm`, `systemctl restart bramble`, \
-             `bramble drain --undo --swarm`"
-        );
-    };
-    if !answer.starts {
+    if !ask(peers, member).await?.starts {
         return Ok(None);
     }
     let starting = async {
@@ -127,7 +152,7 @@ async fn start_new_program(peers: &Peers, member: &Member) -> Result<Option<Stri
             tokio::time::sleep(CHECK_INTERVAL).await;
             // The old daemon says that it ends, and the new one that it is the installed program.
             match ask(peers, member).await {
-                Ok(Some(answer)) if !answer.starts => return answer.version,
+                Ok(answer) if !answer.starts => return answer.version,
                 _ => peers.renew(&member.listen, Lane::Urgent),
             }
         }
@@ -141,17 +166,11 @@ async fn start_new_program(peers: &Peers, member: &Member) -> Result<Option<Stri
     })
 }
 
-/// Asks a node to start the installed program. Returns `None` if it does not know this request.
-async fn ask(peers: &Peers, member: &Member) -> Result<Option<StartNewProgramResponse>, WireError> {
-    match peers
+/// Asks a node to start the installed program.
+async fn ask(peers: &Peers, member: &Member) -> Result<StartNewProgramResponse, CallError> {
+    peers
         .call(&member.listen, ANSWER_TIMEOUT, StartNewProgramRequest {})
         .await
-    {
-        Ok(answer) => Ok(Some(answer)),
-        Err(CallError::Unsupported) => Ok(None),
-        Err(CallError::Failed(error)) => Err(error),
-        Err(CallError::TimedOut) => Err(WireError::Unreachable(format!("{} does not answer", member.name))),
-    }
 }
 
 #[cfg(test)]

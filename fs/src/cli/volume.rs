@@ -215,7 +215,7 @@ fn remove(store: &Path, given: &str, keep: Option<bool>, force: bool) -> Result<
             force,
         }),
     )?;
-    // The answer is empty for a snapshot, and from an older daemon.
+    // The answer is empty for a snapshot.
     let Ok(volume) = parse_answer::<VolumeStatus>(&answer) else {
         println!("{given}: removed");
         return Ok(None);
@@ -379,7 +379,7 @@ fn set_default(store: &Path, mut options: HashMap<String, String>) -> CommandRes
 }
 
 fn warn_of_plain_directories(store: &Path) {
-    // A directory that was made a moment ago is not committed yet. An older daemon lists none.
+    // A directory that was made a moment ago is not committed yet.
     let listed = flush(store)
         .and_then(|()| super::df::top_directories(store, false))
         .unwrap_or_default();

@@ -299,11 +299,7 @@ pub(crate) async fn check_health(store: &Path) -> Result<Option<String>, DaemonE
         async |mut client: AdminClient<Channel>| Ok(client.health(HealthRequest {}).await?.into_inner());
     let health = ask_within(store, HEALTH_TIMEOUT, call).await?;
     if health.healthy {
-        // Older daemons give no reason.
-        let reason = Some(health.reason).filter(|reason| !reason.is_empty());
-        Ok(health
-            .draining
-            .then(|| reason.unwrap_or_else(|| "this node is draining".into())))
+        Ok(health.draining.then_some(health.reason))
     } else {
         Err(DaemonError::of_unhealthy(health))
     }

@@ -54,36 +54,10 @@ impl DaemonError {
     }
 
     pub(crate) fn of_unhealthy(health: HealthResponse) -> Self {
-        // An older daemon sends only its text.
-        let says_removed = || health.reason.contains("this node was removed from the cluster");
-        if health.removed.unwrap_or_else(says_removed) {
+        if health.removed() {
             Self::Removed(health.reason)
         } else {
             Self::Unhealthy(health.reason)
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_text_decides_only_if_the_daemon_sends_no_code() {
-        let old_text = "this node was removed from the cluster: stop it, delete its store";
-        for (removed, reason, is_removed) in [
-            (Some(true), "any text", true),
-            (Some(false), old_text, false),
-            (None, old_text, true),
-            (None, "no majority confirms a leader", false),
-        ] {
-            let error = DaemonError::of_unhealthy(HealthResponse {
-                removed,
-                reason: reason.into(),
-                ..HealthResponse::default()
-            });
-            assert_eq!(matches!(error, DaemonError::Removed(_)), is_removed, "{error:?}");
-            assert_eq!(error.to_string(), format!("not healthy: {reason}"));
         }
     }
 }

@@ -187,6 +187,11 @@ impl Reader {
         tables::feature_level(self.kv.as_ref())
     }
 
+    /// See [`super::LEVEL_MIN`]. Also true for a blank node that has not caught up.
+    pub fn is_below_floor(&self) -> Result<bool, KvError> {
+        Ok(self.feature_level()? < super::LEVEL_MIN)
+    }
+
     /// All nodes, ordered by ID.
     pub fn nodes(&self) -> Result<Vec<NodeInfo>, KvError> {
         tables::nodes(self.kv.as_ref())

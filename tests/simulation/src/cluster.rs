@@ -8,7 +8,7 @@ use bramble_daemon::embedded::{NoTuning, Tuning};
 use bramble_tests::consistency::mount::OpenFile as _;
 use bramble_tests::status::Status;
 use bramble_write_behind::WriteBehindOptions;
-use raftstore::meta::{DATA_ROLES_LEVEL, FEATURE_LEVEL, RELEASES, STAND_INS_LEVEL};
+use raftstore::meta::{FEATURE_LEVEL, LEVEL_MIN};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -37,7 +37,6 @@ pub struct Cluster {
     journal_entries_max: u64,
     /// Each journal takes all room that its limit allows, as soon as it is idle.
     has_ready_journals: bool,
-    founding_level: u32,
     synced_copies_min: AtomicUsize,
     /// See [`SmallLimits::moment_bytes_max`].
     pub moment_bytes_max: Option<usize>,
@@ -107,9 +106,7 @@ impl Cluster {
     ) -> Self {
         let count = usize::from(nodes.unwrap_or(*[3, 3, 3, 3, 3, 4, 5, 5, 6, 7].choose(rng).unwrap()));
         let feature_level = if rng.random_bool(0.3) && without_data.is_none() {
-            // An administrator may also skip a release.
-            let [.., (_, older), (_, previous)] = RELEASES;
-            *[previous, previous, older].choose(rng).unwrap()
+            LEVEL_MIN
         } else {
             FEATURE_LEVEL
         };
@@ -133,7 +130,6 @@ impl Cluster {
             nodes: (0..count).map(node).collect(),
             journal_entries_max: *journal_entries_max.choose(rng).unwrap(),
             has_ready_journals,
-            founding_level: feature_level,
             synced_copies_min: AtomicUsize::default(),
             moment_bytes_max: limits.map_or(Some(64 << 10), |limits| limits.moment_bytes_max()),
             memory_divisor: limits.map_or(1, |limits| limits.memory_divisor),
@@ -157,7 +153,7 @@ impl Cluster {
         let most = count - DATA_NODES_MIN;
         let without_data = match without_data {
             Some(wanted) => most.min(wanted.into()),
-            None if cluster.knows_data_roles() && rng.random_bool(0.4) => rng.random_range(1..=most),
+            None if rng.random_bool(0.4) => rng.random_range(1..=most),
             None => 0,
         };
         for node in cluster.nodes.sample(rng, without_data) {
@@ -165,14 +161,6 @@ impl Cluster {
         }
         cluster.wait_until_healthy(JOIN_TIME_MAX);
         cluster
-    }
-
-    pub fn feature_level(&self) -> u32 {
-        trace::raised_level().max(self.founding_level)
-    }
-
-    pub fn knows_data_roles(&self) -> bool {
-        self.feature_level() >= DATA_ROLES_LEVEL
     }
 
     pub fn data_nodes(&self) -> usize {
@@ -221,12 +209,7 @@ impl Cluster {
     /// Decides what fsync must promise from here on. With `may_shrink`, one node may leave or give its data up.
     pub fn expect_copies(&self, may_shrink: bool) {
         let lost = usize::from(may_shrink);
-        let copies = if self.feature_level() >= STAND_INS_LEVEL {
-            voters_of(self.nodes.len() - lost, self.data_nodes() - lost) / 2 + 1
-        } else {
-            // An older program waits for two of a chunk's three homes.
-            2
-        };
+        let copies = voters_of(self.nodes.len() - lost, self.data_nodes() - lost) / 2 + 1;
         self.synced_copies_min.store(copies, Ordering::Relaxed);
     }
 

@@ -354,9 +354,6 @@ impl<'a> Injector<'a> {
     }
 
     fn change_data(&self, node: &Node, lasts: Duration) -> bool {
-        if !self.cluster.knows_data_roles() {
-            return false;
-        }
         if self.must_keep_data(node) {
             if os::has_power(node.host) {
                 admin::set_node_data(node, node.name(), false).expect_err("only one node keeps data");

@@ -102,10 +102,6 @@ impl Outage<'_> {
             .nodes
             .iter()
             .for_each(|node| progress::forget_losses(node));
-        // Older releases lack reservations, stand-ins and room for the cleaner.
-        if !cluster.knows_data_roles() {
-            return None;
-        }
         // These faults really take space away.
         let shrinks =
             fault.fills(fault.node) || matches!(fault.kind, FaultKind::DataChange | FaultKind::Removal);

@@ -49,15 +49,6 @@ pub(super) fn stale_end(file: &File) -> io::Result<u64> {
     Ok(file.metadata()?.len())
 }
 
-/// Before Linux 6.6, a descriptor with `O_APPEND` cannot be mapped shared. So the program skips such a call.
-pub(super) fn append_mapping(file: &File) -> io::Result<bool> {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
-    let version = release
-        .split(['.', '-'])
-        .map_while(|part| part.parse::<u32>().ok());
-    Ok(version.lt([6, 6]) && rustix::fs::fcntl_getfl(file)?.contains(rustix::fs::OFlags::APPEND))
-}
-
 /// An allocation inside a file keeps its modification time. So the program sets that itself.
 pub(super) fn allocation_time(file: &File, range: Span) -> io::Result<()> {
     if range.offset + range.len as u64 <= stale_end(file)? {

@@ -206,9 +206,6 @@ fn read(file: &File, range: Span) -> io::Result<Vec<u8>> {
 
 /// The part of `range` that a mapping of the file can reach.
 fn mappable(file: &File, range: Span) -> io::Result<Option<Span>> {
-    if differences::append_mapping(file)? {
-        return Ok(None);
-    }
     let len = range
         .len
         .min(differences::stale_end(file)?.saturating_sub(range.offset) as usize);

@@ -76,7 +76,7 @@ fn tokens_that_are_wrong_used_or_expired() {
         &format!("{head}{}", if last == "0" { "1" } else { "0" }),
         &["token"],
     );
-    let short = first.token(&["--valid-s", "1"]);
+    let short = first.token(&["--valid", "1s"]);
     std::thread::sleep(Duration::from_secs(3));
     refused(&short, &["expired", "bramble token"]);
     // A token can be used once.

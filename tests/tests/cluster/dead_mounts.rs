@@ -89,34 +89,6 @@ fn a_container_gets_back_what_it_had_and_no_more() {
     wait_end(node, "containers_cut_off");
     assert_eq!(sh(&node.mount, "cat site/rows"), "row\n");
     insist("docker ps --format '{{.Names}}' | sort | xargs | grep -x 'bare hidden mover reader watcher'");
-
-    // Linux before 6.5 refuses each first attempt, which mounts beneath the dead copy.
-    node.stop();
-    host.signal("STOP");
-    cluster.start(0);
-    node.wait_healthy();
-    let (trace, daemon) = (cluster.local_dir("strace").join("calls"), node.pid());
-    let mut strace = Command::new("strace")
-        .args([
-            "-fq",
-            "--trace=move_mount",
-            "--inject=move_mount:error=EINVAL:when=1+2",
-            "-o",
-        ])
-        .arg(&trace)
-        .arg(format!("--attach={daemon}"))
-        .spawn()
-        .unwrap();
-    insist(&format!(
-        "grep -q 'TracerPid:.[1-9]' /proc/{daemon}/status; test -z \"$(pgrep -P {daemon} bramble-repair)\""
-    ));
-    host.signal("CONT");
-    insist("docker exec reader sh -c 'cat /data/page /page && grep -q sleeping /proc/1/status'");
-    shell("docker exec reader sh -c 'touch /data/new 2>&1 | grep Read-only'");
-    assert_eq!(starts("reader"), kept);
-    node.stop();
-    strace.wait().unwrap();
-    assert!(read_or_empty(&trace).contains("INJECTED"));
 }
 
 /// Starts `script` as the service `name`, and waits until it has created the file `/run/NAME/ready`.

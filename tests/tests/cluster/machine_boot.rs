@@ -14,14 +14,12 @@ const PLACE: &str = "/var/lib/bramble";
 /// The systemd unit of this mount.
 const MOUNT: &str = "var-lib-bramble.mount";
 
-/// Creates a machine that is not a node yet. It has the package, the script, and a service that has nothing
+/// Creates a machine that is not a node yet. It has the package, and a service that has nothing
 /// to do with Bramble.
 fn machine(janitor: &Janitor) -> Machine<'_> {
     let machine = Machine::new(janitor, "pi-1");
     let built = package::build(&janitor.dir().join("package"));
     fs::rename(built, machine.initial_file("srv/bramble.deb")).unwrap();
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/bootstrap");
-    fs::copy(script, machine.initial_file("srv/bootstrap")).unwrap();
     fs::write(
         machine.initial_file("etc/systemd/system/other.service"),
         "[Service]\nExecStart=/bin/sleep infinity\n[Install]\nWantedBy=multi-user.target\n",
@@ -172,12 +170,11 @@ fn a_bootstrapped_machine_comes_back_by_itself_also_if_its_disk_comes_late() {
     machine.run("rm -rf /etc/apt/sources.list /etc/apt/sources.list.d");
     assert!(!machine.try_run("command -v bramble"));
     let command = format!(
-        "sh /srv/bootstrap --deb /srv/bramble.deb --disk {device} --yes-erase {device} --listen 127.0.0.1 --no-swarm"
+        "apt-get -q install -y /srv/bramble.deb >/dev/null </dev/null; bramble bootstrap --disk {device} --yes-erase {device} --listen 127.0.0.1 --no-swarm"
     );
     let said = machine.run(&command);
     lap("bootstrap");
     for words in [
-        "installing bramble",
         &format!("making a filesystem (ext4) on {device}"),
         &format!("{device} is mounted at {PLACE}, now and at each boot"),
         "pi-1 is the first node of a new cluster",

@@ -1,21 +1,15 @@
 //! The Debian package of a debug build, installed for real on a temporary copy of this machine's root
 //! directory.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use bramble_tests::janitor::Janitor;
 use bramble_tests::{package, run, sh};
 
-fn source() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
-}
-
 /// Runs a script in a root directory that shows this machine's files, and keeps all changes to itself.
 fn run_in_root_copy(janitor: &Janitor, script: &str) -> String {
     let dir = janitor.dir().display();
-    let bootstrap = source().join("scripts/bootstrap");
-    let bootstrap = bootstrap.display();
     sh(
         janitor.dir(),
         &format!(
@@ -31,7 +25,7 @@ fn run_in_root_copy(janitor: &Janitor, script: &str) -> String {
                  mount --bind /dev root/dev
                  # Each call of dpkg would index all manual pages again.
                  rm -f root/var/lib/man-db/auto-update
-                 cp script *.deb {bootstrap} root/tmp
+                 cp script *.deb root/tmp
                  env -u BRAMBLE chroot root /bin/sh -eux /tmp/script 2>&1
              '"
         ),
@@ -122,16 +116,23 @@ fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
          rm -rf /var/lib/bramble /mnt/cluster
          ip link set lo up
          node='--listen 127.0.0.1 --name one --start background --docker-plugin off'
-         ./bootstrap --deb *.deb $node >said || { cat said /var/lib/bramble/bramble.log; false; }
-         grep '^installing bramble' said; grep 'this node is ready' said
+         dpkg -i *.deb
+         if setarch --uname-2.6 bramble bootstrap $node 2>said; then false; fi
+         grep 'needs Linux 6.6.*linux-image' said
+         [ ! -e /var/lib/bramble/store ]
+         bramble bootstrap $node >said || { cat said /var/lib/bramble/bramble.log; false; }
+         grep 'this node is ready' said
          if grep 'no daemon is running' said; then false; fi
          echo data >/mnt/cluster/file; sync /mnt/cluster/file
-         ./bootstrap $node --deb ./*.deb >said || { cat said; false; }
-         grep 'is installed already' said; grep 'one is already node 1' said; grep 'runs already' said; grep 'this node is ready' said
+         bramble bootstrap $node >said || { cat said; false; }
+         grep 'one is already node 1' said; grep 'runs already' said; grep 'this node is ready' said
          grep -x data /mnt/cluster/file
-         [ \"$(dpkg-query -W -f '${db:Status-Abbrev}' bramble)\" = 'ii ' ]
-         ! ./bootstrap --deb /tmp/none.deb 2>said
-         grep 'there is no file' said
+         # On an old kernel, an upgrade leaves the node as it is.
+         program=$(stat -c %i /usr/bin/bramble)
+         if setarch --uname-2.6 dpkg -i *.deb 2>said; then false; fi
+         grep 'install the package linux-image' said
+         [ \"$(dpkg-query -W -f '${db:Status-Abbrev}' bramble)$(stat -c %i /usr/bin/bramble)\" = \"ii $program\" ]
+         bramble health
          cat /var/lib/bramble/bramble.log
          echo all is well",
     );

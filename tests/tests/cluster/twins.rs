@@ -56,18 +56,12 @@ fn bramble_answers_as_ext4_does() {
 
 /// Plays the race with whole pages and with parts of pages.
 fn race_beside_ext4(writes: u64, ext4: &Path, dir: &Path, remote: Option<&Path>) {
-    let has_cached_writes = sh(ext4, "uname -r").starts_with("6.1.");
     for write_bytes in [4096, 104] {
         let race = WriteRace { writes, write_bytes };
         assert_eq!(race.play(ext4, Some(ext4)), OldReads::default());
         let old = race.play(dir, remote);
         eprintln!("{race:?}: {old:?}");
-        assert_eq!(old.by_call, 0, "{race:?}");
-        // docs/HARDWARE.md names this limit.
-        assert!(
-            old.by_mapping == 0 || (has_cached_writes && write_bytes < 4096),
-            "{race:?}: {old:?}"
-        );
+        assert_eq!(old, OldReads::default(), "{race:?}");
     }
 }
 

@@ -1,5 +1,6 @@
 //! Another program is installed while the cluster works.
 
+mod floor;
 mod mixed_raft;
 pub(crate) mod old_stores;
 

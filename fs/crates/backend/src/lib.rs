@@ -103,16 +103,6 @@ pub enum SyncWhat {
     Everything,
 }
 
-/// Why the kernel sends bytes of its page cache.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PageWrite {
-    /// A program calls `write`.
-    Call,
-    /// A mapping has changed them. No signal ends this request, and a killed program cannot exit before it. So a node
-    /// with the file's exclusive lease takes the pages also without a majority. They commit or are lost with its session.
-    Mapping,
-}
-
 #[async_trait]
 pub trait Propose: Send + Sync + 'static {
     /// Applies `op`. Afterwards [`Backend::reader`] shows the change on this node, and every other node sees
@@ -183,11 +173,13 @@ pub trait Backend: Propose {
         payload: Bytes,
     ) -> Result<Reply, BackendError>;
 
-    /// Submits bytes of cached pages, under `session` if one is given. The kernel must write them back before this
+    /// Submits the changed pages of a mapping, under `session` if one is given. The kernel must write them back before this
     /// node can release its lease of the file. So this call does not wait for a lease that other nodes wait for.
+    ///
+    /// No signal ends this request, and a killed program cannot exit before it. So a node with the file's exclusive lease
+    /// takes the pages also without a majority. They commit or are lost with its session.
     async fn write_back(
         &self,
-        _pages: PageWrite,
         session: Option<SessionId>,
         op: Op,
         payload: Bytes,

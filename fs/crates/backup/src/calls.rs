@@ -37,7 +37,7 @@ pub struct BackupOverview {
     pub node: String,
     pub mount: PathBuf,
     pub now_s: i64,
-    /// 0 from an older daemon.
+    /// For `bramble upgrade`. 0 from a daemon far below the floor.
     #[serde(default)]
     pub feature_level: u32,
     #[serde(default)]

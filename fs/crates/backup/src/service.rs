@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bramble_cluster::client::wire::WireError;
 use bramble_cluster::shared_records::SharedRecords;
 use raftstore::clock::Clock;
-use raftstore::meta::{MetaError, MetaStore, RecordCopy, Refusal, Volume, WHOLE_TREE_LEVEL, record_names};
+use raftstore::meta::{MetaError, MetaStore, RecordCopy, Refusal, Volume, record_names};
 
 use super::calls::{BackupCall, BackupOverview, RESTORING_LABEL, VolumeDefinition};
 use super::outside::{self, OUTSIDE_NAME};
@@ -68,11 +68,6 @@ impl BackupService {
 
     pub async fn answer(&self, call: BackupCall) -> Result<BackupOverview, WireError> {
         self.records.refresh().await?;
-        if !self.records.are_supported() {
-            return refuse(
-                "backups need this version of Bramble on all nodes: install it everywhere, and run `bramble upgrade`",
-            );
-        }
         match call {
             BackupCall::Read => return self.overview(),
             BackupCall::Configure(settings) => self.configure(settings).await?,
@@ -194,10 +189,10 @@ impl BackupService {
         let mut results = self.results()?.value;
         let outside = self.outside(&settings)?;
         let is_left_out = results.run.is_none()
-            && match results.volumes.get(OUTSIDE_NAME) {
-                Some(result) => result.run == 0,
-                None => self.meta.reader().feature_level()? < WHOLE_TREE_LEVEL,
-            };
+            && results
+                .volumes
+                .get(OUTSIDE_NAME)
+                .is_some_and(|result| result.run == 0);
         let mut status_of = |name: String, created_at_s| {
             let result = results.volumes.remove(&name).unwrap_or_default();
             VolumeBackupStatus {

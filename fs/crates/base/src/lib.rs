@@ -4,6 +4,7 @@ pub mod backoff;
 pub mod boot;
 pub mod device;
 pub mod human;
+pub mod kernel;
 pub mod mount;
 pub mod process;
 pub mod space;

@@ -153,7 +153,7 @@ fn plan_merge(
     let (view, mut files) = (&replicator.view, BTreeSet::new());
     let mut payloads = view.live_payloads(0, PAGE_ITEMS)?;
     payloads.retain(|payload| payload.log_index < target && files.insert(payload.ino));
-    let (mut survivors, mut bytes, level) = (Vec::new(), 0, view.feature_level()?);
+    let (mut survivors, mut bytes) = (Vec::new(), 0);
     for ino in payloads.into_iter().map(|payload| payload.ino) {
         let mut page = view.extents(ino, 0, PAGE_EXTENTS)?;
         while let Some(end) = page.last().map(|last| last.end()) {
@@ -176,7 +176,7 @@ fn plan_merge(
                 }
                 if bytes > bytes_max || survivors.len() > PLAN_EXTENTS_MAX {
                     // The next round fills the last chunk.
-                    let mut chunks = into_chunks(survivors, level);
+                    let mut chunks = into_chunks(survivors);
                     chunks.truncate((chunks.len() - 1).max(1));
                     return Ok(chunks);
                 }
@@ -184,7 +184,7 @@ fn plan_merge(
             page = view.extents(ino, end, PAGE_EXTENTS)?;
         }
     }
-    Ok(into_chunks(survivors, level))
+    Ok(into_chunks(survivors))
 }
 
 /// Reads the metadata on a blocking thread, since that may read the device.

@@ -11,10 +11,7 @@ use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, stream};
 use raftstore::compression::{DecodedSize, StoredSize};
 use raftstore::kv::KvError;
-use raftstore::meta::{
-    CHUNK_BYTES_MAX, ChunkId, FileMerge, Ino, Merge, MetaError, Op, RELOCATIONS_LEVEL, Relocation,
-    SHARED_CHUNKS_LEVEL,
-};
+use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, Ino, MetaError, Op, Relocation};
 
 use crate::merger::Merger;
 use crate::rate_limit::Budget;
@@ -76,19 +73,14 @@ pub(crate) enum RelocationError {
 }
 
 /// Divides `survivors` among new chunks, and keeps their order.
-pub(super) fn into_chunks(survivors: Vec<Survivor>, level: u32) -> Vec<Vec<Survivor>> {
+pub(super) fn into_chunks(survivors: Vec<Survivor>) -> Vec<Vec<Survivor>> {
     let mut chunks: Vec<Vec<Survivor>> = Vec::new();
     let (mut bytes, mut extents) = (0, 0);
     for survivor in survivors {
         bytes += survivor.range.len();
         extents += survivor.extents.len();
-        let fits = |chunk: &&mut Vec<Survivor>| {
-            bytes <= CHUNK_BYTES_MAX as usize
-                && extents <= OP_EXTENTS_MAX
-                && (level >= SHARED_CHUNKS_LEVEL
-                    || follows(&chunk[chunk.len() - 1].extents[0], &survivor.extents[0]))
-        };
-        if let Some(chunk) = chunks.last_mut().filter(fits) {
+        let fits = bytes <= CHUNK_BYTES_MAX as usize && extents <= OP_EXTENTS_MAX;
+        if let Some(chunk) = chunks.last_mut().filter(|_| fits) {
             chunk.push(survivor);
         } else {
             (bytes, extents) = (survivor.range.len(), survivor.extents.len());
@@ -96,10 +88,6 @@ pub(super) fn into_chunks(survivors: Vec<Survivor>, level: u32) -> Vec<Vec<Survi
         }
     }
     chunks
-}
-
-fn follows(first: &Relocation, second: &Relocation) -> bool {
-    first.ino == second.ino && first.expected.end() <= second.expected.offset
 }
 
 impl Merger {
@@ -169,10 +157,10 @@ impl Merger {
                 // The old chunks have more copies, so they stay.
                 return Err(RelocationError::MissingCopy);
             }
-            let level = self.replicator.view.feature_level()?;
             for extents in extents.chunks(OP_EXTENTS_MAX) {
+                let (chunk, extents) = (guard.id, extents.to_vec());
                 self.propose
-                    .submit(move_op(guard.id, extents, level), Bytes::new())
+                    .submit(Op::Relocate { chunk, extents }, Bytes::new())
                     .await?;
             }
         }
@@ -216,38 +204,5 @@ impl Merger {
             data.extend_from_slice(&bytes);
         }
         Ok((data.freeze(), extents))
-    }
-}
-
-/// The op that all nodes of this feature level know.
-fn move_op(chunk: ChunkId, extents: &[Relocation], level: u32) -> Op {
-    if level >= RELOCATIONS_LEVEL {
-        return Op::Relocate {
-            chunk,
-            extents: extents.to_vec(),
-        };
-    }
-    // The older ops have no offsets.
-    let end = extents.iter().try_fold(0, |at, moved| {
-        (at == u64::from(moved.offset)).then_some(at + moved.expected.len)
-    });
-    assert!(
-        end.is_some(),
-        "the extents do not follow each other in chunk {chunk}"
-    );
-    if level >= SHARED_CHUNKS_LEVEL {
-        let file = |moved: &Relocation| FileMerge {
-            ino: moved.ino,
-            expected: vec![moved.expected],
-        };
-        return Op::MergeFiles {
-            chunk,
-            files: extents.iter().map(file).collect(),
-        };
-    }
-    let expected = extents.iter().map(|moved| moved.expected).collect();
-    Op::Merge {
-        ino: extents[0].ino,
-        runs: vec![Merge { expected, chunk }],
     }
 }

@@ -98,7 +98,7 @@ impl<'a> Replication<'a> {
     }
 
     /// Whether each node has got a request of its own. A chain does not show which of its nodes is silent.
-    pub(super) fn has_asked_directly(&self) -> bool {
+    fn has_asked_directly(&self) -> bool {
         // The cleaner needs the answer of each home.
         self.attempts > 1 || self.origin == ChunkOrigin::Cleaner
     }

@@ -41,7 +41,6 @@ impl ChunkReplicator {
             let why = "a temporary or leaving node does not stand in";
             return Err(TransportError::Failed(self.node, why.into()));
         }
-        let allows_stand_ins = self.allows_stand_ins().map_err(failed)?;
         let len = data.len();
         let enough = if enough == 0 {
             chain.len() + 1
@@ -69,7 +68,7 @@ impl ChunkReplicator {
             let patience = self.options.stand_in_after * (enough - durable.len()) as u32;
             let copy = tokio::select! {
                 copy = copies.join_next() => copy,
-                () = tokio::time::sleep(patience), if allows_stand_ins && !durable.is_empty() => None,
+                () = tokio::time::sleep(patience), if !durable.is_empty() => None,
             };
             match copy {
                 Some(Ok(Ok(nodes))) => durable.extend(nodes),

@@ -1,7 +1,7 @@
 //! Decides which nodes may store a new chunk, and how many of them must have it.
 
 use raftstore::kv::KvError;
-use raftstore::meta::{ChunkId, NodeId, STAND_INS_LEVEL};
+use raftstore::meta::{ChunkId, NodeId};
 
 use super::replicator::ChunkReplicator;
 
@@ -15,10 +15,6 @@ pub(super) struct CopyTargets {
 }
 
 impl CopyTargets {
-    pub(super) fn has_stand_ins(&self) -> bool {
-        self.nodes.len() > self.homes.len()
-    }
-
     /// The nodes that a writer asks at once: all homes, and a stand-in for each silent one that is needed.
     pub(super) fn first_choice(&self) -> Vec<NodeId> {
         let nodes = self.nodes.iter().enumerate();
@@ -28,20 +24,10 @@ impl CopyTargets {
 }
 
 impl ChunkReplicator {
-    /// Older programs report no foreign chunks, so stand-ins need a feature level.
-    pub fn allows_stand_ins(&self) -> Result<bool, KvError> {
-        Ok(self.view.feature_level()? >= STAND_INS_LEVEL)
-    }
-
     /// Devices that have a chunk with so many `homes` when fsync returns. With a majority of the voters, the chunk
     /// survives as many failures as the log does.
     pub fn durable_copies(&self, homes: usize) -> Result<usize, KvError> {
-        let voters = if self.allows_stand_ins()? {
-            self.view.voters()
-        } else {
-            0
-        };
-        let majority = homes.max(voters) / 2 + 1;
+        let majority = homes.max(self.view.voters()) / 2 + 1;
         // While a node with data is replaced, a witness has the second copy, even if it has no vote yet.
         let needs_witness = majority == 1 && !self.view.nodes_without_data()?.is_empty();
         Ok(majority + usize::from(needs_witness))
@@ -63,9 +49,6 @@ impl ChunkReplicator {
     }
 
     fn stand_ins(&self, id: ChunkId, homes: &[NodeId]) -> Result<Vec<NodeId>, KvError> {
-        if !self.allows_stand_ins()? {
-            return Ok(Vec::new());
-        }
         let (mut nodes, transient) = (self.view.nodes()?, self.view.transient_nodes()?);
         nodes.retain(|node| !homes.contains(node) && !transient.contains(node));
         // Each chunk begins with another node, so that the stand-ins share the load.

@@ -19,7 +19,6 @@ pub(super) const PAGE_EXTENTS: usize = 1024;
 pub trait StateView: Send + Sync + 'static {
     /// Index of the last applied log entry. Later calls reflect it.
     fn applied(&self) -> u64;
-    fn feature_level(&self) -> Result<u32, KvError>;
     /// Nodes that should store a placement group's chunks: those that the leader has chosen, otherwise the
     /// first nodes of the cluster.
     fn group_nodes(&self, group: u32) -> Result<Vec<NodeId>, KvError>;
@@ -139,10 +138,6 @@ impl MetaView {
 impl StateView for MetaView {
     fn applied(&self) -> u64 {
         *self.applied.borrow()
-    }
-
-    fn feature_level(&self) -> Result<u32, KvError> {
-        self.reader.feature_level()
     }
 
     fn group_nodes(&self, group: u32) -> Result<Vec<NodeId>, KvError> {

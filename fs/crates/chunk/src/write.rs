@@ -48,8 +48,8 @@ impl ChunkReplicator {
             // Session 0 is reserved for the names of log payloads.
             return Err(BackendError::stopped("this node has no session yet"));
         }
-        let mut guard = self.reachable_name(namer)?.unwrap_or_else(|| namer.name());
-        let mut replication = Replication::new(self, guard.id, data.clone(), origin);
+        let guard = self.reachable_name(namer)?.unwrap_or_else(|| namer.name());
+        let mut replication = Replication::new(self, guard.id, data, origin);
         let mut backoff = self.options.backoff_min;
         loop {
             let targets = self.copy_targets(guard.id)?;
@@ -57,33 +57,11 @@ impl ChunkReplicator {
             if attempt.inspect_err(|_| self.store.forget_intake(guard.id))? {
                 return Ok((guard, replication.is_on_all(&targets.homes)));
             }
-            // With stand-ins, each name leads to the same nodes.
-            let may_rename = replication.has_asked_directly() && !targets.has_stand_ins();
-            if may_rename && let Some(other) = self.other_name(&targets.homes, namer)? {
-                tracing::debug!(
-                    chunk = %guard.id,
-                    as_chunk = %other.id,
-                    "no majority answers; writing to other nodes"
-                );
-                replication = Replication::new(self, other.id, data.clone(), origin);
-                guard = other;
-            } else if replication.is_idle() {
+            if replication.is_idle() {
                 tokio::time::sleep(backoff).await;
                 backoff = next_backoff(backoff, self.options.backoff_min, self.options.backoff_max);
             }
         }
-    }
-
-    /// A name that puts the chunk on other nodes; `None` if a majority of `nodes` answers.
-    fn other_name(
-        &self,
-        nodes: &[NodeId],
-        namer: &Arc<ChunkNamer>,
-    ) -> Result<Option<ChunkGuard>, BackendError> {
-        if is_reachable(nodes, &self.silent.list()) {
-            return Ok(None);
-        }
-        self.reachable_name(namer)
     }
 
     /// A name for which, as far as is known, a majority of the chunk's nodes answers; `None` if none was

@@ -145,7 +145,6 @@ impl NodeBackend {
             without_data,
             counting: counting.map(|report| report.node_id).collect(),
             copies: self.chunks.durable_copies(replicas)?..=replicas,
-            feature_level: reader.feature_level()?,
             is_estimated: is_estimated.get(),
         })
     }

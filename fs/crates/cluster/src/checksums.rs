@@ -13,7 +13,7 @@ use bramble_data_dir::files;
 use bramble_data_dir::layout::Layout;
 use bramble_proto::NodeReport;
 use parking_lot::{Mutex, MutexGuard};
-use raftstore::meta::{CHECKPOINT_LEVEL, MetaStore, NodeId, Op};
+use raftstore::meta::{MetaStore, NodeId, Op};
 use raftstore::state_machine::{Checkpoints, StateSum};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -115,8 +115,7 @@ impl MetaChecksums {
     async fn propose(&self, parts: &ChecksumParts) {
         loop {
             let _ = tokio::time::timeout(IDLE_INTERVAL, self.log_cut.notified()).await;
-            let level = parts.meta.reader().feature_level().unwrap_or(0);
-            if !parts.leadership.leads() || level < CHECKPOINT_LEVEL {
+            if !parts.leadership.leads() {
                 continue;
             }
             match parts.leadership.propose_system(Op::Checkpoint).await {

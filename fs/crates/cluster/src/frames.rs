@@ -1,7 +1,7 @@
 //! Messages with only a length before them, directly on a TLS connection.
 //!
 //! Each synced write needs a proposal and two append requests. HTTP/2 would take a tenth of its processor time. The TLS
-//! handshake selects the protocol, so older nodes get the same messages over gRPC.
+//! handshake selects the protocol.
 
 use std::io;
 

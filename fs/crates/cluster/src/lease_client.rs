@@ -238,7 +238,6 @@ impl LeaseClient {
                     grants.taken_in();
                 }
                 ToHolder::Recalled(leases) => holder.recalled(leases),
-                ToHolder::Claimed => {}
                 ToHolder::Refused(inodes) => holder.refused(inodes),
             }
         }

@@ -5,6 +5,7 @@ pub mod checksums;
 pub mod client;
 mod coalesce;
 pub mod early_keep_alive;
+pub mod floor;
 pub mod forecast;
 pub mod former_members;
 pub mod frames;

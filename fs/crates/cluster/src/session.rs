@@ -23,6 +23,7 @@ use super::ClusterParts;
 use super::client::leader_client::LeaderClient;
 use super::client::wire::WireError;
 use super::early_keep_alive::leases_to_report;
+use super::floor;
 use super::leader::leadership::{Decided, system_proposal};
 use super::lease_client::{LeaseHolderSlot, report_leases};
 use super::pace::PaceMeter;
@@ -313,6 +314,7 @@ impl SessionKeeper {
 
     /// Keeps a session open. Returns only if the node is removed.
     pub async fn run(&self) {
+        self.await_floor().await;
         let earlier = self.earlier.lock().take();
         if let Some(earlier) = earlier {
             self.continue_earlier(&earlier).await;
@@ -339,6 +341,27 @@ impl SessionKeeper {
             tokio::select! {
                 () = task::next_round(KEEP_ALIVE_INTERVAL) => {}
                 () = self.wake.notified() => {}
+            }
+        }
+    }
+
+    /// Fails while the cluster's feature level is too low for this program.
+    pub fn check_floor(&self) -> Result<(), WireError> {
+        let view = Arc::clone(&self.view.borrow());
+        floor::check(&self.meta.reader(), Some(&view))
+    }
+
+    /// Reports this program's level until all nodes have done so, or until this one is removed. The session of an earlier
+    /// daemon is silent meanwhile, so that it holds no older node up.
+    async fn await_floor(&self) {
+        while let Err(why) = self.check_floor() {
+            if self.send_keep_alive(SessionId::SYSTEM).await {
+                self.set_opening_reason(why.to_string());
+                let _ = tokio::time::timeout(KEEP_ALIVE_INTERVAL, floor::reached(&self.meta)).await;
+            } else if *self.state.borrow() == SessionState::Removed {
+                return;
+            } else {
+                self.leader.long_pause().await;
             }
         }
     }
@@ -442,9 +465,10 @@ impl SessionKeeper {
             // Its leases must run out.
             return false;
         }
-        let is_starting = self.is_starting.load(Ordering::Relaxed);
-        // Until then the program may fail, and the old one must be able to come back.
-        let is_mounted = self.is_mounted.load(Ordering::Relaxed);
+        let is_below_floor = self.meta.reader().is_below_floor().unwrap_or(false);
+        let is_starting = self.is_starting.load(Ordering::Relaxed) && !is_below_floor;
+        // Before its mount, the program may fail, and the old one must be able to come back. Below the floor, nobody mounts.
+        let reports_level = self.is_mounted.load(Ordering::Relaxed) || is_below_floor;
         let wanted = std::mem::take(&mut *self.wanted.lock());
         let stays_valid = self.validity.borrow().is_some_and(|(confirmed, until)| {
             confirmed == session && until >= self.clock.monotonic() + AMPLE_VALIDITY
@@ -457,7 +481,11 @@ impl SessionKeeper {
             stats: (!is_starting).then(|| self.stats.stats()),
             pace: (!is_starting).then(|| self.pace.report(self.meta.applied_index())),
             listen: self.listen.clone(),
-            feature_level: if is_mounted { self.stats.feature_level() } else { 0 },
+            feature_level: if reports_level {
+                self.stats.feature_level()
+            } else {
+                0
+            },
             can_wait: stays_valid && wanted.is_empty(),
             wanted_sessions: wanted.into_iter().collect(),
         };
@@ -490,7 +518,9 @@ impl SessionKeeper {
             Err(error) => {
                 tracing::debug!(%error, "keep-alive failed");
                 if session == SessionId::SYSTEM {
-                    self.set_opening_reason(error.to_string());
+                    let floor = self.check_floor().err();
+                    let floor = floor.map(|why| format!("; {why}")).unwrap_or_default();
+                    self.set_opening_reason(format!("{error}{floor}"));
                 }
             }
         }

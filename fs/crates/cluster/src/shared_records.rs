@@ -1,15 +1,12 @@
 //! Reads and changes shared records whose values are JSON.
 
-use raftstore::meta::{MetaError, RecordCopy, RecordValue, SHARED_RECORDS_LEVEL, SharedRecord};
+use raftstore::meta::{MetaError, RecordCopy, RecordValue, SharedRecord};
 
 use super::client::wire::WireError;
 use super::system_changes::SystemChanges;
 
 #[async_trait::async_trait]
 pub trait SharedRecords: Send + Sync + 'static {
-    /// Whether the cluster's feature level has shared records.
-    fn are_supported(&self) -> bool;
-
     /// Reads this node's copy, which needs no quorum.
     fn read(&self, name: &str) -> Result<SharedRecord, WireError>;
 
@@ -21,13 +18,6 @@ pub trait SharedRecords: Send + Sync + 'static {
 
 #[async_trait::async_trait]
 impl SharedRecords for SystemChanges {
-    fn are_supported(&self) -> bool {
-        self.meta
-            .reader()
-            .feature_level()
-            .is_ok_and(|level| level >= SHARED_RECORDS_LEVEL)
-    }
-
     fn read(&self, name: &str) -> Result<SharedRecord, WireError> {
         Ok(self.meta.reader().shared_record(name)?)
     }

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use bramble_backend::{ClusterSpace, SpacePressure};
 use bramble_chunk::CleaningNeed;
 use bramble_chunk::store::{DeviceRoom, Shortage};
-use raftstore::meta::{CLEANER_ORDER_LEVEL, NodeId};
+use raftstore::meta::NodeId;
 
 /// Space that an unknown device is presumed to have: enough for the writes until its node reports.
 const PRESUMED_BYTES: u64 = 256 << 20;
@@ -42,7 +42,6 @@ pub struct SpaceModel {
     pub(super) counting: Vec<NodeId>,
     /// From the copies that fsync needs to those that a chunk should have.
     pub(super) copies: RangeInclusive<usize>,
-    pub(super) feature_level: u32,
     /// See [`ClusterSpace::is_estimated`].
     pub(super) is_estimated: bool,
 }
@@ -173,9 +172,12 @@ impl SpaceModel {
         cleaners.sort_by_key(|(node, room)| {
             let is_desperate =
                 short.contains(room) && room.shortage() == Shortage::Exhausted && room.is_worth_waiting();
-            let by_garbage = (self.feature_level >= CLEANER_ORDER_LEVEL)
-                .then_some((!is_desperate, room.garbage_bytes < wanted_bytes));
-            (by_garbage, *node != leader, *node)
+            (
+                !is_desperate,
+                room.garbage_bytes < wanted_bytes,
+                *node != leader,
+                *node,
+            )
         });
         cleaners.truncate(cleaners.iter().position(|(cleaner, _)| *cleaner == node)?);
         Some(CleaningNeed {

@@ -31,13 +31,11 @@ pub struct ClusterView {
 
 impl ClusterView {
     /// The view after new reports.
-    pub(super) fn updated(&self, mut nodes: Vec<NodeReport>, now: Moment) -> Self {
+    pub(super) fn updated(&self, nodes: Vec<NodeReport>, now: Moment) -> Self {
         let (mut unheard_since, mut earlier_stats) = (BTreeMap::new(), BTreeMap::new());
         // After an outage, the other nodes need their time to reach the leader again.
         let is_recent = self.at.is_some_and(|at| now < at + SESSION_TIMEOUT);
-        for node in &mut nodes {
-            // For a starting node, older leaders report nothing but zeros.
-            node.stats.take_if(|stats| *stats == NodeStats::default());
+        for node in &nodes {
             if node.stats.is_none()
                 && let Some(earlier) = self
                     .report_of(node.node_id)
@@ -129,10 +127,6 @@ mod tests {
             view.device_of(0, |_| unreachable!())
         };
         assert_eq!(after(60, Some(0), None), DeviceReport::Unknown);
-        assert_eq!(
-            after(60, Some(0), Some(NodeStats::default())),
-            DeviceReport::Unknown
-        );
         assert_eq!(after(5, None, None), DeviceReport::Unknown);
         assert_eq!(after(6, None, None), DeviceReport::Absent);
     }

@@ -267,8 +267,6 @@ impl Credentials {
                 .with_root_certificates(self.roots()?)
                 .with_client_auth_cert(chain, key)
                 .map_err(unusable)?;
-        // An older node refuses a caller with which it has no protocol in common.
-        config.alpn_protocols.push(b"h2".to_vec());
         // All nodes have the same name, so a saved TLS session would mostly be that of another node.
         config.resumption = rustls::client::Resumption::disabled();
         Ok(config)

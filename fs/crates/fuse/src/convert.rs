@@ -163,8 +163,8 @@ pub(super) fn directory_flags(cache: OpenCache) -> FopenFlags {
 }
 
 /// As [`fopen_flags`]. Also makes the kernel drop the file's pages at the open, unless it may keep them.
-pub(super) fn file_flags(flags: i32, direct: bool, file: &OpenedFile) -> FopenFlags {
-    let flags = fopen_flags(flags, direct);
+pub(super) fn file_flags(flags: i32, file: &OpenedFile) -> FopenFlags {
+    let flags = fopen_flags(flags);
     match file.cache {
         OpenCache::Keep => flags,
         OpenCache::Renew | OpenCache::Bypass => flags - FopenFlags::FOPEN_KEEP_CACHE,
@@ -201,21 +201,18 @@ pub(super) fn no_entry() -> FileAttr {
 /// of such a descriptor: no written bytes can be lost, and its locks end with `release` or with their process.
 /// That saves one request for each small file that is read.
 ///
-/// With `direct`, files that are opened for writing bypass the cache. Otherwise, the kernel would trust its
+/// Files that are opened for writing bypass the cache. Otherwise, the kernel would trust its
 /// own idea of a file's end, and it would drop all pages of the file after each write anyway. Mappings still
-/// use the cache. Kernels before 6.6 cannot map such a file shared. Without `direct`, as there,
-/// only appends bypass the cache.
-fn fopen_flags(flags: i32, direct: bool) -> FopenFlags {
+/// use the cache.
+fn fopen_flags(flags: i32) -> FopenFlags {
     let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
     let close = if writes {
         FopenFlags::empty()
     } else {
         FopenFlags::FOPEN_NOFLUSH
     };
-    let cache = if flags & libc::O_DIRECT != 0 || (direct && writes) {
+    let cache = if flags & libc::O_DIRECT != 0 || writes {
         FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
-    } else if writes && flags & libc::O_APPEND != 0 {
-        FopenFlags::FOPEN_DIRECT_IO
     } else {
         FopenFlags::FOPEN_KEEP_CACHE
     };
@@ -251,20 +248,18 @@ mod tests {
 
     #[test]
     fn the_kernel_is_silent_about_closing_only_where_nothing_was_written() {
-        for direct in [false, true] {
-            for how in [0, libc::O_DIRECT, libc::O_APPEND] {
-                for (access, silent) in [
-                    (libc::O_RDONLY, true),
-                    (libc::O_WRONLY, false),
-                    (libc::O_RDWR, false),
-                ] {
-                    let treated = fopen_flags(access | how, direct);
-                    assert_eq!(
-                        treated.contains(FopenFlags::FOPEN_NOFLUSH),
-                        silent,
-                        "{access:o} {how:o}"
-                    );
-                }
+        for how in [0, libc::O_DIRECT, libc::O_APPEND] {
+            for (access, silent) in [
+                (libc::O_RDONLY, true),
+                (libc::O_WRONLY, false),
+                (libc::O_RDWR, false),
+            ] {
+                let treated = fopen_flags(access | how);
+                assert_eq!(
+                    treated.contains(FopenFlags::FOPEN_NOFLUSH),
+                    silent,
+                    "{access:o} {how:o}"
+                );
             }
         }
     }

@@ -16,7 +16,6 @@ pub(super) struct ProcessDescriptor {
 }
 
 impl ProcessDescriptor {
-    /// `None` before Linux 5.14, which shows no inode.
     fn parse(info: &str) -> Option<Self> {
         let field = |name| Some(info.lines().find_map(|line| line.strip_prefix(name))?.trim());
         let flags = i64::from_str_radix(field("flags:")?, 8).ok()?;

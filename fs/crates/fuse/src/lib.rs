@@ -25,9 +25,6 @@ mod tests;
 mod write_queue;
 
 pub use calling_thread::describe_process;
-pub use mount::{
-    MountError, MountHandle, MountOptions, MountParts, can_be_continued, continue_mount, mount,
-    needs_cached_writes,
-};
+pub use mount::{MountError, MountHandle, MountOptions, MountParts, can_be_continued, continue_mount, mount};
 pub use replay::calls as replay_process;
 pub use request_times::request_times;

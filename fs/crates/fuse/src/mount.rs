@@ -13,7 +13,7 @@ use bramble_posix::{Announcer, RemoteChanges, Vfs};
 use fuser::{BackgroundSession, Config, InitFlags, MountOption, Negotiated, Session, SessionACL, Version};
 use tokio::runtime::Handle;
 
-use super::filesystem::{BrambleFilesystem, may_bypass_cache};
+use super::filesystem::BrambleFilesystem;
 use super::notifier::{self, FuseNotifier, InodeProbe};
 use super::replay::{ReplayCallers, ThisMachine};
 
@@ -29,8 +29,6 @@ const READ_AHEAD_BYTES: u64 = 1 << 20;
 pub struct MountOptions {
     /// Threads that read requests.
     pub threads: usize,
-    /// Whether writes bypass the kernel's page cache. Needs Linux 6.6 or later.
-    pub direct_writes: bool,
     /// The kernel ignores set-user-id bits and file capabilities.
     pub nosuid: bool,
     /// The kernel opens no device files.
@@ -41,7 +39,6 @@ impl Default for MountOptions {
     fn default() -> Self {
         Self {
             threads: 3,
-            direct_writes: true,
             nosuid: false,
             nodev: false,
         }
@@ -60,14 +57,13 @@ pub struct MountParts {
 }
 
 impl MountParts {
-    fn filesystem(&self, path: &Path, replayers: &Arc<ReplayCallers>, direct: bool) -> BrambleFilesystem {
+    fn filesystem(&self, path: &Path, replayers: &Arc<ReplayCallers>) -> BrambleFilesystem {
         BrambleFilesystem::new(
             self.vfs.clone(),
             path,
             self.runtime.clone(),
             self.log.clone(),
             replayers.clone(),
-            direct,
         )
     }
 }
@@ -126,7 +122,7 @@ pub fn mount(
     }
     let path = mount_point::prepare(path)?;
     let replayers = Arc::default();
-    let filesystem = parts.filesystem(&path, &replayers, options.direct_writes);
+    let filesystem = parts.filesystem(&path, &replayers);
     let session =
         Session::new(filesystem, &path, &config(options)).map_err(|error| explain(&path, &error))?;
     if let Some(negotiated) = session.negotiated() {
@@ -143,21 +139,7 @@ pub fn mount(
 /// Whether this kernel repeats unanswered requests. Only then can another daemon continue the mount of this one.
 #[must_use]
 pub fn can_be_continued() -> bool {
-    notifier::kernel_version(&kernel_release()).is_some_and(|version| version >= (6, 9))
-}
-
-/// Whether this kernel can map only files whose writes go through its page cache (`fuse_file_mmap`).
-#[must_use]
-pub fn needs_cached_writes() -> bool {
-    notifier::kernel_version(&kernel_release()).is_some_and(|version| version < (6, 6))
-}
-
-fn kernel_release() -> String {
-    let system = nix::sys::utsname::uname();
-    system.map_or_else(
-        |_| String::new(),
-        |system| system.release().to_string_lossy().into(),
-    )
+    bramble_base::kernel::version() >= Some((6, 9))
 }
 
 /// Serves the mount of an earlier daemon. Programs that use it notice a pause at most.
@@ -178,10 +160,9 @@ pub fn continue_mount(
         flags: InitFlags::from_bits_retain(connection.flags),
         kernel_capabilities: InitFlags::from_bits_retain(connection.kernel_capabilities),
     };
-    let direct = options.direct_writes && may_bypass_cache(negotiated.kernel_capabilities);
     parts.vfs.invalidations().attach();
     let replayers = Arc::new(ReplayCallers::with_earlier());
-    let filesystem = parts.filesystem(path, &replayers, direct);
+    let filesystem = parts.filesystem(path, &replayers);
     // Before any request is read: otherwise the kernel would repeat requests that this daemon is working on.
     nix::unistd::write(&device, &notifier::repeat_requests())
         .map_err(|error| explain(path, &error.into()))?;
@@ -203,15 +184,7 @@ fn serve(
 ) -> Result<MountHandle, MountError> {
     let connection = session.as_fd().try_clone_to_owned();
     let connection = connection.map_err(|error| explain(&path, &error))?;
-    let capabilities = session
-        .negotiated()
-        .map_or(InitFlags::empty(), |agreed| agreed.kernel_capabilities);
-    let kernel = Arc::new(FuseNotifier::new(
-        session.notifier(),
-        session.as_fd(),
-        &kernel_release(),
-        capabilities,
-    ));
+    let kernel = Arc::new(FuseNotifier::new(session.notifier(), session.as_fd()));
     let notifiers = notifier::spawn(&kernel, vfs.invalidations()).map_err(|error| explain(&path, &error))?;
     vfs.set_notifier(kernel);
     let probe = InodeProbe(connection.try_clone().map_err(|error| explain(&path, &error))?);

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 
 use bramble_backend::{AnswerKind, KernelEntry, KernelNotifier};
 use bramble_posix::{Invalidations, KernelInodes};
-use fuser::{INodeNo, InitFlags, Notifier};
+use fuser::{INodeNo, Notifier};
 use raftstore::meta::Ino;
 
 use super::notify_process::NotifyProcess;
@@ -40,22 +40,13 @@ pub(super) struct FuseNotifier {
     notifier: Notifier,
     /// For all others. `None` if it could not be started.
     process: Option<NotifyProcess>,
-    /// Old kernels can only remove a name, and then unmounts what is mounted below it.
-    forgets_names: bool,
     /// Some kernels from 6.19 on ignore notifications about missing names.
     forgets_missing_names: bool,
 }
 
 impl FuseNotifier {
-    /// `device` is the FUSE connection, and `release` the kernel's version, as `uname` reports it.
-    pub(super) fn new(
-        notifier: Notifier,
-        device: BorrowedFd<'_>,
-        release: &str,
-        capabilities: InitFlags,
-    ) -> Self {
-        let version = kernel_version(release);
-        let forgets_names = can_expire_names(version, capabilities);
+    /// `device` is the FUSE connection.
+    pub(super) fn new(notifier: Notifier, device: BorrowedFd<'_>) -> Self {
         let process = NotifyProcess::start(device);
         if let Err(error) = &process {
             tracing::warn!(%error, "cannot start the process that notifies the kernel: web pages become slower");
@@ -63,8 +54,7 @@ impl FuseNotifier {
         Self {
             notifier,
             process: process.ok(),
-            forgets_names,
-            forgets_missing_names: forgets_names && version.is_some_and(|version| version < (6, 19)),
+            forgets_missing_names: bramble_base::kernel::version().is_some_and(|version| version < (6, 19)),
         }
     }
 
@@ -88,7 +78,7 @@ impl KernelNotifier for FuseNotifier {
         let has_process = || self.process.as_ref().is_some_and(NotifyProcess::is_running);
         match kind {
             AnswerKind::Attributes => true,
-            AnswerKind::Name => self.forgets_names && has_process(),
+            AnswerKind::Name => has_process(),
             AnswerKind::MissingName => self.forgets_missing_names && has_process(),
         }
     }
@@ -114,11 +104,6 @@ impl KernelInodes for InodeProbe {
         let stored = nix::unistd::write(&self.0, &notification(4, &[&ino.to_ne_bytes(), &[0; 16]]));
         !matches!(stored, Err(nix::errno::Errno::ENOENT | nix::errno::Errno::ENODEV))
     }
-}
-
-/// Debian's 6.1 has FUSE_EXPIRE_ONLY and announces it. Linux 6.2 has it without the announcement.
-fn can_expire_names(version: Option<(u32, u32)>, capabilities: InitFlags) -> bool {
-    capabilities.contains(InitFlags::FUSE_HAS_EXPIRE_ONLY) || version >= Some((6, 2))
 }
 
 /// FUSE_NOTIFY_INVAL_INODE.
@@ -153,12 +138,6 @@ fn notification(code: u32, parts: &[&[u8]]) -> Vec<u8> {
     message
 }
 
-/// The first two numbers of a kernel's version.
-pub(super) fn kernel_version(release: &str) -> Option<(u32, u32)> {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -176,21 +155,5 @@ mod tests {
         );
         assert_eq!(&message[32..], b"ab\0");
         assert_eq!(drop_inode(7, 0, 0).len(), 16 + 24);
-    }
-
-    #[test]
-    fn an_old_kernel_expires_names_if_it_announces_that() {
-        assert!(can_expire_names(Some((6, 1)), InitFlags::FUSE_HAS_EXPIRE_ONLY));
-        assert!(!can_expire_names(Some((6, 1)), InitFlags::empty()));
-        assert!(can_expire_names(Some((6, 2)), InitFlags::empty()));
-        assert!(!can_expire_names(None, InitFlags::empty()));
-    }
-
-    #[test]
-    fn kernel_versions_are_understood() {
-        assert_eq!(kernel_version("6.12.25+rpt-rpi-v8"), Some((6, 12)));
-        assert_eq!(kernel_version("6.1.0-35-amd64"), Some((6, 1)));
-        assert_eq!(kernel_version("7.0"), Some((7, 0)));
-        assert_eq!(kernel_version("unknown"), None);
     }
 }

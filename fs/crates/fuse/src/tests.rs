@@ -161,17 +161,9 @@ fn a_cached_file_shows_what_another_node_writes() {
     mounts.end();
 }
 
-/// As on kernels before 6.6.
-const CACHED_WRITES: MountOptions = MountOptions {
-    threads: 3,
-    direct_writes: false,
-    nosuid: false,
-    nodev: false,
-};
-
 #[test]
-fn what_looks_unchanged_is_read_again_if_writes_are_cached() {
-    let Some(mounts) = Mounts::with(CACHED_WRITES) else {
+fn what_looks_unchanged_is_read_again() {
+    let Some(mounts) = Mounts::new() else {
         return;
     };
     let file = read_write(&mounts.one("f"));

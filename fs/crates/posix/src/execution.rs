@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftstore::meta::{EXECUTION_LOCKS_LEVEL, Ino, Inode, LockKind};
+use raftstore::meta::{Ino, Inode, LockKind};
 
 use super::{FsError, LockRange, LockRequest, Vfs};
 
@@ -15,9 +15,7 @@ impl Vfs {
     /// Marks the file as running, until `handle` is released or this node's session ends.
     pub(super) async fn mark_running(&self, ino: Ino, handle: u64, token: u64) -> Result<(), FsError> {
         // The kernel closes a script before its interpreter starts, so a mark would only cost time.
-        if self.backend.reader().feature_level()? < EXECUTION_LOCKS_LEVEL
-            || self.read(ino, 0, 4).await? != ELF_MAGIC
-        {
+        if self.read(ino, 0, 4).await? != ELF_MAGIC {
             return Ok(());
         }
         let request = LockRequest {

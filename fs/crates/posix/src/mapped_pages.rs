@@ -32,8 +32,6 @@ struct ActiveWrite {
     id: u64,
     ino: Ino,
     range: Range<u64>,
-    /// The kernel has read pages of this range, possibly with the bytes from before the write.
-    may_be_stale: bool,
     old: Vec<OldBytes>,
 }
 
@@ -59,9 +57,6 @@ impl MappedPages {
     /// The kernel reads pages of a file that is open for writing. Must be called before their bytes are read.
     pub(super) fn begin_read(&self, ino: Ino, range: Range<u64>) {
         let mut state = self.lock();
-        for write in state.writes_to(ino) {
-            write.may_be_stale |= overlap(&write.range, &range).is_some();
-        }
         let known = state.read.entry(ino).or_insert_with(|| range.clone());
         *known = known.start.min(range.start)..known.end.max(range.end);
     }
@@ -91,7 +86,6 @@ impl MappedPages {
             id,
             ino,
             range,
-            may_be_stale: stale_range.is_some(),
             old: Vec::new(),
         });
         ActiveWriteGuard {
@@ -166,11 +160,6 @@ impl ActiveWriteGuard<'_> {
         self.change(|write| write.keep_old(range, bytes));
     }
 
-    /// Whether the kernel has read pages of the range since the `write` before this one began.
-    pub(super) fn may_be_stale(&self) -> bool {
-        self.change(|write| write.may_be_stale).unwrap_or(false)
-    }
-
     fn change<T>(&self, change: impl FnOnce(&mut ActiveWrite) -> T) -> Option<T> {
         let mut state = self.pages.lock();
         let own = state.writes.iter_mut().find(|write| write.id == self.id);
@@ -203,7 +192,6 @@ mod tests {
         assert_eq!(write.stale_range, Some(2..6));
         // The file had three bytes.
         write.keep_old(&(2..6), &Bytes::from_static(b"c"));
-        assert!(write.may_be_stale());
         assert_eq!(pages.changed_parts(FILE, 0, b"Xbc\0\0\0\0Y"), [0..2, 6..8]);
         assert_eq!(pages.changed_parts(FILE, 0, b"abcd\0\0\0\0"), [0..2, 3..4, 6..8]);
         drop(write);
@@ -217,12 +205,10 @@ mod tests {
     fn a_page_that_is_read_during_a_write_counts_as_old() {
         let pages = MappedPages::default();
         let write = pages.begin_write(FILE, 2..6);
-        assert!(write.stale_range.is_none() && !write.may_be_stale());
+        assert!(write.stale_range.is_none());
         pages.begin_read(FILE, 8..16);
-        assert!(!write.may_be_stale());
         pages.begin_read(FILE, 0..8);
         pages.end_read(FILE, &(0..8), &Bytes::from_static(b"abcdefgh"));
-        assert!(write.may_be_stale());
         assert_eq!(pages.changed_parts(FILE, 0, b"abcdefgH"), [0..2, 6..8]);
     }
 }

@@ -2,9 +2,7 @@
 
 use bramble_backend::ReadSet;
 use bramble_backend::mount_log::repeated_request;
-use raftstore::meta::{
-    AttrChange, FileKind, Ino, Inode, NO_PROJECT, NewInode, Op, Refusal, Reply, UNNAMED_FILES_LEVEL,
-};
+use raftstore::meta::{AttrChange, FileKind, Ino, Inode, NO_PROJECT, NewInode, Op, Refusal, Reply};
 
 use super::free_space::ENTRY_BYTES;
 use super::open_handles::handle_of_request;
@@ -83,9 +81,6 @@ impl Vfs {
     ) -> Result<OpenedFile, FsError> {
         let _earlier = self.close_unanswered();
         check_name_length(name)?;
-        if name.is_empty() && self.backend.reader().feature_level()? < UNNAMED_FILES_LEVEL {
-            return Err(Refusal::NotSupported.into());
-        }
         self.check_space(ENTRY_BYTES).await?;
         for _ in 0..LOOKUP_TRIES {
             if let Some(file) = self.try_create(parent, name, new.clone(), flags).await? {

@@ -5,7 +5,7 @@
 //! lock of the file until it ends, and each removal needs that lock.
 
 use bramble_backend::mount_log::repeated_request;
-use raftstore::meta::{EXECUTION_LOCKS_LEVEL, Ino, LockKind, NewInode, Refusal};
+use raftstore::meta::{Ino, LockKind, NewInode, Refusal};
 
 use super::lock_table::PID_FILE_HANDLE;
 use super::vfs::LOOKUP_TRIES;
@@ -94,9 +94,6 @@ impl Vfs {
 
     /// Returns false, and keeps no lock, if the file has lost its name meanwhile.
     async fn lock_pid_file(&self, parent: Ino, ino: Ino, pid: u32) -> Result<bool, FsError> {
-        if self.backend.reader().feature_level()? < EXECUTION_LOCKS_LEVEL {
-            return Ok(true);
-        }
         match self.lock(lock_for(ino, pid), false).await {
             Err(FsError::WouldBlock) => return Err(FsError::PidFileInUse),
             Err(FsError::Refused(Refusal::Stale)) => return Ok(false),

@@ -141,8 +141,6 @@ impl Vfs {
                 data: self.read(source_ino, source_offset, left_bytes).await?,
                 append: false,
                 from_mapping: false,
-                is_cached: false,
-                may_lock_page: false,
                 kill_suid_sgid: !caller.is_root(),
             };
             return Ok(self.write_bytes(session, request).await?.len as u64);

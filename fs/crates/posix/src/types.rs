@@ -65,10 +65,6 @@ pub struct WriteRequest {
     pub append: bool,
     /// The data comes from changed pages of a mapping. Such a write must not extend the file.
     pub from_mapping: bool,
-    /// The kernel keeps the bytes in its page cache: before Linux 6.6, and for a database that version 0.4 has opened.
-    pub is_cached: bool,
-    /// The kernel may keep the last page of this cached write locked until the reply.
-    pub may_lock_page: bool,
     /// Clear setuid, and setgid if group-executable.
     pub kill_suid_sgid: bool,
 }

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bramble_backend::mount_log::{FenceCause, KeptMount, MountLog, present_request};
 use bramble_backend::{
     AnswerKind, Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, KernelCache, KernelEntry,
-    KernelNotifier, LossMark, PageWrite, ReadSet,
+    KernelNotifier, LossMark, ReadSet,
 };
 use bramble_base::timing::LOCK_POLL_INTERVAL;
 use bytes::Bytes;
@@ -444,12 +444,11 @@ impl Vfs {
     /// As [`Vfs::submit_in`], for bytes of the kernel's page cache.
     pub(super) async fn submit_pages(
         &self,
-        pages: PageWrite,
         session: CallSession,
         op: Op,
         payload: Bytes,
     ) -> Result<Reply, FsError> {
-        session.explain(self.backend.write_back(pages, session.0, op, payload).await)
+        session.explain(self.backend.write_back(session.0, op, payload).await)
     }
 
     /// As [`Vfs::submit_in`], for an op without a payload that returns an inode. Truncating and

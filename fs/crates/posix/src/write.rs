@@ -1,6 +1,6 @@
 //! Writing: small writes travel in the log, larger ones are stored as chunks first.
 
-use bramble_backend::{ChunkGuard, PageWrite, ReadSet};
+use bramble_backend::{ChunkGuard, ReadSet};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use raftstore::meta::{Data, FILE_BYTES_MAX, Ino, Inode, Op, Refusal, Reply, WriteAt};
@@ -20,28 +20,21 @@ impl Vfs {
         if request.from_mapping {
             return self.write_back(session, request).await;
         }
-        let (ino, is_cached, may_lock_page) = (request.ino, request.is_cached, request.may_lock_page);
-        if is_cached {
-            self.invalidations().mark_cached(ino);
-        }
+        let ino = request.ino;
         let range = request.offset..request.offset.saturating_add(request.data.len() as u64);
         let guard = self.mapped_pages.begin_write(ino, range.clone());
-        if let Some(stale) = guard.stale_range.clone().filter(|_| !may_lock_page) {
+        if let Some(stale) = guard.stale_range.clone() {
             let len = u32::try_from(stale.end - stale.start).unwrap_or(u32::MAX);
             guard.keep_old(&stale, &self.read(ino, stale.start, len).await?);
         }
         let written = self.write_bytes(session, request).await;
         drop(turn);
-        // Until now, a reader could fetch the old bytes: `fuse_direct_io` locks no page, and `fuse_fill_write_pages`
-        // unlocks each complete one. A cached write has put its bytes into all pages that the kernel had before, and
-        // `fuse_cache_write_iter` makes one such write at a time.
-        if !is_cached || guard.may_be_stale() {
-            self.invalidations().push_range(ino, range);
-        }
-        // The drop waits for locked pages. So this write must not hold such a lock. Asynchronous writes must also leave
-        // room for the read of a locked page (`flush_bg_queue`). In both cases, `fuse_cache_read_iter` still gets the
-        // new bytes: it first asks for the attributes, and that answer waits for the drop.
-        if !may_lock_page && let Ok(_waiting) = self.page_waits.try_acquire() {
+        // Until now, a reader could fetch the old bytes, because `fuse_direct_io` locks no page.
+        self.invalidations().push_range(ino, range);
+        // The drop waits for locked pages, so asynchronous writes must leave room for the read of one (`flush_bg_queue`).
+        // Without this wait, `fuse_cache_read_iter` still gets the new bytes: it first asks for the attributes, and that
+        // answer waits for the drop.
+        if let Ok(_waiting) = self.page_waits.try_acquire() {
             self.invalidations().wait_delivered(ino).await;
         }
         written
@@ -124,11 +117,7 @@ impl Vfs {
         // During the call, the kernel may keep a page locked. But it must drop it before this node can
         // return the lease that another node may want.
         let reply = if request.from_mapping {
-            self.submit_pages(PageWrite::Mapping, session, op, request.data)
-                .await?
-        } else if request.is_cached {
-            self.submit_pages(PageWrite::Call, session, op, request.data)
-                .await?
+            self.submit_pages(session, op, request.data).await?
         } else {
             self.submit_in(session, op, request.data).await?
         };

@@ -68,7 +68,6 @@ pub(crate) struct ProcessStat {
     pub(crate) session_id: u32,
     /// It still runs the program of its parent.
     pub(crate) is_fork: bool,
-    pub(crate) is_stopped: bool,
 }
 
 impl ProcessStat {
@@ -87,7 +86,6 @@ impl ProcessStat {
             group_id: number(2)?,
             session_id: number(3)?,
             is_fork: number(6)? & FORKED_FLAG != 0,
-            is_stopped: matches!(*fields.first()?, "T" | "t"),
         })
     }
 }
@@ -275,7 +273,6 @@ pub(crate) mod tests {
                 group_id: id,
                 session_id: id,
                 is_fork: false,
-                is_stopped: false,
             },
             executable: String::new(),
             owner: None,

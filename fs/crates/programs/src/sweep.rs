@@ -207,7 +207,6 @@ impl<'a> Sweep<'a> {
         if self.needs_restart(view) {
             return Err(HelperError::Refused("it had a mount within the tree".into()));
         }
-        let members = container.iter().flat_map(|container| &container.members);
         let bundle = container.and_then(|container| container.bundle.as_ref());
         let exclusive = (self.rescue.settings.exclusive_volumes)().await;
         let exclusive = exclusive.ok_or_else(|| std::io::Error::other("the node has no quorum"))?;
@@ -217,7 +216,6 @@ impl<'a> Sweep<'a> {
             .filter(|(_, is_owned)| container.is_some() || !is_owned);
         self.ask(HelperRequest::Replace(Replacement {
             process: view.process,
-            paused: members.map(|member| member.stat.key).collect(),
             dead_devices: self.dead_devices(),
             mount_point: self.rescue.settings.mount_point.clone(),
             new_device,

@@ -196,9 +196,15 @@ pub struct ClusterStatus {
     /// The nodes that run with another certificate authority than this one.
     #[serde(default)]
     pub other_authority: Vec<String>,
-    /// `null` if the daemon is an older program, or cannot read the metadata.
+    /// `null` if the daemon cannot read the metadata.
     #[serde(default)]
     pub copies: Option<CopiesStatus>,
+    /// `null` from version 0.6.0.
+    #[serde(default)]
+    pub feature_level: Option<u32>,
+    /// The nodes that keep the feature level below that of this program: they are away, or run another version.
+    #[serde(default)]
+    pub level_held_by: Vec<String>,
 }
 
 /// The copies of file data.
@@ -222,7 +228,7 @@ pub struct MemberStatus {
     pub reachable: bool,
     /// Log entries that it had not applied yet when the leader last heard from it.
     pub lag_entries: Option<u64>,
-    /// Age of the oldest log entry that it knew of and had not applied. `null` from an older program.
+    /// Age of the oldest log entry that it knew of and had not applied.
     #[serde(default)]
     pub lag_ms: Option<u64>,
     /// Whether it answers, but lags or has a slow link. It then counts as failed.
@@ -272,7 +278,7 @@ pub struct MemberStatus {
     /// unreachable.
     #[serde(default)]
     pub lacks_device: bool,
-    /// `null` if the node cannot be reached, or runs an older program.
+    /// `null` if the node cannot be reached.
     #[serde(default)]
     pub vitals: Option<NodeVitals>,
     /// Only while the vitals are missing, and if this daemon has had them before.
@@ -294,7 +300,7 @@ pub struct MachineFacts {
     pub lacks_memory_controller: bool,
     /// Whether the kernel is too old to hand the mount to the next daemon.
     pub cannot_continue_mount: bool,
-    /// Whether the kernel is too old to map a file whose writes bypass its page cache.
+    /// Whether the kernel is older than 6.6, which only version 0.6.0 accepts.
     pub needs_cached_writes: bool,
     pub has_default_host_name: bool,
 }
@@ -310,11 +316,10 @@ pub struct NodeVitals {
     pub covering_mount: Option<String>,
     /// For how long a change has waited for its commit although the node has had a majority. `null` below a minute.
     pub stuck_s: Option<u64>,
-    /// `null` from an older program, and in the first seconds of a daemon.
+    /// `null` in the first seconds of a daemon.
     pub host: Option<crate::host::HostReport>,
     /// The services of its last view of Swarm. Unlike `host`, also known while Docker does not answer.
     pub known_services: Vec<String>,
-    /// `null` from an older program.
     pub store_device: Option<crate::StoreDevice>,
     /// When the node has last ended its mount after a lost session. `null` if not since the boot.
     pub fenced_s_ago: Option<u64>,
@@ -330,11 +335,10 @@ pub struct NodeVitals {
     pub chunks_damaged: u64,
     /// Files with bytes of which this node has found no good copy on any node.
     pub files_damaged: u64,
-    /// `null` from an older program.
     pub copies: Option<CopiesReport>,
     /// Time until the device takes no more chunks, at the rate of the last hour. `null` unless they grow.
     pub chunks_full_in_s: Option<u64>,
-    /// `null` from an older program, and until the node has read its store.
+    /// `null` until the node has read its store.
     pub space: Option<DeviceParts>,
     /// Only with the details of the space.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -347,7 +351,6 @@ pub struct NodeVitals {
     pub load: Option<crate::load::NodeLoad>,
     pub times: NodeTimes,
     pub wear: WearStatus,
-    /// `null` from an older program.
     pub presence: Option<NodePresence>,
     /// Only between nodes. The status has them in [`Status::events`].
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -401,7 +404,7 @@ pub struct WearStatus {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeviceSample {
-    /// The wall clock at the last reading; `null` from an older program.
+    /// The wall clock at the last reading;
     pub end_s: Option<i64>,
     pub duration_s: u64,
     pub written_bytes: u64,

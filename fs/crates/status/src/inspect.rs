@@ -32,7 +32,7 @@ use raftstore::TypeConfig;
 use raftstore::disk::Space;
 use raftstore::journal::{Journal, SpaceCondition};
 use raftstore::kv::KvError;
-use raftstore::meta::{MetaStore, NodeId, NodeInfo};
+use raftstore::meta::{FEATURE_LEVEL, MetaStore, NodeId, NodeInfo};
 use raftstore::raft::Member;
 
 use super::alerts::AlertState;
@@ -465,7 +465,16 @@ impl Inspector {
         let waiting_for = no_quorum.map(|why| explain(&why, &voters, &reachable, &nodes));
         let usage = reader.usage().unwrap_or_default();
         let leader = metrics.current_leader.and_then(|leader| members.get(&leader));
+        let feature_level = reader.feature_level().ok();
+        let holds_level =
+            |node: &&NodeInfo| feature_level < Some(FEATURE_LEVEL) && view.holds_level_back(node.id);
         ClusterStatus {
+            feature_level,
+            level_held_by: records
+                .iter()
+                .filter(holds_level)
+                .map(|node| node.name.clone())
+                .collect(),
             id: parts.cluster_id.clone(),
             leader: leader.map(|leader| leader.name.clone()),
             quorum: waiting_for.is_none(),

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bramble_cluster::client::calls::CallError;
 use bramble_cluster::client::directory::Directory;
 use bramble_cluster::client::peers::Peers;
 use bramble_cluster::client::wire::WireError;
-use bramble_proto::{MembersRequest, StatusDetails, VitalsRequest};
+use bramble_proto::{StatusDetails, VitalsRequest};
 use futures::future::join_all;
 use raftstore::meta::NodeId;
 
@@ -16,7 +15,7 @@ use super::document::NodeVitals;
 /// A node that does not answer within this time is shown as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// The nodes that answer now. Older programs have no vitals.
+/// The nodes that answer now. `None` stands for vitals that cannot be read.
 pub(super) type ProbedNodes = BTreeMap<NodeId, Option<NodeVitals>>;
 
 /// Also returns the names of the nodes that have another authority.
@@ -44,14 +43,9 @@ pub(super) async fn probe_others(
 }
 
 async fn probe(peers: &Peers, listen: &str, details: StatusDetails) -> Result<Option<NodeVitals>, WireError> {
-    let (details, begun) = (Some(details), tokio::time::Instant::now());
-    match peers.call(listen, PROBE_TIMEOUT, VitalsRequest { details }).await {
-        Err(CallError::Unsupported) => {
-            let left = PROBE_TIMEOUT.saturating_sub(begun.elapsed());
-            // This call also shows that the node accepts this one as a member.
-            peers.call(listen, left, MembersRequest {}).await?;
-            Ok(None)
-        }
-        answer => Ok(serde_json::from_str(&answer?.json).ok()),
-    }
+    let details = Some(details);
+    let answer = peers
+        .call(listen, PROBE_TIMEOUT, VitalsRequest { details })
+        .await?;
+    Ok(serde_json::from_str(&answer.json).ok())
 }

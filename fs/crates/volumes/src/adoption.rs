@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use raftstore::kv::KvError;
-use raftstore::meta::{ADOPTIONS_LEVEL, Ino, ProjectId, Reader, Reply, VolumeError, VolumeOp};
+use raftstore::meta::{Ino, ProjectId, Reader, Reply, VolumeError, VolumeOp};
 use tokio::time::Instant;
 
 use super::node_commits::StepUrgency;
@@ -27,9 +27,7 @@ impl Volumes {
     pub(super) async fn submit_adopting(&self, op: VolumeOp) -> Result<Reply, VolumesError> {
         let answer = self.submit(op.clone()).await;
         let reader = self.parts.cluster.reader();
-        if !matches!(answer, Err(VolumesError::Refused(VolumeError::TooLarge)))
-            || reader.feature_level()? < ADOPTIONS_LEVEL
-        {
+        if !matches!(answer, Err(VolumesError::Refused(VolumeError::TooLarge))) {
             return answer;
         }
         let directory = match &op {

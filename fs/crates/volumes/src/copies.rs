@@ -8,7 +8,7 @@ use std::time::Duration;
 use bramble_base::human::human_bytes;
 use bramble_base::task;
 use parking_lot::Mutex;
-use raftstore::meta::{ProjectId, Reader, Reply, SAVED_ROWS_LEVEL, TreeSource, VolumeError, VolumeOp};
+use raftstore::meta::{ProjectId, Reader, Reply, TreeSource, VolumeError, VolumeOp};
 use tokio::sync::{RwLock, RwLockReadGuard};
 
 use super::service::{Volumes, VolumesError, known, unexpected};
@@ -103,7 +103,7 @@ impl Volumes {
         let _turn = self.copies.turns.read().await;
         let has_steps = match &source {
             TreeSource::Volume(name) => reader.has_instant_snapshots(&known(reader, name)?)?,
-            _ => reader.feature_level()? >= SAVED_ROWS_LEVEL,
+            _ => true,
         };
         if has_steps {
             source = self.copy_in_steps(source).await?;

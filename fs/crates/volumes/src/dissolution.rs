@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use raftstore::kv::KvError;
-use raftstore::meta::{DISSOLUTIONS_LEVEL, Project, ProjectId, ProjectKind, Reader, VolumeOp};
+use raftstore::meta::{Project, ProjectId, ProjectKind, Reader, VolumeOp};
 use tokio::time::Instant;
 
 use super::node_commits::StepUrgency;
@@ -11,10 +11,7 @@ use super::service::{Volumes, VolumesError};
 
 fn can_end(reader: &Reader, project: &Project) -> Result<bool, KvError> {
     Ok(project.kind == ProjectKind::Dissolving
-        || project.is_unused()
-            && reader.feature_level()? >= DISSOLUTIONS_LEVEL
-            && reader.adoptions()?.is_empty()
-            && !reader.has_snapshots_of(project.id)?)
+        || project.is_unused() && reader.adoptions()?.is_empty() && !reader.has_snapshots_of(project.id)?)
 }
 
 impl Volumes {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bramble_posix::{FsError, volume_owner};
 use parking_lot::Mutex;
-use raftstore::meta::{EXCLUSIVE_VOLUMES_LEVEL, Ino, NodeId, Reader, Volume, VolumeError, VolumeOp};
+use raftstore::meta::{Ino, NodeId, Reader, Volume, VolumeError, VolumeOp};
 use tokio::sync::Notify;
 
 use super::service::{known, node_name};
@@ -112,7 +112,6 @@ impl Volumes {
         only_reads: bool,
     ) -> Result<VolumeStatus, VolumesError> {
         let reader = self.reader().await?;
-        check_level(&reader, "a client other than Docker")?;
         let id = format!("{user}{}", if only_reads { READER_MARK } else { WRITER_MARK });
         let volume = known(&reader, name)?;
         let turn = self.owner_turns.take(volume.root).await;
@@ -204,7 +203,6 @@ impl Volumes {
         if !is_wanted {
             return self.set_label(name, EXCLUSIVE_LABEL, "false").await;
         }
-        check_level(&reader, "the option exclusive")?;
         self.check_no_other_writer(name)?;
         self.set_label(name, EXCLUSIVE_LABEL, "true").await?;
         let locked = async {
@@ -258,13 +256,4 @@ impl Volumes {
         }
         Ok(directories)
     }
-}
-
-/// An older node would neither take the lock, nor leave the holds of other clients alone.
-pub(super) fn check_level(reader: &Reader, what: &str) -> Result<(), VolumesError> {
-    if reader.feature_level()? < EXCLUSIVE_VOLUMES_LEVEL {
-        let why = format!("{what} needs the new version on all nodes: run `bramble upgrade`");
-        return Err(VolumeError::BadOption(why).into());
-    }
-    Ok(())
 }

@@ -15,14 +15,14 @@ use bytes::Bytes;
 use raftstore::blocking;
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    DISSOLUTIONS_LEVEL, FileKind, HIDDEN_MODE, Ino, MetaError, NewInode, NodeId, Op, Project, ProjectLimits,
-    ROOT_INO, Reader, Refusal, Reply, Snapshot, TREE_ROWS_MAX, TreeSource, VOLUMES_DIRECTORY, Volume,
-    VolumeChange, VolumeError, VolumeOp,
+    FileKind, HIDDEN_MODE, Ino, MetaError, NewInode, NodeId, Op, Project, ProjectLimits, ROOT_INO, Reader,
+    Refusal, Reply, Snapshot, TREE_ROWS_MAX, TreeSource, VOLUMES_DIRECTORY, Volume, VolumeChange,
+    VolumeError, VolumeOp,
 };
 
 use super::copies::RunningCopies;
 use super::node_commits::{CommitAnswer, MissedNode};
-use super::ownership::{EXCLUSIVE_LABEL, OwnerTurns, check_level, is_exclusive};
+use super::ownership::{EXCLUSIVE_LABEL, OwnerTurns, is_exclusive};
 use super::request::{NewVolume, below_mount};
 use super::schedule::ScheduleTable;
 use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus};
@@ -209,7 +209,6 @@ impl Volumes {
         let (is_purged, schedule) = (new.is_purged, new.schedule.clone());
         let exclusive = new.exclusive;
         if exclusive {
-            check_level(&reader, "the option exclusive")?;
             labels.insert(EXCLUSIVE_LABEL.into(), "true".into());
         }
         if let Some(choice) = &schedule {
@@ -506,10 +505,6 @@ impl Volumes {
     }
 
     pub async fn set_label(&self, name: &str, key: &str, value: &str) -> Result<VolumeStatus, VolumesError> {
-        if self.reader().await?.feature_level()? < DISSOLUTIONS_LEVEL {
-            let why = "this change of a volume needs the new version on all nodes: run `bramble upgrade`";
-            return Err(VolumeError::BadOption(why.into()).into());
-        }
         let [name, key, value] = [name, key, value].map(String::from);
         self.submit_for_volume(VolumeOp::SetLabel { name, key, value })
             .await

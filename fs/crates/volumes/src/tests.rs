@@ -135,8 +135,6 @@ async fn write_bytes(vfs: &Arc<Vfs>, ino: Ino, len: usize) {
         data: vec![1; len].into(),
         append: false,
         from_mapping: false,
-        is_cached: false,
-        may_lock_page: false,
         kill_suid_sgid: false,
     };
     vfs.write(request).await.unwrap();

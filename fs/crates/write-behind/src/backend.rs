@@ -10,7 +10,7 @@ use bramble_backend::lease::{Lease, LeaseKey, LeaseMode, REQUEST_LEASES_MAX};
 use bramble_backend::mount_log::{EarlierLog, MountLog};
 use bramble_backend::{
     Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, ChunkGuard, ClusterSpace, KernelCache,
-    Losses, PageWrite, Propose, QuorumTimeout, ReadSet, SyncWhat, Unflushed,
+    Losses, Propose, QuorumTimeout, ReadSet, SyncWhat, Unflushed,
 };
 use bramble_base::task;
 use bytes::Bytes;
@@ -310,14 +310,17 @@ impl WriteBehindShared {
         required_session: Option<SessionId>,
         op: Op,
         payload: Bytes,
-        pages: Option<PageWrite>,
+        from_mapping: bool,
     ) -> Result<Reply, BackendError> {
         if let Some(reply) = self.log.earlier_answer(&op) {
             return Ok(reply);
         }
         let mut waits_left = QUOTA_WAITS_MAX;
         loop {
-            match self.submit_once(required_session, &op, &payload, pages).await {
+            match self
+                .submit_once(required_session, &op, &payload, from_mapping)
+                .await
+            {
                 Err(BackendError::Meta(MetaError::Refused(Refusal::QuotaExceeded))) if waits_left > 0 => {
                     let may_free_more = Box::pin(self.wait_for_freed_space(&op)).await?;
                     waits_left = if may_free_more { waits_left - 1 } else { 0 };
@@ -332,7 +335,7 @@ impl WriteBehindShared {
         required_session: Option<SessionId>,
         op: &Op,
         payload: &Bytes,
-        pages: Option<PageWrite>,
+        from_mapping: bool,
     ) -> Result<Reply, BackendError> {
         let mut has_waited_for_bytes = false;
         let done = self.attempt(|state, pinned| {
@@ -340,7 +343,7 @@ impl WriteBehindShared {
                 required_session,
                 op,
                 payload,
-                pages,
+                from_mapping,
                 pinned,
                 has_waited_for_bytes,
                 time: self.clock.wall(),
@@ -352,7 +355,7 @@ impl WriteBehindShared {
                 (Op::Lock { ino, .. }, Attempt::Done(..) | Attempt::Direct(..)) => {
                     self.inner.note_rival_use(*ino)
                 }
-                (Op::Write { ino, .. }, Attempt::Direct(..)) if pages.is_some() => {
+                (Op::Write { ino, .. }, Attempt::Direct(..)) if from_mapping => {
                     self.inner.note_rival_use(*ino)
                 }
                 _ => {}
@@ -596,7 +599,7 @@ impl LeasedBackend {
 impl Propose for LeasedBackend {
     async fn submit(&self, op: Op, payload: Bytes) -> Result<Reply, BackendError> {
         self.quorum_timeout
-            .wait_for(self.shared.submit(None, op, payload, None))
+            .wait_for(self.shared.submit(None, op, payload, false))
             .await
     }
 }
@@ -656,19 +659,18 @@ impl Backend for LeasedBackend {
         payload: Bytes,
     ) -> Result<Reply, BackendError> {
         self.quorum_timeout
-            .wait_for(self.shared.submit(session, op, payload, None))
+            .wait_for(self.shared.submit(session, op, payload, false))
             .await
     }
 
     async fn write_back(
         &self,
-        pages: PageWrite,
         session: Option<SessionId>,
         op: Op,
         payload: Bytes,
     ) -> Result<Reply, BackendError> {
         self.quorum_timeout
-            .wait_for(self.shared.submit(session, op, payload, Some(pages)))
+            .wait_for(self.shared.submit(session, op, payload, true))
             .await
     }
 

@@ -7,8 +7,8 @@ use bramble_backend::BackendError;
 use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    CHARGED_ROWS_LEVEL, EXTENT_CHARGE_BYTES, Ino, Inode, MetaError, NO_PROJECT, Op, Project, ProjectId,
-    Reader, Refusal, Usage, WriteAt, name_charge_bytes,
+    EXTENT_CHARGE_BYTES, Ino, Inode, MetaError, NO_PROJECT, Op, Project, ProjectId, Reader, Refusal, Usage,
+    WriteAt, name_charge_bytes,
 };
 
 use super::state::{Attempt, RequestedChange, WriteBehindState};
@@ -56,14 +56,14 @@ impl WriteBehindState {
                 if limit > 0 && project.usage.inodes.saturating_add(pending) >= limit {
                     return Ok(Some(self.quota_exceeded(project.id, pending > 0)));
                 }
-                let more = self.row_charge(name_charge_bytes(name))? + new.target.len();
+                let more = name_charge_bytes(name) + new.target.len();
                 Ok(self.check_growth(&project, more as u64, project.limits.bytes))
             }
             Op::Link { parent, name, .. } => {
                 let Some(project) = self.project_of_new_name(*parent, name)? else {
                     return Ok(None);
                 };
-                let more = self.row_charge(name_charge_bytes(name))?;
+                let more = name_charge_bytes(name);
                 Ok(self.check_growth(&project, more as u64, project.limits.bytes))
             }
             Op::Rename {
@@ -75,7 +75,7 @@ impl WriteBehindState {
                 let Some(project) = self.project_of_new_name(*new_parent, new_name)? else {
                     return Ok(None);
                 };
-                let more = self.row_charge(name_charge_bytes(new_name) - name_charge_bytes(name))?;
+                let more = name_charge_bytes(new_name) - name_charge_bytes(name);
                 Ok(self.check_growth(&project, more as u64, project.limits.rewrite_bytes_max()))
             }
             Op::SetXattr { ino, name, value, .. } => {
@@ -89,12 +89,6 @@ impl WriteBehindState {
             }
             _ => Ok(None),
         }
-    }
-
-    /// `bytes` if the cluster charges for names and extents, and otherwise 0.
-    fn row_charge(&self, bytes: usize) -> Result<usize, KvError> {
-        let is_charged = self.reader_ref().feature_level()? >= CHARGED_ROWS_LEVEL;
-        Ok(if is_charged { bytes } else { 0 })
     }
 
     /// Checks that `bytes` more stay within `limit`. A limit of 0 allows everything.
@@ -141,7 +135,7 @@ impl WriteBehindState {
         if more > 0 || offset.is_multiple_of(SECTOR_BYTES) && len.is_multiple_of(SECTOR_BYTES) {
             return Ok(self.check_growth(project, more, project.limits.bytes));
         }
-        let split = self.row_charge(2 * EXTENT_CHARGE_BYTES)?;
+        let split = 2 * EXTENT_CHARGE_BYTES;
         Ok(self.check_growth(project, split as u64, project.limits.rewrite_bytes_max()))
     }
 

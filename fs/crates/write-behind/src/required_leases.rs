@@ -3,8 +3,8 @@
 use bramble_backend::lease::{Lease, LeaseKey, LeaseMode};
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    AttrChange, Data, Dirent, FileKind, Ino, LockKind, NO_PROJECT, Op, ProjectId, ROOT_INO, Reader,
-    SHARED_FLOCKS_LEVEL, SHARED_LOCKS_LEVEL, SNAPSHOTS_DIRECTORY, VolumeOp,
+    AttrChange, Data, Dirent, FileKind, Ino, NO_PROJECT, Op, ProjectId, ROOT_INO, Reader,
+    SNAPSHOTS_DIRECTORY, VolumeOp,
 };
 
 /// A truncation that frees more extents than this is a direct change. It takes several log entries, and other
@@ -149,15 +149,10 @@ fn changes_only_shared_locks(op: &Op, reader: &Reader) -> Result<bool, KvError> 
     let Some((ino, owner, start, end)) = op.lock_change() else {
         return Ok(false);
     };
-    let level_min = match owner.kind {
-        LockKind::Flock => SHARED_FLOCKS_LEVEL,
-        LockKind::Posix | LockKind::Execution => SHARED_LOCKS_LEVEL,
-    };
     let locks = reader.file_locks(ino)?;
     Ok(!matches!(op, Op::Lock { lock, .. } if lock.exclusive)
         && locks.count() < SHARED_LOCKS_MAX
-        && locks.of_owner(owner, start, end).all(|held| !held.exclusive)
-        && reader.feature_level()? >= level_min)
+        && locks.of_owner(owner, start, end).all(|held| !held.exclusive))
 }
 
 #[derive(Default)]

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use raftstore::clock::Moment;
 use raftstore::compression::{DecodedSize, StoredSize};
 use raftstore::kv::KvError;
-use raftstore::meta::{COMPRESSION_LEVEL, Ino, SessionId};
+use raftstore::meta::{Ino, SessionId};
 
 use super::flush_requests::FlushCause;
 use super::options::INLINE_BYTES;
@@ -184,12 +184,7 @@ impl WriteBehindState {
     fn inline_cost_bytes(&self, files: impl Iterator<Item = (Ino, usize)> + Clone) -> usize {
         let bytes: usize = files.clone().map(|(_, bytes)| bytes).sum();
         let (limit_bytes, decoded_bytes_max) = (self.options.inline_bytes_max, *INLINE_BYTES.end());
-        if !(limit_bytes + 1..=decoded_bytes_max).contains(&bytes)
-            || !self
-                .reader_ref()
-                .feature_level()
-                .is_ok_and(|level| level >= COMPRESSION_LEVEL)
-        {
+        if !(limit_bytes + 1..=decoded_bytes_max).contains(&bytes) {
             return bytes;
         }
         let shrinking_bytes: usize = files.map(|(ino, _)| self.pending.shrinking_bytes_of(ino)).sum();

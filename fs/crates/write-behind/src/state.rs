@@ -11,7 +11,7 @@ use bramble_backend::lease::{
     CACHE_DELAY_MAX, HolderStatus, Lease, LeaseKey, LeaseLink, LeaseMode, ToLeader,
 };
 use bramble_backend::mount_log::{EarlierLog, FenceCause, MountLog};
-use bramble_backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses, PageWrite, ReadSet};
+use bramble_backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses, ReadSet};
 use bytes::Bytes;
 use raftstore::clock::{Moment, Timestamp};
 use raftstore::kv::KvError;
@@ -70,8 +70,7 @@ pub(super) struct RequestedChange<'a> {
     pub(super) required_session: Option<SessionId>,
     pub(super) op: &'a Op,
     pub(super) payload: &'a Bytes,
-    /// Set if the bytes come from the kernel's page cache.
-    pub(super) pages: Option<PageWrite>,
+    pub(super) from_mapping: bool,
     /// The leases that the caller has pinned.
     pub(super) pinned: &'a [LeaseKey],
     /// The call has followed an [`Attempt::AwaitBytes`].
@@ -427,7 +426,7 @@ impl WriteBehindState {
             (Some(session), required) if required.is_none_or(|required| required == session) => session,
             _ => return Ok(Attempt::Wait),
         };
-        if !self.is_valid(requested.now) && requested.pages != Some(PageWrite::Mapping) {
+        if !self.is_valid(requested.now) && !requested.from_mapping {
             return Ok(Attempt::Wait);
         }
         if let Some((op, payload)) = &preallocation::as_write(requested.op, &self.reader)? {
@@ -460,7 +459,7 @@ impl WriteBehindState {
         };
         visited.iter().for_each(|lease| self.runs.note_use(*lease));
         match self.leases.usable(all, requested.pinned) {
-            None if requested.pages.is_some() && self.may_write_back(&required.leases, requested.applied) => {
+            None if requested.from_mapping && self.may_write_back(&required.leases, requested.applied) => {
                 return Ok(self.gate(session, keys, requested.now));
             }
             None => {

@@ -8,7 +8,6 @@ use bramble_backup::client::BackupDaemon as _;
 use bramble_backup::{BackupCall, BackupOverview, BackupTask, OUTSIDE_NAME, shown_backup_name};
 use bramble_base::human::progress::ProgressMeter;
 use raftstore::clock::SystemClock;
-use raftstore::meta::WHOLE_TREE_LEVEL;
 
 use super::LocalDaemon;
 use super::target::explain_outside;
@@ -67,14 +66,9 @@ pub(super) fn request(daemon: &LocalDaemon<'_>, task: BackupTask) -> CommandResu
             lock.holder
         );
     }
-    match results
-        .volumes
-        .get(OUTSIDE_NAME)
-        .filter(|result| result.run == run)
-    {
-        Some(result) if result.save_error.is_none() => explain_outside(&overview, true),
-        None if overview.feature_level < WHOLE_TREE_LEVEL => explain_outside(&overview, false),
-        _ => {}
+    let outside = results.volumes.get(OUTSIDE_NAME);
+    if outside.is_some_and(|result| result.run == run && result.save_error.is_none()) {
+        explain_outside(&overview);
     }
     if errors.is_empty() {
         Ok(())

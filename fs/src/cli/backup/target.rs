@@ -8,7 +8,7 @@ use bramble_backup::client::{self, BackupDaemon as _, BackupError, FoundBackups,
 use bramble_backup::{BackupCall, BackupOverview, BackupRetention, BackupSettings, parse_time_of_day};
 use bramble_base::human::{DAY_S, calendar, parse, printable};
 use clap::Args;
-use raftstore::meta::{VOLUMES_DIRECTORY, WHOLE_TREE_LEVEL};
+use raftstore::meta::VOLUMES_DIRECTORY;
 
 use super::LocalDaemon;
 use super::access::AccessArgs;
@@ -138,9 +138,6 @@ pub(super) fn switch_on(args: &TargetArgs) -> CommandResult {
     if old.repository.is_empty() {
         settings.start_s = utc_time_of_day_s(old.start_s);
     }
-    args.keep
-        .iter()
-        .try_for_each(|rules| client::check_retention(rules, &overview))?;
     let found = args.prepare(&mut settings, &overview)?;
     if found
         .as_ref()
@@ -154,10 +151,6 @@ pub(super) fn switch_on(args: &TargetArgs) -> CommandResult {
         );
     }
     args.apply_policy(&mut settings, &overview.mount)?;
-    if let Some(found) = found {
-        client::check_retention(&settings.retention, &overview)?;
-        found.check_versions(&settings, &overview)?;
-    }
     settings.is_on = true;
     let overview = daemon.call(&BackupCall::Configure(settings))?;
     let settings = &overview.settings;
@@ -174,7 +167,7 @@ pub(super) fn switch_on(args: &TargetArgs) -> CommandResult {
     }
     println!("`bramble backup now` makes a backup at once.");
     warn_of_ignored_volumes(&overview);
-    explain_outside(&overview, overview.feature_level >= WHOLE_TREE_LEVEL);
+    explain_outside(&overview);
     Ok(())
 }
 
@@ -212,16 +205,10 @@ pub(super) fn describe(settings: &BackupSettings) -> String {
     )
 }
 
-pub(super) fn explain_outside(overview: &BackupOverview, is_saved: bool) {
+pub(super) fn explain_outside(overview: &BackupOverview) {
     let paths = printable(overview.outside.join(", "));
     if paths.is_empty() {
         return;
-    }
-    if !is_saved {
-        return println!(
-            "\nNOT SAVED by nodes with an older version, because they belong to no volume: {paths}.\nInstall this version \
-             everywhere, and run `bramble upgrade`."
-        );
     }
     println!(
         "\nFiles outside of volumes are saved while they change, so they are not of one moment: {paths}."

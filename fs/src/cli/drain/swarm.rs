@@ -84,11 +84,9 @@ pub(super) fn undo_own_drain(store: &Path) {
 
 fn try_undo(status: &Status) -> CommandResult {
     let Some(docker) = own_docker(Some(status)) else {
-        // An older daemon never reports on Docker, and a new one only after its first answer.
-        let is_starting = status.version == env!("CARGO_PKG_VERSION")
-            && status
-                .own_member()
-                .is_some_and(|own| own.reachable && own.is_host_unknown());
+        let is_starting = status
+            .own_member()
+            .is_some_and(|own| own.reachable && own.is_host_unknown());
         return if is_starting {
             Err(anyhow!("Docker has not answered yet"))
         } else {
@@ -219,7 +217,7 @@ impl SwarmMachine {
     fn moving_services(&self) -> impl Iterator<Item = &ServiceReport> {
         self.swarm.services.iter().filter(|service| {
             !service.is_global
-                && service.state() == ReplicaState::Running
+                && service.state == ReplicaState::Running
                 && service.running_on.contains(&self.own.id)
         })
     }
@@ -319,7 +317,7 @@ impl SwarmMachine {
             awaited = Vec::from_iter(is_stopping.then(|| format!("tasks still run {place}")));
             let starting = services
                 .iter()
-                .filter(|service| service.state() == ReplicaState::Starting);
+                .filter(|service| service.state == ReplicaState::Starting);
             awaited.extend(starting.map(|service| format!("{} is starting", service.name)));
             Ok(awaited.is_empty().then_some(services))
         });
@@ -342,7 +340,7 @@ impl SwarmMachine {
 fn check_returned(services: &[ServiceReport]) -> CommandResult {
     let lost = services
         .iter()
-        .filter(|service| service.state() != ReplicaState::Running && !service.has_ended);
+        .filter(|service| service.state != ReplicaState::Running && !service.has_ended);
     let lines = String::from_iter(lost.map(|service| format!("\n{}: {}", service.name, service.error)));
     if lines.is_empty() {
         return Ok(());

@@ -14,33 +14,31 @@ use crate::machine_boot::START_TENANT;
 
 #[test]
 #[ignore = "boots a virtual machine"]
-fn linux_6_1_with_pages_of_4_kib() {
-    let guest = check_package(&ARM64_4K, "6.1.", "4096");
-    // This kernel cannot hand the mount over, so programs lose their open files.
-    guest.run("sync /mnt/cluster/tenant; systemctl restart bramble");
-    guest.wait_until("systemctl is-failed tenant");
-    check_reset(&guest);
-    check_tenant_file(&guest);
+fn linux_6_12_with_pages_of_4_kib() {
+    check_restarts(&check_package(&ARM64_4K, "4096"));
 }
 
 #[test]
 #[ignore = "boots a virtual machine"]
 fn linux_6_12_with_pages_of_16_kib() {
-    let guest = check_package(&ARM64_16K, "6.12.", "16384");
+    check_restarts(&check_package(&ARM64_16K, "16384"));
+}
+
+fn check_restarts(guest: &Guest) {
     for how in ["restart", "kill --signal=KILL --kill-whom=main"] {
         guest.run(&format!("systemctl {how} bramble"));
-        check_tenant_goes_on(&guest);
+        check_tenant_goes_on(guest);
     }
-    check_reset(&guest);
-    check_tenant_goes_on(&guest);
+    check_reset(guest);
+    check_tenant_goes_on(guest);
     guest.run("systemctl stop tenant");
-    check_tenant_file(&guest);
+    check_tenant_file(guest);
 }
 
 /// Returns a guest in which a program has locked the file `tenant`, and appends to it.
-fn check_package(model: &'static GuestModel, kernel: &str, page_bytes: &str) -> Guest {
+fn check_package(model: &'static GuestModel, page_bytes: &str) -> Guest {
     let guest = Guest::join("guest_arm64", model, &prepared("BRAMBLE_TEST_ARM64_PACKAGE"));
-    assert!(guest.run("uname -r").starts_with(kernel));
+    assert!(guest.run("uname -r").starts_with("6.12."));
     assert_eq!(guest.run("getconf PAGESIZE"), page_bytes);
     check_scrub(&guest);
     check_compression(&guest);

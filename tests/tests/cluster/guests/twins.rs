@@ -1,16 +1,18 @@
-//! Kernels differ in how they cache pages and report closes, so the comparison with ext4 also runs on those of Debian.
+//! Kernels differ in how they cache pages and report closes, so the comparison with ext4 also runs on that of Debian.
 
-use bramble_tests::guest::{AMD64, AMD64_BOOKWORM, Guest, GuestModel};
+use bramble_tests::guest::{AMD64, Guest};
 use bramble_tests::run::try_sh;
 use bramble_tests::{Seed, package};
 
 use crate::twins::GUEST_COMMAND;
 
-/// `end_daemon` is the shell command for each fault.
-fn compare(model: &'static GuestModel, kernel: &str, end_daemon: &str) {
+#[test]
+#[ignore = "needs QEMU"]
+fn bramble_answers_as_ext4_does_on_linux_6_12() {
+    let end_daemon = "systemctl start bramble; kill -9 $(systemctl show -P MainPID bramble)";
     let out = tempfile::tempdir().unwrap();
-    let guest = Guest::join("guest_twins", model, &package::build(out.path()));
-    assert!(guest.run("uname -r").starts_with(kernel));
+    let guest = Guest::join("guest_twins", &AMD64, &package::build(out.path()));
+    assert!(guest.run("uname -r").starts_with("6.12."));
     guest.copy_in(&std::env::current_exe().unwrap(), "/root/tests");
     let seed = Seed::new().value;
     let command = format!(
@@ -26,18 +28,4 @@ fn compare(model: &'static GuestModel, kernel: &str, end_daemon: &str) {
     });
     eprintln!("{printed}");
     assert!(printed.contains("1 passed"), "{printed}");
-}
-
-/// No daemon can continue a mount on this kernel.
-#[test]
-#[ignore = "needs QEMU"]
-fn bramble_answers_as_ext4_does_on_linux_6_1() {
-    compare(&AMD64_BOOKWORM, "6.1.", "true");
-}
-
-#[test]
-#[ignore = "needs QEMU"]
-fn bramble_answers_as_ext4_does_on_linux_6_12() {
-    let crash = "systemctl start bramble; kill -9 $(systemctl show -P MainPID bramble)";
-    compare(&AMD64, "6.12.", crash);
 }

@@ -1,8 +1,8 @@
-//! Replays rely on the kernel's cache of names, so the mirror's watcher also runs on the kernels of Debian.
+//! Replays rely on the kernel's cache of names, so the mirror's watcher also runs on the kernel of Debian.
 
 use std::path::PathBuf;
 
-use bramble_tests::guest::{AMD64, AMD64_BOOKWORM, Guest, GuestModel, PATIENCE};
+use bramble_tests::guest::{AMD64, Guest, PATIENCE};
 use bramble_tests::mirror::{MIRROR_COMMAND, MirrorNodes, MirrorProcess, MirrorRun};
 use bramble_tests::{Seed, package};
 
@@ -29,21 +29,20 @@ impl MirrorNodes for WatchingGuest<'_> {
 }
 
 /// A kernel that does not cache the root's ACL sends one request for each path walk.
-fn check_path_walks(guest: &Guest, walk_requests_max: u32) {
+fn check_path_walks(guest: &Guest) {
     let requests = guest.run("reads() { cat /proc/$(systemctl show -P MainPID bramble)/io | sed -n 's/syscr: //p'; }
          sleep 20; before=$(reads); test $before -gt 100
          setpriv --reuid 33 perl -e 'stat q(/mnt/cluster/.) or die for 1..10000'; echo $(($(reads) - before))");
-    assert!(
-        requests.parse::<u32>().unwrap() < walk_requests_max * 10_000 + 5000,
-        "{requests} requests"
-    );
+    assert!(requests.parse::<u32>().unwrap() < 15_000, "{requests} requests");
 }
 
-fn mirror_follows(model: &'static GuestModel, kernel: &str, walk_requests_max: u32) {
+#[test]
+#[ignore = "needs QEMU"]
+fn a_mirror_follows_on_linux_6_12() {
     let out = tempfile::tempdir().unwrap();
-    let guest = Guest::join("guest_mirror", model, &package::build(out.path()));
-    assert!(guest.run("uname -r").starts_with(kernel));
-    check_path_walks(&guest, walk_requests_max);
+    let guest = Guest::join("guest_mirror", &AMD64, &package::build(out.path()));
+    assert!(guest.run("uname -r").starts_with("6.12."));
+    check_path_walks(&guest);
     guest.copy_in(&std::env::current_exe().unwrap(), "/root/tests");
     let stream = guest
         .start(&format!("export tests=/root/tests; {MIRROR_COMMAND}"))
@@ -65,16 +64,4 @@ fn mirror_follows(model: &'static GuestModel, kernel: &str, walk_requests_max: u
         }
         .check();
     }
-}
-
-#[test]
-#[ignore = "needs QEMU"]
-fn a_mirror_follows_on_linux_6_1() {
-    mirror_follows(&AMD64_BOOKWORM, "6.1.", 0);
-}
-
-#[test]
-#[ignore = "needs QEMU"]
-fn a_mirror_follows_on_linux_6_12() {
-    mirror_follows(&AMD64, "6.12.", 1);
 }

@@ -1,6 +1,4 @@
-//! Raft between this program and those of earlier releases.
-
-use std::path::Path;
+//! Raft between this program and that of the previous release.
 
 use bramble_tests::load::Worker;
 use bramble_tests::run::bramble;
@@ -13,24 +11,14 @@ use crate::membership::short_log;
 #[test]
 #[ignore = "needs the program of the previous release in BRAMBLE_PREVIOUS"]
 fn the_previous_release_shares_elections_and_snapshots() {
-    update_node_by_node("mixed_raft", &previous_program());
-}
-
-#[test]
-#[ignore = "needs the program of the first release in BRAMBLE_OLDEST"]
-fn the_oldest_release_shares_elections_and_snapshots() {
-    let program = std::env::var_os("BRAMBLE_OLDEST").expect("BRAMBLE_OLDEST is the path of a program");
-    update_node_by_node("oldest_raft", program.as_ref());
-}
-
-fn update_node_by_node(name: &str, old: &Path) {
+    let old = &previous_program();
     let installed = Installation::new(old);
     let options = Options {
         program: Some(installed.path()),
         limits: short_log(),
         ..Options::default()
     };
-    let cluster = Cluster::own(name, options);
+    let cluster = Cluster::own("mixed_raft", options);
     old_stores::fill(cluster.node(0), "old");
     let expected = old_stores::listing(cluster.node(0));
     let new = bramble();

@@ -131,11 +131,13 @@ fn sample(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("stores/{name}.tar.gz"))
 }
 
-fn open_all_at_once(name: &str) -> OwnCluster {
+/// The stores of a sample, with no daemon.
+pub(super) fn unpack(name: &str, device_mib: Option<u64>) -> OwnCluster {
     let cluster = Cluster::own(
         name,
         Options {
             blank: true,
+            device_mib,
             ..options()
         },
     );
@@ -148,23 +150,29 @@ fn open_all_at_once(name: &str) -> OwnCluster {
             sample(name).display()
         ),
     );
-    for (index, node) in cluster.nodes().iter().enumerate() {
+    for node in cluster.nodes() {
         node.edit_json("config.json", |config| {
             config["mount"] = node.mount.to_str().into()
         });
-        cluster.start(index);
     }
+    cluster
+}
+
+/// The [`listing`] that the old program has shown.
+pub(super) fn saved_listing(cluster: &Cluster) -> String {
+    fs::read_to_string(cluster.janitor().dir().join("listing")).unwrap()
+}
+
+fn open_all_at_once(name: &str) -> OwnCluster {
+    let cluster = unpack(name, None);
+    (0..3).for_each(|index| cluster.start(index));
     cluster.wait_healthy();
     for node in cluster.nodes() {
         let status = node.status();
         assert!(status.chunks_count() > 0);
         assert_eq!((status.chunks_repaired(), status.snapshots_installed()), (0, 0));
     }
-    check_upgraded(
-        &cluster,
-        &fs::read_to_string(dir.join("listing")).unwrap(),
-        "saved",
-    );
+    check_upgraded(&cluster, &saved_listing(&cluster), "saved");
     cluster
 }
 

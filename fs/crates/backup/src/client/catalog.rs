@@ -138,8 +138,6 @@ pub struct BackupCatalog {
     lost: Vec<StoredBackup>,
     /// The ids of the snapshots that restic cannot read.
     pub(super) unreadable: Vec<String>,
-    /// Whether restic has given a snapshot a new id.
-    pub(super) has_changed_ids: bool,
 }
 
 impl BackupCatalog {
@@ -156,7 +154,6 @@ impl BackupCatalog {
             let (Some(volume), Some(time)) = (volume, parse_rfc3339(&snapshot.time)) else {
                 continue;
             };
-            catalog.has_changed_ids |= snapshot.original.is_some();
             let mut ids = std::iter::once(&snapshot.id).chain(&snapshot.original);
             if let Some(description) = ids.find_map(|id| descriptions.get(short(id))) {
                 let backups = catalog.volumes.entry(volume.to_owned()).or_default();

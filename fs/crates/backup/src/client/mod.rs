@@ -33,8 +33,6 @@ pub use self::repository::{ResticRepository, SNAPSHOT_NAME};
 pub use self::restore::{RestoreOptions, RestoreOutcome, VolumeRestorer};
 pub use self::restore_outside::inner_mounts;
 pub use self::selection::RestoreSelection;
-pub use self::setup::{
-    FoundBackups, RepositoryOrigin, check_retention, own_disk_warning, prepare_repository,
-};
+pub use self::setup::{FoundBackups, RepositoryOrigin, own_disk_warning, prepare_repository};
 pub use self::single_path::VersionStamp;
 pub use self::worker::{remove_snapshots, work};

@@ -226,7 +226,7 @@ impl VolumeRestorer<'_> {
             .is_some_and(|path| is_empty_directory(&self.mount.join(path)))
     }
 
-    /// Spares the download if the removal would be refused after it. An older daemon does not know this request.
+    /// Spares the download if the removal would be refused after it.
     fn check_unused(&self, name: &str) -> Result<(), BackupError> {
         let name = name.to_owned();
         match self

@@ -28,8 +28,6 @@ use crate::settings::BackupSettings;
 
 /// No rename leaves a volume, so this download is in a plain directory.
 const SCRATCH_DIRECTORY: &str = ".bramble/restoring";
-/// How an older daemon refuses a request that it does not know.
-const UNKNOWN_ACTION: &str = "a request for volumes is empty";
 /// Each is an argument of restic.
 const UNWANTED_MAX: usize = 256;
 
@@ -231,10 +229,8 @@ impl VolumeRestorer<'_> {
                 .to_vec()
                 .into(),
         };
-        let claims: PathClaims = match self.daemon.volume(Action::PathClaims(request)) {
-            Err(error) if error.to_string().contains(UNKNOWN_ACTION) => PathClaims::default(),
-            answer => serde_json::from_str(&answer?).map_err(BackupError::output)?,
-        };
+        let answer = self.daemon.volume(Action::PathClaims(request))?;
+        let claims: PathClaims = serde_json::from_str(&answer).map_err(BackupError::output)?;
         // Empty directories stay for their bind mounts. But no rename enters one with a quota.
         if !has_files && claims.quotas.is_empty() {
             return Ok(found);

@@ -4,7 +4,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use bramble_data_dir::token::hex;
-use raftstore::meta::{CHANGED_IDS_LEVEL, WHOLE_TREE_LEVEL};
 use rand::TryRng as _;
 
 use super::catalog::BackupCatalog;
@@ -59,34 +58,6 @@ impl FoundBackups {
         !is_certain
             && std::mem::replace(&mut settings.retention, BackupRetention::ALL) != BackupRetention::ALL
     }
-
-    /// Fails if a run on an older node would delete backups against the rules.
-    pub fn check_versions(
-        &self,
-        settings: &BackupSettings,
-        cluster: &BackupOverview,
-    ) -> Result<(), BackupError> {
-        if self.catalog.has_changed_ids
-            && cluster.feature_level < CHANGED_IDS_LEVEL
-            && settings.retention != BackupRetention::ALL
-        {
-            return Err(BackupError::Refused(
-                "the repository has copied or tagged backups, and nodes with an older version would delete them: install \
-                 this version everywhere and run `bramble upgrade`, or add --keep all"
-                    .into(),
-            ));
-        }
-        Ok(())
-    }
-}
-
-/// Fails if an older node would not keep what the rules promise.
-pub fn check_retention(retention: &BackupRetention, cluster: &BackupOverview) -> Result<(), BackupError> {
-    if retention.yearly > 0 && cluster.feature_level < WHOLE_TREE_LEVEL {
-        return Err(BackupError::Refused("nodes with an older version would delete the yearly backups: install this version everywhere and run \
-             `bramble upgrade`, or give --keep without yearly".into()));
-    }
-    Ok(())
 }
 
 /// Warns if the repository is on the filesystem of this node's system or store. It need not exist yet.

@@ -43,6 +43,8 @@ pub enum MountPointError {
         "there is no {FUSE_DEVICE}: load the kernel's FUSE module with `modprobe fuse` (in a container, pass the device on)"
     )]
     NoFuse,
+    #[error(transparent)]
+    OldKernel(#[from] crate::kernel::OldKernel),
     #[error("only root can mount the filesystem: run the command with sudo")]
     NotRoot,
     #[error("cannot use the mount point {0}: {1}")]
@@ -56,7 +58,7 @@ enum MountPointState {
     Dead,
 }
 
-/// Fails if this process may not mount.
+/// Fails if this process may not mount, or the kernel is too old.
 pub fn check_privileges() -> Result<(), MountPointError> {
     if !rustix::process::geteuid().is_root() {
         return Err(MountPointError::NotRoot);
@@ -64,7 +66,7 @@ pub fn check_privileges() -> Result<(), MountPointError> {
     if !Path::new(FUSE_DEVICE).exists() {
         return Err(MountPointError::NoFuse);
     }
-    Ok(())
+    Ok(crate::kernel::check()?)
 }
 
 /// For `init` and `join`: the mount point must be an empty directory, or a dead mount of Bramble.

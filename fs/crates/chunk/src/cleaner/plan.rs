@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftstore::compression::StoredSize;
 use raftstore::kv::KvError;
-use raftstore::meta::{ChunkId, NodeId, PLACEMENT_GROUPS, RELOCATIONS_LEVEL, Relocation};
+use raftstore::meta::{ChunkId, NodeId, PLACEMENT_GROUPS, Relocation};
 
 use super::CleaningNeed;
 use crate::mover::{PLAN_EXTENTS_MAX, Survivor, into_chunks};
@@ -22,9 +22,8 @@ const STAGE_BYTES: u64 = 4 << 20;
 
 /// The contents of the new chunks, in the order in which to write them. Blocks.
 pub(super) fn plan(replicator: &ChunkReplicator, need: &CleaningNeed) -> Result<Vec<Vec<Survivor>>, KvError> {
-    let level = replicator.view.feature_level()?;
     let stages = choose_chunks(replicator, need)?;
-    let mut survivors = find_survivors(replicator, &stages, level)?;
+    let mut survivors = find_survivors(replicator, &stages)?;
     // The order of the file makes its sequential reads faster.
     survivors.sort_by_cached_key(|survivor| {
         let first = survivor
@@ -34,7 +33,7 @@ pub(super) fn plan(replicator: &ChunkReplicator, need: &CleaningNeed) -> Result<
             .min();
         (stages[&survivor.chunk], first)
     });
-    Ok(into_chunks(survivors, level))
+    Ok(into_chunks(survivors))
 }
 
 /// The sparse chunks to empty, each with its stage.
@@ -91,7 +90,6 @@ fn groups_to_clean(replicator: &ChunkReplicator, earlier: &[NodeId]) -> Result<B
 fn find_survivors(
     replicator: &ChunkReplicator,
     stages: &BTreeMap<ChunkId, u64>,
-    level: u32,
 ) -> Result<Vec<Survivor>, KvError> {
     let mut found: BTreeMap<_, _> = stages
         .iter()
@@ -123,9 +121,7 @@ fn find_survivors(
         for moved in extents {
             let range = moved.offset..moved.offset + moved.expected.len as u32;
             match survivors.last_mut() {
-                Some(last)
-                    if level >= RELOCATIONS_LEVEL && last.chunk == chunk && range.start < last.range.end =>
-                {
+                Some(last) if last.chunk == chunk && range.start < last.range.end => {
                     last.range.end = last.range.end.max(range.end);
                     last.extents.push(moved);
                 }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use bramble_base::task;
 use raftstore::kv::KvError;
-use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, ChunkUse, RELOCATIONS_LEVEL};
+use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, ChunkUse};
 use tokio::time::Instant;
 
 use super::{Maintainer, ROOM_CHECK_INTERVAL};
@@ -176,8 +176,7 @@ impl Maintainer {
         if !is_whole && !view.is_settled(id)? {
             open.unsettled.insert(id);
             used_bytes = len;
-        } else if !is_whole && chunk.files.len() > 1 && view.feature_level()? >= RELOCATIONS_LEVEL {
-            // Below that level, each file gets a copy of its own when the bytes move. So the sum is right there.
+        } else if !is_whole && chunk.files.len() > 1 {
             open.shared.insert(id);
             used_bytes = used_bytes.min(earlier_bytes);
         }

@@ -75,18 +75,13 @@ pub async fn silent_nodes(
     answer(connect(peer, tls)?.silent_nodes(SilentNodesRequest { token_secret })).await
 }
 
-/// Asks what a join would change. `None` if the peer or its leader is too old to say.
+/// Asks what a join would change.
 pub async fn forecast(
     peer: SocketAddr,
     tls: ClientTlsConfig,
     request: ForecastRequest,
-) -> Result<Option<ForecastResponse>, WireError> {
-    let wants_no_data = request.keeps_data == Some(false);
-    match answer(connect(peer, tls)?.forecast(request)).await {
-        Err(WireError::Malformed(_)) if wants_no_data => Err(WireError::needs_upgrade("--data none")),
-        Err(WireError::Malformed(_)) => Ok(None),
-        outcome => outcome.map(Some),
-    }
+) -> Result<ForecastResponse, WireError> {
+    answer(connect(peer, tls)?.forecast(request)).await
 }
 
 fn connect(peer: SocketAddr, tls: ClientTlsConfig) -> Result<ClusterClient<Channel>, WireError> {

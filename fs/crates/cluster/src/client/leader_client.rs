@@ -126,10 +126,8 @@ impl LeaderClient {
 
     async fn propose_at(&self, listen: &str, proposal: &Proposal) -> Result<Decided, WireError> {
         let call = async {
-            if matches!(proposal.op, Op::Batch { .. })
-                && let Some(decided) = self.batches.propose(&self.peers, listen, proposal).await?
-            {
-                return Ok(decided);
+            if matches!(proposal.op, Op::Batch { .. }) {
+                return self.batches.propose(&self.peers, listen, proposal).await;
             }
             // In a box, because few proposals need this large future.
             Box::pin(self.propose_over_grpc(listen, proposal)).await

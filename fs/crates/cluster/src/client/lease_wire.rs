@@ -58,8 +58,6 @@ pub enum ToHolder {
     },
     /// Other nodes need these leases. Each comes with the mode that the holder may keep.
     Recalled(Vec<KeptLease>),
-    /// Older leaders confirm claims. Nothing waits for this.
-    Claimed,
     /// Other sessions hold leases with these keys.
     Refused(Vec<LeaseKey>),
 }
@@ -177,7 +175,6 @@ impl From<ToHolder> for LeaseResponse {
             ToHolder::Recalled(leases) => WireOrder::Recalled(LeaseRecalled {
                 kept: leases.into_iter().map(lease_out).collect(),
             }),
-            ToHolder::Claimed => WireOrder::Claimed(LeaseClaim::default()),
             ToHolder::Refused(keys) => WireOrder::Refused(LeaseClaim {
                 inodes: keys.into_iter().map(LeaseKey::number).collect(),
             }),
@@ -197,7 +194,6 @@ impl TryFrom<LeaseResponse> for ToHolder {
             WireOrder::Welcome(LeaseWelcome { term }) => Self::Welcome { term },
             WireOrder::Granted(LeaseGranted { id, log_index }) => Self::Granted { id, log_index },
             WireOrder::Recalled(LeaseRecalled { kept }) => Self::Recalled(all_kept(&kept)?),
-            WireOrder::Claimed(_) => Self::Claimed,
             WireOrder::Refused(LeaseClaim { inodes }) => {
                 Self::Refused(inodes.into_iter().map(LeaseKey::from_number).collect())
             }
@@ -259,7 +255,6 @@ mod tests {
             ToHolder::Welcome { term: 8 },
             ToHolder::Granted { id: 1, log_index: 2 },
             ToHolder::Recalled(kept),
-            ToHolder::Claimed,
             ToHolder::Refused(vec![file]),
         ];
         for order in orders {

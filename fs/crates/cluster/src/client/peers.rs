@@ -37,7 +37,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 pub enum Lane {
     /// Heartbeats, votes, proposals, reads: small and urgent.
     Urgent,
-    /// Snapshots, and log entries for older nodes.
+    /// Snapshots.
     Bulk,
     /// Measurements of the link, which must not wait behind other messages.
     Probes,
@@ -59,7 +59,7 @@ pub type FrameConnection = TlsStream<TcpStream>;
 /// All connections of this node.
 pub struct Peers {
     tls: ClientTlsConfig,
-    /// Without it, all calls use gRPC.
+    /// Only a running node sends frames.
     frame_tls: Option<rustls::ClientConfig>,
     names: Arc<HostNames>,
     /// Runtime for [`Lane::Chunks`]. Without it, the caller's runtime is used.
@@ -100,27 +100,25 @@ impl Peers {
         self
     }
 
-    /// Opens a connection for one caller. `None` if the node on `listen` is too old for `protocol`.
+    /// Opens a connection for one caller.
     pub async fn open_frames(
         &self,
         listen: &str,
         protocol: FrameProtocol,
-    ) -> Result<Option<FrameConnection>, WireError> {
+    ) -> Result<FrameConnection, WireError> {
         let Some(mut config) = self.frame_tls.clone() else {
-            return Ok(None);
+            return Err(WireError::Malformed("this caller sends no frames".into()));
         };
-        config.alpn_protocols.insert(0, protocol.name().to_vec());
+        config.alpn_protocols = vec![protocol.name().to_vec()];
         let open = async {
             let (uri, name) = (format!("https://{listen}").parse()?, tls::SERVER_NAME.try_into()?);
             let socket = self.names.open(uri, CONNECT_TIMEOUT).await?.into_inner();
             Ok::<_, BoxError>(TlsConnector::from(Arc::new(config)).connect(name, socket).await?)
         };
-        let connection = tokio::time::timeout(HANDSHAKE_TIMEOUT, open)
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, open)
             .await
             .map_err(|_| WireError::Unreachable("no answer in time".into()))?
-            .map_err(|error| WireError::Unreachable(innermost(&*error)))?;
-        let is_agreed = connection.get_ref().1.alpn_protocol() == Some(protocol.name());
-        Ok(is_agreed.then_some(connection))
+            .map_err(|error| WireError::Unreachable(innermost(&*error)))
     }
 
     /// Returns the connection to the node that listens on `listen` (IP:PORT or NAME:PORT).

@@ -133,10 +133,8 @@ impl PeerClient {
 
     async fn open_appends(&self, requests: AppendInput) -> Result<AppendAnswers, WireError> {
         let (peers, listen) = (&self.network.peers, self.listen());
-        match peers.open_frames(&listen, FrameProtocol::Append).await? {
-            Some(connection) => Ok(append_stream::as_frames(connection, self.target, requests)),
-            None => append_stream::over_grpc(self.connect(Lane::Bulk)?, self.target, requests).await,
-        }
+        let connection = peers.open_frames(&listen, FrameProtocol::Append).await?;
+        Ok(append_stream::as_frames(connection, self.target, requests))
     }
 
     fn connect(&self, lane: Lane) -> Result<RaftClient<Channel>, WireError> {

@@ -75,14 +75,6 @@ impl WireError {
         }
     }
 
-    /// Refuses an option that some node does not know.
-    #[must_use]
-    pub fn needs_upgrade(option: &str) -> Self {
-        Self::Refused(format!(
-            "{option} works once all nodes run this version: upgrade the others first. `bramble status` shows their versions"
-        ))
-    }
-
     #[must_use]
     pub fn unconfirmed_leader() -> Self {
         Self::NotNow("no majority confirms a leader".into())

@@ -274,8 +274,7 @@ fn sort_answers(
     let mut sorted = JournalAnswers::default();
     for (node, answer) in answers {
         match answer.map(Verdict::from) {
-            // A node with an older program does not support this call, and remembers no journals.
-            Ok(Verdict::Current) | Err(WireError::Malformed(_)) => drop(sorted.current.insert(node)),
+            Ok(Verdict::Current) => drop(sorted.current.insert(node)),
             Ok(Verdict::Older(why)) => return Err(StopReason::Outdated(why)),
             Ok(Verdict::RunsElsewhere(why)) => sorted.elsewhere = Some(why),
             Err(WireError::Removed) => return Err(StopReason::Removed),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftstore::clock::Moment;
 use raftstore::kv::KvError;
-use raftstore::meta::{JOIN_OPS_LEVEL, JoinOp, NodeId, Op, Reader};
+use raftstore::meta::{JoinOp, NodeId, Op, Reader};
 
 /// A new node that has neither confirmed its join nor started is removed after this time.
 pub const CONFIRM_WITHIN: Duration = Duration::from_secs(300);
@@ -31,7 +31,6 @@ impl JoinTimers {
         has_started: impl Fn(NodeId) -> bool,
     ) -> Result<Vec<Op>, KvError> {
         let (tokens, joins) = (reader.tokens()?, reader.pending_joins()?);
-        let can_shorten = reader.feature_level()? >= JOIN_OPS_LEVEL;
         let (before, mut due) = (std::mem::take(self), Vec::new());
         for (hash, committed_s) in tokens {
             let latest = now + Duration::from_secs(committed_s);
@@ -40,7 +39,7 @@ impl JoinTimers {
             let passed_s = latest.since(end).as_secs();
             if end <= now {
                 due.push(Op::ExpireToken { hash });
-            } else if can_shorten && passed_s >= (committed_s / 10).clamp(1, COMMIT_INTERVAL_S_MAX) {
+            } else if passed_s >= (committed_s / 10).clamp(1, COMMIT_INTERVAL_S_MAX) {
                 let valid_s = committed_s - passed_s;
                 due.push(Op::Join(JoinOp::ShortenToken { hash, valid_s }));
             }

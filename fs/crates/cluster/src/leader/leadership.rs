@@ -178,6 +178,9 @@ impl Leadership {
 
     /// Like [`Leadership::propose_system`], for a caller that needs to know why the state machine refused.
     pub async fn answer_to_system(&self, op: Op) -> Result<Result<Reply, MetaError>, WireError> {
+        if !op.is_allowed_below_floor() {
+            crate::floor::check(&self.meta.reader(), None)?;
+        }
         let (_, answer) = self.propose(system_proposal(op, &*self.clock)).await?;
         Ok(answer)
     }

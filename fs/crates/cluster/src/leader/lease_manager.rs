@@ -121,11 +121,7 @@ impl LeaseState {
         }
         let refusal = || WireError::Refused("another node has got a lease of this session".into());
         let looked_at = table.looked_at(session, &hello.held);
-        // An older program takes a shared lock without a record, so each of its shared leases may be more than a look.
-        let may_be_locked = looked_at
-            .first()
-            .filter(|_| suspension == Some(Suspension::LeasesBypassed));
-        if let Some(lease) = table.taken_from(session, &hello.held).or(may_be_locked.copied()) {
+        if let Some(lease) = table.taken_from(session, &hello.held) {
             let reports = self.taken_from.get(&session).map_or(0, |(_, reports)| *reports);
             self.taken_from
                 .insert(session, (lease, reports.saturating_add(1)));

@@ -147,8 +147,6 @@ impl Liveness {
             },
             feature_level: match request.feature_level {
                 0 => known_level,
-                // Older programs report their level before they have started.
-                level if is_starting => level.min(known_level),
                 level => level,
             },
         };
@@ -181,17 +179,7 @@ impl Liveness {
         self.state().nodes.get(&node).cloned()
     }
 
-    /// Returns the node with its device size, for the placement of chunks.
-    #[must_use]
-    pub fn storage_node(&self, node: NodeId) -> StorageNode {
-        let capacity_bytes = self.last_keep_alive(node).map(|last| last.stats.capacity_bytes);
-        StorageNode {
-            node,
-            capacity_bytes: capacity_bytes.filter(|bytes| *bytes > 0),
-        }
-    }
-
-    /// As [`Liveness::storage_node`], without the part of the device that other programs use.
+    /// For the placement of chunks: the node with the part of its device that no other program uses.
     #[must_use]
     pub fn weighted_node(&self, node: NodeId) -> StorageNode {
         let weight_bytes = self.last_keep_alive(node).map(|last| last.stats.weight_bytes);
@@ -202,7 +190,7 @@ impl Liveness {
     }
 
     /// Returns the highest feature level that all of `nodes` support. A node that has not called this leader
-    /// counts as level 0: its program may be older than feature levels.
+    /// counts as level 0, because it may return with any program.
     #[must_use]
     pub fn common_feature_level(&self, nodes: impl IntoIterator<Item = NodeId>) -> u32 {
         let state = self.state();

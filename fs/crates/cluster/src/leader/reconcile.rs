@@ -12,7 +12,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, Instant as _};
 use raftstore::clock::{Clock, Moment};
 use raftstore::kv::KvError;
-use raftstore::meta::{FEATURE_LEVEL, MetaStore, NodeId, NodeInfo, Op, STAND_INS_LEVEL, VolumeOp};
+use raftstore::meta::{FEATURE_LEVEL, MetaStore, NodeId, NodeInfo, Op, VolumeOp};
 use raftstore::raft::Member;
 
 use super::error::RoundError;
@@ -149,12 +149,14 @@ impl Reconciler {
             .liveness()
             .retain(|id| nodes.iter().any(|node| node.id == id));
         self.release_locks().await?;
-        self.expire_tokens_and_joins().await?;
         self.raise_feature_level(&nodes).await?;
+        // Below the floor, this step can be refused. The removal of a node must go on.
+        let expired = self.expire_tokens_and_joins().await;
         self.follow_addresses(&nodes).await?;
         self.remove_temporary(&nodes).await?;
         self.change_membership(&nodes).await?;
         self.place(&nodes).await?;
+        expired?;
         self.prune().await?;
         self.sweep().await?;
         self.recount().await
@@ -330,16 +332,10 @@ impl Reconciler {
         let members = &members_of(&self.raft) - &roles::nodes_without_data(&self.meta.reader())?;
         let liveness = self.leadership.liveness();
         let reader = self.meta.reader();
-        // An older leader knows only sizes, and would move the groups back.
-        let weigh = if reader.feature_level()? >= STAND_INS_LEVEL {
-            Liveness::weighted_node
-        } else {
-            Liveness::storage_node
-        };
         let candidates: Vec<StorageNode> = nodes
             .iter()
             .filter(|node| members.contains(&node.id) && !node.is_temporary())
-            .map(|node| weigh(liveness, node.id))
+            .map(|node| liveness.weighted_node(node.id))
             .collect();
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
         let is_being_removed = |id| nodes.iter().any(|node| node.id == id && node.leaving);

@@ -1,7 +1,7 @@
 //! Suspends the sessions of silent nodes. Ends such a session if another node needs its locks or its changed files,
 //! and resumes it otherwise.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use raftstore::clock::Moment;
 use raftstore::kv::KvError;
-use raftstore::meta::{LOOKS_LEVEL, NodeId, Op, SUSPENSIONS_LEVEL, Session, SessionId, Suspension};
+use raftstore::meta::{NodeId, Op, Session, SessionId, Suspension};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::error::RoundError;
@@ -54,8 +54,6 @@ struct WatchState {
     probes: BTreeMap<SessionId, AbortOnDropHandle<()>>,
     /// By term and session.
     resumptions: BTreeMap<(u64, SessionId), AbortOnDropHandle<Option<bool>>>,
-    /// The sessions that this leader has bypassed, each with its term.
-    bypassed: BTreeSet<(u64, SessionId)>,
 }
 
 impl SessionWatch {
@@ -147,7 +145,6 @@ impl SessionWatch {
                     .any(|(open, suspension)| open.id == *id && suspension.is_some())
         };
         state.resumptions.retain(|key, _| is_current(key));
-        state.bypassed.retain(is_current);
         let was_cut_off = state.cut_off_in == Some(term);
         let blocking = self.parts.leadership.leases().blocking();
         state.is_alert = was_cut_off || blocking.iter().any(|holder| !holder.has_link);
@@ -179,7 +176,6 @@ impl SessionWatch {
             return Ok(());
         }
         let verdicts = liveness.verdicts(&self.judged(state, &sessions));
-        let can_suspend = self.parts.meta.reader().feature_level()? >= SUSPENSIONS_LEVEL;
         // An earlier leader that has not called this one yet. Until its own session is suspended, nobody gets a lease anyway.
         let may_yet_tell = |leader: NodeId| {
             let is_running =
@@ -188,22 +184,22 @@ impl SessionWatch {
         };
         for (session, suspension) in sessions.iter().cloned() {
             let (id, leases) = (session.id, self.parts.leadership.leases().knowledge(session.id));
-            let is_record_lost =
-                suspension == Some(Suspension::LeasesBypassed) && !state.bypassed.contains(&(term, id));
             match (verdicts.get(&id), leases) {
                 (Some(SessionVerdict::End(reason)), _) => self.end(&session, reason).await?,
-                (Some(_), _) if !can_suspend => self.end(&session, "its node is silent").await?,
                 (_, LeaseKnowledge::Taken(lease)) => {
                     let reason = format!("another node has used {lease}, which the silent node was changing");
                     self.end(&session, &reason).await?;
                 }
-                _ if is_record_lost => self.end(&session, RECORD_LOST).await?,
+                // A store from below the floor can have this mark, which names no leader to ask.
+                _ if suspension == Some(Suspension::LeasesBypassed) => {
+                    self.end(&session, RECORD_LOST).await?
+                }
                 (_, LeaseKnowledge::Awaited) if matches!(suspension, Some(Suspension::LeasesBypassedBy { leader, .. }) if may_yet_tell(leader)) =>
                     {}
                 (Some(verdict), _) => {
                     state.resumptions.remove(&(term, id));
                     if self.inherit_record(term, id, suspension).await {
-                        self.suspend(state, term, id, suspension, *verdict).await?;
+                        self.suspend(term, id, suspension, *verdict).await?;
                     } else {
                         self.end(&session, RECORD_LOST).await?;
                     }
@@ -304,7 +300,6 @@ impl SessionWatch {
 
     async fn suspend(
         &self,
-        state: &mut WatchState,
         term: u64,
         session: SessionId,
         before: Option<Suspension>,
@@ -316,14 +311,9 @@ impl SessionWatch {
             leases.forget_reclaimed(session);
         }
         if verdict == SessionVerdict::Bypass {
-            let bypassed = if self.parts.meta.reader().feature_level()? >= LOOKS_LEVEL {
-                let leader = self.parts.id;
-                Suspension::LeasesBypassedBy { leader, term }
-            } else {
-                Suspension::LeasesBypassed
-            };
+            let leader = self.parts.id;
+            let bypassed = Suspension::LeasesBypassedBy { leader, term };
             self.set_suspension(term, session, Some(bypassed)).await?;
-            state.bypassed.insert((term, session));
             leases.bypass(session, term);
         } else if before.is_none() {
             self.set_suspension(term, session, Some(Suspension::LeasesKept))

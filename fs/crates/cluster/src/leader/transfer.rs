@@ -7,8 +7,7 @@ use bramble_base::timing::HAND_OVER_TIMEOUT;
 use bramble_chunk::roles;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
-use raftstore::kv::KvError;
-use raftstore::meta::{NodeId, Suspension};
+use raftstore::meta::NodeId;
 
 use super::ranking::{Advantage, HandOverBrake, LeaderRank};
 use super::reconcile::membership_view;
@@ -118,12 +117,7 @@ impl LeadershipTransfer {
                 .filter_map(candidate),
         );
         candidates.sort_by_key(|(node, rank)| (*rank, Reverse(matched(node))));
-        let mut own = rank(*id);
-        // A lag that is over does not justify the end of a session.
-        if pace.recovering.contains(id) && matches!(self.would_end_session(), Ok(true)) {
-            own.limps = false;
-        }
-        (own, candidates)
+        (rank(*id), candidates)
     }
 
     fn is_ready(&self, node: NodeId, advantage: Advantage) -> bool {
@@ -135,26 +129,8 @@ impl LeadershipTransfer {
         };
         match advantage {
             Advantage::Urgent => true,
-            // An older program measures nothing, so it only seems to be better.
-            Advantage::Measured => {
-                follows()
-                    && liveness
-                        .last_keep_alive(node)
-                        .is_some_and(|last| last.pace.is_some())
-            }
-            Advantage::Role => follows() && matches!(self.would_end_session(), Ok(false)),
+            Advantage::Measured | Advantage::Role => follows(),
         }
-    }
-
-    /// Below feature level 14, the next leader cannot ask what this one has granted beside a bypassed session.
-    fn would_end_session(&self) -> Result<bool, KvError> {
-        let reader = self.parts.meta.reader();
-        for session in reader.sessions()? {
-            if reader.suspension(session.id)? == Some(Suspension::LeasesBypassed) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 
     /// Hands leadership over to `target`, and waits a moment until another node leads.

@@ -26,8 +26,6 @@ const BUSY_BYTES_PER_S: f64 = (4 << 20) as f64;
 pub(super) enum ProbeOutcome {
     Took(Duration),
     NoAnswer,
-    /// The peer runs an older program.
-    Unsupported,
 }
 
 #[derive(Default)]
@@ -90,7 +88,6 @@ impl LinkMeter {
             ProbeOutcome::Took(time) if is_busy => Some(time.min(FAST_PROBE_MAX)),
             ProbeOutcome::Took(time) => Some(time),
             ProbeOutcome::NoAnswer => None,
-            ProbeOutcome::Unsupported => return self.series = None,
         };
         let is_fast = |time: Option<Duration>| time.map(|time| time <= FAST_PROBE_MAX);
         let kind_before = self.series.map(|series| is_fast(series.fastest));

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::calls::CallError;
 use bramble_base::task;
 use bramble_proto::{LinkProbe, NodePace};
 use bytes::Bytes;
@@ -140,8 +139,7 @@ impl PaceMeter {
         // The empty probe opens the connection, whose handshake must not count.
         let outcome = match send(&[]).await {
             Ok(_) => ProbeOutcome::Took(send(&PROBE_DATA).await.unwrap_or(PROBE_TIMEOUT)),
-            Err(CallError::Unsupported) => ProbeOutcome::Unsupported,
-            _ => ProbeOutcome::NoAnswer,
+            Err(_) => ProbeOutcome::NoAnswer,
         };
         if matches!(
             outcome,

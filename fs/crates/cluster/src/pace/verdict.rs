@@ -7,7 +7,6 @@ use bramble_base::timing::SILENT_AFTER;
 use bramble_proto::{LinkReport, NodePace, NodeReport};
 use raftstore::meta::NodeId;
 
-use super::lag::SHORT_LAG;
 use super::link::is_fast;
 use super::{PROBE_DATA, PROBE_TIMEOUT};
 
@@ -24,8 +23,6 @@ pub struct Limp {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PaceVerdict {
     pub limping: BTreeMap<NodeId, Limp>,
-    /// These nodes keep up now, and limp only because they have lagged a short time ago.
-    pub(crate) recovering: BTreeSet<NodeId>,
     /// Two nodes that do not reach each other, although a third one reaches both. The lower id comes first.
     cut_pairs: BTreeSet<(NodeId, NodeId)>,
 }
@@ -101,9 +98,6 @@ impl PaceVerdict {
             if pace.lags || link_bits_per_s.is_some() {
                 verdict.limping.insert(node, Limp { link_bits_per_s });
             }
-            if pace.lags && link_bits_per_s.is_none() && Duration::from_millis(pace.lag_ms) < SHORT_LAG {
-                verdict.recovering.insert(node);
-            }
             let cut = pace.links.iter().filter(|link| heard.is_cut(node, link));
             verdict
                 .cut_pairs
@@ -168,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_lag_is_over_still_limps_but_recovers() {
+    fn a_node_whose_lag_is_over_still_limps() {
         let verdict = PaceVerdict::of(&[(1, false, 0), (2, true, 0), (3, true, 2000)].map(
             |(node_id, lags, lag_ms)| NodeReport {
                 node_id,
@@ -182,7 +176,6 @@ mod tests {
             },
         ));
         assert_eq!(Vec::from_iter(verdict.limping.into_keys()), [2, 3]);
-        assert_eq!(verdict.recovering, BTreeSet::from([2]));
     }
 
     #[test]

@@ -183,7 +183,6 @@ struct Handshakes {
 
 impl Handshakes {
     /// Returns the connection, and whether it is for chunks: then the caller has asked for this node by its own name.
-    /// Older nodes never do.
     async fn accept(&self, stream: TcpStream) -> io::Result<(MemberConnection, bool)> {
         let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let is_for_chunks = begun.client_hello().server_name().is_some_and(tls::is_node_name);

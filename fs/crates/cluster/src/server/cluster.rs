@@ -24,7 +24,7 @@ use bramble_proto::{
 };
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
-use raftstore::meta::{MetaStore, NodeInfo, Op, Reply, TEMPORARY_NODES_LEVEL};
+use raftstore::meta::{MetaStore, NodeInfo, Op, Reply};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -110,7 +110,7 @@ impl ClusterService {
     }
 
     /// Admits a request that a node may make only for itself. Forwarding would hide the caller, so the node must ask
-    /// the leader. An older node does forward it, and passes the leader's address back.
+    /// the leader.
     fn check_direct(&self, is_own: bool) -> Result<(), WireError> {
         if is_own && self.leadership.leads() {
             Ok(())
@@ -147,13 +147,6 @@ impl ClusterService {
         request: &AddTemporaryNodeRequest,
     ) -> Result<AddTemporaryNodeResponse, WireError> {
         self.catch_up().await?;
-        let level = self.meta.reader().feature_level()?;
-        if level < TEMPORARY_NODES_LEVEL {
-            return Err(WireError::Refused(format!(
-                "the cluster uses feature level {level}, and a node without a device needs level {TEMPORARY_NODES_LEVEL}: it is \
-                 raised once all nodes run a new program"
-            )));
-        }
         let op = Op::AddTemporaryNode { owner: request.owner };
         let Reply::Node(node) = self.leadership.propose_system(op).await? else {
             return Err(WireError::Unknown("unexpected answer".into()));

@@ -72,7 +72,6 @@ pub async fn serve_peers(
     let accepted = accept(listener, credentials.server_config()?, chunk_runtime.clone());
     let stop = stop.shared();
     let cluster = Arc::new(services.cluster);
-    let chunk = Arc::new(services.chunk);
     let frames = FrameServer {
         auth: auth.clone(),
         raft: Arc::new(services.raft),
@@ -94,7 +93,7 @@ pub async fn serve_peers(
     let chunk_callers = server()
         .max_frame_size(Some(CHUNK_FRAME_BYTES_MAX))
         .add_service(InterceptedService::new(
-            sized!(ChunkServer::from_arc(Arc::clone(&chunk))),
+            sized!(ChunkServer::new(services.chunk)),
             auth.clone(),
         ))
         .serve_with_incoming_shutdown(accepted.chunk_callers, stop.clone());
@@ -107,11 +106,6 @@ pub async fn serve_peers(
         ))
         .add_service(InterceptedService::new(
             sized!(MetaServer::from_arc(Arc::clone(&frames.meta))),
-            auth.clone(),
-        ))
-        .add_service(InterceptedService::new(
-            // Older nodes send chunks on the same connections as log entries.
-            sized!(ChunkServer::from_arc(chunk)),
             auth,
         ))
         // This service checks its callers itself: a node whose id was removed may still ask to rejoin.

@@ -10,7 +10,7 @@ use bramble_proto::{
     Blob, FetchSnapshotRequest, LastContactRequest, LastContactResponse, RaftRequest, SnapshotFrame,
 };
 use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt as _, stream};
+use futures::{StreamExt, stream};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult, VoteRequest};
 use parking_lot::Mutex;
@@ -129,7 +129,6 @@ fn encode_answer<T: Serialize, E: std::fmt::Display>(result: Result<T, E>) -> Re
 
 #[tonic::async_trait]
 impl RaftRpc for RaftService {
-    type AppendStreamStream = BoxStream<'static, Result<Blob, Status>>;
     type FetchSnapshotStream = BoxStream<'static, Result<SnapshotFrame, Status>>;
 
     async fn append(&self, request: Request<RaftRequest>) -> Result<Response<Blob>, Status> {
@@ -141,19 +140,6 @@ impl RaftRpc for RaftService {
                 .await
                 .map(WireAppendAnswer::from),
         )
-    }
-
-    async fn append_stream(
-        &self,
-        request: Request<Streaming<RaftRequest>>,
-    ) -> Result<Response<Self::AppendStreamStream>, Status> {
-        let answers = self.append_all(request.into_inner().err_into().boxed());
-        let answers = answers.map(|answer| {
-            Ok(Blob {
-                data: encode(&answer?)?,
-            })
-        });
-        Ok(Response::new(answers.boxed()))
     }
 
     async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<Blob>, Status> {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use raftstore::meta::{MetaStore, NodeId, NodeInfo, RECORDED_REJOINS_LEVEL, RecordCopy, record_names};
+use raftstore::meta::{MetaStore, NodeId, NodeInfo, RecordCopy, record_names};
 
 use crate::client::wire::WireError;
 use crate::leader::leadership::Leadership;
@@ -23,17 +23,15 @@ impl RejoinRecord<'_> {
     pub(super) fn is_unanswered(&self, caller: NodeId, successor: &NodeInfo) -> Result<bool, WireError> {
         // A session proves no start, because a temporary node can hand one over.
         let has_started = self.leadership.liveness().last_keep_alive(successor.id).is_some();
-        Ok(!has_started
-            && self
-                .read()?
-                .is_none_or(|ids| ids.value.get(&successor.name) == Some(&caller)))
+        Ok(!has_started && self.read()?.value.get(&successor.name) == Some(&caller))
     }
 
     /// Records that the node `name` rejoins from the id `from`. `None` means that another machine takes the name.
     pub(super) async fn set(&self, name: &str, from: Option<NodeId>) -> Result<(), WireError> {
-        let Some(mut ids) = self.read()?.filter(|ids| ids.value.get(name) != from.as_ref()) else {
+        let mut ids = self.read()?;
+        if ids.value.get(name) == from.as_ref() {
             return Ok(());
-        };
+        }
         let nodes = self.meta.reader().nodes()?;
         ids.value
             .retain(|known, _| known != name && nodes.iter().any(|node| node.name == *known));
@@ -48,12 +46,7 @@ impl RejoinRecord<'_> {
             .map_err(|error| WireError::NotNow(error.to_string()))
     }
 
-    /// `None` while an older node can lead.
-    fn read(&self) -> Result<Option<RecordCopy<FormerIds>>, WireError> {
-        let reader = self.meta.reader();
-        if reader.feature_level()? < RECORDED_REJOINS_LEVEL {
-            return Ok(None);
-        }
-        Ok(Some(reader.record_copy(record_names::REJOINS)?))
+    fn read(&self) -> Result<RecordCopy<FormerIds>, WireError> {
+        Ok(self.meta.reader().record_copy(record_names::REJOINS)?)
     }
 }

@@ -1,7 +1,6 @@
 use bramble_chunk::store::StoreOptions;
 use proptest::prelude::*;
 use raftstore::disk::Space;
-use raftstore::meta::FEATURE_LEVEL;
 
 use super::DeviceReport::{Absent, Known, Unknown};
 use super::*;
@@ -36,7 +35,6 @@ fn model(homes: &[DeviceReport], others: &[DeviceReport]) -> SpaceModel {
         without_data: (11..).zip(others.iter().copied()).collect(),
         counting: Vec::new(),
         copies: needed..=3,
-        feature_level: FEATURE_LEVEL,
         is_estimated: false,
     }
 }
@@ -157,14 +155,6 @@ fn a_node_that_has_the_garbage_cleans() {
     assert_eq!(first_cleaners(&model(&[roomy, short, short], &[])), [1]);
     let full_leader = model(&[full, short, short], &[]);
     assert_eq!(first_cleaners(&full_leader), [2]);
-    assert_eq!(
-        first_cleaners(&SpaceModel {
-            feature_level: 10,
-            ..full_leader
-        }),
-        [1],
-        "an older follower would not clean"
-    );
     assert_eq!(first_cleaners(&model(&[roomy, Absent], &[short])), [11]);
     assert_eq!(first_cleaners(&model(&[short, Absent], &[roomy])), [1]);
     assert!(first_cleaners(&model(&[roomy, Absent], &[roomy])).is_empty());

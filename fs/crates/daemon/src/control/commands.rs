@@ -120,9 +120,7 @@ impl AdminCommands {
     }
 
     pub async fn forecast(&self, request: ForecastRequest) -> Result<ForecastResponse, WireError> {
-        self.ask_leader(request)
-            .await
-            .map_err(|error| unknown_to_leader(error, "--dry-run"))
+        self.ask_leader(request).await
     }
 
     pub async fn set_node_data(&self, request: SetNodeDataRequest) -> Result<SetNodeDataResponse, WireError> {
@@ -131,14 +129,5 @@ impl AdminCommands {
         self.ask_leader(request)
             .await
             .inspect(|_| self.events.record(EventKind::Node, &change))
-            .map_err(|error| unknown_to_leader(error, "--data"))
-    }
-}
-
-/// An older leader calls a request that it does not know malformed.
-fn unknown_to_leader(error: WireError, option: &str) -> WireError {
-    match error {
-        WireError::Malformed(_) => WireError::needs_upgrade(option),
-        error => error,
     }
 }

@@ -6,9 +6,7 @@ use std::time::Duration;
 use bramble_cluster::former_members::FormerMembers;
 use bramble_data_dir::layout::{Store, Takeover};
 use openraft::errors::{InitializeError, RaftError};
-use raftstore::meta::{
-    ClusterInfo, Op, REPLICAS_DEFAULT, Reply, SHARED_RECORDS_LEVEL, SharedRecord, record_names,
-};
+use raftstore::meta::{ClusterInfo, LEVEL_MIN, Op, REPLICAS_DEFAULT, Reply, SharedRecord, record_names};
 use raftstore::raft::Member;
 
 use super::parts::NodeParts;
@@ -76,16 +74,14 @@ pub(crate) async fn found_cluster(
         .propose_system(Op::SetFeatureLevel { level })
         .await
         .map_err(|error| failed(&error))?;
-    if level >= SHARED_RECORDS_LEVEL {
-        let op = SharedRecord::default()
-            .successor("true")
-            .into_op(record_names::SNAPSHOTS_HIDDEN);
-        shared
-            .leadership
-            .propose_system(op)
-            .await
-            .map_err(|error| failed(&error))?;
-    }
+    let op = SharedRecord::default()
+        .successor("true")
+        .into_op(record_names::SNAPSHOTS_HIDDEN);
+    shared
+        .leadership
+        .propose_system(op)
+        .await
+        .map_err(|error| failed(&error))?;
     if let Some(token) = &store.identity.first_token {
         let op = Op::AddToken {
             hash: token.hash,
@@ -133,6 +129,18 @@ pub(crate) async fn remove_others(store: &mut Store, shared: &NodeParts) -> Resu
             name = node.name,
             "removed a node of the old cluster"
         );
+    }
+    if shared
+        .meta
+        .reader()
+        .is_below_floor()
+        .map_err(|error| failed(&error))?
+    {
+        let raised = shared
+            .leadership
+            .propose_system(Op::SetFeatureLevel { level: LEVEL_MIN })
+            .await;
+        raised.map_err(|error| failed(&error))?;
     }
     // The takeover has committed the end of the log, which can have made this node a witness.
     let keep_data = bramble_chunk::roles::set_keeps_data(&shared.meta.reader(), &store.config.name, true);

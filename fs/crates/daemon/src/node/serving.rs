@@ -105,6 +105,7 @@ pub(crate) fn serve(
         alerts: parts.alerts,
         backups: parts.backups,
         volumes: parts.volumes,
+        session: Arc::clone(&shared.session),
     };
     let path: PathBuf = store.layout.control_socket();
     let control = socket::control_socket(&path);

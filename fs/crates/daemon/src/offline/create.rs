@@ -173,13 +173,6 @@ impl<'a> JoinAttempt<'a> {
 
     /// Asks what the join would do to space and safety. `None` after any failure, because the join reports its own.
     pub async fn forecast(&self, keeps_data: Option<bool>) -> Option<ForecastResponse> {
-        tokio::time::timeout(FORECAST_TIMEOUT, self.ask_forecast(keeps_data))
-            .await
-            .ok()?
-            .ok()?
-    }
-
-    async fn ask_forecast(&self, keeps_data: Option<bool>) -> Result<Option<ForecastResponse>, WireError> {
         let request = ForecastRequest {
             change: NodeChange::Join.into(),
             node: self.config.name.clone(),
@@ -187,7 +180,8 @@ impl<'a> JoinAttempt<'a> {
             token_secret: self.token.secret.clone(),
             room_bytes: room_for_chunks(self.space, self.config.limits.reserve_percent),
         };
-        joiner::forecast(self.peer, tls::joiner_config(&self.authority_pem), request).await
+        let answer = joiner::forecast(self.peer, tls::joiner_config(&self.authority_pem), request);
+        tokio::time::timeout(FORECAST_TIMEOUT, answer).await.ok()?.ok()
     }
 
     /// Without `keeps_data`, the node keeps data unless it replaces one without.
@@ -197,13 +191,6 @@ impl<'a> JoinAttempt<'a> {
             WireError::NotNow(why) => CreateError::NotYet(why),
             error => CreateError::Refused(explain(&error, peer)),
         };
-        if keeps_data == Some(false) {
-            // An older node would ignore the wish in the join itself.
-            self.ask_forecast(keeps_data).await.map_err(|error| match error {
-                WireError::Unknown(why) => CreateError::NotYet(why),
-                error => refused(error),
-            })?;
-        }
         let Self {
             disk,
             store,

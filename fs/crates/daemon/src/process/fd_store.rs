@@ -84,23 +84,7 @@ pub fn take() -> BTreeMap<String, OwnedFd> {
             taken.insert(name, descriptor);
         }
     }
-    end_polling(&taken);
     taken
-}
-
-/// A daemon that is too old to store locks has let systemd poll the connection. Only such a connection is stored again,
-/// because a daemon that is killed during the replacement loses the mount.
-fn end_polling(taken: &BTreeMap<String, OwnedFd>) {
-    if !taken.contains_key(LOCKS)
-        && !belongs_to_parent()
-        && let Some(connection) = taken.get(CONNECTION)
-        && let Err(error) = keep(CONNECTION, connection.as_fd())
-    {
-        // The log has not started yet.
-        super::logging::print_error(&format!(
-            "bramble: nobody keeps the mount if this process ends: {error}"
-        ));
-    }
 }
 
 fn own(number: RawFd) -> Option<OwnedFd> {

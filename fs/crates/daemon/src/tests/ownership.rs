@@ -47,7 +47,7 @@ async fn a_member_cannot_act_for_another() {
     assert_eq!(foreign, Err(MetaError::SessionExpired(session)));
     for node in &nodes {
         let connection = peers.open_frames(&node.listen, FrameProtocol::Propose).await;
-        let (input, mut output) = tokio::io::split(connection.unwrap().unwrap());
+        let (input, mut output) = tokio::io::split(connection.unwrap());
         let mut answers = frames::receive(input).map(frames::answer::<Decided>);
         for op in [Op::ExpireSession { session }, Op::RemoveNode { node: record.id }] {
             frames::send(&mut output, &system_proposal(op, &SystemClock))

@@ -25,7 +25,7 @@ async fn ask_members(caller: &Credentials, listen: &str) -> Result<(), WireError
 /// Whether the node answers a frame at all, if only with an error. All protocols share the handshake.
 async fn answers_frames(caller: &Credentials, listen: &str) -> bool {
     let peers = Peers::new(caller.client_config()).with_frames(caller.frame_client_config().unwrap());
-    let Ok(Some(mut connection)) = peers.open_frames(listen, FrameProtocol::Propose).await else {
+    let Ok(mut connection) = peers.open_frames(listen, FrameProtocol::Propose).await else {
         return false;
     };
     frames::send(&mut connection, &0_u8).await.is_ok()

@@ -3,14 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_base::task;
 use bramble_chunk::store::ChunkStore;
 use bramble_data_dir::layout::{COMPRESSED_FORMAT_VERSION, Identity, Layout};
 use raftstore::blocking;
 use raftstore::journal::Journal;
-use raftstore::meta::{COMPRESSION_LEVEL, MetaStore};
+use raftstore::meta::MetaStore;
 
-const LEVEL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(60);
 
 pub struct CompressionStart {
@@ -25,16 +23,8 @@ pub struct CompressionStart {
 impl CompressionStart {
     /// Ends when the journal and the chunk store compress.
     pub async fn run(self) {
-        let has_level = || {
-            self.meta
-                .reader()
-                .feature_level()
-                .is_ok_and(|level| level >= COMPRESSION_LEVEL)
-        };
         if self.identity.format_version < COMPRESSED_FORMAT_VERSION {
-            while !has_level() {
-                task::next_round(LEVEL_CHECK_INTERVAL).await;
-            }
+            bramble_cluster::floor::reached(&self.meta).await;
             // Each release checks this version first. Without it, one would take compressed records for damage or for data.
             let identity = Identity {
                 format_version: COMPRESSED_FORMAT_VERSION,

@@ -28,11 +28,6 @@ const CAPABILITIES: [InitFlags; 19] = [
     InitFlags::FUSE_HAS_SYNCFS,
 ];
 
-/// Whether files that bypass the kernel's page cache can still be mapped.
-pub(crate) fn may_bypass_cache(kernel_capabilities: InitFlags) -> bool {
-    kernel_capabilities.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
-}
-
 pub(super) fn negotiate(config: &mut KernelConfig) {
     for capability in CAPABILITIES {
         if config.add_capabilities(capability).is_err() {

@@ -19,7 +19,6 @@ use futures::{FutureExt as _, TryFutureExt as _};
 use raftstore::meta::{Inode, NewInode};
 use tokio::runtime::Handle;
 
-pub(super) use self::capabilities::may_bypass_cache;
 use super::call::Call;
 use super::call_log::CallLog;
 use super::calling_thread::CallingThread;
@@ -48,8 +47,6 @@ pub(super) struct BrambleFilesystem {
     replayers: Arc<ReplayCallers>,
     lock_processes: Arc<LockProcesses>,
     kernel_locks: Arc<KernelLocks>,
-    /// Whether files that are opened for writing bypass the kernel's page cache.
-    direct: bool,
 }
 
 impl BrambleFilesystem {
@@ -59,7 +56,6 @@ impl BrambleFilesystem {
         runtime: Handle,
         log: Arc<MountLog>,
         replayers: Arc<ReplayCallers>,
-        direct: bool,
     ) -> Self {
         let _context = runtime.enter();
         Self {
@@ -71,7 +67,6 @@ impl BrambleFilesystem {
             tasks: Tasks::new(runtime.clone(), log),
             writes: WriteQueue::default(),
             replayers,
-            direct,
         }
     }
 

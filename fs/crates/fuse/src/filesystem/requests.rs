@@ -19,7 +19,7 @@ use fuser::{
 };
 use raftstore::meta::{AttrChange, FileKind, LockKind, NewInode, Refusal, XATTR_LIST_BYTES_MAX};
 
-use super::capabilities::{may_bypass_cache, negotiate};
+use super::capabilities::negotiate;
 use super::locks::LockAction;
 use super::{BrambleFilesystem, GENERATION, TTL, owned};
 use crate::call::Call;
@@ -67,7 +67,6 @@ fn answer_xattr(reply: ReplyXattr, value: &[u8], size: u32) {
 impl Filesystem for BrambleFilesystem {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
         negotiate(config);
-        self.direct &= may_bypass_cache(config.capabilities());
         self.vfs.invalidations().attach();
         Ok(())
     }
@@ -308,7 +307,7 @@ impl Filesystem for BrambleFilesystem {
             return replay.open(reply);
         }
         let open_flags = convert::open_flags(flags.0, kill_suid_sgid);
-        let (direct, thread) = (self.direct, req.pid());
+        let thread = req.pid();
         let execution = convert::is_execution(flags.0).then(|| mount_log::number_of(req.request_id().0));
         self.serve(
             CallKind::Open.on(ino),
@@ -319,12 +318,7 @@ impl Filesystem for BrambleFilesystem {
                 vfs.end_path_walk(thread);
                 Ok(file)
             },
-            move |reply, file| {
-                reply.opened(
-                    FileHandle(file.handle),
-                    convert::file_flags(flags.0, direct, &file),
-                )
-            },
+            move |reply, file| reply.opened(FileHandle(file.handle), convert::file_flags(flags.0, &file)),
         );
     }
 
@@ -345,8 +339,7 @@ impl Filesystem for BrambleFilesystem {
         let new = new_inode(owner, FileKind::Regular, mode, umask);
         let mut open_flags = convert::open_flags(flags.0, kill_suid_sgid);
         open_flags.is_mapped_root = !open_flags.exclusive && owner.uid == 0 && !caller(req).is_root();
-        let (direct, processes, thread) =
-            (self.direct, self.lock_processes.clone(), CallingThread(req.pid()));
+        let (processes, thread) = (self.lock_processes.clone(), CallingThread(req.pid()));
         self.serve(
             CallKind::Change.on(parent),
             req,
@@ -365,7 +358,7 @@ impl Filesystem for BrambleFilesystem {
                     &convert::attributes(&file.inode),
                     GENERATION,
                     FileHandle(file.handle),
-                    convert::file_flags(flags.0, direct, &file),
+                    convert::file_flags(flags.0, &file),
                 );
             },
         );
@@ -445,30 +438,29 @@ impl Filesystem for BrambleFilesystem {
         reply: ReplyWrite,
     ) {
         let from_mapping = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        // As with reads, a request for the page cache has no lock owner. Its answer would wait for the page that it locks.
+        if !from_mapping && lock_owner.is_none() {
+            tracing::error!(
+                ino = ino.0,
+                "a program has had this file open since version 0.4: restart it"
+            );
+            return reply.error(Errno::EIO);
+        }
         let (queued, len) = (self.writes.accept(data, from_mapping), data.len());
         // The flags are also set for a single call with RWF_DSYNC or RWF_SYNC.
         let synchronous = flags.0 & (libc::O_DSYNC | libc::O_SYNC) != 0;
-        // As with reads, a request for the page cache has no lock owner.
-        let bypasses_cache = lock_owner.is_some();
-        let is_cached = !from_mapping && !bypasses_cache;
-        // `fuse_fill_write_pages` keeps a page locked only if the write fills a part of it, and ends the request there.
-        let page_bytes = rustix::param::page_size();
-        let ends_with_whole_page =
-            len >= page_bytes && (offset + len as u64).is_multiple_of(page_bytes as u64);
         let request = move |data| WriteRequest {
             ino: ino.0,
             offset,
             data,
             append: flags.0 & libc::O_APPEND != 0 && !from_mapping,
             from_mapping,
-            is_cached,
-            may_lock_page: is_cached && !ends_with_whole_page,
             kill_suid_sgid: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
         };
         let call = Call {
             waits_for_sync: synchronous,
-            // After a write through its cache, the kernel also sends an fsync.
-            counts_as_sync: synchronous && bypasses_cache,
+            // For a mapping, the kernel also sends an fsync.
+            counts_as_sync: synchronous && !from_mapping,
             is_write_back: from_mapping,
             ..CallKind::Write.moving(ino, |len| *len as u64)
         };

@@ -129,24 +129,18 @@ async fn a_write_ends_only_after_the_kernel_has_dropped_its_pages() {
     let ino = file(&vfs, "file").await;
     vfs.open(ino, READ_WRITE).await.unwrap();
     vfs.invalidations().attach();
-    for (is_cached, may_lock_page) in [(false, false), (true, false), (true, true)] {
-        vfs.read_pages(ino, 0, PAGE).await.unwrap();
-        let request = WriteRequest {
-            is_cached,
-            may_lock_page,
-            ..at(ino, 2, b"new")
-        };
-        let (writer, reader) = (vfs.clone(), vfs.clone());
-        let write = tokio::spawn(async move { writer.write(request).await });
-        tokio::time::sleep(Duration::from_secs(60)).await;
-        let stat = tokio::spawn(async move { reader.answer_getattr(1, ino).await.map(drop) });
-        tokio::time::sleep(Duration::from_secs(60)).await;
-        assert_eq!((write.is_finished(), stat.is_finished()), (may_lock_page, false));
-        assert_eq!(vfs.invalidations().next(), Some((ino, 2..5)));
-        vfs.invalidations().delivered(ino);
-        write.await.unwrap().unwrap();
-        stat.await.unwrap().unwrap();
-    }
+    vfs.read_pages(ino, 0, PAGE).await.unwrap();
+    let request = at(ino, 2, b"new");
+    let (writer, reader) = (vfs.clone(), vfs.clone());
+    let write = tokio::spawn(async move { writer.write(request).await });
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    let stat = tokio::spawn(async move { reader.answer_getattr(1, ino).await.map(drop) });
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!((write.is_finished(), stat.is_finished()), (false, false));
+    assert_eq!(vfs.invalidations().next(), Some((ino, 2..5)));
+    vfs.invalidations().delivered(ino);
+    write.await.unwrap().unwrap();
+    stat.await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -119,8 +119,6 @@ fn at(ino: Ino, offset: u64, data: &[u8]) -> WriteRequest {
         data: Bytes::copy_from_slice(data),
         append: false,
         from_mapping: false,
-        is_cached: false,
-        may_lock_page: false,
         kill_suid_sgid: false,
     }
 }

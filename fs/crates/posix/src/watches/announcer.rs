@@ -11,7 +11,7 @@ use bramble_backend::mount_log::{Announced, MountLog};
 use libc::{IN_ATTRIB, IN_CLOSE_WRITE, IN_CREATE, IN_MODIFY, IN_MOVED_TO};
 use raftstore::clock::Moment;
 use raftstore::kv::KvError;
-use raftstore::meta::{DirItem, FileKind, Ino, REPLAYS_LEVEL, SessionId};
+use raftstore::meta::{DirItem, FileKind, Ino, SessionId};
 use tokio::runtime::Handle;
 
 use super::changes::{CHANGES_MAX, ChangeKind, CommittedChange, NameChange};
@@ -205,10 +205,7 @@ impl Announcer {
         if self.vfs.replay.has_path_walk.swap(false, Ordering::Relaxed) {
             self.schedule.note_path_walk(now);
         }
-        if self.writers.is_none()
-            || self.schedule.is_current(now, !self.maker.index.is_empty())
-            || self.vfs.backend.reader().feature_level()? < REPLAYS_LEVEL
-        {
+        if self.writers.is_none() || self.schedule.is_current(now, !self.maker.index.is_empty()) {
             return Ok(true);
         }
         if !(self.schedule.allows_scan(now, false)

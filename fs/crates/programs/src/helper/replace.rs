@@ -6,30 +6,23 @@
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use bramble_base::mount::mount_table::{self, MountEntry};
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, Statx, StatxAttributes, StatxFlags, makedev};
 use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
-use rustix::process::Signal;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde::{Deserialize, Serialize};
 
-use super::signal_all;
 use crate::copies::{MountCopy, copies_of};
 use crate::processes::ProcessKey;
 
 const PLACE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
-const PAUSE_CHECKS_MAX: u32 = 200;
-const PAUSE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Replacement {
     /// A process that has the table.
     pub(crate) process: ProcessKey,
-    /// The processes that must not see the bare directory below a copy.
-    pub(crate) paused: Vec<ProcessKey>,
     pub(crate) dead_devices: Vec<u64>,
     pub(crate) mount_point: PathBuf,
     pub(crate) new_device: u64,
@@ -143,18 +136,7 @@ impl Replacement {
         let new = self.clone_directory(entry, inode)?;
         set_options(&new, limits, propagation(entry))?;
         let tuck = || attach(&new, &dead, MoveMountFlags::MOVE_MOUNT_BENEATH).map(|()| open.unmount(&dead));
-        let result = match open.inside(tuck)? {
-            // Linux before 6.5 cannot mount beneath another mount.
-            Err(Errno::INVAL) => {
-                let paused = pause(&self.paused);
-                let mount = || attach(&new, &open_within(&open.root, &point)?, MoveMountFlags::empty());
-                let swapped = open.inside(|| open.unmount(&dead).map(|()| mount())).flatten();
-                let is_bare = matches!(swapped, Ok(Err(_)));
-                signal_all(&paused, if is_bare { Signal::KILL } else { Signal::CONT }).and(swapped.flatten())
-            }
-            tucked => tucked.flatten(),
-        };
-        Ok(result?)
+        Ok(open.inside(tuck).flatten().flatten()?)
     }
 
     /// Returns a new mount of the directory or file that the dead copy shows. That has the same inode number in each mount.
@@ -218,17 +200,6 @@ fn describe(place: &OwnedFd) -> Result<Statx, Errno> {
 pub(super) fn attach(mount: &OwnedFd, place: &OwnedFd, flags: MoveMountFlags) -> Result<(), Errno> {
     let by_descriptors = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     rustix::mount::move_mount(mount, "", place, "", flags | by_descriptors)
-}
-
-/// Stops the processes that run, and returns them.
-fn pause(processes: &[ProcessKey]) -> Vec<ProcessKey> {
-    let runs = |process: &ProcessKey| process.stat().is_some_and(|stat| !stat.is_stopped);
-    let running = Vec::from_iter(processes.iter().copied().filter(runs));
-    let _ = signal_all(&running, Signal::STOP);
-    for _ in (0..PAUSE_CHECKS_MAX).take_while(|_| running.iter().any(runs)) {
-        std::thread::sleep(PAUSE_CHECK_INTERVAL);
-    }
-    running
 }
 
 /// A clone begins as a peer of the machine's mount, so the later mounts of a container would appear there.

@@ -45,10 +45,6 @@ pub enum AlertCommand {
 
 #[derive(Debug, thiserror::Error)]
 pub enum AlertError {
-    #[error(
-        "alerts need this version of Bramble on all nodes: install it everywhere, and run `bramble upgrade`"
-    )]
-    OldNodes,
     #[error("the test message did not arrive, so the address was not saved: {0}")]
     Undelivered(#[from] SendError),
     #[error("there are {TARGETS_MAX} addresses already: remove one with `bramble alert rm NUMBER`")]
@@ -88,9 +84,6 @@ impl AlertCommands {
             )
         {
             records.refresh().await?;
-        }
-        if !records.are_supported() {
-            return Err(AlertError::OldNodes);
         }
         let mut record = self.state.settings()?;
         let settings = &mut record.value;

@@ -39,10 +39,6 @@ struct WorldState {
 
 #[async_trait::async_trait]
 impl SharedRecords for World {
-    fn are_supported(&self) -> bool {
-        true
-    }
-
     fn read(&self, name: &str) -> Result<SharedRecord, WireError> {
         Ok(self.0.lock().records.get(name).cloned().unwrap_or_default())
     }
@@ -574,11 +570,11 @@ fn with_service(change: impl Fn(&mut Vec<ServiceReport>)) -> Status {
 #[tokio::test]
 async fn a_start_sends_nothing_and_a_job_stays_acknowledged_between_its_runs() {
     let mut lab = Lab::new().await;
-    let starting = with_service(|services| services[0].state = Some(ReplicaState::Starting));
+    let starting = with_service(|services| services[0].state = ReplicaState::Starting);
     assert_eq!(lab.pass(20, &starting).await, "");
 
     let ended = with_service(|services| {
-        (services[0].state, services[0].steady, services[0].has_ended) = (Some(ReplicaState::Stuck), 0, true);
+        (services[0].state, services[0].steady, services[0].has_ended) = (ReplicaState::Stuck, 0, true);
     });
     assert!(lab.pass(3, &ended).await.starts_with("ACT"));
     lab.acknowledge(&ended, "service_down", false).await.unwrap();

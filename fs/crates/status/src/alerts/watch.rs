@@ -96,10 +96,7 @@ impl AlertWatch {
         self.watch_majority(status, &settings, own, now_s).await;
 
         let leads = status.cluster.quorum && status.cluster.leader.as_ref() == Some(&status.node.name);
-        if leads
-            && self.state.records.are_supported()
-            && let Err(error) = self.lead(status, &settings, now_s).await
-        {
+        if leads && let Err(error) = self.lead(status, &settings, now_s).await {
             tracing::warn!(%error, "cannot record the alerts; the next check tries again");
         }
         Ok(settings)

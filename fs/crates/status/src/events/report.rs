@@ -103,12 +103,6 @@ impl Status {
                 "A node reports the cause when it is back. `bramble status` says what to do.",
             );
         }
-        if self.events.is_none() {
-            return (
-                "This node's daemon is an older program, and records only alerts.".into(),
-                "",
-            );
-        }
         let within = |days: u64| {
             events
                 .iter()
@@ -153,14 +147,6 @@ impl Status {
     }
 
     fn events_notes(&self) -> Vec<String> {
-        let older = self.cluster.nodes.iter().filter(|node| {
-            node.reachable
-                && node
-                    .vitals
-                    .as_ref()
-                    .is_none_or(|vitals| vitals.presence.is_none())
-        });
-        let older = older.map(|node| format!("{} runs an older program, and records no events.", node.name));
         let clocks = self
             .machine_findings()
             .into_iter()
@@ -171,7 +157,7 @@ impl Status {
                 finding.subject
             )
         });
-        older.chain(clocks).collect()
+        clocks.collect()
     }
 }
 

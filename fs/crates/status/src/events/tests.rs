@@ -325,15 +325,6 @@ fn a_rare_event_survives_a_flood_and_its_node() {
 }
 
 #[test]
-fn older_programs_are_named() {
-    let report = three().event_report();
-    assert!(
-        report.headline.contains("older program") && report.notes.len() == 3,
-        "{report:?}"
-    );
-}
-
-#[test]
 fn fuzz_the_events_of_another_node() {
     let sample = r#"{"events":[{"number":1,"node":"pi-1","revision":0,"at_s":5,"kind":"of_the_future","text":"t"}],
         "contact":{"up_s":9,"silences":{"pi-1":{"from_s":1,"until_s":8}}}}"#;

@@ -132,7 +132,7 @@ fn untried(status: &Status) -> Option<Finding> {
 
 fn outside(backups: &BackupsStatus) -> Option<Finding> {
     let text = "Some files belong to no volume, and no backup has them yet";
-    let advice = "`bramble backup now` saves them, if all nodes have this version. If the files need no backup, run \
+    let advice = "`bramble backup now` saves them. If the files need no backup, run \
                   `bramble backup to --ignore DIR`";
     (!backups.outside.is_empty()).then(|| {
         Finding::new(

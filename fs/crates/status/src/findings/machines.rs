@@ -36,7 +36,7 @@ impl MachineFacts {
             ),
             (
                 self.needs_cached_writes,
-                "with this kernel, a mapped file can show old bytes just after a write, which can damage databases such as LMDB",
+                "this kernel is too old for the next version, and can damage databases such as LMDB",
                 "Upgrade to Linux 6.6 or later, and reboot",
             ),
             (

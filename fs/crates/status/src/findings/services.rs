@@ -147,7 +147,7 @@ fn lacking(service: &ServiceReport) -> Option<Finding> {
     } = service;
     let show_tasks = format!("docker service ps --no-trunc {name}");
     // Swarm repeats a failed start by itself. A forced update would only interrupt the next one.
-    let (trouble, command, effect) = match service.state() {
+    let (trouble, command, effect) = match service.state {
         ReplicaState::Running | ReplicaState::Starting => return None,
         ReplicaState::Portless => (
             "runs without its published port",

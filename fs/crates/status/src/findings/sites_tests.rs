@@ -71,7 +71,7 @@ fn a_cluster_hears_only_of_the_parts_that_it_has() {
 }
 
 #[test]
-fn an_older_node_may_have_the_address() {
+fn a_starting_node_may_have_the_address() {
     let mut status = sites();
     (0..2).for_each(|index| vitals_of(&mut status, index).host = None);
     check(&status, "", "");
@@ -137,12 +137,11 @@ fn a_service_is_named_unless_it_runs() {
     let mut status = sites();
     let service = &mut swarm(&mut status).services[0];
     (service.running, service.steady, service.lacking_s, service.error) = (0, 0, Some(500), "secret".into());
-    service.state = Some(ReplicaState::Starting);
+    service.state = ReplicaState::Starting;
     check(&status, "LOOK service_starting()", "");
     assert!(status.headline().starts_with("LOOK: The service db is starting."));
     assert!(status.summary().contains("0 of 1 services run. db is starting."));
-    // `None` is the report of an older node.
-    for state in [Some(ReplicaState::Crashing), Some(ReplicaState::Unplaced), None] {
+    for state in [ReplicaState::Crashing, ReplicaState::Unplaced] {
         swarm(&mut status).services[0].state = state;
         check(&status, "ACT service_down(db)", "");
         assert!(!status.summary().contains("--force"));
@@ -150,7 +149,7 @@ fn a_service_is_named_unless_it_runs() {
     let service = &mut swarm(&mut status).services[0];
     (service.running, service.steady, service.wanted, service.machines) = (1, 1, 2, 1);
     check(&status, "LOOK service_down(db)", "the service db");
-    swarm(&mut status).services[0].lacking_s = Some(119);
+    swarm(&mut status).services[0].state = ReplicaState::Starting;
     check(&status, "LOOK service_starting()", "the service db");
 }
 
@@ -329,11 +328,6 @@ fn a_task_needs_the_mount_on_its_machine() {
     renamed.cluster.nodes[1].name = "other".into();
     switch_off(&mut renamed, 1);
     assert!(renamed.summary().contains("The state of db is unknown."));
-    // An older manager does not tell whether the service needs the files.
-    let mut older = status.clone();
-    swarm(&mut older).knows_files = false;
-    docker(&mut older, 1).swarm = None;
-    assert!(older.summary().contains("The state of db is unknown."));
     db(&mut status).files.clear();
     assert!(status.summary().contains("1 of 1 services run."));
 }
@@ -387,7 +381,7 @@ fn an_outdated_view_of_swarm_proves_nothing() {
 fn only_the_end_of_a_service_can_be_acknowledged() {
     let mut status = sites();
     let service = db(&mut status);
-    (service.steady, service.state, service.has_ended) = (0, Some(ReplicaState::Stuck), true);
+    (service.steady, service.state, service.has_ended) = (0, ReplicaState::Stuck, true);
     check(&status, "ACT service_down(db)", "");
     let finding = &status.findings()[0];
     assert!(

@@ -89,7 +89,7 @@ impl ClusterStatus {
     }
 
     /// Where the service has its files. Only root may see the paths.
-    pub(super) fn files_text(&self, swarm: &SwarmView, service: &ServiceReport, shows_paths: bool) -> String {
+    pub(super) fn files_text(&self, service: &ServiceReport, shows_paths: bool) -> String {
         let all = Vec::from_iter(self.files_of(service));
         let places = [
             ("on Bramble", &[FilesPlace::Bramble][..]),
@@ -113,7 +113,6 @@ impl ClusterStatus {
             })
         }));
         match parts.as_slice() {
-            _ if !swarm.knows_files => "unknown".into(),
             [] => "in its container".into(),
             _ => parts.join(", "),
         }

@@ -57,7 +57,7 @@ impl MemberStatus {
         self.docker()?.swarm_node_id.as_ref()
     }
 
-    /// Whether the machine runs, but does not report: the node is an older program, is starting, or has no device. No
+    /// Whether the machine runs, but does not report: the node is starting, or has no device. No
     /// finding rests on such a node.
     #[must_use]
     pub fn is_host_unknown(&self) -> bool {
@@ -95,8 +95,7 @@ impl ClusterStatus {
             let host = node.host().filter(|host| host.waiting_ms <= WAITING_MS_MAX)?;
             Some((host.age_ms, host.docker.as_ref()?.swarm.as_ref()?))
         });
-        // Findings must not come and go with the version of the node that has asked last.
-        let newest = views.min_by_key(|(age_ms, view)| (!view.knows_files, *age_ms));
+        let newest = views.min_by_key(|(age_ms, _)| *age_ms);
         newest.map(|(_, view)| view)
     }
 

@@ -54,7 +54,7 @@ pub struct SwarmView {
     pub machines: Vec<SwarmNode>,
     /// The services that should run.
     pub services: Vec<ServiceReport>,
-    /// An older node reports no `files`, and leaves out the services that have ended.
+    /// Always true. Version 0.6.0 reads it.
     pub knows_files: bool,
     pub setbacks: Vec<Setback>,
 }
@@ -73,8 +73,8 @@ pub struct ServiceReport {
     pub machines: usize,
     /// The last error of a task. It can contain paths.
     pub error: String,
-    /// That of the worst replica. `null` from an older node, which also leaves the following fields empty.
-    pub state: Option<ReplicaState>,
+    /// That of the worst replica.
+    pub state: ReplicaState,
     pub image: String,
     /// Swarm's ids of the machines that could run it now.
     pub machine_ids: Vec<String>,

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bramble_base::human::human_list;
-use bramble_swarm::{FilesPlace, ReplicaState, SwarmNode, SwarmService, SwarmTask, has_image};
+use bramble_swarm::{FilesPlace, SwarmNode, SwarmService, SwarmTask, has_image};
 
 use super::report::{ServiceReport, SwarmView};
 use crate::document::{ClusterStatus, MemberStatus};
@@ -14,8 +14,6 @@ const MOUNTS_MAX: usize = 32;
 /// A sentence names so many services.
 const NAMES_SHOWN: usize = 32;
 const ERROR_CHARS_MAX: usize = 300;
-/// An older node reports no state, but the time without a replica.
-const LACKING_S_MIN: u64 = 120;
 /// A later first health check is a large part of a failover.
 const FIRST_CHECK_S_MAX: u64 = 4;
 
@@ -53,7 +51,7 @@ impl SwarmView {
                 lacking_s: replicas.lacking_s,
                 machines: replicas.machine_ids.len(),
                 error: error.chars().take(ERROR_CHARS_MAX).collect(),
-                state: Some(replicas.state),
+                state: replicas.state,
                 image: service.image.clone(),
                 machine_ids: replicas.machine_ids,
                 running_on: replicas.running_on,
@@ -109,17 +107,6 @@ pub(crate) fn service_names(names: &[&String]) -> String {
     let more = names.len().saturating_sub(NAMES_SHOWN);
     let shown = names.iter().take(NAMES_SHOWN).map(ToString::to_string);
     human_list(shown.chain((more > 0).then(|| format!("{more} more"))))
-}
-
-impl ServiceReport {
-    #[must_use]
-    pub fn state(&self) -> ReplicaState {
-        self.state.unwrap_or(match self.lacking_s {
-            Some(LACKING_S_MIN..) => ReplicaState::Stuck,
-            _ if self.running < self.wanted => ReplicaState::Starting,
-            _ => ReplicaState::Running,
-        })
-    }
 }
 
 impl ClusterStatus {

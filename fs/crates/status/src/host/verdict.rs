@@ -36,18 +36,13 @@ impl MemberStatus {
 }
 
 impl ClusterStatus {
-    fn task_verdict(
-        &self,
-        swarm: &SwarmView,
-        service: &ServiceReport,
-        machine: &SwarmNode,
-    ) -> ServiceVerdict {
+    fn task_verdict(&self, service: &ServiceReport, machine: &SwarmNode) -> ServiceVerdict {
         let node = self.node_on(machine);
         if machine.is_unconfirmed || node.is_some_and(|node| !node.may_run_tasks()) {
             return ServiceVerdict::Unknown;
         }
         let has_files = self.waiting_for.is_none() && node.is_some_and(MemberStatus::has_mount);
-        if has_files || swarm.knows_files && !self.uses_bramble(service) {
+        if has_files || !self.uses_bramble(service) {
             return ServiceVerdict::Runs;
         }
         let lacks_mount = match node {
@@ -59,7 +54,7 @@ impl ClusterStatus {
                     || self.machine_of(node).is_some()
             }),
         };
-        if lacks_mount && swarm.knows_files {
+        if lacks_mount {
             ServiceVerdict::WithoutFiles
         } else {
             ServiceVerdict::Unknown
@@ -74,13 +69,13 @@ impl ClusterStatus {
     ) -> impl Iterator<Item = (&'a SwarmNode, ServiceVerdict)> {
         service.running_on.iter().filter_map(move |id| {
             let machine = swarm.machines.iter().find(|machine| machine.id == *id)?;
-            Some((machine, self.task_verdict(swarm, service, machine)))
+            Some((machine, self.task_verdict(service, machine)))
         })
     }
 
     #[must_use]
     pub fn verdict(&self, swarm: &SwarmView, service: &ServiceReport) -> ServiceVerdict {
-        let of_swarm = match service.state() {
+        let of_swarm = match service.state {
             ReplicaState::Running => ServiceVerdict::Runs,
             ReplicaState::Starting => ServiceVerdict::Starting,
             _ => ServiceVerdict::Lacking,
@@ -179,7 +174,7 @@ impl ClusterStatus {
                 service.name.clone(),
                 state,
                 human_list(machines),
-                self.files_text(swarm, service, shows_paths),
+                self.files_text(service, shows_paths),
             ]
         }))
     }

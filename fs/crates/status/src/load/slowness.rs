@@ -4,7 +4,7 @@ use std::fmt;
 
 use bramble_base::human::{HOUR_S, human_millis};
 
-use crate::document::{DeviceSample, MemberStatus, Status};
+use crate::document::{MemberStatus, Status};
 
 const SLOWER_FACTOR_MIN: u64 = 5;
 /// A healthy stick beside two SSDs stays below this.
@@ -38,14 +38,10 @@ impl fmt::Display for Slowness {
 }
 
 impl MemberStatus {
-    /// The present time of a sync. For an older program, the mean of its last half hour.
+    /// The present time of a sync.
     #[must_use]
     pub fn sync_us(&self) -> Option<u64> {
-        let vitals = self.vitals.as_ref()?;
-        let mut samples = vitals.wear.samples.iter().rev();
-        vitals
-            .sync_us
-            .or_else(|| samples.find_map(DeviceSample::sync_mean_us))
+        self.vitals.as_ref()?.sync_us
     }
 
     /// The mean of the last seconds, if the device had enough work for one.

@@ -64,7 +64,7 @@ VOLUME  NODE  CALLS  SYNCS  WRITTEN  READ  WAITS  PROGRAM
 web     pi-2  10     5.0    20 KiB   0 B   4 %    db?[2J (shop.1)
 
 NODE  SYNC    BUSY  BRAMBLE WRITES  OTHERS WRITE
-pi-1  6.0 ms  -     -               -             <- runs an older version
+pi-1  6.0 ms  -     -               -             <- has just started
 pi-2  6.0 ms  0 %   0 B/s           -
 pi-3  -       -     -               -             <- does not answer
 
@@ -204,6 +204,7 @@ fn a_device_that_is_far_slower_for_an_hour_is_a_finding() {
         };
         for (index, times) in [&[first; 2], &[second; 2], third].into_iter().enumerate() {
             vitals_of(&mut status, index).wear.samples = times.iter().map(sample).collect();
+            vitals_of(&mut status, index).sync_us = Some(times[0]);
         }
         let text = status.summary();
         let start = if is_slow {

@@ -153,7 +153,6 @@ impl Status {
             _ if !node.reachable => "does not answer".into(),
             _ if device.is_used_by_others() => "another program writes".into(),
             Some(slowness) => format!("{} times slower", slowness.factor()),
-            None if node.load().is_none() => "runs an older version".into(),
             None if load.is_none() => "has just started".into(),
             None => String::new(),
         };

@@ -55,7 +55,7 @@ impl MachineReader {
             low_voltage_s_ago: self.low_voltage_s_ago(),
             lacks_memory_controller: self.lacks_memory_controller(),
             cannot_continue_mount: !bramble_fuse::can_be_continued(),
-            needs_cached_writes: bramble_fuse::needs_cached_writes(),
+            needs_cached_writes: false,
             has_default_host_name: host_name.split('.').next() == Some("raspberrypi"),
         }
     }

@@ -88,7 +88,7 @@ impl Status {
         if files.is_none() {
             report
                 .notes
-                .push("The daemon does not report the files. It may be an older program.".into());
+                .push("The daemon cannot read the sizes of the files.".into());
         }
         report
     }
@@ -135,7 +135,7 @@ fn device_row(node: &MemberStatus) -> DeviceRow {
             Some(_) => None,
             None if node.lacks_device => Some("its device has failed"),
             None if !node.reachable => Some("it does not answer"),
-            None => Some("it runs an older program, or has not read its store yet"),
+            None => Some("it has not read its store yet"),
         },
     }
 }

@@ -113,9 +113,9 @@ fn the_advice_is_for_the_largest_part_of_the_fullest_device() {
 }
 
 #[test]
-fn older_programs_give_no_invented_figures() {
+fn starting_nodes_give_no_invented_figures() {
     let text = three().space_report().to_text();
-    assert_eq!(text.matches("older program").count(), 4, "{text}");
+    assert_eq!(text.matches("has not read its store").count(), 3, "{text}");
     assert!(!text.contains("more fit") && !text.contains("outside"), "{text}");
 }
 

@@ -66,7 +66,14 @@ impl Status {
             "this node {} (id {}), {mounted} at {mount}",
             self.node.name, self.node.id
         );
-        let _ = writeln!(text, "version   {}\n", self.versions());
+        let _ = writeln!(text, "version   {}", self.versions());
+        if let Some(level) = cluster.feature_level {
+            let _ = match cluster.level_held_by.as_slice() {
+                [] => writeln!(text, "features  level {level}"),
+                nodes => writeln!(text, "features  level {level}, held back by {}", nodes.join(", ")),
+            };
+        }
+        text.push('\n');
         text.push_str(&self.nodes_table());
         let mut services = cluster.service_rows(true);
         if !services.is_empty() {

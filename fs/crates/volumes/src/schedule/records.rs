@@ -6,8 +6,7 @@ use bramble_backend::BackendError;
 use bytes::Bytes;
 use raftstore::meta::record_names::{SNAPSHOT_LEDGER, SNAPSHOT_SCHEDULES, SNAPSHOTS_HIDDEN};
 use raftstore::meta::{
-    MetaError, Reader, RecordCopy, RecordError, RecordValue, Refusal, SHARED_RECORD_BYTES_MAX,
-    SHARED_RECORDS_LEVEL, VolumeError,
+    MetaError, Reader, RecordCopy, RecordError, RecordValue, Refusal, SHARED_RECORD_BYTES_MAX, VolumeError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -64,7 +63,6 @@ impl ScheduleTable {
         volume: &str,
         choice: &ScheduleChoice,
     ) -> Result<(), VolumesError> {
-        check_level(reader)?;
         // A volume without an entry gets the schedule, because an earlier attempt may have ended between its two steps.
         let own = Self::read(reader)?.volumes.remove(volume);
         if own.is_some() && own != stored_text(choice) && reader.volume(volume)?.is_some() {
@@ -82,18 +80,9 @@ fn stored_text(choice: &ScheduleChoice) -> Option<String> {
     }
 }
 
-fn check_level(reader: &Reader) -> Result<(), VolumesError> {
-    if reader.feature_level()? < SHARED_RECORDS_LEVEL {
-        let what = "schedules need this version of Bramble on all nodes: update the others first";
-        return Err(VolumeError::BadOption(what.into()).into());
-    }
-    Ok(())
-}
-
 impl Volumes {
     /// Sets whether the root's listing leaves the directory of the snapshots out.
     pub async fn hide_snapshots(&self, is_hidden: bool) -> Result<(), VolumesError> {
-        check_level(&self.reader().await?)?;
         self.change_record(SNAPSHOTS_HIDDEN, |value| *value = is_hidden)
             .await
     }
@@ -101,7 +90,6 @@ impl Volumes {
     /// Gives a volume a schedule of its own, or lets it follow the default again.
     pub async fn set_schedule(&self, volume: &str, choice: &ScheduleChoice) -> Result<(), VolumesError> {
         let reader = self.reader().await?;
-        check_level(&reader)?;
         if reader.volume(volume)?.is_none() {
             return Err(VolumeError::Unknown(volume.to_owned()).into());
         }
@@ -119,7 +107,6 @@ impl Volumes {
             let what = "--all sets the default: give a schedule, such as hourly:24,daily:7,weekly:4, or none";
             return Err(VolumeError::BadOption(what.into()).into());
         };
-        check_level(&self.reader().await?)?;
         let text = (!schedule.0.is_empty()).then(|| schedule.to_string());
         self.change_schedules(|table| table.default.clone_from(&text))
             .await

@@ -26,10 +26,6 @@ impl StateView for CountedView {
         self.view.applied()
     }
 
-    fn feature_level(&self) -> Result<u32, KvError> {
-        self.asked().feature_level()
-    }
-
     fn group_nodes(&self, group: u32) -> Result<Vec<NodeId>, KvError> {
         self.asked().group_nodes(group)
     }

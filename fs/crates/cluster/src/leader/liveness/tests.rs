@@ -124,13 +124,12 @@ fn a_starting_node_keeps_its_figures_and_its_feature_level() {
             liveness.common_feature_level([1]),
         )
     };
-    assert_eq!(after(true, 3), (None, 0), "a new leader knows nothing");
+    assert_eq!(after(true, 0), (None, 0), "a new leader knows nothing");
     assert_eq!(after(false, 3), (Some(1000), 3));
-    assert_eq!(after(true, 4), (Some(1000), 3));
     assert_eq!(after(true, 0), (Some(1000), 3));
     assert_eq!(after(false, 0), (Some(1000), 3));
     assert_eq!(after(false, 4), (Some(1000), 4));
-    assert_eq!(after(true, 3), (Some(1000), 3), "the old program is back");
+    assert_eq!(after(false, 3), (Some(1000), 3), "the old program is back");
 }
 
 #[test]

@@ -161,17 +161,10 @@ async fn only_members_get_frames_and_only_from_nodes_that_know_them() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let listen = listener.local_addr().unwrap().to_string();
 
-    let older_node = async {
-        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::clone(&server));
-        acceptor.accept(listener.accept().await.unwrap().0).await
-    };
-    let (opened, _) = tokio::join!(member.open_frames(&listen, FrameProtocol::Append), older_node);
-    assert!(opened.unwrap().is_none());
-
     let mut accepted = accept(listener, server, Handle::current());
     tokio::spawn(accepted.accept);
     for protocol in FrameProtocol::ALL {
-        let _call = member.open_frames(&listen, protocol).await.unwrap().unwrap();
+        let _call = member.open_frames(&listen, protocol).await.unwrap();
         assert_eq!(accepted.frame_callers.recv().await.unwrap().0, protocol);
         let stranger = peers(trusting(&authority).with_no_client_auth());
         let _call = stranger.open_frames(&listen, protocol).await.unwrap();

@@ -3,7 +3,7 @@
 use bramble_base::human::human_bytes;
 use bramble_chunk::roles::{self, DATA_NODES_MIN};
 use bramble_proto::{ForecastRequest, ForecastResponse, NodeChange, SetNodeDataRequest, SetNodeDataResponse};
-use raftstore::meta::{DATA_ROLES_LEVEL, NodeInfo};
+use raftstore::meta::NodeInfo;
 
 use super::{ClusterService, find_node};
 use crate::client::wire::WireError;
@@ -49,9 +49,6 @@ impl ClusterService {
     }
 
     fn check_gives_data_up(&self, now: &ClusterPlan, name: &str) -> Result<(), WireError> {
-        if self.meta.reader().feature_level()? < DATA_ROLES_LEVEL {
-            return Err(WireError::needs_upgrade("--data none"));
-        }
         let rest = now.without(name);
         if rest.data_nodes().filter(|node| node.is_live).count() < DATA_NODES_MIN {
             return Err(WireError::Refused(format!(

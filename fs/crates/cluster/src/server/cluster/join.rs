@@ -6,7 +6,7 @@ use bramble_base::timing::SILENT_AFTER;
 use bramble_data_dir::token::{CARD_VALID_S, hash_secret};
 use bramble_proto::{JoinRequest, JoinResponse, Member, RejoinRequest, RejoinResponse};
 use openraft::async_runtime::watch::WatchReceiver;
-use raftstore::meta::{JOIN_OPS_LEVEL, JoinOp, MetaError, NodeId, NodeInfo, Op, Reply};
+use raftstore::meta::{JoinOp, MetaError, NodeId, NodeInfo, Op, Reply};
 
 use super::ClusterService;
 use crate::client::wire::WireError;
@@ -91,6 +91,7 @@ impl ClusterService {
             // The new node would get the id that the first one has already.
             return Err(WireError::NotNow("its first node is still starting".into()));
         }
+        crate::floor::check(&self.meta.reader(), None).map_err(|why| WireError::NotNow(why.to_string()))?;
         let level = self.meta.reader().feature_level()?;
         if request.feature_level < level {
             return Err(WireError::Refused(format!(
@@ -127,20 +128,12 @@ impl ClusterService {
             )?;
         }
         let (name, listen) = (request.name.clone(), request.listen.clone());
-        let op = if request.can_finish && level >= JOIN_OPS_LEVEL {
-            Op::Join(JoinOp::Begin {
-                name,
-                listen,
-                token_hash: token,
-                request_hash: request_hash(request),
-            })
-        } else {
-            Op::AddNode {
-                name,
-                listen,
-                token_hash: Some(token),
-            }
-        };
+        let op = Op::Join(JoinOp::Begin {
+            name,
+            listen,
+            token_hash: token,
+            request_hash: request_hash(request),
+        });
         // Before the node exists, so that no leader gives it a placement group.
         self.record_keeps_data(&request.name, keeps_data).await?;
         self.rejoins().set(&request.name, None).await?;
@@ -178,7 +171,6 @@ impl ClusterService {
 
     pub(super) async fn finish_join_here(&self, node: NodeId, failed: bool) -> Result<(), WireError> {
         self.catch_up().await?;
-        // Below `JOIN_OPS_LEVEL` no join is pending, so older nodes never get this operation.
         let joins = self.meta.reader().pending_joins()?;
         if joins.iter().any(|join| join.node == node) {
             self.leadership

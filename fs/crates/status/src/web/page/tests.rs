@@ -57,7 +57,7 @@ fn the_page_answers_three_questions() {
 fn missing_details_have_a_reason() {
     assert_shows(
         &render(&three(), 0),
-        &["No node reports its load", "has no figures", "records no events"],
+        &["No node reports its load", "has no figures"],
     );
 }
 
