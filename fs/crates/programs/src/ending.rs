@@ -1,12 +1,18 @@
-//! Decides which processes outside of containers could write beside a successor.
+//! Kills the processes outside of containers that could write beside a successor.
 //!
 //! Another node may run their successors, and a living process could reach the new mount through an absolute path.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::owner::Supervised;
 use crate::processes::{Hold, SeenProcess};
+use crate::record::KilledProcess;
+use crate::sweep::Sweep;
 
+/// A process can fork between the scan and the signal, and needs a moment to end.
+const ENDING_ROUNDS_MAX: u32 = 50;
+const ENDING_INTERVAL: Duration = Duration::from_millis(20);
 /// The beginnings of the names of executables that the machine needs, or that others depend on.
 const PROTECTED_NAMES: [&str; 12] = [
     "systemd",
@@ -100,6 +106,45 @@ fn family<'p>(member: &'p SeenProcess, all: &'p [SeenProcess]) -> Vec<&'p SeenPr
         next += 1;
     }
     family
+}
+
+impl Sweep<'_> {
+    /// Kills the programs outside of containers that could write beside a successor. Returns the other processes.
+    pub(crate) async fn kill_rivals(&self) -> Vec<SeenProcess> {
+        for round in (0..ENDING_ROUNDS_MAX).take_while(|_| self.rescue.settings.includes_machine) {
+            let all = self.scan().await;
+            let whole = self
+                .whole_services(all.iter().filter(|process| process.is_rival))
+                .await;
+            let whole = whole.into_keys().filter(|service| !hosts_others(service, &all));
+            let rivals = rivals(&all, &whole.collect());
+            // A later round finds only the rest of these programs.
+            for rival in rivals.iter().filter(|_| round == 0) {
+                let first = rival.processes[0];
+                let name = rival
+                    .service
+                    .map_or_else(|| first.describe(), |unit| unit.key().to_owned());
+                self.note_end(&name, rival.service, "killing");
+                let newest_start_ticks = all.last().map_or(0, |newest| newest.stat.key.start_ticks);
+                let killed = rival.service.is_none().then(|| {
+                    (
+                        first.stat.key.command_sum(),
+                        KilledProcess {
+                            name,
+                            newest_start_ticks,
+                        },
+                    )
+                });
+                self.rescue.change_record(|record| record.killed.extend(killed));
+            }
+            let doomed = Vec::from_iter(rivals.into_iter().flat_map(|rival| rival.processes));
+            if doomed.is_empty() || !self.kill(&doomed).await {
+                return all;
+            }
+            tokio::time::sleep(ENDING_INTERVAL).await;
+        }
+        self.scan().await
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //!
 //! 1. Before it mounts again, it kills the programs that could write beside a successor ([`ending`]).
 //! 2. Before it serves the mount, it takes back what the kernel has passed on to sandboxes ([`access`]).
-//! 3. It puts the new mount in the place of each dead copy, or restarts the program ([`sweep`], [`containers`]).
+//! 3. It puts the new mount in the place of each dead copy, or restarts the program ([`repair`], [`containers`]).
 //! 4. It starts the containers and services that are down ([`restarts`]).
 //!
 //! Signals and mounts need privileges, so a [`helper`] makes these calls.
@@ -19,6 +19,7 @@ mod owner;
 mod pods;
 mod processes;
 mod record;
+mod repair;
 mod report;
 mod rescue;
 mod restarts;

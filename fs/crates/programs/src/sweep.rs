@@ -1,28 +1,19 @@
-//! One pass over all processes: kills those that could write beside a successor, and repairs the others.
+//! One pass over all processes, with what its steps share.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftstore::clock::Moment;
 
-use crate::containers::LostContainer;
 use crate::copies::{MountCopy, copies_of};
-use crate::ending::{hosts_others, is_protected, rivals};
-use crate::helper::{Helper, HelperError, HelperRequest, Replacement};
+use crate::helper::{Helper, HelperError, HelperRequest};
 use crate::owner::Supervised;
-use crate::processes::{self, MountView, ProcessKey, SeenProcess, distinct_views};
-use crate::record::{Casualty, KilledProcess, RecordedMount};
+use crate::processes::{self, MountView, ProcessKey, SeenProcess};
+use crate::record::{Casualty, RecordedMount};
 use crate::rescue::ProgramRescue;
-use crate::runtimes::Bundle;
+use crate::services;
 use crate::services::ServiceState;
-use crate::{pods, services};
-
-/// A process can fork between the scan and the signal, and needs a moment to end.
-const ENDING_ROUNDS_MAX: u32 = 50;
-const ENDING_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What the passes of one daemon remember. The oldest process stands for one run of a program.
 #[derive(Default)]
@@ -32,7 +23,7 @@ pub(crate) struct SweepMemory {
     /// When a program was told to stop.
     pub(crate) stopped_at: BTreeMap<ProcessKey, Moment>,
     /// When the machine's own mounts were replaced. A program that has started later gains nothing from a restart.
-    machine_repaired_at: Option<Moment>,
+    pub(crate) machine_repaired_at: Option<Moment>,
     logged_refusals: BTreeSet<String>,
 }
 
@@ -80,7 +71,7 @@ impl<'a> Sweep<'a> {
         }
     }
 
-    fn dead_devices(&self) -> Vec<u64> {
+    pub(crate) fn dead_devices(&self) -> Vec<u64> {
         self.dead.lock().iter().map(|mount| mount.device).collect()
     }
 
@@ -153,164 +144,4 @@ impl<'a> Sweep<'a> {
         };
         owners.into_iter().filter_map(state_of).collect()
     }
-
-    /// Kills the programs outside of containers that could write beside a successor. Returns the other processes.
-    pub(crate) async fn kill_rivals(&self) -> Vec<SeenProcess> {
-        for round in (0..ENDING_ROUNDS_MAX).take_while(|_| self.rescue.settings.includes_machine) {
-            let all = self.scan().await;
-            let whole = self
-                .whole_services(all.iter().filter(|process| process.is_rival))
-                .await;
-            let whole = whole.into_keys().filter(|service| !hosts_others(service, &all));
-            let rivals = rivals(&all, &whole.collect());
-            // A later round finds only the rest of these programs.
-            for rival in rivals.iter().filter(|_| round == 0) {
-                let first = rival.processes[0];
-                let name = rival
-                    .service
-                    .map_or_else(|| first.describe(), |unit| unit.key().to_owned());
-                self.note_end(&name, rival.service, "killing");
-                let newest_start_ticks = all.last().map_or(0, |newest| newest.stat.key.start_ticks);
-                let killed = rival.service.is_none().then(|| {
-                    (
-                        first.stat.key.command_sum(),
-                        KilledProcess {
-                            name,
-                            newest_start_ticks,
-                        },
-                    )
-                });
-                self.rescue.change_record(|record| record.killed.extend(killed));
-            }
-            let doomed = Vec::from_iter(rivals.into_iter().flat_map(|rival| rival.processes));
-            if doomed.is_empty() || !self.kill(&doomed).await {
-                return all;
-            }
-            tokio::time::sleep(ENDING_INTERVAL).await;
-        }
-        self.scan().await
-    }
-
-    /// Whether a sandbox has lost mounts of its own, which only a restart brings back.
-    pub(crate) fn needs_restart(&self, view: &MountView) -> bool {
-        self.rescue
-            .earlier_access(view)
-            .is_some_and(|earlier| earlier.needs_restart)
-    }
-
-    pub(crate) async fn replace(
-        &self,
-        view: &MountView,
-        new_device: u64,
-        container: Option<&LostContainer<'_>>,
-    ) -> Result<(), HelperError> {
-        if self.needs_restart(view) {
-            return Err(HelperError::Refused("it had a mount within the tree".into()));
-        }
-        let bundle = container.and_then(|container| container.bundle.as_ref());
-        let exclusive = (self.rescue.settings.exclusive_volumes)().await;
-        let exclusive = exclusive.ok_or_else(|| std::io::Error::other("the node has no quorum"))?;
-        // Another node may have used the volume meanwhile. A container would go on with what it has read before that.
-        let withheld = exclusive
-            .into_iter()
-            .filter(|(_, is_owned)| container.is_some() || !is_owned);
-        self.ask(HelperRequest::Replace(Replacement {
-            process: view.process,
-            dead_devices: self.dead_devices(),
-            mount_point: self.rescue.settings.mount_point.clone(),
-            new_device,
-            declared: bundle.map(Bundle::mount_points).unwrap_or_default(),
-            withheld: withheld.map(|(path, _)| Path::new("/").join(path)).collect(),
-        }))
-        .await
-    }
-
-    /// Replaces the dead copies, and tells `status` what `all` have lost. Returns whether they have lost anything.
-    pub(crate) async fn repair(
-        &self,
-        all: &[SeenProcess],
-        new_device: u64,
-        memory: &mut SweepMemory,
-    ) -> bool {
-        let outside = || all.iter().filter(|process| !process.is_in_container());
-        // systemd and the runtimes watch and open files for others, and go on without them.
-        let mut stuck =
-            Vec::from_iter(outside().filter(|process| process.hold.is_some() && !is_protected(process)));
-        let mut views = distinct_views(outside());
-        views.retain(|view| !self.dead_copies(view).is_empty() || self.needs_restart(view));
-        let mut others = BTreeSet::new();
-        for view in &views {
-            // A holder would reach the new mount through an absolute path, with what it has read from the old one.
-            if !view.is_of_machine && stuck.iter().any(|holder| holder.view.process == view.process) {
-                continue;
-            }
-            let replaced = self.replace(view, new_device, None).await;
-            if view.is_of_machine {
-                // A container can have a mount point of the machine below a prefix.
-                let points = Vec::from_iter(self.dead_copies(view).iter().map(|copy| copy.entry.point()));
-                self.restrict_sandboxes(Some(new_device), |point| {
-                    points.iter().any(|new| point.ends_with(new))
-                })
-                .await;
-            }
-            let Err(error) = replaced else { continue };
-            let first = all.iter().find(|process| process.stat.key == view.process);
-            memory.log_refusal(&first.map(SeenProcess::describe).unwrap_or_default(), &error);
-            match first.filter(|_| !view.is_of_machine) {
-                Some(first) if matches!(error, HelperError::Refused(_)) => stuck.push(first),
-                Some(first) => others.extend([first.describe()]),
-                None => others.extend(self.dead_copies(view).iter().map(describe_copy)),
-            }
-        }
-        memory
-            .machine_repaired_at
-            .get_or_insert(self.rescue.settings.clock.monotonic());
-        let whole = self.whole_services(stuck.iter().copied()).await;
-        for process in stuck {
-            let service = process.owner.as_ref().filter(|service| {
-                whole.get(service).is_some_and(|state| !state.run.is_job) && !hosts_others(service, all)
-            });
-            let first = all
-                .iter()
-                .find(|other| other.owner == process.owner)
-                .unwrap_or(process);
-            if let Some(service) = service {
-                self.restart_service(service, first.stat.key, memory).await;
-            }
-            others.insert(service.map_or_else(|| process.describe(), |service| service.key().to_owned()));
-        }
-        let containers = self.repair_containers(all, new_device, memory).await;
-        let has_lost = !(others.is_empty() && views.is_empty() && containers.is_none());
-        for times in [&mut memory.asked_at, &mut memory.stopped_at] {
-            times.retain(|first, _| first.stat().is_some());
-        }
-        *self.rescue.settings.shown.others.lock() = others;
-        *self.rescue.settings.shown.containers.lock() = containers.unwrap_or_default();
-        has_lost
-    }
-
-    /// systemd gives the service its own stop signal and grace period.
-    pub(crate) async fn restart_service(
-        &self,
-        service: &Supervised,
-        first: ProcessKey,
-        memory: &mut SweepMemory,
-    ) {
-        if memory.may_gain_from_restart(first) && !memory.stopped_at.contains_key(&first) {
-            memory
-                .stopped_at
-                .insert(first, self.rescue.settings.clock.monotonic());
-            self.note_end(service.key(), Some(service), "restarting");
-            if let Err(error) = services::restart(service.key()).await {
-                tracing::warn!(program = service.key(), %error, "cannot restart a program");
-                self.rescue
-                    .change_record(|record| _ = record.casualties.remove(service.key()));
-            }
-        }
-    }
-}
-
-fn describe_copy(copy: &MountCopy<'_>) -> String {
-    let point = copy.entry.escaped_point;
-    pods::owning(Path::new(point)).unwrap_or_else(|| format!("the mount {point}"))
 }

@@ -1,6 +1,10 @@
-//! Collects what `status` and `health` report.
+//! Collects what `status` reports.
 
-use std::collections::{BTreeMap, HashMap};
+mod address;
+mod health;
+mod presence;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -8,22 +12,20 @@ use std::time::Duration;
 use bramble_backend::lease::HolderStatus;
 use bramble_backup::BackupService;
 use bramble_base::device::{DeviceSpeed, volatile};
-use bramble_base::mount::probe::{MountProbe, ProbeError, ProbeTarget};
+use bramble_base::mount::probe::{MountProbe, ProbeTarget};
 use bramble_base::mount::{mount_point, mount_table};
-use bramble_base::timing::SILENT_AFTER;
 use bramble_chunk::{ChunkMaintenance, ChunkReplicator};
 use bramble_cluster::checksums::MetaChecksums;
 use bramble_cluster::client::directory::Directory;
 use bramble_cluster::client::leader_client::LeaderClient;
 use bramble_cluster::client::peers::Peers;
-use bramble_cluster::client::wire::WireError;
 use bramble_cluster::leader::placement;
 use bramble_cluster::raft::Raft;
 use bramble_cluster::session::{SessionKeeper, SessionState};
 use bramble_data_dir::config::Config;
 use bramble_data_dir::layout::Layout;
 use bramble_fuse::request_times;
-use bramble_proto::{NodeReport, PresenceResponse, StatusDetails};
+use bramble_proto::{NodeReport, StatusDetails};
 use bramble_volumes::SnapshotShortage;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -58,10 +60,6 @@ use super::store_device::StoreDevice;
 use super::warnings::{NodeWarning, WarningKinds};
 use super::wear::{DaemonCounters, WearRecorder};
 
-/// Each part of a health check must succeed within this time.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The command waits for three seconds.
-const WHOLE_HEALTH_TIMEOUT: Duration = Duration::from_millis(2700);
 /// Damaged files that `status` names.
 const DAMAGED_FILES_SHOWN: usize = 8;
 
@@ -238,47 +236,6 @@ impl Inspector {
             at_s: parts.clock.wall().sec,
             config: Some(parts.config.clone()),
         }
-    }
-
-    /// Whether this node has no vote, and a majority has just confirmed its session. Sends no request, and counts as a
-    /// check of the majority if so.
-    #[must_use]
-    pub fn is_learner_with_quorum(&self) -> bool {
-        let (validity, now) = (
-            *self.parts.session.validity().borrow(),
-            self.parts.clock.monotonic(),
-        );
-        let is_so = bramble_cluster::raft::is_learner(&self.parts.raft)
-            && validity.is_some_and(|(_, until)| until > now);
-        if is_so {
-            self.majority.lock().note(true, now);
-        }
-        is_so
-    }
-
-    /// See [`NodeVitals::stuck_s`].
-    fn stuck_s(&self) -> Option<u64> {
-        let age = self.parts.daemon.leases().oldest?;
-        let time = self
-            .majority
-            .lock()
-            .stuck_time(age, self.parts.clock.monotonic())?;
-        Some(time.as_secs())
-    }
-
-    /// Checks that a majority confirms the leader now. Otherwise returns the reason.
-    async fn quorum(&self) -> Result<(), WireError> {
-        if let SessionState::Removed = *self.parts.session.state().borrow() {
-            return Err(WireError::Removed);
-        }
-        let answer = match tokio::time::timeout(HEALTH_TIMEOUT, self.parts.leader.read_index()).await {
-            Ok(answer) => answer.map(drop),
-            Err(_) => Err(WireError::unconfirmed_leader()),
-        };
-        self.majority
-            .lock()
-            .note(answer.is_ok(), self.parts.clock.monotonic());
-        answer
     }
 
     /// Other nodes wait only briefly for the answer, so no detail may wait for the device or for Docker.
@@ -661,90 +618,6 @@ impl Inspector {
         of_daemon
             .chain(warnings.into_iter().map(NodeWarning::from))
             .collect()
-    }
-
-    /// Checks that the filesystem is mounted and answers, that the cluster has a quorum, and that this node
-    /// commits its changes. Otherwise returns the reason.
-    pub async fn health(&self) -> Result<(), WireError> {
-        if let Some(error) = self.parts.journal.poisoned().borrow().as_ref() {
-            return Err(WireError::NotNow(error.to_string()));
-        }
-        if !self.parts.daemon.is_mounted() {
-            let warnings = Vec::from_iter(self.warnings().into_iter().map(|warning| warning.text)).join("; ");
-            return Err(WireError::NotNow(format!(
-                "the filesystem is not mounted yet: {warnings}"
-            )));
-        }
-        let end = tokio::time::Instant::now() + WHOLE_HEALTH_TIMEOUT;
-        let mount = self.probe.ask(HEALTH_TIMEOUT).await;
-        if let Err(ProbeError::Broken(why)) = mount {
-            return Err(WireError::NotNow(why));
-        }
-        // Most often, a missing quorum is why the mount is late.
-        let quorum = tokio::time::timeout_at(end, self.quorum()).await;
-        quorum.map_err(|_| WireError::unconfirmed_leader())??;
-        if let Some(stuck_s) = self.stuck_s() {
-            return Err(WireError::NotNow(format!(
-                "a change has waited for its commit for {stuck_s} s"
-            )));
-        }
-        mount.map_err(|_| WireError::NotNow("the filesystem does not answer".into()))
-    }
-
-    /// Asks no other node.
-    pub fn presence(&self) -> Result<PresenceResponse, WireError> {
-        let (parts, mut silent_ms) = (&self.parts, HashMap::new());
-        let view = parts.session.view().borrow().clone();
-        if view
-            .at
-            .is_some_and(|at| parts.clock.monotonic() < at + SILENT_AFTER)
-        {
-            for node in parts.meta.reader().nodes()? {
-                let report = view.nodes.iter().find(|report| report.node_id == node.id);
-                if let Some(silence) = report.and_then(|report| view.silence(report)) {
-                    // A machine whose device has failed goes on as a temporary node.
-                    let name = node.owner().unwrap_or(&node.name).to_owned();
-                    let shortest_ms = silent_ms.entry(name).or_insert(u64::MAX);
-                    *shortest_ms =
-                        u64::try_from(silence.as_millis()).map_or(*shortest_ms, |ms| ms.min(*shortest_ms));
-                }
-            }
-        }
-        Ok(PresenceResponse {
-            node: parts.config.name.clone(),
-            mount: parts.config.mount.to_string_lossy().into_owned(),
-            session: self.node(true).session,
-            silent_ms,
-        })
-    }
-
-    /// Why this node must not have the virtual address even if it is healthy.
-    #[must_use]
-    pub fn vip_refusal(&self) -> Option<String> {
-        match self.parts.directory.rivals().first() {
-            Some(rival) => Some(format!(
-                "a second cluster runs on {rival}: `bramble status` says what to do"
-            )),
-            None if self.parts.daemon.is_draining() => Some("this node is draining".into()),
-            None => self
-                .has_better_peers()
-                .then(|| "this node is slow: `bramble status` says why".into()),
-        }
-    }
-
-    /// Whether this node lags, and most nodes do not limp. If all refused the address, no site would answer.
-    fn has_better_peers(&self) -> bool {
-        let view = self.parts.session.view().borrow().clone();
-        let is_better = |node: &&NodeReport| {
-            view.is_heard(node)
-                && !view.pace.limping.contains_key(&node.node_id)
-                && node.stats.is_some_and(|stats| !stats.draining)
-        };
-        // A slow probe alone is no reason: a move of the address would break each download.
-        let own = view.nodes.iter().find(|node| node.node_id == self.parts.id);
-        own.and_then(|own| own.pace.as_ref())
-            .is_some_and(|pace| pace.lags)
-            && view.nodes.iter().filter(is_better).count() > view.nodes.len() / 2
     }
 }
 

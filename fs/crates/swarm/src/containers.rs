@@ -7,9 +7,9 @@ use bramble_base::human::calendar::parse_rfc3339;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::path_users::{DRIVER, DockerMount};
-use super::services::list;
-use super::storage::is_of_system;
+use crate::paths::path_users::{DRIVER, DockerMount};
+use crate::paths::storage::is_of_system;
+use crate::services::list;
 
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
-use super::containers::Container;
-use super::path_users::PathUser;
+use crate::containers::Container;
+use crate::paths::path_users::PathUser;
 
 /// `bramble drain --swarm` keeps a node's former availability in this label. Swarm changes both in one step.
 pub(crate) const DRAIN_LABEL: &str = "bramble.availability-before-drain";

@@ -23,13 +23,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
 
-use super::containers::{Container, ContainerDetails};
-use super::docker::{
+use crate::containers::{Container, ContainerDetails};
+use crate::docker::{
     DRAIN_LABEL, Docker, DockerError, DrainOrigin, JoinTokens, OwnSwarm, SHUTDOWN_LABEL, SwarmNode,
     SwarmState,
 };
-use super::path_users::{DockerMount, PathUser};
-use super::{SwarmTask, images};
+use crate::paths::path_users::{DockerMount, PathUser};
+use crate::{SwarmTask, images};
 
 pub const DEFAULT_SOCKET: &str = "/run/docker.sock";
 /// Docker itself gives up joining a Swarm after 20 s.

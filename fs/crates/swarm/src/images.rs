@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::services::list;
+use crate::services::list;
 
 /// The names of an item in Docker's list of images. A digest stands without its repository.
 pub(crate) fn names(image: &Value) -> impl Iterator<Item = String> {

@@ -6,11 +6,11 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::docker::SwarmNode;
-use super::path_users::{DockerMount, LOCAL_DRIVER};
-use super::setbacks::Setback;
-use super::storage::{MountKind, ServiceFiles};
-use super::tasks::{ReplicaHistory, ReplicaState, SwarmTask};
+use crate::docker::SwarmNode;
+use crate::paths::path_users::{DockerMount, LOCAL_DRIVER};
+use crate::paths::storage::{MountKind, ServiceFiles};
+use crate::setbacks::Setback;
+use crate::tasks::{ReplicaHistory, ReplicaState, SwarmTask};
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// Docker's default.

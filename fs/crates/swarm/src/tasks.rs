@@ -4,7 +4,7 @@ use bramble_base::human::calendar::parse_rfc3339;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::services::{list, string};
+use crate::services::{list, string};
 
 /// Swarm keeps five tasks of a replica, of which up to two have not ended.
 const CRASHES_MIN: usize = 3;

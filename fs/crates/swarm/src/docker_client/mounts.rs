@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 use super::DockerSocket;
-use crate::path_users::{LOCAL_DRIVER, resolve_links};
+use crate::paths::path_users::{LOCAL_DRIVER, resolve_links};
 use crate::{Container, Docker as _, DockerError, DockerMount, PathUser, PathUserKind, SwarmService};
 
 #[derive(Deserialize)]

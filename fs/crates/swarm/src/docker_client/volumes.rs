@@ -7,9 +7,9 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::DockerSocket;
-use crate::path_users::{LOCAL_DRIVER, resolve_links};
+use crate::paths::path_users::{LOCAL_DRIVER, resolve_links};
+use crate::paths::storage::MountKind;
 use crate::services::{list, string};
-use crate::storage::MountKind;
 use crate::{DockerError, DockerMount, ServiceFiles};
 
 impl DockerSocket {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::docker::{Docker, DockerError};
-use super::rules::{self, EnrollStep, Enrolled, NodeSwarmReport};
+use crate::docker::{Docker, DockerError};
+use crate::enrolment::rules::{self, EnrollStep, Enrolled, NodeSwarmReport};
 
 /// The file of the [`SwarmRegister`], in `.bramble`.
 pub const RECORD_NAME: &str = "swarm.json";

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::docker::OwnSwarm;
-use super::enroll::EnrollError;
-use super::managers::MANAGERS_MAX;
-use super::rules::{EnrollStep, Enrolled, next_step};
-use super::*;
+use crate::docker::OwnSwarm;
+use crate::enrolment::enroll::EnrollError;
+use crate::enrolment::managers::MANAGERS_MAX;
+use crate::enrolment::rules::{EnrollStep, Enrolled, next_step};
+use crate::*;
 
 /// The state of one machine's Docker.
 #[derive(Debug, Clone, Default)]

@@ -6,8 +6,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::path_users::{DockerMount, LOCAL_DRIVER};
-use super::services::string;
+use crate::paths::path_users::{DockerMount, LOCAL_DRIVER};
+use crate::services::string;
 
 /// A service wants these from whichever machine runs it.
 const SYSTEM_PATHS: [&str; 8] = [

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::docker::SwarmNode;
-use super::rules;
+use crate::docker::SwarmNode;
+use crate::enrolment::rules;
 
 /// Fewer managers survive no failure.
 pub(crate) const MANAGERS_MIN: usize = 3;

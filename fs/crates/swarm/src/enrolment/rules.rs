@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::docker::{JoinTokens, OwnSwarm, SwarmNode, SwarmState};
-use super::managers::{MANAGERS_MAX, MANAGERS_MIN};
+use crate::docker::{JoinTokens, OwnSwarm, SwarmNode, SwarmState};
+use crate::enrolment::managers::{MANAGERS_MAX, MANAGERS_MIN};
 
 /// What the daemon of one node reports about Swarm on its machine. This node's own report is among them.
 #[derive(Debug, Clone, PartialEq, Eq)]

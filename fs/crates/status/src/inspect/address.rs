@@ -1,0 +1,36 @@
+//! Whether this node may have the virtual address.
+
+use bramble_proto::NodeReport;
+
+use super::Inspector;
+
+impl Inspector {
+    /// Why this node must not have the virtual address even if it is healthy.
+    #[must_use]
+    pub fn vip_refusal(&self) -> Option<String> {
+        match self.parts.directory.rivals().first() {
+            Some(rival) => Some(format!(
+                "a second cluster runs on {rival}: `bramble status` says what to do"
+            )),
+            None if self.parts.daemon.is_draining() => Some("this node is draining".into()),
+            None => self
+                .has_better_peers()
+                .then(|| "this node is slow: `bramble status` says why".into()),
+        }
+    }
+
+    /// Whether this node lags, and most nodes do not limp. If all refused the address, no site would answer.
+    fn has_better_peers(&self) -> bool {
+        let view = self.parts.session.view().borrow().clone();
+        let is_better = |node: &&NodeReport| {
+            view.is_heard(node)
+                && !view.pace.limping.contains_key(&node.node_id)
+                && node.stats.is_some_and(|stats| !stats.draining)
+        };
+        // A slow probe alone is no reason: a move of the address would break each download.
+        let own = view.nodes.iter().find(|node| node.node_id == self.parts.id);
+        own.and_then(|own| own.pace.as_ref())
+            .is_some_and(|pace| pace.lags)
+            && view.nodes.iter().filter(is_better).count() > view.nodes.len() / 2
+    }
+}
