@@ -4,7 +4,7 @@
 # .github/workflows/nightly.yml has a job for each part.
 FULL_PARTS="style unit fuzz simulation cluster memory alerts measurements aged monitoring sites outages kubernetes traefik backups spare-card upgrade arm64 guests install"
 # The long versions of these tests need the packaged program, because the code of the profile `dev` takes more memory.
-MEMORY_TESTS=' (growth::|limits::a_node_with_many_files)'
+MEMORY_TESTS=' capacity::(growth::|limits::a_node_with_many_files)'
 
 # Sets $record to the directory that remembers what has passed. Another commit, uncommitted changes and other settings
 # each get their own, so that a smaller run never counts for the full one.

@@ -20,7 +20,9 @@ FILENAME == ARGV[2] && sub(/: test$/, "") { ignored[$0] = 1 }
 
 FILENAME == ARGV[3] && sub(/: test$/, "") {
     longest = ""
-    for (prefix in entries) if (index($0, prefix) == 1 && length(prefix) > length(longest)) longest = prefix
+    name = $0
+    sub(/^[a-z]+::/, "", name)
+    for (prefix in entries) if (index(name, prefix) == 1 && length(prefix) > length(longest)) longest = prefix
     used[longest] = 1
     entry = longest == "" ? " all busy" : entries[longest]
     needs_ignore = entry ~ /^ (full|child)/

@@ -415,3 +415,15 @@ impl Drop for BootedMachine<'_> {
         eprintln!("control groups named {group} are left");
     }
 }
+
+/// Starts a program that locks a file, and appends numbers to it. The first error ends the program.
+pub const START_TENANT: &str = "cat >/srv/tenant <<'END'
+set -eu
+cd /mnt/cluster
+exec 9>>tenant
+flock -n 9
+n=0
+while :; do n=$((n + 1)); echo $n >&9; sleep 0.02; done
+END
+systemd-run --quiet --unit=tenant /bin/sh /srv/tenant
+until [ -s /mnt/cluster/tenant ]; do systemctl is-active --quiet tenant; sleep 0.05; done";

@@ -15,7 +15,7 @@ use super::tree::{TreeItems, TreeMirror};
 
 /// A shell command that starts the process. `$tests` is the program of the cluster tests.
 pub const MIRROR_COMMAND: &str =
-    r#"exec unshare -m "$tests" --ignored --nocapture --exact mirror::watcher_process"#;
+    r#"exec unshare -m "$tests" --ignored --nocapture --exact applications::mirror::watcher_process"#;
 const MIRROR_QUIET_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]

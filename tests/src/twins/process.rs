@@ -26,7 +26,12 @@ pub(super) struct TwinProcess {
 impl TwinProcess {
     pub(super) fn start(directory: &Path) -> Self {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--ignored", "--nocapture", "--exact", "twins::program_process"])
+            .args([
+                "--ignored",
+                "--nocapture",
+                "--exact",
+                "posix::twins::program_process",
+            ])
             .env(TWIN_VARIABLE, "1")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

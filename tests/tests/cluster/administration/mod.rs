@@ -1,0 +1,14 @@
+//! What the owner sees and types, and what others must not.
+
+mod advice;
+mod alerts;
+mod bad_input;
+mod copies;
+mod events;
+mod local_users;
+mod owner;
+mod progress;
+mod security;
+mod top;
+mod typed_input;
+pub(crate) mod web;

@@ -1,0 +1,11 @@
+//! Space and memory: their limits, and how they come back.
+
+mod aging;
+pub(crate) mod compression;
+mod engines;
+mod free_space;
+mod growth;
+mod leftovers;
+pub(crate) mod limits;
+pub(crate) mod room;
+mod space_owners;

@@ -1,0 +1,7 @@
+//! Docker, Swarm, and the programs whose mount has ended.
+
+mod bound_directories;
+mod dead_mounts;
+mod docker;
+mod exclusive;
+pub(crate) mod stacks;
