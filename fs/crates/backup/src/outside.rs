@@ -5,8 +5,7 @@ use std::path::Path;
 use raftstore::kv::KvError;
 use raftstore::meta::{FileKind, ROOT_INO, Reader, VOLUMES_DIRECTORY, Volume};
 
-/// Stands for the files outside of volumes, wherever a backup has the name of a volume. No volume can have this name, so
-/// older versions neither list nor delete these backups.
+/// Stands for the files outside of volumes, wherever a backup has the name of a volume. No volume can have this name.
 pub const OUTSIDE_NAME: &str = "/";
 /// Bramble's own directories.
 pub(super) const OWN_DIRECTORIES: [&str; 2] = [".snapshots", ".bramble"];

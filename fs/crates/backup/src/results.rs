@@ -148,7 +148,7 @@ pub struct BackupResults {
     /// The nodes whose unsynced changes the newest run can lack.
     pub missed_nodes: Vec<MissedNode>,
     pub lock: Option<ForeignLock>,
-    /// The ids of the last snapshots that failed saves have left. An older node drops this list, and the snapshots stay.
+    /// The ids of the last snapshots that failed saves have left.
     pub failed_snapshots: Vec<String>,
     pub volumes: BTreeMap<String, VolumeResult>,
 }

@@ -18,7 +18,7 @@ const RUN_INTERVAL: Duration = Duration::from_millis(500);
 const RANK_DELAY: Duration = Duration::from_secs(3);
 /// A daemon that restarts within this time keeps its run.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(10);
-/// A node of an older version never claims a run, so the others wait no longer for it.
+/// The others wait no longer for a node that suits better.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Default)]

@@ -29,7 +29,7 @@ use super::proposer::Proposer;
 use super::session::{SessionKeeper, SessionState};
 use super::space::SpaceModel;
 
-/// A chunk waits for the cleaner for at most this time. Older nodes give the cleaner no room on a full device.
+/// A chunk waits for the cleaner for at most this time.
 const CLEANER_WAIT_MAX: Duration = Duration::from_secs(60);
 /// After this time, the nodes' reports show the garbage of an overwrite.
 const GARBAGE_REPORT_DELAY: Duration = Duration::from_secs(4);

@@ -70,7 +70,7 @@ impl ClusterPlan {
             }
             reports.push((node, stats, groups));
         }
-        // The sum of the files lacks snapshots, and counts clones twice. But older nodes do not report their packs.
+        // The sum of the files lacks snapshots, and counts clones twice. But a starting node does not report its packs.
         let all_groups = u64::from(PLACEMENT_GROUPS);
         let data_bytes = match group_bytes[1].or(group_bytes[0]) {
             Some(bytes) => bytes.saturating_mul(all_groups),

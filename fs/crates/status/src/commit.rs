@@ -13,7 +13,7 @@ pub(crate) fn commit() -> String {
     COMMIT.get().copied().unwrap_or_default().to_owned()
 }
 
-/// Version 0.1.0 reports no commit.
+/// A build outside of git has no commit.
 pub(crate) fn version_text(version: &str, commit: &str) -> String {
     match commit {
         "" => version.to_owned(),

@@ -34,7 +34,7 @@ impl DockerAccess {
 }
 
 impl VolumeStatus {
-    /// An older node shows all volumes, so a container may have a hidden one.
+    /// A container can have got the volume before it was hidden.
     #[must_use]
     pub fn is_hidden_from_docker(&self) -> bool {
         DockerAccess::of(&self.labels) == Some(DockerAccess::Hidden) && self.users.is_empty()

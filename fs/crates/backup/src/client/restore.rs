@@ -197,7 +197,7 @@ impl VolumeRestorer<'_> {
             })?;
         notes.extend(warnings);
         if had_directory {
-            // Older nodes do not report bind mounts, and a directory that is no volume has no users.
+            // A directory that is no volume has no users.
             notes.push("If a running container has a bind mount of this directory, restart it.".into());
         }
         let mut cleaned = self.remove_scratch(&scratch);

@@ -4,7 +4,7 @@ use bramble_base::human::DAY_S;
 
 use crate::findings::FindingKind;
 
-/// The delay of an alert that is switched off. Older programs obey it too.
+/// The delay of an alert that is switched off.
 pub const NEVER_S: u64 = u64::MAX;
 /// The delay of the findings without an alert of their own.
 pub(super) const OTHER_DELAY_S: u64 = DAY_S;

@@ -50,7 +50,6 @@ impl AlertState {
         self.records.copy(record_names::ALERT_HISTORY)
     }
 
-    /// A record of its own, because a program before version 0.3 drops the fields that it does not know when it changes the settings.
     pub(super) fn acknowledgements(&self) -> Result<RecordCopy<Vec<Acknowledgement>>, WireError> {
         self.records.copy(record_names::ALERT_ACKNOWLEDGEMENTS)
     }

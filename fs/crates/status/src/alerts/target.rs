@@ -99,7 +99,7 @@ impl WebAddress {
             .trim_end_matches('/')
     }
 
-    /// The login becomes a part of the address, where older programs find it too.
+    /// The login becomes a part of the address.
     pub fn with_login(&self, user: &str, password: &str) -> Result<Self, TargetError> {
         let encode = |byte: u8| {
             if byte.is_ascii_alphanumeric() {

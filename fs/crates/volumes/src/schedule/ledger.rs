@@ -19,7 +19,6 @@ pub(super) struct SnapshotLedger {
     pub(super) running_s: u64,
     /// By the name of the snapshot. The snapshots of all volumes with this name share the entry.
     pub(super) entries: BTreeMap<String, LedgerEntry>,
-    /// An older leader drops this.
     pub(super) shortage: SnapshotShortage,
     /// The running time of the last early removal.
     pub(super) removed_running_s: u64,

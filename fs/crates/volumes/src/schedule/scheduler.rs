@@ -19,8 +19,7 @@ use crate::{MissedNode, Volumes, VolumesError};
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The space of a removed snapshot is free after about 40 seconds.
 const GIVE_UP_INTERVAL_S: u64 = 60;
-/// A shortage removes snapshots only after this time. An older node reports too little space after its start, and
-/// the cleaner may still make room.
+/// A shortage removes snapshots only after this time, because the cleaner may still make room.
 const LASTING_PRESSURE_S: u64 = 180;
 /// Removing a smaller snapshot does not help a full device.
 const HELD_BYTES_MIN: u64 = 1 << 20;
