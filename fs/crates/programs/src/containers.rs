@@ -267,30 +267,48 @@ impl Sweep<'_> {
             process.hold.is_some() || views.iter().any(|view| view.process == process.view.process)
         };
         let containers = Some(self.containers(all, is_lost).await).filter(|lost| !lost.is_empty())?;
-        // The questions about the others can take seconds while Swarm has no leader.
-        let (rivals, others): (Vec<_>, _) = containers.iter().partition(|container| container.is_rival());
-        let mut lost = BTreeSet::new();
-        for group in [rivals, others] {
-            let supervisors = join_all(group.iter().map(|container| self.supervisor(container))).await;
-            for (container, supervisor) in group.into_iter().zip(supervisors) {
-                let repair = match container.views().into_iter().any(is_bare) {
-                    true => Repair::NeedsRestart,
-                    false => {
-                        self.repair_container(container, supervisor, new_device, memory)
-                            .await
-                    }
-                };
-                match repair {
-                    Repair::Done => {
-                        tracing::info!(container = container.name(), "gave a container the new mount")
-                    }
-                    Repair::Later => {}
-                    Repair::NeedsRestart => self.end_container(container, supervisor, memory).await,
-                }
-                lost.extend((repair != Repair::Done).then(|| container.name()));
-            }
-        }
+        // The questions about the others can take seconds while Swarm has no leader, so the rivals do not wait for them. They
+        // still begin at once, because the end of the rivals keeps Docker busy.
+        let (rivals, others): (Vec<_>, Vec<_>) =
+            containers.iter().partition(|container| container.is_rival());
+        let ask = async |container| (container, self.supervisor(container).await);
+        let (mut lost, others) = tokio::join!(
+            async {
+                let rivals = join_all(Vec::from_iter(rivals.into_iter().map(ask))).await;
+                self.repair_group(rivals, &is_bare, new_device, memory).await
+            },
+            join_all(Vec::from_iter(others.into_iter().map(ask)))
+        );
+        lost.extend(self.repair_group(others, &is_bare, new_device, memory).await);
         Some(lost)
+    }
+
+    async fn repair_group(
+        &self,
+        group: Vec<(&LostContainer<'_>, Supervisor)>,
+        is_bare: &(dyn Fn(&MountView) -> bool + Sync),
+        new_device: u64,
+        memory: &mut SweepMemory,
+    ) -> BTreeSet<String> {
+        let mut lost = BTreeSet::new();
+        for (container, supervisor) in group {
+            let repair = match container.views().into_iter().any(is_bare) {
+                true => Repair::NeedsRestart,
+                false => {
+                    self.repair_container(container, supervisor, new_device, memory)
+                        .await
+                }
+            };
+            match repair {
+                Repair::Done => {
+                    tracing::info!(container = container.name(), "gave a container the new mount")
+                }
+                Repair::Later => {}
+                Repair::NeedsRestart => self.end_container(container, supervisor, memory).await,
+            }
+            lost.extend((repair != Repair::Done).then(|| container.name()));
+        }
+        lost
     }
 
     async fn repair_container(
