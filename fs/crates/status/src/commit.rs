@@ -13,10 +13,6 @@ pub(crate) fn commit() -> String {
     COMMIT.get().copied().unwrap_or_default().to_owned()
 }
 
-/// A build outside of git has no commit.
 pub(crate) fn version_text(version: &str, commit: &str) -> String {
-    match commit {
-        "" => version.to_owned(),
-        _ => format!("{version} ({commit})"),
-    }
+    format!("{version} ({commit})")
 }

@@ -424,12 +424,12 @@ mod tests {
     fn nodes_with_another_program_are_named() {
         let mut status = crate::testing::three();
         (status.version, status.commit) = ("0.2.0".into(), "aaaaaaa".into());
-        let programs = [("0.2.0", "aaaaaaa"), ("0.2.0", "bbbbbbb"), ("0.1.0", "")];
+        let programs = [("0.2.0", "aaaaaaa"), ("0.2.0", "bbbbbbb"), ("0.1.0", "ccccccc")];
         for (node, (version, commit)) in status.cluster.nodes.iter_mut().zip(programs) {
             node.version = version.into();
             node.vitals.as_mut().unwrap().commit = commit.into();
         }
-        let line = "\nversion   0.2.0 (aaaaaaa); pi-2 runs 0.2.0 (bbbbbbb); pi-3 runs 0.1.0\n";
+        let line = "\nversion   0.2.0 (aaaaaaa); pi-2 runs 0.2.0 (bbbbbbb); pi-3 runs 0.1.0 (ccccccc)\n";
         assert!(status.to_text().contains(line));
     }
 }
