@@ -155,6 +155,8 @@ impl Trial<'_> {
                         old.join(" -e ")
                     ));
                 }
+                // Swarm would pause an update whose tasks the trial kills, and `status` would say so.
+                other.insist("! docker service inspect -f '{{.UpdateStatus.State}}' $(docker service ls -q) | grep -v -x completed");
             }
         }
         // A boot and a start of Docker last until systemd has started all units.
