@@ -43,6 +43,13 @@ pub(super) fn upgrade(store: &Path) -> CommandResult {
     let complete = |limit| runtime.block_on(wait_complete(store, limit));
     let status = complete(CHECK_INTERVAL * COMPLETE_CHECKS_MIN * 2)
         .explain("an upgrade needs a cluster without problems")?;
+    let mut nodes = status.cluster.nodes.iter();
+    if let Some(node) = nodes.find(|node| node.machine.is_some_and(|machine| machine.needs_cached_writes)) {
+        bail!(
+            "{} needs Linux 6.6 or later for this version. Nothing was changed",
+            node.name
+        );
+    }
     let mut started = 0;
     for member in order(&status) {
         let name = &member.name;
@@ -89,7 +96,7 @@ fn check_floor(store: &Path) -> Result<()> {
     };
     bail!(
         "{why}. Nothing was changed. Only a cluster of the previous release can be updated node by node. For an older \
-         one, stop the programs that use its files, {UPDATE_STEPS}"
+         one, stop the programs that use its files, and run `sync` on the mount point of each node. Then {UPDATE_STEPS}"
     )
 }
 

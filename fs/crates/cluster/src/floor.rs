@@ -17,7 +17,8 @@ pub(crate) fn check(reader: &Reader, view: Option<&ClusterView>) -> Result<(), W
     }
     let nodes = reader.nodes()?;
     if nodes.is_empty() {
-        return Err(WireError::NotNow("catching up with the cluster".into()));
+        // A blank store knows nothing about its cluster.
+        return Ok(());
     }
     let late = nodes
         .iter()

@@ -314,7 +314,6 @@ impl SessionKeeper {
 
     /// Keeps a session open. Returns only if the node is removed.
     pub async fn run(&self) {
-        self.await_floor().await;
         let earlier = self.earlier.lock().take();
         if let Some(earlier) = earlier {
             self.continue_earlier(&earlier).await;
@@ -351,19 +350,25 @@ impl SessionKeeper {
         floor::check(&self.meta.reader(), Some(&view))
     }
 
-    /// Reports this program's level until all nodes have done so, or until this one is removed. The session of an earlier
-    /// daemon is silent meanwhile, so that it holds no older node up.
-    async fn await_floor(&self) {
+    /// Reports this program's level until all nodes have done so, or until this one is removed. Returns whether it has waited.
+    /// The node must have caught up, because each store begins at level 0.
+    async fn await_floor(&self) -> bool {
+        let mut logged = None;
         while let Err(why) = self.check_floor() {
-            if self.send_keep_alive(SessionId::SYSTEM).await {
-                self.set_opening_reason(why.to_string());
+            self.set_opening_reason(why.to_string());
+            if self.send_report(SessionId::SYSTEM, true).await {
                 let _ = tokio::time::timeout(KEEP_ALIVE_INTERVAL, floor::reached(&self.meta)).await;
             } else if *self.state.borrow() == SessionState::Removed {
-                return;
+                return true;
             } else {
                 self.leader.long_pause().await;
             }
+            if logged.as_ref() != Some(&why) {
+                tracing::warn!("the filesystem stays unmounted: {why}");
+            }
+            logged = Some(why);
         }
+        logged.is_some()
     }
 
     /// Continues the session of an earlier daemon, unless it has ended.
@@ -418,15 +423,20 @@ impl SessionKeeper {
         }
         // From this proposal on, the cluster refuses all earlier ones.
         let mut numbers = SequenceNumbers::after_runs(earlier.session, earlier.runs);
-        let (number, ack_floor, _) = numbers.next_proposal();
-        let (index, _) = self.propose_again(earlier.session, number, ack_floor).await?;
-        numbers.proposal_done(earlier.session, number);
-        self.meta
-            .applied()
-            .wait_for(|applied| *applied >= index)
-            .await
-            .ok()?;
-        Some((outcomes, numbers))
+        loop {
+            let (number, ack_floor, _) = numbers.next_proposal();
+            let (index, _) = self.propose_again(earlier.session, number, ack_floor).await?;
+            numbers.proposal_done(earlier.session, number);
+            self.meta
+                .applied()
+                .wait_for(|applied| *applied >= index)
+                .await
+                .ok()?;
+            // The session can end during this wait.
+            if !self.await_floor().await {
+                return Some((outcomes, numbers));
+            }
+        }
     }
 
     /// Proposes a harmless op under a number that another op may have. If the cluster has applied that one, its answer
@@ -461,14 +471,17 @@ impl SessionKeeper {
 
     /// Returns true if a leader has answered.
     async fn send_keep_alive(&self, session: SessionId) -> bool {
+        self.send_report(session, false).await
+    }
+
+    async fn send_report(&self, session: SessionId, awaits_floor: bool) -> bool {
         if self.holds_others_up() {
             // Its leases must run out.
             return false;
         }
-        let is_below_floor = self.meta.reader().is_below_floor().unwrap_or(false);
-        let is_starting = self.is_starting.load(Ordering::Relaxed) && !is_below_floor;
+        let is_starting = self.is_starting.load(Ordering::Relaxed) && !awaits_floor;
         // Before its mount, the program may fail, and the old one must be able to come back. Below the floor, nobody mounts.
-        let reports_level = self.is_mounted.load(Ordering::Relaxed) || is_below_floor;
+        let reports_level = self.is_mounted.load(Ordering::Relaxed) || awaits_floor;
         let wanted = std::mem::take(&mut *self.wanted.lock());
         let stays_valid = self.validity.borrow().is_some_and(|(confirmed, until)| {
             confirmed == session && until >= self.clock.monotonic() + AMPLE_VALIDITY
@@ -518,9 +531,7 @@ impl SessionKeeper {
             Err(error) => {
                 tracing::debug!(%error, "keep-alive failed");
                 if session == SessionId::SYSTEM {
-                    let floor = self.check_floor().err();
-                    let floor = floor.map(|why| format!("; {why}")).unwrap_or_default();
-                    self.set_opening_reason(format!("{error}{floor}"));
+                    self.set_opening_reason(error.to_string());
                 }
             }
         }
@@ -532,7 +543,8 @@ impl SessionKeeper {
         let proposal = system_proposal(Op::OpenSession { node: self.node }, &*self.clock);
         match self.leader.propose(&proposal).await {
             Ok((index, Ok(Reply::Session(session)))) => {
-                if !self.wait_applied(index, session).await {
+                // After a wait for the floor, this session has been silent.
+                if !self.wait_applied(index, session).await || self.await_floor().await {
                     return false;
                 }
                 *self.numbers() = SequenceNumbers::new(session);
@@ -569,6 +581,8 @@ impl SessionKeeper {
     }
 
     fn set_opening_reason(&self, reason: String) {
+        // An older leader may be unable to send its log, and the next step is the same in any case.
+        let reason = self.check_floor().err().map_or(reason, |why| why.to_string());
         self.state.send_if_modified(|state| match state {
             SessionState::Opening(old) if *old != reason => {
                 *old = reason;

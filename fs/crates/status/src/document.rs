@@ -199,7 +199,7 @@ pub struct ClusterStatus {
     /// `null` if the daemon cannot read the metadata.
     #[serde(default)]
     pub copies: Option<CopiesStatus>,
-    /// `null` from version 0.6.0.
+    /// `null` from version 0.6.0, and while the store is blank.
     #[serde(default)]
     pub feature_level: Option<u32>,
     /// The nodes that keep the feature level below that of this program: they are away, or run another version.

@@ -422,7 +422,7 @@ impl Inspector {
         let waiting_for = no_quorum.map(|why| explain(&why, &voters, &reachable, &nodes));
         let usage = reader.usage().unwrap_or_default();
         let leader = metrics.current_leader.and_then(|leader| members.get(&leader));
-        let feature_level = reader.feature_level().ok();
+        let feature_level = reader.feature_level().ok().filter(|_| !records.is_empty());
         let holds_level =
             |node: &&NodeInfo| feature_level < Some(FEATURE_LEVEL) && view.holds_level_back(node.id);
         ClusterStatus {

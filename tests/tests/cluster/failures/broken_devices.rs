@@ -8,6 +8,7 @@ use bramble_tests::cluster::break_device;
 use bramble_tests::janitor::Janitor;
 use bramble_tests::{Cluster, Node, Options, assert_in_time, figure, run, sh, wait_for};
 
+use crate::deployment::membership::short_log;
 use crate::failures::successors::Tenant;
 use bramble_tests::installation::machine_with_units;
 use bramble_tests::machine::START_TENANT;
@@ -93,6 +94,44 @@ fn break_and_check(cluster: &Cluster, victim: usize, tenants: &[Tenant]) -> std:
     );
     assert_eq!(members(other).len(), 4);
     image
+}
+
+/// The temporary node begins with a blank store, and must keep the session alive until it has the metadata.
+#[test]
+fn programs_keep_their_locks_while_a_temporary_node_catches_up() {
+    let cluster = Cluster::own(
+        "slow_temporary",
+        Options {
+            limits: short_log(),
+            ..options()
+        },
+    );
+    let victim = (cluster.leader() + 1) % 3;
+    let (node, other) = (cluster.node(victim), cluster.node(cluster.leader()));
+    sh(
+        &other.mount,
+        "head -c 400000 /dev/urandom | basenc --base64url -w 200 | sed s/^/f/ | xargs touch; sync .",
+    );
+    sh(
+        &other.mount,
+        "dd if=/dev/zero of=rows bs=1 count=1000 oflag=dsync status=none",
+    );
+    let held = node.open("rows");
+    held.lock().unwrap();
+    let wanted = other.open("rows");
+    cluster.network().slow_down(victim, "1mbit");
+    let broken_at = Instant::now();
+    let _image = cluster.break_device(victim);
+    sh(&other.mount, "echo broken >>noticed; sync noticed");
+    wait_for("the temporary node to continue the session", 2 * PATIENCE, || {
+        assert!(wanted.try_lock().is_err(), "another node has got the lock");
+        node.log_contains("session continued").then_some(())
+    });
+    assert!(
+        broken_at.elapsed() > Duration::from_secs(8),
+        "no silent session would have ended"
+    );
+    held.sync_all().unwrap();
 }
 
 #[test]

@@ -23,15 +23,17 @@ impl RejoinRecord<'_> {
     pub(super) fn is_unanswered(&self, caller: NodeId, successor: &NodeInfo) -> Result<bool, WireError> {
         // A session proves no start, because a temporary node can hand one over.
         let has_started = self.leadership.liveness().last_keep_alive(successor.id).is_some();
-        Ok(!has_started && self.read()?.value.get(&successor.name) == Some(&caller))
+        Ok(!has_started
+            && self
+                .read()?
+                .is_none_or(|ids| ids.value.get(&successor.name) == Some(&caller)))
     }
 
     /// Records that the node `name` rejoins from the id `from`. `None` means that another machine takes the name.
     pub(super) async fn set(&self, name: &str, from: Option<NodeId>) -> Result<(), WireError> {
-        let mut ids = self.read()?;
-        if ids.value.get(name) == from.as_ref() {
+        let Some(mut ids) = self.read()?.filter(|ids| ids.value.get(name) != from.as_ref()) else {
             return Ok(());
-        }
+        };
         let nodes = self.meta.reader().nodes()?;
         ids.value
             .retain(|known, _| known != name && nodes.iter().any(|node| node.name == *known));
@@ -46,7 +48,12 @@ impl RejoinRecord<'_> {
             .map_err(|error| WireError::NotNow(error.to_string()))
     }
 
-    fn read(&self) -> Result<RecordCopy<FormerIds>, WireError> {
-        Ok(self.meta.reader().record_copy(record_names::REJOINS)?)
+    /// `None` below the floor, where no machine can take a name, and where the migration may wait for a rejoin.
+    fn read(&self) -> Result<Option<RecordCopy<FormerIds>>, WireError> {
+        let reader = self.meta.reader();
+        if reader.is_below_floor()? {
+            return Ok(None);
+        }
+        Ok(Some(reader.record_copy(record_names::REJOINS)?))
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bramble_cluster::former_members::FormerMembers;
 use bramble_data_dir::layout::{Store, Takeover};
 use openraft::errors::{InitializeError, RaftError};
-use raftstore::meta::{ClusterInfo, LEVEL_MIN, Op, REPLICAS_DEFAULT, Reply, SharedRecord, record_names};
+use raftstore::meta::{ClusterInfo, Op, REPLICAS_DEFAULT, Reply, SharedRecord, record_names};
 use raftstore::raft::Member;
 
 use super::parts::NodeParts;
@@ -129,18 +129,6 @@ pub(crate) async fn remove_others(store: &mut Store, shared: &NodeParts) -> Resu
             name = node.name,
             "removed a node of the old cluster"
         );
-    }
-    if shared
-        .meta
-        .reader()
-        .is_below_floor()
-        .map_err(|error| failed(&error))?
-    {
-        let raised = shared
-            .leadership
-            .propose_system(Op::SetFeatureLevel { level: LEVEL_MIN })
-            .await;
-        raised.map_err(|error| failed(&error))?;
     }
     // The takeover has committed the end of the log, which can have made this node a witness.
     let keep_data = bramble_chunk::roles::set_keeps_data(&shared.meta.reader(), &store.config.name, true);

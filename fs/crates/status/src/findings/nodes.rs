@@ -1,6 +1,8 @@
 //! Findings about single nodes.
 
 use bramble_base::human::{human_bytes, human_time};
+use bramble_cluster::floor::UPDATE_STEPS;
+use raftstore::meta::LEVEL_MIN;
 
 use super::cluster::{NODES_MIN, other_authority};
 use super::devices::unrepaired;
@@ -37,6 +39,15 @@ pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
         Some(silent_ms) => format!("{name} has been away for {}", human_time(silent_ms / 1000)),
         None => format!("{name} is away"),
     };
+    if is_below_floor(status) {
+        let command = format!("bramble node rm {name}");
+        let advice = format!("Is it powered and connected? If it is gone for good, run `{command}`");
+        return Some(
+            Finding::new(FindingKind::NodeAway, name, text)
+                .advise(advice)
+                .run(command),
+        );
+    }
     let disk = status.cluster.disk_option();
     let advice = format!(
         "Is it powered and connected? To replace it, run `bramble bootstrap{disk}` on a blank machine with the name {name}"
@@ -105,7 +116,21 @@ pub(super) fn changing(status: &Status, node: &MemberStatus) -> Option<Finding> 
 
 pub(super) fn not_mounted_here(status: &Status) -> Option<Finding> {
     let is_covered = status.own_member().and_then(covered).is_some();
-    (!status.node.mounted && !is_covered).then(|| not_mounted(&status.node.name, "this node").urgent())
+    let finding =
+        (!status.node.mounted && !is_covered).then(|| not_mounted(&status.node.name, "this node"))?;
+    Some(match is_below_floor(status) {
+        true => finding
+            .urgent()
+            .advise(format!("The cluster is from an older release: {UPDATE_STEPS}")),
+        false => finding.urgent(),
+    })
+}
+
+fn is_below_floor(status: &Status) -> bool {
+    status
+        .cluster
+        .feature_level
+        .is_some_and(|level| level < LEVEL_MIN)
 }
 
 /// This is urgent on any node, because programs there write to the wrong files.

@@ -49,6 +49,12 @@ fn migrate_without_a_node((sample, level): (&str, u64)) {
         assert!(refusal(first, "upgrade").contains("install this version on all nodes"));
         assert_eq!([first, second].map(Node::pid), daemons);
         assert_eq!(sh(&first.mount, "ls -A"), "");
+        let said = describe(&first.cli(&["status"]));
+        assert!(
+            said.contains("from an older release") && !said.contains("bootstrap"),
+            "{said}"
+        );
+        assert!(first.log_contains("the filesystem stays unmounted"));
     } else {
         first.wait_healthy();
     }
@@ -101,6 +107,18 @@ fn the_oldest_stores_wait_for_the_removal_of_a_dead_node() {
 #[test]
 fn the_oldest_stores_migrate_through_power_cuts() {
     migrate_through_power_cuts(OLD_RELEASES[0].0, &mut Seed::new());
+}
+
+#[test]
+fn a_node_that_has_lost_its_journal_rejoins_below_the_floor() {
+    let cluster = unpack(OLD_RELEASES[6].0, None);
+    sh(&cluster.node(2).store, "rm journal/segment-*");
+    (0..3).for_each(|index| cluster.start(index));
+    for node in cluster.nodes() {
+        node.wait_healthy();
+        assert_eq!(listing(node), saved_listing(&cluster));
+    }
+    assert_eq!(cluster.node(2).status().node_id(), 4);
 }
 
 #[test]
