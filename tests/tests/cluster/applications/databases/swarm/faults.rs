@@ -128,8 +128,8 @@ impl Trial<'_> {
             SwarmFault::DockerRestart => _ = host.run(&replace("docker", "systemctl restart docker")),
             SwarmFault::Removal(seconds) => {
                 other.run(&format!("bramble node rm {}", host.name));
-                // The daemon must end, and stay away.
-                host.insist("test $(systemctl show --value --property ExecMainStatus bramble) = 78");
+                // The daemon must end, and stay away. Until the unit has failed, systemd keeps its port.
+                host.insist("test $(systemctl show --value --property ExecMainStatus bramble) = 78; systemctl is-failed bramble");
                 await_successors();
                 last(seconds);
                 let name = &host.name;
