@@ -3,11 +3,11 @@
 use bramble_tests::outcome;
 use bramble_tests::run::try_sh;
 
-/// Applies `entries` to three tests, of which `a::long` is ignored.
+/// Applies `entries` to three tests in the folder `f`, of which `a::long` is ignored.
 fn assign(entries: &str) -> Result<String, String> {
     let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
     let script = format!(
-        "echo '{entries}' >tiers; echo 'a::long: test' >ignored; printf '%s: test\n' a::long a::short ba::other >tests
+        "echo '{entries}' >tiers; echo 'f::a::long: test' >ignored; printf 'f::%s: test\n' a::long a::short ba::other >tests
          awk -f '{}/../scripts/testing/tiers.awk' tiers ignored tests",
         env!("CARGO_MANIFEST_DIR")
     );
@@ -18,7 +18,7 @@ fn assign(entries: &str) -> Result<String, String> {
 fn the_longest_prefix_decides_and_an_unlisted_test_runs() {
     assert_eq!(
         assign("# comment\n\na::l  full sites\na::  quick mixed ip").unwrap(),
-        "a::long full sites\na::short quick mixed ip\nba::other all busy\n"
+        "f::a::long full sites\nf::a::short quick mixed ip\nf::ba::other all busy\n"
     );
 }
 
