@@ -356,7 +356,9 @@ impl RunningNode {
     #[cfg(test)]
     fn engine_closed(&self) -> impl Future<Output = ()> + use<> {
         let mut failure = self.meta.failure();
-        async move { while failure.changed().await.is_ok() {} }
+        let closed = async move { while failure.changed().await.is_ok() {} };
+        // A test that still has a reader keeps the engine open.
+        async { _ = tokio::time::timeout(std::time::Duration::from_secs(5), closed).await }
     }
 
     /// Stops in order, as if the process had ended.

@@ -199,6 +199,7 @@ async fn leases_pass_between_nodes_and_outlive_leaders_but_not_sessions() {
     applied.wait_for(|applied| *applied >= index).await.unwrap();
     let reader = nodes[2].backend().reader();
     assert!(reader.lookup(ROOT_INO, b"before").unwrap().is_some());
+    drop(reader);
 
     // The leader dies, holding leases.
     let leader = nodes.iter().position(RunningNode::leads).expect("one leads");
