@@ -56,7 +56,7 @@ fn expect_status(node: &Node, words: &str) {
 
 /// Copies the empty repository to `dir/repository`, and writes its key to `dir/key`.
 fn empty_repository(dir: &Path) -> PathBuf {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/backups/empty-repository");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/data/backups/empty-repository");
     run("cp", [Path::new("-r"), &source, &dir.join("repository")]);
     fs::write(dir.join("key"), KEY).unwrap();
     dir.join("repository")

@@ -24,12 +24,17 @@ fn bootstrap_and_status_name_the_problems_of_a_machine() {
     sh(&root, NEW_PI);
     let on_pi = |command: &str| {
         format!(
-            "BRAMBLE_DISPOSABLE_STORE=yes BRAMBLE_MACHINE_ROOT=$PWD setarch --uname-2.6 {} {command} --store {} --docker-plugin off",
+            "BRAMBLE_DISPOSABLE_STORE=yes BRAMBLE_MACHINE_ROOT=$PWD {} {command} --store {} --docker-plugin off",
             pi.program.display(),
             pi.store.display()
         )
     };
     pi.stop();
+    let refusal = sh(&root, &format!("! setarch --uname-2.6 env {} 2>&1", on_pi("run")));
+    assert!(
+        refusal.contains("install the package linux-image") && !pi.is_mounted(),
+        "{refusal}"
+    );
     let pid = sh(
         &root,
         &format!("{} >>{} 2>&1 & echo $!", on_pi("run"), pi.log.display()),
@@ -41,7 +46,7 @@ fn bootstrap_and_status_name_the_problems_of_a_machine() {
         Some(status(other, &["--verbose"])).filter(|details| details.contains("wear      node3"))
     });
     let summary = status(other, &[]);
-    for remedy in ["Linux 6.9", "cgroup_enable=memory", "Raspberry Pi Imager"] {
+    for remedy in ["cgroup_enable=memory", "Raspberry Pi Imager"] {
         assert!(
             said.contains(remedy) && details.contains(remedy),
             "{remedy}\n{said}\n{details}"

@@ -192,7 +192,6 @@ fn a_bootstrapped_machine_comes_back_by_itself_also_if_its_disk_comes_late() {
     let daemon = machine.property("bramble.service", "MainPID");
     let said = machine.run(&command);
     for words in [
-        "is installed already",
         "is already mounted at",
         "is already node 1",
         "is already enabled and running",

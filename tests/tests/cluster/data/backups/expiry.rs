@@ -174,7 +174,7 @@ fn a_repository_of_an_older_version_restores_and_loses_nothing() {
         concat!(
             "tar xf ",
             env!("CARGO_MANIFEST_DIR"),
-            "/tests/cluster/backups/repository-7ec512a.tar.gz"
+            "/tests/cluster/data/backups/repository-7ec512a.tar.gz"
         ),
     );
     sh(&dir, "mkdir web; tar xf web.tar --xattrs --numeric-owner -C web");
