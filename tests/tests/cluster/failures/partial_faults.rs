@@ -220,6 +220,8 @@ fn after_a_lost_session_containers_restart_and_status_names_other_programs() {
         "-d",
         "--network",
         "none",
+        "--restart",
+        "always",
         "--stop-signal",
         "KILL",
         "-v",
@@ -242,7 +244,7 @@ fn after_a_lost_session_containers_restart_and_status_names_other_programs() {
 
     cluster.network().cut(victim);
     other.open("kept").write_all_at(b"y", 0).unwrap();
-    // So the next daemon must end the containers without Docker.
+    // So the next daemon must mount without Docker, and restart the containers later.
     host.signal("STOP");
     cluster.network().heal(victim);
     assert!(kept.write_all_at(b"z", 0).is_err(), "the session has survived");
@@ -273,10 +275,7 @@ fn after_a_lost_session_containers_restart_and_status_names_other_programs() {
     drop(kept);
     bramble_tests::findings::wait_end(node, "containers_cut_off");
     let events = node.cli_ok(&["events"]);
-    assert!(
-        events.contains("files on its dead mount: the container"),
-        "{events}"
-    );
+    assert!(events.contains("that had lost the filesystem"), "{events}");
     assert!(node.log_contains("cause=a program has the file open for writing"));
 }
 
