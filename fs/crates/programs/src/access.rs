@@ -27,6 +27,12 @@ pub(crate) struct EarlierAccess {
     pub(crate) needs_restart: bool,
 }
 
+impl EarlierAccess {
+    pub(crate) fn has_cover(&self) -> bool {
+        self.restrictions.values().any(Option::is_none)
+    }
+}
+
 /// `None` if the machine has lost the mount on `device` already, so that the sandboxes have lost it, too.
 pub(crate) fn survey(all: &[SeenProcess], device: u64) -> Option<Vec<EarlierAccess>> {
     let views = distinct_views(all.iter());

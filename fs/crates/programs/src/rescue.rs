@@ -108,17 +108,20 @@ impl ProgramRescue {
                 self.extend_outage();
                 let all = sweep.kill_rivals().await;
                 sweep.kill_followers(&all).await;
-                // The removal of a dead mount would remove the covers, too. The mount reports an error of this step.
-                let path = self.settings.mount_point.clone();
-                let _ = tokio::task::spawn_blocking(move || mount_point::prepare(&path)).await;
                 sweep.note_unsurveyed_services().await;
-                sweep.restrict_sandboxes(None, |_| true).await;
             }
             // systemd could not start the helper later: it may wait for the new mount, as for an `EnvironmentFile=`.
             if Helper::comes_from_systemd() {
                 let _ = sweep.ask(HelperRequest::End(Vec::new())).await;
             }
             *self.early_helper.lock() = Arc::clone(&sweep.helper);
+            // The removal of a dead mount would remove the covers, too. It shows programs the bare directory until the mount, so
+            // it comes early only for a cover. The mount reports an error of this step.
+            if self.record.lock().access.iter().any(EarlierAccess::has_cover) {
+                let path = self.settings.mount_point.clone();
+                let _ = tokio::task::spawn_blocking(move || mount_point::prepare(&path)).await;
+                sweep.restrict_sandboxes(None, |_| true).await;
+            }
         };
         if tokio::time::timeout(BEFORE_MOUNT_TIMEOUT, ending).await.is_err() {
             tracing::error!("cannot read all processes before the mount: their programs end later");

@@ -226,7 +226,9 @@ fn a_node_that_was_cut_off_reports_what_it_lost_and_changes_nothing() {
     }
 
     // Only the new mount opens files, and it reports no loss of the old one.
-    bramble_tests::wait_for_ok("the new mount", PATIENCE, || File::open(&old.mount)?.sync_all());
+    bramble_tests::wait_for_ok("the new mount", PATIENCE, || {
+        File::open(old.path("idle"))?.sync_all()
+    });
     rustix::fs::openat(&root, "idle", rustix::fs::OFlags::RDWR, rustix::fs::Mode::empty()).unwrap_err();
     old.open("new").sync_all().unwrap();
     let again = open(&old.path("idle"));
