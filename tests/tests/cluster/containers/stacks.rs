@@ -240,12 +240,9 @@ fn services_come_up_on_another_node_with_their_data() {
     hosts[first].kill9();
     cluster.node(first).kill9();
     let gone = cluster.node(first).name.clone();
-    // Swarm still lists the dead tasks as running.
+    // Swarm still lists the dead tasks as running. The headline differs if the dead node has led.
     let said = describe(&cluster.node(others[0]).cli(&["status"]));
-    assert_in_time!(
-        said.contains("It is unknown whether the services") && said.contains("shop_db"),
-        "{said}"
-    );
+    assert_in_time!(said.contains("unknown") && said.contains("shop_db"), "{said}");
     let second = wait_for("the service to run elsewhere", Duration::from_secs(120), || {
         runs_on(&hosts[others[0]], "web", Some(&gone))
     });
