@@ -20,7 +20,7 @@ use crate::services::ServiceState;
 pub(crate) struct SweepMemory {
     /// When Swarm was first asked about a task.
     pub(crate) asked_at: BTreeMap<ProcessKey, Moment>,
-    /// When a program was told to stop.
+    /// When the daemon asked systemd or the container runtime to stop each program.
     pub(crate) stopped_at: BTreeMap<ProcessKey, Moment>,
     /// When the machine's own mounts were replaced. A program that has started later gains nothing from a restart.
     pub(crate) machine_repaired_at: Option<Moment>,

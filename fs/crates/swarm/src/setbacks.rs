@@ -1,4 +1,4 @@
-//! What has gone wrong with a deployment, although no replica is missing.
+//! Finds the updates that Swarm has paused or rolled back, and its failed jobs. The count of replicas shows neither.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
