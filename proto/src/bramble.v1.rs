@@ -762,7 +762,7 @@ pub struct Member {
 pub struct VolumeRequest {
     #[prost(
         oneof = "volume_request::Action",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17"
+        tags = "1, 2, 3, 4, 7, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
     )]
     pub action: ::core::option::Option<volume_request::Action>,
 }
@@ -778,14 +778,8 @@ pub mod volume_request {
         List(super::VolumeList),
         #[prost(message, tag = "4")]
         Set(super::VolumeSet),
-        #[prost(message, tag = "5")]
-        Snapshot(super::VolumeSnapshot),
-        #[prost(message, tag = "6")]
-        Restore(super::VolumeRestore),
         #[prost(message, tag = "7")]
         Quota(super::QuotaSet),
-        #[prost(message, tag = "8")]
-        CheckUnused(super::VolumeCheckUnused),
         #[prost(message, tag = "9")]
         Survey(super::DirectorySurvey),
         #[prost(message, tag = "10")]
@@ -803,12 +797,22 @@ pub mod volume_request {
         Hold(super::VolumeUser),
         #[prost(message, tag = "15")]
         Release(super::VolumeUser),
-        /// Makes all nodes commit their changes. The answer lists those that have not.
         #[prost(message, tag = "16")]
-        CommitNodes(super::CommitChangesRequest),
-        /// As `snapshot`, but asks no other node to commit.
+        Snapshot(super::VolumeSnapshot),
         #[prost(message, tag = "17")]
-        SnapshotCommitted(super::VolumeSnapshot),
+        Restore(super::VolumeRestore),
+        /// A path relative to the mount point. The answer says what a snapshot or a restore of it takes.
+        #[prost(string, tag = "18")]
+        Locate(::prost::alloc::string::String),
+        /// Sets the schedule of a new cluster, unless the cluster has ever had one.
+        #[prost(message, tag = "19")]
+        BeginSchedule(super::VolumeList),
+        /// A list of `PartPlace`. The answer lists the snapshots that have any of these parts.
+        #[prost(string, tag = "20")]
+        Moments(::prost::alloc::string::String),
+        /// Removes snapshots that nobody has asked for. The answer says whether more room may follow.
+        #[prost(message, tag = "21")]
+        MakeRoom(super::VolumeList),
     }
 }
 /// A user of a volume on this node, other than Docker.
@@ -875,15 +879,12 @@ pub struct VolumeRemove {
     pub keep: ::core::option::Option<bool>,
     #[prost(bool, tag = "4")]
     pub force: bool,
+    /// Whether no snapshot keeps the deleted files.
+    #[prost(bool, tag = "5")]
+    pub is_final: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeList {}
-/// Fails if containers prevent the deletion of the volume. Changes nothing.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeCheckUnused {
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeSet {
     #[prost(string, tag = "1")]
@@ -894,21 +895,25 @@ pub struct VolumeSet {
         ::prost::alloc::string::String,
     >,
 }
+/// Takes snapshots of one moment.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeSnapshot {
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
+    /// Otherwise the failure of one snapshot removes the others.
+    #[prost(bool, tag = "3")]
+    pub accepts_failures: bool,
+    /// Asks no other node to commit or to pause. The simulation sees so what a power cut of these nodes would leave.
+    #[prost(bool, tag = "4")]
+    pub is_committed_only: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeRestore {
+    /// A list of `RestorePart`.
     #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub snapshot: ::prost::alloc::string::String,
-    #[prost(bool, tag = "3")]
-    pub force: bool,
+    pub json: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QuotaSet {
@@ -1067,7 +1072,14 @@ pub struct DrainRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CommitChangesRequest {}
+pub struct CommitChangesRequest {
+    /// If set, the callee first pauses its programs' changes for `pause_ms`.
+    #[prost(uint64, tag = "1")]
+    pub pause_id: u64,
+    /// 0 ends that pause. The call then commits nothing, and fails if the pause has not lasted.
+    #[prost(uint32, tag = "2")]
+    pub pause_ms: u32,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitChangesResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

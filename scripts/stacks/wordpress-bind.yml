@@ -1,7 +1,6 @@
 # WordPress with MariaDB, on bind mounts of directories in Bramble's filesystem. Otherwise it is the same as
 # wordpress.yml, which uses volumes. With bind mounts, you can keep your paths when you move from GlusterFS.
 # The directories have no size limits unless you set them with `bramble volume quota`.
-# For a backup of one moment, make the database's directory a volume: `bramble volume create NAME --path DIR`.
 #
 # Requirements:
 #

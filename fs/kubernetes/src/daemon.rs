@@ -53,6 +53,7 @@ impl From<tonic::Status> for DaemonError {
 pub struct ListedVolume {
     pub name: String,
     pub path: Option<String>,
+    pub size_bytes: Option<u64>,
     pub used_bytes: u64,
     pub inodes: u64,
     pub labels: BTreeMap<String, String>,

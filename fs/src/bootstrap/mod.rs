@@ -35,8 +35,10 @@ use bramble_data_dir::move_gate::MoveGate;
 use bramble_data_dir::tls::Credentials;
 use bramble_data_dir::token::JoinToken;
 use bramble_docker::PluginSocket;
+use bramble_proto::volume_request::Action;
 use bramble_status::{Status, StoreDevice};
 use bramble_swarm::{Docker, DockerError, Enroll};
+use bramble_volumes::VolumeList;
 use clap::Args;
 use raftstore::disk::RealDisk;
 use raftstore::kv::EngineKind;
@@ -209,11 +211,8 @@ impl Bootstrap<'_> {
         }
         let silent = settle::wait(&store, &say)?;
         advice::print_for_node(&store, &config.mount);
-        if is_new {
-            say(
-                "note: snapshots bring deleted files back. `bramble volume set --all --snapshots hourly:24,daily:7` \
-                 switches them on, and `bramble volume adopt` includes the directories of your stacks",
-            );
+        if is_new && args.peer.is_none() {
+            begin_schedule(&store)?;
         }
         if silent.is_empty() {
             say(match admin::parsed_status(&store)?.cluster.nodes.len() {
@@ -384,6 +383,18 @@ impl Bootstrap<'_> {
         ));
         Ok(())
     }
+}
+
+/// Gives a new cluster its schedule of snapshots, and says so.
+fn begin_schedule(store: &Path) -> CommandResult {
+    let list: VolumeList = admin::ask_volumes(store, Action::BeginSchedule(Default::default()))?;
+    if let Some(schedule) = list.default_snapshot_schedule {
+        say(&format!(
+            "snapshots: {schedule}, for all files. They give way when space is short. For more, run \
+             `bramble volume set --all --snapshots hourly:24,daily:7`"
+        ));
+    }
+    Ok(())
 }
 
 /// Returns false on a machine without Docker.

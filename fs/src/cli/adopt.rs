@@ -26,7 +26,7 @@ use crate::command::admin::{self, ask_volumes, next_progress, send_volume_action
 use crate::command::all_nodes::{self, MachinePaths};
 use crate::command::store_arg::StoreArg;
 
-/// Make volumes of the directories that your stacks bind, so that they get snapshots.
+/// Make volumes of the directories that your stacks bind, so that each gets its own limits and schedule.
 ///
 /// The files stay where they are, containers keep running, and no stack file changes. Afterwards, renames and hard
 /// links between two volumes fail, as between two disks. Directories that share hard links stay together.
@@ -105,11 +105,7 @@ pub(super) fn run(args: &AdoptArgs) -> CommandResult {
         .iter()
         .map(|volume| &volume.name)
         .chain(list.left_over.iter().map(|snapshot| &snapshot.volume));
-    let outcome = carry_out(args, &plan, in_docker.into_iter().chain(own).cloned().collect());
-    if list.default_snapshot_schedule.is_none() && !plan.volumes.is_empty() {
-        println!("For a version of each hour, run `bramble volume set --all --snapshots hourly:24,daily:7`.");
-    }
-    outcome
+    carry_out(args, &plan, in_docker.into_iter().chain(own).cloned().collect())
 }
 
 fn hide_from_docker(store: &Path, name: &str) {

@@ -21,7 +21,7 @@ pub(super) fn space_report(store: &Path) -> Result<SpaceReport> {
 }
 
 /// The top directories with files outside of volumes. Needs no majority.
-pub(super) fn top_directories(store: &Path, complete: bool) -> Result<Vec<DirectoryUse>> {
+fn top_directories(store: &Path, complete: bool) -> Result<Vec<DirectoryUse>> {
     let action = Action::TopDirectories(TopDirectoryList { complete });
     let answer = ask_within(store, TREE_TIMEOUT, async |client| {
         send_volume_action(client, action).await

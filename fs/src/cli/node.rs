@@ -40,7 +40,11 @@ pub(super) fn print_status_json(store: &Path) -> CommandResult {
 
 /// Prints the state of the cluster, and returns how urgently it needs attention.
 pub(super) fn status(store: &Path, verbose: bool) -> Result<Urgency> {
-    let status = detailed_status(store, fresh_docker())?;
+    let details = bramble_proto::StatusDetails {
+        space: verbose,
+        ..fresh_docker()
+    };
+    let status = detailed_status(store, details)?;
     if verbose {
         print!("{}\n{}", status.headline(), status.to_text());
     } else {

@@ -231,7 +231,10 @@ impl UndeleteArgs {
         let fetched = search.repository.fetch_path(
             backup,
             &source.path,
-            (&MountedTree::open(search.mount)?, &download),
+            (
+                &MountedTree::open(search.mount, crate::command::admin::room_request(&self.store))?,
+                &download,
+            ),
             &|bytes| meter.lock().update(bytes, size_bytes),
         );
         drop(meter);
@@ -254,7 +257,7 @@ fn size_text(stamp: &VersionStamp) -> String {
 }
 
 /// Returns an absolute path without symbolic links above its last name. The path need not exist.
-fn resolve(given: &Path, mount: &Path) -> Result<PathBuf> {
+pub(super) fn resolve(given: &Path, mount: &Path) -> Result<PathBuf> {
     let mut path = PathBuf::new();
     for part in std::path::absolute(given).cannot("resolve", given)?.components() {
         if path.is_symlink() {

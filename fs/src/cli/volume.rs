@@ -1,31 +1,22 @@
 //! `bramble volume`.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
-use std::io::IsTerminal as _;
 use std::path::Path;
-use std::sync::Arc;
 
-use anyhow::{Result, anyhow, bail};
-use bramble_backup::client::SNAPSHOT_NAME as BACKUP_SNAPSHOT;
+use anyhow::{Result, bail};
+use bramble_base::human::human_bytes;
 use bramble_base::human::parse::keyword;
-use bramble_base::human::progress::ProgressMeter;
-use bramble_base::human::{human_bytes, human_list};
-use bramble_proto::admin_client::AdminClient;
 use bramble_proto::volume_request::Action;
-use bramble_proto::{
-    QuotaSet, VolumeCreate, VolumeList as ListRequest, VolumeRemove, VolumeRestore, VolumeSet, VolumeSnapshot,
+use bramble_proto::{QuotaSet, VolumeCreate, VolumeList as ListRequest, VolumeRemove, VolumeSet};
+use bramble_volumes::{
+    ALL_VOLUMES_OPTION, MissedNode, PartPlace, Removal, SiteMoment, VolumeList, VolumeStatus,
 };
-use bramble_volumes::{ALL_VOLUMES_OPTION, MissedNode, SnapshotStatus, VolumeList, VolumeStatus};
-use raftstore::clock::SystemClock;
-use raftstore::meta::Project;
-use tonic::transport::Channel;
+use raftstore::meta::{OUTSIDE_NAME, Project};
 
+use super::site_restore::show_copies;
 use super::volume_args::{MakeVolumeArgs, VolumeCommand, VolumeOptionArgs};
 use crate::command::CommandResult;
-use crate::command::admin::{
-    ask, ask_volumes, flush, next_progress, parse_answer, send_volume_action, volume_timeout,
-};
+use crate::command::admin::{ask, ask_volumes, parse_answer, send_volume_action, volume_timeout};
 
 pub(super) fn volume(command: VolumeCommand) -> CommandResult {
     match command {
@@ -40,12 +31,19 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             with_snapshots,
             force,
         } => {
-            let remove = if with_snapshots {
-                remove_with_snapshots
-            } else {
-                remove
+            let keep = (keep || purge).then_some(keep);
+            let kept = match with_snapshots {
+                true => remove_with_snapshots(&store, &name, keep, force)?,
+                false => remove(
+                    &store,
+                    &name,
+                    Removal {
+                        keep,
+                        force,
+                        is_final: false,
+                    },
+                )?,
             };
-            let kept = remove(&store, &name, (keep || purge).then_some(keep), force)?;
             kept.iter().for_each(explain_border);
             Ok(())
         }
@@ -63,35 +61,18 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             let Some(name) = name.filter(|_| !all) else {
                 return set_default(&store, options);
             };
+            if name == OUTSIDE_NAME {
+                let list: VolumeList = ask_volumes(&store, Action::Set(VolumeSet { name, options }))?;
+                println!(
+                    "snapshots: {}",
+                    list.outside_schedule.as_deref().unwrap_or("none")
+                );
+                return Ok(());
+            }
             show(&store, Action::Set(VolumeSet { name, options }))
         }
-        VolumeCommand::Snapshot { store, volume, name } => {
-            let (volume, name) = snapshot_names(volume, name)?;
-            let action = Action::Snapshot(VolumeSnapshot { volume, name });
-            let taken: SnapshotStatus = parse_answer(&run(&store, action)?)?;
-            println!("{}@{}: {}", taken.volume, taken.name, taken.path);
-            warn_of_missed_nodes("snapshot", &taken.missed_nodes);
-            if taken.name == BACKUP_SNAPSHOT {
-                eprintln!(
-                    "WARNING: each backup run removes the snapshots with this name. Take another snapshot."
-                );
-            }
-            Ok(())
-        }
-        VolumeCommand::Restore {
-            store,
-            volume,
-            snapshot,
-            force,
-        } => {
-            let (volume, snapshot) = snapshot_names(volume, snapshot)?;
-            let request = VolumeRestore {
-                volume,
-                snapshot,
-                force,
-            };
-            show(&store, Action::Restore(request))
-        }
+        VolumeCommand::Snapshot(args) => super::snapshots::take(&args),
+        VolumeCommand::Restore(args) => super::snapshots::restore(&args),
         VolumeCommand::Snapdir { store, listing } => {
             run(
                 &store,
@@ -131,7 +112,7 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
 }
 
 /// Splits VOLUME@SNAPSHOT. The snapshot is empty if `name` is only that of a volume.
-fn split(name: &str) -> Result<(String, String)> {
+pub(super) fn split(name: &str) -> Result<(String, String)> {
     let (volume, snapshot) = name.split_once('@').unwrap_or((name, ""));
     // The daemon takes an empty part for one that was not given. In a script, it is a variable without a value.
     if volume.is_empty() || name.ends_with('@') {
@@ -139,17 +120,6 @@ fn split(name: &str) -> Result<(String, String)> {
         bail!("{name:?} lacks the name of the {part}: give VOLUME or VOLUME@SNAPSHOT. Nothing was changed");
     }
     Ok((volume.to_owned(), snapshot.to_owned()))
-}
-
-/// Takes VOLUME SNAPSHOT or VOLUME@SNAPSHOT.
-fn snapshot_names(first: String, second: Option<String>) -> Result<(String, String)> {
-    match (first.contains('@'), second) {
-        (true, None) => split(&first),
-        (false, Some(snapshot)) => Ok((first, snapshot)),
-        _ => Err(anyhow!(
-            "give one snapshot, as VOLUME@SNAPSHOT or VOLUME SNAPSHOT. Nothing was changed"
-        )),
-    }
 }
 
 /// Removes the volume first, so that a refusal costs no snapshot.
@@ -163,17 +133,36 @@ fn remove_with_snapshots(
         bail!("--with-snapshots is for volumes: give VOLUME. Nothing was changed");
     }
     let left_over = || {
-        let mut snapshots = ask_volumes::<VolumeList>(store, Action::List(ListRequest {}))?.left_over;
+        let list: VolumeList = ask_volumes(store, Action::List(ListRequest {}))?;
+        let mut snapshots = [list.left_over, list.outside].concat();
         snapshots.retain(|snapshot| snapshot.volume == name);
         anyhow::Ok(snapshots)
     };
-    let kept = if left_over()?.is_empty() {
-        remove(store, name, keep, force)?
+    let before: VolumeList = ask_volumes(store, Action::List(ListRequest {}))?;
+    let kept = if name != OUTSIDE_NAME && left_over()?.is_empty() {
+        remove(
+            store,
+            name,
+            Removal {
+                keep,
+                force,
+                is_final: true,
+            },
+        )?
     } else {
         None
     };
     for snapshot in left_over()? {
-        remove(store, &format!("{name}@{}", snapshot.name), None, false)?;
+        remove(store, &format!("{name}@{}", snapshot.name), Removal::default())?;
+    }
+    if let Some(directory) = before.directory_of(name).filter(|_| kept.is_none()) {
+        let places = serde_json::to_string(&[PartPlace::Plain(directory.into())])?;
+        let moments: Vec<SiteMoment> = ask_volumes(store, Action::Moments(places))?;
+        for SiteMoment { name, .. } in moments {
+            eprintln!(
+                "WARNING: an older snapshot still has the files of {directory}. `bramble volume rm /@{name}` deletes it."
+            );
+        }
     }
     Ok(kept.map(|volume| VolumeStatus {
         snapshots: Vec::new(),
@@ -201,7 +190,15 @@ fn explain_border(volume: &VolumeStatus) {
 }
 
 /// Returns the volume if its directory stays.
-fn remove(store: &Path, given: &str, keep: Option<bool>, force: bool) -> Result<Option<VolumeStatus>> {
+fn remove(
+    store: &Path,
+    given: &str,
+    Removal {
+        keep,
+        force,
+        is_final,
+    }: Removal,
+) -> Result<Option<VolumeStatus>> {
     let (name, snapshot) = split(given)?;
     if keep == Some(true) && !snapshot.is_empty() {
         bail!("--keep is for volumes: a removed snapshot cannot keep its files. Nothing was changed");
@@ -213,6 +210,7 @@ fn remove(store: &Path, given: &str, keep: Option<bool>, force: bool) -> Result<
             snapshot,
             keep,
             force,
+            is_final,
         }),
     )?;
     // The answer is empty for a snapshot.
@@ -228,6 +226,9 @@ fn remove(store: &Path, given: &str, keep: Option<bool>, force: bool) -> Result<
         volume.inodes,
         human_bytes(volume.used_bytes)
     );
+    if let Some(snapshot) = &volume.undo_snapshot {
+        eprintln!("To undo this within a week: bramble volume restore {given}@{snapshot}");
+    }
     Ok(Some(volume).filter(|_| is_kept))
 }
 
@@ -279,36 +280,13 @@ impl VolumeOptionArgs {
 }
 
 fn run(store: &Path, action: Action) -> Result<String> {
-    let source = match action.clone() {
-        Action::Create(create) if !create.source_volume.is_empty() => {
-            Some((create.source_volume, create.source_snapshot))
-        }
-        Action::Restore(restore) => Some((restore.volume, restore.snapshot)),
-        _ => None,
-    };
+    let is_clone = matches!(&action, Action::Create(create) if !create.source_volume.is_empty());
     ask(store, volume_timeout(&action), async |client| {
-        let answer = send_volume_action(client.clone(), action);
-        match source.filter(|_| std::io::stderr().is_terminal()) {
-            Some((volume, snapshot)) => tokio::select! {
-                answer = answer => answer,
-                never = show_progress(client, &volume, &snapshot) => match never {},
-            },
-            None => answer.await,
+        tokio::select! {
+            answer = send_volume_action(client.clone(), action) => answer,
+            never = show_copies(client), if is_clone => match never {},
         }
     })
-}
-
-async fn show_progress(client: AdminClient<Channel>, volume: &str, snapshot: &str) -> Infallible {
-    let mut meter = ProgressMeter::new(Arc::new(SystemClock), volume);
-    loop {
-        let copies = next_progress(&client).await.running_copies;
-        if let Some(copy) = copies
-            .iter()
-            .rfind(|copy| copy.volume == volume && copy.snapshot == snapshot)
-        {
-            meter.update(copy.done_bytes, copy.total_bytes);
-        }
-    }
 }
 
 /// Carries out `action` and prints the volume that it returns.
@@ -372,25 +350,7 @@ fn set_default(store: &Path, mut options: HashMap<String, String>) -> CommandRes
             volume.schedule_text()
         );
     }
-    if list.default_snapshot_schedule.is_some() {
-        warn_of_plain_directories(store);
-    }
     Ok(())
-}
-
-fn warn_of_plain_directories(store: &Path) {
-    // A directory that was made a moment ago is not committed yet.
-    let listed = flush(store)
-        .and_then(|()| super::df::top_directories(store, false))
-        .unwrap_or_default();
-    if !listed.is_empty() {
-        eprintln!(
-            "WARNING: only volumes have snapshots. These directories have files outside of volumes: {}.\n`bramble volume adopt` \
-             makes volumes of the directories that your stacks use, and `bramble volume adopt DIR` of any other. The files \
-             stay where they are.",
-            human_list(listed.iter().map(|used| &used.path))
-        );
-    }
 }
 
 fn list(store: &Path, json: bool) -> CommandResult {

@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 
 use super::adopt::AdoptArgs;
+use super::snapshots::{SnapshotArgs, SnapshotRestoreArgs};
 use crate::command::store_arg::StoreArg;
 
 #[derive(Debug, Subcommand)]
@@ -30,7 +31,7 @@ pub(super) enum VolumeCommand {
     },
     /// Remove a volume and delete its files, or remove a snapshot.
     ///
-    /// The snapshots of a removed volume stay. A volume keeps its files if it was created with --keep, or in an
+    /// A new snapshot keeps the files for a week, and the other snapshots stay. A volume keeps its files if it was created with --keep, or in an
     /// existing directory. That directory is plain again once it has no snapshots and no size limit.
     Rm {
         #[command(flatten)]
@@ -43,7 +44,8 @@ pub(super) enum VolumeCommand {
         /// Delete the files even if the volume was created with --keep, or in an existing directory.
         #[arg(long)]
         purge: bool,
-        /// Also remove all snapshots of the volume. This works for a removed volume, too.
+        /// Delete the files for good, as for secrets: keep no snapshot, and remove all others. This works for a removed
+        /// volume, too.
         #[arg(long)]
         with_snapshots: bool,
         /// Remove the volume even while it is in use. Programs that use its files then get errors.
@@ -63,43 +65,18 @@ pub(super) enum VolumeCommand {
     Set {
         #[command(flatten)]
         store: StoreArg,
-        /// Name of the volume.
+        /// Name of the volume, or / for the schedule of the files outside of volumes.
         #[arg(required_unless_present = "all")]
         name: Option<String>,
         /// Set the default for --snapshots. It holds for all volumes without a schedule of their own, also for
-        /// later ones.
+        /// later ones, and for the files outside of volumes.
         #[arg(long, conflicts_with = "name")]
         all: bool,
         #[command(flatten)]
         options: VolumeOptionArgs,
     },
-    /// Take a snapshot of a volume. Its files appear in .snapshots/VOLUME/NAME, and cannot be changed.
-    ///
-    /// It has all files that programs on any node have closed. A warning names each node that did not answer.
-    Snapshot {
-        #[command(flatten)]
-        store: StoreArg,
-        /// Name of the volume, or VOLUME@SNAPSHOT.
-        volume: String,
-        /// Name of the snapshot.
-        name: Option<String>,
-    },
-    /// Replace the files of a volume with those of a snapshot.
-    ///
-    /// All later changes of the volume are lost. To keep them, take another snapshot first. A volume that was
-    /// removed is created again, without its limits.
-    Restore {
-        #[command(flatten)]
-        store: StoreArg,
-        /// Name of the volume, or VOLUME@SNAPSHOT.
-        volume: String,
-        /// Name of the snapshot.
-        snapshot: Option<String>,
-        /// Restore even while the volume is in use. Programs keep the old files open, and what they write to
-        /// them is lost: restart these programs.
-        #[arg(long)]
-        force: bool,
-    },
+    Snapshot(SnapshotArgs),
+    Restore(SnapshotRestoreArgs),
     /// Choose whether the mount's top directory lists .snapshots, on all nodes.
     ///
     /// While it is hidden, programs such as rsync, du and find stay out of the snapshots. Paths into .snapshots always work.

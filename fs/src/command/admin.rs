@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use bramble_base::human::DAY_S;
+use bramble_base::tree::RoomRequest;
 use bramble_daemon::control::socket::short_socket_path;
 use bramble_data_dir::layout::Identity;
 use bramble_data_dir::memory_dir::{MemoryDir, served_layout};
@@ -49,6 +50,7 @@ pub(crate) fn volume_timeout(action: &Action) -> Duration {
         Action::Create(_)
         | Action::Remove(_)
         | Action::Restore(_)
+        | Action::Snapshot(_)
         | Action::Quota(_)
         | Action::Survey(_)
         | Action::PathClaims(_)
@@ -59,10 +61,10 @@ pub(crate) fn volume_timeout(action: &Action) -> Duration {
         | Action::Release(_)
         | Action::Set(_)
         | Action::HideSnapshots(_)
-        | Action::Snapshot(_)
-        | Action::SnapshotCommitted(_)
-        | Action::CommitNodes(_)
-        | Action::CheckUnused(_) => TIMEOUT,
+        | Action::Locate(_)
+        | Action::Moments(_)
+        | Action::MakeRoom(_)
+        | Action::BeginSchedule(_) => TIMEOUT,
     }
 }
 
@@ -263,10 +265,18 @@ pub(crate) fn set_draining(store: &Path, on: bool) -> CommandResult {
     })
 }
 
+pub(crate) fn room_request(store: &Path) -> RoomRequest {
+    let store = store.to_owned();
+    Box::new(move || ask_volumes(&store, Action::MakeRoom(Default::default())).unwrap_or(false))
+}
+
 /// Commits what programs on this node have written.
 pub(crate) fn flush(store: &Path) -> CommandResult {
     ask(store, FLUSH_TIMEOUT, async |mut client| {
-        client.commit_changes(CommitChangesRequest {}).await.map(drop)
+        client
+            .commit_changes(CommitChangesRequest::default())
+            .await
+            .map(drop)
     })
 }
 

@@ -84,7 +84,7 @@ pub(crate) enum ImportError {
     )]
     Altered(PathBuf),
     #[error(
-        "the import needs {} more, and {target} has room for {}. Free some space, or raise the volume's limit",
+        "the copy needs {} more, and {target} has room for {}. Free some space, or raise the volume's limit",
         human_bytes(*needed_bytes),
         human_bytes(*free_bytes)
     )]

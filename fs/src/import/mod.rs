@@ -193,7 +193,7 @@ impl<'a> RunningImport<'a> {
             None => directory.unwrap_or_default(),
         };
         source.check_apart(&mount, &path)?;
-        let target = ImportTarget::open(filesystem, path)?;
+        let target = ImportTarget::open(filesystem, path, &args.store)?;
         let record = ImportRecord::open(&target, &source.origin())?;
         let import = Self {
             args,

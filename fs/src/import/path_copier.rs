@@ -5,6 +5,7 @@ use std::fs::{File, Metadata};
 use std::path::Path;
 
 use bramble_base::human::progress::ProgressMeter;
+use bramble_base::space::is_automatic_name;
 use bramble_base::tree::{OpenTree, path_of, stat_of};
 use rustix::fs::{OFlags, RenameFlags};
 use rustix::io::Errno;
@@ -62,7 +63,8 @@ impl PathCopier {
         meter: ProgressMeter,
     ) -> ImportResult<()> {
         let ((source, name), (parent, new_name)) = (self.split(from)?, self.split(to)?);
-        let failed = |error| ImportError::io("write", to, error);
+        let (listing, failed) = (list(&source, name)?, |error| ImportError::io("write", to, error));
+        check_room(from, &listing, &parent)?;
         let remove_draft = || {
             drop(std::fs::remove_dir_all(
                 Path::new(&path_of(&parent.root)).join(DRAFT_NAME),
@@ -78,7 +80,7 @@ impl PathCopier {
                     target: &draft,
                     room: None,
                 },
-                &list(&source, name)?,
+                &listing,
                 meter,
             )?;
             let flags = if may_replace {
@@ -98,6 +100,24 @@ impl PathCopier {
         let (parent, name) = parts.ok_or_else(|| ImportError::io("open", path, Errno::INVAL))?;
         Ok((subtree(&self.0, parent)?, Path::new(name)))
     }
+}
+
+/// A write that lacks room would remove an automatic snapshot, and that may be the only place of these files.
+fn check_room(from: &Path, listing: &TreeListing, target: &OpenTree) -> ImportResult<()> {
+    let needed_bytes = listing.values().map(|stamp| stamp.stored_bytes).sum();
+    let free_bytes = target.space().map_or(u64::MAX, |space| space.available_bytes);
+    if needed_bytes > free_bytes
+        && from
+            .iter()
+            .any(|name| name.to_str().is_some_and(is_automatic_name))
+    {
+        return Err(ImportError::NoRoom {
+            target: target.name.clone(),
+            needed_bytes,
+            free_bytes,
+        });
+    }
+    Ok(())
 }
 
 fn relative(path: &Path) -> &Path {

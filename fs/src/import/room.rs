@@ -46,6 +46,7 @@ impl<'a> PassRoom<'a> {
         let guard = RoomGuard {
             tree: &target.filesystem,
             has_scheduled_snapshots: target.filesystem.has_scheduled_snapshots(),
+            make_room: &target.make_room,
         };
         if let Some(warning) = guard.warning(growth) {
             say(&warning);

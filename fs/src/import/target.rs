@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use bramble_base::tree::OpenTree;
+use bramble_base::tree::{OpenTree, RoomRequest};
 use bramble_proto::volume_request::Action;
 use bramble_proto::{VolumeCreate, VolumeList as ListRequest};
 use bramble_volumes::{VolumeList, VolumeStatus};
@@ -24,11 +24,12 @@ pub(super) struct ImportTarget {
     pub(super) filesystem: OpenTree,
     /// The target, relative to the mount point.
     pub(super) path: PathBuf,
+    pub(super) make_room: RoomRequest,
 }
 
 impl ImportTarget {
     /// Opens the directory `path` of the filesystem, and creates it if it is missing.
-    pub(super) fn open(filesystem: OpenTree, path: PathBuf) -> ImportResult<Self> {
+    pub(super) fn open(filesystem: OpenTree, path: PathBuf, store: &Path) -> ImportResult<Self> {
         let name = filesystem.show(&path);
         let mut reached = PathBuf::new();
         for part in &path {
@@ -48,6 +49,7 @@ impl ImportTarget {
                 .map_err(|error| ImportError::io("open", &name, error))?,
             filesystem,
             path,
+            make_room: admin::room_request(store),
         })
     }
 

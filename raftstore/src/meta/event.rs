@@ -59,6 +59,8 @@ pub enum Event {
     /// Keep the bytes until the chunk's session has ended or its `chunk_floor` is above the chunk. Until
     /// then, a proposal may refer to the chunk again.
     ChunkDead { id: ChunkId },
+    /// A restore has given this directory or file its name. Programs may still have an earlier one of that name.
+    Restored { ino: Ino },
     /// A session ended.
     SessionExpired { session: SessionId },
     /// Nodes were added, changed or removed.

@@ -5,6 +5,7 @@
 
 use std::ops::Bound;
 
+use super::history::HistoryKind;
 use super::types::*;
 use super::volume::ProjectId;
 use crate::kv::KeyRange;
@@ -51,6 +52,9 @@ pub(crate) enum Table {
     Sweep = 0x55,
     TreeCopy = 0x56,
     CopyWork = 0x57,
+    LeftOut = 0x58,
+    LastOutside = 0x59,
+    RemovedVolume = 0x5a,
 }
 
 /// Numbers that are stored under one key each.
@@ -71,6 +75,8 @@ pub(crate) enum Counter {
     PrunePosition = 0x08,
     /// The total of [`Table::Reservation`].
     ReservedBytes = 0x09,
+    /// See [`super::history::OUTSIDE_NUMBERS`].
+    NextOutsideSnapshot = 0x0a,
 }
 
 struct Key(Vec<u8>);
@@ -174,11 +180,11 @@ pub(crate) fn row_of_saved_row(key: &[u8]) -> &[u8] {
     key.get(1..end).unwrap_or_default()
 }
 
-/// The versions of a row for a snapshot and all later ones.
+/// The versions of a row for a snapshot and all later ones of its history.
 pub(crate) fn saved_since(row: &[u8], snapshot: ProjectId) -> KeyRange {
     (
         Bound::Included(saved_row(row, snapshot)),
-        Bound::Included(saved_row(row, ProjectId::MAX)),
+        Bound::Excluded(saved_row(row, HistoryKind::of(snapshot).numbers().end)),
     )
 }
 
@@ -219,6 +225,10 @@ pub(crate) fn copied_link(copy: ProjectId, original: Ino) -> Vec<u8> {
 
 pub(crate) fn volume(name: &str) -> Vec<u8> {
     Key::new(Table::Volume).bytes(name.as_bytes()).0
+}
+
+pub(crate) fn removed_volume(name: &str) -> Vec<u8> {
+    Key::new(Table::RemovedVolume).bytes(name.as_bytes()).0
 }
 
 /// With an empty name: the prefix of a volume's snapshots. Names contain no NUL.

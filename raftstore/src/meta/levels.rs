@@ -27,6 +27,10 @@ const RELEASES: [(&str, u32); 8] = [
     ("27d25fb7", 14),
 ];
 
+/// From this feature level on, the files outside of volumes have snapshots, a removed volume keeps its options, and nodes may
+/// propose the operations from [`super::VolumeOp::Together`] on.
+pub const UNDO_LEVEL: u32 = 15;
+
 /// From this feature level on, a daemon that continues a session deletes only those answers that exist.
 pub(super) const LISTED_ANSWERS_LEVEL: u32 = 13;
 

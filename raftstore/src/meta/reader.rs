@@ -167,7 +167,7 @@ impl Reader {
             return Ok(0);
         }
         let passing = self.projects()?.into_iter().filter(|project| {
-            matches!(project.kind, ProjectKind::Copy | ProjectKind::Removed)
+            (project.kind == ProjectKind::Copy || project.kind.is_removed())
                 && project.usage.allocated_bytes > 0
         });
         let passing = Vec::from_iter(passing.map(|project| project.id));
@@ -292,6 +292,11 @@ impl Reader {
     /// The volume with this name.
     pub fn volume(&self, name: &str) -> Result<Option<Volume>, KvError> {
         volume_tables::volume(self.kv.as_ref(), name)
+    }
+
+    /// What the last volume of this name was at its removal. It stays as long as the name has snapshots.
+    pub fn removed_volume(&self, name: &str) -> Result<Option<Volume>, KvError> {
+        volume_tables::removed_volume(self.kv.as_ref(), name)
     }
 
     /// All volumes, ordered by name.

@@ -43,6 +43,9 @@ pub const PRUNE_ENTRIES_MAX: u32 = 4096;
 /// Largest number of [`TreeCopy`]s at a time.
 pub const COPIES_MAX: usize = 64;
 
+/// Most operations in one [`VolumeOp::Together`].
+pub const TOGETHER_OPS_MAX: usize = 2 * COPIES_MAX;
+
 /// Most rows that one [`VolumeOp::Recount`] reads.
 pub const RECOUNT_ROWS_MAX: u32 = 4096;
 
@@ -63,6 +66,19 @@ pub const VOLUMES_DIRECTORY: &str = "volumes";
 /// Mode of the directories that contain volumes and snapshots. Docker's daemon resolves their paths as root,
 /// and no other user may enter them.
 pub const HIDDEN_MODE: u32 = 0o700;
+
+/// Stands for the files outside of volumes, wherever a snapshot or a backup has the name of a volume. No volume can have it.
+pub const OUTSIDE_NAME: &str = "/";
+
+/// The name in [`SNAPSHOTS_DIRECTORY`] under which the snapshots of a volume appear.
+#[must_use]
+pub fn snapshots_entry(volume: &str) -> &str {
+    if volume == OUTSIDE_NAME {
+        "_outside"
+    } else {
+        volume
+    }
+}
 
 /// Whether Docker accepts the name for a volume. Names of snapshots follow the same rule.
 #[must_use]
@@ -88,6 +104,15 @@ pub enum ProjectKind {
     Copy,
     /// A project that [`VolumeOp::Dissolve`] is ending. Its inodes count as plain ones.
     Dissolving,
+    /// As `Removed`, but a restore has put another directory or file in its place.
+    Replaced,
+}
+
+impl ProjectKind {
+    #[must_use]
+    pub fn is_removed(self) -> bool {
+        matches!(self, Self::Removed | Self::Replaced)
+    }
 }
 
 /// Limits on what a project may use. 0 means no limit.
@@ -140,10 +165,20 @@ impl Project {
             ProjectKind::Directory | ProjectKind::Volume | ProjectKind::Dissolving => false,
             ProjectKind::Snapshot | ProjectKind::Snapshots | ProjectKind::Copy => true,
             // A file may have another name outside. It stays in the project, because the snapshots need its old rows.
-            ProjectKind::Removed => {
+            ProjectKind::Removed | ProjectKind::Replaced => {
                 level < SURVIVING_FILES_LEVEL || inode.kind == FileKind::Directory || inode.nlink == 0
             }
         }
+    }
+}
+
+/// The parent of a file that belongs to a project, and may have a hard link outside of it. Other files have the parent 0.
+pub(super) const OUTSIDE_NAME_MARK: Ino = ROOT_INO;
+
+impl Inode {
+    #[must_use]
+    pub fn may_have_outside_name(&self) -> bool {
+        self.kind != FileKind::Directory && self.parent == OUTSIDE_NAME_MARK
     }
 }
 
@@ -227,6 +262,8 @@ pub enum TreeSource {
     Snapshot { volume: String, name: String },
     /// A complete [`TreeCopy`], which becomes the volume.
     Copy(ProjectId),
+    /// The directory `root` of a snapshot. Only for [`VolumeOp::BeginCopy`], from [`super::UNDO_LEVEL`] on.
+    Directory { volume: String, name: String, root: Ino },
 }
 
 /// A copy of a snapshot that takes several log entries. No program sees it until it becomes a volume.
@@ -291,7 +328,7 @@ pub enum VolumeOp {
         /// Remove it even if it is in use.
         force: bool,
     },
-    /// Creates a snapshot. Answers [`super::Reply::Snapshot`].
+    /// Creates a snapshot of a volume or of [`OUTSIDE_NAME`]. Answers [`super::Reply::Snapshot`].
     Snapshot { volume: String, name: String },
     /// Removes a snapshot. Answers [`super::Reply::Done`].
     RemoveSnapshot { volume: String, name: String },
@@ -386,6 +423,42 @@ pub enum VolumeOp {
         key: String,
         value: String,
     },
+    /// Makes all operations or none. The snapshots must come first. Answers [`super::Reply::Done`]. This operation and the following ones
+    /// need [`super::UNDO_LEVEL`].
+    Together(Vec<VolumeOp>),
+    /// Gives a complete copy a name outside of volumes. A directory of that name must be a project, and passes its limits on.
+    /// Answers [`super::Reply::Done`].
+    RestoreDirectory {
+        parent: Ino,
+        entry: Bytes,
+        copy: ProjectId,
+    },
+    /// Renames a file outside of volumes, and marks the one that it replaces. Answers [`super::Reply::Done`].
+    RestoreFile {
+        parent: Ino,
+        entry: Bytes,
+        /// The directory and the name of the restored file.
+        from: (Ino, Bytes),
+    },
+}
+
+impl VolumeOp {
+    /// Whether this can be part of [`VolumeOp::Together`].
+    #[must_use]
+    pub fn can_be_combined(&self) -> bool {
+        matches!(
+            self,
+            Self::Snapshot { .. }
+                | Self::Remove { .. }
+                | Self::Create {
+                    source: Some(TreeSource::Copy(_)),
+                    ..
+                }
+                | Self::RestoreCopy { .. }
+                | Self::RestoreDirectory { .. }
+                | Self::RestoreFile { .. }
+        )
+    }
 }
 
 /// Why a volume operation was refused. The texts in the variants are stored in answers: see

@@ -25,6 +25,10 @@ pub(crate) fn volume(kv: &dyn Read, name: &str) -> Result<Option<Volume>, KvErro
     get(kv, "a volume", &keys::volume(name))
 }
 
+pub(crate) fn removed_volume(kv: &dyn Read, name: &str) -> Result<Option<Volume>, KvError> {
+    get(kv, "a removed volume", &keys::removed_volume(name))
+}
+
 pub(crate) fn volumes(kv: &dyn Read) -> Result<Vec<Volume>, KvError> {
     prefixed(kv, &keys::table(Table::Volume))
         .map(|pair| value::decode("a volume", &pair?.1))

@@ -6,9 +6,10 @@ use std::time::Duration;
 use bramble_proto::admin_client::AdminClient;
 use bramble_proto::{
     CreateTokenRequest, RemoveNodeRequest, ScrubRequest, SetNodeDataRequest, StatusRequest, VolumeList,
-    VolumeRequest, volume_request,
+    VolumeRequest, VolumeRestore, VolumeSnapshot, volume_request,
 };
 use bramble_tests::status::Status;
+use bramble_volumes::{PartPlace, RestorePart, RestoreSource};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::net::UnixStream;
@@ -123,7 +124,36 @@ pub fn volumes(on: &Node) -> CommandResult<serde_json::Value> {
     )?)?)
 }
 
-fn ask_volumes(on: &Node, action: volume_request::Action) -> CommandResult<String> {
+pub fn snapshot(volumes: &[&str], name: &str) -> VolumeSnapshot {
+    VolumeSnapshot {
+        volumes: volumes.iter().map(ToString::to_string).collect(),
+        name: name.into(),
+        ..VolumeSnapshot::default()
+    }
+}
+
+/// A part with a slash in front is a plain directory.
+pub fn restore(parts: &[&str], snapshot: &str) -> volume_request::Action {
+    let part = |name: &&str| {
+        let (place, path) = match name.strip_prefix('/') {
+            Some(path) => (PartPlace::Plain(path.into()), path.into()),
+            None => (PartPlace::Volume((*name).into()), String::new()),
+        };
+        let (volume, snapshot) = (place.volume().into(), snapshot.into());
+        RestorePart::Tree(
+            place,
+            RestoreSource {
+                volume,
+                snapshot,
+                path,
+            },
+        )
+    };
+    let json = serde_json::to_string(&Vec::from_iter(parts.iter().map(part))).unwrap();
+    volume_request::Action::Restore(VolumeRestore { json })
+}
+
+pub fn ask_volumes(on: &Node, action: volume_request::Action) -> CommandResult<String> {
     run(on, || async {
         let action = Some(action);
         Ok(client()

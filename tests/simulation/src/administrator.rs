@@ -7,7 +7,7 @@ use std::thread::scope;
 use std::time::Duration;
 
 use bramble_proto::volume_request::Action;
-use bramble_proto::{QuotaSet, VolumeCreate, VolumeRemove, VolumeRestore, VolumeSet, VolumeSnapshot};
+use bramble_proto::{QuotaSet, VolumeCreate, VolumeRemove, VolumeSet};
 use bramble_tests::consistency::mount::ProgramHost;
 use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
@@ -72,24 +72,8 @@ fn commands_for(top: &str, site: &str) -> (Vec<Action>, bool) {
             (vec![create.clone(), keep.clone(), create, keep], true)
         }
         _ => {
-            let snapshot = VolumeSnapshot {
-                volume: name.clone(),
-                name: "s".into(),
-            };
-            let restore = VolumeRestore {
-                volume: name,
-                snapshot: "s".into(),
-                force,
-            };
-            (
-                vec![
-                    create,
-                    Action::Snapshot(snapshot),
-                    Action::Restore(restore),
-                    remove,
-                ],
-                false,
-            )
+            let (snapshot, restore) = (admin::snapshot(&[&name], "s"), admin::restore(&[&name], "s"));
+            (vec![create, Action::Snapshot(snapshot), restore, remove], false)
         }
     }
 }

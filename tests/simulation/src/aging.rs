@@ -6,7 +6,7 @@ use std::thread::{scope, sleep};
 use std::time::Duration;
 
 use bramble_proto::volume_request::Action;
-use bramble_proto::{VolumeCreate, VolumeRemove, VolumeSnapshot};
+use bramble_proto::{VolumeCreate, VolumeRemove};
 use bramble_tests::consistency::mount::OpenFile;
 use rustix::fs::OFlags;
 
@@ -168,11 +168,7 @@ pub fn play(cluster: &Cluster, report: &mut Report) {
         database.overwrite().expect("garbage must make no write fail");
     }
     for name in (0..FAULTS).map(|number| format!("s{number}")) {
-        let snapshot = VolumeSnapshot {
-            volume: volume.clone(),
-            name: name.clone(),
-        };
-        admin::volume(node, Action::Snapshot(snapshot)).unwrap();
+        admin::volume(node, Action::Snapshot(admin::snapshot(&[&volume], &name))).unwrap();
         let in_snapshot = database.pages.clone();
         fill();
         *report.faults.entry("WhileCleaning".to_owned()).or_default() +=

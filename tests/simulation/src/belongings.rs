@@ -4,7 +4,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use bramble_proto::volume_request::Action;
-use bramble_proto::{VolumeCreate, VolumeRemove, VolumeRestore, VolumeSnapshot};
+use bramble_proto::{VolumeCreate, VolumeRemove};
 use bramble_tests::consistency::mount::OpenFile as _;
 use rustix::fs::{AtFlags, FallocateFlags, OFlags};
 
@@ -118,24 +118,9 @@ impl Belonging {
                     .expect_err("invariant 13: a clone has reserved more than all space");
             }
             1 => {
-                admin::volume(
-                    node,
-                    Action::Snapshot(VolumeSnapshot {
-                        volume: volume.clone(),
-                        name: name.clone(),
-                    }),
-                )
-                .unwrap();
+                admin::volume(node, Action::Snapshot(admin::snapshot(&[&volume], &name))).unwrap();
                 let _replaced = node.open(path, OFlags::RDONLY).unwrap();
-                admin::volume(
-                    node,
-                    Action::Restore(VolumeRestore {
-                        volume,
-                        snapshot: name,
-                        force: true,
-                    }),
-                )
-                .unwrap();
+                admin::volume(node, admin::restore(&[&volume], &name)).unwrap();
                 assert!(
                     progress::free_bytes(node, "") > bytes / 2,
                     "invariant 13: a restore reserves twice"

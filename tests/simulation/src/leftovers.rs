@@ -31,6 +31,7 @@ fn remove_volumes(on: &Node) {
                 snapshot,
                 keep: Some(false),
                 force: true,
+                is_final: pick(0..2) == 0,
             }),
         )
         .unwrap();
@@ -38,7 +39,8 @@ fn remove_volumes(on: &Node) {
     for volume in items(&admin::volumes(on).unwrap()["volumes"]) {
         remove(&volume["name"], "");
     }
-    for snapshot in items(&admin::volumes(on).unwrap()["left_over"]) {
+    let list = admin::volumes(on).unwrap();
+    for snapshot in items(&list["left_over"]).iter().chain(items(&list["outside"])) {
         remove(&snapshot["volume"], snapshot["name"].as_str().unwrap());
     }
 }

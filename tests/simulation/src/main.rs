@@ -44,6 +44,7 @@ mod round;
 mod run;
 mod scenarios;
 mod search;
+mod shop;
 mod silent_node;
 mod store_files;
 mod storm;

@@ -266,10 +266,11 @@ impl<'a> Round<'a> {
                 scope.spawn(move || job.run(host.clone(), || drop(end.read())))
             }));
             let tree_programs = scope.spawn(|| tree_work.run());
-            let administrator = self
-                .load
-                .has_administrator
-                .then(|| scope.spawn(move || administrator::work(cluster, hosts, dir, stop)));
+            let administrator = self.load.has_administrator.then(|| {
+                scope.spawn(move || {
+                    crate::shop::work(cluster, dir, stop) + administrator::work(cluster, hosts, dir, stop)
+                })
+            });
             let lockers = self
                 .load
                 .has_lockers

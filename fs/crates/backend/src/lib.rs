@@ -221,6 +221,15 @@ pub trait Backend: Propose {
     /// If that is not possible any more. [`Backend::losses`] has the changes that were lost before this call.
     async fn sync(&self, what: SyncWhat) -> Result<(), BackendError>;
 
+    /// Makes each change of a program wait, until [`Backend::resume_changes`] or for `time`. Locks and the kernel's write-back of
+    /// mapped pages go on, because recalls wait for them.
+    fn pause_changes(&self, _id: u64, _time: Duration) {}
+
+    /// Returns whether that pause has lasted until now.
+    fn resume_changes(&self, _id: u64) -> bool {
+        true
+    }
+
     /// Bytes of a file that were written on this node and that the extents do not show yet. The caller must
     /// read the inode before this call, and the extents after it.
     fn unflushed(&self, _ino: Ino, _start: u64, _end: u64) -> Unflushed {

@@ -1,12 +1,11 @@
-//! Finds files that belong to no volume. They have no snapshots, so a run reads them while they change.
+//! Finds files that belong to no volume.
 
 use std::path::Path;
 
 use raftstore::kv::KvError;
+pub use raftstore::meta::OUTSIDE_NAME;
 use raftstore::meta::{FileKind, ROOT_INO, Reader, VOLUMES_DIRECTORY, Volume};
 
-/// Stands for the files outside of volumes, wherever a backup has the name of a volume. No volume can have this name.
-pub const OUTSIDE_NAME: &str = "/";
 /// Bramble's own directories.
 pub(super) const OWN_DIRECTORIES: [&str; 2] = [".snapshots", ".bramble"];
 const FOUND_MAX: usize = 8;

@@ -26,7 +26,7 @@ const LOCKED_RUNS_REPORTED: u32 = 3;
 #[serde(rename_all = "snake_case")]
 pub enum BackupTask {
     Nightly,
-    /// Saves what the nightly run has missed.
+    /// Follows a nightly run that has failed.
     Retry,
     /// `bramble backup now`.
     Save,
@@ -203,7 +203,7 @@ impl BackupResults {
             let volumes = self.volumes.iter().filter(move |(_, result)| {
                 (result.trial_error.is_some() || result.save_error.is_some()) == has_failed
             });
-            // The trial of a volume proves more, because it compares with a snapshot.
+            // The volumes have the databases of most sites.
             volumes.min_by_key(|(name, result)| (result.proven_at_s, *name == crate::OUTSIDE_NAME))
         };
         let failed = self
@@ -234,14 +234,13 @@ impl BackupResults {
         let (Some(run), Some(result)) = (&self.run, self.volumes.get(volume).or(outside.as_ref())) else {
             return false;
         };
-        result.run != run.claim.run
-            && match run.task {
-                BackupTask::Nightly | BackupTask::Save => true,
-                BackupTask::Retry => {
-                    result.save_error.is_some() || result.saved_at_s < Some(self.nightly_at_s)
-                }
-                BackupTask::Trial(_) => run.trials.iter().any(|name| name == volume),
+        match run.task {
+            // The volumes of a site must be of one moment, so a second start and a retry save all again. restic reads only changes.
+            BackupTask::Nightly | BackupTask::Save | BackupTask::Retry => true,
+            BackupTask::Trial(_) => {
+                result.run != run.claim.run && run.trials.iter().any(|name| name == volume)
             }
+        }
     }
 
     /// The run, if `claim` is its newest claim.

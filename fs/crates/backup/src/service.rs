@@ -80,7 +80,7 @@ impl BackupService {
             }
             BackupCall::AdoptSchedules(value) => {
                 let old = self.records.read(record_names::SNAPSHOT_SCHEDULES)?;
-                if !old.value.is_empty() {
+                if !old.value.is_empty() && !bramble_volumes::is_initial_schedule_record(&old.value) {
                     return refuse("this cluster has snapshot schedules already");
                 }
 

@@ -98,7 +98,8 @@ fn a_failed_volume_is_repeated_and_takes_no_turn_of_another() {
         .iter()
         .map(|(hour, saved, _)| (*hour, saved.as_str()))
         .collect();
-    assert_eq!(saved, [(3, "abc"), (4, "a"), (5, "a"), (6, "a"), (27, "abc")]);
+    // A stack needs backups of one moment, so each repeat saves all volumes.
+    assert_eq!(saved, [3, 4, 5, 6, 27].map(|hour| (hour, "abc")));
     assert_eq!(runs[4].2, "b");
     let tried: Vec<_> = simulate(4 * 24, "", "a").into_iter().map(|run| run.2).collect();
     assert_eq!(tried, ["a", "ab", "ac", "a"]);

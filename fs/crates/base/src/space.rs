@@ -8,10 +8,36 @@ pub fn short_bytes(capacity_bytes: u64) -> u64 {
     (capacity_bytes / 10).min(SHORT_BYTES_MAX)
 }
 
+/// Ends the name of each snapshot that nobody has asked for. Such a snapshot goes as soon as its space is needed.
+pub const AUTOMATIC_SUFFIX: &str = "-auto";
+
+/// Whether a removal or a restore has taken the snapshot, as `before-restore-2026-12-22T140005Z-auto`.
+#[must_use]
+pub fn is_undo_name(name: &str) -> bool {
+    let times = ["before-removal", "before-restore"]
+        .map(|cause| name.strip_prefix(cause)?.strip_suffix(AUTOMATIC_SUFFIX));
+    times
+        .into_iter()
+        .flatten()
+        .any(|time| has_form(time, "-0000-00-00T000000Z"))
+}
+
+/// Whether a removal, a restore or the schedule of a new cluster has taken the snapshot.
+#[must_use]
+pub fn is_automatic_name(name: &str) -> bool {
+    is_undo_name(name) || name.strip_suffix(AUTOMATIC_SUFFIX).is_some_and(is_scheduled_name)
+}
+
+fn has_form(time: &str, form: &str) -> bool {
+    time.replace(|c: char| c.is_ascii_digit(), "0") == form
+}
+
 /// Whether the name of a snapshot has the form that schedules use, as in `hourly-2026-12-22T1400Z`.
 #[must_use]
 pub fn is_scheduled_name(name: &str) -> bool {
     let times = ["hourly", "daily", "weekly", "monthly"].map(|period| name.strip_prefix(period));
-    let has_form = |time: &str| time.replace(|c: char| c.is_ascii_digit(), "0") == "-0000-00-00T0000Z";
-    times.into_iter().flatten().any(has_form)
+    times
+        .into_iter()
+        .flatten()
+        .any(|time| has_form(time, "-0000-00-00T0000Z"))
 }

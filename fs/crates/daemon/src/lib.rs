@@ -12,6 +12,7 @@ mod predecessor;
 pub mod process;
 mod readiness;
 mod remount;
+mod restores;
 pub mod run;
 mod run_error;
 mod shutdown;

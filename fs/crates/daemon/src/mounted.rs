@@ -28,6 +28,7 @@ use super::end::MountStage;
 use super::node::RunningNode;
 use super::predecessor::{self, Predecessor};
 use super::process::variables;
+use super::restores::RestoreWatch;
 use super::run_error::RunError;
 
 /// When stopping, the daemon waits no longer than this for each step.
@@ -72,7 +73,7 @@ pub(super) struct MountedFilesystem {
     pub(super) log: Arc<MountLog>,
     /// Commits the changes that programs have made.
     pub(super) flusher: JoinHandle<()>,
-    /// Runs the snapshot schedules and drops abandoned copies, until it is dropped.
+    /// Runs the snapshot schedules, drops abandoned copies and follows restores, until it is dropped.
     scheduler: JoinSet<()>,
     vfs: Arc<Vfs>,
     /// With its task. A simulated machine has no programs to rescue.
@@ -126,10 +127,12 @@ impl MountedFilesystem {
             mounted: Arc::clone(&backend) as Arc<dyn Backend>,
             vfs: Arc::clone(&vfs),
             mount: mount.to_owned(),
+            clock: Arc::clone(&node.commands().cluster.clock),
             nodes: Arc::clone(node.volume_host()) as Arc<dyn Nodes>,
             open: Arc::clone(node.volume_host()) as Arc<dyn OpenFileSearch>,
             report: Box::new(move |text| events.record(EventKind::Volume, text)),
         }));
+        vfs.set_room_maker(Arc::downgrade(&volumes) as Weak<Volumes>);
         *node.mount().vfs.lock() = Arc::downgrade(&vfs);
         node.mount().fill(
             write_behind::holder(&backend),
@@ -177,7 +180,12 @@ impl MountedFilesystem {
             let locked = move || (!log.is_fenced()).then(|| locks_of(&vfs));
             (Arc::clone(&rescue), rescue.start(Box::new(locked)))
         });
-        let scheduler = start_scheduler(node, Arc::clone(&volumes));
+        let mut scheduler = start_scheduler(node, Arc::clone(&volumes));
+        if let Some((rescue, _)) = &rescue {
+            let watch = RestoreWatch::new(Arc::clone(&backend) as Arc<dyn Backend>);
+            node.meta().observe(Arc::clone(&watch) as Arc<dyn Observer>);
+            scheduler.spawn_boxed(watch.run(Arc::clone(rescue), Arc::clone(&volumes)));
+        }
         let name = &node.store().config.name;
         let plugin = DockerPlugin::of_mount(plugin, volumes, mount, name).await;
         if let Some(docker) = docker {

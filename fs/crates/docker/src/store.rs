@@ -1,7 +1,7 @@
 //! What the plugin needs from [`Volumes`]. Tests replace it by volumes in memory.
 
 use async_trait::async_trait;
-use bramble_volumes::{DockerAccess, NewVolume, VolumeStatus, Volumes, VolumesError};
+use bramble_volumes::{DockerAccess, NewVolume, Removal, VolumeStatus, Volumes, VolumesError};
 
 /// Manages volumes by name. All calls can be repeated. Without a quorum, they wait or return an error.
 #[async_trait]
@@ -14,7 +14,7 @@ pub trait VolumeStore: Send + Sync + 'static {
 
     async fn list(&self) -> Result<Vec<VolumeStatus>, VolumesError>;
 
-    /// Removes a volume. Deletes its data unless the volume has the option `keep`. Fails if the volume is in
+    /// Removes a volume. A snapshot keeps its data, unless it has the option `keep`. Fails if the volume is in
     /// use.
     async fn remove(&self, name: &str) -> Result<(), VolumesError>;
 
@@ -43,7 +43,7 @@ impl VolumeStore for Volumes {
     }
 
     async fn remove(&self, name: &str) -> Result<(), VolumesError> {
-        Volumes::remove(self, name, None, false).await
+        Volumes::remove(self, name, Removal::default()).await.map(drop)
     }
 
     async fn set_docker_access(&self, name: &str, access: DockerAccess) -> Result<(), VolumesError> {

@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -51,6 +52,14 @@ const BLOCK_BYTES_MAX: u32 = 1 << 20;
 /// Inodes that statfs reports in total. No table of inodes can fill up, and 32-bit programs get EOVERFLOW for
 /// more than fit their fields.
 const INODES_TOTAL: u64 = i32::MAX as u64;
+
+/// Frees space for a call that would fail with ENOSPC.
+#[async_trait::async_trait]
+pub trait RoomMaker: Send + Sync {
+    /// Returns whether the call may fit after another attempt. Pauses first in that case. Frees nothing if it cannot free
+    /// `lacking_bytes`.
+    async fn make_room(&self, lacking_bytes: u64) -> bool;
+}
 
 /// What this node knows of the cluster's space.
 #[derive(Clone, Copy, Default)]
@@ -301,7 +310,7 @@ impl Vfs {
     /// As [`Vfs::check_space`], for a change that reserves `bytes` when it commits.
     pub(super) async fn reserve(&self, bytes: u64) -> Result<PendingReservation<'_>, FsError> {
         self.notice_reservations();
-        self.admit(|space| {
+        self.admit_large(bytes, |space| {
             let fits = bytes <= space.free_bytes();
             if fits {
                 space.pending_bytes += bytes;
@@ -347,14 +356,41 @@ impl Vfs {
     }
 
     async fn admit(&self, fits: impl Fn(&mut SpaceAccount) -> bool) -> Result<(), FsError> {
+        self.admit_large(0, fits).await
+    }
+
+    /// `needed_bytes` must be free in any case.
+    async fn admit_large(
+        &self,
+        needed_bytes: u64,
+        fits: impl Fn(&mut SpaceAccount) -> bool,
+    ) -> Result<(), FsError> {
         if self.admits_at_once(&fits) {
             return Ok(());
         }
+        while !self.admits_after_waits(&fits).await? {
+            let lacking_bytes = needed_bytes.saturating_sub(self.space.lock().free_bytes());
+            match self.room_maker.get().and_then(Weak::upgrade) {
+                Some(maker) if maker.make_room(lacking_bytes).await => {}
+                _ => {
+                    self.space.lock().has_refused = true;
+                    return Err(Refusal::NoSpace.into());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub fn set_room_maker(&self, maker: Weak<dyn RoomMaker>) {
+        let _ = self.room_maker.set(maker);
+    }
+
+    async fn admits_after_waits(&self, fits: impl Fn(&mut SpaceAccount) -> bool) -> Result<bool, FsError> {
         let mut has_waited = false;
         for _ in 0..MEASUREMENTS_MAX {
             let mut flushed = self.measure_space().await?;
             if self.space.lock().admits(&fits) {
-                return Ok(());
+                return Ok(true);
             }
             flushed.devices.uncommitted_bytes = 0;
             if flushed.admits(&fits) {
@@ -370,8 +406,7 @@ impl Vfs {
                 break;
             }
         }
-        self.space.lock().has_refused = true;
-        Err(Refusal::NoSpace.into())
+        Ok(false)
     }
 
     async fn measure_space(&self) -> Result<SpaceAccount, FsError> {

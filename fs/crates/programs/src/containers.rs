@@ -100,7 +100,7 @@ impl LostContainer<'_> {
             .is_some_and(|bundle| bundle.runtime == runtime)
     }
 
-    fn is_rival(&self) -> bool {
+    pub(crate) fn is_rival(&self) -> bool {
         self.members.iter().any(|member| member.is_rival)
     }
 
@@ -108,7 +108,7 @@ impl LostContainer<'_> {
         self.bundle.as_ref()?.pod.as_ref()
     }
 
-    fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         let name = self.runtime.as_ref().map(|(_, details)| details.name());
         let by_program = || {
             format!(
@@ -123,7 +123,7 @@ impl LostContainer<'_> {
 
 impl Sweep<'_> {
     /// Asks the runtimes about each container of which a process fulfils `is_lost`.
-    async fn containers<'p>(
+    pub(crate) async fn containers<'p>(
         &self,
         all: &'p [SeenProcess],
         is_lost: impl Fn(&SeenProcess) -> bool,
@@ -337,7 +337,7 @@ impl Sweep<'_> {
         }
         match (&container.bundle, &container.views()[..]) {
             (Some(bundle), [view]) if !bundle.has_lost_inner_mount(&view.table) => {
-                let replaced = self.replace(view, new_device, Some(container)).await;
+                let replaced = self.replace(view, new_device, Some(container), None).await;
                 match replaced.inspect_err(|error| memory.log_refusal(&container.name(), error)) {
                     Ok(()) => Repair::Done,
                     Err(HelperError::Silent(_)) => Repair::Later,
@@ -345,6 +345,22 @@ impl Sweep<'_> {
                 }
             }
             _ => Repair::NeedsRestart,
+        }
+    }
+
+    /// For a container that has a replaced file. Without a mount of that file, it could also reach the restored ones.
+    pub(crate) async fn end_after_restore(
+        &self,
+        container: &LostContainer<'_>,
+        is_confined: bool,
+        memory: &mut SweepMemory,
+    ) {
+        let supervisor = self.supervisor(container).await;
+        if container.is_rival() && !is_confined {
+            self.note_container_end(container, supervisor, "killing");
+            self.kill(&container.members).await;
+        } else {
+            self.end_container(container, supervisor, memory).await;
         }
     }
 

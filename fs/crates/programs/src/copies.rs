@@ -38,6 +38,12 @@ impl MountCopy<'_> {
     }
 }
 
+/// The path that a copy shows, from the tree's root.
+pub(crate) fn shown_directory(entry: &MountEntry<'_>) -> PathBuf {
+    // The kernel marks each name that has left its cache.
+    entry.root().trim_end_matches("//deleted").into()
+}
+
 /// The directory below the mount. A container that has bound it while nothing was mounted has no copy, and no tree.
 pub(crate) struct BareDirectory {
     device: String,

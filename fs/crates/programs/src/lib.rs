@@ -8,6 +8,8 @@
 //! 3. It puts the new mount in the place of each dead copy, or restarts the program ([`repair`], [`containers`]).
 //! 4. It starts the containers and services that are down ([`restarts`]).
 //!
+//! The programs that have lost files to a restore end and start by the same rules ([`replaced`]).
+//!
 //! Signals and mounts need privileges, so a [`helper`] makes these calls.
 
 mod access;
@@ -20,6 +22,7 @@ mod pods;
 mod processes;
 mod record;
 mod repair;
+mod replaced;
 mod report;
 mod rescue;
 mod restarts;
@@ -27,5 +30,6 @@ mod runtimes;
 mod services;
 mod sweep;
 
+pub use replaced::{FileFate, FileFates, ReplacedSearch};
 pub use report::LostPrograms;
 pub use rescue::{MountLocks, ProgramRescue, RescueSettings};

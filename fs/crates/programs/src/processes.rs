@@ -143,7 +143,8 @@ pub(crate) fn distinct_views<'p>(processes: impl Iterator<Item = &'p SeenProcess
 }
 
 /// Returns all processes with their holds on `mounts`, the oldest first. Threads of the kernel do not count.
-pub(crate) fn scan(mounts: &[RecordedMount]) -> Vec<SeenProcess> {
+/// Only the inodes count for which `is_lost` is true.
+pub(crate) fn scan(mounts: &[RecordedMount], is_lost: &dyn Fn(u64) -> bool) -> Vec<SeenProcess> {
     let first_groups = process_text(1, "cgroup");
     let owner_of = |id| Supervised::of(&process_text(id, "cgroup"), &first_groups);
     // A container that runc is still setting up has a copy of the machine's whole table.
@@ -180,7 +181,7 @@ pub(crate) fn scan(mounts: &[RecordedMount]) -> Vec<SeenProcess> {
         let holds = Vec::from_iter(
             mounts
                 .iter()
-                .filter_map(|mount| Some((strongest_hold(key, mount)?, mount))),
+                .filter_map(|mount| Some((strongest_hold(key, mount, is_lost)?, mount))),
         );
         // After a clean stop, nothing starts a successor for a person's editor.
         let is_rival = |(hold, mount): &(Hold, &RecordedMount)| match hold {
@@ -200,19 +201,20 @@ pub(crate) fn scan(mounts: &[RecordedMount]) -> Vec<SeenProcess> {
     stats.into_iter().filter_map(see).collect()
 }
 
-fn strongest_hold(process: ProcessKey, mount: &RecordedMount) -> Option<Hold> {
+fn strongest_hold(process: ProcessKey, mount: &RecordedMount, is_lost: &dyn Fn(u64) -> bool) -> Option<Hold> {
     if mount.lockers.contains(&process) {
         return Some(Hold::Lock);
     }
-    let inode_at = |link: &Path| Some(identify(link).filter(|found| found.0 == mount.device)?.1);
+    let counts = |(device, inode): &(u64, u64)| *device == mount.device && is_lost(*inode);
+    let inode_at = |link: &Path| Some(identify(link).filter(counts)?.1);
     let directories = ["cwd", "root"].into_iter();
     let directories = directories.filter_map(|link| inode_at(&process.path(link)).map(|_| Hold::Reader));
     let descriptors = fs::read_dir(process.path("fd")).into_iter().flatten().flatten();
     let files = descriptors.filter_map(|entry| {
         let info = || process_text(process.id, &format!("fdinfo/{}", entry.file_name().display()));
         if fs::read_link(entry.path()).ok()? == Path::new("anon_inode:inotify") {
-            return watched_devices(&info())
-                .any(|device| device == mount.device)
+            return watched_inodes(&info())
+                .any(|watched| counts(&watched))
                 .then_some(Hold::Reader);
         }
         Some(hold_of_file(
@@ -222,7 +224,7 @@ fn strongest_hold(process: ProcessKey, mount: &RecordedMount) -> Option<Hold> {
     });
     let mappings = file_mappings(process.id)
         .into_iter()
-        .filter(|mapping| mapping.device == mount.device);
+        .filter(|mapping| counts(&(mapping.device, mapping.ino)));
     let mappings = mappings.map(|mapping| {
         if mapping.changes_file {
             Hold::Writer
@@ -246,10 +248,16 @@ fn hold_of_file(is_locked: bool, info: &str) -> Hold {
     }
 }
 
-fn watched_devices(info: &str) -> impl Iterator<Item = u64> {
-    info.split_whitespace().filter_map(|word| {
-        let number = u32::from_str_radix(word.strip_prefix("sdev:")?, 16).ok()?;
-        Some(makedev(number >> MINOR_BITS, number % (1 << MINOR_BITS)))
+/// Each with its device first.
+fn watched_inodes(info: &str) -> impl Iterator<Item = (u64, u64)> {
+    info.lines().filter_map(|line| {
+        let field =
+            |name| u64::from_str_radix(line.split(' ').find_map(|word| word.strip_prefix(name))?, 16).ok();
+        let number = u32::try_from(field("sdev:")?).ok()?;
+        Some((
+            makedev(number >> MINOR_BITS, number % (1 << MINOR_BITS)),
+            field("ino:")?,
+        ))
     })
 }
 
@@ -298,8 +306,8 @@ pub(crate) mod tests {
         }
         let watches = "inotify wd:2 ino:5 sdev:12c mask:2\ninotify wd:1 ino:9 sdev:800001 mask:2";
         assert_eq!(
-            Vec::from_iter(watched_devices(watches)),
-            [makedev(0, 300), makedev(8, 1)]
+            Vec::from_iter(watched_inodes(watches)),
+            [(makedev(0, 300), 5), (makedev(8, 1), 9)]
         );
     }
 }

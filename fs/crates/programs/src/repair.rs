@@ -33,7 +33,7 @@ impl Sweep<'_> {
             if !view.is_of_machine && stuck.iter().any(|holder| holder.view.process == view.process) {
                 continue;
             }
-            let replaced = self.replace(view, new_device, None).await;
+            let replaced = self.replace(view, new_device, None, None).await;
             if view.is_of_machine {
                 // A container can have a mount point of the machine below a prefix.
                 let points = Vec::from_iter(self.dead_copies(view).iter().map(|copy| copy.entry.point()));
@@ -54,7 +54,25 @@ impl Sweep<'_> {
         memory
             .machine_repaired_at
             .get_or_insert(self.rescue.settings.clock.monotonic());
-        let whole = self.whole_services(stuck.iter().copied()).await;
+        others.extend(self.restart_services(stuck, all, memory).await);
+        let containers = self.repair_containers(all, new_device, memory).await;
+        let has_lost = !(others.is_empty() && views.is_empty() && containers.is_none());
+        for times in [&mut memory.asked_at, &mut memory.stopped_at] {
+            times.retain(|first, _| first.stat().is_some());
+        }
+        *self.rescue.settings.shown.others.lock() = others;
+        *self.rescue.settings.shown.containers.lock() = containers.unwrap_or_default();
+        has_lost
+    }
+
+    /// Restarts the services of the `stuck` processes. Returns the names of all their programs.
+    pub(crate) async fn restart_services(
+        &self,
+        stuck: Vec<&SeenProcess>,
+        all: &[SeenProcess],
+        memory: &mut SweepMemory,
+    ) -> BTreeSet<String> {
+        let (whole, mut names) = (self.whole_services(stuck.iter().copied()).await, BTreeSet::new());
         for process in stuck {
             let service = process.owner.as_ref().filter(|service| {
                 whole.get(service).is_some_and(|state| !state.run.is_job) && !hosts_others(service, all)
@@ -66,16 +84,9 @@ impl Sweep<'_> {
             if let Some(service) = service {
                 self.restart_service(service, first.stat.key, memory).await;
             }
-            others.insert(service.map_or_else(|| process.describe(), |service| service.key().to_owned()));
+            names.insert(service.map_or_else(|| process.describe(), |service| service.key().to_owned()));
         }
-        let containers = self.repair_containers(all, new_device, memory).await;
-        let has_lost = !(others.is_empty() && views.is_empty() && containers.is_none());
-        for times in [&mut memory.asked_at, &mut memory.stopped_at] {
-            times.retain(|first, _| first.stat().is_some());
-        }
-        *self.rescue.settings.shown.others.lock() = others;
-        *self.rescue.settings.shown.containers.lock() = containers.unwrap_or_default();
-        has_lost
+        names
     }
 
     /// Whether a sandbox has lost mounts of its own, which only a restart brings back.
@@ -90,6 +101,7 @@ impl Sweep<'_> {
         view: &MountView,
         new_device: u64,
         container: Option<&LostContainer<'_>>,
+        restored: Option<Vec<String>>,
     ) -> Result<(), HelperError> {
         if self.needs_restart(view) {
             return Err(HelperError::Refused("it had a mount within the tree".into()));
@@ -106,6 +118,7 @@ impl Sweep<'_> {
             dead_devices: self.dead_devices(),
             mount_point: self.rescue.settings.mount_point.clone(),
             new_device,
+            restored,
             declared: bundle.map(Bundle::mount_points).unwrap_or_default(),
             withheld: withheld.map(|(path, _)| Path::new("/").join(path)).collect(),
         }))
@@ -133,7 +146,7 @@ impl Sweep<'_> {
     }
 }
 
-fn describe_copy(copy: &MountCopy<'_>) -> String {
+pub(crate) fn describe_copy(copy: &MountCopy<'_>) -> String {
     let point = copy.entry.escaped_point;
     pods::owning(Path::new(point)).unwrap_or_else(|| format!("the mount {point}"))
 }

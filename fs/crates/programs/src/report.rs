@@ -14,6 +14,8 @@ pub struct LostPrograms {
     pub(crate) others: Mutex<BTreeSet<String>>,
     /// They have ended with the mount, and have not run since.
     pub(crate) down: Mutex<BTreeSet<String>>,
+    /// They have a directory that was removed or replaced.
+    pub(crate) with_removed: Mutex<BTreeSet<String>>,
     pub(crate) fenced_s: Mutex<Option<u64>>,
 }
 
@@ -32,9 +34,20 @@ impl LostPrograms {
                  `cd \"$PWD\"`"
             )
         });
+        let with_removed = listed(&self.with_removed).map(|names| {
+            format!(
+                "these programs still have a directory that was removed or restored: {names}. Restart them, and repeat a bind \
+                 mount. In a shell, run `cd \"$PWD\"`"
+            )
+        });
         let down = limited(&self.down.lock()).into_iter();
         let down = down.map(|name| format!("{name} had lost the filesystem, and has not run again"));
-        containers.into_iter().chain(others).chain(down).collect()
+        containers
+            .into_iter()
+            .chain(others)
+            .chain(with_removed)
+            .chain(down)
+            .collect()
     }
 
     /// When this node has last ended its mount after a lost session, in seconds since the boot.

@@ -11,6 +11,7 @@ use bramble_swarm::DockerSocket;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use raftstore::clock::Clock;
+use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use crate::access::{self, EarlierAccess};
@@ -69,6 +70,8 @@ pub struct ProgramRescue {
     record_path: PathBuf,
     /// From before the mount until its first request.
     early_helper: Mutex<Arc<Mutex<Helper>>>,
+    /// Ends the pause of the loop that starts programs.
+    pub(crate) has_ended_programs: Notify,
 }
 
 impl ProgramRescue {
@@ -88,6 +91,7 @@ impl ProgramRescue {
             record: Mutex::new(record),
             record_path,
             early_helper: Mutex::default(),
+            has_ended_programs: Notify::new(),
         }
     }
 
@@ -183,7 +187,10 @@ impl ProgramRescue {
                 let mut left_alone = LeftAlone::new();
                 loop {
                     self.restart_round(&mut left_alone).await;
-                    self.pause().await;
+                    tokio::select! {
+                        () = self.pause() => {}
+                        () = self.has_ended_programs.notified() => {}
+                    }
                 }
             };
             tokio::join!(sweeps, restarts)
@@ -214,7 +221,7 @@ impl ProgramRescue {
             return;
         };
         let device = mount.device;
-        let scan = tokio::task::spawn_blocking(|| processes::scan(&[mount]));
+        let scan = tokio::task::spawn_blocking(|| processes::scan(&[mount], &|_| true));
         let Ok(Ok(all)) = tokio::time::timeout(SURVEY_TIMEOUT, scan).await else {
             return tracing::warn!("cannot read all processes at the end of the mount");
         };
@@ -297,7 +304,7 @@ impl ProgramRescue {
         .await;
     }
 
-    fn device_on_mount_point(&self) -> Option<u64> {
+    pub(crate) fn device_on_mount_point(&self) -> Option<u64> {
         mount_point::device(&self.settings.mount_point).ok().flatten()
     }
 

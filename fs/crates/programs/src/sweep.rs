@@ -11,6 +11,7 @@ use crate::helper::{Helper, HelperError, HelperRequest};
 use crate::owner::Supervised;
 use crate::processes::{self, MountView, ProcessKey, SeenProcess};
 use crate::record::{Casualty, RecordedMount};
+use crate::replaced::{FileFate, FileFates};
 use crate::rescue::ProgramRescue;
 use crate::services;
 use crate::services::ServiceState;
@@ -42,6 +43,8 @@ impl SweepMemory {
 pub(crate) struct Sweep<'a> {
     pub(crate) rescue: &'a ProgramRescue,
     dead: Mutex<Vec<RecordedMount>>,
+    /// For a pass after a restore. `dead` is then the present mount, of which only the replaced files are lost.
+    pub(crate) fates: Option<Arc<dyn FileFates>>,
     pub(crate) helper: Arc<Mutex<Helper>>,
     /// The programs that this pass has killed or stopped.
     ended: Mutex<BTreeSet<String>>,
@@ -56,7 +59,8 @@ impl Drop for Sweep<'_> {
             count => format!("{count} programs"),
         };
         (self.rescue.settings.report)(&format!(
-            "ended {programs} that had lost the filesystem (see `journalctl -u bramble`)"
+            "ended {programs} that had lost {} (see `journalctl -u bramble`)",
+            self.loss()
         ));
     }
 }
@@ -66,8 +70,17 @@ impl<'a> Sweep<'a> {
         Self {
             rescue,
             dead: Mutex::new(dead),
+            fates: None,
             helper: Arc::default(),
             ended: Mutex::default(),
+        }
+    }
+
+    fn loss(&self) -> &'static str {
+        if self.fates.is_some() {
+            "files to a restore"
+        } else {
+            "the filesystem"
         }
     }
 
@@ -81,8 +94,13 @@ impl<'a> Sweep<'a> {
 
     pub(crate) async fn scan(&self) -> Vec<SeenProcess> {
         loop {
-            let dead = self.dead.lock().clone();
-            let scan = tokio::task::spawn_blocking(move || processes::scan(&dead));
+            let (dead, fates) = (self.dead.lock().clone(), self.fates.clone());
+            let is_lost = move |inode| {
+                fates
+                    .as_ref()
+                    .is_none_or(|fates| fates.of_inode(inode) == FileFate::Replaced)
+            };
+            let scan = tokio::task::spawn_blocking(move || processes::scan(&dead, &is_lost));
             let all = scan.await.unwrap_or_default();
             // The number of a mount that has vanished meanwhile may belong to the filesystem of another program.
             let mut dead = self.dead.lock();
@@ -102,7 +120,7 @@ impl<'a> Sweep<'a> {
     /// Call this before the end, because the daemon can end, too. `status` names a casualty until it has run again.
     pub(crate) fn note_end(&self, name: &str, casualty: Option<&Supervised>, how: &str) {
         if self.ended.lock().insert(name.to_owned()) {
-            tracing::warn!(program = name, "{how} a program that has lost the filesystem");
+            tracing::warn!(program = name, "{how} a program that has lost {}", self.loss());
         }
         self.rescue.extend_outage();
         if let Some(program) = casualty {

@@ -48,6 +48,9 @@ pub struct Status {
     pub largest_snapshots: Vec<SnapshotUse>,
     #[serde(default)]
     pub snapshot_shortage: SnapshotShortage,
+    /// Only with the details of the space.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sites: Vec<crate::site_reach::SiteReach>,
     #[serde(default)]
     pub alerts: AlertsStatus,
     #[serde(default)]

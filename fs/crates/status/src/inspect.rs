@@ -194,15 +194,21 @@ impl Inspector {
             Vec::new()
         });
         let held = parts.daemon.leases();
+        let cluster = self.cluster(
+            quorum.err().map(|error| error.to_string()),
+            probed,
+            other_authority,
+        );
+        let swarm = cluster.swarm().filter(|_| details.space);
+        let sites = swarm.and_then(|swarm| {
+            super::site_reach::of_stacks(&parts.meta.reader(), swarm, &parts.config.mount).ok()
+        });
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             commit: commit(),
             node,
-            cluster: self.cluster(
-                quorum.err().map(|error| error.to_string()),
-                probed,
-                other_authority,
-            ),
+            cluster,
+            sites: sites.unwrap_or_default(),
             raft: self.raft(),
             journal: self.journal(),
             metadata: self.metadata(),

@@ -21,6 +21,7 @@ mod outlook;
 mod probe;
 pub mod process;
 mod progress;
+mod site_reach;
 mod snapshot_use;
 pub mod space;
 mod store_device;

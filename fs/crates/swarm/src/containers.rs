@@ -74,6 +74,10 @@ impl Container {
         self.usable_mounts().any(|used| used.uses_filesystem(mount))
     }
 
+    pub(crate) fn label(&self, name: &str) -> Option<&str> {
+        self.labels.as_ref()?.get(name).map(String::as_str)
+    }
+
     /// Whether Swarm runs the container for a service.
     #[must_use]
     pub fn is_task(&self) -> bool {
@@ -155,6 +159,16 @@ impl ContainerDetails {
             has_failed: state["Error"].as_str().is_some_and(|error| !error.is_empty()),
             is_job: !matches!(policy, Some("always" | "unless-stopped" | "on-failure")),
         }
+    }
+
+    /// Whether it runs, and has passed its health check if it has one.
+    pub(crate) fn is_ready(&self) -> bool {
+        let state = &self.0["State"];
+        state["Status"] == "running"
+            && matches!(
+                state["Health"]["Status"].as_str(),
+                None | Some("healthy" | "none")
+            )
     }
 
     #[must_use]

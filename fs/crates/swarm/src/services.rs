@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::docker::SwarmNode;
-use crate::paths::path_users::{DockerMount, LOCAL_DRIVER};
+use crate::paths::path_users::{DockerMount, LOCAL_DRIVER, stack_in};
 use crate::paths::storage::{MountKind, ServiceFiles};
 use crate::setbacks::Setback;
 use crate::tasks::{ReplicaHistory, ReplicaState, SwarmTask};
@@ -26,6 +26,7 @@ const PERIODIC_DELAY_NS_MIN: u64 = 60 * SECOND_NS;
 pub struct SwarmService {
     id: String,
     pub name: String,
+    pub stack: Option<String>,
     pub mounts: Vec<DockerMount>,
     /// With the digest, if the service pins one.
     pub image: String,
@@ -89,6 +90,7 @@ impl From<Value> for SwarmService {
                 .ok()
                 .filter(|most| *most > 0),
             name: string(&spec["Name"]),
+            stack: stack_in(|label| spec["Labels"][label].as_str()),
             mounts: mounts.iter().map(parse_mount).collect(),
             mode: match usize::deserialize(&spec["Mode"]["Replicated"]["Replicas"]) {
                 Ok(replicas) => ServiceMode::Replicated(replicas),
@@ -181,6 +183,11 @@ impl SwarmService {
             }
             _ => self.failed_update.clone(),
         }
+    }
+
+    /// Whether Swarm keeps at least one task running.
+    pub(crate) fn is_supervised(&self) -> bool {
+        matches!(self.mode, ServiceMode::Replicated(1..) | ServiceMode::Global) && !self.may_finish
     }
 
     fn allows(&self, node: &SwarmNode) -> bool {

@@ -42,6 +42,7 @@ impl RunningCopies {
                 volume,
                 name,
             ),
+            TreeSource::Directory { volume, name, .. } => (None, volume, name),
             TreeSource::Copy(_) => return Ok(()),
         };
         let total_bytes = project.map_or(Ok(0), |project| used_bytes(reader, project))?;
@@ -80,6 +81,15 @@ pub(super) struct PreparedCopy<'a> {
     /// [`TreeSource::Copy`], or the original if the last operation must copy it in one log entry.
     pub(super) source: TreeSource,
     _turn: RwLockReadGuard<'a, ()>,
+}
+
+impl PreparedCopy<'_> {
+    pub(super) fn project(&self) -> Option<ProjectId> {
+        match self.source {
+            TreeSource::Copy(project) => Some(project),
+            _ => None,
+        }
+    }
 }
 
 impl Volumes {
@@ -183,6 +193,7 @@ impl Volumes {
             if let Err(error) = self.dissolve_unused(&mut unused).await {
                 tracing::debug!(%error, "cannot end an unused project yet");
             }
+            self.note_automatic_snapshots().await;
             if let Err(error) = self.unlock_unused().await {
                 tracing::debug!(%error, "cannot give up the lock of an unused volume yet");
             }

@@ -22,6 +22,24 @@ impl Volumes {
         }
     }
 
+    /// Makes only the first step, after which renames into a restored directory work again. The nodes make the others.
+    pub(super) async fn lift_border(&self, project: ProjectId) {
+        let begun = async {
+            let reader = self.parts.cluster.reader();
+            if reader
+                .project(project)?
+                .map_or(Ok(false), |record| can_end(&reader, &record))?
+            {
+                self.check_step(StepUrgency::Background).await?;
+                self.submit(VolumeOp::Dissolve { project }).await?;
+            }
+            Ok::<_, VolumesError>(())
+        };
+        if let Err(error) = begun.await {
+            tracing::debug!(project, %error, "cannot end an unused project yet");
+        }
+    }
+
     async fn dissolve(&self, project: ProjectId, urgency: StepUrgency) -> Result<(), VolumesError> {
         loop {
             let (reader, begun) = (self.reader().await?, Instant::now());

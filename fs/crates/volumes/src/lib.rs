@@ -4,14 +4,18 @@
 //! directories for these operations, and reports the state of the volumes.
 
 mod adoption;
+mod automatic;
 mod copies;
 mod dissolution;
 mod docker_access;
+mod moment;
 mod node_commits;
 mod options;
 mod ownership;
+mod parts;
 mod path_claims;
 mod request;
+mod restore;
 mod schedule;
 mod service;
 pub mod status;
@@ -21,12 +25,21 @@ mod tests;
 mod users;
 
 pub use docker_access::{ADOPTED_LABEL, DockerAccess};
-pub use node_commits::{COMMIT_WAIT_MAX, CommitAnswer, MissCause, MissedNode};
-pub use options::{ALL_VOLUMES_OPTION, OPTIONS, parse_change, parse_options, take_exclusive, take_schedule};
+pub use moment::TakenSnapshots;
+pub use node_commits::{COMMIT_WAIT_MAX, CommitAnswer, CommitRequest, MissCause, MissedNode};
+pub use options::{
+    ALL_VOLUMES_OPTION, LABEL_OPTION_PREFIX, OPTIONS, parse_change, parse_options, take_exclusive,
+    take_schedule,
+};
+pub use ownership::EXCLUSIVE_LABEL;
+pub use parts::{BACKUP_SNAPSHOT_NAME, PartPlace, PartSearch, PartVersion, RestoreSource, SiteMoment};
 pub use path_claims::PathClaims;
 pub use request::NewVolume;
-pub use schedule::{ScheduleChoice, SnapshotScheduler, SnapshotShortage};
-pub use service::{Nodes, OpenFileSearch, Volumes, VolumesError, VolumesParts};
+pub use restore::{RestorePart, Restored};
+pub use schedule::{
+    INITIAL_SCHEDULE, ScheduleChoice, SnapshotScheduler, SnapshotShortage, is_initial_schedule_record,
+};
+pub use service::{Nodes, OpenFileSearch, Removal, Volumes, VolumesError, VolumesParts};
 pub use status::{CLAIM_LABEL, SnapshotStatus, VolumeList, VolumeStatus};
 pub use survey::{DirectoryUse, PathSurvey};
 pub use users::VolumeContainers;

@@ -15,6 +15,20 @@ pub const COMMIT_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Time between two requests to a node, and between two looks at its session.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CommitRequest {
+    Commit,
+    /// The node makes its programs' changes wait for at most `time`, and then commits.
+    Pause {
+        id: u64,
+        time: Duration,
+    },
+    /// Fails unless that pause has lasted.
+    Resume {
+        id: u64,
+    },
+}
+
 /// The outcome of one request to commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommitAnswer {
@@ -30,7 +44,7 @@ pub enum CommitAnswer {
 pub enum MissCause {
     /// Its session is suspended, or has ended during the request.
     Silent,
-    /// Its session goes on, but it has not answered within [`COMMIT_WAIT_MAX`].
+    /// Its session goes on, but it has not answered within [`COMMIT_WAIT_MAX`], or its pause for a snapshot has failed.
     Late,
     OlderVersion,
 }
@@ -54,11 +68,7 @@ impl fmt::Display for MissedNode {
         write!(out, "node {} ", self.name)?;
         match self.cause {
             MissCause::Silent => write!(out, "was silent"),
-            MissCause::Late => write!(
-                out,
-                "did not confirm a commit within {} s",
-                COMMIT_WAIT_MAX.as_secs()
-            ),
+            MissCause::Late => write!(out, "did not confirm a commit in time"),
             MissCause::OlderVersion => write!(out, "runs an older version, and could not be asked to commit"),
         }
     }
@@ -74,7 +84,7 @@ pub(super) enum StepUrgency {
 
 impl Volumes {
     /// Makes the other nodes commit their changes, before a snapshot or a clone. Returns those that have not.
-    pub async fn commit_before_copy(&self) -> Result<Vec<MissedNode>, VolumesError> {
+    pub(super) async fn commit_before_copy(&self) -> Result<Vec<MissedNode>, VolumesError> {
         let missed = self.commit_other_nodes().await?;
         for node in &missed {
             tracing::warn!("{node}: a snapshot, a clone or a backup can lack its unsynced changes");
@@ -125,7 +135,7 @@ impl Volumes {
     /// Repeats the request, because the next daemon of a node continues the changes of one that has ended.
     async fn ask_until_answered(&self, node: NodeId) -> Option<MissCause> {
         loop {
-            match self.parts.nodes.commit(node).await {
+            match self.parts.nodes.commit(node, CommitRequest::Commit).await {
                 CommitAnswer::Done => return None,
                 CommitAnswer::Unsupported => return Some(MissCause::OlderVersion),
                 CommitAnswer::Failed => tokio::time::sleep(COMMIT_POLL_INTERVAL).await,

@@ -10,6 +10,8 @@ use super::ScheduleChoice;
 /// Marks a change as that of `bramble volume set --all`.
 pub const ALL_VOLUMES_OPTION: &str = "all";
 
+/// Marks an option of a change as a label.
+pub const LABEL_OPTION_PREFIX: &str = "label:";
 /// A smaller size without a unit is a mistake: it has no room for one block.
 const BARE_SIZE_BYTES_MIN: u64 = 4096;
 

@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bramble_posix::{FsError, volume_owner};
 use parking_lot::Mutex;
-use raftstore::meta::{Ino, NodeId, Reader, Volume, VolumeError, VolumeOp};
+use raftstore::meta::{Ino, NodeId, ProjectKind, Reader, Volume, VolumeError, VolumeOp};
 use tokio::sync::Notify;
 
 use super::service::{known, node_name};
 use super::{VolumeStatus, Volumes, VolumesError};
 
 /// The label that stores the option `exclusive`. So a backup has it, and the format of a volume stays.
-pub(super) const EXCLUSIVE_LABEL: &str = "bramble.exclusive";
+pub const EXCLUSIVE_LABEL: &str = "bramble.exclusive";
 /// The ids of Docker's holds have no space. Those of other clients end with one of these.
 const WRITER_MARK: &str = " (writes)";
 const READER_MARK: &str = " (reads)";
@@ -62,7 +62,7 @@ impl Drop for OwnerTurn<'_> {
 }
 
 impl Volumes {
-    /// Records one more use of a volume by `id` on this node. A volume in use is neither removed nor restored
+    /// Records one more use of a volume by `id` on this node. A volume in use is not removed
     /// without `force`. Fails if another node owns the volume.
     pub async fn hold(&self, name: &str, id: &str) -> Result<VolumeStatus, VolumesError> {
         let before = known(&self.reader().await?, name)?;
@@ -165,8 +165,39 @@ impl Volumes {
 
     /// Gives up the locks whose holds have ended in another way: by force, from another node, or with a crash.
     pub(super) async fn unlock_unused(&self) -> Result<(), VolumesError> {
+        self.move_locks_to_restored().await?;
         for root in self.parts.vfs.locked_volumes() {
             self.unlock_if_unused(root).await?;
+        }
+        Ok(())
+    }
+
+    /// A restore gives a volume another directory. The owner of the old one locks that, because a pod restarts without a new hold.
+    pub async fn move_locks_to_restored(&self) -> Result<(), VolumesError> {
+        let (reader, mut owns_replaced) = (self.parts.cluster.reader(), false);
+        for root in self.parts.vfs.locked_volumes() {
+            let project = reader
+                .inode(root)?
+                .map(|root| reader.project(root.project))
+                .transpose()?;
+            owns_replaced |= project
+                .flatten()
+                .is_some_and(|project| project.kind == ProjectKind::Replaced);
+        }
+        for volume in if owns_replaced {
+            reader.volumes()?
+        } else {
+            Vec::new()
+        } {
+            let _turn = self.owner_turns.take(volume.root).await;
+            if self.owner_of(&volume)?.is_none()
+                && let Some(id) = self.own_writer(&reader, &volume)?
+            {
+                match self.lock_for_user(&volume, &id).await {
+                    Ok(()) | Err(VolumesError::Owned { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
         }
         Ok(())
     }

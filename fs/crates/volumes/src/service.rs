@@ -3,25 +3,27 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bramble_backend::{Backend, BackendError, QuorumTimeout, ReadSet, SyncWhat};
 use bramble_base::human::calendar::rfc3339;
 use bramble_base::human::human_bytes;
-use bramble_base::space::is_scheduled_name;
 use bramble_posix::{FsError, Vfs};
 use bytes::Bytes;
 use raftstore::blocking;
+use raftstore::clock::Clock;
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    FileKind, HIDDEN_MODE, Ino, MetaError, NewInode, NodeId, Op, Project, ProjectLimits, ROOT_INO, Reader,
-    Refusal, Reply, Snapshot, TREE_ROWS_MAX, TreeSource, VOLUMES_DIRECTORY, Volume, VolumeChange,
-    VolumeError, VolumeOp,
+    FileKind, HIDDEN_MODE, Ino, MetaError, NewInode, NodeId, OUTSIDE_NAME, Op, Project, ProjectLimits,
+    ROOT_INO, Reader, Refusal, Reply, Snapshot, TREE_ROWS_MAX, TreeSource, VOLUMES_DIRECTORY, Volume,
+    VolumeChange, VolumeError, VolumeOp, snapshots_entry,
 };
 
+use super::automatic::RoomSearch;
 use super::copies::RunningCopies;
-use super::node_commits::{CommitAnswer, MissedNode};
+use super::node_commits::{CommitAnswer, CommitRequest, MissedNode};
 use super::ownership::{EXCLUSIVE_LABEL, OwnerTurns, is_exclusive};
 use super::request::{NewVolume, below_mount};
 use super::schedule::ScheduleTable;
@@ -108,7 +110,7 @@ pub trait Nodes: Send + Sync + 'static {
     ) -> Option<VolumeContainers>;
 
     /// Asks another node once to commit all changes that its programs have made.
-    async fn commit(&self, node: NodeId) -> CommitAnswer;
+    async fn commit(&self, node: NodeId, request: CommitRequest) -> CommitAnswer;
 }
 
 /// Finds out which files are open on any node.
@@ -116,6 +118,16 @@ pub trait Nodes: Send + Sync + 'static {
 pub trait OpenFileSearch: Send + Sync + 'static {
     /// Returns a node on which one of these inodes is open. Ignores nodes that do not answer.
     async fn open_on(&self, inodes: &[Ino]) -> Option<NodeId>;
+}
+
+/// The options of [`Volumes::remove`].
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Removal {
+    /// Whether the directory stays. `None` means the volume's own option.
+    pub keep: Option<bool>,
+    pub force: bool,
+    /// Whether no snapshot keeps the deleted files.
+    pub is_final: bool,
 }
 
 /// The components that [`Volumes`] uses.
@@ -132,6 +144,8 @@ pub struct VolumesParts {
     pub vfs: Arc<Vfs>,
     /// Its mount point.
     pub mount: PathBuf,
+    /// Names the snapshots of removals and restores.
+    pub clock: Arc<dyn Clock>,
     /// Problems and containers of the nodes.
     pub nodes: Arc<dyn Nodes>,
     /// Open files on all nodes.
@@ -146,6 +160,9 @@ pub struct Volumes {
     pub(super) parts: VolumesParts,
     pub(super) copies: RunningCopies,
     pub(super) owner_turns: OwnerTurns,
+    /// Counts the pauses that this daemon has asked for.
+    pub(super) pauses: AtomicU32,
+    pub(super) room: tokio::sync::Mutex<RoomSearch>,
 }
 
 impl Volumes {
@@ -155,6 +172,8 @@ impl Volumes {
             parts,
             copies: RunningCopies::default(),
             owner_turns: OwnerTurns::default(),
+            pauses: AtomicU32::default(),
+            room: tokio::sync::Mutex::default(),
         }
     }
 
@@ -187,7 +206,7 @@ impl Volumes {
     }
 
     /// Creates a volume with the files of another volume or of a snapshot. Shares the data, and copies only
-    /// metadata. The clone of a volume has the same changes as [`Volumes::snapshot`].
+    /// metadata. The clone of a volume has all files that programs on any node have closed.
     pub async fn clone_of(
         &self,
         source: TreeSource,
@@ -295,7 +314,7 @@ impl Volumes {
     }
 
     /// Returns the directory at `path`, and creates all that are missing.
-    async fn directory(&self, path: &str) -> Result<Ino, VolumesError> {
+    pub(super) async fn directory(&self, path: &str) -> Result<Ino, VolumesError> {
         let mut at = ROOT_INO;
         for name in path.split('/').filter(|name| !name.is_empty()) {
             let vfs = &self.parts.vfs;
@@ -335,15 +354,24 @@ impl Volumes {
         for volume in reader.volumes()? {
             volumes.push(self.status_with(&reader, &volume, &schedules)?);
         }
-        let mut left_over = Vec::new();
+        let (mut left_over, mut outside, mut removed_paths) = (Vec::new(), Vec::new(), BTreeMap::new());
         for snapshot in reader.snapshots(None)? {
-            if reader.volume(&snapshot.volume)?.is_none() {
+            if snapshot.volume == OUTSIDE_NAME {
+                outside.push(snapshot_status(&reader, snapshot)?);
+            } else if reader.volume(&snapshot.volume)?.is_none() {
+                let removed = reader.removed_volume(&snapshot.volume)?;
+                removed_paths.extend(
+                    removed.map(|volume| (volume.name.clone(), volume.options.path_for(&volume.name))),
+                );
                 left_over.push(snapshot_status(&reader, snapshot)?);
             }
         }
         Ok(VolumeList {
             volumes,
             left_over,
+            removed_paths,
+            outside,
+            outside_schedule: schedules.of(OUTSIDE_NAME).filter(|text| *text != "none").cloned(),
             default_snapshot_schedule: schedules.default,
             running_copies: self.copies.progress(&reader)?,
             running_adoptions: super::adoption::progress(&reader)?,
@@ -368,12 +396,12 @@ impl Volumes {
         self.submit_for_volume(VolumeOp::Change { name, change }).await
     }
 
-    /// Removes a volume, but not its snapshots. Deletes its files unless `keep` is true; `None` means the
-    /// volume's own option. Fails if the volume is in use, unless `force` is set.
-    pub async fn remove(&self, name: &str, keep: Option<bool>, force: bool) -> Result<(), VolumesError> {
+    /// Removes a volume, but not its snapshots. Fails if the volume is in use, unless the removal is forced.
+    pub async fn remove(&self, name: &str, how: Removal) -> Result<VolumeStatus, VolumesError> {
         let reader = self.reader().await?;
         let volume = known(&reader, name)?;
-        if !force && keep.unwrap_or(volume.options.keep) {
+        let (is_kept, force) = (how.keep.unwrap_or(volume.options.keep), how.force);
+        if !force && is_kept {
             self.check_no_containers(&reader, &volume, VolumeDisruption::Unregister)
                 .await?;
         } else if !force {
@@ -381,60 +409,41 @@ impl Volumes {
                 .await?;
             self.check_not_open(&reader, &volume).await?;
         }
-        let files = if keep.unwrap_or(volume.options.keep) {
-            "its files stay".into()
+        let saved = if is_kept || how.is_final || self.is_empty(&volume).await? {
+            Vec::new()
         } else {
-            let status = self.status(&reader, &volume)?;
-            let count = status.inodes.saturating_sub(1);
-            let plural = if count == 1 { "" } else { "s" };
-            format!("{count} file{plural}, {}", human_bytes(status.used_bytes))
+            vec![name]
         };
-        self.submit_without_result(VolumeOp::Remove {
+        let status = self.status(&reader, &volume)?;
+        let removal = VolumeOp::Remove {
             name: name.to_owned(),
-            keep,
+            keep: how.keep,
             force,
-        })
-        .await?;
-        (self.parts.report)(&format!("removed the volume {name} ({files})"));
+        };
+        let undo_snapshot = self.submit_with_undo("removal", &saved, vec![removal]).await?;
+        let files = match status.inodes.saturating_sub(1) {
+            _ if is_kept => "its files stay".into(),
+            1 => format!("1 file, {}", human_bytes(status.used_bytes)),
+            count => format!("{count} files, {}", human_bytes(status.used_bytes)),
+        };
+        let undo = undo_snapshot
+            .iter()
+            .map(|snapshot| format!("; `bramble volume restore {name}@{snapshot}` undoes that"));
+        (self.parts.report)(&format!(
+            "removed the volume {name} ({files}){}",
+            String::from_iter(undo)
+        ));
         self.drop_unused_schedule(name).await;
-        Ok(())
-    }
-
-    /// Takes a snapshot of a volume. It contains the earlier changes of all nodes, except those that the result names.
-    pub async fn snapshot(&self, volume: &str, name: &str) -> Result<SnapshotStatus, VolumesError> {
-        let missed_nodes = self.commit_before_copy().await?;
-        let taken = self.snapshot_committed(volume, name).await?;
-        Ok(SnapshotStatus {
-            missed_nodes,
-            ..taken
+        Ok(VolumeStatus {
+            undo_snapshot,
+            ..status
         })
     }
 
-    /// Takes a snapshot with all changes of this node, and those that other nodes have committed. So several snapshots
-    /// can share one [`Volumes::commit_before_copy`].
-    pub async fn snapshot_committed(&self, volume: &str, name: &str) -> Result<SnapshotStatus, VolumesError> {
-        // Without schedules, scripts that use such names keep working.
-        if is_scheduled_name(name)
-            && ScheduleTable::read_or_empty(&self.reader().await?) != ScheduleTable::default()
-        {
-            let what = format!("schedules use names such as {name}: choose a name of another form");
-            return Err(VolumeError::BadOption(what).into());
-        }
-        self.take_snapshot(volume, name).await
-    }
-
-    /// As [`Volumes::snapshot_committed`], but accepts the names of the schedules.
-    pub(super) async fn take_snapshot(
-        &self,
-        volume: &str,
-        name: &str,
-    ) -> Result<SnapshotStatus, VolumesError> {
-        self.reader().await?;
-        let (volume, name) = (volume.to_owned(), name.to_owned());
-        match self.submit(VolumeOp::Snapshot { volume, name }).await? {
-            Reply::Snapshot(snapshot) => snapshot_status(&self.parts.cluster.reader(), snapshot),
-            other => Err(unexpected(&other)),
-        }
+    /// Also counts the names that no node has committed yet.
+    pub(super) async fn is_empty(&self, volume: &Volume) -> Result<bool, VolumesError> {
+        self.parts.mounted.refresh(ReadSet::whole(&[volume.root])).await?;
+        Ok(self.parts.mounted.reader().list(volume.root, 0, 1)?.is_empty())
     }
 
     pub async fn remove_snapshot(&self, volume: &str, name: &str) -> Result<(), VolumesError> {
@@ -446,56 +455,6 @@ impl Volumes {
         })
         .await?;
         self.drop_unused_schedule(volume).await;
-        Ok(())
-    }
-
-    /// Replaces the files of a volume with those of a snapshot. Fails if the volume is in use, unless `force`
-    /// is set. Programs that have files open then keep the old ones, which are deleted when they are closed.
-    /// A volume that was removed is created again, with default options.
-    pub async fn restore(
-        &self,
-        volume: &str,
-        snapshot: &str,
-        force: bool,
-    ) -> Result<VolumeStatus, VolumesError> {
-        let reader = self.reader().await?;
-        let source = TreeSource::Snapshot {
-            volume: volume.to_owned(),
-            name: snapshot.to_owned(),
-        };
-        if reader.volume(volume)?.is_none() && !reader.snapshots(Some(volume))?.is_empty() {
-            return self
-                .clone_of(source, volume, NewVolume::default(), BTreeMap::new())
-                .await;
-        }
-        self.check_may_restore(&reader, volume, force).await?;
-        let steps = self.copy_steps();
-        let copy = self
-            .prepare_copy(&reader, source, Some(known(&reader, volume)?.project))
-            .await?;
-        if self.copy_steps() > steps + 1 {
-            // A program may have begun to use the volume during a long copy.
-            self.check_may_restore(&reader, volume, force).await?;
-        }
-        let (volume, snapshot) = (volume.to_owned(), snapshot.to_owned());
-        let op = match copy.source {
-            TreeSource::Copy(copy) => VolumeOp::RestoreCopy { volume, copy, force },
-            _ => VolumeOp::Restore {
-                volume,
-                snapshot,
-                force,
-            },
-        };
-        self.submit_for_volume(op).await
-    }
-
-    async fn check_may_restore(&self, reader: &Reader, name: &str, force: bool) -> Result<(), VolumesError> {
-        let volume = known(reader, name)?;
-        if !force {
-            self.check_no_containers(reader, &volume, VolumeDisruption::Restore)
-                .await?;
-            self.check_not_open(reader, &volume).await?;
-        }
         Ok(())
     }
 
@@ -665,6 +624,7 @@ impl Volumes {
             snapshot_schedule: schedules.of(&volume.name).filter(|text| *text != "none").cloned(),
             has_own_schedule: schedules.volumes.contains_key(&volume.name),
             missed_nodes: Vec::new(),
+            undo_snapshot: None,
         })
     }
 }
@@ -688,17 +648,20 @@ pub(super) fn node_name(reader: &Reader, id: NodeId) -> Result<String, KvError> 
     ))
 }
 
-fn snapshot_status(reader: &Reader, snapshot: Snapshot) -> Result<SnapshotStatus, VolumesError> {
+pub(super) fn snapshot_status(reader: &Reader, snapshot: Snapshot) -> Result<SnapshotStatus, VolumesError> {
     let usage = reader.project(snapshot.project)?.map(|project| project.usage);
     let usage = usage.unwrap_or_default();
     Ok(SnapshotStatus {
         saved_bytes: reader.snapshot_saved_bytes(&snapshot)?,
-        path: format!(".snapshots/{}/{}", snapshot.volume, snapshot.name),
+        path: format!(
+            ".snapshots/{}/{}",
+            snapshots_entry(&snapshot.volume),
+            snapshot.name
+        ),
         volume: snapshot.volume,
         name: snapshot.name,
         created: rfc3339(snapshot.created),
         bytes: usage.allocated_bytes,
         inodes: usage.inodes,
-        missed_nodes: Vec::new(),
     })
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bramble_base::human::{human_bytes, human_table};
-use raftstore::meta::{Ino, ProjectId};
+use raftstore::meta::{Ino, OUTSIDE_NAME, ProjectId};
 use serde::{Deserialize, Serialize};
 
 use super::node_commits::MissedNode;
@@ -58,6 +58,9 @@ pub struct VolumeStatus {
     /// Only in the answer to the command that has cloned it: the nodes whose unsynced changes it can lack.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missed_nodes: Vec<MissedNode>,
+    /// Only in the answer to the command that has removed it: the snapshot that keeps its files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undo_snapshot: Option<String>,
 }
 
 impl VolumeStatus {
@@ -99,9 +102,6 @@ pub struct SnapshotStatus {
     /// frees at most this. `None` for a snapshot that is a copy.
     #[serde(default)]
     pub saved_bytes: Option<u64>,
-    /// Only in the answer to the command that has taken it: the nodes whose unsynced changes it can lack.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub missed_nodes: Vec<MissedNode>,
 }
 
 /// A clone or a restore that is under way.
@@ -122,6 +122,14 @@ pub struct VolumeList {
     pub volumes: Vec<VolumeStatus>,
     /// Snapshots of volumes that have been removed.
     pub left_over: Vec<SnapshotStatus>,
+    /// The directories that these volumes had, by their names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub removed_paths: BTreeMap<String, String>,
+    /// Snapshots of the files outside of volumes.
+    #[serde(default)]
+    pub outside: Vec<SnapshotStatus>,
+    #[serde(default)]
+    pub outside_schedule: Option<String>,
     /// The schedule of volumes that have none of their own.
     #[serde(default)]
     pub default_snapshot_schedule: Option<String>,
@@ -200,6 +208,21 @@ fn snapshot_row(snapshot: &SnapshotStatus) -> [String; 11] {
 }
 
 impl VolumeList {
+    pub fn all_snapshots(&self) -> impl Iterator<Item = &SnapshotStatus> {
+        let of_volumes = self.volumes.iter().flat_map(|volume| &volume.snapshots);
+        of_volumes.chain(&self.left_over).chain(&self.outside)
+    }
+
+    /// The directory of a volume or of a removed one, relative to the mount point. It is empty for [`OUTSIDE_NAME`].
+    #[must_use]
+    pub fn directory_of(&self, name: &str) -> Option<&str> {
+        match self.volumes.iter().find(|volume| volume.name == name) {
+            Some(volume) => volume.path.as_deref(),
+            None if name == OUTSIDE_NAME => Some(""),
+            None => self.removed_paths.get(name).map(String::as_str),
+        }
+    }
+
     /// Formats a table. The snapshots of a volume follow it.
     #[must_use]
     pub fn to_text(&self) -> String {
@@ -208,7 +231,7 @@ impl VolumeList {
             rows.push(volume_row(volume));
             rows.extend(volume.snapshots.iter().map(snapshot_row));
         }
-        rows.extend(self.left_over.iter().map(snapshot_row));
+        rows.extend(self.left_over.iter().chain(&self.outside).map(snapshot_row));
         for column in FIXED_COLUMNS..COLUMNS.len() {
             if rows.iter().skip(1).all(|row| row[column] == "-") {
                 rows.iter_mut().for_each(|row| row[column].clear());

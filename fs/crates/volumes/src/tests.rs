@@ -10,6 +10,7 @@ use raftstore::meta::{Ino, NewInode, NodeId, Op, ROOT_INO, TreeSource, VolumeCha
 
 mod node_commits;
 mod schedules;
+mod undo;
 
 use super::*;
 use bramble_backend::{Backend, QuorumTimeout};
@@ -26,6 +27,7 @@ struct FakeNodes {
     containers: Mutex<BTreeMap<NodeId, VolumeContainers>>,
     /// The nodes that were asked to commit, once for each request.
     asked: Mutex<Vec<NodeId>>,
+    fails_pauses: Mutex<Vec<NodeId>>,
     /// `None` never answers. A node without an entry commits.
     commit_answers: Mutex<BTreeMap<NodeId, Option<CommitAnswer>>>,
 }
@@ -41,8 +43,12 @@ impl Nodes for FakeNodes {
         self.containers.lock().get(&node).cloned()
     }
 
-    async fn commit(&self, node: NodeId) -> CommitAnswer {
-        self.asked.lock().push(node);
+    async fn commit(&self, node: NodeId, request: CommitRequest) -> CommitAnswer {
+        match request {
+            CommitRequest::Commit => self.asked.lock().push(node),
+            _ if self.fails_pauses.lock().contains(&node) => return CommitAnswer::Failed,
+            _ => {}
+        }
         let answer = self.commit_answers.lock().get(&node).copied();
         match answer.unwrap_or(Some(CommitAnswer::Done)) {
             Some(answer) => answer,
@@ -92,6 +98,7 @@ impl Bench {
             mounted: backend,
             vfs: vfs.clone(),
             mount: "/mnt/cluster".into(),
+            clock: Arc::new(SystemClock),
             nodes: nodes.clone(),
             open: nodes.clone(),
             report: Box::new(|_| ()),
@@ -116,6 +123,30 @@ impl Bench {
             at = self.vfs.lookup(at, name.as_bytes()).await.ok()?.ino;
         }
         Some(at)
+    }
+
+    /// A part with a slash in front is a plain directory. Returns the snapshot that undoes the restore.
+    async fn restore(&self, names: &[&str], snapshot: &str) -> Result<Option<String>, VolumesError> {
+        let part = |name: &&str| {
+            let (place, path) = match name.strip_prefix('/') {
+                Some(path) => (PartPlace::Plain(path.into()), path.into()),
+                None => (PartPlace::Volume((*name).into()), String::new()),
+            };
+            let (volume, snapshot) = (place.volume().into(), snapshot.into());
+            RestorePart::Tree(
+                place,
+                RestoreSource {
+                    volume,
+                    snapshot,
+                    path,
+                },
+            )
+        };
+        Ok(self
+            .volumes
+            .restore(&Vec::from_iter(names.iter().map(part)))
+            .await?
+            .undo_snapshot)
     }
 
     /// Creates a file of `len` bytes.
@@ -192,7 +223,13 @@ async fn snapshots_clones_and_restores_follow_each_other() {
     let bench = Bench::new();
     bench.create("v", &[]).await.unwrap();
     bench.write("volumes/v", "first", 1000).await;
-    let taken = bench.volumes.snapshot("v", "s1").await.unwrap();
+    let taken = bench
+        .volumes
+        .snapshot(&["v".into()], "s1", false)
+        .await
+        .unwrap()
+        .taken
+        .remove(0);
     assert_eq!(
         (taken.path.as_str(), taken.bytes, taken.inodes),
         (".snapshots/v/s1", 1202, 2)
@@ -209,16 +246,22 @@ async fn snapshots_clones_and_restores_follow_each_other() {
         .unwrap();
     assert_eq!((clone.used_bytes, clone.inodes), (1202, 2));
     bench.write("volumes/c", "third", 10).await;
-    let restored = bench.volumes.restore("v", "s1", false).await.unwrap();
-    let saved_bytes = restored.snapshots[0].saved_bytes;
-    assert!(saved_bytes > taken.saved_bytes);
-    assert_eq!(
-        restored.snapshots,
-        [super::SnapshotStatus { saved_bytes, ..taken }]
-    );
+    let undo = bench.restore(&["v"], "s1").await.unwrap().unwrap();
+    assert!(bench.ino(&format!(".snapshots/v/{undo}/second")).await.is_some());
+    bench.volumes.remove_snapshot("v", &undo).await.unwrap();
     assert!(bench.ino("volumes/v/first").await.is_some());
     assert!(bench.ino("volumes/v/second").await.is_none());
-    bench.volumes.remove("v", None, false).await.unwrap();
+    bench
+        .volumes
+        .remove(
+            "v",
+            Removal {
+                is_final: true,
+                ..Removal::default()
+            },
+        )
+        .await
+        .unwrap();
     let list = bench.volumes.list().await.unwrap();
     assert_eq!((list.volumes.len(), list.left_over.len()), (1, 1));
     assert!(list.to_text().contains("v@s1"));
@@ -238,23 +281,19 @@ async fn what_is_in_use_stays() {
     let bench = Bench::new();
     bench.create("v", &[]).await.unwrap();
     let file = bench.write("volumes/v", "file", 10).await;
-    bench.volumes.snapshot("v", "s").await.unwrap();
+    bench.volumes.snapshot(&["v".into()], "s", false).await.unwrap();
     bench.nodes.open.lock().push(file);
-    for refused in [
-        bench.volumes.remove("v", None, false).await,
-        bench.volumes.restore("v", "s", false).await.map(drop),
-    ] {
-        assert!(refused.unwrap_err().to_string().contains("are open on node"));
-    }
+    let refusal = bench.volumes.remove("v", Removal::default()).await.unwrap_err();
+    assert!(refusal.to_string().contains("are open on node"));
     bench.nodes.open.lock().clear();
     let held = bench.volumes.hold("v", "container").await.unwrap();
     assert_eq!(held.users[0].id, "container");
     bench.volumes.hold("v", "container").await.unwrap();
     bench.volumes.release("v", "container").await.unwrap();
-    let in_use = bench.volumes.remove("v", None, false).await.unwrap_err();
+    let in_use = bench.volumes.remove("v", Removal::default()).await.unwrap_err();
     assert!(in_use.to_string().contains("in use on node"), "{in_use}");
     bench.volumes.release("v", "container").await.unwrap();
-    bench.volumes.remove("v", None, false).await.unwrap();
+    bench.volumes.remove("v", Removal::default()).await.unwrap();
 }
 
 #[tokio::test]
@@ -262,11 +301,21 @@ async fn volumes_can_keep_their_directories() {
     let bench = Bench::new();
     bench.create("v", &[("keep", "true")]).await.unwrap();
     bench.write("volumes/v", "file", 10).await;
-    bench.volumes.remove("v", None, false).await.unwrap();
+    bench.volumes.remove("v", Removal::default()).await.unwrap();
     assert!(bench.ino("volumes/v/file").await.is_some());
     let again = bench.create("v", &[]).await.unwrap();
     assert_eq!((again.used_bytes, again.inodes), (210, 2));
-    bench.volumes.remove("v", Some(true), false).await.unwrap();
+    bench
+        .volumes
+        .remove(
+            "v",
+            Removal {
+                keep: Some(true),
+                ..Removal::default()
+            },
+        )
+        .await
+        .unwrap();
     assert!(bench.ino("volumes/v/file").await.is_some());
     let limits = raftstore::meta::ProjectLimits {
         bytes: 100,
@@ -274,12 +323,12 @@ async fn volumes_can_keep_their_directories() {
     };
     bench.volumes.set_quota("/volumes/v", limits).await.unwrap();
     bench.create("v", &[]).await.unwrap();
-    bench.volumes.remove("v", None, false).await.unwrap();
+    bench.volumes.remove("v", Removal::default()).await.unwrap();
     assert!(bench.ino("volumes/v/file").await.is_some());
     for _ in 0..2 {
         assert!(!bench.create("v", &[("keep", "false")]).await.unwrap().keep);
     }
-    bench.volumes.remove("v", None, false).await.unwrap();
+    bench.volumes.remove("v", Removal::default()).await.unwrap();
     assert!(bench.ino("volumes/v").await.is_none());
 }
 
@@ -287,7 +336,7 @@ async fn volumes_can_keep_their_directories() {
 async fn containers_count_as_far_as_their_nodes_answer() {
     let bench = Bench::new();
     bench.create("v", &[]).await.unwrap();
-    bench.volumes.snapshot("v", "s").await.unwrap();
+    bench.volumes.snapshot(&["v".into()], "s", false).await.unwrap();
     let stopped = VolumeContainers {
         stopped: vec!["web".into()],
         ..VolumeContainers::default()
@@ -296,13 +345,12 @@ async fn containers_count_as_far_as_their_nodes_answer() {
     let remove = async || {
         bench
             .volumes
-            .remove("v", None, false)
+            .remove("v", Removal::default())
             .await
             .map_err(|error| error.to_string())
     };
     let why = remove().await.unwrap_err();
     assert!(why.contains("on node local by web (stopped)"), "{why}");
-    bench.volumes.restore("v", "s", false).await.unwrap();
     bench.nodes.containers.lock().clear();
     for _ in 0..2 {
         bench.volumes.hold("v", "a@boot").await.unwrap();
@@ -334,7 +382,17 @@ async fn a_path_below_the_mount_point_means_that_directory() {
     for bad in ["/mnt/cluster", "/mnt/cluster/.snapshots/x"] {
         bench.create("bad", &[("path", bad)]).await.unwrap_err();
     }
-    bench.volumes.remove("a", Some(true), false).await.unwrap();
+    bench
+        .volumes
+        .remove(
+            "a",
+            Removal {
+                keep: Some(true),
+                ..Removal::default()
+            },
+        )
+        .await
+        .unwrap();
     let project = bench
         .volumes
         .set_quota("/mnt/cluster/data/photos", Default::default())
@@ -353,7 +411,7 @@ async fn a_close_that_the_kernel_reports_late_does_not_keep_a_volume() {
         tokio::time::sleep(std::time::Duration::from_millis(120)).await;
         bench.nodes.open.lock().clear();
     };
-    tokio::join!(bench.volumes.remove("v", None, false), close)
+    tokio::join!(bench.volumes.remove("v", Removal::default()), close)
         .0
         .unwrap();
 }
@@ -363,7 +421,11 @@ async fn the_list_shows_the_bytes_of_a_running_copy() {
     let bench = Bench::new();
     bench.create("web", &[]).await.unwrap();
     bench.write("volumes/web", "old", 5000).await;
-    bench.volumes.snapshot("web", "first").await.unwrap();
+    bench
+        .volumes
+        .snapshot(&["web".into()], "first", false)
+        .await
+        .unwrap();
     bench.write("volumes/web", "new", 2000).await;
     let (volume, name) = ("web".into(), "first".into());
     for (source, bytes) in [

@@ -1,4 +1,4 @@
-//! Finds the containers that keep a volume from being removed or restored.
+//! Finds the containers that keep a volume from being removed.
 //!
 //! A hold exists only while Docker has mounted the volume, and it stays if Docker crashes. So each node also asks its
 //! Docker. For a node that gives no answer, the holds decide.
@@ -6,7 +6,6 @@
 use raftstore::meta::{Reader, Volume, VolumeHold, VolumeOp};
 
 use super::ownership::is_of_docker;
-use super::service::known;
 use super::{Volumes, VolumesError};
 
 /// Names of the containers on one machine that have a volume.
@@ -22,18 +21,9 @@ pub(super) enum VolumeDisruption {
     /// The volume goes and its directory stays, so bind mounts keep working.
     Unregister,
     Delete,
-    /// The volume gets another directory, which a stopped container finds at its next start.
-    Restore,
 }
 
 impl Volumes {
-    /// Fails if containers prevent the deletion of the volume.
-    pub async fn check_unused(&self, name: &str) -> Result<(), VolumesError> {
-        let reader = self.reader().await?;
-        self.check_no_containers(&reader, &known(&reader, name)?, VolumeDisruption::Delete)
-            .await
-    }
-
     /// Fails if a container on any node uses the volume. Ends the holds of containers that do not exist.
     pub(super) async fn check_no_containers(
         &self,
@@ -70,9 +60,7 @@ impl Volumes {
             }
             let found = answer.unwrap_or_default();
             let mut names = found.active;
-            if disruption != VolumeDisruption::Restore || !held.is_empty() {
-                names.extend(found.stopped.iter().map(|name| format!("{name} (stopped)")));
-            }
+            names.extend(found.stopped.iter().map(|name| format!("{name} (stopped)")));
             if !names.is_empty() {
                 users.push(format!("{} by {}", node.name, names.join(", ")));
             } else if !held.is_empty() {

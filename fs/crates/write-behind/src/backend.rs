@@ -176,8 +176,11 @@ impl WriteBehindShared {
                     self.flush(&Files::These(files)).await?;
                 }
                 Err(_) => {
-                    // A silent node must be able to give these leases up.
-                    drop(pins.take_if(|_| !self.state().is_valid(self.now())));
+                    // A silent node must be able to give these leases up, and so must one that pauses for a snapshot.
+                    drop(pins.take_if(|_| {
+                        let (now, state) = (self.now(), self.state());
+                        !state.is_valid(now) || state.pauses.is_active(now)
+                    }));
                     let _ = tokio::time::timeout(RETRY_INTERVAL, changed).await;
                 }
             }
@@ -725,6 +728,18 @@ impl Backend for LeasedBackend {
 
     async fn sync(&self, what: SyncWhat) -> Result<(), BackendError> {
         self.quorum_timeout.wait_for(self.shared.sync(what)).await
+    }
+
+    fn pause_changes(&self, id: u64, time: Duration) {
+        let now = self.shared.now();
+        self.shared.state().pauses.begin(id, now, time);
+    }
+
+    fn resume_changes(&self, id: u64) -> bool {
+        let now = self.shared.now();
+        let has_lasted = self.shared.state().pauses.end(id, now);
+        self.shared.changed.notify_waiters();
+        has_lasted
     }
 
     fn unflushed(&self, ino: Ino, start: u64, end: u64) -> Unflushed {

@@ -29,6 +29,7 @@ mod lock_waits;
 mod log_entries;
 mod memory_budget;
 mod options;
+mod pauses;
 mod pending;
 mod preallocation;
 mod queue_limit;

@@ -5,7 +5,7 @@
 
 use bramble_backend::{BackendError, Losses};
 use raftstore::kv::KvError;
-use raftstore::meta::{Ino, MetaError, Op, ProjectKind, Reader};
+use raftstore::meta::{Ino, MetaError, Op, Reader};
 
 use super::pending::inodes_of;
 
@@ -39,5 +39,5 @@ fn is_deleted(reader: &Reader, ino: Ino) -> Result<bool, KvError> {
     };
     Ok(reader
         .project(inode.project)?
-        .is_some_and(|project| project.kind == ProjectKind::Removed))
+        .is_some_and(|project| project.kind.is_removed()))
 }

@@ -4,7 +4,7 @@ use bramble_backend::lease::{Lease, LeaseKey, LeaseMode};
 use raftstore::kv::KvError;
 use raftstore::meta::{
     AttrChange, Data, Dirent, FileKind, Ino, NO_PROJECT, Op, ProjectId, ROOT_INO, Reader,
-    SNAPSHOTS_DIRECTORY, VolumeOp,
+    SNAPSHOTS_DIRECTORY, VolumeOp, snapshots_entry,
 };
 
 /// A truncation that frees more extents than this is a direct change. It takes several log entries, and other
@@ -201,20 +201,31 @@ impl LeaseList {
                 // An exclusive lease of the root directory would make programs on all nodes wait.
                 self.add_shared(ROOT_INO);
                 match reader.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)? {
-                    Some(top) => _ = self.add_entry(reader, top.ino, volume.as_bytes())?,
+                    Some(top) => _ = self.add_entry(reader, top.ino, snapshots_entry(volume).as_bytes())?,
                     None => self.add_exclusive(ROOT_INO),
                 }
             }
             VolumeOp::RemoveSnapshot { volume, name } => {
                 self.add_shared(ROOT_INO);
                 if let Some(top) = reader.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)?
-                    && let Some(directory) = self.add_entry(reader, top.ino, volume.as_bytes())?
+                    && let Some(directory) =
+                        self.add_entry(reader, top.ino, snapshots_entry(volume).as_bytes())?
                 {
                     self.add_entry(reader, directory.ino, name.as_bytes())?;
                 }
             }
             VolumeOp::SetQuota { directory, .. } | VolumeOp::BeginAdoption { directory } => {
                 self.add_project_root(reader, *directory)?
+            }
+            VolumeOp::Together(ops) => {
+                for op in ops {
+                    self.add_volume(op, reader)?;
+                }
+            }
+            VolumeOp::RestoreDirectory { parent, entry, .. } => self.add_replaced(reader, *parent, entry)?,
+            VolumeOp::RestoreFile { parent, entry, from } => {
+                self.add_entry(reader, from.0, &from.1)?;
+                self.add_replaced(reader, *parent, entry)?;
             }
             VolumeOp::EndAdoption { .. } => self.add_plain_files(reader)?,
             // A change of a plain directory can bring an inode of the project into an overlay.
@@ -236,6 +247,15 @@ impl LeaseList {
             | VolumeOp::Recount { .. } => return Ok(Route::Unleased),
         }
         Ok(Route::Direct)
+    }
+
+    fn add_replaced(&mut self, reader: &Reader, parent: Ino, name: &[u8]) -> Result<(), KvError> {
+        if let Some(entry) = self.add_entry(reader, parent, name)?
+            && let Some(old) = reader.inode(entry.ino)?
+        {
+            self.add_project(old.project);
+        }
+        Ok(())
     }
 
     /// Adds a directory that becomes a project, unless it is in one already.

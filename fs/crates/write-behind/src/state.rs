@@ -23,6 +23,7 @@ use super::file_runs::RecentRuns;
 use super::flush_requests::FlushRequests;
 use super::lock_waits::LockWaits;
 use super::memory_budget::MemoryBudget;
+use super::pauses::ChangePauses;
 use super::pending::{Files, Pending};
 use super::preallocation;
 use super::queue_limit::QueueLimit;
@@ -105,6 +106,7 @@ pub(super) struct WriteBehindState {
     /// Reserved numbers for new inodes.
     reserved_inodes: Range<Ino>,
     pub(super) lock_waits: LockWaits,
+    pub(super) pauses: ChangePauses,
     pub(super) early: EarlyCommits,
     /// See [`WriteBehindState::allows_bulk`].
     pub(super) bulk_paused_until: Moment,
@@ -149,6 +151,7 @@ impl WriteBehindState {
             gated: BTreeMap::new(),
             reserved_inodes: 0..0,
             lock_waits: LockWaits::default(),
+            pauses: ChangePauses::default(),
             early: EarlyCommits::default(),
             bulk_paused_until: Moment::START,
             recalls: BTreeSet::new(),
@@ -449,6 +452,9 @@ impl WriteBehindState {
         let required = required_leases::of(requested.op, &self.reader, is_urgent)?;
         if required.route == Route::Unleased {
             return Ok(Attempt::Unleased);
+        }
+        if self.pauses.delays(requested) {
+            return Ok(Attempt::Wait);
         }
         let all = required.leases.iter().copied().chain(required.project);
         let mut keys: Vec<LeaseKey> = required.leases.iter().map(|lease| lease.key).collect();

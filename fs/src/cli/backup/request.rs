@@ -10,7 +10,7 @@ use bramble_base::human::progress::ProgressMeter;
 use raftstore::clock::SystemClock;
 
 use super::LocalDaemon;
-use super::target::explain_outside;
+use super::target::name_inner_mounts;
 use crate::cli::volume::warn_of_missed_nodes;
 use crate::command::CommandResult;
 
@@ -68,7 +68,7 @@ pub(super) fn request(daemon: &LocalDaemon<'_>, task: BackupTask) -> CommandResu
     }
     let outside = results.volumes.get(OUTSIDE_NAME);
     if outside.is_some_and(|result| result.run == run && result.save_error.is_none()) {
-        explain_outside(&overview);
+        name_inner_mounts(&overview);
     }
     if errors.is_empty() {
         Ok(())

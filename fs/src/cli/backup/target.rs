@@ -167,7 +167,7 @@ pub(super) fn switch_on(args: &TargetArgs) -> CommandResult {
     }
     println!("`bramble backup now` makes a backup at once.");
     warn_of_ignored_volumes(&overview);
-    explain_outside(&overview);
+    name_inner_mounts(&overview);
     Ok(())
 }
 
@@ -205,30 +205,11 @@ pub(super) fn describe(settings: &BackupSettings) -> String {
     )
 }
 
-pub(super) fn explain_outside(overview: &BackupOverview) {
-    let paths = printable(overview.outside.join(", "));
-    if paths.is_empty() {
-        return;
-    }
-    println!(
-        "\nFiles outside of volumes are saved while they change, so they are not of one moment: {paths}."
-    );
+pub(super) fn name_inner_mounts(overview: &BackupOverview) {
     for point in client::inner_mounts(&overview.mount) {
         println!(
             "NOT SAVED, because it is another filesystem: {}.",
             printable(point)
-        );
-    }
-    if let Some(directory) = overview
-        .outside
-        .iter()
-        .find(|path| Path::new(path).is_dir() && printable(path) == **path)
-    {
-        println!(
-            "Make each directory with a database a volume. Its files stay where they are. `bramble volume adopt` does \
-             that for all directories that your stacks use. For a single one:\n\n    \
-             bramble volume create NAME --path '{}'",
-            directory.replace('\'', r"'\''")
         );
     }
 }

@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow};
+use bramble_backup::BackupOverview;
 use bramble_backup::client::{ResticRepository, SNAPSHOT_NAME, StoredBackup, VersionStamp};
-use bramble_backup::{BackupOverview, OUTSIDE_NAME};
 use bramble_base::human::calendar::{parse_rfc3339, shown_time};
 use bramble_volumes::VolumeList;
 use raftstore::clock::Timestamp;
@@ -99,22 +99,13 @@ impl VersionSearch<'_> {
         Ok(stamp.map(|stamp| (source, stamp)))
     }
 
-    /// The present directory of a volume, relative to the mount point.
+    /// The directory of a volume, relative to the mount point.
     fn directory(&self, volume: &str) -> Option<PathBuf> {
-        if volume == OUTSIDE_NAME {
-            return Some(PathBuf::new());
-        }
-        let found = self.volumes.volumes.iter().find(|found| found.name == volume)?;
-        found.path.as_ref().map(PathBuf::from)
+        self.volumes.directory_of(volume).map(PathBuf::from)
     }
 
     fn snapshots(&self) -> impl Iterator<Item = VersionSource> {
-        let all = self
-            .volumes
-            .volumes
-            .iter()
-            .flat_map(|volume| &volume.snapshots)
-            .chain(&self.volumes.left_over);
+        let all = self.volumes.all_snapshots();
         // The snapshot of a backup run can vanish during the copy.
         all.filter(|snapshot| snapshot.name != SNAPSHOT_NAME)
             .filter_map(|snapshot| {

@@ -74,12 +74,13 @@ impl Step<'_, '_> {
     }
 
     /// Assigns an inode to `project` if it has none. Returns its project.
-    fn adopt(&mut self, project: ProjectId, ino: Ino) -> Result<ProjectId, Fail> {
+    pub(super) fn adopt(&mut self, project: ProjectId, ino: Ino) -> Result<ProjectId, Fail> {
         let inode = self.inode(ino)?;
         if inode.project != NO_PROJECT {
             return Ok(inode.project);
         }
         self.edit(ino)?.project = project;
+        self.edit(ino)?.parent = self.parent_in_project(&inode);
         if inode.kind == FileKind::Directory && inode.size > 0 {
             self.put_unread(project, ino, 0)?;
         }

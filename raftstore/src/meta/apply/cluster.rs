@@ -154,6 +154,9 @@ pub(super) fn set_feature_level(step: &mut Step<'_, '_>, level: u32) -> Result<R
     if old < RESERVATIONS_LEVEL && level >= RESERVATIONS_LEVEL {
         step.begin_upgrade_sweep(RESERVATIONS_SWEEP, SweepKind::Reservations)?;
     }
+    if old < UNDO_LEVEL && level >= UNDO_LEVEL {
+        super::foreign_names::begin_marking(step)?;
+    }
     if level > old {
         let key = keys::counter(Counter::FeatureLevel);
         step.txn.put(key.into(), value::encode(&u64::from(level))?);

@@ -314,13 +314,23 @@ pub(super) fn begin(step: &mut Step<'_, '_>, source: &TreeSource) -> Result<Repl
             let snapshot = step.snapshot(volume, name)?;
             (snapshot.project, snapshot.root)
         }
+        TreeSource::Directory { volume, name, root } => {
+            let (snapshot, top) = (step.snapshot(volume, name)?, step.directory(*root)?);
+            if step.context.level < UNDO_LEVEL || top.project != snapshot.project {
+                return Err(malformed("the directory is no part of the snapshot"));
+            }
+            (snapshot.project, *root)
+        }
         TreeSource::Volume(name) => {
             let volume = step.volume(name)?;
             if !history::is_available(step.txn, volume.project)? {
                 return Err(VolumeError::TooLarge.into());
             }
             let snapshot = step.number_for_project()?;
-            (snapshot, step.begin_snapshot(snapshot, &volume, 0)?)
+            (
+                snapshot,
+                step.begin_snapshot(snapshot, (volume.project, volume.root), 0)?,
+            )
         }
         TreeSource::Copy(_) => return Err(malformed("a copy cannot be copied")),
     };

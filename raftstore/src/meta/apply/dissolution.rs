@@ -38,7 +38,11 @@ impl Step<'_, '_> {
         let inode = value::decode_inode(coded)?;
         if inode.project == project {
             self.spend(CHANGED_INODE_COST);
-            self.edit(inode.ino)?.project = NO_PROJECT;
+            let plain = self.edit(inode.ino)?;
+            plain.project = NO_PROJECT;
+            if plain.kind != FileKind::Directory {
+                plain.parent = 0;
+            }
         }
         Ok(())
     }
@@ -50,8 +54,10 @@ pub(super) fn dissolve(step: &mut Step<'_, '_>, id: ProjectId) -> Result<Reply, 
         Some(project) if project.kind != ProjectKind::Dissolving => begin(step, project)?,
         Some(_) if history::sweep(step.txn, id)?.is_some() => {}
         Some(_) => {
-            if delete_foreign_names(step, id)? {
-                step.txn.delete(keys::project(id).into());
+            // The sweep of the inodes has taken the place of the sweep after the copy that the project may have been.
+            let is_copy_swept = step.context.level < UNDO_LEVEL || delete_rows(step, Table::CopyWork, id)?;
+            if is_copy_swept && delete_rows(step, Table::ForeignFiles, id)? {
+                super::projects::delete_record(step.txn, id)?;
                 return Ok(Reply::Done);
             }
         }
@@ -78,8 +84,8 @@ fn begin(step: &mut Step<'_, '_>, project: Project) -> Result<(), Fail> {
 }
 
 /// Returns whether none is left.
-fn delete_foreign_names(step: &mut Step<'_, '_>, project: ProjectId) -> Result<bool, Fail> {
-    let prefix = keys::of_project(Table::ForeignFiles, project);
+fn delete_rows(step: &mut Step<'_, '_>, table: Table, project: ProjectId) -> Result<bool, Fail> {
+    let prefix = keys::of_project(table, project);
     let rows: Vec<Pair> = tables::prefixed(step.txn, &prefix)
         .take(step.budget)
         .collect::<Result<_, _>>()?;

@@ -54,9 +54,11 @@ impl Step<'_, '_> {
     pub(super) fn check_for_foreign_name(&mut self, (key, coded): &Pair) -> Result<(), Fail> {
         let entry: Dirent = value::decode("a directory entry", coded)?;
         let directory = tables::number("a directory entry", key, 1)?;
+        self.mark_outside_name(directory, entry.ino)?;
         match self.host_project(directory, entry)? {
-            Some(project) => self.note_foreign_name(project, directory, entry),
-            None => Ok(()),
+            // An adoption lists its names itself, and may still assign this file.
+            Some(project) if !self.is_adopting(project)? => self.note_foreign_name(project, directory, entry),
+            _ => Ok(()),
         }
     }
 
@@ -88,6 +90,17 @@ pub(super) fn replace_marks(step: &mut Step<'_, '_>) -> Result<(), Fail> {
         // The first search has left only marks for the rows that it has passed.
         step.begin_sweep(NO_PROJECT, SweepKind::ForeignFiles)
     } else if history::has_rows(step.txn, &keys::table(Table::ForeignFiles))? {
+        step.begin_sweep(NO_PROJECT, SweepKind::ForeignNames)
+    } else {
+        Ok(())
+    }
+}
+
+/// Begins to mark the files that have a name outside of their project, when the cluster reaches [`UNDO_LEVEL`].
+pub(super) fn begin_marking(step: &mut Step<'_, '_>) -> Result<(), Fail> {
+    if history::is_searching_foreign_files(step.txn)? {
+        step.begin_sweep(NO_PROJECT, SweepKind::ForeignFiles)
+    } else if history::has_rows(step.txn, &keys::table(Table::Project))? {
         step.begin_sweep(NO_PROJECT, SweepKind::ForeignNames)
     } else {
         Ok(())

@@ -15,6 +15,7 @@ mod joins;
 mod locks;
 mod merge;
 mod namespace;
+mod plain_restores;
 mod projects;
 mod prune;
 mod quota;

@@ -308,8 +308,10 @@ pub(super) fn link(step: &mut Step<'_, '_>, ino: Ino, parent: Ino, name: &Bytes)
         return Err(Refusal::TooManyLinks.into());
     }
     step.check_link_border(&inode, &directory)?;
-    step.add_entry(parent, name, ino, inode.kind)?;
+    // The link comes first, because the name can bring the file into a project.
     step.count_link(ino, 1)?;
+    step.add_entry(parent, name, ino, inode.kind)?;
+    step.mark_outside_name(parent, ino)?;
     step.attributes_changed(ino)?;
     Ok(Reply::Inode(step.inode(ino)?))
 }

@@ -93,17 +93,24 @@ impl Projects {
                 return Err(Refusal::QuotaExceeded.into());
             }
             if project.root == 0 && usage.inodes == 0 {
-                txn.delete(keys::project(id).into());
-                let foreign_files = keys::of_project(keys::Table::ForeignFiles, id);
-                if txn.get(&foreign_files)?.is_some() {
-                    txn.delete(foreign_files.into());
-                }
+                delete_record(txn, id)?;
             } else {
                 txn.put(keys::project(id).into(), value::encode(&project)?);
             }
         }
         Ok(())
     }
+}
+
+pub(super) fn delete_record(txn: &mut Txn<'_>, id: ProjectId) -> Result<(), KvError> {
+    txn.delete(keys::project(id).into());
+    for table in [keys::Table::ForeignFiles, keys::Table::LastOutside] {
+        let key = keys::of_project(table, id);
+        if txn.get(&key)?.is_some() {
+            txn.delete(key.into());
+        }
+    }
+    Ok(())
 }
 
 impl Step<'_, '_> {
@@ -158,7 +165,11 @@ impl Step<'_, '_> {
                 _ if project.root != found.ino => {}
                 ProjectKind::Directory | ProjectKind::Dissolving => {}
                 ProjectKind::Volume => return Err(Refusal::Busy.into()),
-                ProjectKind::Snapshot | ProjectKind::Snapshots | ProjectKind::Removed | ProjectKind::Copy => {
+                ProjectKind::Snapshot
+                | ProjectKind::Snapshots
+                | ProjectKind::Removed
+                | ProjectKind::Replaced
+                | ProjectKind::Copy => {
                     return Err(Refusal::ReadOnly.into());
                 }
             }

@@ -1,5 +1,6 @@
 //! Quotas of directories, and the creation of projects.
 
+use crate::meta::history::OUTSIDE_NUMBERS;
 use crate::meta::keys::Counter;
 use crate::meta::levels::*;
 use crate::meta::types::*;
@@ -20,7 +21,10 @@ pub(super) fn bad_place(what: &str) -> Fail {
 impl Step<'_, '_> {
     /// Takes an unused number of a project.
     pub(super) fn number_for_project(&mut self) -> Result<ProjectId, Fail> {
-        let number = self.take_numbers(Counter::NextProject, 1, 1)?;
+        let mut number = self.take_numbers(Counter::NextProject, 1, 1)?;
+        if number >= u64::from(OUTSIDE_NUMBERS.start) && self.context.level >= UNDO_LEVEL {
+            number += u64::from(OUTSIDE_NUMBERS.end - OUTSIDE_NUMBERS.start);
+        }
         ProjectId::try_from(number).map_err(|_| malformed("there are no more numbers of projects"))
     }
 

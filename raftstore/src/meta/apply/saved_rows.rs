@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 
-use crate::meta::history::{self, HistoryPoint, SavedValue, SnapshotTree, SweepKind};
+use crate::meta::history::{self, HistoryKind, HistoryPoint, SavedValue, SnapshotTree, SweepKind};
 use crate::meta::keys::{self, Counter, Table};
 use crate::meta::txn::PreviousChange;
 use crate::meta::*;
@@ -25,6 +25,25 @@ pub(super) struct RowOwner {
     pub(super) project: ProjectId,
     /// The inode had no name before the operation.
     pub(super) was_orphan: bool,
+    pub(super) may_have_outside_name: bool,
+}
+
+impl RowOwner {
+    pub(super) fn of(inode: &Inode, was_orphan: bool) -> Self {
+        Self {
+            project: inode.project,
+            was_orphan,
+            may_have_outside_name: inode.may_have_outside_name(),
+        }
+    }
+
+    /// Equal for all inodes that have the same [`HistoryTail`].
+    fn tail_key(self, kind: HistoryKind) -> (HistoryKind, ProjectId) {
+        match kind {
+            HistoryKind::Outside if self.may_have_outside_name => (kind, NO_PROJECT),
+            _ => (kind, self.project),
+        }
+    }
 }
 
 /// Whether the newest snapshot may contain the inode.
@@ -33,19 +52,76 @@ fn covers(tail: &[HistoryPoint], ino: Ino) -> bool {
 }
 
 impl Step<'_, '_> {
-    fn history_tail(&self, project: ProjectId) -> Result<HistoryTail, Fail> {
-        if project == NO_PROJECT || self.context.speculative || self.context.level < SAVED_ROWS_LEVEL {
-            return Ok(Vec::new());
+    /// The snapshots of one history that may show the inodes of a project.
+    fn history_of(&mut self, (kind, project): (HistoryKind, ProjectId)) -> Result<Vec<HistoryPoint>, Fail> {
+        let mut points = match kind {
+            _ if self.context.speculative || self.context.level < SAVED_ROWS_LEVEL => return Ok(Vec::new()),
+            HistoryKind::Volume if project == NO_PROJECT => return Ok(Vec::new()),
+            HistoryKind::Volume => return Ok(history::points(self.txn, project)?),
+            HistoryKind::Outside => history::points(self.txn, NO_PROJECT)?,
+        };
+        if !points.is_empty()
+            && project != NO_PROJECT
+            && let Some(record) = self.projects.record(self.txn, project)?
+            && !matches!(record.kind, ProjectKind::Directory | ProjectKind::Dissolving)
+        {
+            let last = history::last_outside(self.txn, project)?;
+            points.retain(|point| Some(point.snapshot) <= last);
         }
-        let mut points = history::points(self.txn, project)?;
+        Ok(points)
+    }
+
+    fn history_tail(&mut self, key: (HistoryKind, ProjectId)) -> Result<HistoryTail, Fail> {
+        let mut points = self.history_of(key)?;
         let newest = points.iter().rposition(|point| !point.is_removed);
         points.drain(..newest.unwrap_or(points.len()));
         Ok(points)
     }
 
     /// Whether a snapshot may show rows of the inode.
-    pub(super) fn is_in_snapshot(&self, inode: &Inode) -> Result<bool, Fail> {
-        Ok(covers(&self.history_tail(inode.project)?, inode.ino))
+    pub(super) fn is_in_snapshot(&mut self, inode: &Inode) -> Result<bool, Fail> {
+        for kind in HistoryKind::ALL {
+            if covers(
+                &self.history_tail(RowOwner::of(inode, false).tail_key(kind))?,
+                inode.ino,
+            ) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// For a plain directory that becomes a volume, or is replaced. Later snapshots of the files outside do not show it.
+    pub(super) fn leave_outside_history(&mut self, project: ProjectId) -> Result<(), Fail> {
+        if let Some(last) = history::points(self.txn, NO_PROJECT)?.last() {
+            let key = keys::of_project(Table::LastOutside, project);
+            self.txn.put(key.into(), value::encode(&last.snapshot)?);
+        }
+        Ok(())
+    }
+
+    /// The parent that a plain inode has once it belongs to a project.
+    pub(super) fn parent_in_project(&self, inode: &Inode) -> Ino {
+        if inode.kind != FileKind::Directory && inode.nlink > 1 && self.context.level >= UNDO_LEVEL {
+            OUTSIDE_NAME_MARK
+        } else {
+            inode.parent
+        }
+    }
+
+    /// Marks a file of a project if `directory`, which has a name for it, lies elsewhere.
+    pub(super) fn mark_outside_name(&mut self, directory: Ino, ino: Ino) -> Result<(), Fail> {
+        if self.context.level >= UNDO_LEVEL
+            && let Some(file) = self.find(ino)?
+            && file.kind != FileKind::Directory
+            && file.project != NO_PROJECT
+            && self
+                .find(directory)?
+                .is_some_and(|host| host.project != file.project)
+        {
+            self.edit(ino)?.parent = OUTSIDE_NAME_MARK;
+        }
+        Ok(())
     }
 
     pub(super) fn put_history(&mut self, project: ProjectId, points: &[HistoryPoint]) -> Result<(), Fail> {
@@ -57,14 +133,14 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Begins a snapshot of a volume under an unused project number. Returns the snapshot's top directory.
+    /// Begins a snapshot of a project and its top directory, under an unused number. Returns the snapshot's top directory.
     pub(super) fn begin_snapshot(
         &mut self,
         snapshot: ProjectId,
-        volume: &Volume,
+        (source, root): (ProjectId, Ino),
         parent: Ino,
     ) -> Result<Ino, Fail> {
-        let mut points = history::points(self.txn, volume.project)?;
+        let mut points = history::points(self.txn, source)?;
         if points.len() >= HISTORY_POINTS_MAX {
             return Err(Refusal::Busy.into());
         }
@@ -73,16 +149,16 @@ impl Step<'_, '_> {
             next_ino: tables::counter(self.txn, Counter::NextIno)?.unwrap_or(FIRST_INO),
             is_removed: false,
         });
-        self.put_history(volume.project, &points)?;
+        self.put_history(source, &points)?;
         let tree = SnapshotTree {
-            source: volume.project,
-            root: volume.root,
+            source,
+            root,
             parent,
             saved_bytes: 0,
         };
         let key = keys::of_project(Table::SnapshotTree, snapshot);
         self.txn.put(key.into(), value::encode(&tree)?);
-        Ok(history::snapshot_ino(snapshot, volume.root))
+        Ok(history::snapshot_ino(snapshot, root))
     }
 
     /// Makes a snapshot unreadable, and schedules its saved rows for a sweep.
@@ -98,20 +174,29 @@ impl Step<'_, '_> {
         self.put_history(source, &points)?;
         self.txn
             .delete(keys::of_project(Table::SnapshotTree, snapshot).into());
+        if source == NO_PROJECT {
+            self.txn.delete(keys::of_project(Table::LeftOut, snapshot).into());
+        }
         self.begin_sweep(snapshot, SweepKind::Snapshot { source })
     }
 
     /// Saves the earlier values of the rows that this operation has changed.
     pub(super) fn save_replaced_rows(&mut self, owners: &BTreeMap<Ino, RowOwner>) -> Result<(), Fail> {
+        HistoryKind::ALL
+            .into_iter()
+            .try_for_each(|kind| self.save_for_history(kind, owners))
+    }
+
+    fn save_for_history(&mut self, kind: HistoryKind, owners: &BTreeMap<Ino, RowOwner>) -> Result<(), Fail> {
         let (mut tails, mut keepers) = (BTreeMap::new(), BTreeMap::new());
         for (ino, owner) in owners {
-            let tail = match tails.entry(owner.project) {
+            let tail = match tails.entry(owner.tail_key(kind)) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => new.insert(self.history_tail(owner.project)?),
+                Entry::Vacant(new) => new.insert(self.history_tail(owner.tail_key(kind))?),
             };
             if let Some(last) = tail.last().filter(|_| covers(tail, *ino)) {
                 let keeper = if owner.was_orphan && self.context.level >= MINIMAL_HISTORY_LEVEL {
-                    self.keeper_of_deleted(*ino)?
+                    self.keeper_of_deleted(*ino, kind)?
                 } else {
                     tail.first().map(|newest| newest.snapshot)
                 };
@@ -158,7 +243,7 @@ impl Step<'_, '_> {
             _ if new.is_some() => return Ok(()),
             (Some(version), _) if version.0 == last => Some(version),
             _ if self.context.level < MINIMAL_HISTORY_LEVEL => return Ok(()),
-            _ => history::versions(self.txn, row, NO_PROJECT, true)
+            _ => history::versions(self.txn, row, HistoryKind::of(last).numbers().start, true)
                 .next()
                 .transpose()?,
         };
@@ -170,16 +255,18 @@ impl Step<'_, '_> {
     }
 
     /// The newest snapshot that may show an inode which has no name now. An inode that has lost its names never gets one again.
-    fn keeper_of_deleted(&self, ino: Ino) -> Result<Option<ProjectId>, Fail> {
-        for version in history::versions(self.txn, &keys::inode(ino), NO_PROJECT, true) {
+    fn keeper_of_deleted(&self, ino: Ino, kind: HistoryKind) -> Result<Option<ProjectId>, Fail> {
+        for version in history::versions(self.txn, &keys::inode(ino), kind.numbers().start, true) {
             let (named_until, saved) = version?;
             let inode = saved.map(|coded| value::decode_inode(&coded)).transpose()?;
             if let Some(inode) = inode.filter(|inode| inode.nlink > 0) {
-                let keeper = history::points(self.txn, inode.project)?
-                    .into_iter()
-                    .rfind(|point| {
-                        !point.is_removed && point.snapshot <= named_until && ino < point.next_ino
-                    });
+                let source = match kind {
+                    HistoryKind::Volume => inode.project,
+                    HistoryKind::Outside => NO_PROJECT,
+                };
+                let keeper = history::points(self.txn, source)?.into_iter().rfind(|point| {
+                    !point.is_removed && point.snapshot <= named_until && ino < point.next_ino
+                });
                 return Ok(keeper.map(|point| point.snapshot));
             }
         }
@@ -207,7 +294,7 @@ impl Step<'_, '_> {
         if let Some(ino) = keys::owner_of(row)
             && self.find(ino)?.is_none_or(|inode| inode.nlink == 0)
         {
-            let keeper = self.keeper_of_deleted(ino)?;
+            let keeper = self.keeper_of_deleted(ino, HistoryKind::Volume)?;
             let later = versions.split_off(versions.partition_point(|(number, _)| Some(*number) <= keeper));
             for (snapshot, saved) in later {
                 self.delete_saved(row, snapshot, &saved)?;
@@ -225,11 +312,16 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// The number of the newest snapshot that does not show the volume's version of a row.
-    pub(super) fn last_saved_for(&self, row: &[u8]) -> Result<Option<ProjectId>, Fail> {
-        let last = self.txn.scan(keys::saved_since(row, NO_PROJECT), true).next();
-        let last = last.transpose()?.map(|(key, _)| history::last_project(&key));
-        Ok(last.transpose()?)
+    /// For each history, the number of the newest snapshot that does not show the present version of a row.
+    pub(super) fn last_saved_for(&self, row: &[u8]) -> Result<[Option<ProjectId>; 2], Fail> {
+        let [of_volume, outside] = HistoryKind::ALL.map(|kind| {
+            let last = self
+                .txn
+                .scan(keys::saved_since(row, kind.numbers().start), true)
+                .next();
+            last.map(|pair| history::last_project(&pair?.0)).transpose()
+        });
+        Ok([of_volume?, outside?])
     }
 
     pub(super) fn put_saved(

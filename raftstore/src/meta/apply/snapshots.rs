@@ -2,10 +2,12 @@
 
 use bytes::Bytes;
 
+use crate::meta::history::OUTSIDE_NUMBERS;
+use crate::meta::keys::{Counter, Table};
 use crate::meta::*;
 
 use super::quota::bad_place;
-use super::step::{Fail, Step};
+use super::step::{Fail, Step, malformed};
 use super::tree;
 use super::volumes::check_volume_name;
 
@@ -35,16 +37,71 @@ fn snapshots_directory(step: &mut Step<'_, '_>, volume: &str) -> Result<Ino, Fai
             "the root directory has a .snapshots that is not Bramble's: give it another name",
         ));
     }
-    let name = Bytes::copy_from_slice(volume.as_bytes());
+    let name = Bytes::copy_from_slice(snapshots_entry(volume).as_bytes());
     match step.entry(top.ino, &name)? {
         Some(entry) => Ok(entry.ino),
         None => step.make_directory(&top, &name, top.project, &options),
     }
 }
 
+/// Returns the number of the snapshot and its top directory.
+fn begin_of_volume(step: &mut Step<'_, '_>, source: &Volume, parent: Ino) -> Result<(ProjectId, Ino), Fail> {
+    let is_instant = history::is_available(step.txn, source.project)?;
+    let project = step.new_project(ProjectKind::Snapshot, ProjectLimits::default())?;
+    if !is_instant {
+        return Ok((project, tree::copy(step, source.root, parent, project)?));
+    }
+    let (usage, record) = (step.project(source.project)?.usage, step.project(project)?);
+    step.put_project(Project { usage, ..record });
+    Ok((
+        project,
+        step.begin_snapshot(project, (source.project, source.root), parent)?,
+    ))
+}
+
+/// The same for the files outside of volumes.
+fn begin_outside(step: &mut Step<'_, '_>, parent: Ino) -> Result<(ProjectId, Ino), Fail> {
+    // Until that sweep has ended, a file with a name outside of its volume may lack its mark.
+    if history::sweep(step.txn, NO_PROJECT)?.is_some() {
+        return Err(Refusal::Busy.into());
+    }
+    let number = step.take_numbers(Counter::NextOutsideSnapshot, OUTSIDE_NUMBERS.start.into(), 1)?;
+    let id = ProjectId::try_from(number)
+        .ok()
+        .filter(|id| *id < OUTSIDE_NUMBERS.end - 1);
+    let id = id.ok_or_else(|| malformed("there are no more numbers of snapshots"))?;
+    let (mut left_out, mut usage) = (vec![step.inode(parent)?.parent], tables::usage(step.txn)?);
+    for volume in volume_tables::volumes(step.txn)? {
+        left_out.push(volume.root);
+        let used = step.project(volume.project)?.usage;
+        // Only a project counts its names as bytes.
+        let names_bytes = used
+            .inodes
+            .saturating_sub(1)
+            .saturating_mul(name_charge_bytes(b"x") as u64);
+        usage.inodes = usage.inodes.saturating_sub(used.inodes).max(1);
+        usage.allocated_bytes = usage
+            .allocated_bytes
+            .saturating_sub(used.allocated_bytes.saturating_sub(names_bytes));
+    }
+    step.txn.put(
+        keys::of_project(Table::LeftOut, id).into(),
+        value::encode(&left_out)?,
+    );
+    step.put_project(Project {
+        id,
+        root: 0,
+        kind: ProjectKind::Snapshot,
+        limits: ProjectLimits::default(),
+        usage,
+    });
+    Ok((id, step.begin_snapshot(id, (NO_PROJECT, ROOT_INO), parent)?))
+}
+
 pub(super) fn create(step: &mut Step<'_, '_>, volume: &str, name: &str) -> Result<Reply, Fail> {
     check_volume_name(name)?;
-    let source = step.volume(volume)?;
+    let is_outside = volume == OUTSIDE_NAME && step.context.level >= UNDO_LEVEL;
+    let source = (!is_outside).then(|| step.volume(volume)).transpose()?;
     if volume_tables::snapshot(step.txn, volume, name)?.is_some() {
         return Err(VolumeError::Exists(format!("snapshot {name} of volume {volume}")).into());
     }
@@ -52,14 +109,9 @@ pub(super) fn create(step: &mut Step<'_, '_>, volume: &str, name: &str) -> Resul
         return Err(VolumeError::TooMany("snapshots of the volume".into()).into());
     }
     let parent = snapshots_directory(step, volume)?;
-    let is_instant = history::is_available(step.txn, source.project)?;
-    let project = step.new_project(ProjectKind::Snapshot, ProjectLimits::default())?;
-    let root = if is_instant {
-        let (usage, record) = (step.project(source.project)?.usage, step.project(project)?);
-        step.put_project(Project { usage, ..record });
-        step.begin_snapshot(project, &source, parent)?
-    } else {
-        tree::copy(step, source.root, parent, project)?
+    let (project, root) = match source {
+        Some(source) => begin_of_volume(step, &source, parent)?,
+        None => begin_outside(step, parent)?,
     };
     step.set_root(project, root)?;
     step.name_directory(parent, &Bytes::copy_from_slice(name.as_bytes()), root)?;
@@ -96,7 +148,10 @@ pub(super) fn remove(step: &mut Step<'_, '_>, volume: &str, name: &str) -> Resul
     step.txn.delete(keys::snapshot(volume, name).into());
     let directory = step.inode(directory)?;
     if directory.size == 0 {
-        let name = Bytes::copy_from_slice(volume.as_bytes());
+        if volume_tables::removed_volume(step.txn, volume)?.is_some() {
+            step.txn.delete(keys::removed_volume(volume).into());
+        }
+        let name = Bytes::copy_from_slice(snapshots_entry(volume).as_bytes());
         if let Some(entry) = step.entry(directory.parent, &name)? {
             step.remove_entry(directory.parent, &name, entry)?;
             step.drop_directory(entry.ino)?;

@@ -9,9 +9,7 @@ use crate::meta::keys::{self, Counter};
 use crate::meta::levels::*;
 use crate::meta::types::*;
 use crate::meta::volume_tables::Recount;
-use crate::meta::{
-    Event, FileState, MetaError, NO_PROJECT, ProjectId, Proposal, Refusal, Savepoint, Txn, tables, value,
-};
+use crate::meta::{Event, FileState, MetaError, ProjectId, Proposal, Refusal, Savepoint, Txn, tables, value};
 
 use super::projects::Projects;
 use super::refs::RefChanges;
@@ -141,10 +139,7 @@ struct LoadedInode {
 
 impl LoadedInode {
     fn as_owner(&self) -> RowOwner {
-        RowOwner {
-            project: self.inode.project,
-            was_orphan: self.was_orphan,
-        }
+        RowOwner::of(&self.inode, self.was_orphan)
     }
 }
 
@@ -395,7 +390,7 @@ impl<'a, 'b> Step<'a, 'b> {
         let by = self.context.session;
         let mut owners = std::mem::take(&mut self.removed);
         for (ino, loaded) in std::mem::take(&mut self.inodes) {
-            if loaded.inode.project != NO_PROJECT {
+            if !self.context.speculative {
                 owners.insert(ino, loaded.as_owner());
             }
             if loaded.changed == ChangedPart::None {

@@ -311,7 +311,12 @@ pub(super) fn assign_to_project(step: &mut Step<'_, '_>, root: Ino, project: Pro
                     directories.push(ino);
                 }
                 if inode.project == NO_PROJECT {
-                    let given = Inode { project, ..inode };
+                    let parent = step.parent_in_project(&inode);
+                    let given = Inode {
+                        project,
+                        parent,
+                        ..inode
+                    };
                     step.charge_assigned(&given)?;
                     step.txn
                         .put(keys::inode(ino).into(), value::encode_inode(&given)?);

@@ -12,7 +12,7 @@ use crate::meta::*;
 use super::namespace::check_name;
 use super::quota::{self, bad_place};
 use super::step::{Fail, Step, malformed};
-use super::{adoption, copies, dissolution, prune, row_charges, snapshots, sweeps, tree};
+use super::{adoption, copies, dissolution, plain_restores, prune, row_charges, snapshots, sweeps, tree};
 
 pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> {
     let reply = run_volume_op(step, op)?;
@@ -95,6 +95,26 @@ fn run_volume_op(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> 
             check_labels(&volume.labels)?;
             step.put_volume(&volume)?;
             Ok(Reply::Volume(volume))
+        }
+        _ if step.context.level < UNDO_LEVEL => Err(malformed("the operation needs a higher feature level")),
+        VolumeOp::Together(ops) => {
+            // `apply` saves rows at the end, so a snapshot cannot show a change of the same entry.
+            let is_in_order = ops.is_sorted_by_key(|op| !matches!(op, VolumeOp::Snapshot { .. }));
+            if ops.len() > TOGETHER_OPS_MAX || !is_in_order || !ops.iter().all(VolumeOp::can_be_combined) {
+                return Err(malformed("these operations cannot be combined"));
+            }
+            for op in ops {
+                if let (Reply::Volume(volume), VolumeOp::Create { .. }) = (run_volume_op(step, op)?, op) {
+                    step.events.push(Event::Restored { ino: volume.root });
+                }
+            }
+            Ok(Reply::Done)
+        }
+        VolumeOp::RestoreDirectory { parent, entry, copy } => {
+            plain_restores::directory(step, (*parent, entry), *copy)
+        }
+        VolumeOp::RestoreFile { parent, entry, from } => {
+            plain_restores::file(step, (*parent, entry), (from.0, &from.1))
         }
     }
 }
@@ -180,6 +200,9 @@ impl Step<'_, '_> {
         let original = match source {
             TreeSource::Volume(name) => self.volume(name)?.root,
             TreeSource::Snapshot { volume, name } => self.snapshot(volume, name)?.root,
+            TreeSource::Directory { .. } => {
+                return Err(malformed("a part of a snapshot must be copied in steps"));
+            }
             TreeSource::Copy(project) => return Ok((self.take_copy(*project, parent, limits)?, *project)),
         };
         let project = self.new_project(ProjectKind::Volume, limits)?;
@@ -222,6 +245,25 @@ impl Step<'_, '_> {
         }
         self.add_entry(parent, name, ino, FileKind::Directory)?;
         self.count_link(parent, 1)?;
+        Ok(())
+    }
+
+    /// Gives the name of a project's top directory to `root`, and removes the project in the background.
+    pub(super) fn replace_tree(
+        &mut self,
+        (parent, name): (Ino, &Bytes),
+        old: Dirent,
+        root: Ino,
+    ) -> Result<(), Fail> {
+        self.report_entry(parent, name, old, true);
+        self.replace_entry(parent, name, old, Dirent { ino: root, ..old })?;
+        self.doom(old.ino)?;
+        if self.context.level >= UNDO_LEVEL {
+            let project = self.inode(old.ino)?.project;
+            let (record, kind) = (self.project(project)?, ProjectKind::Replaced);
+            self.put_project(Project { kind, ..record });
+            self.events.push(Event::Restored { ino: root });
+        }
         Ok(())
     }
 
@@ -311,6 +353,7 @@ fn create(
             }
             let inode = step.inode(found.ino)?;
             let project = step.make_project(&inode, ProjectKind::Volume, options.limits)?;
+            step.leave_outside_history(project)?;
             (found.ino, project)
         }
         (None, None) => {
@@ -383,6 +426,10 @@ fn set(step: &mut Step<'_, '_>, name: &str, change: &VolumeChange) -> Result<Rep
 fn remove(step: &mut Step<'_, '_>, name: &str, keep: Option<bool>, force: bool) -> Result<Reply, Fail> {
     let volume = step.volume(name)?;
     step.check_not_in_use(name, force)?;
+    if step.context.level >= UNDO_LEVEL && history::has_rows(step.txn, &keys::snapshot(name, ""))? {
+        step.txn
+            .put(keys::removed_volume(name).into(), value::encode(&volume)?);
+    }
     if keep.unwrap_or(volume.options.keep) {
         // The quota stays, too.
         let project = step.project(volume.project)?;
@@ -435,10 +482,7 @@ fn restore(step: &mut Step<'_, '_>, name: &str, source: &TreeSource, force: bool
     // The copy needs its own project, since the old contents are counted until they are removed.
     let (root, project) = step.copy_of(source, parent, volume.options.limits)?;
     step.set_root(project, root)?;
-    let new = Dirent { ino: root, ..old };
-    step.report_entry(parent, &volume.entry, old, true);
-    step.replace_entry(parent, &volume.entry, old, new)?;
-    step.doom(old.ino)?;
+    step.replace_tree((parent, &volume.entry), old, root)?;
     volume.root = root;
     volume.project = project;
     step.put_volume(&volume)?;

@@ -5,11 +5,13 @@
 
 mod view;
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::keys::{self, Table};
-use super::levels::SAVED_ROWS_LEVEL;
+use super::levels::{SAVED_ROWS_LEVEL, UNDO_LEVEL};
 use super::tables::{self, get, prefixed};
 use super::types::*;
 use super::volume::*;
@@ -21,8 +23,38 @@ pub(super) use view::{RowPage, SnapshotView};
 const INO_BITS: u32 = 39;
 /// Highest inode number outside of snapshots.
 pub(super) const LIVE_INO_MAX: Ino = (1 << INO_BITS) - 1;
-/// Highest number of a snapshot that copies nothing. Leases need the highest bit of an inode number.
-const SNAPSHOT_NUMBER_MAX: u64 = (1 << (63 - INO_BITS)) - 1;
+/// The numbers of the snapshots of the files outside of volumes. No other project has one. Leases need the highest bit of an
+/// inode number. The last number stays free, so that the successor of each one is in this range, too.
+pub(super) const OUTSIDE_NUMBERS: Range<ProjectId> = 7 << (60 - INO_BITS)..1 << (63 - INO_BITS);
+
+/// A file is in both histories if its directory has become a volume, or has ceased to be one. Each history has its own
+/// range of numbers, and never reads a version of the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum HistoryKind {
+    /// That of the file's project.
+    Volume,
+    /// That of the files outside of volumes. It is stored under [`NO_PROJECT`].
+    Outside,
+}
+
+impl HistoryKind {
+    pub(super) const ALL: [Self; 2] = [Self::Volume, Self::Outside];
+
+    pub(super) fn of(snapshot: ProjectId) -> Self {
+        if snapshot < OUTSIDE_NUMBERS.start {
+            Self::Volume
+        } else {
+            Self::Outside
+        }
+    }
+
+    pub(super) fn numbers(self) -> Range<ProjectId> {
+        match self {
+            Self::Volume => 0..OUTSIDE_NUMBERS.start,
+            Self::Outside => OUTSIDE_NUMBERS,
+        }
+    }
+}
 
 /// The number under which a snapshot shows the inode `ino` of its volume.
 pub(super) fn snapshot_ino(snapshot: ProjectId, ino: Ino) -> Ino {
@@ -77,6 +109,18 @@ pub(super) struct SnapshotTree {
 pub(super) fn tree(kv: &dyn Read, snapshot: ProjectId) -> Result<Option<SnapshotTree>, KvError> {
     let key = keys::of_project(Table::SnapshotTree, snapshot);
     get(kv, "a snapshot's tree", &key)
+}
+
+/// The directories that a snapshot of the files outside of volumes does not show: the volumes and the snapshots.
+pub(super) fn left_out(kv: &dyn Read, snapshot: ProjectId) -> Result<Vec<Ino>, KvError> {
+    let key = keys::of_project(Table::LeftOut, snapshot);
+    Ok(get(kv, "the volumes of a snapshot", &key)?.unwrap_or_default())
+}
+
+/// The newest snapshot of the files outside of volumes that may show the files of a volume or of a removed tree.
+pub(super) fn last_outside(kv: &dyn Read, project: ProjectId) -> Result<Option<ProjectId>, KvError> {
+    let key = keys::of_project(Table::LastOutside, project);
+    get(kv, "the last snapshot before a volume", &key)
 }
 
 /// The value that a row had at the time of a snapshot. `None` if the row did not exist.
@@ -171,7 +215,7 @@ pub(super) fn last_project(key: &[u8]) -> Result<ProjectId, KvError> {
 pub(super) fn is_available(kv: &dyn Read, project: ProjectId) -> Result<bool, KvError> {
     let next = tables::counter(kv, keys::Counter::NextProject)?.unwrap_or(1);
     Ok(tables::feature_level(kv)? >= SAVED_ROWS_LEVEL
-        && next < SNAPSHOT_NUMBER_MAX
+        && next + 1 < u64::from(OUTSIDE_NUMBERS.start)
         && !is_searching_foreign_files(kv)?
         && !has_rows(kv, &keys::of_project(Table::ForeignFiles, project))?)
 }
@@ -196,6 +240,16 @@ impl Reader {
     /// Whether a snapshot of the volume would copy nothing. If not, [`TREE_ROWS_MAX`] limits its size.
     pub fn has_instant_snapshots(&self, volume: &Volume) -> Result<bool, KvError> {
         is_available(self.kv(), volume.project)
+    }
+
+    /// The directories that were volumes at the time of a snapshot of the files outside of volumes.
+    pub fn directories_hidden_in(&self, snapshot: &Snapshot) -> Result<Vec<Ino>, KvError> {
+        left_out(self.kv(), snapshot.project)
+    }
+
+    /// Whether the files outside of volumes can get a snapshot. After an update, the leader first searches for hard links.
+    pub fn has_outside_snapshots(&self) -> Result<bool, KvError> {
+        Ok(self.feature_level()? >= UNDO_LEVEL && sweep(self.kv(), NO_PROJECT)?.is_none())
     }
 
     /// Size of what has changed between a snapshot and the next one. Removing the snapshot frees at most this.

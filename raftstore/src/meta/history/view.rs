@@ -5,8 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{SavedValue, SnapshotTree, last_project, shown, snapshot_ino, split_ino, tree};
+use super::{
+    HistoryKind, SavedValue, SnapshotTree, last_project, left_out, shown, snapshot_ino, split_ino, tree,
+};
 use crate::kv::{KeyRange, KvError, Pair, Read, Scan};
+use crate::meta::keys::Table;
+use crate::meta::tables::NamedEntry;
 use crate::meta::types::*;
 use crate::meta::{ProjectId, keys, value};
 
@@ -68,11 +72,30 @@ impl<'a> SnapshotView<'a> {
         self.pinned.as_deref().unwrap_or(self.kv)
     }
 
+    /// Drops the name of a directory that the snapshot leaves out. `apply` does not save the rows below it.
+    fn without_volumes(&self, row: &[u8], saved: SavedValue) -> Result<SavedValue, KvError> {
+        let (ino, kind) = match (row.first().copied(), &saved) {
+            _ if HistoryKind::of(self.snapshot) == HistoryKind::Volume => return Ok(saved),
+            (Some(table), Some(coded)) if table == Table::EntryByName as u8 => {
+                let Dirent { ino, kind, .. } = value::decode("a directory entry", coded)?;
+                (ino, kind)
+            }
+            (Some(table), Some(coded)) if table == Table::EntryByCookie as u8 => {
+                let NamedEntry { ino, kind, .. } = value::decode("a directory entry", coded)?;
+                (ino, kind)
+            }
+            _ => return Ok(saved),
+        };
+        let is_left_out =
+            kind == FileKind::Directory && left_out(self.state(), self.snapshot)?.contains(&ino);
+        Ok(saved.filter(|_| !is_left_out))
+    }
+
     fn begin_scan(&self, range: KeyRange, reverse: bool) -> SnapshotScan<'_> {
         SnapshotScan {
             saved: self.state().scan(keys::saved_rows(&range), reverse).peekable(),
             live: self.state().scan(range, reverse).peekable(),
-            snapshot: self.snapshot,
+            view: self,
             reverse,
             keys_read: 0,
         }
@@ -81,7 +104,7 @@ impl<'a> SnapshotView<'a> {
 
 impl Read for SnapshotView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
-        shown(self.state(), key, self.snapshot)
+        self.without_volumes(key, shown(self.state(), key, self.snapshot)?)
     }
 
     fn scan(&self, range: KeyRange, reverse: bool) -> Scan<'_> {
@@ -135,7 +158,7 @@ impl RowPage {
 struct SnapshotScan<'a> {
     live: Peekable<Scan<'a>>,
     saved: Peekable<Scan<'a>>,
-    snapshot: ProjectId,
+    view: &'a SnapshotView<'a>,
     reverse: bool,
     keys_read: usize,
 }
@@ -155,6 +178,7 @@ impl SnapshotScan<'_> {
             self.keys_read += 1;
         }
         let value = self.take_versions(&row)?.unwrap_or(current);
+        let value = self.view.without_volumes(&row, value)?;
         Ok(Some((row, value)))
     }
 
@@ -165,11 +189,12 @@ impl SnapshotScan<'_> {
             // The scan must end with the error, since the lost row may be the right version.
             Err(_) => true,
         };
+        let numbers = self.view.snapshot..HistoryKind::of(self.view.snapshot).numbers().end;
         let mut shown = None;
         while let Some(pair) = self.saved.next_if(is_version) {
             let (key, coded) = pair?;
             self.keys_read += 1;
-            if last_project(&key)? >= self.snapshot && (self.reverse || shown.is_none()) {
+            if numbers.contains(&last_project(&key)?) && (self.reverse || shown.is_none()) {
                 shown = Some(coded);
             }
         }

@@ -94,7 +94,7 @@ pub(super) fn rows<T: DeserializeOwned>(kv: &dyn Read, table: Table) -> Result<V
         .collect()
 }
 
-fn dissolving(kv: &dyn Read) -> Result<Vec<ProjectId>, KvError> {
+pub(super) fn dissolving(kv: &dyn Read) -> Result<Vec<ProjectId>, KvError> {
     let mut projects = volume_tables::projects(kv)?;
     projects.retain(|project| project.kind == ProjectKind::Dissolving);
     Ok(projects.iter().map(|project| project.id).collect())
@@ -351,7 +351,7 @@ impl Check<'_> {
             let holds = match volume_tables::project(self.kv, project)?.map(|project| project.kind) {
                 Some(ProjectKind::Snapshot) => reserved == 0,
                 // It may have been a snapshot.
-                Some(ProjectKind::Removed) => reserved <= bytes,
+                Some(ProjectKind::Removed | ProjectKind::Replaced) => reserved <= bytes,
                 _ => reserved == bytes,
             };
             self.rule(holds, || {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::check::rows;
+use super::check::{dissolving, rows};
 use crate::kv::{KvError, Read};
 use crate::meta::history::{self, HistoryPoint, SavedValue, SnapshotTree, Sweep, SweepKind, last_project};
 use crate::meta::keys::{self, Table};
@@ -68,6 +68,7 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
 
     let mut swept = BTreeSet::new();
     let mut working: BTreeSet<_> = copies.iter().map(|copy| copy.project).collect();
+    working.extend(dissolving(kv)?);
     for (key, sweep) in rows::<Sweep>(kv, Table::Sweep)? {
         match sweep.kind {
             SweepKind::Snapshot { source } => _ = swept.insert((last_project(&key)?, source)),

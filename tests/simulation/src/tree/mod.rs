@@ -41,6 +41,7 @@ use crate::node::Node;
 use crate::report::Report;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
+const PLAIN_TOP: &str = "plain";
 const LIMITED_VOLUME: &str = "limited";
 const QUOTA_BYTES: usize = 1 << 20;
 
@@ -103,7 +104,7 @@ pub struct Tree([Branch; 3]);
 impl Tree {
     pub fn create(node: &Node) -> Self {
         let tops = [
-            "plain".into(),
+            PLAIN_TOP.into(),
             "volumes/unlimited".into(),
             format!("volumes/{LIMITED_VOLUME}"),
         ];

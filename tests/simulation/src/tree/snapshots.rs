@@ -1,14 +1,16 @@
-//! Snapshots, clones and restores of a branch that is a volume. A command that fails may still take effect.
+//! Snapshots, clones and restores of a branch. A command that fails may still take effect.
 
 use std::sync::atomic::Ordering;
 use std::thread::sleep;
 
 use bramble_proto::volume_request::Action;
-use bramble_proto::{VolumeCreate, VolumeRemove, VolumeRestore, VolumeSnapshot};
+use bramble_proto::{VolumeCreate, VolumeRemove, VolumeSnapshot};
 
-use super::RETRY_PAUSE;
+use raftstore::meta::OUTSIDE_NAME;
+
 use super::state::{BranchState, differences, read_listing};
 use super::writer::{BranchWriter, StateUnknown};
+use super::{PLAIN_TOP, RETRY_PAUSE};
 use crate::injector::pick;
 use crate::node::Node;
 use crate::{admin, os, trace};
@@ -28,6 +30,7 @@ impl BranchCopy {
     pub fn top(&self) -> String {
         match self.snapshot.as_str() {
             "" => format!("volumes/{}", self.volume),
+            snapshot if self.volume == OUTSIDE_NAME => format!(".snapshots/_outside/{snapshot}/{PLAIN_TOP}"),
             snapshot => format!(".snapshots/{}/{snapshot}", self.volume),
         }
     }
@@ -59,17 +62,14 @@ impl BranchWriter<'_> {
         };
         match pick(0..6) {
             0 if !snapshot.is_empty() => {
-                return self.restore(
-                    node,
-                    VolumeRestore {
-                        volume,
-                        snapshot,
-                        force: true,
-                    },
-                    state,
-                );
+                let part = if volume == OUTSIDE_NAME {
+                    format!("/{PLAIN_TOP}")
+                } else {
+                    volume
+                };
+                return self.restore(node, admin::restore(&[&part], &snapshot), state);
             }
-            1 if !snapshot.is_empty() => {
+            1 if !snapshot.is_empty() && volume != OUTSIDE_NAME => {
                 let name = new_name();
                 let clone = VolumeCreate {
                     name: name.clone(),
@@ -110,13 +110,20 @@ impl BranchWriter<'_> {
 
     /// The snapshot of another node shows what a power cut of the writer would leave.
     fn take_snapshot(&self, node: &Node) {
-        let (volume, name) = (self.branch.volume().unwrap().to_owned(), new_name());
+        let (volume, name) = (
+            self.branch.volume().unwrap_or(OUTSIDE_NAME).to_owned(),
+            new_name(),
+        );
         let mut copy = BranchCopy {
             volume: volume.clone(),
             snapshot: name.clone(),
             state: BranchState::empty(),
         };
-        if !succeeds(node, Action::SnapshotCommitted(VolumeSnapshot { volume, name })) {
+        let request = VolumeSnapshot {
+            is_committed_only: true,
+            ..admin::snapshot(&[&volume], &name)
+        };
+        if !succeeds(node, Action::Snapshot(request)) {
             return;
         }
         let top = copy.top();
@@ -135,16 +142,11 @@ impl BranchWriter<'_> {
         self.branch.copies.lock().push(copy);
     }
 
-    fn restore(
-        &mut self,
-        node: &Node,
-        restore: VolumeRestore,
-        state: BranchState,
-    ) -> Result<(), StateUnknown> {
+    fn restore(&mut self, node: &Node, restore: Action, state: BranchState) -> Result<(), StateUnknown> {
         self.sync_all()?;
         self.branch.restores.fetch_add(1, Ordering::Relaxed);
         self.branch.history.lock().versions.push(state);
-        if !succeeds(node, Action::Restore(restore)) {
+        if !succeeds(node, restore) {
             // Only a healthy cluster has surely finished the restore, or given it up.
             while !self.work.is_over() {
                 sleep(RETRY_PAUSE);

@@ -127,7 +127,7 @@ impl<'a> BranchWriter<'a> {
                 }
             }
         }
-        if self.branch.volume().is_some() && pick(0..10) == 0 {
+        if pick(0..10) == 0 {
             self.run_volume_command()?;
         }
         self.work.hosts[self.node().host].pause(Duration::from_millis(pick(10..60)));
@@ -246,9 +246,7 @@ impl<'a> BranchWriter<'a> {
         let _ = node
             .open_root()
             .and_then(|root| root.stat(&format!("{}{source}", self.branch.top)));
-        if self.branch.volume().is_some() {
-            self.take_further_snapshot(node);
-        }
+        self.take_further_snapshot(node);
         Ok(())
     }
 

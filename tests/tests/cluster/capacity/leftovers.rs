@@ -42,7 +42,7 @@ fn files_below_a_removed_directory_are_freed() {
         &remover.mount,
         "mv d/e e; rmdir d; sync .; sleep 1; rm -r closed open again e bound; mkdir again; sync .",
     );
-    let _ = remover.cli_ok(&["volume", "rm", "v"]);
+    let _ = remover.cli_ok(&["volume", "rm", "--with-snapshots", "v"]);
     std::thread::sleep(Duration::from_secs(2));
     // The kernel also caches a missing name.
     rustix::fs::statat(&open[2], "missing", rustix::fs::AtFlags::empty()).unwrap_err();

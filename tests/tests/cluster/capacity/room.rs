@@ -146,13 +146,13 @@ fn what_a_cluster_holds_returns_by_restore_and_by_import() {
         node,
         &format!("{restore} --as copy"),
         false,
-        "`bramble volume rm restoring-copy`",
+        "`bramble volume rm --with-snapshots restoring-copy`",
     );
-    admin(node, "volume rm restoring-copy", true);
+    admin(node, "volume rm --with-snapshots restoring-copy", true);
     expect(node, &import, false, "has stopped before the cluster is full");
     assert!(offered_bytes(node) > 0);
 
-    admin(node, "volume rm site", true);
+    admin(node, "volume rm --with-snapshots site", true);
     wait_for_room(node, empty_bytes * 3 / 4);
     admin(node, &format!("{import} --no-space-check"), true);
     assert_eq!(sums(&node.path("volumes/imported")), saved);
@@ -420,4 +420,66 @@ fn a_journal_that_cannot_shrink_keeps_room_for_removals() {
     assert_eq!(refusal.raw_os_error(), Some(libc::ENOSPC));
     assert!(node.log_contains("cannot move payloads into chunks"));
     restart_all_and_delete(&cluster);
+}
+
+#[test]
+fn snapshots_that_nobody_has_asked_for_refuse_no_write() {
+    let cluster = Cluster::own("undo_room", small_devices());
+    let (node, other) = (cluster.node(0), cluster.node(1));
+    let mib = offered_bytes(node) / MIB * 6 / 10;
+    let fill = |path: &str| format!("dd if=/dev/urandom of={path} bs=1M count={mib} conv=fsync status=none");
+    admin(node, "volume create films", true);
+    sh(&node.mount, &fill("volumes/films/first"));
+    expect(node, "volume rm films", true, "To undo this");
+    assert_eq!(sh(&node.mount, "ls .snapshots/films/*"), "first\n");
+
+    // Neither a call that cannot fit nor a copy out of the snapshot may cost it.
+    let undelete = format!(
+        "undelete {} --as {}",
+        node.path("volumes/films/first").display(),
+        node.path("copy").display()
+    );
+    expect(node, &undelete, false, "has room for");
+    let refusals = bramble_tests::run::try_sh(
+        &other.mount,
+        &format!(
+            "fallocate -l {}M large || dd if=$(echo .snapshots/films/*/first) of=copy bs=1M",
+            2 * mib
+        ),
+    );
+    assert_eq!(
+        String::from_utf8_lossy(&refusals.stderr)
+            .matches("No space left")
+            .count(),
+        2
+    );
+    assert_eq!(
+        sh(&other.mount, "rm large copy; ls .snapshots/films/*"),
+        "first\n"
+    );
+
+    let began = Instant::now();
+    sh(&other.mount, &fill("second"));
+    figure::time("a write that needs the room of a removed volume", began.elapsed());
+    assert!(!node.cli_ok(&["volume", "ls"]).contains("before-removal"));
+
+    // An import stops by itself before a write would fail.
+    let source = cluster.local_dir("photos");
+    sh(&source, &fill("third"));
+    sh(&other.mount, "mkdir old; mv second old");
+    admin(node, "volume adopt old", true);
+    admin(node, "volume rm old --purge", true);
+    admin(
+        node,
+        &format!("import {} --to photos --stopped", source.display()),
+        true,
+    );
+
+    admin(node, "volume snapshot / asked-for", true);
+    let refusal = bramble_tests::run::try_sh(&other.mount, &format!("rm photos/third; {}", fill("fourth")));
+    assert!(String::from_utf8_lossy(&refusal.stderr).contains("No space left"));
+    assert_eq!(
+        sh(&node.mount, "ls .snapshots/_outside/asked-for/photos"),
+        "third\n"
+    );
 }

@@ -190,14 +190,8 @@ fn plain_directories_get_names_and_snapshots() {
     let cluster = Cluster::own("plain", Options::one_node());
     let node = cluster.node(0);
     sh(&node.mount, "mkdir -p html/many a b media/in media/out limited/x; head -c 1M /dev/zero >html/a.jpg; ln html/a.jpg html/b.jpg
-         (cd html/many; touch $(seq 2000)); touch a/f media/in/f; ln a/f b; ln media/in/f media/out");
-    let said = expect(
-        node,
-        "volume set --all --snapshots hourly:24,daily:7",
-        true,
-        "bramble volume adopt",
-    );
-    assert!(said.contains("html"));
+         (cd html/many; touch $(seq 2000)); touch a/f media/in/f; ln a/f b; ln media/in/f media/out; sync .");
+    admin(node, "volume set --all --snapshots hourly:24,daily:7", true);
     expect(node, "df", true, "at least 1.0 MiB");
     let directories = || {
         serde_json::from_str::<Value>(&node.cli_ok(&["df", "--all", "--json"])).unwrap()["directories"]

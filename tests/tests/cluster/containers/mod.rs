@@ -4,4 +4,5 @@ mod bound_directories;
 mod dead_mounts;
 mod docker;
 mod exclusive;
+mod sites;
 pub(crate) mod stacks;

@@ -259,7 +259,7 @@ fn a_volume_comes_back_and_no_files_are_lost_silently() {
     expect(node, "backup restore web", false, "exists and has files");
     expect(node, "backup restore db", false, "no such backup");
     let open = node.open("volumes/web/new");
-    expect(node, "backup restore web --replace", false, "are open");
+    expect(node, "backup restore web --replace", false, "Add --yes");
     drop(open);
     assert_eq!(
         (listing(&web), definitions(node)),
@@ -282,8 +282,7 @@ fn a_volume_comes_back_and_no_files_are_lost_silently() {
     let snapshot = text.split_once("web@").unwrap().1.split(' ').next().unwrap();
     assert_eq!(listing(&node.path(".snapshots/web").join(snapshot)), third);
     assert_eq!(listing(&web), second);
-    admin(node, &format!("volume rm web@{snapshot}"), true);
-    admin(node, "volume rm web", true);
+    admin(node, "volume rm --with-snapshots web", true);
     admin(node, "backup restore web", true);
     assert_eq!((listing(&web), definitions(node)), (second, volumes));
 

@@ -114,17 +114,14 @@ fn a_bind_mount_on_another_node_is_a_user() {
         ("web", other.path("site/html"), "web:"),
     ] {
         start(name, &source);
-        for command in [
-            "backup restore site --replace",
-            "volume restore site s",
+        expect(
+            node,
             "volume rm site --purge",
-        ] {
-            expect(
-                node,
-                command,
-                false,
-                &format!("in use on node {} by {user}", other.name),
-            );
+            false,
+            &format!("in use on node {} by {user}", other.name),
+        );
+        for command in ["backup restore site --replace", "volume restore site s"] {
+            expect(node, command, false, "because the files are in use");
         }
         assert_eq!(host.docker(&["exec", name, "cat", "/data/page"]), "1");
         host.docker(&["stop", "-t", "0", name]);

@@ -3,7 +3,9 @@
 //! The tests print their figures with `--nocapture`. `BRAMBLE_TEST_FILES` sets the number of files.
 
 mod faults;
+mod one_moment;
 mod other_nodes;
+mod plain;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -164,7 +166,7 @@ fn a_week_of_snapshots_shows_what_was_there_and_gives_its_space_back() {
     }
     check_files(&root, &changes, changes.keys().copied());
     drop(database);
-    volume(&nodes[0], &["rm", "week", "--force"]);
+    volume(&nodes[0], &["rm", "week", "--force", "--with-snapshots"]);
     wait_for(
         "the space to be free",
         brief_or_full(PATIENCE, 10 * PATIENCE),
@@ -217,7 +219,11 @@ fn a_restore_that_removes_many_files_holds_no_sync_up() {
     let create = "mkdir cache; cd cache; for n in $(seq 60000); do echo x >$n; done; sync .";
     sh(&nodes[0].path("volumes/site"), create);
     let other = nodes[1].open("other");
-    let (_, command_sync) = beside_writer(&other, || drop(volume(&nodes[0], &["restore", "site", "empty"])));
+    let (_, command_sync) = beside_writer(&other, || {
+        volume(&nodes[0], &["restore", "site", "empty"]);
+        let undo = sh(&nodes[0].path(".snapshots/site"), "ls -d before-restore-*");
+        volume(&nodes[0], &["rm", &format!("site@{}", undo.trim())]);
+    });
     let (time, removal_sync) = beside_writer(&other, || {
         wait_for("the removal", PATIENCE, || {
             (nodes[2].status().number("/cluster/inodes") < 100).then_some(())

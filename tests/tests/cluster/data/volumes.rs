@@ -226,7 +226,7 @@ fn a_snapshot_of_a_running_database_recovers() {
             assert_eq!(lines.next(), Some("ok"), "{mode}, {round}");
             let rows: u64 = lines.next().unwrap().parse().unwrap();
             assert!(rows >= acknowledged, "{mode}: {rows} rows of {acknowledged}");
-            volume(&cluster, 1, &["rm", &clone]);
+            volume(&cluster, 1, &["rm", "--with-snapshots", &clone]);
         }
         inserter.stop();
         // The database itself continues, and can be restored from a snapshot.
@@ -235,7 +235,7 @@ fn a_snapshot_of_a_running_database_recovers() {
         let rows: u64 = count(&dir).trim().parse().unwrap();
         let open = fs::File::open(cluster.node(1).path(format!("volumes/{name}/db"))).unwrap();
         let said = refused(&cluster, 0, &["restore", &name, "s0"]);
-        assert!(said.contains("open on node node2"), "{said}");
+        assert!(said.contains("a program on node node2"), "{said}");
         drop(open);
         // The daemon learns of a close a moment later.
         wait_for_ok("the file to be closed", Duration::from_secs(60), || {
@@ -247,10 +247,7 @@ fn a_snapshot_of_a_running_database_recovers() {
             let restored: u64 = count(&dir).trim().parse().unwrap();
             assert!(restored < rows, "{restored} rows, before {rows}");
         }
-        volume(&cluster, 1, &["rm", &name]);
-        for round in 0..3 {
-            volume(&cluster, 1, &["rm", &format!("{name}@s{round}")]);
-        }
+        volume(&cluster, 1, &["rm", "--with-snapshots", &name]);
     }
 }
 
@@ -298,8 +295,9 @@ fn ten_thousand_files_are_copied_and_removed() {
     fails(&snapshot, "mv d3 d4", "Read-only");
     let start = Instant::now();
     volume(&cluster, 2, &["rm", "many"]);
-    volume(&cluster, 0, &["rm", "many2"]);
-    volume(&cluster, 1, &["rm", "many@s"]);
+    volume(&cluster, 0, &["rm", "--with-snapshots", "many2"]);
+    assert!(snapshot.exists());
+    volume(&cluster, 1, &["rm", "--with-snapshots", "many"]);
     eprintln!("they were gone after {:?}", start.elapsed());
     // `volumes` and `.snapshots` stay.
     wait_for("the room to be free", Duration::from_secs(180), || {

@@ -73,6 +73,8 @@ pub struct StoredBackup {
     /// Grows with each run, whatever the clocks say. It is at least the time in milliseconds, so that the backups of
     /// older versions, which have only a time, fit into the same order.
     sequence: u64,
+    /// The tag behind `sequence`. The backups that one worker has saved in one run share it, and are of one moment.
+    run_tag: u64,
     is_manual: bool,
     /// The administrator has given the backup a tag. It never expires.
     is_pinned: bool,
@@ -96,6 +98,7 @@ impl StoredBackup {
             files: number("files"),
             bytes: number("bytes"),
             sequence: time_ms.max(number("sequence")),
+            run_tag: number("sequence"),
             is_manual: description.tag("run") == Some("manual"),
             is_pinned: files.has_foreign_tag() || description.has_foreign_tag(),
         }
@@ -106,15 +109,10 @@ impl StoredBackup {
         (self.sequence, self.time)
     }
 
-    /// The directory of restic's snapshot that has the files. It is empty for [`OUTSIDE_NAME`]: there, the root of the
-    /// snapshot is the mount point.
+    /// See [`top_of`].
     #[must_use]
     pub fn top(&self) -> &'static str {
-        if self.volume == OUTSIDE_NAME {
-            ""
-        } else {
-            SNAPSHOT_NAME
-        }
+        top_of(&self.volume)
     }
 
     /// As restic shows it.
@@ -122,6 +120,12 @@ impl StoredBackup {
     pub fn short_id(&self) -> &str {
         short(&self.id)
     }
+}
+
+/// The directory of restic's snapshot that has the files. It is empty for [`OUTSIDE_NAME`]: there, the root of the snapshot is
+/// the mount point.
+pub(super) fn top_of(volume: &str) -> &'static str {
+    if volume == OUTSIDE_NAME { "" } else { SNAPSHOT_NAME }
 }
 
 fn short(id: &str) -> &str {
@@ -221,6 +225,23 @@ impl BackupCatalog {
             .iter()
             .filter(|backup| backup.time.sec <= until_s)
             .max_by_key(|backup| backup.time)
+    }
+
+    /// One backup for each of the volumes, from the last run up to `until_s` that has saved them all.
+    #[must_use]
+    pub fn of_one_run(&self, volumes: &[&str], until_s: Option<i64>) -> Option<Vec<&StoredBackup>> {
+        let firsts = self.volumes.get(*volumes.first()?)?.iter();
+        let mut firsts = firsts.filter(|first| first.time.sec <= until_s.unwrap_or(i64::MAX));
+        firsts.find_map(|first| {
+            let is_twin = |other: &&StoredBackup| {
+                *other == first
+                    || first.run_tag > 0 && (other.run_tag, &other.cluster) == (first.run_tag, &first.cluster)
+            };
+            volumes
+                .iter()
+                .map(|name| self.volumes.get(*name)?.iter().find(is_twin))
+                .collect()
+        })
     }
 
     /// As [`BackupCatalog::newest`], among all volumes.

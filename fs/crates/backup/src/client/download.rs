@@ -51,7 +51,9 @@ pub(super) struct BackupDownload<'a> {
     pub(super) restorer: &'a VolumeRestorer<'a>,
     pub(super) backup: &'a StoredBackup,
     pub(super) sparse_files: &'a [SparseFile],
-    /// Paths in restic's snapshot that need no download.
+    /// Paths in restic's snapshot.
+    pub(super) wanted: PathSet,
+    /// Paths below these that need no download.
     pub(super) unwanted: PathSet,
     pub(super) unwanted_bytes: u64,
     /// The shell command that removes this download.
@@ -129,6 +131,9 @@ impl BackupDownload<'_> {
         let version = self.restorer.repository.version()?;
         self.restorer.tree.make_private(&self.directory)?;
         self.restorer.tree.make_directories(&self.top())?;
+        for above in self.wanted.0.iter().filter_map(|path| path.parent()) {
+            self.restorer.tree.make_directories(&self.files().join(above))?;
+        }
         if let Some(warning) = self
             .room_guard()
             .and_then(|guard| guard.warning(self.missing_size().ok()?))
@@ -136,7 +141,7 @@ impl BackupDownload<'_> {
             (self.restorer.on_event)(DownloadEvent::MayNotFit(&warning));
         }
         let mut missing =
-            fs::read(self.list()).map_or(PathSet::everything(), |lines| PathSet::from_lines(&lines));
+            fs::read(self.list()).map_or(self.wanted.clone(), |lines| PathSet::from_lines(&lines));
         self.record(&missing)?;
         let mut attempts = 0;
         while !missing.0.is_empty() {
@@ -369,10 +374,12 @@ impl BackupDownload<'_> {
             }
             return fs::rename(&from, &to).map_err(BackupError::at(&to));
         }
+        // A restore can need the directories above the wanted paths, too.
+        let is_fresh = is_wanted || !self.wanted.covers(path) && self.restorer.tree.is_directory(&from);
         let attributes = self
             .restorer
             .tree
-            .attributes(if is_wanted { &from } else { &to })?;
+            .attributes(if is_fresh { &from } else { &to })?;
         self.restorer.tree.make_directories(&to)?;
         for name in self.restorer.tree.names(&from)? {
             self.keep_whole(&path.join(name), missing, failed)?;

@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use bramble_base::human::printable;
-use bramble_base::tree::RoomGuard;
-use bramble_base::tree::{FileAttributes, OpenTree, XattrSet};
+use bramble_base::tree::{FileAttributes, OpenTree, RoomGuard, RoomRequest, XattrSet};
 use rustix::fs::{AtFlags, FileType, OFlags};
 use rustix::io::Errno;
 
@@ -13,14 +12,16 @@ use super::error::BackupError;
 pub struct MountedTree {
     tree: OpenTree,
     had_scheduled_snapshots: bool,
+    make_room: RoomRequest,
 }
 
 impl MountedTree {
-    pub fn open(mount: &Path) -> Result<Self, BackupError> {
+    pub fn open(mount: &Path, make_room: RoomRequest) -> Result<Self, BackupError> {
         let tree = OpenTree::at(mount).map_err(BackupError::at(mount))?;
         Ok(Self {
             had_scheduled_snapshots: tree.has_scheduled_snapshots(),
             tree,
+            make_room,
         })
     }
 
@@ -28,6 +29,7 @@ impl MountedTree {
         RoomGuard {
             tree: &self.tree,
             has_scheduled_snapshots: self.had_scheduled_snapshots,
+            make_room: &self.make_room,
         }
     }
 

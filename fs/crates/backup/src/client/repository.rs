@@ -14,9 +14,7 @@ use super::error::BackupError;
 use super::restic::ResticProgram;
 use crate::settings::BackupSettings;
 
-/// The name of the snapshot that a run makes of each volume, and so of the top directory in each backup. restic
-/// compares files by their paths, so the name is always the same.
-pub const SNAPSHOT_NAME: &str = "bramble-backup";
+pub const SNAPSHOT_NAME: &str = bramble_volumes::BACKUP_SNAPSHOT_NAME;
 /// All nodes use this name, because any of them can make the next backup.
 pub(super) const HOST: &str = "bramble";
 const CACHE_DIRECTORY: &str = "restic-cache";

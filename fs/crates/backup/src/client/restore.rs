@@ -9,16 +9,20 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use bramble_base::human::calendar::format_time;
 use bramble_base::human::human_bytes;
-use bramble_base::space::is_scheduled_name;
+use bramble_base::space::{is_automatic_name, is_scheduled_name};
 use bramble_proto::volume_request::Action;
-use bramble_proto::{VolumeCheckUnused, VolumeCreate, VolumeRemove, VolumeSet};
-use bramble_volumes::VolumeStatus;
-use raftstore::meta::{VOLUME_NAME_BYTES_MAX, VOLUMES_DIRECTORY, VolumeError, is_volume_name};
+use bramble_proto::{VolumeCreate, VolumeRemove, VolumeRestore, VolumeSet, VolumeSnapshot};
+use bramble_volumes::{
+    CLAIM_LABEL, EXCLUSIVE_LABEL, LABEL_OPTION_PREFIX, PartPlace, RestorePart, RestoreSource, Restored,
+    VolumeStatus, is_initial_schedule_record,
+};
+use raftstore::meta::{
+    VOLUME_NAME_BYTES_MAX, VOLUMES_DIRECTORY, VolumeError, is_volume_name, snapshots_entry,
+};
 
 use super::catalog::{BackupCatalog, StoredBackup};
-use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshot};
+use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshots};
 use super::description::BackupDescription;
 use super::download::{BackupDownload, DownloadEvent, DownloadFailure, remove_tree};
 use super::error::BackupError;
@@ -31,6 +35,7 @@ use crate::calls::{BackupCall, RESTORING_LABEL, VolumeDefinition};
 use crate::outside::OUTSIDE_NAME;
 
 const SCRATCH_PREFIX: &str = "restoring-";
+const SCRATCH_SNAPSHOT: &str = "downloaded";
 /// The daemon gives this advice for a volume in use. A restore has no such option.
 const FORCE_ADVICE: &str = "add --force";
 const MISSING_SHOWN_MAX: usize = 50;
@@ -54,12 +59,6 @@ pub enum RestoreOutcome {
         /// What the administrator must know, in whole sentences.
         notes: Vec<String>,
     },
-}
-
-/// The volume whose place a restored one takes.
-struct EarlierVolume {
-    snapshot: String,
-    has_files: bool,
 }
 
 /// The caller must make sure that no other restore runs in the cluster.
@@ -86,7 +85,7 @@ impl VolumeRestorer<'_> {
         if saved.is_empty() || saved == own {
             return Ok(None);
         }
-        if !own.is_empty() {
+        if !own.is_empty() && !is_initial_schedule_record(&own) {
             return Ok(Some("This cluster has its own snapshot schedules. They stay."));
         }
         self.daemon.call(&BackupCall::AdoptSchedules(saved))?;
@@ -104,17 +103,11 @@ impl VolumeRestorer<'_> {
             ));
         }
         let existing = self.find(name)?;
-        if let Some(existing) = &existing {
-            if !self.options.may_replace && !self.is_empty(existing) {
-                return Ok(RestoreOutcome::Exists);
-            }
-            if let Some(user) = existing.users.first() {
-                return Err(BackupError::Refused(format!(
-                    "volume {name} is in use on node {}: stop its services first, or restore a copy with --as",
-                    user.node
-                )));
-            }
-            self.check_unused(name)?;
+        if existing
+            .as_ref()
+            .is_some_and(|existing| !self.options.may_replace && !self.is_empty(existing))
+        {
+            return Ok(RestoreOutcome::Exists);
         }
         let mut notes = Vec::new();
         let description = self.describe(backup, &mut notes)?;
@@ -124,6 +117,8 @@ impl VolumeRestorer<'_> {
             volume
                 .options
                 .retain(|option, _| option != "path" && option != "keep");
+            // So does the claim of Kubernetes.
+            volume.labels.remove(CLAIM_LABEL);
             name.clone_into(&mut volume.name);
         }
         if let Some(path) = existing.as_ref().and_then(|existing| existing.path.clone()) {
@@ -144,72 +139,114 @@ impl VolumeRestorer<'_> {
             )));
         }
 
-        let scratch: String = format!("{SCRATCH_PREFIX}{name}")
-            .chars()
-            .take(VOLUME_NAME_BYTES_MAX)
-            .collect();
-        let source = self.mount.join(VOLUMES_DIRECTORY).join(&scratch);
-        let download = BackupDownload {
-            restorer: self,
-            backup,
-            sparse_files: &description.sparse_files,
-            unwanted: PathSet::default(),
-            unwanted_bytes: 0,
-            cleanup: format!("bramble volume rm {scratch}"),
-            // No file of the backup has a name that contains the backup's own id.
-            directory: source.join(&backup.id),
-        };
-        if !download.list().exists() {
-            self.create_scratch(&scratch, &source)?;
-        }
-        let had_directory = directory.exists();
-        self.fetch(&download, &mut notes)?;
-        fs::remove_file(download.list()).map_err(BackupError::at(&source))?;
-        self.move_up(&download, &source)?;
+        let had_directory = existing.is_none() && directory.exists();
+        let scratch = self.download(backup, &description, name, PathSet::everything(), &mut notes)?;
         if existing.is_none()
             && let Some(path) = volume.options.get("path")
         {
             self.restore_parents(Path::new(path), &description)?;
         }
-        let earlier = self
-            .clear_place(name, &directory)
-            .inspect_err(|_| drop(self.remove_scratch(&scratch)))?;
-        notes.extend(
-            earlier
-                .as_ref()
-                .filter(|earlier| earlier.has_files)
-                .map(|earlier| {
-                    format!(
-                        "The snapshot {name}@{} has the files that were replaced.",
-                        earlier.snapshot
-                    )
-                }),
-        );
-        // The download can have taken hours, so its result stays.
-        let warnings = self
-            .publish(&scratch, &source, volume, &directory)
-            .map_err(|error| {
-                let text = format!(
-                    "{error}. The volume {scratch} has the restored files. {}",
-                    notes.join(" ")
-                );
-                BackupError::Daemon(text.trim_end().to_owned())
-            })?;
-        notes.extend(warnings);
+        // restic may have taken hours, so the first look at the volume is out of date.
+        let published = match self.find(name)? {
+            Some(existing) if !self.options.may_replace && !self.is_empty(&existing) => Err(
+                BackupError::Refused(format!("volume {name} has got files during the restore")),
+            ),
+            Some(existing) => self.replace_files(&scratch, &existing),
+            None => self.publish(&scratch, volume.clone(), &directory).map(|()| None),
+        };
+        let undo_note = published.map_err(|error| {
+            BackupError::Daemon(format!("{error}. The volume {scratch} has the restored files"))
+        })?;
+        notes.extend(undo_note);
+        notes.extend(self.restore_options(&volume)?);
         if had_directory {
             // A directory that is no volume has no users.
             notes.push("If a running container has a bind mount of this directory, restart it.".into());
         }
-        let mut cleaned = self.remove_scratch(&scratch);
-        if let Some(earlier) = earlier.filter(|earlier| !earlier.has_files) {
-            cleaned = cleaned.and(remove_snapshot(self.daemon, name, &earlier.snapshot));
-        }
-        notes.extend(
-            cleaned.err().map(|error| {
-                format!("`bramble volume ls` shows what the restore could not remove: {error}.")
-            }),
-        );
+        notes.extend(self.clean_up(&scratch));
         Ok(RestoreOutcome::Restored { directory, notes })
+    }
+
+    /// Fills a volume of its own with the `wanted` paths of a backup. Returns the name of that volume.
+    pub(super) fn download(
+        &self,
+        backup: &StoredBackup,
+        description: &BackupDescription,
+        name: &str,
+        wanted: PathSet,
+        notes: &mut Vec<String>,
+    ) -> Result<String, BackupError> {
+        let scratch = format!("{SCRATCH_PREFIX}{}", snapshots_entry(name));
+        let scratch: String = scratch.chars().take(VOLUME_NAME_BYTES_MAX).collect();
+        let source = self.mount.join(VOLUMES_DIRECTORY).join(&scratch);
+        // No file of the backup has a name that contains the backup's own id. A download of other paths cannot go on.
+        let (directory, unwanted_bytes) = match wanted == PathSet::everything() {
+            true => (backup.id.clone(), 0),
+            false => (
+                format!("{}-{:08x}", backup.id, crc32fast::hash(&wanted.to_lines())),
+                backup
+                    .bytes
+                    .saturating_sub(self.repository.bytes_of(backup, &wanted)?),
+            ),
+        };
+        let download = BackupDownload {
+            restorer: self,
+            backup,
+            sparse_files: &description.sparse_files,
+            wanted,
+            unwanted: PathSet::default(),
+            unwanted_bytes,
+            cleanup: format!("bramble volume rm --with-snapshots {scratch}"),
+            directory: source.join(directory),
+        };
+        if !download.list().exists() {
+            self.create_scratch(&scratch, &source)?;
+        }
+        self.fetch(&download, notes)?;
+        fs::remove_file(download.list()).map_err(BackupError::at(&source))?;
+        self.move_up(&download, &source)?;
+        Ok(scratch)
+    }
+
+    /// Makes a download the source of a restore.
+    pub(super) fn seal(&self, scratch: &str) -> Result<RestoreSource, BackupError> {
+        let request = VolumeSnapshot {
+            volumes: vec![scratch.into()],
+            name: SCRATCH_SNAPSHOT.into(),
+            ..VolumeSnapshot::default()
+        };
+        take_snapshots(self.daemon, request)?;
+        Ok(RestoreSource {
+            volume: scratch.into(),
+            snapshot: SCRATCH_SNAPSHOT.into(),
+            path: String::new(),
+        })
+    }
+
+    /// Returns how to undo that, if the volume had files.
+    fn replace_files(&self, scratch: &str, volume: &VolumeStatus) -> Result<Option<String>, BackupError> {
+        let name = &volume.name;
+        let part = RestorePart::Tree(PartPlace::Volume(name.clone()), self.seal(scratch)?);
+        let json = serde_json::to_string(&[part]).map_err(BackupError::output)?;
+        let answer = self.daemon.volume(Action::Restore(VolumeRestore { json }))?;
+        let Restored { undo_snapshot } = serde_json::from_str(&answer).map_err(BackupError::output)?;
+        let Some(snapshot) = undo_snapshot else {
+            return Ok(None);
+        };
+        if is_empty_directory(&self.mount.join(".snapshots").join(name).join(&snapshot)) {
+            return remove_snapshot(self.daemon, name, &snapshot).map(|()| None);
+        }
+        Ok(Some(format!(
+            "The snapshot {name}@{snapshot} has the files that were replaced. `bramble volume restore {name}@{snapshot}` brings them back."
+        )))
+    }
+
+    /// Returns a note if that fails.
+    pub(super) fn clean_up(&self, scratch: &str) -> Option<String> {
+        let error = self.remove_scratch(scratch, true).err()?;
+        Some(format!(
+            "`bramble volume ls` shows what the restore could not remove: {error}."
+        ))
     }
 
     fn find(&self, name: &str) -> Result<Option<VolumeStatus>, BackupError> {
@@ -226,37 +263,22 @@ impl VolumeRestorer<'_> {
             .is_some_and(|path| is_empty_directory(&self.mount.join(path)))
     }
 
-    /// Spares the download if the removal would be refused after it.
-    fn check_unused(&self, name: &str) -> Result<(), BackupError> {
-        let name = name.to_owned();
-        match self
-            .daemon
-            .volume(Action::CheckUnused(VolumeCheckUnused { name }))
-        {
-            Err(error @ BackupError::Refused(_)) => Err(with_own_advice(&error)),
-            _ => Ok(()),
-        }
-    }
-
-    fn remove(&self, name: &str, force: bool) -> Result<(), BackupError> {
+    fn remove_scratch(&self, scratch: &str, force: bool) -> Result<(), BackupError> {
         let request = VolumeRemove {
-            name: name.to_owned(),
+            name: scratch.to_owned(),
             snapshot: String::new(),
             keep: Some(false),
             force,
+            is_final: true,
         };
-        self.daemon.volume(Action::Remove(request)).map(drop)
-    }
-
-    fn remove_scratch(&self, scratch: &str) -> Result<(), BackupError> {
-        self.remove(scratch, true)?;
+        self.daemon.volume(Action::Remove(request))?;
         // A schedule for all volumes also covers this one.
-        for snapshot in list_volumes(self.daemon)?
-            .left_over
-            .iter()
-            .filter(|snapshot| snapshot.volume == scratch && is_scheduled_name(&snapshot.name))
-        {
-            remove_snapshot(self.daemon, scratch, &snapshot.name)?;
+        let is_own =
+            |name: &str| name == SCRATCH_SNAPSHOT || is_scheduled_name(name) || is_automatic_name(name);
+        for snapshot in list_volumes(self.daemon)?.left_over {
+            if snapshot.volume == scratch && is_own(&snapshot.name) {
+                remove_snapshot(self.daemon, scratch, &snapshot.name)?;
+            }
         }
         Ok(())
     }
@@ -265,8 +287,8 @@ impl VolumeRestorer<'_> {
         match self.find(scratch)? {
             // An interrupted restore has left it. The administrator may have given its files to a container since.
             Some(found) if found.labels.contains_key(RESTORING_LABEL) => {
-                self.check_unused(scratch)?;
-                self.remove_scratch(scratch)?;
+                self.remove_scratch(scratch, false)
+                    .map_err(|error| with_own_advice(&error))?;
             }
             None if !directory.exists() => {}
             _ => {
@@ -375,42 +397,62 @@ impl VolumeRestorer<'_> {
         Ok(())
     }
 
-    /// Clones the volume `scratch`, whose directory is `source`. Returns warnings.
+    /// Clones the volume `scratch`. The limits come later, because a volume can be over its limit.
     fn publish(
         &self,
         scratch: &str,
-        source: &Path,
         mut volume: VolumeDefinition,
         directory: &Path,
-    ) -> Result<Vec<String>, BackupError> {
-        let attributes = self.tree.attributes(source)?;
-        let (name, mut notes) = (volume.name, Vec::new());
-        // The daemon refuses a small size without a unit.
+    ) -> Result<(), BackupError> {
+        self.tree.remove_if_empty(directory);
+        let attributes = self
+            .tree
+            .attributes(&self.mount.join(VOLUMES_DIRECTORY).join(scratch))?;
         volume
             .options
-            .entry("size".into())
-            .and_modify(|bytes| bytes.push('B'));
-        // The new cluster can be smaller than a limit. That must not cost the files.
-        let limits = ["size", "inodes"].map(|option| volume.options.remove_entry(option));
+            .retain(|option, _| option != "size" && option != "inodes");
         self.daemon.volume(Action::Create(VolumeCreate {
-            name: name.clone(),
+            name: volume.name,
             options: volume.options.into_iter().collect(),
             labels: volume.labels.into_iter().collect(),
             source_volume: scratch.to_owned(),
             source_snapshot: String::new(),
         }))?;
         // The options have the owner at the volume's creation. A program may have changed it since.
-        self.tree.set_attributes(directory, &attributes)?;
-        for limit in limits.into_iter().flatten() {
-            let (name, options) = (name.clone(), HashMap::from([limit]));
+        self.tree.set_attributes(directory, &attributes)
+    }
+
+    /// Sets the saved limits, and the labels that the volume lacks. Returns warnings.
+    pub(super) fn restore_options(&self, volume: &VolumeDefinition) -> Result<Vec<String>, BackupError> {
+        let (name, mut notes) = (&volume.name, Vec::new());
+        let present = self.find(name)?.map(|present| present.labels).unwrap_or_default();
+        let labels = volume
+            .labels
+            .iter()
+            .filter(|(key, _)| !present.contains_key(*key));
+        let labels = labels.map(|(key, value)| match key.as_str() {
+            EXCLUSIVE_LABEL => ("exclusive".to_owned(), value.clone()),
+            _ => (format!("{LABEL_OPTION_PREFIX}{key}"), value.clone()),
+        });
+        // The daemon refuses a small size without a unit.
+        let limits = [("size", "B"), ("inodes", "")].into_iter();
+        let limits = limits.filter_map(|(option, unit)| {
+            Some((
+                option.to_owned(),
+                format!("{}{unit}", volume.options.get(option)?),
+            ))
+        });
+        for option in limits.chain(labels) {
+            let (name, options) = (name.clone(), HashMap::from([option]));
+            // The new cluster can be smaller than a limit. That must not cost the files.
             let set = self.daemon.volume(Action::Set(VolumeSet { name, options }));
             notes.extend(
                 set.err()
-                    .map(|error| format!("A limit is not restored: {error}.")),
+                    .map(|error| format!("A limit or a label is not restored: {error}.")),
             );
         }
         self.daemon.flush()?;
-        if let Some(restored) = self.find(&name)?
+        if let Some(restored) = self.find(name)?
             && let Some(limit_bytes) = restored.size_bytes.filter(|limit| restored.used_bytes > *limit)
         {
             notes.push(format!(
@@ -421,34 +463,6 @@ impl VolumeRestorer<'_> {
             ));
         }
         Ok(notes)
-    }
-
-    /// Removes the volume `name` if it exists, and keeps its files in a snapshot.
-    fn clear_place(&self, name: &str, directory: &Path) -> Result<Option<EarlierVolume>, BackupError> {
-        // restic may have taken hours, so the first look at the volume is out of date.
-        let Some(existing) = self.find(name)? else {
-            self.tree.remove_if_empty(directory);
-            return Ok(None);
-        };
-        if !self.is_empty(&existing) && !self.options.may_replace {
-            return Err(BackupError::Refused(format!(
-                "volume {name} has got files during the restore"
-            )));
-        }
-        let now_s = self.daemon.call(&BackupCall::Read)?.now_s;
-        let snapshot = format_time(now_s, "before-restore-%Y-%m-%dT%H%M%SZ");
-        // An empty volume gets a snapshot too: without one, its schedule would end with it.
-        take_snapshot(self.daemon, name, &snapshot)?;
-        if let Err(error) = self.remove(name, false) {
-            // Without an answer, the volume may be gone all the same. Then only the snapshot has its files.
-            if self.find(name)?.is_some() {
-                remove_snapshot(self.daemon, name, &snapshot)?;
-            }
-            return Err(with_own_advice(&error));
-        }
-        // A program can have created a file between the check and the snapshot.
-        let has_files = !is_empty_directory(&self.mount.join(".snapshots").join(name).join(&snapshot));
-        Ok(Some(EarlierVolume { snapshot, has_files }))
     }
 }
 

@@ -54,11 +54,7 @@ pub fn inner_mounts(mount: &Path) -> BTreeSet<PathBuf> {
 }
 
 /// The absolute paths that are no part of the tree outside of volumes.
-pub(super) fn skipped_paths(
-    mount: &Path,
-    volumes: &[VolumeStatus],
-    settings: &BackupSettings,
-) -> BTreeSet<PathBuf> {
+fn skipped_paths(mount: &Path, volumes: &[VolumeStatus], settings: &BackupSettings) -> BTreeSet<PathBuf> {
     let paths = volumes
         .iter()
         .filter_map(|volume| volume.path.as_ref())
@@ -84,6 +80,7 @@ impl VolumeRestorer<'_> {
             restorer: self,
             backup,
             sparse_files: &description.sparse_files,
+            wanted: PathSet::everything(),
             unwanted,
             unwanted_bytes,
             cleanup: format!("rm -r {scratch:?}"),

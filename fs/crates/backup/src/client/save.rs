@@ -1,7 +1,7 @@
 //! Writes the two snapshots of a backup.
 
 use std::collections::BTreeSet;
-use std::io::{self, BufRead as _};
+use std::io::BufRead as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -9,16 +9,14 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 
 use bramble_base::human::calendar::parse_rfc3339;
-use parking_lot::Mutex;
 use serde::Deserialize;
 
-use super::catalog::StoredBackup;
+use super::catalog::{StoredBackup, top_of};
 use super::description::{BackupDescription, description_path};
 use super::error::BackupError;
 use super::repository::{HOST, ResticRepository, SNAPSHOT_NAME};
 use super::restic::{self, ResticObserver, literal_pattern};
-use super::survey::{TreeSurvey, nanoseconds, unless_vanished};
-use crate::outside::OUTSIDE_NAME;
+use super::survey::{TreeSurvey, nanoseconds};
 
 /// The last line of `restic backup --json`.
 #[derive(Debug, Deserialize)]
@@ -31,11 +29,6 @@ pub(super) struct SaveSummary {
 #[derive(Deserialize)]
 struct SaveStatus {
     bytes_done: u64,
-}
-
-#[derive(Deserialize)]
-struct UnreadFile {
-    item: String,
 }
 
 /// One line of `restic ls --json`.
@@ -60,54 +53,29 @@ pub(super) struct FileSaver<'a> {
 }
 
 impl FileSaver<'_> {
-    /// Saves the snapshot in `directory`.
-    pub(super) fn save_volume(
+    /// Saves the snapshot in `directory`. `skipped` has absolute paths.
+    pub(super) fn save(
         mut self,
         name: &str,
         directory: &Path,
-        survey: &TreeSurvey,
-    ) -> Result<SaveSummary, BackupError> {
-        // The check is only there to save time. If it fails, restic reads all files.
-        self.parent = self.parent.filter(|parent| {
-            matches!(
-                self.repository.has_hidden_change(parent, directory, survey),
-                Ok(false)
-            )
-        });
-        let mut command = self.command(name, &survey.long_paths);
-        // Each snapshot has other inode numbers.
-        command
-            .args(["--ignore-inode", SNAPSHOT_NAME])
-            .current_dir(directory);
-        self.run(command, &|_| false)
-    }
-
-    /// Saves the files of the mount while programs change them. `skipped` has absolute paths.
-    pub(super) fn save_outside(
-        self,
-        mount: &Path,
         skipped: &BTreeSet<PathBuf>,
         survey: &TreeSurvey,
     ) -> Result<SaveSummary, BackupError> {
-        let mut command = self.command(OUTSIDE_NAME, skipped.iter().chain(&survey.long_paths));
-        // For a mount that appears meanwhile. restic still enters one at the top, so `skipped` has the present ones.
-        command.args(["--one-file-system", "."]).current_dir(mount);
-        let device = || {
-            mount
-                .metadata()
-                .map(|found| found.dev())
-                .map_err(BackupError::at(mount))
+        let (directory, argument) = match top_of(name) {
+            "" => (directory.join(SNAPSHOT_NAME), "."),
+            top => (directory.to_owned(), top),
         };
-        let before = device()?;
-        let files = self.run(command, &|item| {
-            !item.contains(char::REPLACEMENT_CHARACTER) && was_removed(&mount.join(item), survey)
-        })?;
-        if device()? != before {
-            return Err(BackupError::Refused(
-                "the filesystem was unmounted during the backup".into(),
-            ));
-        }
-        Ok(files)
+        // The check is only there to save time. If it fails, restic reads all files.
+        self.parent = self.parent.filter(|parent| {
+            matches!(
+                self.repository.has_hidden_change(parent, &directory, survey),
+                Ok(false)
+            )
+        });
+        let mut command = self.command(name, skipped.iter().chain(&survey.long_paths));
+        // Each snapshot has other inode numbers.
+        command.args(["--ignore-inode", argument]).current_dir(directory);
+        self.run(command)
     }
 
     fn command<'a>(&self, name: &str, excluded: impl IntoIterator<Item = &'a PathBuf>) -> Command {
@@ -131,25 +99,9 @@ impl FileSaver<'_> {
         command
     }
 
-    fn run(
-        self,
-        command: Command,
-        may_lack: &(dyn Fn(&str) -> bool + Sync),
-    ) -> Result<SaveSummary, BackupError> {
-        let (is_complete, mut summary) = (Mutex::new(None), None);
-        let on_error = |line: &[u8]| {
-            if line.starts_with(br#"{"message_type":"error""#) {
-                let mut is_complete = is_complete.lock();
-                let is_harmless =
-                    || serde_json::from_slice(line).is_ok_and(|UnreadFile { item }| may_lack(&item));
-                *is_complete = Some(*is_complete != Some(false) && is_harmless());
-            }
-        };
-        let observer = ResticObserver {
-            on_error: Some(&on_error),
-            ..ResticObserver::default()
-        };
-        let ended = self.repository.0.run_observed(command, &observer, |output| {
+    fn run(self, command: Command) -> Result<SaveSummary, BackupError> {
+        let (observer, mut summary) = (ResticObserver::default(), None);
+        self.repository.0.run_observed(command, &observer, |output| {
             for line in output.lines().map_while(Result::ok) {
                 observer
                     .status_bytes
@@ -162,33 +114,9 @@ impl FileSaver<'_> {
                 }
             }
             Ok(())
-        });
-        if !matches!(
-            (&ended, *is_complete.lock()),
-            (Err(BackupError::Unread(_)), Some(true))
-        ) {
-            ended?;
-        }
+        })?;
         summary.ok_or_else(|| BackupError::output("the summary is missing"))
     }
-}
-
-/// Whether restic has missed a file only because a program has removed it. restic 0.14 does not tell the cause.
-fn was_removed(path: &Path, survey: &TreeSurvey) -> bool {
-    let is_new_and_readable = || {
-        let found = path.symlink_metadata()?;
-        // The survey notes no directories.
-        let is_new = !found.is_dir() && survey.is_new(path, &found);
-        if is_new && found.is_file() {
-            #[expect(clippy::disallowed_methods, reason = "a file of the mount, not of the store")]
-            io::copy(&mut std::fs::File::open(path)?, &mut io::sink())?;
-        }
-        Ok(is_new)
-    };
-    matches!(
-        unless_vanished(is_new_and_readable(), path),
-        Ok(None | Some(true))
-    )
 }
 
 impl ResticRepository {

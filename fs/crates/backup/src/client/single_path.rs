@@ -62,6 +62,25 @@ impl ResticRepository {
         })
     }
 
+    /// The size of the files at or below these paths of restic's snapshot.
+    pub(super) fn bytes_of(&self, backup: &StoredBackup, paths: &PathSet) -> Result<u64, BackupError> {
+        self.0.run(
+            self.0.command(&["ls", "--json", "--no-lock", &backup.id]),
+            |output| {
+                output.lines().try_fold(0, |bytes, line| {
+                    let node: ListedNode = serde_json::from_str(&line.map_err(BackupError::output)?)
+                        .map_err(BackupError::output)?;
+                    Ok(bytes
+                        + if paths.covers(Path::new(node.path.trim_start_matches('/'))) {
+                            node.size
+                        } else {
+                            0
+                        })
+                })
+            },
+        )
+    }
+
     /// Restores `path` with its parents into the new directory `target`. Returns its place there.
     pub fn fetch_path(
         &self,

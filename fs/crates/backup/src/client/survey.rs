@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt as _;
@@ -20,8 +19,6 @@ const HOLE_BYTES_MIN: u64 = 1 << 20;
 pub(super) const PATH_BYTES_MAX: usize = 3950;
 /// Each is an argument of restic. It reports further ones itself.
 const LONG_PATHS_MAX: usize = 128;
-/// 32 MB. In a larger tree, no file counts as new.
-const SEEN_FILES_MAX: usize = 4 << 20;
 
 #[derive(Default)]
 pub(super) struct TreeSurvey {
@@ -32,8 +29,6 @@ pub(super) struct TreeSurvey {
     pub(super) unlisted_ctimes_ns: i128,
     /// The highest paths with more than [`PATH_BYTES_MAX`].
     pub(super) long_paths: Vec<PathBuf>,
-    /// The [`fingerprint`] of each file, in order.
-    seen: Vec<u64>,
 }
 
 impl TreeSurvey {
@@ -46,10 +41,6 @@ impl TreeSurvey {
                 }
                 return ControlFlow::Continue(());
             };
-            // A snapshot has no skipped paths, and gets no new files.
-            if !skipped.is_empty() && survey.seen.len() < SEEN_FILES_MAX {
-                survey.seen.push(fingerprint(path, found));
-            }
             if let (true, Ok(path)) = (found.is_file(), path.strip_prefix(top)) {
                 survey.bytes = survey.bytes.saturating_add(found.len());
                 let hole_bytes = found.len().saturating_sub(found.blocks() * 512);
@@ -77,18 +68,8 @@ impl TreeSurvey {
                     attributes,
                 })
             }));
-        survey.seen.sort_unstable();
         Ok(survey)
     }
-
-    /// Whether this inode has come to this path after the survey. No clock decides that.
-    pub(super) fn is_new(&self, path: &Path, found: &Metadata) -> bool {
-        self.seen.len() < SEEN_FILES_MAX && self.seen.binary_search(&fingerprint(path, found)).is_err()
-    }
-}
-
-fn fingerprint(path: &Path, found: &Metadata) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one((path, found.ino()))
 }
 
 pub(super) fn nanoseconds(sec: i64, nsec: i64) -> i128 {

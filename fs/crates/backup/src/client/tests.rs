@@ -157,9 +157,9 @@ fn a_trial_finds_each_difference() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let archive = shell(dir.path(), fill);
-        assert!(trial::compare(&mut &archive[..200_000], Some(dir.path()), "top").is_err());
+        assert!(trial::compare(&mut &archive[..200_000], dir.path(), "top", &Default::default()).is_err());
         shell(dir.path(), change);
-        let error = trial::compare(&mut &archive[..], Some(dir.path()), "top").err();
+        let error = trial::compare(&mut &archive[..], dir.path(), "top", &Default::default()).err();
         let error = error.map(String::from).unwrap_or_default();
         assert!(
             error.ends_with(words) && error.is_empty() == words.is_empty(),

@@ -3,6 +3,7 @@
 //! The trial takes the steps of a restore on a new cluster. But it writes only a sample of the files: a cluster may have no
 //! room for a second copy, and the daemon's sandbox forbids some kinds of files. All other bytes go through a pipe.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, FileType};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 use super::catalog::StoredBackup;
 use super::error::BackupError;
 use super::missing::PathSet;
-use super::repository::ResticRepository;
+use super::repository::{ResticRepository, SNAPSHOT_NAME};
 use super::tar::{self, TarEntry, TarKind};
 
 const BUFFER_BYTES: usize = 256 << 10;
@@ -21,12 +22,12 @@ const SAMPLE_FILE_BYTES_MAX: u64 = 256 << 10;
 /// Paths in restic's snapshot, with their bytes.
 type TrialSample = Vec<(PathBuf, Vec<u8>)>;
 
-/// `directory` has the snapshot from which the backup `id` was made. Without one, only restic's checksums judge the bytes.
+/// `directory` has the snapshot from which the backup `id` was made, without the `skipped` paths.
 pub(super) fn prove(
     repository: &ResticRepository,
     volume: &str,
     id: &str,
-    directory: Option<&Path>,
+    (directory, skipped): (&Path, &BTreeSet<PathBuf>),
     on_bytes: &dyn Fn(u64, u64),
 ) -> Result<(), BackupError> {
     let repository = repository.uncached();
@@ -45,7 +46,10 @@ pub(super) fn prove(
                 bytes: 0,
                 on_bytes: &|bytes| on_bytes(bytes, backup.bytes),
             };
-            compare(&mut archive, directory, backup.top())
+            match backup.top() {
+                "" => compare(&mut archive, &directory.join(SNAPSHOT_NAME), "", skipped),
+                top => compare(&mut archive, directory, top, skipped),
+            }
         })?;
     restore_sample(&repository, backup, &sample)
 }
@@ -99,8 +103,9 @@ fn restore_sample(
 /// The archive must have the directory `top` of `directory`, with all that is below it.
 pub(super) fn compare(
     archive: &mut impl Read,
-    directory: Option<&Path>,
+    directory: &Path,
     top: &str,
+    skipped: &BTreeSet<PathBuf>,
 ) -> Result<TrialSample, BackupError> {
     let (mut entries, mut buffer, mut sample) = (0_u64, vec![0; 2 * BUFFER_BYTES], Vec::new());
     while let Some(entry) = tar::next_entry(archive).map_err(BackupError::output)? {
@@ -109,9 +114,7 @@ pub(super) fn compare(
             rest.read_to_end(&mut kept).map_err(BackupError::output)?;
         }
         let mut bytes = kept.as_slice().chain(rest);
-        if let Some(directory) = directory
-            && let Some(what) = difference(&mut bytes, &entry, &directory.join(&entry.path), &mut buffer)?
-        {
+        if let Some(what) = difference(&mut bytes, &entry, &directory.join(&entry.path), &mut buffer)? {
             let name = entry.path.strip_prefix(top).unwrap_or(&entry.path);
             return Err(BackupError::Differs(format!("/{} {what}", name.display())));
         }
@@ -122,15 +125,13 @@ pub(super) fn compare(
             sample.push((entry.path, kept));
         }
     }
-    match directory
-        .map(|directory| count(&directory.join(top)))
-        .transpose()?
-    {
-        Some(expected) if expected != entries => Err(BackupError::Differs(format!(
-            "the backup has {entries} of {expected} files and directories"
-        ))),
-        _ => Ok(sample),
+    // An archive has no entry for its own root.
+    let expected = count(&directory.join(top), skipped)? - u64::from(top.is_empty());
+    if expected != entries {
+        let what = format!("the backup has {entries} of {expected} files and directories");
+        return Err(BackupError::Differs(what));
     }
+    Ok(sample)
 }
 
 fn difference(
@@ -195,12 +196,13 @@ fn kind_of(kind: FileType) -> Option<TarKind> {
 }
 
 /// Counts `top` and the entries below it that an archive must have.
-fn count(top: &Path) -> Result<u64, BackupError> {
+fn count(top: &Path, skipped: &BTreeSet<PathBuf>) -> Result<u64, BackupError> {
     let (mut entries, mut directories) = (1, vec![top.to_owned()]);
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(&directory).map_err(BackupError::at(&directory))? {
             let entry = entry.map_err(BackupError::at(&directory))?;
             let kind = kind_of(entry.file_type().map_err(BackupError::at(&directory))?);
+            let kind = kind.filter(|_| !skipped.contains(&entry.path()));
             entries += u64::from(kind.is_some());
             if kind == Some(TarKind::Directory) {
                 directories.push(entry.path());

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,22 +13,23 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bramble_base::human::printable;
 use bramble_base::tree::OpenTree;
+use bramble_proto::VolumeSnapshot;
 use raftstore::clock::{Clock as _, Moment, SystemClock};
+use raftstore::meta::snapshots_entry;
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group};
 
 use super::catalog::BackupCatalog;
-use super::daemon::{BackupDaemon, commit_nodes, list_volumes, remove_snapshot, snapshot_committed};
+use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshots};
 use super::description::BackupDescription;
 use super::error::BackupError;
 use super::repository::{ResticRepository, SNAPSHOT_NAME};
 use super::restic::END_TIMEOUT;
-use super::restore_outside::skipped_paths;
 use super::save::FileSaver;
 use super::setup::own_disk_warning;
-use super::survey::{PATH_BYTES_MAX, TreeSurvey};
+use super::survey::{PATH_BYTES_MAX, TreeSurvey, leads_down};
 use super::trial;
-use crate::calls::{BackupCall, BackupOverview, RESTORING_LABEL, VolumeDefinition};
-use crate::outside::{OUTSIDE_NAME, shown_backup_name};
+use crate::calls::{BackupCall, BackupOverview, VolumeDefinition};
+use crate::outside::{OUTSIDE_NAME, OWN_DIRECTORIES, shown_backup_name};
 use crate::results::{BackupRun, BackupTask, ByteProgress, RunClaim, RunEvent};
 use crate::retention::BackupRetention;
 
@@ -62,25 +63,38 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
     let catalog = worker.repository.catalog()?;
     // This removes only locks whose owner has died. If one stays, the command that it hinders says so.
     let _ = worker.repository.run(&["unlock"]);
-    // Once for all volumes, so that each does not wait for the same silent node. The daemon also looks for files outside
-    // of volumes in the committed state.
-    let missed = commit_nodes(daemon)?;
-    if !missed.is_empty() {
-        worker.report(RunEvent::Missed(missed))?;
-    }
+    // The daemon looks for files outside of volumes in the committed state.
+    daemon.flush()?;
     // The snapshots may belong to another node by now, so the report checks the claim first.
     let prepared = worker.step("preparing")?;
     remove_snapshots(daemon)?;
-    let outside = (!prepared.outside.is_empty()).then_some(OUTSIDE_NAME);
-    for name in overview
+    let names = prepared
         .volumes
         .iter()
         .map(|volume| volume.name.as_str())
-        .chain(outside)
-    {
-        if overview.results.awaits(name) {
-            worker.save_and_prove(name, &catalog)?;
+        .chain([OUTSIDE_NAME]);
+    let request = VolumeSnapshot {
+        volumes: names
+            .filter(|name| overview.results.awaits(name))
+            .map(String::from)
+            .collect(),
+        name: SNAPSHOT_NAME.into(),
+        accepts_failures: true,
+        ..VolumeSnapshot::default()
+    };
+    let snapshots = take_snapshots(daemon, request.clone())?;
+    if !snapshots.missed_nodes.is_empty() {
+        worker.report(RunEvent::Missed(snapshots.missed_nodes))?;
+    }
+    // All nodes have committed their files by now.
+    let moment = worker.step("preparing")?;
+    for name in &request.volumes {
+        if name != OUTSIDE_NAME || !moment.outside.is_empty() {
+            let refusal = snapshots.failed.get(name).cloned().map(BackupError::Refused);
+            worker.save_and_prove(name, refusal, moment.now_s, &catalog)?;
         }
+        // The report has checked the claim.
+        remove_snapshots_where(daemon, |volume| volume == name)?;
     }
     let (outcome, mut lock) = match worker.review_and_expire(store) {
         Err(BackupError::Locked(holder)) => (Ok(()), Some(holder)),
@@ -129,7 +143,14 @@ impl BackupWorker<'_> {
         }
     }
 
-    fn save_and_prove(&self, name: &str, catalog: &BackupCatalog) -> Result<(), BackupError> {
+    /// `refusal` says why the volume has no snapshot. `moment_s` is the time of the snapshots.
+    fn save_and_prove(
+        &self,
+        name: &str,
+        refusal: Option<BackupError>,
+        moment_s: i64,
+        catalog: &BackupCatalog,
+    ) -> Result<(), BackupError> {
         let overview = self.step(&format!("saving {}", shown_backup_name(name)))?;
         let outside = VolumeDefinition {
             name: OUTSIDE_NAME.into(),
@@ -143,34 +164,38 @@ impl BackupWorker<'_> {
         else {
             return Ok(());
         };
-        let directory = (name != OUTSIDE_NAME).then(|| overview.mount.join(".snapshots").join(name));
+        let directory = overview.mount.join(".snapshots").join(snapshots_entry(name));
         let mut written_id = None;
-        let saved = self.save(volume, directory.as_deref(), &overview, catalog, &mut written_id);
+        let saved = refusal.map_or_else(
+            || self.save(volume, &directory, &overview, catalog, &mut written_id),
+            Err,
+        );
         let mut trial = None;
         if let Ok(id) = &saved
             && self.run.trials.iter().any(|trial| trial == name)
         {
             self.step(&format!("restoring {} on trial", shown_backup_name(name)))?;
             let on_bytes = |done_bytes, total_bytes| self.progress(done_bytes, total_bytes);
+            let skipped = left_out(name, &directory.join(SNAPSHOT_NAME), &overview);
             trial = Some(
-                trial::prove(&self.repository, name, id, directory.as_deref(), &on_bytes)
+                trial::prove(&self.repository, name, id, (&directory, &skipped), &on_bytes)
                     .map_err(String::from),
             );
         }
         self.report(RunEvent::Volume {
             name: name.to_owned(),
             failed_snapshot: written_id.filter(|_| saved.is_err()),
-            saved: saved.map(|_| overview.now_s).map_err(String::from),
+            saved: saved.map(|_| moment_s).map_err(String::from),
             trial,
-        })?;
-        remove_snapshots(self.daemon)
+        })
+        .map(drop)
     }
 
-    /// Returns the id of restic's snapshot. `directory` has the snapshots, if the files belong to a volume.
+    /// Returns the id of restic's snapshot. `directory` has the snapshots of the volume.
     fn save(
         &self,
         volume: &VolumeDefinition,
-        directory: Option<&Path>,
+        directory: &Path,
         overview: &BackupOverview,
         catalog: &BackupCatalog,
         written_id: &mut Option<String>,
@@ -181,19 +206,10 @@ impl BackupWorker<'_> {
             .mount
             .canonicalize()
             .map_err(BackupError::at(&overview.mount))?;
-        let (top, skipped) = if let Some(directory) = directory {
-            snapshot_committed(self.daemon, name, SNAPSHOT_NAME)?;
-            (directory.join(SNAPSHOT_NAME), BTreeSet::new())
-        } else {
-            let mut volumes = list_volumes(self.daemon)?.volumes;
-            // A directory that has become a volume during this run gets no backup of its own.
-            volumes.retain(|volume| {
-                overview.results.volumes.contains_key(&volume.name)
-                    || volume.labels.contains_key(RESTORING_LABEL)
-            });
-            (mount.clone(), skipped_paths(mount, &volumes, &overview.settings))
-        };
-        let mut survey = TreeSurvey::of(&top, &skipped)?;
+        let directory = &mount.join(directory.strip_prefix(&overview.mount).unwrap_or(directory));
+        let top = directory.join(SNAPSHOT_NAME);
+        let skipped = left_out(name, &top, overview);
+        let survey = TreeSurvey::of(&top, &skipped)?;
         if let Some(path) = survey.long_paths.first() {
             let start: String = printable(path).chars().take(SHOWN_PATH_CHARS_MAX).collect();
             self.omission.set(Some(format!(
@@ -213,14 +229,9 @@ impl BackupWorker<'_> {
             on_bytes: &|bytes| self.progress(bytes, survey.bytes),
             written_id,
         };
-        let files = match directory {
-            Some(directory) => saver.save_volume(name, directory, &survey)?,
-            None => saver.save_outside(mount, &skipped, &survey)?,
-        };
+        let files = saver.save(name, directory, &skipped, &survey)?;
         // If another node has taken the run over, it may have replaced the snapshot while restic read it.
         self.step(&format!("saving {}", shown_backup_name(name)))?;
-        // A restore would miss a file that was removed before restic came to it.
-        survey.sparse_files.retain(|file| top.join(&file.path).is_file());
         let above = volume
             .options
             .get("path")
@@ -297,16 +308,33 @@ impl BackupWorker<'_> {
     }
 }
 
+/// The paths in the snapshot at `top` that no backup has.
+fn left_out(name: &str, top: &Path, overview: &BackupOverview) -> BTreeSet<PathBuf> {
+    let paths = overview
+        .settings
+        .ignored
+        .iter()
+        .map(Path::new)
+        .chain(OWN_DIRECTORIES.map(Path::new));
+    paths
+        .filter(|path| name == OUTSIDE_NAME && leads_down(path))
+        .map(|path| top.join(path))
+        .collect()
+}
+
 /// Removes the snapshots that runs have made.
 pub fn remove_snapshots(daemon: &dyn BackupDaemon) -> Result<(), BackupError> {
-    let list = list_volumes(daemon)?;
-    let snapshots = list
-        .volumes
-        .into_iter()
-        .flat_map(|volume| volume.snapshots)
-        .chain(list.left_over);
-    for snapshot in snapshots.filter(|snapshot| snapshot.name == SNAPSHOT_NAME) {
-        remove_snapshot(daemon, &snapshot.volume, SNAPSHOT_NAME)?;
+    remove_snapshots_where(daemon, |_| true)
+}
+
+fn remove_snapshots_where(
+    daemon: &dyn BackupDaemon,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<(), BackupError> {
+    for snapshot in list_volumes(daemon)?.all_snapshots() {
+        if snapshot.name == SNAPSHOT_NAME && is_wanted(&snapshot.volume) {
+            remove_snapshot(daemon, &snapshot.volume, SNAPSHOT_NAME)?;
+        }
     }
     Ok(())
 }

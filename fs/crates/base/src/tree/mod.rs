@@ -15,7 +15,7 @@ use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RenameFlags, ResolveFlag
 use rustix::io::{Errno, Result};
 
 pub use self::attributes::{FileAttributes, XattrSet, stat_of};
-pub use self::room_guard::{RoomGuard, RoomShortage};
+pub use self::room_guard::{RoomGuard, RoomRequest, RoomShortage};
 
 /// A path of an open file, for calls that do not accept a descriptor with O_PATH. If the file is a symbolic link, the
 /// path leads to the link itself.

@@ -62,12 +62,16 @@ impl fmt::Display for RoomShortage {
     }
 }
 
+/// Asks the daemon to remove snapshots that nobody has asked for. Returns whether more room may follow, after a short pause.
+pub type RoomRequest = Box<dyn Fn() -> bool + Send + Sync>;
+
 /// Watches the cluster whose root is `tree`. `rest` is what the copy has not written yet.
 #[derive(Clone, Copy)]
 pub struct RoomGuard<'a> {
     pub tree: &'a OpenTree,
     /// From before the command began. The snapshots of volumes that it has just restored are no reason to stop.
     pub has_scheduled_snapshots: bool,
+    pub make_room: &'a RoomRequest,
 }
 
 impl RoomGuard<'_> {
@@ -108,6 +112,7 @@ impl RoomGuard<'_> {
         let _paused = pause();
         // Unsynced bytes count as raw. If they are lost, no later sync says so again.
         self.tree.sync().map_err(|_| shortage)?;
+        while urgent().is_some() && (self.make_room)() {}
         urgent().map_or(Ok(()), Err)
     }
 }

@@ -60,8 +60,8 @@ pub trait OpenFiles: Send + Sync + 'static {
 /// The changes that programs have made through this node's mount.
 #[tonic::async_trait]
 pub trait MountChanges: Send + Sync + 'static {
-    /// Commits all that were made before this call.
-    async fn commit(&self) -> Result<(), WireError>;
+    /// Commits all that were made before this call, and begins or ends a pause.
+    async fn commit(&self, request: CommitChangesRequest) -> Result<(), WireError>;
 }
 
 pub struct MetaService {
@@ -227,13 +227,13 @@ impl Meta for MetaService {
 
     async fn commit_changes(
         &self,
-        _request: Request<CommitChangesRequest>,
+        request: Request<CommitChangesRequest>,
     ) -> Result<Response<CommitChangesResponse>, Status> {
         if self.session.is_starting() {
             let why = "this daemon has not taken over the changes of the last one yet";
             return Err(WireError::NotNow(why.into()).into());
         }
-        self.changes.commit().await?;
+        self.changes.commit(request.into_inner()).await?;
         Ok(Response::new(CommitChangesResponse {}))
     }
 

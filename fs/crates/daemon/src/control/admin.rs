@@ -217,7 +217,7 @@ impl Admin for AdminService {
         &self,
         _request: Request<CommitChangesRequest>,
     ) -> Result<Response<CommitChangesResponse>, Status> {
-        self.volumes.commit().await?;
+        self.volumes.commit(CommitChangesRequest::default()).await?;
         Ok(Response::new(CommitChangesResponse {}))
     }
 }

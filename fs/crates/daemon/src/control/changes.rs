@@ -1,13 +1,14 @@
 //! Describes the requests that change the cluster, for the log and the events. The texts have no paths and no secrets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bramble_backup::client::SNAPSHOT_NAME;
 use bramble_backup::{BackupCall, BackupTask};
+use bramble_base::human::human_list;
 use bramble_proto::volume_request::Action;
 use bramble_status::alerts::AlertCommand;
 use bramble_status::events::EventKind;
-use bramble_volumes::ALL_VOLUMES_OPTION;
+use bramble_volumes::{ALL_VOLUMES_OPTION, RestorePart};
 
 /// The volumes themselves report a creation and a removal, because Docker can also ask for these.
 pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
@@ -21,13 +22,21 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
         })
     };
     let text = match action {
-        Action::Snapshot(request) | Action::SnapshotCommitted(request) => {
-            return snapshot("took", &request.volume, &request.name);
-        }
+        Action::Snapshot(request) => return snapshot("took", &request.volumes.join(","), &request.name),
         Action::Remove(request) if !request.snapshot.is_empty() => {
             return snapshot("removed", &request.name, &request.snapshot);
         }
-        Action::Restore(request) => format!("restored the snapshot {}@{}", request.volume, request.snapshot),
+        Action::Restore(request) => {
+            let parts: Vec<RestorePart> = serde_json::from_str(&request.json).ok()?;
+            let sources = BTreeSet::from_iter(parts.iter().filter_map(|part| match part {
+                RestorePart::Tree(_, source) => Some(format!("{}@{}", source.volume, source.snapshot)),
+                RestorePart::File { .. } => None,
+            }));
+            match sources.is_empty() {
+                true => "restored a file".into(),
+                false => format!("restored the snapshot {}", human_list(sources)),
+            }
+        }
         Action::Set(request) if request.name.is_empty() => {
             format!("set {} for all volumes", options(&request.options)?)
         }
@@ -48,8 +57,10 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
         | Action::Get(_)
         | Action::Hold(_)
         | Action::Release(_)
-        | Action::CheckUnused(_)
-        | Action::CommitNodes(_)
+        | Action::Locate(_)
+        | Action::Moments(_)
+        | Action::BeginSchedule(_)
+        | Action::MakeRoom(_)
         | Action::Survey(_)
         | Action::TopDirectories(_)
         | Action::PathClaims(_) => return None,

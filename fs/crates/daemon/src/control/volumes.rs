@@ -7,15 +7,16 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bramble_cluster::client::wire::WireError;
 use bramble_cluster::server::meta::MountChanges;
-use bramble_posix::FsError;
+use bramble_posix::{FsError, RoomMaker as _};
 use bramble_proto::volume_request::Action;
-use bramble_proto::{QuotaSet, VolumeCreate, VolumeRemove, VolumeSet};
+use bramble_proto::{CommitChangesRequest, QuotaSet, VolumeCreate, VolumeRemove, VolumeSet};
 use bramble_volumes::{
-    ADOPTED_LABEL, ALL_VOLUMES_OPTION, CLAIM_LABEL, DockerAccess, NewVolume, Volumes, VolumesError,
-    parse_change, take_exclusive, take_schedule,
+    ADOPTED_LABEL, ALL_VOLUMES_OPTION, CommitRequest, DockerAccess, LABEL_OPTION_PREFIX, NewVolume, Removal,
+    RestorePart, Volumes, VolumesError, parse_change, take_exclusive, take_schedule,
 };
-use raftstore::meta::{ProjectLimits, TreeSource};
+use raftstore::meta::{OUTSIDE_NAME, ProjectLimits, TreeSource};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// Longer than an election takes.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -36,7 +37,7 @@ impl VolumesSlot {
             .get()
             .ok_or_else(|| WireError::NotNow("the filesystem is not mounted yet: try again".into()))?;
         let late = match action {
-            Action::List(_) | Action::Get(_) | Action::CheckUnused(_) | Action::Survey(_) | Action::TopDirectories(_) | Action::PathClaims(_) | Action::CommitNodes(_) => {
+            Action::List(_) | Action::Get(_) | Action::Locate(_) | Action::Survey(_) | Action::TopDirectories(_) | Action::PathClaims(_) | Action::Moments(_) => {
                 WireError::NotNow("no answer within 20 s: see `bramble status`".into())
             }
             _ => WireError::Unknown(
@@ -58,13 +59,26 @@ impl VolumesSlot {
 
 #[async_trait]
 impl MountChanges for VolumesSlot {
-    async fn commit(&self) -> Result<(), WireError> {
+    async fn commit(
+        &self,
+        CommitChangesRequest {
+            pause_id: id,
+            pause_ms,
+        }: CommitChangesRequest,
+    ) -> Result<(), WireError> {
+        let request = match (id, Duration::from_millis(pause_ms.into())) {
+            (0, _) => CommitRequest::Commit,
+            (_, Duration::ZERO) => CommitRequest::Resume { id },
+            (_, time) => CommitRequest::Pause { id, time },
+        };
         // Without a mount, no program can have changed anything.
         let Some(volumes) = self.0.get() else {
             return Ok(());
         };
-        let flushed = volumes.flush().await;
-        flushed.map_err(refused)
+        let is_done = volumes.answer_commit(request).await.map_err(refused)?;
+        is_done
+            .then_some(())
+            .ok_or_else(|| WireError::Refused("the pause has ended before".into()))
     }
 }
 
@@ -78,6 +92,10 @@ fn refused(error: VolumesError) -> WireError {
 
 fn json<T: Serialize>(answer: &T) -> Result<String, WireError> {
     serde_json::to_string_pretty(answer).map_err(|error| WireError::NotNow(error.to_string()))
+}
+
+fn parse<T: DeserializeOwned>(json: &str) -> Result<T, WireError> {
+    serde_json::from_str(json).map_err(|error| WireError::Malformed(error.to_string()))
 }
 
 async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
@@ -97,21 +115,31 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
                 .map_err(refused)?,
         ),
         Action::Set(request) => set(volumes, request).await,
+        Action::Snapshot(request) if request.is_committed_only => json(
+            &volumes
+                .snapshot_committed(&request.volumes, &request.name)
+                .await
+                .map_err(refused)?,
+        ),
         Action::Snapshot(request) => {
-            let taken = volumes.snapshot(&request.volume, &request.name).await;
-            json(&taken.map_err(refused)?)
-        }
-        Action::CommitNodes(_) => {
-            volumes.flush().await.map_err(refused)?;
-            json(&volumes.commit_before_copy().await.map_err(refused)?)
-        }
-        Action::SnapshotCommitted(request) => {
-            let taken = volumes.snapshot_committed(&request.volume, &request.name).await;
-            json(&taken.map_err(refused)?)
+            let taken = volumes.snapshot(&request.volumes, &request.name, request.accepts_failures);
+            json(&taken.await.map_err(refused)?)
         }
         Action::Restore(request) => {
-            let restored = volumes.restore(&request.volume, &request.snapshot, request.force);
-            json(&restored.await.map_err(refused)?)
+            let parts: Vec<RestorePart> = parse(&request.json)?;
+            json(&volumes.restore(&parts).await.map_err(refused)?)
+        }
+        Action::Locate(path) => json(&volumes.locate(&path).await.map_err(refused)?),
+        Action::Moments(places) => json(
+            &volumes
+                .moments(&parse::<Vec<_>>(&places)?)
+                .await
+                .map_err(refused)?,
+        ),
+        Action::MakeRoom(_) => json(&volumes.make_room(0).await),
+        Action::BeginSchedule(_) => {
+            volumes.begin_schedule().await.map_err(refused)?;
+            json(&volumes.list().await.map_err(refused)?)
         }
         Action::Survey(request) => json(&volumes.survey(&request.path).await.map_err(refused)?),
         Action::TopDirectories(request) => {
@@ -120,7 +148,6 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
         Action::HideSnapshots(is_hidden) => json(&volumes.hide_snapshots(is_hidden).await.map_err(refused)?),
         Action::Quota(request) => quota(volumes, request).await,
         Action::PathClaims(request) => json(&volumes.path_claims(&request.path).await.map_err(refused)?),
-        Action::CheckUnused(request) => json(&volumes.check_unused(&request.name).await.map_err(refused)?),
     }
 }
 
@@ -140,9 +167,6 @@ async fn create(volumes: &Volumes, request: VolumeCreate) -> Result<String, Wire
     json(&made.map_err(refused)?)
 }
 
-/// The name of a node follows. The label has the pods there that Kubernetes's failover has deleted.
-const EVICTED_LABEL_PREFIX: &str = "bramble.evicted.";
-
 async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError> {
     let mut given: BTreeMap<_, _> = request.options.into_iter().collect();
     let schedule = take_schedule(&mut given).map_err(WireError::Refused)?;
@@ -155,12 +179,28 @@ async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError>
         volumes.set_default_schedule(&schedule).await.map_err(refused)?;
         return json(&volumes.list().await.map_err(refused)?);
     }
+    if request.name == OUTSIDE_NAME {
+        let Some(schedule) = schedule.filter(|_| given.is_empty()) else {
+            return Err(WireError::Refused(
+                "the files outside of volumes take only --snapshots".into(),
+            ));
+        };
+        volumes
+            .set_schedule(OUTSIDE_NAME, &schedule)
+            .await
+            .map_err(refused)?;
+        return json(&volumes.list().await.map_err(refused)?);
+    }
     if given.remove(ADOPTED_LABEL).is_some() {
         let hidden = volumes.set_docker_access(&request.name, DockerAccess::Hidden);
         return json(&hidden.await.map_err(refused)?);
     }
-    let is_of_kubernetes = |key: &str| key == CLAIM_LABEL || key.starts_with(EVICTED_LABEL_PREFIX);
-    if let Some((key, value)) = given.iter().find(|(key, _)| is_of_kubernetes(key)) {
+    // Kubernetes's labels need no prefix.
+    if let Some((key, value)) = given
+        .iter()
+        .find(|(key, _)| key.starts_with(LABEL_OPTION_PREFIX) || key.starts_with("bramble."))
+    {
+        let key = key.trim_start_matches(LABEL_OPTION_PREFIX);
         let labelled = volumes.set_label(&request.name, key, value);
         return json(&labelled.await.map_err(refused)?);
     }
@@ -189,6 +229,7 @@ async fn remove(volumes: &Volumes, request: VolumeRemove) -> Result<String, Wire
         snapshot,
         keep,
         force,
+        is_final,
     } = request;
     if !snapshot.is_empty() {
         let source = volumes.snapshot_source(&name, &snapshot).await.map_err(refused)?;
@@ -198,8 +239,17 @@ async fn remove(volumes: &Volumes, request: VolumeRemove) -> Result<String, Wire
         }
         return Ok(String::new());
     }
-    let volume = volumes.get(&name).await.map_err(refused)?;
-    volumes.remove(&name, keep, force).await.map_err(refused)?;
+    let volume = volumes
+        .remove(
+            &name,
+            Removal {
+                keep,
+                force,
+                is_final,
+            },
+        )
+        .await
+        .map_err(refused)?;
     volumes.dissolve_if_unused(volume.project).await;
     json(&volume)
 }

@@ -12,7 +12,9 @@ use bramble_cluster::session::SessionKeeper;
 use bramble_proto::{
     CommitChangesRequest, OpenInodesRequest, VolumeContainersRequest, VolumeContainersResponse,
 };
-use bramble_volumes::{COMMIT_WAIT_MAX, CommitAnswer, Nodes, OpenFileSearch, VolumeContainers};
+use bramble_volumes::{
+    COMMIT_WAIT_MAX, CommitAnswer, CommitRequest, Nodes, OpenFileSearch, VolumeContainers,
+};
 use raftstore::meta::{Ino, NodeId};
 
 /// A node that does not answer within this time counts as down, with no open files.
@@ -58,10 +60,15 @@ impl Nodes for VolumeHost {
         Some(VolumeContainers { active, stopped })
     }
 
-    async fn commit(&self, node: NodeId) -> CommitAnswer {
+    async fn commit(&self, node: NodeId, request: CommitRequest) -> CommitAnswer {
+        let (pause_id, pause_ms) = match request {
+            CommitRequest::Commit => (0, 0),
+            CommitRequest::Pause { id, time } => (id, time.as_millis().try_into().unwrap_or(u32::MAX)),
+            CommitRequest::Resume { id } => (id, 0),
+        };
         match self
             .cluster
-            .call(node, COMMIT_WAIT_MAX, CommitChangesRequest {})
+            .call(node, COMMIT_WAIT_MAX, CommitChangesRequest { pause_id, pause_ms })
             .await
         {
             Ok(_) => CommitAnswer::Done,

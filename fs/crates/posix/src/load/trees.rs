@@ -162,6 +162,6 @@ fn project_tree(inode: &Inode, reader: &Reader) -> Option<Tree> {
         ProjectKind::Directory | ProjectKind::Dissolving => None,
         ProjectKind::Volume => Some(Tree::Volume(inode.project)),
         ProjectKind::Snapshot | ProjectKind::Snapshots => Some(Tree::Snapshots),
-        ProjectKind::Removed | ProjectKind::Copy => Some(Tree::Other),
+        ProjectKind::Removed | ProjectKind::Replaced | ProjectKind::Copy => Some(Tree::Other),
     }
 }

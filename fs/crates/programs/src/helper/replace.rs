@@ -14,7 +14,7 @@ use rustix::mount::{MountAttrFlags, MountPropagationFlags, MoveMountFlags, OpenT
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde::{Deserialize, Serialize};
 
-use crate::copies::{MountCopy, copies_of};
+use crate::copies::{MountCopy, copies_of, shown_directory};
 use crate::processes::ProcessKey;
 
 const PLACE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
@@ -31,6 +31,9 @@ pub(crate) struct Replacement {
     /// The directories of exclusive volumes, from the tree's root. A writable copy within one of them stays dead.
     #[serde(default)]
     pub(crate) withheld: Vec<PathBuf>,
+    /// After a restore: the ids of the only copies to replace. Their paths lead to other inodes now.
+    #[serde(default)]
+    pub(crate) restored: Option<Vec<String>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -114,7 +117,12 @@ impl Replacement {
         if let Some(point) = self.declared.iter().find(is_lost) {
             return Err(ReplaceError::LostMount(point.clone()));
         }
-        let copies = copies_of(&table, &self.dead_devices);
+        let mut copies = copies_of(&table, &self.dead_devices);
+        copies.retain(|copy| {
+            self.restored
+                .as_ref()
+                .is_none_or(|ids| ids.iter().any(|id| id == copy.entry.id))
+        });
         let results = Vec::from_iter(copies.iter().map(|copy| self.replace(copy, &open)));
         results.into_iter().collect()
     }
@@ -148,7 +156,7 @@ impl Replacement {
         }
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
         let directory = match open_resolved(&tree, &shown_directory(entry), resolve) {
-            Ok(directory) if describe(&directory)?.stx_ino == inode => directory,
+            Ok(directory) if self.restored.is_some() || describe(&directory)?.stx_ino == inode => directory,
             Ok(_) | Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV) => {
                 return Err(ReplaceError::OtherDirectory(entry.point()));
             }
@@ -158,11 +166,6 @@ impl Replacement {
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
         Ok(rustix::mount::open_tree(directory, "", flags)?)
     }
-}
-
-fn shown_directory(entry: &MountEntry<'_>) -> PathBuf {
-    // The kernel marks each name that has left its cache.
-    entry.root().trim_end_matches("//deleted").into()
 }
 
 fn open_namespace(link: &Path) -> Result<OwnedFd, Errno> {

@@ -63,6 +63,7 @@ pub struct SwarmView {
 #[serde(default)]
 pub struct ServiceReport {
     pub name: String,
+    pub stack: Option<String>,
     pub wanted: usize,
     pub running: usize,
     /// The running tasks that do not crash again and again.

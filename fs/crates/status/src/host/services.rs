@@ -45,6 +45,7 @@ impl SwarmView {
             let plain_volumes = plain.map(|files| files.volume.clone()).collect();
             (replicas.wanted > 0).then(|| ServiceReport {
                 name: service.name.clone(),
+                stack: service.stack.clone(),
                 wanted: replicas.wanted,
                 running: replicas.running_on.len(),
                 steady: replicas.steady,

@@ -169,6 +169,9 @@ impl Status {
             [] => writeln!(text, "alerts    go nowhere: see `bramble alert --help`"),
             _ => writeln!(text, "alerts    {}", targets.join(", ")),
         };
+        for site in &self.sites {
+            let _ = writeln!(text, "undo      {}", site.sentence());
+        }
         match self.backups.repository {
             Some(_) => text.push_str(&self.backup_lines()),
             None => text.push_str("backups   are off: see `bramble backup --help`\n"),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 use super::DockerSocket;
-use crate::paths::path_users::{LOCAL_DRIVER, resolve_links};
+use crate::paths::path_users::{LOCAL_DRIVER, resolve_links, stack_in};
 use crate::{Container, Docker as _, DockerError, DockerMount, PathUser, PathUserKind, SwarmService};
 
 #[derive(Deserialize)]
@@ -112,25 +112,49 @@ impl DockerSocket {
 
     pub(super) async fn list_path_users(&self) -> Result<Vec<PathUser>, DockerError> {
         let mut users = Vec::new();
-        let mut add = |kind, name, mount| users.push(PathUser { kind, name, mount });
+        let plain = |kind, name, mount| PathUser {
+            kind,
+            name,
+            mount,
+            stack: None,
+            service: None,
+            is_supervised: false,
+            started_ms: 0,
+            is_ready: false,
+        };
         for container in self.containers().await? {
-            let kind = if container.is_active() {
-                PathUserKind::RunningContainer
-            } else {
-                PathUserKind::StoppedContainer
-            };
-            for mount in container.usable_mounts() {
-                add(kind, container.name(), mount.clone());
+            let mut user = plain(
+                PathUserKind::StoppedContainer,
+                container.name(),
+                DockerMount::default(),
+            );
+            user.stack = stack_in(|name| container.label(name));
+            user.service = container.label("com.docker.swarm.service.name").map(String::from);
+            if container.is_active() && container.usable_mounts().next().is_some() {
+                let details = match self.inspect_container(&container.id).await {
+                    // It has just been removed.
+                    Err(DockerError::Refused(_)) => continue,
+                    details => details?,
+                };
+                let run = details.last_run();
+                (user.kind, user.is_ready) = (PathUserKind::RunningContainer, details.is_ready());
+                (user.started_ms, user.is_supervised) = (run.started_ms, !run.is_job && !details.is_paused());
             }
+            users.extend(container.usable_mounts().cloned().map(|mount| PathUser {
+                mount,
+                ..user.clone()
+            }));
         }
         for volume in self.local_volumes().await? {
-            add(PathUserKind::LocalVolume, volume.name.clone(), volume);
+            users.push(plain(PathUserKind::LocalVolume, volume.name.clone(), volume));
         }
         if self.own().await?.swarm_id.is_some() {
             for service in self.services().await? {
-                for mount in service.mounts {
-                    add(PathUserKind::Service, service.name.clone(), mount);
-                }
+                users.extend(service.mounts.iter().map(|mount| PathUser {
+                    stack: service.stack.clone(),
+                    is_supervised: service.is_supervised(),
+                    ..plain(PathUserKind::Service, service.name.clone(), mount.clone())
+                }));
             }
         }
         Ok(users)

@@ -46,10 +46,15 @@ impl DockerMount {
         self.driver == LOCAL_DRIVER
     }
 
+    #[must_use]
+    pub fn is_of_plugin(&self) -> bool {
+        self.driver == DRIVER
+    }
+
     /// Whether this is a volume or a directory of the filesystem at `mount`.
     #[must_use]
     pub fn uses_filesystem(&self, mount: &Path) -> bool {
-        self.driver == DRIVER || self.source.starts_with(mount)
+        self.is_of_plugin() || self.source.starts_with(mount)
     }
 }
 
@@ -67,6 +72,27 @@ pub struct PathUser {
     pub kind: PathUserKind,
     pub name: String,
     pub mount: DockerMount,
+    /// Its stack of Swarm or its project of Compose, if any.
+    #[serde(default)]
+    pub stack: Option<String>,
+    /// For a task of Swarm.
+    #[serde(default)]
+    pub service: Option<String>,
+    /// Whether its supervisor runs it again after a restart. False for a job, and for a service without replicas.
+    #[serde(default)]
+    pub is_supervised: bool,
+    /// The start of a running container, by the wall clock.
+    #[serde(default)]
+    pub started_ms: i64,
+    /// Whether it runs, and has passed its health check if it has one.
+    #[serde(default)]
+    pub is_ready: bool,
+}
+
+/// The stack or the project among the labels of a container or of a service.
+pub(crate) fn stack_in<'a>(label: impl Fn(&str) -> Option<&'a str>) -> Option<String> {
+    let names = ["com.docker.stack.namespace", "com.docker.compose.project"];
+    names.into_iter().find_map(label).map(String::from)
 }
 
 /// Docker reports a path as the user typed it. This follows its symbolic links, as far as they are on local disks.

@@ -12,6 +12,9 @@ use super::period::SnapshotPeriod;
 /// So many entries fit into a shared record.
 pub(super) const LEDGER_ENTRIES_MAX: usize = 2048;
 
+/// Further snapshots of removals and restores begin to age when earlier ones have expired.
+pub(super) const UNDO_ENTRIES_MAX: usize = 1024;
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct SnapshotLedger {
@@ -19,6 +22,8 @@ pub(super) struct SnapshotLedger {
     pub(super) running_s: u64,
     /// By the name of the snapshot. The snapshots of all volumes with this name share the entry.
     pub(super) entries: BTreeMap<String, LedgerEntry>,
+    /// The snapshots of removals and restores, each with the running time at which a leader has first seen it.
+    pub(super) undo: BTreeMap<String, u64>,
     pub(super) shortage: SnapshotShortage,
     /// The running time of the last early removal.
     pub(super) removed_running_s: u64,

@@ -9,5 +9,6 @@ mod value;
 
 pub use ledger::SnapshotShortage;
 pub(super) use records::ScheduleTable;
+pub use records::{INITIAL_SCHEDULE, is_initial_schedule_record};
 pub use scheduler::SnapshotScheduler;
 pub use value::ScheduleChoice;

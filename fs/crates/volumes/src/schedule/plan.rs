@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bramble_backend::SpacePressure;
 use bramble_base::human::{DAY_S, HOUR_S};
+use bramble_base::space::{AUTOMATIC_SUFFIX, is_undo_name};
 use raftstore::meta::SNAPSHOTS_MAX;
 
-use super::ledger::{LEDGER_ENTRIES_MAX, LedgerEntry, SnapshotLedger, SnapshotShortage};
+use super::ledger::{LEDGER_ENTRIES_MAX, LedgerEntry, SnapshotLedger, SnapshotShortage, UNDO_ENTRIES_MAX};
 use super::period::SnapshotPeriod;
 use super::value::SnapshotSchedule;
 
@@ -22,11 +23,16 @@ const SHARED_ENTRY_S: u64 = 60;
 /// The status reports an early removal for this long.
 const REPORT_S: u64 = 2 * DAY_S;
 
+/// The life of the snapshot that a removal or a restore takes.
+const UNDO_LIFE_S: u64 = 7 * DAY_S;
+
 /// A volume, or the snapshots that a removed volume has left.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ScheduledVolume {
     pub(super) is_removed: bool,
     pub(super) schedule: SnapshotSchedule,
+    /// Nobody has chosen that schedule.
+    pub(super) is_automatic: bool,
     /// The names of all its snapshots, also of those that the schedule has not taken.
     pub(super) snapshots: BTreeSet<String>,
     /// Those whose removal would free next to nothing.
@@ -95,9 +101,12 @@ pub(super) fn plan(input: &PlanInput<'_>) -> SnapshotPlan {
         for snapshot in &expired {
             step(SnapshotAction::Expire, snapshot.name);
         }
+        for name in volume.snapshots.iter().filter(|name| input.is_expired_undo(name)) {
+            step(SnapshotAction::Expire, name);
+        }
         let mut room = SNAPSHOTS_MAX.saturating_sub(volume.snapshots.len());
         let due = input.due_periods(volume, &own, input.pressure);
-        is_skipping |= due != input.due_periods(volume, &own, SpacePressure::Low);
+        is_skipping |= !volume.is_automatic && due != input.due_periods(volume, &own, SpacePressure::Low);
         for period in due {
             if room == 0 && !expired.is_empty() {
                 break;
@@ -110,13 +119,17 @@ pub(super) fn plan(input: &PlanInput<'_>) -> SnapshotPlan {
                 break;
             }
             // Without room the cluster refuses the snapshot, and the log then tells the administrator.
-            let name = period.snapshot_name(input.wall_s);
+            let name =
+                period.snapshot_name(input.wall_s) + if volume.is_automatic { AUTOMATIC_SUFFIX } else { "" };
             if input.is_usable(volume, &name) && step(SnapshotAction::Take, &name) {
                 new_entries.insert(name, period);
                 room = room.saturating_sub(1);
             }
         }
-        if expired.is_empty() && (input.is_allowed)(volume_name, SnapshotAction::GiveUp) {
+        if expired.is_empty()
+            && !volume.is_automatic
+            && (input.is_allowed)(volume_name, SnapshotAction::GiveUp)
+        {
             let oldest = input.oldest_dispensable(volume, &own);
             dispensable.extend(oldest.map(|snapshot| (volume_name, snapshot)));
         }
@@ -138,6 +151,26 @@ pub(super) fn plan(input: &PlanInput<'_>) -> SnapshotPlan {
 impl PlanInput<'_> {
     fn age_s(&self, entry: &LedgerEntry) -> u64 {
         self.running_s.saturating_sub(entry.running_s)
+    }
+
+    fn is_expired_undo(&self, name: &str) -> bool {
+        self.ledger
+            .undo
+            .get(name)
+            .is_some_and(|seen_s| self.running_s.saturating_sub(*seen_s) >= UNDO_LIFE_S)
+    }
+
+    fn undo_entries(&self) -> BTreeMap<String, u64> {
+        let snapshots = self.volumes.values().flat_map(|volume| &volume.snapshots);
+        let names = BTreeSet::from_iter(snapshots.filter(|name| is_undo_name(name)));
+        let mut entries = self.ledger.undo.clone();
+        entries.retain(|name, _| names.contains(name));
+        for name in names {
+            if entries.len() < UNDO_ENTRIES_MAX {
+                entries.entry(name.clone()).or_insert(self.running_s);
+            }
+        }
+        entries
     }
 
     /// The snapshots that the volume's schedule may remove, oldest first.
@@ -162,6 +195,7 @@ impl PlanInput<'_> {
         let periods_max = match pressure {
             _ if volume.is_removed => 0,
             SpacePressure::Low => usize::MAX,
+            _ if volume.is_automatic => 0,
             // Only the shortest period. The snapshots of the others would be given up, and then be due again.
             SpacePressure::Short => 1,
             SpacePressure::Critical => 0,
@@ -234,8 +268,13 @@ impl PlanInput<'_> {
             removed_at_s,
             is_skipping,
         };
-        let needs_time = !self.ledger.entries.is_empty() || removed_at_s.is_some();
-        if new_entries.is_empty() && shortage == self.ledger.shortage && !(is_old && needs_time) {
+        let undo = self.undo_entries();
+        let needs_time = !self.ledger.entries.is_empty() || !undo.is_empty() || removed_at_s.is_some();
+        if new_entries.is_empty()
+            && undo == self.ledger.undo
+            && shortage == self.ledger.shortage
+            && !(is_old && needs_time)
+        {
             return None;
         }
         let mut entries = self.ledger.entries.clone();
@@ -256,6 +295,7 @@ impl PlanInput<'_> {
         Some(SnapshotLedger {
             running_s,
             entries,
+            undo,
             shortage,
             removed_running_s,
         })

@@ -6,13 +6,24 @@ use bramble_backend::BackendError;
 use bytes::Bytes;
 use raftstore::meta::record_names::{SNAPSHOT_LEDGER, SNAPSHOT_SCHEDULES, SNAPSHOTS_HIDDEN};
 use raftstore::meta::{
-    MetaError, Reader, RecordCopy, RecordError, RecordValue, Refusal, SHARED_RECORD_BYTES_MAX, VolumeError,
+    MetaError, OUTSIDE_NAME, Reader, RecordCopy, RecordError, RecordValue, Refusal, SHARED_RECORD_BYTES_MAX,
+    VolumeError,
 };
 use serde::{Deserialize, Serialize};
 
 use super::ledger::{SnapshotLedger, SnapshotShortage};
 use super::value::ScheduleChoice;
 use crate::{Volumes, VolumesError};
+
+/// The default schedule of a new cluster. A snapshot holds at most the size of its volume, so these hold at most twice that.
+pub const INITIAL_SCHEDULE: &str = "daily:2";
+
+/// Whether the record of the schedules is as `bramble bootstrap` has left it.
+#[must_use]
+pub fn is_initial_schedule_record(record: &[u8]) -> bool {
+    serde_json::from_slice(record)
+        .is_ok_and(|table: ScheduleTable| table.is_initial && table.volumes.is_empty())
+}
 
 impl From<RecordError> for VolumesError {
     fn from(error: RecordError) -> Self {
@@ -29,6 +40,9 @@ impl From<RecordError> for VolumesError {
 pub(crate) struct ScheduleTable {
     /// For volumes that have no schedule of their own.
     pub(crate) default: Option<String>,
+    /// Nobody has chosen `default`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_initial: bool,
     /// By the volume's name. An entry stays as long as the volume or one of its snapshots exists.
     pub(crate) volumes: BTreeMap<String, String>,
 }
@@ -90,7 +104,7 @@ impl Volumes {
     /// Gives a volume a schedule of its own, or lets it follow the default again.
     pub async fn set_schedule(&self, volume: &str, choice: &ScheduleChoice) -> Result<(), VolumesError> {
         let reader = self.reader().await?;
-        if reader.volume(volume)?.is_none() {
+        if volume != OUTSIDE_NAME && reader.volume(volume)?.is_none() {
             return Err(VolumeError::Unknown(volume.to_owned()).into());
         }
         drop(reader);
@@ -108,14 +122,28 @@ impl Volumes {
             return Err(VolumeError::BadOption(what.into()).into());
         };
         let text = (!schedule.0.is_empty()).then(|| schedule.to_string());
-        self.change_schedules(|table| table.default.clone_from(&text))
+        self.change_schedules(|table| (table.default, table.is_initial) = (text.clone(), false))
             .await
+    }
+
+    /// Sets [`INITIAL_SCHEDULE`], unless the cluster has ever had a schedule.
+    pub async fn begin_schedule(&self) -> Result<(), VolumesError> {
+        let mut copy = self
+            .reader()
+            .await?
+            .record_copy::<ScheduleTable>(SNAPSHOT_SCHEDULES)?;
+        if copy.version() == 0 {
+            (copy.value.default, copy.value.is_initial) = (Some(INITIAL_SCHEDULE.into()), true);
+            self.commit_record(&mut copy).await?;
+        }
+        Ok(())
     }
 
     /// Drops the schedule of a volume if nothing is left of the volume.
     pub(crate) async fn drop_unused_schedule(&self, volume: &str) {
         let is_unused = |reader: Reader| {
             ScheduleTable::read_or_empty(&reader).volumes.contains_key(volume)
+                && volume != OUTSIDE_NAME
                 && matches!(reader.volume(volume), Ok(None))
                 && reader.snapshots(Some(volume)).is_ok_and(|left| left.is_empty())
         };

@@ -1,6 +1,6 @@
 //! Carries out the plans on the leader.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,11 +9,15 @@ use bramble_base::backoff::next_backoff;
 use bramble_base::human::HOUR_S;
 use bramble_base::task;
 use raftstore::clock::Clock;
-use raftstore::meta::{ROOT_INO, Reader, RecordCopy, SNAPSHOTS_DIRECTORY, VolumeError, record_names};
+use raftstore::meta::{
+    Ino, OUTSIDE_NAME, ROOT_INO, Reader, RecordCopy, SNAPSHOTS_DIRECTORY, VOLUMES_DIRECTORY, VolumeError,
+    record_names,
+};
 
 use super::ledger::{RunningClock, SnapshotLedger};
 use super::plan::{PlanInput, ScheduledVolume, SnapshotAction, SnapshotPlan, SnapshotStep, plan};
 use super::records::ScheduleTable;
+use crate::automatic::HELD_BYTES_MIN;
 use crate::{MissedNode, Volumes, VolumesError};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -21,8 +25,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const GIVE_UP_INTERVAL_S: u64 = 60;
 /// A shortage removes snapshots only after this time, because the cleaner may still make room.
 const LASTING_PRESSURE_S: u64 = 180;
-/// Removing a smaller snapshot does not help a full device.
-const HELD_BYTES_MIN: u64 = 1 << 20;
 const RETRY_MIN_S: u64 = 60;
 const RETRY_MAX_S: u64 = HOUR_S;
 
@@ -102,12 +104,12 @@ impl SnapshotScheduler {
         // A check that does not see the pressure ends its time.
         let earlier_since_s = std::mem::take(&mut self.pressure_since_s);
         let cluster = Arc::clone(&self.volumes.parts.cluster);
-        if cluster
+        let has_schedules = cluster
             .reader()
             .shared_record(record_names::SNAPSHOT_SCHEDULES)?
             .version
-            == 0
-        {
+            > 0;
+        if !has_schedules && cluster.reader().lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)?.is_none() {
             return Ok(());
         }
         if !(self.leads)() {
@@ -122,6 +124,12 @@ impl SnapshotScheduler {
                 self.pressure_since_s.insert(level, since_s);
             }
         }
+        if self.lasting_pressure() > SpacePressure::Low
+            && self.now_s() >= self.give_up_from_s
+            && self.volumes.give_up_automatic(0).await?
+        {
+            self.give_up_from_s = self.now_s() + GIVE_UP_INTERVAL_S;
+        }
         // Most checks find nothing to do, and need no message to other nodes for that.
         if self.plan(&cluster.reader(), pressure)?.0 == SnapshotPlan::default() {
             return Ok(());
@@ -131,13 +139,18 @@ impl SnapshotScheduler {
         let (plan, mut ledger) = self.plan(&reader, pressure)?;
         let is_first = reader.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)?.is_none();
         drop(reader);
-        // One request serves the snapshots of all volumes.
-        if plan.steps.iter().any(|step| step.action == SnapshotAction::Take) {
-            let missed = self.volumes.commit_before_copy().await?;
-            // The cluster's first snapshot changes the root directory, in which a silent node may have changes.
-            if is_first && missed.iter().any(MissedNode::may_be_silent) {
-                return Ok(());
-            }
+        let (takes, removals): (Vec<_>, Vec<_>) = plan
+            .steps
+            .into_iter()
+            .partition(|step| step.action == SnapshotAction::Take);
+        let missed = if takes.is_empty() {
+            Vec::new()
+        } else {
+            self.volumes.commit_before_copy().await?
+        };
+        // The cluster's first snapshot changes the root directory, in which a silent node may have changes.
+        if is_first && missed.iter().any(MissedNode::may_be_silent) {
+            return Ok(());
         }
         if let Some(planned) = plan.ledger {
             ledger.value = planned;
@@ -146,9 +159,18 @@ impl SnapshotScheduler {
             }
             self.running.read(&ledger.value, ledger.version(), self.now_s());
         }
-        for step in plan.steps {
+        if !takes.is_empty() && (self.leads)() {
+            let wanted = Vec::from_iter(takes.iter().map(|step| (step.volume.clone(), step.name.clone())));
+            let (outcomes, _) = self.volumes.take_at_one_moment(&wanted, missed).await?;
+            takes
+                .into_iter()
+                .zip(outcomes)
+                .for_each(|(step, outcome)| self.note_outcome(step, outcome));
+        }
+        for step in removals {
             if (self.leads)() && self.is_allowed_for(&step.volume, step.action) {
-                self.carry_out(step).await;
+                let outcome = self.volumes.remove_snapshot(&step.volume, &step.name).await;
+                self.note_outcome(step, outcome);
             }
         }
         Ok(())
@@ -197,14 +219,8 @@ impl SnapshotScheduler {
         pause.is_none_or(|pause| self.now_s() >= pause.until_s)
     }
 
-    async fn carry_out(&mut self, step: SnapshotStep) {
+    fn note_outcome(&mut self, step: SnapshotStep, outcome: Result<(), VolumesError>) {
         let SnapshotStep { action, volume, name } = step;
-        let outcome = match action {
-            SnapshotAction::Take => self.volumes.take_snapshot(&volume, &name).await.map(drop),
-            SnapshotAction::Expire | SnapshotAction::GiveUp => {
-                self.volumes.remove_snapshot(&volume, &name).await
-            }
-        };
         let now_s = self.now_s();
         match (outcome, action) {
             (Ok(()), SnapshotAction::Take) => tracing::debug!(volume, name, "the schedule took a snapshot"),
@@ -240,10 +256,26 @@ impl SnapshotScheduler {
     }
 }
 
+/// Whether the top of the tree or the directory of the volumes has more than volumes. `roots` are their directories.
+fn has_plain_files(reader: &Reader, roots: &BTreeSet<Ino>) -> Result<bool, VolumesError> {
+    let own = [SNAPSHOTS_DIRECTORY, VOLUMES_DIRECTORY.as_bytes(), b".bramble"];
+    let mut items = reader.list(ROOT_INO, 0, roots.len() + own.len() + 1)?;
+    items.retain(|item| !own.contains(&&item.name[..]));
+    if let Some(volumes) = reader.lookup(ROOT_INO, VOLUMES_DIRECTORY.as_bytes())? {
+        items.extend(reader.list(volumes.ino, 0, roots.len() + 1)?);
+    }
+    Ok(items.iter().any(|item| !roots.contains(&item.entry.ino)))
+}
+
 fn scheduled_volumes(reader: &Reader) -> Result<BTreeMap<String, ScheduledVolume>, VolumesError> {
     let mut volumes = BTreeMap::new();
+    let mut roots = BTreeSet::new();
     for volume in reader.volumes()? {
+        roots.insert(volume.root);
         volumes.insert(volume.name, ScheduledVolume::default());
+    }
+    if reader.has_outside_snapshots()? && has_plain_files(reader, &roots)? {
+        volumes.insert(OUTSIDE_NAME.into(), ScheduledVolume::default());
     }
     for snapshot in reader.snapshots(None)? {
         let held_bytes = reader.snapshot_saved_bytes(&snapshot)?;
@@ -258,6 +290,7 @@ fn scheduled_volumes(reader: &Reader) -> Result<BTreeMap<String, ScheduledVolume
     }
     let table = ScheduleTable::read(reader)?;
     for (name, volume) in &mut volumes {
+        volume.is_automatic = table.is_initial && !table.volumes.contains_key(name);
         // Only a later version can have written a schedule that this one cannot parse.
         volume.schedule = table
             .of(name)

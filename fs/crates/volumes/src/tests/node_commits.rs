@@ -63,7 +63,7 @@ async fn five_nodes_cost_one_wait_and_the_result_names_those_that_have_not_commi
         older.missed(MissCause::OlderVersion),
     ];
     let begun = Instant::now();
-    let taken = bench.volumes.snapshot("web", "s").await.unwrap();
+    let taken = bench.volumes.snapshot(&["web".into()], "s", false).await.unwrap();
     assert_eq!(taken.missed_nodes, expected);
     assert_eq!(begun.elapsed().as_secs(), COMMIT_WAIT_MAX.as_secs());
 
@@ -79,23 +79,53 @@ async fn five_nodes_cost_one_wait_and_the_result_names_those_that_have_not_commi
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_does_not_pause_gets_a_second_attempt_and_is_named() {
+    let (bench, [peer]) = Bench::with_peers().await;
+    bench.nodes.fails_pauses.lock().push(peer.id);
+    let taken = bench.volumes.snapshot(&["web".into()], "s", false).await.unwrap();
+    assert_eq!(
+        (taken.taken.len(), taken.missed_nodes),
+        (1, vec![peer.missed(MissCause::Late)])
+    );
+    assert_eq!(
+        bench
+            .nodes
+            .asked
+            .lock()
+            .iter()
+            .filter(|node| **node == peer.id)
+            .count(),
+        2
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_wait_for_a_node_ends_with_its_suspension_or_with_its_late_answer() {
     let (bench, [silent, restarting]) = Bench::with_peers().await;
     bench.set_answer(&silent, None);
     bench.set_answer(&restarting, Some(CommitAnswer::Failed));
     let begun = Instant::now();
-    let (taken, ()) = tokio::join!(bench.volumes.snapshot("web", "first"), async {
+    let web = ["web".into()];
+    let (taken, ()) = tokio::join!(bench.volumes.snapshot(&web, "first", false), async {
         tokio::time::sleep(Duration::from_secs(6)).await;
         silent.set_suspended(&bench.cluster, true);
         bench.set_answer(&restarting, Some(CommitAnswer::Done));
     });
     assert_eq!(taken.unwrap().missed_nodes, [silent.missed(MissCause::Silent)]);
-    let taken = bench.volumes.snapshot("web", "second").await.unwrap();
+    let taken = bench
+        .volumes
+        .snapshot(&["web".into()], "second", false)
+        .await
+        .unwrap();
     assert_eq!(taken.missed_nodes, [silent.missed(MissCause::Silent)]);
 
     let session = silent.backend.session();
     bench.cluster.system(Op::ExpireSession { session }).unwrap();
-    let taken = bench.volumes.snapshot("web", "third").await.unwrap();
+    let taken = bench
+        .volumes
+        .snapshot(&["web".into()], "third", false)
+        .await
+        .unwrap();
     assert_eq!(taken.missed_nodes, [], "a node without a session has no changes");
     assert_eq!(begun.elapsed().as_secs(), 6);
 }
@@ -138,7 +168,12 @@ async fn a_schedule_asks_once_for_all_volumes_and_only_the_first_snapshot_awaits
 async fn background_steps_wait_until_each_node_answers() {
     let (bench, [peer]) = Bench::with_peers().await;
     let unused = bench.create("unused", &[]).await.unwrap().project;
-    bench.volumes.remove("unused", Some(true), true).await.unwrap();
+    let removal = Removal {
+        keep: Some(true),
+        force: true,
+        is_final: false,
+    };
+    bench.volumes.remove("unused", removal).await.unwrap();
     let exists = || bench.cluster.reader().project(unused).unwrap().is_some();
     for (answer, stays) in [(None, true), (Some(CommitAnswer::Unsupported), false)] {
         bench.set_answer(&peer, answer);

@@ -173,7 +173,11 @@ async fn full_devices_cost_only_snapshots_that_hold_space() {
 async fn a_refused_snapshot_is_tried_again_after_pauses() {
     let mut bench = ScheduleBench::new("daily:7").await;
     for number in 0..SNAPSHOTS_MAX {
-        bench.volumes.snapshot("web", &number.to_string()).await.unwrap();
+        bench
+            .volumes
+            .snapshot(&["web".into()], &number.to_string(), false)
+            .await
+            .unwrap();
     }
     bench.create("www", Some("daily:7")).await.unwrap();
     bench.run(60, 10).await;
@@ -205,10 +209,18 @@ async fn a_schedule_lasts_as_long_as_its_volume_or_a_snapshot() {
     assert_eq!(schedule(Some("7 daily")).await.unwrap(), "daily:7");
     let error = schedule(Some("daily:8")).await.unwrap_err().to_string();
     assert!(error.contains("another schedule"), "{error}");
-    bench.volumes.snapshot("web", "kept").await.unwrap();
-    bench.volumes.remove("web", None, false).await.unwrap();
+    bench
+        .volumes
+        .snapshot(&["web".into()], "kept", false)
+        .await
+        .unwrap();
+    let removal = Removal {
+        is_final: true,
+        ..Removal::default()
+    };
+    bench.volumes.remove("web", removal).await.unwrap();
     assert_eq!(schedule(None).await.unwrap(), "daily:7");
-    bench.volumes.remove("web", None, false).await.unwrap();
+    bench.volumes.remove("web", removal).await.unwrap();
     bench.volumes.remove_snapshot("web", "kept").await.unwrap();
     assert_eq!(schedule(None).await.unwrap(), "none");
 }

@@ -1,5 +1,5 @@
-//! Random changes of one volume between snapshots, merges, sweeps and copies. Each snapshot and each copy must show
-//! the bytes and attributes that the volume had.
+//! Random changes of one directory between snapshots, merges, sweeps and copies. Each snapshot and each copy must show
+//! the bytes and attributes that the directory had. With some seeds, it changes between a volume and a plain directory.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +20,14 @@ struct RandomHistory {
     rng: StdRng,
     bench: Bench,
     chunks: BTreeMap<ChunkId, Vec<u8>>,
-    snapshots: BTreeMap<String, Contents>,
+    /// By the names of the volume and of the snapshot.
+    snapshots: BTreeMap<(&'static str, String), Contents>,
+    has_plain_times: bool,
     copy: Option<(ProjectId, Contents)>,
     /// Inode numbers that were reserved before most snapshots.
     reserved: std::ops::Range<Ino>,
-    /// Merges of saved extents, and copies that became a volume.
-    counts: (u32, u32),
+    /// Merges of saved extents, copies that got a name, and snapshots of the files outside of volumes.
+    counts: (u32, u32, u32),
 }
 
 impl RandomHistory {
@@ -40,14 +42,54 @@ impl RandomHistory {
             bench,
             chunks: BTreeMap::new(),
             snapshots: BTreeMap::new(),
+            has_plain_times: seed % 2 == 1,
             copy: None,
             reserved: first..first + 1000,
-            counts: (0, 0),
+            counts: (0, 0, 0),
         }
     }
 
     fn root(&self) -> Ino {
-        self.bench.reader().volume("v").unwrap().unwrap().root
+        self.bench.lookup(ROOT_INO, "v").unwrap()
+    }
+
+    fn is_volume(&self) -> bool {
+        self.bench.reader().volume("v").unwrap().is_some()
+    }
+
+    /// What a snapshot of the files outside of volumes must show. That includes the hard links to files of the volume.
+    fn outside_contents(&self) -> Contents {
+        let mut contents = self.contents(ROOT_INO);
+        let is_volume = self.is_volume();
+        contents.retain(|path, _| !(path.is_empty() || is_volume && path.starts_with("/v")));
+        contents
+    }
+
+    /// Takes one step on the way to a plain directory, or back. Most attempts are refused.
+    fn change_kind(&mut self) {
+        let (project, name) = (self.bench.inode(self.root()).project, "v".to_owned());
+        let op = match self.rng.random_range(0..8) {
+            0 if self.is_volume() => VolumeOp::Remove {
+                name,
+                keep: Some(true),
+                force: false,
+            },
+            1 if !self.is_volume() => create_volume("v", VolumeOptions::default(), None),
+            2 => VolumeOp::BeginAdoption {
+                directory: self.root(),
+            },
+            3 => VolumeOp::ContinueAdoption { project, rows_max: 4 },
+            4 => VolumeOp::EndAdoption { project },
+            5 => VolumeOp::Recount { rows_max: 100 },
+            _ => {
+                let mut projects = self.bench.reader().projects().unwrap().into_iter();
+                let dissolving = projects.find(|project| project.kind == ProjectKind::Dissolving);
+                VolumeOp::Dissolve {
+                    project: dissolving.map_or(project, |project| project.id),
+                }
+            }
+        };
+        drop(self.bench.volume(op));
     }
 
     fn bytes_of(&self, extent: &Extent) -> Vec<u8> {
@@ -64,6 +106,9 @@ impl RandomHistory {
         let (mut paths, mut next) = (vec![(String::new(), root)], 0);
         while let Some((path, directory)) = paths.get(next).cloned() {
             for item in self.bench.reader().list(directory, 0, usize::MAX).unwrap() {
+                if directory == ROOT_INO && item.name == SNAPSHOTS_DIRECTORY {
+                    continue;
+                }
                 assert_eq!(
                     self.bench.reader().lookup(directory, &item.name).unwrap(),
                     Some(item.entry)
@@ -94,7 +139,12 @@ impl RandomHistory {
     }
 
     fn pick(&mut self, kind: FileKind) -> Ino {
-        let inodes = self.paths(self.root()).into_iter().map(|(_, ino)| ino);
+        let top = if self.has_plain_times && self.rng.random_ratio(1, 3) {
+            ROOT_INO
+        } else {
+            self.root()
+        };
+        let inodes = self.paths(top).into_iter().map(|(_, ino)| ino);
         // Programs keep writing to deleted files.
         let inodes = inodes.chain(self.bench.reader().orphans(0, 2).unwrap());
         let fitting: Vec<Ino> = inodes.filter(|ino| self.bench.inode(*ino).kind == kind).collect();
@@ -217,7 +267,34 @@ impl RandomHistory {
     fn copy(&mut self) {
         let Some((copy, expected)) = self.copy.take() else {
             let (source, expected) = match self.snapshots.iter().choose(&mut self.rng) {
-                Some((name, contents)) if self.rng.random() => (of_snapshot("v", name), contents.clone()),
+                Some(((volume, name), contents)) if self.has_plain_times => {
+                    let root = self.bench.reader().snapshot(volume, name).unwrap().unwrap().root;
+                    let root = if *volume == "v" {
+                        Some(root)
+                    } else {
+                        self.bench.lookup(root, "v")
+                    };
+                    let Some(root) = root.filter(|_| self.bench.reader().has_outside_snapshots().unwrap())
+                    else {
+                        return;
+                    };
+                    let prefix = if *volume == "v" { "" } else { "/v" };
+                    let inside = contents.iter().filter_map(|(path, file)| {
+                        Some((path.strip_prefix(prefix)?.to_owned(), file.clone()))
+                    });
+                    (
+                        TreeSource::Directory {
+                            volume: (*volume).into(),
+                            name: name.clone(),
+                            root,
+                        },
+                        inside.collect(),
+                    )
+                }
+                None if self.has_plain_times => return,
+                Some(((_, name), contents)) if self.rng.random() => {
+                    (of_snapshot("v", name), contents.clone())
+                }
                 _ => (TreeSource::Volume("v".into()), self.contents(self.root())),
             };
             self.copy = Some((self.bench.begin_copy(source).unwrap(), expected));
@@ -226,18 +303,37 @@ impl RandomHistory {
         if self.rng.random_ratio(1, 20) {
             self.bench.volume(VolumeOp::DropCopy { copy }).unwrap();
         } else if self.bench.continue_copy(copy, self.rng.random_range(0..12)) {
-            let (volume, force) = ("v".into(), false);
-            let is_restore = self.rng.random_ratio(1, 4);
-            let clone = create_volume("clone", VolumeOptions::default(), Some(TreeSource::Copy(copy)));
-            let op = if is_restore {
-                VolumeOp::RestoreCopy { volume, copy, force }
-            } else {
-                clone
+            let (parent, is_restore) = (ROOT_INO, self.rng.random_ratio(1, 4));
+            let op = match (is_restore, self.is_volume()) {
+                (true, true) => VolumeOp::RestoreCopy {
+                    volume: "v".into(),
+                    copy,
+                    force: false,
+                },
+                (true, false) => VolumeOp::RestoreDirectory {
+                    parent,
+                    entry: "v".into(),
+                    copy,
+                },
+                (false, _) => create_volume("clone", VolumeOptions::default(), Some(TreeSource::Copy(copy))),
             };
-            let Ok(Reply::Volume(made)) = self.bench.volume(op) else {
-                panic!("the copy did not become a volume");
-            };
-            assert_eq!(self.contents(made.root), expected);
+            match self.bench.volume(op) {
+                // The directory is no project now.
+                Err(MetaError::Refused(Refusal::Busy)) if is_restore => {
+                    return self.copy = Some((copy, expected));
+                }
+                answer => drop(answer.unwrap()),
+            }
+            let mut found = self.contents(
+                self.bench
+                    .lookup(ROOT_INO, if is_restore { "v" } else { "clone" })
+                    .unwrap(),
+            );
+            // A copy lacks the hard links outside.
+            for (path, (inode, ..)) in found.iter_mut().filter(|_| self.has_plain_times) {
+                inode.nlink = expected[path].0.nlink;
+            }
+            assert_eq!(found, expected);
             if !is_restore {
                 self.remove_volume("clone");
             }
@@ -252,10 +348,10 @@ impl RandomHistory {
         self.bench.volume(VolumeOp::Remove { name, keep, force }).unwrap();
     }
 
-    fn remove_snapshot(&mut self, name: String) {
+    fn remove_snapshot(&mut self, name: (&'static str, String)) {
         let op = VolumeOp::RemoveSnapshot {
-            volume: "v".into(),
-            name: name.clone(),
+            volume: name.0.into(),
+            name: name.1.clone(),
         };
         match self.bench.volume(op) {
             Ok(_) => drop(self.snapshots.remove(&name)),
@@ -268,9 +364,23 @@ impl RandomHistory {
         match self.rng.random_range(0..40) {
             0..3 => {
                 let name = format!("s{number}");
-                self.bench.snapshot("v", &name);
-                self.snapshots.insert(name, self.contents(self.root()));
+                if self.is_volume() && (!self.has_plain_times || self.rng.random_ratio(1, 3)) {
+                    self.bench.snapshot("v", &name);
+                    let mut contents = self.contents(self.root());
+                    // Such a snapshot can be a copy, which lacks the hard links outside.
+                    let copy = self.bench.reader().snapshot("v", &name).unwrap().unwrap().root;
+                    if history::split_ino(copy).is_none() {
+                        contents = self.contents(copy);
+                    }
+                    self.snapshots.insert(("v", name), contents);
+                } else if self.bench.reader().has_outside_snapshots().unwrap() {
+                    self.bench.snapshot(OUTSIDE_NAME, &name);
+                    self.snapshots
+                        .insert((OUTSIDE_NAME, name), self.outside_contents());
+                    self.counts.2 += 1;
+                }
             }
+            18..24 if self.has_plain_times => self.change_kind(),
             3..5 => {
                 if let Some(name) = self.snapshots.keys().choose(&mut self.rng).cloned() {
                     self.remove_snapshot(name);
@@ -296,9 +406,11 @@ impl RandomHistory {
 
     fn check(&self) {
         self.bench.check();
-        for (name, expected) in &self.snapshots {
-            let snapshot = self.bench.reader().snapshot("v", name).unwrap().unwrap();
-            assert_eq!(self.contents(snapshot.root), *expected, "{name}");
+        for ((volume, name), expected) in &self.snapshots {
+            let snapshot = self.bench.reader().snapshot(volume, name).unwrap().unwrap();
+            let mut found = self.contents(snapshot.root);
+            found.retain(|path, _| *volume == "v" || !path.is_empty());
+            assert_eq!(found, *expected, "{volume}@{name}");
         }
     }
 
@@ -310,21 +422,32 @@ impl RandomHistory {
         if let Some((copy, _)) = self.copy.take() {
             self.bench.volume(VolumeOp::DropCopy { copy }).unwrap();
         }
-        self.remove_volume("v");
+        if self.is_volume() && !self.has_plain_times {
+            self.remove_volume("v");
+        }
         self.bench.prune_all();
         self.check();
         for name in self.snapshots.keys().cloned().collect::<Vec<_>>() {
             self.remove_snapshot(name);
         }
         self.bench.prune_all();
-        for table in [
-            Table::ChunkRef,
+        for project in self.bench.reader().projects().unwrap() {
+            if project.kind == ProjectKind::Dissolving {
+                self.bench
+                    .volume(VolumeOp::Dissolve { project: project.id })
+                    .unwrap();
+            }
+        }
+        let of_files = [Table::ChunkRef, Table::Extent, Table::Reservation]
+            .into_iter()
+            .filter(|_| !self.has_plain_times);
+        for table in of_files.chain([
             Table::SavedRow,
             Table::History,
             Table::CopyWork,
-            Table::Extent,
-            Table::Reservation,
-        ] {
+            Table::LeftOut,
+            Table::RemovedVolume,
+        ]) {
             assert_eq!(self.bench.rows_in(table), 0, "{table:?}");
         }
     }
@@ -335,9 +458,9 @@ fn snapshots_and_copies_show_what_the_volume_had() {
     let seeds = if std::env::var_os("BRAMBLE_TEST_FULL").is_some_and(|value| value != "0") {
         2000
     } else {
-        60
+        120
     };
-    let (mut merges, mut copies) = (0, 0);
+    let (mut merges, mut copies, mut outside) = (0, 0, 0);
     for seed in 0..seeds {
         let _seed = Seed(seed);
         let mut random = RandomHistory::new(seed);
@@ -353,9 +476,10 @@ fn snapshots_and_copies_show_what_the_volume_had() {
         random.finish();
         merges += random.counts.0;
         copies += random.counts.1;
+        outside += random.counts.2;
     }
     assert!(
-        merges > 100 && copies > 100,
-        "{merges} merges of saved extents, {copies} copies"
+        merges > 100 && copies > 100 && outside > 100,
+        "{merges} merges of saved extents, {copies} copies, {outside} snapshots outside"
     );
 }

@@ -155,7 +155,9 @@ impl Bench {
                 let volume = reader.volume(name).unwrap();
                 volume.is_some_and(|volume| reader.has_instant_snapshots(&volume).unwrap())
             }
-            TreeSource::Snapshot { .. } => reader.feature_level().unwrap() >= SAVED_ROWS_LEVEL,
+            TreeSource::Snapshot { .. } | TreeSource::Directory { .. } => {
+                reader.feature_level().unwrap() >= SAVED_ROWS_LEVEL
+            }
             TreeSource::Copy(_) => false,
         };
         let Some(source) = source.filter(has_steps) else {

@@ -84,8 +84,12 @@ fn the_site_survives_a_pulled_plug_and_the_loss_of_all_machines() {
         wait_site();
         nodes.insert(index, home.boot(&pis[index]));
         blog.settle("the pulled plug", &nodes);
-        tutorial.run_rest(&nodes, &[]);
-        blog.settle("undelete", &nodes);
+    });
+    // The restore would take later posts back.
+    tutorial.run_rest(&nodes, &[]);
+    std::thread::scope(|scope| {
+        let _author = blog.keep_publishing(scope);
+        blog.settle("the restore of the site", &nodes);
         pages.iter().for_each(|page| page.run_rest(&nodes[..1], &[]));
     });
 

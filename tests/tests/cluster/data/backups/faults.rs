@@ -193,7 +193,8 @@ fn another_node_goes_on_when_one_dies() {
             .lines()
             .filter(|line| line.starts_with("a "))
             .count(),
-        1
+        2,
+        "the second node saves all volumes again, so that they are of one moment"
     );
     admin(leader, "backup restore web --as copy", true);
     assert_eq!(

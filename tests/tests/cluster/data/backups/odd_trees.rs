@@ -7,16 +7,11 @@ use bramble_tests::sh;
 use super::{SavedVolume, admin, expect};
 
 #[test]
-fn only_a_new_file_may_be_unreadable() {
+fn an_unreadable_file_fails_its_backup() {
     let web = SavedVolume::new("unread", "--keep all");
     sh(&web.node().mount, "mkdir db; echo 1 >db/ibdata1");
-    for (change, succeeds, words) in [("", false, "ibdata1"), ("rm db/ibdata1;", true, "is saved")] {
-        web.set_hook(&format!(
-            r#"case $* in *volume:/*) $real "$@"; {change} echo 2 >>db/ibdata1
-            echo '{{"message_type":"error","item":"db/ibdata1"}}' >&2; exit 3; esac"#
-        ));
-        expect(web.node(), "backup now", succeeds, words);
-    }
+    web.set_hook(r#"case $* in *volume:/*) $real "$@"; echo '{"message_type":"error","item":"db/ibdata1"}' >&2; exit 3; esac"#);
+    expect(web.node(), "backup now", false, "db/ibdata1: cannot be read");
 }
 
 #[test]
@@ -136,7 +131,8 @@ fn no_name_controls_the_terminal() {
     std::fs::create_dir(node.path(name)).unwrap();
     std::fs::write(node.path(name).join("f"), "1").unwrap();
     let _ = node.cli_ok(&["volume", "create", "odd", "--path", &format!("{name}/v")]);
-    for command in ["backup now", "backup restore /", "volume ls", "df"] {
+    admin(node, "backup now", true);
+    for command in ["backup restore /", "volume ls", "df"] {
         let text = admin(node, command, true);
         assert!(
             text.contains("?[2J?OK:x") && !text.contains('\x1b') && !text.contains("\nOK:x"),

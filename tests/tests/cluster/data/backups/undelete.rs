@@ -135,6 +135,6 @@ fn backups_bring_files_back_inside_and_outside_of_volumes() {
     assert!(!undelete(node, "@/sites/web/page", true, "snapshot late").contains("WARNING"));
     sh(disk, "mv away repository");
 
-    admin(node, "volume rm web --purge", true);
+    admin(node, "volume rm web --purge --with-snapshots", true);
     undelete(node, "@/sites/web/page --as @/page", true, "Found in the backup");
 }

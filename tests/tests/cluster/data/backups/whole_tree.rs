@@ -31,7 +31,7 @@ fn a_cluster_with_only_bind_mounts_comes_back() {
     write_tree(&node.path("my photos"), files, 1);
     let repository = switch_on(&old, node);
     let began = Instant::now();
-    expect(node, "backup now", true, "not of one moment");
+    admin(node, "backup now", true);
     eprintln!("{files} files saved in {:.1?}", began.elapsed());
     expect_status(node, "outside of volumes   saved");
     assert_eq!(findings(node), [""; 0]);
@@ -70,13 +70,6 @@ fn files_outside_of_volumes_are_never_mixed_or_overwritten() {
         &node.mount,
         r#"mkdir "it's a" 'shop/c[a]che' shop/cache; echo 1 | tee top shop/db/f shop/cache/f 'shop/c[a]che/f'"#,
     );
-    // restic lists a file, and a program removes it before restic opens it.
-    let lose = |name: &str| {
-        web.set_hook(&format!(r#"case $* in *volume:/*) $real "$@"; echo '{{"message_type":"error","item":"{name}"}}' >&2; exit 3; esac"#))
-    };
-    lose("shop");
-    expect(node, "backup test /", false, "shop: cannot be read");
-    lose("journal");
     expect(node, "backup test /", true, "saved and proven");
     admin(node, "backup restore / --as copy", true);
     assert_eq!(files("volumes/copy"), "shop/cache/f:1 top:1\n");
@@ -96,24 +89,6 @@ fn files_outside_of_volumes_are_never_mixed_or_overwritten() {
         ),
         "1\n2\n2\n2\n"
     );
-
-    let text = admin(node, "backup to --ignore shop", true);
-    let advice = text
-        .lines()
-        .last()
-        .unwrap()
-        .trim()
-        .strip_prefix("bramble")
-        .unwrap();
-    sh(
-        &web.dir,
-        &format!(
-            "{} {advice} --store {}",
-            node.program.display(),
-            node.store.display()
-        ),
-    );
-    expect(node, "volume ls --json", true, "it's a");
 }
 
 #[test]

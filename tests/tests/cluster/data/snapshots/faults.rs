@@ -81,12 +81,19 @@ fn check_and_clear(node: &Node, confirmed: &[String]) {
         );
         check_files(&root, &Changes::new(), (0..FILES).step_by(brief_or_full(50, 1)));
     }
-    for path in paths.iter().filter(|path| !path.ends_with("/first")) {
+    let remove = |path: &String| {
         let name = path.split_once('/').unwrap().1.replace('/', "@");
         // A snapshot stays until the cluster has dropped an interrupted copy of it.
         wait_for_ok(&format!("the removal of {name}"), PATIENCE, || {
             outcome(&node.cli(&["volume", "rm", &name, "--force"]))
         });
+    };
+    // The removal of a volume leaves a snapshot.
+    for _ in 0..2 {
+        trees(node)
+            .iter()
+            .filter(|path| !path.ends_with("/first"))
+            .for_each(remove);
     }
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bramble_tests::run::{describe, try_sh};
-use bramble_tests::{Cluster, Node, Options, OwnCluster, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, OwnCluster, outcome, sh, wait_for, wait_for_ok};
 
 use super::{PATIENCE, previous_program, run_volume_command};
 
@@ -107,10 +107,18 @@ pub(super) fn check_upgraded(cluster: &Cluster, expected: &str, name: &str) {
     }
     assert!(first.cli_ok(&["volume", "ls"]).contains("20 MiB"));
     let _ = first.cli_ok(&["volume", "restore", name, "first"]);
+    let plain = first.path("plain").join(name);
+    let sums = || sh(&plain, "find . -type f -exec cksum {} + | sort");
+    let before = sums();
+    wait_for_ok("a snapshot of the plain files", PATIENCE, || {
+        outcome(&first.cli(&["volume", "snapshot", "/", "upgraded"]))
+    });
     sh(
         &last.mount,
         &format!("seq -f %4095g 50 | cmp - volumes/{name}/data; rm -r plain/{name}"),
     );
+    run_volume_command(first, &format!("restore {} upgraded", plain.display()));
+    assert_eq!(sums(), before);
     fill(last, "new");
     assert_eq!(listing(first), listing(last));
 }

@@ -95,9 +95,10 @@ impl StatusPage<'_> {
             );
         }
         self.more(volumes.len(), VOLUMES_SHOWN, "bramble volume ls");
-        if volumes.is_empty() {
-            self.note("There are no volumes. `bramble volume adopt` makes volumes of the directories of your stacks.");
-        } else if backups.repository.is_none() {
+        for site in &status.sites {
+            self.note(&format!("{}.", site.sentence()));
+        }
+        if backups.repository.is_none() {
             self.note("Backups are off. `bramble backup to` switches them on.");
         } else if let Some(activity) = status.backup_activity() {
             self.note(&format!("Backup: {activity}."));

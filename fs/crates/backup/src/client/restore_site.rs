@@ -1,0 +1,81 @@
+//! Downloads the parts of a site, so that one restore can replace them together.
+
+use std::path::PathBuf;
+
+use bramble_volumes::{PartPlace, PartVersion, RestoreSource};
+
+use super::catalog::StoredBackup;
+use super::error::BackupError;
+use super::missing::PathSet;
+use super::restore::VolumeRestorer;
+use crate::calls::VolumeDefinition;
+use crate::outside::OUTSIDE_NAME;
+
+/// One backup in a volume of its own.
+pub struct SiteDownload {
+    source: RestoreSource,
+    definition: VolumeDefinition,
+    created_s: i64,
+    notes: Vec<String>,
+}
+
+impl VolumeRestorer<'_> {
+    /// Of the files outside of volumes, it takes only the `places`.
+    pub fn download_for_site(
+        &self,
+        backup: &StoredBackup,
+        places: &[PartPlace],
+    ) -> Result<SiteDownload, BackupError> {
+        let plain = places.iter().filter_map(|place| match place {
+            PartPlace::Plain(path) => Some(PathBuf::from(path)),
+            PartPlace::Volume(_) => None,
+        });
+        let wanted = if backup.volume == OUTSIDE_NAME {
+            PathSet(plain.collect())
+        } else {
+            PathSet::everything()
+        };
+        let mut notes = Vec::new();
+        let description = self.describe(backup, &mut notes)?;
+        let scratch = self.download(backup, &description, &backup.volume, wanted, &mut notes)?;
+        Ok(SiteDownload {
+            source: self.seal(&scratch)?,
+            definition: VolumeDefinition {
+                name: backup.volume.clone(),
+                ..description.volume
+            },
+            created_s: backup.time.sec,
+            notes,
+        })
+    }
+
+    /// `None` if none of the `downloads` is of the place's volume.
+    #[must_use]
+    pub fn downloaded_version(&self, downloads: &[SiteDownload], place: &PartPlace) -> Option<PartVersion> {
+        let download = downloads
+            .iter()
+            .find(|download| download.definition.name == place.volume())?;
+        let path = match place {
+            PartPlace::Plain(path) => path.clone(),
+            PartPlace::Volume(_) => String::new(),
+        };
+        let source = RestoreSource {
+            path,
+            ..download.source.clone()
+        };
+        Some(PartVersion {
+            is_directory: self.tree.is_directory(&self.mount.join(source.mounted_path())),
+            source,
+            created_s: download.created_s,
+        })
+    }
+
+    /// Follows the restore: sets the volume's limits, and removes the download. Returns what the administrator must know.
+    pub fn finish_site_download(&self, mut download: SiteDownload) -> Result<Vec<String>, BackupError> {
+        if download.definition.name != OUTSIDE_NAME {
+            download.notes.extend(self.restore_options(&download.definition)?);
+        }
+        download.notes.extend(self.clean_up(&download.source.volume));
+        Ok(download.notes)
+    }
+}

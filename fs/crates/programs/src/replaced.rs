@@ -1,0 +1,224 @@
+//! Restarts the programs whose files a restore has replaced, and names those that keep a removed directory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bramble_base::mount::mount_table;
+use raftstore::clock::Moment;
+use rustix::fs::{AtFlags, CWD, StatxFlags};
+
+use crate::containers::LostContainer;
+use crate::copies::{MountCopy, copies_of, shown_directory};
+use crate::ending::is_protected;
+use crate::processes::{MountView, ProcessKey, SeenProcess, distinct_views};
+use crate::record::RecordedMount;
+use crate::repair::describe_copy;
+use crate::rescue::ProgramRescue;
+use crate::sweep::{Sweep, SweepMemory};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FileFate {
+    Present,
+    /// A directory without a name. Nothing has taken its place, so a restart would not help.
+    Removed,
+    /// A restore has put another one in its place.
+    Replaced,
+}
+
+/// Answers from the node's metadata, without a call to the mount.
+pub trait FileFates: Send + Sync + 'static {
+    fn of_inode(&self, inode: u64) -> FileFate;
+
+    /// When this daemon has seen the last restore of `path`, or of a directory above it. The path begins at the tree's root.
+    fn restored_at(&self, path: &Path) -> Option<Moment>;
+}
+
+/// A bind mount of a directory or file that is not present.
+struct StaleCopy {
+    id: String,
+    point: PathBuf,
+    fate: FileFate,
+    name: String,
+    /// It lies directly in the root filesystem of its table.
+    is_at_top: bool,
+}
+
+fn fate_of(copy: &MountCopy<'_>, view: &MountView, fates: &dyn FileFates) -> FileFate {
+    let (root, point) = (shown_directory(&copy.entry), copy.entry.point());
+    let mut above = Path::new(&point).ancestors().skip(1);
+    // The way to such a mount leads through the daemon's own filesystem, for which the daemon must never wait.
+    if above.any(|above| {
+        mount_table::mounted_on(&view.table, above).any(|mount| mount.device == copy.entry.device)
+    }) {
+        let is_older = fates.restored_at(&root) >= Some(view.process.started_at());
+        return if is_older && !view.is_of_machine {
+            FileFate::Replaced
+        } else {
+            FileFate::Present
+        };
+    }
+    let flags = AtFlags::STATX_DONT_SYNC | AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
+    let path = view.process.path(&format!("root{point}"));
+    let found = rustix::fs::statx(CWD, path, flags, StatxFlags::INO | StatxFlags::MNT_ID).ok();
+    let found = found.filter(|found| found.stx_mnt_id.to_string() == copy.entry.id);
+    match found.map_or(FileFate::Present, |found| fates.of_inode(found.stx_ino)) {
+        FileFate::Removed if fates.restored_at(&root).is_some() => FileFate::Replaced,
+        fate => fate,
+    }
+}
+
+fn stale_copies(view: &MountView, device: u64, fates: &dyn FileFates) -> Vec<StaleCopy> {
+    let copies = copies_of(&view.table, &[device])
+        .into_iter()
+        .filter(|copy| copy.entry.root() != "/");
+    let judged = copies.map(|copy| StaleCopy {
+        id: copy.entry.id.into(),
+        point: copy.entry.point().into(),
+        fate: fate_of(&copy, view, fates),
+        name: describe_copy(&copy),
+        is_at_top: copy.parent.is_some_and(|parent| parent.escaped_point == "/"),
+    });
+    judged.filter(|copy| copy.fate != FileFate::Present).collect()
+}
+
+/// By the oldest process of each mount table.
+type StaleCopies = BTreeMap<ProcessKey, Vec<StaleCopy>>;
+
+/// The worst fate of what the container was given. One with the machine's whole tree also has the mounts of other containers.
+fn mounted_fate(container: &LostContainer<'_>, stale: &StaleCopies) -> FileFate {
+    let declared = container
+        .bundle
+        .as_ref()
+        .map(|bundle| bundle.mount_points())
+        .unwrap_or_default();
+    let copies = container
+        .members
+        .iter()
+        .filter_map(|member| stale.get(&member.view.process))
+        .flatten();
+    let own = copies.filter(|copy| copy.is_at_top || declared.contains(&copy.point));
+    own.map(|copy| copy.fate).max().unwrap_or(FileFate::Present)
+}
+
+/// The passes of one daemon.
+pub struct ReplacedSearch {
+    rescue: Arc<ProgramRescue>,
+    fates: Arc<dyn FileFates>,
+    memory: SweepMemory,
+}
+
+impl ReplacedSearch {
+    #[must_use]
+    pub fn new(rescue: Arc<ProgramRescue>, fates: Arc<dyn FileFates>) -> Self {
+        Self {
+            rescue,
+            fates,
+            memory: SweepMemory::default(),
+        }
+    }
+
+    /// Calls `writers_ended` as soon as no program with an old file can write to a restored one. Returns the worst fate that
+    /// any program has.
+    pub async fn pass(&mut self, is_after_restore: bool, writers_ended: impl FnOnce()) -> FileFate {
+        let (rescue, memory) = (&*self.rescue, &mut self.memory);
+        let Some(mut mount) = rescue.device_on_mount_point().and_then(RecordedMount::of) else {
+            writers_ended();
+            return FileFate::Present;
+        };
+        // A person's editor stays.
+        mount.may_have_successors = false;
+        let (device, mut sweep) = (mount.device, Sweep::new(rescue, vec![mount]));
+        sweep.fates = Some(Arc::clone(&self.fates));
+        if is_after_restore || memory.machine_repaired_at.is_none() {
+            memory.machine_repaired_at = Some(rescue.settings.clock.monotonic());
+        }
+        let all = sweep.kill_rivals().await;
+        let views = BTreeMap::from_iter(
+            all.iter()
+                .map(|process| (process.view.process, Arc::clone(&process.view))),
+        );
+        let fates = Arc::clone(&self.fates);
+        let judge = move || {
+            StaleCopies::from_iter(
+                views
+                    .iter()
+                    .map(|(first, view)| (*first, stale_copies(view, device, &*fates))),
+            )
+        };
+        let mut stale = tokio::task::spawn_blocking(judge).await.unwrap_or_default();
+        stale.retain(|_, copies| !copies.is_empty());
+
+        let mut names = BTreeMap::new();
+        for machine in distinct_views(all.iter())
+            .into_iter()
+            .filter(|view| view.is_of_machine)
+        {
+            let copies = stale.get(&machine.process).map_or(&[][..], Vec::as_slice);
+            names.extend(copies.iter().map(|copy| (copy.name.clone(), copy.fate)));
+            sweep.renew_machine_mounts(machine, copies, device, memory).await;
+        }
+        let is_lost =
+            |process: &SeenProcess| process.hold.is_some() || stale.contains_key(&process.view.process);
+        let mut containers = sweep.containers(&all, is_lost).await;
+        containers.sort_by_key(|container| !container.is_rival());
+        let mut writers_ended = Some(writers_ended);
+        for container in &containers {
+            if let Some(writers_ended) = writers_ended.take_if(|_| !container.is_rival()) {
+                writers_ended();
+            }
+            let mounted = mounted_fate(container, &stale);
+            let holds = container.members.iter().any(|member| member.hold.is_some());
+            let fate = if holds { FileFate::Replaced } else { mounted };
+            if fate == FileFate::Replaced {
+                sweep
+                    .end_after_restore(container, mounted == FileFate::Replaced, memory)
+                    .await;
+            }
+            names.extend((fate != FileFate::Present).then(|| (container.name(), fate)));
+        }
+        writers_ended
+            .into_iter()
+            .for_each(|writers_ended| writers_ended());
+        let stuck = all
+            .iter()
+            .filter(|process| process.hold.is_some() && !process.is_in_container() && !is_protected(process));
+        let others = sweep.restart_services(stuck.collect(), &all, memory).await;
+        names.extend(others.into_iter().map(|name| (name, FileFate::Replaced)));
+
+        memory.stopped_at.retain(|first, _| first.stat().is_some());
+        if is_after_restore {
+            rescue.has_ended_programs.notify_one();
+        }
+        *rescue.settings.shown.with_removed.lock() = BTreeSet::from_iter(names.keys().cloned());
+        names.into_values().max().unwrap_or(FileFate::Present)
+    }
+}
+
+impl Sweep<'_> {
+    /// Docker and the kubelet start containers from such mounts.
+    async fn renew_machine_mounts(
+        &self,
+        machine: &MountView,
+        copies: &[StaleCopy],
+        device: u64,
+        memory: &mut SweepMemory,
+    ) {
+        let replaced = Vec::from_iter(copies.iter().filter(|copy| copy.fate == FileFate::Replaced));
+        if replaced.is_empty() {
+            return;
+        }
+        let ids = replaced.iter().map(|copy| copy.id.clone()).collect();
+        match self.replace(machine, device, None, Some(ids)).await {
+            // A container that has started meanwhile has the old directory.
+            Ok(()) => memory.machine_repaired_at = Some(self.rescue.settings.clock.monotonic()),
+            Err(error) => memory.log_refusal("the machine", &error),
+        }
+        let is_new = |point: &str| {
+            replaced
+                .iter()
+                .any(|copy| point.ends_with(&*copy.point.to_string_lossy()))
+        };
+        self.restrict_sandboxes(Some(device), is_new).await;
+    }
+}

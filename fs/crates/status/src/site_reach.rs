@@ -1,0 +1,88 @@
+//! Finds out how far back the snapshots can take each stack of Swarm.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use bramble_base::human::calendar::shown_time;
+use bramble_swarm::FilesPlace;
+use bramble_volumes::{PartPlace, PartSearch};
+use raftstore::kv::KvError;
+use raftstore::meta::Reader;
+use serde::{Deserialize, Serialize};
+
+use crate::host::SwarmView;
+
+/// Each status looks into each snapshot of these.
+const SITES_MAX: usize = 32;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SiteReach {
+    pub stack: String,
+    /// The number of snapshots that have all its volumes and directories at one moment.
+    pub moments: usize,
+    /// The times of the oldest and of the newest one: seconds since 1970.
+    pub span_s: Option<(i64, i64)>,
+}
+
+impl SiteReach {
+    pub(crate) fn sentence(&self) -> String {
+        let stack = &self.stack;
+        match self
+            .span_s
+            .map(|(first_s, last_s)| (shown_time(first_s), shown_time(last_s)))
+        {
+            None => format!("{stack} has no snapshot of all its files"),
+            Some((first, _)) if self.moments == 1 => format!("{stack} can go back to {first}"),
+            Some((first, last)) => format!(
+                "{stack} can go back to {} moments from {first} to {last}",
+                self.moments
+            ),
+        }
+    }
+}
+
+pub(crate) fn of_stacks(reader: &Reader, swarm: &SwarmView, mount: &Path) -> Result<Vec<SiteReach>, KvError> {
+    let mut stacks = BTreeMap::<_, BTreeSet<_>>::new();
+    for service in &swarm.services {
+        for files in &service.files {
+            let is_named = files.place == FilesPlace::ByName && reader.volume(&files.volume)?.is_some();
+            if let Some(stack) = service
+                .stack
+                .as_ref()
+                .filter(|_| files.place == FilesPlace::Bramble || is_named)
+            {
+                stacks
+                    .entry(stack)
+                    .or_default()
+                    .insert((&files.path, &files.volume));
+            }
+        }
+    }
+    if stacks.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (search, mut sites) = (PartSearch::new(reader)?, Vec::new());
+    for (stack, mounts) in stacks.into_iter().take(SITES_MAX) {
+        let mut places = Vec::new();
+        for (path, volume) in mounts {
+            places.extend(match Path::new(path).strip_prefix(mount) {
+                Ok(path) => search.locate(path)?,
+                Err(_) => Some(PartPlace::Volume(volume.clone())),
+            });
+        }
+        let times_s = Vec::from_iter(
+            search
+                .moments(&places)?
+                .iter()
+                .filter(|moment| moment.is_regular())
+                .map(|moment| moment.created_s),
+        );
+        sites.push(SiteReach {
+            stack: stack.clone(),
+            moments: times_s.len(),
+            span_s: times_s.first().copied().zip(times_s.last().copied()),
+        });
+    }
+    Ok(sites)
+}

@@ -1,0 +1,215 @@
+//! Takes snapshots of one moment across volumes and nodes.
+//!
+//! Each node pauses its programs' changes and commits. A change that a snapshot has was then made before its node's pause. So
+//! each change that it may rest on was made before the pause of any other node, and the snapshot has that one, too.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bramble_base::space::{is_automatic_name, is_scheduled_name};
+use futures::future::join_all;
+use raftstore::meta::{NodeId, OUTSIDE_NAME, Reader, TOGETHER_OPS_MAX, UNDO_LEVEL, VolumeError, VolumeOp};
+use serde::{Deserialize, Serialize};
+
+use super::node_commits::{CommitAnswer, CommitRequest, MissCause, MissedNode};
+use super::schedule::ScheduleTable;
+use super::service::{Volumes, VolumesError, known, node_name, snapshot_status};
+use super::status::SnapshotStatus;
+
+/// How long programs wait for the slowest node's commit, in each attempt.
+const PAUSED_COMMIT_WAITS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
+/// A pause lasts so much longer, for the log entries of the snapshots.
+const SNAPSHOTS_TIME_MAX: Duration = Duration::from_secs(4);
+const RESUME_WAIT_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct TakenSnapshots {
+    pub taken: Vec<SnapshotStatus>,
+    /// The error of each other volume.
+    pub failed: BTreeMap<String, String>,
+    /// The nodes whose unsynced changes the snapshots can lack.
+    pub missed_nodes: Vec<MissedNode>,
+}
+
+/// The names of a volume and of its new snapshot.
+pub(super) type SnapshotNames = (String, String);
+
+fn snapshot_op((volume, name): &SnapshotNames) -> VolumeOp {
+    VolumeOp::Snapshot {
+        volume: volume.clone(),
+        name: name.clone(),
+    }
+}
+
+/// Fails unless the files outside of volumes can get a snapshot.
+pub(super) fn check_outside(reader: &Reader) -> Result<(), VolumesError> {
+    let why = match reader.has_outside_snapshots()? {
+        true => return Ok(()),
+        false if reader.feature_level()? < UNDO_LEVEL => "all nodes run this version: finish the update",
+        false => "the leader has read all names after the update: try again in some minutes",
+    };
+    let text = format!("the files outside of volumes have no snapshots until {why}");
+    Err(VolumeError::BadOption(text).into())
+}
+
+impl Volumes {
+    /// Takes a snapshot of each volume, or of [`OUTSIDE_NAME`]. Unless it `accepts_failures`, it takes all or none.
+    pub async fn snapshot(
+        &self,
+        volumes: &[String],
+        name: &str,
+        accepts_failures: bool,
+    ) -> Result<TakenSnapshots, VolumesError> {
+        let reader = self.reader().await?;
+        // Without schedules, scripts that use such names keep working.
+        let has_schedules = ScheduleTable::read_or_empty(&reader) != ScheduleTable::default();
+        if is_automatic_name(name) || is_scheduled_name(name) && has_schedules {
+            let what = format!("schedules use names such as {name}: choose a name of another form");
+            return Err(VolumeError::BadOption(what).into());
+        }
+        let (mut wanted, mut done) = (Vec::new(), TakenSnapshots::default());
+        for volume in volumes {
+            match if volume == OUTSIDE_NAME {
+                check_outside(&reader)
+            } else {
+                known(&reader, volume).map(drop)
+            } {
+                Ok(()) => wanted.push((volume.clone(), name.to_owned())),
+                Err(error) if accepts_failures => _ = done.failed.insert(volume.clone(), error.to_string()),
+                Err(error) => return Err(error),
+            }
+        }
+        let missed = self.commit_before_copy().await?;
+        let (outcomes, missed) = self.take_at_one_moment(&wanted, missed).await?;
+        done.missed_nodes = missed;
+        let mut refusal = None;
+        for ((volume, _), outcome) in wanted.into_iter().zip(outcomes) {
+            match outcome {
+                Ok(()) => done.taken.extend(
+                    reader
+                        .snapshot(&volume, name)?
+                        .map(|found| snapshot_status(&reader, found))
+                        .transpose()?,
+                ),
+                Err(error) if accepts_failures => _ = done.failed.insert(volume, error.to_string()),
+                Err(error) => _ = refusal.get_or_insert(error),
+            }
+        }
+        let Some(error) = refusal else { return Ok(done) };
+        for taken in done.taken {
+            self.remove_snapshot(&taken.volume, name).await?;
+        }
+        Err(error)
+    }
+
+    /// Takes snapshots with the changes of this node, and with those that other nodes have committed.
+    pub async fn snapshot_committed(&self, volumes: &[String], name: &str) -> Result<(), VolumesError> {
+        let wanted = Vec::from_iter(volumes.iter().map(|volume| (volume.clone(), name.to_owned())));
+        self.submit_snapshots(&wanted).await.into_iter().collect()
+    }
+
+    /// Follows [`Volumes::commit_before_copy`], so no program waits for a node that this has `missed`, or for a large commit.
+    /// Returns the outcome of each snapshot, and all missed nodes.
+    pub(super) async fn take_at_one_moment(
+        &self,
+        wanted: &[SnapshotNames],
+        mut missed: Vec<MissedNode>,
+    ) -> Result<(Vec<Result<(), VolumesError>>, Vec<MissedNode>), VolumesError> {
+        let mut waits = PAUSED_COMMIT_WAITS.into_iter();
+        loop {
+            let (reader, wait) = (self.parts.cluster.reader(), waits.next().unwrap_or_default());
+            self.flush().await?;
+            self.count_step();
+            let mut nodes = BTreeMap::new();
+            for session in reader.sessions()? {
+                nodes.insert(session.node, node_name(&reader, session.node)?);
+            }
+            nodes.retain(|_, name| missed.iter().all(|node| node.name != *name));
+            let id = self.parts.node << u32::BITS | u64::from(self.pauses.fetch_add(1, Ordering::Relaxed));
+            let time = wait + SNAPSHOTS_TIME_MAX;
+            let mut late = self
+                .ask_each(&nodes, CommitRequest::Pause { id, time }, wait)
+                .await;
+            let outcomes = match late.is_empty() || waits.len() == 0 {
+                true => Some(self.submit_snapshots(wanted).await),
+                false => None,
+            };
+            late.extend(
+                self.ask_each(&nodes, CommitRequest::Resume { id }, RESUME_WAIT_MAX)
+                    .await,
+            );
+            let Some(outcomes) = outcomes else {
+                missed = self.commit_before_copy().await?;
+                continue;
+            };
+            for name in late.into_values() {
+                tracing::warn!(
+                    node = name,
+                    "a snapshot can lack the last changes of a node that did not pause for it"
+                );
+                missed.push(MissedNode {
+                    name,
+                    cause: MissCause::Late,
+                });
+            }
+            return Ok((outcomes, missed));
+        }
+    }
+
+    /// Returns the nodes that have not confirmed the request in time.
+    async fn ask_each(
+        &self,
+        nodes: &BTreeMap<NodeId, String>,
+        request: CommitRequest,
+        wait: Duration,
+    ) -> BTreeMap<NodeId, String> {
+        let asked = nodes.iter().map(async |(node, name)| {
+            let is_done = async {
+                match *node == self.parts.node {
+                    true => matches!(self.answer_commit(request).await, Ok(true)),
+                    false => self.parts.nodes.commit(*node, request).await == CommitAnswer::Done,
+                }
+            };
+            (tokio::time::timeout(wait, is_done).await != Ok(true)).then(|| (*node, name.clone()))
+        });
+        join_all(Vec::from_iter(asked))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
+    /// Carries out a request of any node. Returns false for a pause that has not lasted.
+    pub async fn answer_commit(&self, request: CommitRequest) -> Result<bool, VolumesError> {
+        match request {
+            CommitRequest::Commit => {}
+            CommitRequest::Pause { id, time } => self.parts.mounted.pause_changes(id, time),
+            CommitRequest::Resume { id } => return Ok(self.parts.mounted.resume_changes(id)),
+        }
+        self.flush().await.map(|()| true)
+    }
+
+    async fn submit_snapshots(&self, wanted: &[SnapshotNames]) -> Vec<Result<(), VolumesError>> {
+        let mut outcomes = Vec::new();
+        for group in wanted.chunks(TOGETHER_OPS_MAX) {
+            let can_combine = self
+                .parts
+                .cluster
+                .reader()
+                .feature_level()
+                .is_ok_and(|level| level >= UNDO_LEVEL);
+            let all = VolumeOp::Together(group.iter().map(snapshot_op).collect());
+            let is_done = can_combine && self.submit(all).await.is_ok();
+            // One volume that is refused must not cost the others their snapshots.
+            for names in group {
+                outcomes.push(if is_done {
+                    Ok(())
+                } else {
+                    self.submit(snapshot_op(names)).await.map(drop)
+                });
+            }
+        }
+        outcomes
+    }
+}

@@ -1,0 +1,266 @@
+//! The parts of a site, and the moments to which they can go back together.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use bramble_base::space::{AUTOMATIC_SUFFIX, is_automatic_name, is_undo_name};
+use raftstore::kv::KvError;
+use raftstore::meta::{
+    FileKind, Ino, Inode, OUTSIDE_NAME, ProjectKind, ROOT_INO, Reader, Snapshot, VOLUMES_DIRECTORY,
+    snapshots_entry,
+};
+use serde::{Deserialize, Serialize};
+
+use super::service::{Volumes, VolumesError};
+
+/// Each backup run takes snapshots of this name, and removes them again.
+pub const BACKUP_SNAPSHOT_NAME: &str = "bramble-backup";
+/// Snapshots of one moment can take several log entries, but no more time than this.
+const MOMENT_S_MAX: u64 = 10;
+
+/// What a snapshot or a restore takes as a whole. Paths are relative to the mount point.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum PartPlace {
+    /// It may have been removed.
+    Volume(String),
+    /// A directory or a file outside of volumes. It may be missing.
+    Plain(String),
+}
+
+impl PartPlace {
+    /// The name under which its snapshots and backups are listed.
+    #[must_use]
+    pub fn volume(&self) -> &str {
+        match self {
+            Self::Volume(name) => name,
+            Self::Plain(_) => OUTSIDE_NAME,
+        }
+    }
+}
+
+/// A directory or a file in a snapshot.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreSource {
+    pub volume: String,
+    pub snapshot: String,
+    /// Relative to the top of the snapshot.
+    pub path: String,
+}
+
+impl RestoreSource {
+    /// Relative to the mount point.
+    #[must_use]
+    pub fn mounted_path(&self) -> PathBuf {
+        [
+            ".snapshots",
+            snapshots_entry(&self.volume),
+            &self.snapshot,
+            &self.path,
+        ]
+        .iter()
+        .collect()
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PartVersion {
+    pub source: RestoreSource,
+    pub is_directory: bool,
+    pub created_s: i64,
+}
+
+/// The snapshots of one name.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SiteMoment {
+    pub name: String,
+    pub created_s: i64,
+    /// One for each part.
+    pub versions: Vec<Option<PartVersion>>,
+}
+
+impl SiteMoment {
+    /// Whether each part has a snapshot, and all are of the same moment.
+    #[must_use]
+    pub fn is_whole(&self) -> bool {
+        let is_near = |version: &PartVersion| version.created_s.abs_diff(self.created_s) <= MOMENT_S_MAX;
+        self.versions
+            .iter()
+            .all(|version| version.as_ref().is_some_and(is_near))
+    }
+
+    /// Whether a date can stand for it. A restore or a removal has saved what its user did not want.
+    #[must_use]
+    pub fn is_regular(&self) -> bool {
+        self.is_whole() && !is_undo_name(&self.name)
+    }
+
+    #[must_use]
+    pub fn has_name(&self, name: &str) -> bool {
+        self.versions
+            .iter()
+            .flatten()
+            .any(|version| version.source.snapshot == name)
+    }
+}
+
+pub(super) fn find(reader: &Reader, mut at: Ino, path: &str) -> Result<Option<Inode>, KvError> {
+    for name in Path::new(path) {
+        match reader.lookup(at, name.as_encoded_bytes())? {
+            Some(entry) => at = entry.ino,
+            None => return Ok(None),
+        }
+    }
+    reader.inode(at)
+}
+
+/// Whether any of the `directories` is `top`, or lies below it.
+pub(super) fn contains_any(reader: &Reader, top: Ino, directories: &[Ino]) -> Result<bool, KvError> {
+    for mut at in directories.iter().copied() {
+        while at != ROOT_INO
+            && at != top
+            && let Some(directory) = reader.inode(at)?
+        {
+            at = directory.parent;
+        }
+        if at == top {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Reads the volumes and snapshots once, for any number of sites.
+pub struct PartSearch<'a> {
+    reader: &'a Reader,
+    /// The directory of each volume, and of each removed one whose path is free.
+    paths: BTreeMap<String, String>,
+    snapshots: BTreeMap<String, Vec<Snapshot>>,
+    /// The directories of the volumes and quotas.
+    roots: Vec<Ino>,
+}
+
+impl<'a> PartSearch<'a> {
+    pub fn new(reader: &'a Reader) -> Result<Self, KvError> {
+        let (mut paths, mut snapshots) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+        for snapshot in reader
+            .snapshots(None)?
+            .into_iter()
+            .filter(|snapshot| snapshot.name != BACKUP_SNAPSHOT_NAME)
+        {
+            snapshots
+                .entry(snapshot.volume.clone())
+                .or_default()
+                .push(snapshot);
+        }
+        for name in snapshots.keys() {
+            if let Some(path) = reader
+                .removed_volume(name)?
+                .map(|volume| volume.options.path_for(name))
+                && find(reader, ROOT_INO, &path)?.is_none()
+            {
+                paths.insert(name.clone(), path);
+            }
+        }
+        for volume in reader.volumes()? {
+            paths.insert(volume.name.clone(), volume.options.path_for(&volume.name));
+        }
+        let mut projects = reader.projects()?;
+        projects.retain(|project| matches!(project.kind, ProjectKind::Directory | ProjectKind::Volume));
+        let roots = projects.iter().map(|project| project.root).collect();
+        Ok(Self {
+            reader,
+            paths,
+            snapshots,
+            roots,
+        })
+    }
+
+    /// The part that has `path`. `None` if the path is Bramble's own, or contains a volume or a quota.
+    pub fn locate(&self, path: &Path) -> Result<Option<PartPlace>, KvError> {
+        let top = path.iter().next().and_then(|name| name.to_str());
+        if matches!(top, None | Some(".snapshots" | ".bramble")) || path == Path::new(VOLUMES_DIRECTORY) {
+            return Ok(None);
+        }
+        if let Some((name, _)) = self
+            .paths
+            .iter()
+            .find(|(_, directory)| path.starts_with(directory))
+        {
+            return Ok(Some(PartPlace::Volume(name.clone())));
+        }
+        for above in path.ancestors().map(Path::to_string_lossy) {
+            if find(self.reader, ROOT_INO, &above)?.is_some_and(|inode| self.roots.contains(&inode.ino)) {
+                return Ok(Some(PartPlace::Plain(above.into())));
+            }
+        }
+        let path = path.to_string_lossy();
+        let is_nested = find(self.reader, ROOT_INO, &path)?
+            .map_or(Ok(false), |top| contains_any(self.reader, top.ino, &self.roots))?;
+        Ok((!is_nested).then(|| PartPlace::Plain(path.into())))
+    }
+
+    /// The snapshots that have any of the parts, the oldest first.
+    pub fn moments(&self, places: &[PartPlace]) -> Result<Vec<SiteMoment>, KvError> {
+        let mut moments = BTreeMap::new();
+        for (index, place) in places.iter().enumerate() {
+            // A volume may have been a plain directory. Its own snapshots come last, and so prevail.
+            let sources = match place {
+                PartPlace::Volume(name) => [
+                    (OUTSIDE_NAME, self.paths.get(name).map(String::as_str)),
+                    (name, Some("")),
+                ],
+                PartPlace::Plain(path) => [(OUTSIDE_NAME, Some(path.as_str())), ("", None)],
+            };
+            for (volume, path) in sources
+                .into_iter()
+                .filter_map(|(volume, path)| Some((volume, path?)))
+            {
+                for snapshot in self.snapshots.get(volume).into_iter().flatten() {
+                    let Some(top) = find(self.reader, snapshot.root, path)? else {
+                        continue;
+                    };
+                    // One round of the schedules gives some volumes the suffix.
+                    let name = &snapshot.name;
+                    let key = name
+                        .strip_suffix(AUTOMATIC_SUFFIX)
+                        .filter(|_| is_automatic_name(name));
+                    let (_, moment) = moments
+                        .entry((key.unwrap_or(name), is_undo_name(name)))
+                        .or_insert_with(|| {
+                            let moment = SiteMoment {
+                                name: name.clone(),
+                                created_s: snapshot.created.sec,
+                                versions: vec![None; places.len()],
+                            };
+                            (snapshot.log_index, moment)
+                        });
+                    moment.versions[index] = Some(PartVersion {
+                        source: RestoreSource {
+                            volume: volume.into(),
+                            snapshot: name.clone(),
+                            path: path.into(),
+                        },
+                        is_directory: top.kind == FileKind::Directory,
+                        created_s: snapshot.created.sec,
+                    });
+                }
+            }
+        }
+        let mut moments = Vec::from_iter(moments.into_values());
+        moments.sort_by_key(|(log_index, _)| *log_index);
+        Ok(moments.into_iter().map(|(_, moment)| moment).collect())
+    }
+}
+
+impl Volumes {
+    /// See [`PartSearch::locate`].
+    pub async fn locate(&self, path: &str) -> Result<Option<PartPlace>, VolumesError> {
+        self.flush().await?;
+        Ok(PartSearch::new(&self.reader().await?)?.locate(Path::new(path))?)
+    }
+
+    /// See [`PartSearch::moments`].
+    pub async fn moments(&self, places: &[PartPlace]) -> Result<Vec<SiteMoment>, VolumesError> {
+        Ok(PartSearch::new(&self.reader().await?)?.moments(places)?)
+    }
+}

@@ -1,0 +1,213 @@
+//! Brings volumes, plain directories and single files back from snapshots: all of them in one log entry, or none.
+
+use bramble_posix::FsError;
+use bytes::Bytes;
+use raftstore::meta::{
+    COPIES_MAX, FileKind, Ino, Inode, NO_PROJECT, OUTSIDE_NAME, ProjectId, ProjectLimits, ROOT_INO, Reader,
+    Refusal, TreeSource, VolumeError, VolumeOp, VolumeOptions,
+};
+use serde::{Deserialize, Serialize};
+
+use super::copies::PreparedCopy;
+use super::moment::check_outside;
+use super::parts::{PartPlace, RestoreSource, contains_any, find};
+use super::service::{Volumes, VolumesError};
+
+/// A plain directory is a project only for the restore, and any node ends such a project after 10 seconds.
+const SWAP_ATTEMPTS_MAX: u32 = 3;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestorePart {
+    Tree(PartPlace, RestoreSource),
+    /// The caller has copied the file to `from`, outside of volumes.
+    File {
+        path: String,
+        from: String,
+    },
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Restored {
+    /// Has the replaced files. `None` if there were none.
+    pub undo_snapshot: Option<String>,
+}
+
+fn bad_place(text: String) -> VolumesError {
+    VolumeError::BadPlace(text).into()
+}
+
+fn tree_source(reader: &Reader, source: &RestoreSource) -> Result<TreeSource, VolumesError> {
+    let (volume, name, path) = (source.volume.clone(), source.snapshot.clone(), &source.path);
+    match reader.snapshot(&volume, &name)? {
+        None => Err(VolumeError::UnknownSnapshot { volume, name }.into()),
+        Some(_) if path.is_empty() => Ok(TreeSource::Snapshot { volume, name }),
+        Some(snapshot) => match find(reader, snapshot.root, path)? {
+            Some(top) if top.kind == FileKind::Directory => Ok(TreeSource::Directory {
+                volume,
+                name,
+                root: top.ino,
+            }),
+            _ => Err(bad_place(format!(
+                "the snapshot {volume}@{name} has no directory {path}"
+            ))),
+        },
+    }
+}
+
+/// Fails if the plain directory `old` has files of which the source of `part` knows nothing.
+fn check_replaceable(reader: &Reader, part: &RestorePart, old: &Inode) -> Result<(), VolumesError> {
+    match part {
+        RestorePart::File { path, .. } if old.kind == FileKind::Directory && old.size > 0 => Err(bad_place(
+            format!("{path} was a file, and is a directory with files now: move that away"),
+        )),
+        RestorePart::Tree(PartPlace::Plain(path), source) => {
+            let snapshot = reader.snapshot(&source.volume, &source.snapshot)?;
+            let hidden = snapshot
+                .map(|snapshot| reader.directories_hidden_in(&snapshot))
+                .transpose()?;
+            match contains_any(reader, old.ino, &hidden.unwrap_or_default())? {
+                true => Err(bad_place(format!(
+                    "{path} contains a directory that was a volume, which the snapshot lacks: name the other directories in it"
+                ))),
+                false => Ok(()),
+            }
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Volumes {
+    /// Replaces all parts, and keeps their present files in a snapshot. Each node then restarts the programs that had them.
+    pub async fn restore(&self, parts: &[RestorePart]) -> Result<Restored, VolumesError> {
+        self.flush().await?;
+        let reader = self.reader().await?;
+        if parts.len() > COPIES_MAX {
+            return Err(bad_place(format!(
+                "one restore takes at most {COPIES_MAX} volumes and directories"
+            )));
+        }
+        let space = self.parts.cluster.space().await?;
+        if space.available_bytes == 0 && !space.takes_small_files {
+            return Err(bad_place("the devices have no room for the names of the restored files: delete files or snapshots first".into()));
+        }
+        let (mut copies, mut saved) = (Vec::new(), Vec::new());
+        for part in parts {
+            let (name, present) = match part {
+                RestorePart::Tree(PartPlace::Volume(name), _) => {
+                    (name.as_str(), reader.volume(name)?.map(|volume| volume.project))
+                }
+                RestorePart::Tree(PartPlace::Plain(path), _) | RestorePart::File { path, .. } => {
+                    check_outside(&reader)?;
+                    let old = find(&reader, ROOT_INO, path)?;
+                    old.iter()
+                        .try_for_each(|old| check_replaceable(&reader, part, old))?;
+                    (OUTSIDE_NAME, old.map(|old| old.project))
+                }
+            };
+            if present.is_some() && !saved.contains(&name) {
+                saved.push(name);
+            }
+            copies.push(match part {
+                RestorePart::Tree(_, source) => Some(
+                    self.prepare_copy(&reader, tree_source(&reader, source)?, present)
+                        .await?,
+                ),
+                RestorePart::File { .. } => None,
+            });
+        }
+        let mut attempts = 0;
+        let undo_snapshot = loop {
+            let mut ops = Vec::new();
+            for (part, copy) in parts.iter().zip(&copies) {
+                ops.push(
+                    self.swap_op(
+                        part,
+                        copy.as_ref().and_then(PreparedCopy::project).unwrap_or_default(),
+                    )
+                    .await?,
+                );
+            }
+            attempts += 1;
+            match self.submit_with_undo("restore", &saved, ops).await {
+                // Another node can have taken the snapshot's name.
+                Err(
+                    VolumesError::Filesystem(FsError::Refused(Refusal::Busy))
+                    | VolumesError::Refused(VolumeError::Exists(_)),
+                ) if attempts < SWAP_ATTEMPTS_MAX => {}
+                answer => break answer?,
+            }
+        };
+        for copy in copies.iter().flatten().filter_map(PreparedCopy::project) {
+            self.lift_border(copy).await;
+        }
+        Ok(Restored { undo_snapshot })
+    }
+
+    async fn swap_op(&self, part: &RestorePart, copy: ProjectId) -> Result<VolumeOp, VolumesError> {
+        let reader = self.parts.cluster.reader();
+        match part {
+            RestorePart::Tree(PartPlace::Volume(name), _) if reader.volume(name)?.is_some() => {
+                Ok(VolumeOp::RestoreCopy {
+                    volume: name.clone(),
+                    copy,
+                    force: true,
+                })
+            }
+            RestorePart::Tree(PartPlace::Volume(name), _) => {
+                let removed = reader.removed_volume(name)?;
+                let (mut options, labels) = removed
+                    .map(|volume| (volume.options, volume.labels))
+                    .unwrap_or_default();
+                if find(&reader, ROOT_INO, &options.path_for(name))?.is_some() {
+                    (options.path, options.keep) = (String::new(), false);
+                }
+                let (parent, entry) = self.place_of(&options.path_for(name)).await?;
+                Ok(VolumeOp::Create {
+                    name: name.clone(),
+                    parent,
+                    entry,
+                    // A program may have changed the owner and the mode since the volume's creation.
+                    options: VolumeOptions {
+                        uid: None,
+                        gid: None,
+                        mode: None,
+                        ..options
+                    },
+                    labels,
+                    source: Some(TreeSource::Copy(copy)),
+                })
+            }
+            RestorePart::Tree(PartPlace::Plain(path), _) => {
+                let (parent, entry) = self.place_of(path).await?;
+                self.flush().await?;
+                if let Some(old) =
+                    find(&reader, ROOT_INO, path)?.filter(|old| old.kind == FileKind::Directory)
+                {
+                    let project = reader
+                        .project(old.project)?
+                        .filter(|project| old.project != NO_PROJECT && project.root == old.ino);
+                    let limits = project.map_or_else(ProjectLimits::default, |project| project.limits);
+                    self.submit_adopting(VolumeOp::SetQuota {
+                        directory: old.ino,
+                        limits,
+                    })
+                    .await?;
+                }
+                Ok(VolumeOp::RestoreDirectory { parent, entry, copy })
+            }
+            RestorePart::File { path, from } => {
+                let ((parent, entry), from) = (self.place_of(path).await?, self.place_of(from).await?);
+                Ok(VolumeOp::RestoreFile { parent, entry, from })
+            }
+        }
+    }
+
+    /// The directory and the name of a path. Creates the missing directories above it.
+    async fn place_of(&self, path: &str) -> Result<(Ino, Bytes), VolumesError> {
+        let (above, entry) = path.rsplit_once('/').unwrap_or(("", path));
+        Ok((
+            self.directory(above).await?,
+            Bytes::copy_from_slice(entry.as_bytes()),
+        ))
+    }
+}
