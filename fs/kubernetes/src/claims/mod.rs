@@ -142,16 +142,27 @@ impl ClaimServer {
             object.name.as_deref().unwrap_or_default(),
             Api::<PersistentVolume>::all(self.client.clone()),
         );
+        let create = async |persistent| {
+            let persistent = serde_json::from_value(persistent)?;
+            ask(async { unless_present(all_persistent.create(&PostParams::default(), &persistent).await) })
+                .await
+        };
         match step {
             ClaimStep::Provide { volume, persistent } => {
                 if let Some(volume) = volume {
                     self.daemon.act::<ListedVolume>(Action::Create(volume)).await?;
                 }
-                let persistent = serde_json::from_value(persistent)?;
-                ask(async {
-                    unless_present(all_persistent.create(&PostParams::default(), &persistent).await)
-                })
-                .await?;
+                create(persistent).await?;
+            }
+            ClaimStep::TakeOver {
+                volume,
+                options,
+                persistent,
+            } => {
+                for (option, value) in options {
+                    self.daemon.set(&volume, &option, &value).await?;
+                }
+                create(persistent).await?;
             }
             ClaimStep::Grow {
                 volume,

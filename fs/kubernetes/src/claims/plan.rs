@@ -19,6 +19,7 @@ const CREATOR_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
 const MADE_FOR_LABEL: &str = "bramble.persistent-volume";
 /// A label of a volume: its last claim, for `bramble volume ls`.
 pub const CLAIM_LABEL: &str = "bramble.claim";
+const DELETED_MARK: &str = " (deleted)";
 /// With the longest namespace, this keeps a volume's name within 128 bytes.
 const CLAIM_NAME_CHARS_MAX: usize = 48;
 const UID_CHARS: usize = 8;
@@ -43,6 +44,12 @@ pub enum ClaimStep {
     /// `volume` is `None` if an earlier attempt has created it.
     Provide {
         volume: Option<VolumeCreate>,
+        persistent: Value,
+    },
+    /// Gives a claim the volume that a claim of the same name has had. `options` are the changes that it needs for that.
+    TakeOver {
+        volume: String,
+        options: Vec<(String, String)>,
         persistent: Value,
     },
     Grow {
@@ -188,10 +195,15 @@ impl StorageState {
             claim.namespace().unwrap_or_default(),
             claim.uid().unwrap_or_default(),
         );
-        let name = format!(
+        let new_name = format!(
             "{namespace}_{:.CLAIM_NAME_CHARS_MAX$}_{uid:.UID_CHARS$}",
             claim.name_any()
         );
+        let earlier = self
+            .earlier_volume(claim)
+            .filter(|_| self.volume(&new_name).is_none())
+            .transpose()?;
+        let name = earlier.map_or(new_name, |volume| volume.name.clone());
         let persistent = json!({
             "metadata": { "name": persistent_name(claim), "annotations": { CREATOR_ANNOTATION: DRIVER } },
             "spec": {
@@ -207,6 +219,20 @@ impl StorageState {
                 "storageClassName": class_name,
             },
         });
+        if let Some(earlier) = earlier {
+            // A limit that has grown since the manifest was written stays.
+            let size_bytes = earlier.size_bytes.map(|limit| limit.max(size_bytes));
+            let size = size_bytes.map(|bytes| ("size".into(), format!("{bytes}B")));
+            let exclusive = ("exclusive".into(), options.contains_key("exclusive").to_string());
+            let options = size
+                .into_iter()
+                .chain([exclusive, (MADE_FOR_LABEL.into(), persistent_name(claim))]);
+            return Ok(ClaimStep::TakeOver {
+                volume: name,
+                options: options.collect(),
+                persistent,
+            });
+        }
         match self.volume(&name).map(|volume| volume.labels.get(MADE_FOR_LABEL)) {
             Some(made_for) if made_for == Some(&persistent_name(claim)) => {
                 return Ok(ClaimStep::Provide {
@@ -238,6 +264,25 @@ impl StorageState {
             source_snapshot: String::new(),
         });
         Ok(ClaimStep::Provide { volume, persistent })
+    }
+
+    /// The volume of an earlier claim with this name, after a restore or in a new installation of Kubernetes. That of a deleted
+    /// claim is gone, has its PersistentVolume, or has lost its label.
+    fn earlier_volume(&self, claim: &PersistentVolumeClaim) -> Option<Result<&ListedVolume, String>> {
+        let text = claim_text(claim);
+        let is_earlier = |volume: &&ListedVolume| {
+            volume.labels.get(CLAIM_LABEL) == Some(&text)
+                && volume.labels.contains_key(MADE_FOR_LABEL)
+                && self.naming(&volume.name).next().is_none()
+        };
+        match Vec::from_iter(self.volumes.iter().filter(is_earlier))[..] {
+            [] => None,
+            [volume] => Some(Ok(volume)),
+            [one, other, ..] => Some(Err(format!(
+                "the volumes {} and {} both belong to this claim: remove one with `bramble volume rm`",
+                one.name, other.name
+            ))),
+        }
     }
 
     /// The volume to clone. The API server copies `dataSource` to `dataSourceRef`.
@@ -274,15 +319,25 @@ impl StorageState {
 
     fn deletion(&self, persistent: &PersistentVolume) -> Option<Result<ClaimStep, String>> {
         let (name, own_name) = (volume_of(persistent)?, persistent.name_any());
-        if persistent.status.as_ref()?.phase.as_deref()? != "Released"
-            || persistent
-                .spec
-                .as_ref()?
-                .persistent_volume_reclaim_policy
-                .as_deref()?
-                != "Delete"
-        {
+        if persistent.status.as_ref()?.phase.as_deref()? != "Released" {
             return None;
+        }
+        if persistent
+            .spec
+            .as_ref()?
+            .persistent_volume_reclaim_policy
+            .as_deref()?
+            != "Delete"
+        {
+            // Somebody has deleted the claim on purpose, so the next one of its name starts empty.
+            let claim = self.volume(name)?.labels.get(CLAIM_LABEL)?;
+            let is_only = self.naming(name).count() == 1;
+            return (is_only && !claim.ends_with(DELETED_MARK)).then(|| {
+                Ok(ClaimStep::Label {
+                    volume: name.into(),
+                    claim: format!("{claim}{DELETED_MARK}"),
+                })
+            });
         }
         let Some(volume) = self.volume(name) else {
             return Some(Ok(ClaimStep::Delete { volume: None }));

@@ -150,7 +150,7 @@ fn only_its_own_released_persistent_volume_deletes_a_volume() {
         .as_mut()
         .unwrap()
         .persistent_volume_reclaim_policy = Some("Retain".into());
-    assert_eq!(state.tasks(), []);
+    assert!(matches!(only_step(&state), Ok(ClaimStep::Label { .. })));
     state.persistent.clear();
     assert_eq!(state.tasks(), [], "an empty Kubernetes deletes nothing");
 
@@ -163,4 +163,55 @@ fn only_its_own_released_persistent_volume_deletes_a_volume() {
         reasons[0].contains("other names it") && reasons[1].contains("not made for other"),
         "{reasons:?}"
     );
+}
+
+#[test]
+fn a_claim_takes_its_earlier_volume_unless_it_was_deleted_on_purpose() {
+    let earlier = |name: &str| ListedVolume {
+        name: name.into(),
+        labels: [(CLAIM_LABEL, "shop/db"), (MADE_FOR_LABEL, "pvc-old")]
+            .map(|(key, value)| (key.into(), value.into()))
+            .into(),
+        size_bytes: Some(5 << 20),
+        ..ListedVolume::default()
+    };
+    let mut state = with_claim(claim("db", &json!({})));
+    state.volumes.push(earlier("restored"));
+    let Ok(ClaimStep::TakeOver {
+        options, persistent, ..
+    }) = state.tasks().remove(0).1
+    else {
+        panic!("a new volume")
+    };
+    assert_eq!(persistent["spec"]["csi"]["volumeHandle"], "restored");
+    assert_eq!(
+        Vec::from_iter(options.iter().map(|(_, value)| value)),
+        ["5242880B", "true", "pvc-db5678-9"]
+    );
+
+    state.volumes.push(earlier("copy"));
+    assert!(
+        state
+            .tasks()
+            .remove(0)
+            .1
+            .unwrap_err()
+            .contains("restored and copy")
+    );
+    state.volumes.pop();
+
+    let spec = json!({ "csi": { "driver": DRIVER, "volumeHandle": "restored" }, "persistentVolumeReclaimPolicy": "Retain" });
+    let released =
+        json!({ "metadata": { "name": "pvc-old" }, "spec": spec, "status": { "phase": "Released" } });
+    state.persistent.push(from_value(released).unwrap());
+    let [(_, new), (_, Ok(ClaimStep::Label { claim, .. }))] = &state.tasks()[..] else {
+        panic!("the volume keeps its claim")
+    };
+    assert!(matches!(new, Ok(ClaimStep::Provide { volume: Some(_), .. })));
+    state.volumes[0].labels.insert(CLAIM_LABEL.into(), claim.clone());
+    state.persistent.clear();
+    assert!(matches!(
+        state.tasks().remove(0).1,
+        Ok(ClaimStep::Provide { volume: Some(_), .. })
+    ));
 }

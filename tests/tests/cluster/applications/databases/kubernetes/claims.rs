@@ -183,6 +183,18 @@ fn the_policy_decides_a_deletion(plane: &ControlPlane, hosts: &[Host<'_>]) {
     ));
 }
 
+/// A new installation of Kubernetes has no PersistentVolume, and neither has a cluster that was restored from a backup.
+fn only_a_claim_that_nobody_has_deleted_finds_its_volume(plane: &ControlPlane) {
+    let manifests = || plane.apply(&[claim("once", "ReadWriteOnce", "8Mi"), pod("site", "once", 0)]);
+    plane.run("kubectl delete pv --all");
+    manifests();
+    plane.exec("site", "test ! -e /data/large; echo row >/data/new");
+    plane.run("kubectl delete pod site; kubectl delete pv --all --wait=false; kubectl delete pvc once");
+    plane.insist("kubectl get pv >listed 2>&1; grep 'No resources' listed");
+    manifests();
+    plane.exec("site", "grep row /data/new");
+}
+
 #[test]
 #[ignore = "needs Kubernetes"]
 fn claims_work_as_users_expect() {
@@ -196,4 +208,5 @@ fn claims_work_as_users_expect() {
     classes_have_options_and_refusals_have_reasons(&plane);
     an_existing_volume_is_named_and_never_deleted(&plane, &hosts);
     the_policy_decides_a_deletion(&plane, &hosts);
+    only_a_claim_that_nobody_has_deleted_finds_its_volume(&plane);
 }
