@@ -8,6 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bramble_hosts::device::{IoGroup, Limits};
+
 use crate::janitor::Janitor;
 use crate::machine::{BootedMachine, Machine};
 use crate::net::Network;
@@ -183,6 +185,26 @@ impl Home {
             stick,
             ssd,
             host,
+        }
+    }
+
+    /// Gives the stick the limits of a cheap one. This needs control groups of version 1.
+    pub fn slow_down_stick(&self, pi: &Pi<'_>) {
+        let limits = Limits {
+            write_requests: 60,
+            read_requests: 1000,
+            write_bytes: 10 << 20,
+            read_bytes: 25 << 20,
+        };
+        let device = run("stat", ["-c", "%Hr:%Lr", &pi.stick]);
+        let root = IoGroup::root().expect("the root group takes no limits");
+        // A limit does not apply to the groups below its own.
+        let own = sh(
+            &root.0,
+            &format!("find $PWD -type d -path '*/{}*'", pi.machine.group()),
+        );
+        for group in own.lines().map(|path| IoGroup(path.into())).chain([root]) {
+            group.limit(&self.janitor.process, device.trim(), limits).unwrap();
         }
     }
 

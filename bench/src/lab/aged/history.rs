@@ -180,6 +180,7 @@ pub fn measure(rig: &Rig, database: HistoryDatabase, figures: &mut Figures) -> R
     settle()?;
 
     let (stopwatch, bytes_before) = (rig.stopwatch()?, bytes_written_by(&pid)?);
+    super::snapshots::set_schedule(rig)?;
     let per_s = f64::from(options.transactions_per_s);
     let transactions = load_time.as_secs() * u64::from(options.transactions_per_s);
     for transaction in 0..transactions {
@@ -219,7 +220,7 @@ pub fn measure(rig: &Rig, database: HistoryDatabase, figures: &mut Figures) -> R
         figures.add(name, value);
     }
     shell.end();
-    Ok(())
+    super::snapshots::add_held_space(rig, figures)
 }
 
 fn busiest(devices: Vec<HostUse>) -> HostUse {

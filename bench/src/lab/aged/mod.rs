@@ -78,6 +78,7 @@ fn measure(rig: &Rig, fill_bytes: &OnceLock<u64>, figures: &mut Figures) -> Resu
         history::measure(rig, database, figures)?;
         return measure_idle(rig, figures);
     }
+    snapshots::set_schedule(rig)?;
     let available = rig.available_bytes()?;
     let bytes = *fill_bytes.get_or_init(|| options.fill.bytes(options.device_bytes, available));
     if bytes > options.device_bytes {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use serde_json::Value;
+
 use super::pages::{BLOCK_BYTES, PageFile};
 use super::rig::{PROGRESS, Rig, join};
 use super::timeline::Timeline;
@@ -166,10 +168,35 @@ fn expect(query: &str, found: &str, expected: &str) -> Result<()> {
     })
 }
 
-fn volume(rig: &Rig, words: &[&str]) -> Result<()> {
+pub fn set_schedule(rig: &Rig) -> Result<()> {
+    if let (Some(schedule), Some(_)) = (&rig.options.schedule, &rig.nodes) {
+        volume(rig, &["set", "--all", "--snapshots", schedule])?;
+    }
+    Ok(())
+}
+
+/// For the files outside of volumes.
+pub fn add_held_space(rig: &Rig, figures: &mut Figures) -> Result<()> {
+    if rig.options.schedule.is_some() && rig.nodes.is_some() {
+        let list: Value = serde_json::from_str(&volume(rig, &["ls", "--json"])?).unwrap_or_default();
+        for (name, field) in [
+            ("in the first snapshot, MiB", "bytes"),
+            ("only in that snapshot, MiB", "saved_bytes"),
+        ] {
+            let bytes = list["outside"][0][field].as_u64();
+            figures.add(
+                name,
+                mib(bytes.ok_or_else(|| Error::Usage("the schedule has taken no snapshot".to_owned()))?),
+            );
+        }
+    }
+    Ok(())
+}
+
+fn volume(rig: &Rig, words: &[&str]) -> Result<String> {
     let nodes = rig
         .nodes
         .as_ref()
         .ok_or_else(|| Error::Usage("only Bramble has volumes".to_owned()))?;
-    run(&mut nodes.command(rig.hosts.first()?, &[&["volume"], words].concat())).map(drop)
+    run(&mut nodes.command(rig.hosts.first()?, &[&["volume"], words].concat()))
 }

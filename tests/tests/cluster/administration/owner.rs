@@ -10,6 +10,7 @@ mod reboots;
 mod recovery;
 mod services;
 mod tutorial;
+mod undo;
 
 use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
