@@ -17,7 +17,7 @@ fn the_manual_leads_to_a_database_that_survives_a_pulled_plug() {
     );
     let replacements = [
         (
-            "apt install bramble-kubernetes",
+            "apt install ./bramble-kubernetes_*_arm64.deb",
             "dpkg --install /srv/bramble-kubernetes.deb",
         ),
         ("kubectl apply", &example),
