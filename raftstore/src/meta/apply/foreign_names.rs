@@ -86,21 +86,20 @@ pub(super) fn begin_search(step: &mut Step<'_, '_>) -> Result<(), Fail> {
 
 /// Begins to replace the marks with names, when the cluster reaches [`FOREIGN_NAMES_LEVEL`].
 pub(super) fn replace_marks(step: &mut Step<'_, '_>) -> Result<(), Fail> {
-    if history::is_searching_foreign_files(step.txn)? {
-        // The first search has left only marks for the rows that it has passed.
-        step.begin_sweep(NO_PROJECT, SweepKind::ForeignFiles)
-    } else if history::has_rows(step.txn, &keys::table(Table::ForeignFiles))? {
-        step.begin_sweep(NO_PROJECT, SweepKind::ForeignNames)
-    } else {
-        Ok(())
-    }
+    search_again(step, Table::ForeignFiles)
 }
 
 /// Begins to mark the files that have a name outside of their project, when the cluster reaches [`UNDO_LEVEL`].
 pub(super) fn begin_marking(step: &mut Step<'_, '_>) -> Result<(), Fail> {
+    search_again(step, Table::Project)
+}
+
+/// Sweeps all names, unless an empty `table` shows that the sweep would find nothing.
+fn search_again(step: &mut Step<'_, '_>, table: Table) -> Result<(), Fail> {
     if history::is_searching_foreign_files(step.txn)? {
+        // The first search has applied the rules of an earlier level to the rows that it has passed.
         step.begin_sweep(NO_PROJECT, SweepKind::ForeignFiles)
-    } else if history::has_rows(step.txn, &keys::table(Table::Project))? {
+    } else if history::has_rows(step.txn, &keys::table(table))? {
         step.begin_sweep(NO_PROJECT, SweepKind::ForeignNames)
     } else {
         Ok(())

@@ -1,7 +1,7 @@
 //! Puts a restored directory or file in the place of one that lies outside of volumes.
 //!
-//! What is replaced ends in a project of its own, as the files of a volume do. So programs that still have it can change
-//! nothing, and their nodes can find them.
+//! `apply` leaves the old inodes in a read-only project of the kind `Replaced`, as for a restored volume. So a write through
+//! an old file descriptor fails, and each node can find the processes that hold one.
 
 use bytes::Bytes;
 
