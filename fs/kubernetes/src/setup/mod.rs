@@ -1,5 +1,6 @@
 //! The commands `setup` and `remove`.
 
+mod default_class;
 mod objects;
 
 use std::collections::BTreeSet;
@@ -24,6 +25,8 @@ const UNIT: &str = "bramble-kubernetes.service";
 const SHUTDOWN_UNIT: &str = "bramble-pods.service";
 /// Where k3s and kubeadm leave the administrator's rights on a node of the control plane.
 const ADMIN_KUBECONFIGS: [&str; 2] = ["/etc/rancher/k3s/k3s.yaml", "/etc/kubernetes/admin.conf"];
+const NEEDS_ADMIN: &str =
+    "needs an administrator's rights: run this on the control plane, or give --kubeconfig";
 /// That of both k3s and kubeadm.
 const DEFAULT_KUBELET_DIR: &str = "/var/lib/kubelet";
 const REGISTRATION_CHECKS_MAX: u32 = 100;
@@ -47,6 +50,9 @@ pub struct SetupArgs {
     /// begins as 10s.
     #[arg(long, value_name = "TIME")]
     failover_after: Option<FailoverDelay>,
+    /// Make `bramble` the default StorageClass, so that claims without a class get its volumes. This holds for all nodes.
+    #[arg(long)]
+    default_class: bool,
 }
 
 impl AdminArgs {
@@ -110,13 +116,14 @@ pub async fn install(args: SetupArgs) -> Result<()> {
             let token = objects::create(&client, args.failover_after).await?;
             settings.account = Some(account_of(&admin, &token)?);
             println!("Kubernetes has the StorageClass {DRIVER}.");
+            if args.default_class {
+                default_class::choose_ours(&client).await?;
+            }
+            default_class::report(&client).await?;
             println!("Failover after: {}", FailoverDelay::read(&client).await?);
         }
-        None if args.failover_after.is_some() => {
-            bail!(
-                "--failover-after needs an administrator's rights: run this on the control plane, or give --kubeconfig"
-            )
-        }
+        None if args.failover_after.is_some() => bail!("--failover-after {NEEDS_ADMIN}"),
+        None if args.default_class => bail!("--default-class {NEEDS_ADMIN}"),
         None => {}
     }
     settings.node = Some(node.clone());

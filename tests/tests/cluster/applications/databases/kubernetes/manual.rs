@@ -1,8 +1,50 @@
 //! Follows docs/KUBERNETES.md.
 
-use super::{ControlPlane, Host, IMAGE};
+use serde_json::json;
+
+use super::{ControlPlane, Host, IMAGE, claim};
 use crate::applications::databases::swarm::faults::MachineFault;
 use bramble_tests::home::page::ManualPage;
+
+/// Creates the class of k3s, or restores its mark, as each start of k3s does.
+fn apply_local_path(plane: &ControlPlane) {
+    plane.apply(&[json!({
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "StorageClass",
+        "metadata": { "name": "local-path", "annotations": { "storageclass.kubernetes.io/is-default-class": "true" } },
+        "provisioner": "rancher.io/local-path",
+    })]);
+}
+
+/// `choose` runs `setup --default-class`.
+fn our_class_becomes_the_default(plane: &ControlPlane, host: &Host<'_>, choose: impl Fn()) {
+    let create_claim = |name: &str| {
+        let mut classless = claim(name, "ReadWriteOnce", "1Mi");
+        classless["spec"]["storageClassName"].take();
+        plane.apply(&[classless]);
+    };
+    let assert_gets_volume = |name: &str| {
+        create_claim(name);
+        host.run(&format!("test -d {}", plane.directory_of(name).display()));
+    };
+    create_claim("local");
+    plane.run("kubectl get pvc local | grep local-path");
+    choose();
+    assert_gets_volume("first");
+
+    // Now the other class is newer, and has lost its mark until the next start of k3s.
+    plane.run("kubectl delete storageclass local-path; sleep 1");
+    apply_local_path(plane);
+    host.run("bramble-kubernetes setup | grep 'Default StorageClass: local-path'");
+    plane.run(
+        r#"kubectl annotate storageclass local-path storageclass.kubernetes.io/is-default-class-
+        kubectl patch storageclass bramble -p '{"mountOptions": ["nodev"]}'"#,
+    );
+    choose();
+    apply_local_path(plane);
+    assert_gets_volume("second");
+    plane.run("kubectl get storageclass bramble -o jsonpath={.mountOptions} | grep nodev; kubectl delete pvc local first second");
+}
 
 #[test]
 #[ignore = "needs Kubernetes"]
@@ -32,6 +74,8 @@ fn the_manual_leads_to_a_database_that_survives_a_pulled_plug() {
     };
 
     refusal(&hosts[2], "setup --kubeconfig /srv/guest", "denies a right");
+    refusal(&hosts[2], "setup --default-class", "class needs an administrator");
+    apply_local_path(&plane);
     for host in [0, 1, 0] {
         follow("apt install", &hosts[host]);
     }
@@ -62,6 +106,9 @@ fn the_manual_leads_to_a_database_that_survives_a_pulled_plug() {
     follow("apt install", &hosts[0]);
     follow("--failover-after", &hosts[1]);
     await_status("! grep Kubernetes");
+    our_class_becomes_the_default(&plane, &hosts[0], || {
+        _ = follow("setup --default-class", &hosts[0])
+    });
 
     plane.run("kubectl delete statefulset postgres --cascade=foreground");
     hosts[2].run("bramble-kubernetes remove | grep 'kubectl taint'");
