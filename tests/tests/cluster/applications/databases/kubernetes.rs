@@ -1,4 +1,4 @@
-//! A real Kubernetes on three machines with the packages. Its control plane runs beside the switch.
+//! A real Kubernetes on three machines with the packages. Its control plane runs beside the switch, or on them.
 
 mod claims;
 mod figures;
@@ -35,8 +35,33 @@ fn node_name(index: usize) -> String {
     format!("node-{}", index + 1)
 }
 
+/// The commands of the servers that use the etcd of their machine.
+fn servers_at(address: &str, has_rivals: bool) -> [String; 3] {
+    let client = format!("--kubeconfig=srv/kubeconfig --leader-elect={has_rivals} --secure-port=0");
+    [
+        format!(
+            "kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address={address} --tls-cert-file=srv/certificate \
+             --tls-private-key-file=srv/key --token-auth-file=srv/tokens --authorization-mode=RBAC --service-account-issuer=https://{SERVER} \
+             --service-account-key-file=srv/key --service-account-signing-key-file=srv/key --service-cluster-ip-range=10.78.0.0/24 \
+             --kubelet-preferred-address-types=InternalIP"
+        ),
+        format!(
+            "kube-controller-manager {client} --service-account-private-key-file=srv/key --root-ca-file=srv/certificate --flex-volume-plugin-dir=flex"
+        ),
+        format!("kube-scheduler {client}"),
+    ]
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum ServerPlace {
+    Switch,
+    /// As with k3s, each machine has all servers, and its clients use only its own API server.
+    Machines,
+}
+
 struct ControlPlane {
     home: Home,
+    place: ServerPlace,
     servers: Vec<Child>,
 }
 
@@ -51,8 +76,36 @@ impl Drop for ControlPlane {
 
 impl ControlPlane {
     fn start() -> Self {
-        let mut plane = Self {
+        let mut plane = Self::prepare(ServerPlace::Switch);
+        let [api_server, clients @ ..] = servers_at(SERVER, false);
+        plane.serve("etcd --unsafe-no-fsync");
+        plane.serve(&api_server);
+        plane.insist("kubectl get --raw /readyz");
+        clients.iter().for_each(|client| plane.serve(client));
+        plane
+    }
+
+    /// The servers start with the machines.
+    fn for_machines() -> Self {
+        let plane = Self::prepare(ServerPlace::Machines);
+        fs::copy(
+            stack_dir().join("kubernetes-server.sh"),
+            plane.home.dir().join("srv/server.sh"),
+        )
+        .unwrap();
+        plane.run(&format!(
+            "for program in etcd kube-apiserver kube-controller-manager kube-scheduler; do cp {}/$program srv; done
+             sed -i s/{SERVER}/10.77.0.1/ kubeconfig; sed -i s/{SERVER}/127.0.0.1/ srv/kubeconfig srv/guest",
+            programs().display()
+        ));
+        plane
+    }
+
+    /// Writes the files for an API server beside the switch.
+    fn prepare(place: ServerPlace) -> Self {
+        let plane = Self {
             home: Home::with_image(DATABASES, Duration::from_secs(2 * 3600)),
+            place,
             servers: Vec::new(),
         };
         let dir = plane.home.dir().to_owned();
@@ -70,32 +123,38 @@ impl ControlPlane {
                 "rootfs": {{"type": "layers", "diff_ids": ["sha256:'$(sha256sum image.tar | cut -c -64)'"]}}}}' >config.json
             echo '[{{"Config": "config.json", "RepoTags": ["{IMAGE}"], "Layers": ["image.tar"]}}]' >manifest.json
             tar -cf srv/archive.tar manifest.json config.json image.tar
-            printf 'admin,admin,1,system:masters\nguest,guest,2\n' >tokens
-            openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=server -addext subjectAltName=IP:{SERVER} \
-                -addext basicConstraints=CA:false -keyout key -out srv/certificate 2>/dev/null
+            printf 'admin,admin,1,system:masters\nguest,guest,2\n' >srv/tokens
+            openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=server -addext subjectAltName=IP:{SERVER},IP:10.77.0.1,IP:127.0.0.1 \
+                -addext basicConstraints=CA:false -keyout srv/key -out srv/certificate 2>/dev/null
             for user in admin guest; do
                 echo '{{"current-context": "test", "contexts": [{{"name": "test", "context": {{"cluster": "test", "user": "'$user'"}}}}],
                     "clusters": [{{"name": "test", "cluster": {{"server": "https://{SERVER}:6443", "certificate-authority-data": "'$(base64 -w 0 srv/certificate)'"}}}}],
                     "users": [{{"name": "'$user'", "user": {{"token": "'$user'"}}}}]}}' >srv/$user
-            done; mv srv/admin srv/kubeconfig"#,
+            done; cp srv/admin kubeconfig; mv srv/admin srv/kubeconfig"#,
                 programs().display(),
                 switch = plane.home.switch,
             ),
         );
-        plane.serve("etcd --unsafe-no-fsync");
-        plane.serve(&format!(
-            "kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address={SERVER} --tls-cert-file=srv/certificate \
-             --tls-private-key-file=key --token-auth-file=tokens --authorization-mode=RBAC --service-account-issuer=https://{SERVER} \
-             --service-account-key-file=key --service-account-signing-key-file=key --service-cluster-ip-range=10.78.0.0/24 \
-             --kubelet-preferred-address-types=InternalIP"
-        ));
-        plane.insist("kubectl get --raw /readyz");
-        let client = "--kubeconfig=srv/kubeconfig --leader-elect=false --secure-port=0";
-        plane.serve(&format!(
-            "kube-controller-manager {client} --service-account-private-key-file=key --root-ca-file=srv/certificate --flex-volume-plugin-dir=flex"
-        ));
-        plane.serve(&format!("kube-scheduler {client}"));
         plane
+    }
+
+    fn serve_on(hosts: &[Host<'_>]) {
+        let peer = |host: &Host<'_>| format!("http://{}:2380", host.address());
+        let members =
+            Vec::from_iter(hosts.iter().map(|host| format!("{}={}", host.name, peer(host)))).join(",");
+        for host in hosts {
+            // The two times are those of k3s.
+            let etcd = format!(
+                "etcd --name={} --initial-cluster={members} --initial-advertise-peer-urls={} --listen-peer-urls=http://0.0.0.0:2380 \
+                 --advertise-client-urls=http://{}:2379 --listen-client-urls=http://0.0.0.0:2379 --heartbeat-interval=500 --election-timeout=5000",
+                host.name,
+                peer(host),
+                host.address()
+            );
+            let servers = servers_at(&host.address(), true).join("' '");
+            host.run(&format!("sh /srv/server.sh '{etcd}' '{servers}'"));
+        }
+        await_api_servers(hosts);
     }
 
     /// Runs in the switch's network, where the janitor ends all processes.
@@ -108,7 +167,7 @@ impl ControlPlane {
             .current_dir(dir)
             .env_clear()
             .env("HOME", dir)
-            .env("KUBECONFIG", dir.join("srv/kubeconfig"));
+            .env("KUBECONFIG", dir.join("kubeconfig"));
         command.env("PATH", format!("{}:/usr/bin:/bin", programs().display()));
         command
     }
@@ -148,7 +207,11 @@ impl ControlPlane {
 
     /// Forms Bramble's cluster, starts the kubelets, and installs both packages.
     fn machines<'a>(&'a self, pis: &'a [Pi<'a>]) -> Vec<Host<'a>> {
-        for (pi, path) in pis.iter().zip(ADMIN_FILES) {
+        let admin_files = match self.place {
+            ServerPlace::Switch => &ADMIN_FILES[..],
+            ServerPlace::Machines => &[ADMIN_FILES[0]; 3],
+        };
+        for (pi, path) in pis.iter().zip(admin_files) {
             fs::copy(
                 self.home.dir().join("srv/kubeconfig"),
                 pi.machine.initial_file(path),
@@ -156,6 +219,9 @@ impl ControlPlane {
             .unwrap();
         }
         let hosts = Vec::from_iter(pis.iter().map(|pi| Host::new(&self.home, pi, self.home.boot(pi))));
+        if self.place == ServerPlace::Machines {
+            Self::serve_on(&hosts);
+        }
         for (index, (host, pi)) in hosts.iter().zip(pis).enumerate() {
             host.run("dpkg --install /srv/bramble.deb /srv/bramble-kubernetes.deb");
             host.run("! bramble-kubernetes setup 2>/tmp/said; grep 'has no kubelet' /tmp/said");
@@ -196,6 +262,12 @@ impl ControlPlane {
             "kubectl get pv $(kubectl get pvc {claim} -o jsonpath={{.spec.volumeName}}) -o jsonpath={{.spec.csi.volumeHandle}}"
         );
         Path::new("/mnt/cluster/volumes").join(self.run(&volume))
+    }
+}
+
+fn await_api_servers(hosts: &[Host<'_>]) {
+    for host in hosts {
+        host.insist("/srv/kubectl --kubeconfig /srv/kubeconfig get --raw /readyz");
     }
 }
 

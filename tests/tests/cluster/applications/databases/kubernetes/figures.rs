@@ -5,18 +5,53 @@ use std::time::{Duration, Instant};
 use bramble_tests::figure;
 
 use super::trial::PodTrial;
-use super::{ControlPlane, claim};
+use super::{ControlPlane, Host, await_api_servers, claim};
 use crate::applications::databases::swarm::{ALL, others};
 
 /// Kubernetes evicts the pods of a dead node after five minutes and 50 seconds.
 const UNAIDED_TIME: Duration = Duration::from_secs(420);
+/// The names of their units, and of their leases.
+const ELECTED_SERVERS: &str = "kube-controller-manager kube-scheduler";
+/// A server that has started joins the election, and a new leader fills its caches.
+const ELECTION_SETTLE_TIME: Duration = Duration::from_secs(8);
+
+impl ControlPlane {
+    /// Makes one machine the leader of etcd, of the controller managers and of the schedulers.
+    fn give_lead(&self, hosts: &[Host<'_>], leader: usize) {
+        let (name, address) = (&hosts[leader].name, hosts[leader].address());
+        let tell_rivals = |verb: &str| {
+            for rival in others(leader) {
+                hosts[rival].run(&format!("systemctl {verb} {ELECTED_SERVERS}"));
+            }
+        };
+        let holds_leases = format!(
+            "for lease in {ELECTED_SERVERS}; do
+                kubectl get lease --namespace kube-system $lease -o jsonpath={{.spec.holderIdentity}} | grep ^{name}_
+            done"
+        );
+        await_api_servers(hosts);
+        let members = Vec::from_iter(hosts.iter().map(|host| format!("{}:2379", host.address()))).join(",");
+        self.insist(&format!(
+            "etcdctl --endpoints {members} move-leader $(etcdctl --endpoints {members} member list | grep {name}, | cut -d , -f 1)"
+        ));
+        tell_rivals("stop");
+        self.insist(&holds_leases);
+        tell_rivals("start");
+        std::thread::sleep(ELECTION_SETTLE_TIME);
+        self.run(&format!(
+            "{holds_leases}; etcdctl --endpoints {address}:2379 endpoint status | cut -d , -f 5 | grep true"
+        ));
+    }
+}
 
 impl PodTrial<'_> {
+    fn database_node(&self) -> usize {
+        self.await_row(&self.services[0], &ALL)
+    }
+
     /// Returns the time until another node confirms a row, or `None` after `limit`.
-    fn time_power_cut(&self, limit: Duration) -> Option<Duration> {
-        let database = &self.services[0];
-        let victim = self.await_row(database, &ALL);
-        let host = &self.hosts[victim];
+    fn time_power_cut(&self, victim: usize, limit: Duration) -> Option<Duration> {
+        let (database, host) = (&self.services[0], &self.hosts[victim]);
         let leads = host
             .run("bramble status --json || true")
             .contains(&format!("\"leader\": \"{}\"", host.name));
@@ -49,7 +84,7 @@ fn a_database_soon_returns_and_the_service_is_small() {
     for round in 1..=3 {
         figure::time(
             "power cut, until the next confirmed row",
-            trial.time_power_cut(UNAIDED_TIME).unwrap(),
+            trial.time_power_cut(trial.database_node(), UNAIDED_TIME).unwrap(),
         );
         let begun = Instant::now();
         plane.apply(&[claim(&format!("new-{round}"), "ReadWriteOnce", "1Mi")]);
@@ -81,11 +116,34 @@ fn a_database_soon_returns_and_the_service_is_small() {
 }
 
 #[test]
+#[ignore = "needs Kubernetes and an idle machine"]
+fn a_database_returns_if_its_machine_also_ran_the_control_plane() {
+    let plane = ControlPlane::for_machines();
+    let pis = plane.home.three_pis();
+    let trial = PodTrial::begin(&plane, plane.cluster(&pis), &["busy-postgres"]);
+    for leads in [true, false].repeat(3) {
+        let victim = trial.database_node();
+        let (leader, loss) = match leads {
+            true => (victim, "the leaders"),
+            false => (others(victim)[0], "followers"),
+        };
+        plane.give_lead(&trial.hosts, leader);
+        assert_eq!(trial.database_node(), victim);
+        figure::time(
+            format!("power cut with {loss} of the control plane, until the next confirmed row"),
+            trial.time_power_cut(victim, UNAIDED_TIME).unwrap(),
+        );
+    }
+    let database = &trial.services[0];
+    database.check_on(&trial.hosts[trial.database_node()]);
+}
+
+#[test]
 #[ignore = "needs Kubernetes, and waits for seven minutes"]
 fn without_the_failover_a_database_waits_for_its_node() {
     let plane = ControlPlane::start();
     let pis = plane.home.three_pis();
     let trial = PodTrial::begin(&plane, plane.cluster(&pis), &["busy-postgres"]);
     trial.hosts[0].run("bramble-kubernetes setup --failover-after never");
-    assert_eq!(trial.time_power_cut(UNAIDED_TIME), None);
+    assert_eq!(trial.time_power_cut(trial.database_node(), UNAIDED_TIME), None);
 }
