@@ -8,7 +8,7 @@
 //! in turn.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -136,8 +136,8 @@ impl History {
 /// What the nodes of this test have in common.
 struct TestSetup {
     listener: TcpListener,
-    /// The configured address. It differs from the shared listener's, so that no node reaches another one.
-    address: SocketAddr,
+    /// Reserves the configured addresses. They differ from the shared listener's, so that no node reaches another one.
+    lab: Lab,
     seed: u64,
     engine: EngineKind,
 }
@@ -146,7 +146,8 @@ impl TestSetup {
     fn config(&self) -> Config {
         Config {
             name: "alone".into(),
-            listen: self.address.into(),
+            // `init` listens on its address for a moment, and several run at a time.
+            listen: self.lab.reserve_address().into(),
             mount: "/mnt".into(),
             engine: EngineKind::default(),
             on_quorum_loss: OnQuorumLoss::Wait,
@@ -551,10 +552,9 @@ async fn cut_power_at_syncs(engine: EngineKind) {
         .and_then(|seed| seed.parse().ok());
     let seed = given.unwrap_or(1);
     println!("BRAMBLE_TEST_SEED={seed}");
-    let lab = Lab::new();
     let setup = Arc::new(TestSetup {
         listener: TcpListener::bind("127.0.0.1:0").unwrap(),
-        address: lab.reserve_address(),
+        lab: Lab::new(),
         seed,
         engine,
     });
