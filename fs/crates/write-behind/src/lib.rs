@@ -11,10 +11,9 @@
 //! needs the lease, when changes get old, or when there are many. It commits one batch at a time. Changes that arrive
 //! meanwhile form the next one.
 //!
-//! Some changes only the cluster can decide: moving a directory to another parent, sharing bytes between
-//! files, or a lock for which another node waits. These are *direct* changes. This node first commits all
-//! earlier changes, then proposes the direct one. Until it has the answer, it makes no other change to the
-//! same inodes.
+//! Some changes only the cluster can decide: sharing bytes between files, or a lock for which another node
+//! waits. These are *direct* changes. This node first commits all earlier changes, then proposes the direct
+//! one. Until it has the answer, it makes no other change to the same inodes.
 
 mod backend;
 mod closed_files;

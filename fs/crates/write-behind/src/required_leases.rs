@@ -11,6 +11,9 @@ use raftstore::meta::{
 /// batches can commit in between.
 const QUEUED_EXTENTS_MAX: usize = 4096;
 
+/// The move of a directory to a deeper place is a direct change, because it would need a lease for each level.
+const QUEUED_MOVE_DEPTH_MAX: usize = 64;
+
 /// Far below the limit of a file's locks, which the queues of all nodes must not pass together.
 const SHARED_LOCKS_MAX: usize = 128;
 
@@ -73,14 +76,17 @@ pub(super) fn of(op: &Op, reader: &Reader, is_urgent: bool) -> Result<RequiredLe
         } => {
             let moved = leases.add_entry(reader, *parent, name)?;
             let replaced = leases.add_entry(reader, *new_parent, new_name)?;
-            let is_directory = |entry: Option<Dirent>| entry.is_some_and(|e| e.kind == FileKind::Directory);
-            // A directory must not move into itself. To check this, `apply` needs all directories above, and
-            // this node may have no lease of them.
-            if parent != new_parent && (is_directory(moved) || is_directory(replaced)) {
-                Route::Direct
-            } else {
-                Route::Queue
+            let mut route = Route::Queue;
+            // An exchange also moves the other entry.
+            for (entry, target) in [(moved, new_parent), (replaced, parent)] {
+                if parent != new_parent
+                    && entry.is_some_and(|entry| entry.kind == FileKind::Directory)
+                    && !leases.add_ancestors(reader, *target)?
+                {
+                    route = Route::Direct;
+                }
             }
+            route
         }
         Op::SetAttr {
             ino,
@@ -247,6 +253,22 @@ impl LeaseList {
             | VolumeOp::Recount { .. } => return Ok(Route::Unleased),
         }
         Ok(Route::Direct)
+    }
+
+    /// Adds the directories above `target`, so that no other node moves one of them before this node has committed. Then
+    /// `apply` can check ahead of the log that no directory moves into itself. Returns false if they are too many.
+    fn add_ancestors(&mut self, reader: &Reader, target: Ino) -> Result<bool, KvError> {
+        let (mut path, mut at) = (Vec::new(), target);
+        // The root never moves.
+        while let Some(directory) = reader.inode(at)?.filter(|_| at != ROOT_INO) {
+            if path.len() == QUEUED_MOVE_DEPTH_MAX {
+                return Ok(false);
+            }
+            path.push(at);
+            at = directory.parent;
+        }
+        path.into_iter().for_each(|ino| self.add_shared(ino));
+        Ok(true)
     }
 
     fn add_replaced(&mut self, reader: &Reader, parent: Ino, name: &[u8]) -> Result<(), KvError> {

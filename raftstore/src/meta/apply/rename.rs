@@ -6,7 +6,7 @@ use crate::meta::types::*;
 use crate::meta::{Refusal, RenameMode, Reply, tables};
 
 use super::namespace::check_name;
-use super::step::{Fail, Step, malformed, unfit};
+use super::step::{Fail, Step, unfit};
 
 /// Most levels of directories. Moving a directory reads all directories above its new place, while everything
 /// else waits.
@@ -68,15 +68,9 @@ fn check_no_loop(step: &mut Step<'_, '_>, moved: Dirent, into: Ino) -> Result<()
     if moved.kind != FileKind::Directory {
         return Ok(());
     }
-    // Other nodes may move directories at the same time, so only the log can decide whether this makes a
-    // loop.
-    if step.context.speculative {
-        return Err(malformed(
-            "a directory cannot get another parent ahead of the log",
-        ));
-    }
     let mut at = into;
-    let depth_max = match step.context.is_limited() {
+    // An overlay does not count its inodes.
+    let depth_max = match step.context.is_limited() || step.context.speculative {
         true => DEPTH_MAX,
         // No path has more levels than there are inodes.
         false => tables::usage(step.txn)?.inodes,

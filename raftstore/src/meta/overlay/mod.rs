@@ -45,8 +45,8 @@ impl Overlay {
     /// operation changes nothing.
     ///
     /// The operation must be a write or one that [`super::Op::can_be_batched`]. `Create` needs a reserved
-    /// inode number. A directory cannot move to another parent. File data is not stored: a write only changes
-    /// the file's attributes, and `allocated_bytes` is then an estimate.
+    /// inode number. If a directory moves, the caller must keep those above its new place from moving. File data
+    /// is not stored: a write only changes the file's attributes, and `allocated_bytes` is then an estimate.
     pub fn apply(
         &mut self,
         number: u64,

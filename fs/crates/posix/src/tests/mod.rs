@@ -3,6 +3,7 @@
 mod answers;
 mod backlogs;
 mod copies;
+mod directory_moves;
 mod extents;
 mod files;
 mod free_space;

@@ -206,7 +206,6 @@ fn only_some_operations_run_ahead_of_the_log() {
             len: 1,
         },
         create(ROOT_INO, "unnumbered", FileKind::Regular, None),
-        rename("a", b, "moved", RenameMode::Replace),
     ];
     for op in ops {
         let answer = bench.run(2, op.clone(), 0);
@@ -219,6 +218,9 @@ fn only_some_operations_run_ahead_of_the_log() {
     let within = rename("a", ROOT_INO, "moved", RenameMode::Replace);
     bench.run(2, within, 0).unwrap();
     assert_eq!(bench.lookup("moved"), Some(a));
+    bench
+        .run(2, rename("moved", b, "a", RenameMode::Replace), 0)
+        .unwrap();
     let file_away = rename("f", b, "f", RenameMode::Replace);
     bench.run(2, file_away, 0).unwrap();
 }

@@ -177,9 +177,6 @@ impl Twin {
         let old_size = self.size_of(&op);
         let proposal = self.second.proposal(time, op.clone(), payload.clone());
         let ahead = self.overlay.apply(number, &proposal).unwrap();
-        if matches!((&op, &ahead), (Op::Rename { .. }, Err(MetaError::Malformed(_)))) {
-            return self.run_in_the_log(time, op);
-        }
         let (answer, mut events) = self.first.submit(time, op.clone(), payload.clone());
         // An overlay does not count references to chunks.
         events.retain(|event| {
