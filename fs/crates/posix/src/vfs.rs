@@ -76,7 +76,8 @@ pub struct PosixLimits {
     pub inline_bytes_max: usize,
     /// Largest piece that one write op contains, bytes; at most [`CHUNK_BYTES_MAX`].
     pub piece_bytes_max: usize,
-    /// Largest range that a copy reads and writes, bytes. Files share larger ones, which costs a commit.
+    /// Largest range that a copy reads and writes, bytes. Files share larger ones, which costs two commits. The
+    /// close of a larger file would wait for a commit anyway.
     pub small_copy_bytes_max: u32,
     /// Chunks that one write stores at the same time.
     pub chunk_writes_max: usize,
@@ -110,7 +111,7 @@ impl Default for PosixLimits {
         Self {
             inline_bytes_max: 64 << 10,
             piece_bytes_max: CHUNK_BYTES_MAX as usize,
-            small_copy_bytes_max: 64 << 10,
+            small_copy_bytes_max: 256 << 10,
             chunk_writes_max: 4,
             chunk_reads_max: 8,
             extents_max: 1024,
