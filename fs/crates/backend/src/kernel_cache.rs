@@ -34,6 +34,8 @@ pub struct CachedAnswer {
     name: Bytes,
     /// The inode whose attributes the answer contains.
     inode: Option<Ino>,
+    /// The answer has a name of a directory, or its attributes.
+    pub is_of_directory: bool,
 }
 
 impl CachedAnswer {
@@ -43,6 +45,7 @@ impl CachedAnswer {
             directory: None,
             name: Bytes::new(),
             inode: Some(ino),
+            is_of_directory: false,
         }
     }
 
@@ -53,6 +56,7 @@ impl CachedAnswer {
             directory: Some(directory),
             name,
             inode: Some(ino),
+            is_of_directory: true,
         }
     }
 
@@ -63,6 +67,7 @@ impl CachedAnswer {
             directory: Some(directory),
             name,
             inode: None,
+            is_of_directory: true,
         }
     }
 

@@ -91,7 +91,9 @@ impl Vfs {
         self.walks.next_request(thread, None);
         let stamp = self.stamp();
         let inode = self.for_kernel(self.getattr(ino).await?).await;
-        let permit = self.permit_for(&inode, CachedAnswer::attributes(ino), stamp);
+        let mut answer = CachedAnswer::attributes(ino);
+        answer.is_of_directory = inode.kind == FileKind::Directory;
+        let permit = self.permit_for(&inode, answer, stamp);
         Ok((inode, permit))
     }
 
@@ -103,13 +105,19 @@ impl Vfs {
         cookie: u64,
         entries_max: usize,
     ) -> Result<Vec<(DirEntry, Option<(Inode, CachePermit)>)>, FsError> {
-        let stamp = self.stamp();
-        let entries = self.read_dir(ino, handle, cookie, entries_max).await?;
+        let mut stamp = self.stamp();
+        let mut entries = self.read_dir(ino, handle, cookie, entries_max).await?;
         // For the first page, the kernel always asks for attributes, and a plain listing must not take leases from
         // nodes that write the files. For later pages it asks only if the program calls stat.
         if cookie != 0 {
             let inodes: Vec<Ino> = entries.iter().map(|entry| entry.ino).collect();
-            self.refresh(ReadSet::attributes(&inodes)).await?;
+            if !self.backend.is_fresh(ReadSet::attributes(&inodes)) {
+                self.refresh(ReadSet::attributes(&inodes)).await?;
+                // The kernel may cache only what was read under the new leases. After a page without attributes, it would
+                // ask for each of the following files alone.
+                stamp = self.stamp();
+                entries = self.read_dir(ino, handle, cookie, entries_max).await?;
+            }
         }
         let reader = self.backend.reader();
         let mut inodes = Vec::with_capacity(entries.len());

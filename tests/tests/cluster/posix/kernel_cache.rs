@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bramble_tests::run::{run, try_run};
-use bramble_tests::{Cluster, Options, Seed, assert_in_time, brief_or_full};
+use bramble_tests::{Cluster, Options, Seed, assert_in_time, brief_or_full, sh};
 use rand::RngExt as _;
+use rustix::fs::{Mode, OFlags};
 
 const FILES: usize = 12;
 /// A node may keep the kernel's answers for 4 s. A change that conflicts with them takes no longer.
@@ -100,6 +101,48 @@ fn an_answer_is_never_older_than_its_question() {
     );
 }
 
+/// The daemon reads each request with one call.
+fn requests_of(cluster: &Cluster, node: usize, work: impl FnOnce()) -> u64 {
+    let before = cluster.node(node).io().read_calls;
+    work();
+    cluster.node(node).io().read_calls - before
+}
+
+#[test]
+fn the_target_of_a_link_costs_one_request_and_is_never_old() {
+    const CALLS: u64 = 2000;
+    let cluster = Cluster::shared("linked");
+    let link = cluster.dir(0).join("current");
+    // Older kernels cut a cached target at the link's size.
+    for target in ["short", &"x".repeat(4095), "other"] {
+        sh(&cluster.dir(1), &format!("ln -sfn {target} current"));
+        assert_eq!(fs::symlink_metadata(&link).unwrap().len(), target.len() as u64);
+        // This descriptor spares the lookups.
+        let opened = rustix::fs::open(&link, OFlags::PATH | OFlags::NOFOLLOW, Mode::empty()).unwrap();
+        let requests = requests_of(&cluster, 0, || {
+            for _ in 0..CALLS {
+                let read = rustix::fs::readlinkat(&opened, "", []).unwrap();
+                assert_eq!(read.as_bytes(), target.as_bytes());
+            }
+        });
+        assert_in_time!(requests < CALLS / 2, "{requests} requests");
+    }
+}
+
+#[test]
+fn a_first_walk_through_the_files_of_another_node_is_cached() {
+    const FILES: u64 = 2000;
+    let cluster = Cluster::shared("walked");
+    let fill = format!(
+        "for dir in $(seq {}); do mkdir $dir; (cd $dir; touch $(seq 50)); done; sync .",
+        FILES / 50
+    );
+    sh(&cluster.dir(0), &fill);
+    let requests = requests_of(&cluster, 1, || drop(sh(&cluster.dir(1), "du -s")));
+    eprintln!("{requests} requests walk through {FILES} files");
+    assert_in_time!(requests < FILES, "{requests} requests");
+}
+
 #[test]
 fn a_listing_brings_attributes_that_are_never_old() {
     const ENTRIES: u64 = 2000;
@@ -122,9 +165,7 @@ fn a_listing_brings_attributes_that_are_never_old() {
     };
     // The kernel may cache an entry for an eighth of this time.
     std::thread::sleep(Duration::from_secs(3));
-    let before = cluster.node(0).io().read_calls;
-    assert_eq!(total_bytes(), 0);
-    let requests = cluster.node(0).io().read_calls - before;
+    let requests = requests_of(&cluster, 0, || assert_eq!(total_bytes(), 0));
     eprintln!("{requests} requests list {ENTRIES} files with their attributes");
     // Kernels that ask for one page at a time need 80.
     assert_in_time!(requests < ENTRIES / 4, "{requests} requests");

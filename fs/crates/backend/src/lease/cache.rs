@@ -322,7 +322,8 @@ impl LeaseCache {
     }
 
     /// How long the kernel may cache entries that rely on these leases. Also pins them, until
-    /// [`LeaseCache::note_cached`].
+    /// [`LeaseCache::note_cached`]. The time is at most `longest`. It is at least `first` for leases that this node has never
+    /// lost.
     ///
     /// `None` if the kernel may cache nothing, for example because a lease is recalled, arrived after the
     /// first `grants` ones, or covers an inode that was changed after change `number`.
@@ -331,7 +332,7 @@ impl LeaseCache {
         keys: Vec<LeaseKey>,
         (grants, number): (u64, u64),
         now: Moment,
-        longest: Duration,
+        (first, longest): (Duration, Duration),
     ) -> Option<(Duration, Pinned)> {
         if !self.contended.count_answer(&keys) {
             return None;
@@ -342,7 +343,12 @@ impl LeaseCache {
             if held.recall.is_some() || held.grant > grants || held.last_change > number {
                 return None;
             }
-            time = time.min(now.since(held.uncontended_since) / CACHE_SHARE);
+            let earned = now.since(held.uncontended_since) / CACHE_SHARE;
+            time = time.min(if self.contended.contains(*key) {
+                earned
+            } else {
+                earned.max(first)
+            });
         }
         (time >= CACHE_TTL_MIN).then(|| (time, self.pin(keys)))
     }

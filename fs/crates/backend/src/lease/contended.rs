@@ -39,6 +39,10 @@ impl ContendedLeases {
         }
     }
 
+    pub(super) fn contains(&self, key: LeaseKey) -> bool {
+        self.answers_left.contains_key(&key)
+    }
+
     /// Counts an answer under these leases. Returns whether the kernel may cache it.
     pub(super) fn count_answer(&mut self, leases: &[LeaseKey]) -> bool {
         let mut may_cache = true;

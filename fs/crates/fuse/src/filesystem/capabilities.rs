@@ -6,7 +6,7 @@ use fuser::{InitFlags, KernelConfig};
 const WRITE_BYTES_MAX: u32 = 1 << 20;
 
 /// Features that the kernel should use if it supports them.
-const CAPABILITIES: [InitFlags; 19] = [
+const CAPABILITIES: [InitFlags; 20] = [
     InitFlags::FUSE_ASYNC_READ,
     InitFlags::FUSE_POSIX_LOCKS,
     InitFlags::FUSE_FLOCK_LOCKS,
@@ -21,6 +21,8 @@ const CAPABILITIES: [InitFlags; 19] = [
     InitFlags::FUSE_PARALLEL_DIROPS,
     InitFlags::FUSE_POSIX_ACL,
     InitFlags::FUSE_MAX_PAGES,
+    // The target of a link never changes, and no inode number comes twice.
+    InitFlags::FUSE_CACHE_SYMLINKS,
     InitFlags::FUSE_HANDLE_KILLPRIV_V2,
     InitFlags::FUSE_SETXATTR_EXT,
     InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
