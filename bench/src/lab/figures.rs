@@ -1,11 +1,15 @@
 //! The results of a benchmark as named figures, and their table.
 
+use std::collections::BTreeSet;
+
 use crate::report::table::{self, Table};
 
 /// The results of one filesystem.
 pub struct Figures {
     system: &'static str,
     rows: Vec<(String, f64)>,
+    /// What a figure has cost: its name, a heading and a count.
+    counts: Vec<(String, &'static str, u64)>,
 }
 
 impl Figures {
@@ -13,6 +17,7 @@ impl Figures {
         Self {
             system,
             rows: Vec::new(),
+            counts: Vec::new(),
         }
     }
 
@@ -22,24 +27,39 @@ impl Figures {
         self.rows.push((name.to_owned(), value));
     }
 
+    pub fn add_count(&mut self, name: &str, heading: &'static str, count: u64) {
+        eprintln!("{}: {name}: {count} {heading}", self.system);
+        self.counts.push((name.to_owned(), heading, count));
+    }
+
+    fn count(&self, name: &str, heading: &str) -> f64 {
+        let counts = self.counts.iter().filter(|row| row.0 == name && row.1 == heading);
+        percentile(counts.map(|row| row.2 as f64), 50)
+    }
+
     /// The median, if several runs have added the figure.
     fn get(&self, name: &str) -> f64 {
         percentile(self.rows.iter().filter(|row| row.0 == name).map(|row| row.1), 50)
     }
 }
 
-/// A column for each filesystem, and the ratios of the first one to the others.
+/// A column for each filesystem, the ratios of the first one to the others, and its counts.
 pub fn side_by_side(columns: &[Figures]) -> Table {
     let others = || columns.iter().skip(1);
     let mut head = vec![String::new()];
     head.extend(columns.iter().map(|column| column.system.to_owned()));
     head.extend(others().map(|column| format!("x {}", column.system)));
+    let counts = columns.iter().take(1).flat_map(|first| &first.counts);
+    let headings = BTreeSet::from_iter(counts.map(|row| row.1));
+    head.extend(headings.iter().map(ToString::to_string));
     let mut table = Table::new(head);
     for (name, _) in columns.iter().flat_map(|column| &column.rows) {
         if table.rows().iter().all(|row| row[0] != *name) {
             let values = columns.iter().map(|column| column.get(name));
             let ratios = others().map(|column| columns[0].get(name) / column.get(name));
-            table.row([name.clone()].into_iter().chain(values.chain(ratios).map(figure)));
+            let counts = headings.iter().map(|heading| columns[0].count(name, heading));
+            let cells = values.chain(ratios).chain(counts).map(figure);
+            table.row([name.clone()].into_iter().chain(cells));
         }
     }
     table

@@ -107,10 +107,15 @@ impl Hosts {
     pub fn used(&self) -> Result<Vec<HostUse>> {
         let mut used = self.hosts.iter().map(Host::used).collect::<Result<Vec<_>>>()?;
         // The web site runs on the first host, so only its kernel sends requests.
-        if let (Some(first), Some(counter)) = (used.first_mut(), self.fuse_requests.get()) {
-            first.fuse_requests = counter.count()?;
+        if let Some(first) = used.first_mut() {
+            first.fuse_requests = self.fuse_requests()?;
         }
         Ok(used)
+    }
+
+    /// The requests during all calls of [`Hosts::count_fuse_requests`].
+    pub fn fuse_requests(&self) -> Result<u64> {
+        self.fuse_requests.get().map_or(Ok(0), FuseRequests::count)
     }
 
     #[must_use]
@@ -246,6 +251,18 @@ impl Host {
     /// Runs a shell script on the host, and returns its output. Fails if the script fails.
     pub fn sh(&self, script: &str) -> Result<String> {
         run(self.command("/bin/sh").args(["-euc", script]))
+    }
+
+    /// Runs a script with mounts of its own, and then its function `timed`, if it has defined one. Returns the duration of
+    /// that function.
+    pub fn timed_sh_ms(&self, script: &str) -> Result<f64> {
+        let script = format!(
+            "timed() {{ :; }}\n{{ {script}\n}} >/dev/null
+             start=${{EPOCHREALTIME/[.,]}}; timed >/dev/null; echo $((${{EPOCHREALTIME/[.,]}} - start))"
+        );
+        let printed = run(self.command("unshare").args(["--mount", "bash", "-euc", &script]))?;
+        let time_us = printed.trim().parse::<f64>();
+        Ok(time_us.map_err(|_| Error::Usage(format!("a script printed {printed:?}")))? / 1000.0)
     }
 
     /// Opens a directory. `path` is the path that the host sees.

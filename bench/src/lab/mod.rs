@@ -246,7 +246,7 @@ fn check_tools(more: &[&str]) -> Result<()> {
         let found = std::env::var_os("PATH")
             .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).exists()));
         if !found {
-            let packages = "iproute2 util-linux e2fsprogs findutils fio procps glusterfs-server sqlite3 \
+            let packages = "iproute2 util-linux e2fsprogs findutils curl file fio git python3 rsync procps glusterfs-server sqlite3 \
                             mariadb-client-core mariadb-server-core sysbench apache2 libapache2-mod-php php-mysql \
                             wordpress wordpress-theme-twentytwentythree systemd";
             return Err(Error::Usage(format!(

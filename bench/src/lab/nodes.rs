@@ -125,14 +125,26 @@ impl Nodes {
 
     /// Creates a command of the bramble program for the node on `host`.
     pub fn command(&self, host: &Host, words: &[&str]) -> Command {
-        let store = if self.under_systemd {
+        let mut command = host.command(&self.program);
+        command.args(words).arg("--store").arg(self.store(host));
+        command
+    }
+
+    /// Defines `bramble` for a script on `host`.
+    pub fn shell_function(&self, host: &Host) -> String {
+        let (program, store) = (self.program.display(), self.store(host));
+        format!(
+            r#"bramble() {{ '{program}' "$@" --store '{}'; }}"#,
+            store.display()
+        )
+    }
+
+    fn store(&self, host: &Host) -> PathBuf {
+        if self.under_systemd {
             systemd::STORE.into()
         } else {
             host.device_dir.join("store")
-        };
-        let mut command = host.command(&self.program);
-        command.args(words).arg("--store").arg(store);
-        command
+        }
     }
 }
 

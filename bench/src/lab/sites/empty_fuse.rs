@@ -7,13 +7,13 @@ use std::time::{Duration, UNIX_EPOCH};
 use bramble_hosts::janitor::Resource;
 use fuser::{
     Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
-    OpenFlags, ReplyAttr, ReplyData, ReplyEntry, ReplyOpen, Request,
+    OpenFlags, ReplyAttr, ReplyData, ReplyEntry, ReplyOpen, ReplyXattr, Request,
 };
 
 use super::SiteLab;
 use crate::{Error, Result, files};
 
-const SERVED_NAME: &str = "file";
+pub(super) const SERVED_NAME: &str = "file";
 const ANSWER_TTL: Duration = Duration::from_secs(60);
 
 struct ServedFile(Vec<u8>);
@@ -58,7 +58,14 @@ impl Filesystem for ServedFile {
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
-        reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
+        reply.opened(
+            FileHandle(0),
+            FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH,
+        );
+    }
+
+    fn getxattr(&self, _: &Request, _: INodeNo, _: &OsStr, _: u32, reply: ReplyXattr) {
+        reply.error(Errno::ENODATA);
     }
 
     fn read(

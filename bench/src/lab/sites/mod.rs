@@ -4,8 +4,10 @@
     reason = "these rows measure the calls that programs make"
 )]
 
+mod commands;
 mod copies;
 mod empty_fuse;
+mod everyday;
 mod failovers;
 mod memory;
 mod neighbours;
@@ -13,6 +15,7 @@ mod pages;
 mod readers;
 mod removals;
 mod replicas;
+mod request_costs;
 mod stalls;
 mod wear;
 
@@ -26,7 +29,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::aged::{in_parallel, join};
-use super::device::DeviceKind;
+use super::device::{DeviceKind, Limits};
 use super::figures::{Figures, side_by_side};
 use super::host::{Hardware, Host, Hosts};
 use super::meter::Meter;
@@ -39,11 +42,17 @@ use crate::{Error, Result};
 
 /// Bramble commits all changes within this time.
 const WRITE_BEHIND_TIME: Duration = Duration::from_secs(6);
+const BEYOND_ANY_DEVICE: Limits = Limits {
+    write_requests: 1 << 30,
+    read_requests: 1 << 30,
+    write_bytes: 1 << 40,
+    read_bytes: 1 << 40,
+};
 
 #[derive(Debug, clap::Args)]
 pub struct SitesOptions {
     /// Rows to measure. Default: those of replicas.
-    #[arg(long = "row", value_delimiter = ',', value_parser = Vec::from_iter(default_rows().chain(neighbours::BULK_ROWS.map(|(name, _)| name)).chain(single_rows().map(|(name, _)| name)).chain([pages::PAGES_ROW])))]
+    #[arg(long = "row", value_delimiter = ',', value_parser = Vec::from_iter(default_rows().chain(neighbours::BULK_ROWS.map(|(name, _)| name)).chain(single_rows().map(|(name, _)| name)).chain([pages::PAGES_ROW, everyday::EVERYDAY_ROW, commands::COMMANDS_ROW])))]
     rows: Vec<String>,
     /// Storage device that each host simulates.
     #[arg(long = "device", value_enum, default_value = "usb")]
@@ -68,6 +77,12 @@ pub struct SitesOptions {
     /// MiB that each of the rows `copy_*` copies.
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..=2000))]
     copy_mib: u32,
+    /// Copies of the files on which the row `everyday` works.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10))]
+    copies: u32,
+    /// Runs only the jobs of the row `everyday` whose names contain one of these texts.
+    #[arg(long = "job", value_delimiter = ',')]
+    jobs: Vec<String>,
     /// Number of runs of each row. The table shows medians.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
@@ -83,7 +98,12 @@ fn single_rows() -> impl Iterator<Item = (&'static str, SingleRow)> {
     readers::READER_ROWS
         .into_iter()
         .chain(stalls::STALL_ROWS)
-        .chain([neighbours::TEXT_ROW, wear::WEAR_ROW, memory::MEMORY_ROW])
+        .chain([
+            neighbours::TEXT_ROW,
+            wear::WEAR_ROW,
+            memory::MEMORY_ROW,
+            request_costs::REQUEST_ROW,
+        ])
         .chain(removals::REMOVAL_ROWS)
         .chain(copies::COPY_ROWS)
         .chain(failovers::FAILOVER_ROWS)
@@ -114,7 +134,8 @@ impl<'a> SiteLab<'a> {
             device_kind: options.device_kind,
             device_bytes: 4 << 30,
             link: "1gbit",
-            files: 0,
+            // ext4 needs an inode for each of the many files of `everyday`.
+            files: 25_000 * u64::from(options.copies),
         };
         let hosts = Hosts::new(
             &absolute(&options.images)?,
@@ -156,6 +177,10 @@ impl<'a> SiteLab<'a> {
     /// Waits until the devices have finished all earlier work.
     fn settle(&self) -> Result<()> {
         SystemClock.sleep(WRITE_BEHIND_TIME);
+        self.wait_for_quiet()
+    }
+
+    fn wait_for_quiet(&self) -> Result<()> {
         self.make_first_lead()?;
         Meter::new(&self.hosts, &[], self.options.device_kind, &Progress::new(""))
             .wait_for_quiet(&[&self.hosts])
@@ -188,6 +213,44 @@ impl<'a> SiteLab<'a> {
         self.nodes.as_ref()?.log_index(self.hosts.all().first()?)
     }
 
+    /// Runs `work` on devices that are as fast as this machine.
+    fn without_limits<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let Some(limits) = self.options.device_kind.limits() else {
+            return work();
+        };
+        let limit = |limits| {
+            let mut hosts = self.hosts.all().iter();
+            hosts.try_for_each(|host| host.limit_device(self.hosts.janitor(), limits))
+        };
+        limit(BEYOND_ANY_DEVICE)?;
+        let done = work();
+        limit(limits).and(done)
+    }
+
+    fn is_selected(&self, job: &str) -> bool {
+        self.options.jobs.is_empty() || self.options.jobs.iter().any(|part| job.contains(part))
+    }
+
+    /// Adds the milliseconds that `work` returns, with the kernel's requests and the log entries that `host` has caused.
+    fn add_with_counts(
+        &self,
+        figures: &mut Figures,
+        name: &str,
+        host: usize,
+        work: impl FnOnce() -> Result<f64>,
+    ) -> Result<()> {
+        let (first_index, first_requests) = (self.log_index(), self.hosts.fuse_requests()?);
+        let name = format!("{name}, ms");
+        figures.add(&name, self.hosts.count_fuse_requests(work)?);
+        let requests = self.hosts.fuse_requests()? - first_requests;
+        self.without_limits(|| self.sync_all(host))?;
+        figures.add_count(&name, "requests", requests);
+        if let (Some(first), Some(last)) = (first_index, self.log_index()) {
+            figures.add_count(&name, "log entries", last - first);
+        }
+        Ok(())
+    }
+
     fn end_of_row(&self) -> Duration {
         SystemClock.now() + Duration::from_secs(self.options.seconds)
     }
@@ -196,8 +259,15 @@ impl<'a> SiteLab<'a> {
         if row == pages::PAGES_ROW {
             return pages::measure(self, figures);
         }
+        if row == commands::COMMANDS_ROW {
+            return commands::measure(self, figures);
+        }
         for run in 0..self.options.runs {
             let paths = self.make_directory(&format!("{row}{run}"))?;
+            if row == everyday::EVERYDAY_ROW {
+                everyday::measure(self, &paths, figures)?;
+                continue;
+            }
             let mut add = |name: &str, value| figures.add(&format!("{row}: {name}"), value);
             if let Some((_, call)) = replicas::REPLICA_ROWS.iter().find(|(name, _)| *name == row) {
                 replicas::measure(self, &paths, *call, &mut add)?;
@@ -301,11 +371,14 @@ pub fn run(options: &SitesOptions) -> Result<()> {
     if rows.is_empty() {
         rows = default_rows().collect();
     }
-    super::check_tools(if rows.contains(&pages::PAGES_ROW) {
-        &super::web::SITE_PROGRAMS
-    } else {
-        &[]
-    })?;
+    for row in &rows {
+        super::check_tools(match *row {
+            pages::PAGES_ROW => &super::web::SITE_PROGRAMS,
+            everyday::EVERYDAY_ROW => &everyday::EVERYDAY_PROGRAMS,
+            commands::COMMANDS_ROW => &["curl"],
+            _ => &[],
+        })?;
+    }
     let (mut columns, mut failures) = (Vec::new(), Vec::new());
     for system in options
         .systems

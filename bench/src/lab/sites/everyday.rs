@@ -1,0 +1,157 @@
+//! Everyday jobs, made by the real programs: on the host that wrote the files, and on another one.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::SiteLab;
+use crate::Result;
+use crate::clock::{Clock as _, SystemClock};
+use crate::lab::figures::Figures;
+
+pub(super) const EVERYDAY_ROW: &str = "everyday";
+pub(super) const EVERYDAY_PROGRAMS: [&str; 5] = ["file", "git", "python3", "rsync", "sqlite3"];
+
+/// After this time, no kernel has a name in its cache. So it is when a person types a command.
+const REST_TIME: Duration = Duration::from_millis(4200);
+
+/// Makes the originals outside of the measured filesystem. Each input then is a directory of `$SOURCE`.
+const MAKE_SOURCE: &str = r#"mkdir -p "$SOURCE"; cd "$SOURCE"
+    mkdir -p empty tree/site flat/files python photos/uploads database
+    for copy in $(seq "$COPIES"); do
+        cp -a /usr/share/wordpress "tree/site/$copy"
+        for photo in $(seq 40); do head -c 500K /dev/urandom >"photos/uploads/$copy-$photo.jpg"; done
+    done
+    tar -cf site.tar -C tree site
+    cp -a tree repository; cd repository
+    git init -q; git config user.name lab; git config user.email lab@localhost; git config gc.auto 0
+    git add .; git commit -qm site; git gc -q; cd ..
+    (cd flat/files; seq $((20000 * COPIES)) | xargs touch)
+    mkdir -p python/release/lib; cp -a /usr/lib/python3.* python/release/lib; ln -s release python/current
+    sqlite3 database/db "create table t(x);
+        with recursive n(i) as (select 1 union all select i + 1 from n where i < 90000 * $COPIES)
+        insert into t select hex(randomblob(96)) from n""#;
+
+struct EverydayJob {
+    name: &'static str,
+    /// The directory of `$SOURCE` in whose copy the job runs.
+    input: &'static str,
+    /// The job needs a new copy each time.
+    changes_input: bool,
+    script: &'static str,
+}
+
+const fn look(name: &'static str, input: &'static str, script: &'static str) -> EverydayJob {
+    EverydayJob {
+        name,
+        input,
+        changes_input: false,
+        script,
+    }
+}
+
+const fn change(name: &'static str, input: &'static str, script: &'static str) -> EverydayJob {
+    EverydayJob {
+        changes_input: true,
+        ..look(name, input, script)
+    }
+}
+
+#[rustfmt::skip]
+const EVERYDAY_JOBS: [EverydayJob; 25] = [
+    look("find", "tree", "find site -name '*.php'"),
+    look("du", "tree", "du -s site"),
+    look("ls -lR", "tree", "ls -lR site"),
+    look("grep -r", "tree", "grep -rl wp_die site"),
+    // tar reads no file if it writes to /dev/null.
+    look("tar -c", "tree", "tar -c site | wc -c"),
+    look("md5sum", "tree", "find site -type f -exec md5sum {} +"),
+    look("rsync without changes", "tree", r#"rsync -a "$SOURCE/tree/site/" site"#),
+    change("chown -R", "tree", "chown -Rh 1000 site"),
+    change("sed -i", "tree", "sed -i s/wp_die/wp_end/ site/*/wp-admin/*.php"),
+    change("mv of directories", "tree", "for at in site/*; do mv $at/wp-includes/blocks/*/ $at/wp-admin/css; done"),
+    change("cp -a inside", "tree", "for at in site/*; do cp -a $at/wp-includes/js $at/copy; done"),
+    change("rm -r", "tree", "rm -r site"),
+    look("git status", "repository", "git --no-optional-locks status --short"),
+    change("git commit", "repository", "for file in site/*/*.php; do echo >>$file; done; git commit -qam edit"),
+    change("git clone", "empty", r#"git clone -q "$SOURCE/repository" clone"#),
+    change("cp -a", "empty", r#"cp -a "$SOURCE/tree/site" ."#),
+    change("tar -x", "empty", r#"tar -xf "$SOURCE/site.tar""#),
+    change("rsync", "empty", r#"rsync -a "$SOURCE/tree/site" ."#),
+    change("appends", "empty", "for line in $(seq $((2000 * COPIES))); do echo $line >>log; done"),
+    change("dd of 4 KiB", "empty", r#"dd if="$SOURCE/database/db" of=copy bs=4k status=none"#),
+    look("ls -l of many files", "flat", "ls -l files"),
+    look("start of Python", "python",
+        "PYTHONHOME=$PWD/current python3 -B -c 'import argparse, asyncio, http.server, json, logging, unittest'"),
+    look("media scan", "photos", "file --mime-type -P bytes=65536 uploads/*"),
+    look("cat of photos", "photos", "cat uploads/* | wc -c"),
+    look("SQLite searches", "database", r#"yes "select count(*) from t where x like '%XYZ%';" | head -n 5 | sqlite3 db"#),
+];
+
+/// Runs scripts in the row's directory.
+struct EverydayShell<'a> {
+    lab: &'a SiteLab<'a>,
+    paths: &'a [PathBuf],
+    source: &'a Path,
+}
+
+impl EverydayShell<'_> {
+    /// Returns the duration in milliseconds, without the start of the shell.
+    fn run(&self, host: usize, script: &str) -> Result<f64> {
+        let (host, directory) = self.lab.on_host(host, self.paths);
+        let (source, directory, copies) = (
+            self.source.display(),
+            directory.display(),
+            self.lab.options.copies,
+        );
+        // A bind mount, as a container has it.
+        let script = format!(
+            "export PATH=/usr/bin:/bin LC_ALL=C SOURCE='{source}' COPIES={copies}
+             mkdir -p /run/everyday; mount --bind '{directory}' /run/everyday; cd /run/everyday\n{script}"
+        );
+        host.timed_sh_ms(&script)
+    }
+
+    /// Host 1 makes a new copy of an input, as quickly as this machine can.
+    fn renew(&self, input: &str) -> Result<()> {
+        self.lab.without_limits(|| {
+            let copy = format!(r#"rm -rf input; cp -a "$SOURCE/{input}" input"#);
+            self.run(0, &format!("{copy}; [ ! -d input/.git ] || git -C input status"))?;
+            self.lab.sync_all(0)
+        })
+    }
+
+    fn measure(&self, job: &EverydayJob, host: usize, figures: &mut Figures) -> Result<()> {
+        let lab = self.lab;
+        let end_of_rest = SystemClock.now() + REST_TIME;
+        lab.without_limits(|| lab.wait_for_quiet())?;
+        SystemClock.sleep(end_of_rest.saturating_sub(SystemClock.now()));
+        let name = format!("{}{}", job.name, ["", ", another host"][host]);
+        let script = format!("cd input\ntimed() {{ {}; }}", job.script);
+        lab.add_with_counts(figures, &name, host, || self.run(host, &script))
+    }
+}
+
+pub(super) fn measure(lab: &SiteLab, paths: &[PathBuf], figures: &mut Figures) -> Result<()> {
+    let source = lab.hosts.janitor().dir().join("everyday");
+    let shell = EverydayShell {
+        lab,
+        paths,
+        source: &source,
+    };
+    if !source.exists() {
+        shell.run(0, MAKE_SOURCE)?;
+    }
+    let mut unused_input = None;
+    for job in EVERYDAY_JOBS.iter().filter(|job| lab.is_selected(job.name)) {
+        for host in [0, 1] {
+            if unused_input != Some(job.input) {
+                shell.renew(job.input)?;
+            }
+            shell.measure(job, host, figures)?;
+            // Only Bramble's hosts keep something of a look: their leases.
+            let is_used = job.changes_input || (host == 1 && lab.nodes.is_some());
+            unused_input = (!is_used).then_some(job.input);
+        }
+    }
+    Ok(())
+}
