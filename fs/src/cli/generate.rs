@@ -59,9 +59,13 @@ mod tests {
             .filter(|command| !command.is_hide_set() && command.get_name() != "help");
         let section = |command: &mut Command| {
             let path = format!("{path} {}", command.get_name());
+            let mut shown = command.clone().mut_args(|arg| match arg.get_id().as_str() {
+                "store" | "help" => arg.hide(true),
+                _ => arg,
+            });
             let (marks, help) = (
                 "#".repeat(path.split(' ').count()),
-                command.render_long_help().to_string(),
+                shown.render_long_help().to_string(),
             );
             let help = Vec::from_iter(help.lines().map(str::trim_end)).join("\n");
             format!(
@@ -78,7 +82,9 @@ mod tests {
         let (mut command, path) = (visible(Cli::command()), "../docs/COMMANDS.md");
         command.build();
         let page = format!(
-            "# Commands\n\nThis page is generated. It shows what `--help` prints.\n\n{}{}",
+            "# Commands\n\nThis page is generated. It shows what `--help` prints, except for one option: each command that uses a \
+             node has `--store DIR`, the directory with all data of that node. The default is `BRAMBLE_STORE` of the \
+             environment, or `/var/lib/bramble/store`.\n\n{}{}",
             contents(),
             reference(&mut command, NAME)
         );
