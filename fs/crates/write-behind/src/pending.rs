@@ -167,7 +167,7 @@ impl Pending {
         last_change > self.committed
             || match lease.subject() {
                 LeaseSubject::Inode(ino) => self.is_dirty(ino),
-                LeaseSubject::Range { .. } => false,
+                LeaseSubject::Range { .. } | LeaseSubject::Place => false,
                 LeaseSubject::Project(project) => self.dirty.values().any(|file| file.project() == project),
             }
     }

@@ -3,7 +3,7 @@
 use bramble_backend::lease::{Lease, LeaseKey, LeaseMode};
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    AttrChange, Data, Dirent, FileKind, Ino, NO_PROJECT, Op, ProjectId, ROOT_INO, Reader,
+    AttrChange, Data, Dirent, FileKind, Ino, NO_PROJECT, Op, ProjectId, QUEUED_MOVES_LEVEL, ROOT_INO, Reader,
     SNAPSHOTS_DIRECTORY, VolumeOp, snapshots_entry,
 };
 
@@ -80,8 +80,8 @@ pub(super) fn of(op: &Op, reader: &Reader, is_urgent: bool) -> Result<RequiredLe
             // An exchange also moves the other entry.
             for (entry, target) in [(moved, new_parent), (replaced, parent)] {
                 if parent != new_parent
-                    && entry.is_some_and(|entry| entry.kind == FileKind::Directory)
-                    && !leases.add_ancestors(reader, *target)?
+                    && let Some(directory) = entry.filter(|entry| entry.kind == FileKind::Directory)
+                    && !leases.add_move(reader, directory.ino, *target)?
                 {
                     route = Route::Direct;
                 }
@@ -255,9 +255,15 @@ impl LeaseList {
         Ok(Route::Direct)
     }
 
-    /// Adds the directories above `target`, so that no other node moves one of them before this node has committed. Then
-    /// `apply` can check ahead of the log that no directory moves into itself. Returns false if they are too many.
-    fn add_ancestors(&mut self, reader: &Reader, target: Ino) -> Result<bool, KvError> {
+    /// Adds the places of `moved` and of the directories above `target`. No other node can then move one of them before this
+    /// node's commit, so `apply` can check for a loop ahead of the log. Returns false if only the log can check that.
+    ///
+    /// With the leases of these inodes, a new file in any of them would end the session of a silent node.
+    fn add_move(&mut self, reader: &Reader, moved: Ino, target: Ino) -> Result<bool, KvError> {
+        self.add(LeaseKey::of_place(moved), LeaseMode::Exclusive);
+        if reader.feature_level()? < QUEUED_MOVES_LEVEL {
+            return Ok(false);
+        }
         let (mut path, mut at) = (Vec::new(), target);
         // The root never moves.
         while let Some(directory) = reader.inode(at)?.filter(|_| at != ROOT_INO) {
@@ -267,7 +273,9 @@ impl LeaseList {
             path.push(at);
             at = directory.parent;
         }
-        path.into_iter().for_each(|ino| self.add_shared(ino));
+        for ino in path {
+            self.add(LeaseKey::of_place(ino), LeaseMode::Shared);
+        }
         Ok(true)
     }
 

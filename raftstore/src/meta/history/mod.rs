@@ -24,7 +24,8 @@ const INO_BITS: u32 = 39;
 /// Highest inode number outside of snapshots.
 pub(super) const LIVE_INO_MAX: Ino = (1 << INO_BITS) - 1;
 /// The numbers of the snapshots of the files outside of volumes. No other project has one. Leases need the highest bit of an
-/// inode number. The last number stays free, so that the successor of each one is in this range, too.
+/// inode number. The last number stays free, so that the successor of each one is in this range, too, and
+/// leases use its inode numbers.
 pub(super) const OUTSIDE_NUMBERS: Range<ProjectId> = 7 << (60 - INO_BITS)..1 << (63 - INO_BITS);
 
 /// A file is in both histories if its directory has become a volume, or has ceased to be one. Each history has its own

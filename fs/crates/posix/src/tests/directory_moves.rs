@@ -61,3 +61,22 @@ async fn the_second_of_two_moves_that_would_make_a_loop_is_refused() {
         assert_eq!(cluster.reader().inode(tops[1]).unwrap().unwrap().nlink, 2);
     }
 }
+
+/// A silent node would lose its session if this change needed its move.
+#[tokio::test(start_paused = true)]
+async fn a_change_in_a_directory_above_the_target_needs_no_commit_of_a_move() {
+    let (cluster, _, one, other) = leased_pair();
+    let lowest = chain(&one, "site", 3).await;
+    let (site, parent) = (
+        one.lookup_local(ROOT_INO, b"site"),
+        stat(&one, lowest).await.parent,
+    );
+    let moved = one.make(parent, b"job", new(FileKind::Directory, 0o755));
+    let moved = moved.await.unwrap().ino;
+    commit_all(&one).await;
+    let rename = one.rename(parent, b"job", lowest, b"job", RenameMode::Replace);
+    rename.await.unwrap();
+    let made = other.make(site.unwrap().unwrap(), b"file", new(FileKind::Regular, 0o644));
+    made.await.unwrap();
+    assert_eq!(cluster.reader().inode(moved).unwrap().unwrap().parent, parent);
+}
