@@ -56,3 +56,14 @@ async fn a_small_copy_waits_for_no_commit() {
             .is_none_or(|inode| inode.size == 0)
     );
 }
+
+#[tokio::test]
+async fn a_small_copy_keeps_its_holes() {
+    let (cluster, limits) = (cluster(), PosixLimits::default());
+    let vfs = cluster.vfs(limits).unwrap();
+    let (source, target) = (file(&vfs, "a").await, file(&vfs, "b").await);
+    write(&vfs, source, 50_000, b"end").await;
+    let copied = vfs.copy_range((source, 0), (target, 0), 1 << 30, ROOT);
+    assert_eq!(copied.await.unwrap(), 50_003);
+    assert_eq!(stat(&vfs, target).await.allocated_bytes, 3);
+}
