@@ -34,8 +34,6 @@ pub struct CachedAnswer {
     name: Bytes,
     /// The inode whose attributes the answer contains.
     inode: Option<Ino>,
-    /// The answer has a name of a directory, or its attributes.
-    pub is_of_directory: bool,
 }
 
 impl CachedAnswer {
@@ -45,7 +43,6 @@ impl CachedAnswer {
             directory: None,
             name: Bytes::new(),
             inode: Some(ino),
-            is_of_directory: false,
         }
     }
 
@@ -56,7 +53,6 @@ impl CachedAnswer {
             directory: Some(directory),
             name,
             inode: Some(ino),
-            is_of_directory: true,
         }
     }
 
@@ -67,7 +63,6 @@ impl CachedAnswer {
             directory: Some(directory),
             name,
             inode: None,
-            is_of_directory: true,
         }
     }
 

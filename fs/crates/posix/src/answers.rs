@@ -91,9 +91,7 @@ impl Vfs {
         self.walks.next_request(thread, None);
         let stamp = self.stamp();
         let inode = self.for_kernel(self.getattr(ino).await?).await;
-        let mut answer = CachedAnswer::attributes(ino);
-        answer.is_of_directory = inode.kind == FileKind::Directory;
-        let permit = self.permit_for(&inode, answer, stamp);
+        let permit = self.permit_for(&inode, CachedAnswer::attributes(ino), stamp);
         Ok((inode, permit))
     }
 

@@ -30,8 +30,6 @@ use super::queue_limit::QueueLimit;
 use super::refusals;
 use super::required_leases::{self, Route};
 
-/// The TTL under new leases. Without it, each stat of a first walk through a tree would ask again for its directory.
-const FIRST_CACHE_TTL: Duration = Duration::from_millis(250);
 /// If this node holds too many leases, it releases this share of them (one in 32) at once.
 const EVICTED_SHARE: usize = 32;
 /// Pause after a search that left too many leases. A search through fewer leases is cheap enough without it.
@@ -260,13 +258,7 @@ impl WriteBehindState {
         let longest = longest.min(self.valid_until.since(now));
         let leases: Vec<LeaseKey> = self.leases.covering(answer.read_set()).collect();
         let stamp = (stamp.grants, stamp.number);
-        // Programs that take turns on a new file would each wait for its cached attributes.
-        let first = if is_recorded && answer.is_of_directory {
-            FIRST_CACHE_TTL
-        } else {
-            Duration::ZERO
-        };
-        let permit = self.leases.cache_ttl(leases, stamp, now, (first, longest))?;
+        let permit = self.leases.cache_ttl(leases, stamp, now, longest)?;
         if let (AnswerKind::Name, true, [directory, ..]) = (answer.kind(), is_recorded, &permit.1.keys[..])
             && let Some(directory) = directory.ino()
         {

@@ -140,7 +140,27 @@ fn a_first_walk_through_the_files_of_another_node_is_cached() {
     sh(&cluster.dir(0), &fill);
     let requests = requests_of(&cluster, 1, || drop(sh(&cluster.dir(1), "du -s")));
     eprintln!("{requests} requests walk through {FILES} files");
-    assert_in_time!(requests < FILES, "{requests} requests");
+    // Without the cache, each file costs three. A lost lease of an earlier test can cost a thousand.
+    assert_in_time!(requests < 2 * FILES, "{requests} requests");
+}
+
+#[test]
+fn nodes_that_take_turns_in_new_directories_do_not_wait_for_the_kernel() {
+    let cluster = Cluster::shared("turns");
+    let mut times = Vec::from_iter((0..21).map(|job| {
+        let (begun, [here, there]) = (
+            Instant::now(),
+            [0, 1].map(|node| cluster.dir(node).join(job.to_string())),
+        );
+        fs::create_dir(&here).unwrap();
+        fs::write(here.join("in"), "job").unwrap();
+        fs::write(there.join("out"), fs::read(there.join("in")).unwrap()).unwrap();
+        fs::remove_file(here.join("out")).unwrap();
+        begun.elapsed()
+    }));
+    times.sort();
+    // The recall of a cached answer takes 120 ms.
+    assert_in_time!(times[10] < Duration::from_millis(120), "{times:?}");
 }
 
 #[test]

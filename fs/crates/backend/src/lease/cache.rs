@@ -24,6 +24,9 @@ const ORDER_SLACK: usize = 1024;
 const CACHE_SHARE: u32 = 8;
 /// A shorter time is not worth the effort.
 const CACHE_TTL_MIN: Duration = Duration::from_millis(5);
+/// The least TTL on a node that has not lost a lease lately. Without it, each stat of a first walk through a tree would ask
+/// again for its directory.
+const FIRST_TTL: Duration = Duration::from_millis(250);
 /// The period of a container's CPU quota.
 const CPU_QUOTA_PERIOD: Duration = Duration::from_millis(100);
 /// How late the kernel may store an answer. It does so when the calling thread continues. This thread may first
@@ -322,8 +325,7 @@ impl LeaseCache {
     }
 
     /// How long the kernel may cache entries that rely on these leases. Also pins them, until
-    /// [`LeaseCache::note_cached`]. The time is at most `longest`. It is at least `first` for leases that this node has never
-    /// lost.
+    /// [`LeaseCache::note_cached`].
     ///
     /// `None` if the kernel may cache nothing, for example because a lease is recalled, arrived after the
     /// first `grants` ones, or covers an inode that was changed after change `number`.
@@ -332,24 +334,24 @@ impl LeaseCache {
         keys: Vec<LeaseKey>,
         (grants, number): (u64, u64),
         now: Moment,
-        (first, longest): (Duration, Duration),
+        longest: Duration,
     ) -> Option<(Duration, Pinned)> {
         if !self.contended.count_answer(&keys) {
             return None;
         }
-        let mut time = longest;
+        let mut time = Duration::MAX;
         for key in &keys {
             let held = self.held.get(key)?;
             if held.recall.is_some() || held.grant > grants || held.last_change > number {
                 return None;
             }
-            let earned = now.since(held.uncontended_since) / CACHE_SHARE;
-            time = time.min(if self.contended.contains(*key) {
-                earned
-            } else {
-                earned.max(first)
-            });
+            time = time.min(now.since(held.uncontended_since) / CACHE_SHARE);
         }
+        // A lower limit belongs to an answer that the kernel cannot be made to forget, so a conflict would wait for all of it.
+        if time < FIRST_TTL && longest > FIRST_TTL && self.contended.count_young_answer() {
+            time = FIRST_TTL;
+        }
+        let time = time.min(longest);
         (time >= CACHE_TTL_MIN).then(|| (time, self.pin(keys)))
     }
 

@@ -1,7 +1,8 @@
 //! Remembers the leases that other nodes have taken from this one.
 //!
 //! One cached answer makes the next recall wait 120 ms, and a thousand requests cost about as much. So such a lease must
-//! serve that many requests before the kernel may cache its answers again.
+//! serve that many requests before the kernel may cache its answers again. New leases have no history of their own, so they
+//! share one such count.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -15,11 +16,13 @@ pub(super) struct ContendedLeases {
     answers_left: HashMap<LeaseKey, u32>,
     /// The keys in the order of their first loss.
     order: VecDeque<LeaseKey>,
+    young_answers_left: u32,
 }
 
 impl ContendedLeases {
     /// A file counts from its second loss on, because a deployment changes many files once.
     pub(super) fn note_loss(&mut self, key: LeaseKey, is_directory: bool) {
+        self.young_answers_left = UNCACHED_ANSWERS;
         let is_known = self.answers_left.contains_key(&key);
         self.answers_left.insert(
             key,
@@ -39,10 +42,6 @@ impl ContendedLeases {
         }
     }
 
-    pub(super) fn contains(&self, key: LeaseKey) -> bool {
-        self.answers_left.contains_key(&key)
-    }
-
     /// Counts an answer under these leases. Returns whether the kernel may cache it.
     pub(super) fn count_answer(&mut self, leases: &[LeaseKey]) -> bool {
         let mut may_cache = true;
@@ -53,6 +52,13 @@ impl ContendedLeases {
             }
         }
         may_cache
+    }
+
+    /// Counts an answer under leases that are too young to have earned a TTL. Returns whether it gets one all the same.
+    pub(super) fn count_young_answer(&mut self) -> bool {
+        let left = self.young_answers_left;
+        self.young_answers_left = left.saturating_sub(1);
+        left == 0
     }
 }
 

@@ -24,21 +24,23 @@ fn cache_ttl(cache: &mut LeaseCache, inodes: &[Ino], stamp: (u64, u64), now: Mom
         inodes.iter().copied().map(inode_key).collect(),
         stamp,
         now,
-        (Duration::ZERO, LONGEST),
+        LONGEST,
     );
     cached.map_or(Duration::ZERO, |(time, _)| time)
 }
 
 #[test]
-fn only_a_lease_that_was_never_lost_begins_with_a_ttl() {
+fn a_new_lease_has_a_ttl_except_for_a_thousand_answers_after_any_loss() {
     let mut cache = LeaseCache::default();
+    lease(&mut cache, 1, at_ms(0));
+    let stamp = (cache.grants(), 0);
+    let ttl = |cache: &mut LeaseCache| {
+        let cached = cache.cache_ttl(vec![inode_key(1)], stamp, at_ms(0), ms(4000));
+        cached.map(|(time, _)| time)
+    };
+    assert_eq!(ttl(&mut cache), Some(FIRST_TTL));
     cache.note_loss(2, false);
-    for (ino, expected) in [(1, Some(ms(100))), (2, None)] {
-        lease(&mut cache, ino, at_ms(0));
-        let stamp = (cache.grants(), 0);
-        let cached = cache.cache_ttl(vec![inode_key(ino)], stamp, at_ms(0), (ms(100), LONGEST));
-        assert_eq!(cached.map(|(time, _)| time), expected);
-    }
+    assert_eq!((0..2000).position(|_| ttl(&mut cache).is_some()), Some(1000));
 }
 
 #[test]
@@ -66,7 +68,7 @@ fn a_repeated_recall_ends_a_reduced_lease_only_after_the_kernel_has_forgotten() 
     cache.add_created(1, at_ms(0));
     let stamp = (cache.grants(), 0);
     let (time, pinned) = cache
-        .cache_ttl(vec![inode_key(1)], stamp, at_ms(1600), (Duration::ZERO, LONGEST))
+        .cache_ttl(vec![inode_key(1)], stamp, at_ms(1600), LONGEST)
         .unwrap();
     cache.note_cached(&pinned, None, at_ms(1600), time);
     assert!(cache.recalled(inode_key(1), Some(LeaseMode::Shared)));
@@ -87,7 +89,7 @@ fn a_lease_stays_until_the_kernel_has_forgotten() {
     cache.add_created(1, at_ms(0));
     let stamp = (cache.grants(), 0);
     let (time, pinned) = cache
-        .cache_ttl(vec![inode_key(1)], stamp, at_ms(1600), (Duration::ZERO, LONGEST))
+        .cache_ttl(vec![inode_key(1)], stamp, at_ms(1600), LONGEST)
         .unwrap();
     assert_eq!(time, ms(200));
     assert!(cache.recalled(inode_key(1), Some(LeaseMode::Shared)));
@@ -116,7 +118,7 @@ fn the_kernel_is_told_to_forget_what_is_recorded() {
     lease(&mut cache, 1, at_ms(0));
     let stamp = (cache.grants(), 0);
     let (time, pinned) = cache
-        .cache_ttl(vec![inode_key(1)], stamp, at_ms(9000), (Duration::ZERO, ms(4000)))
+        .cache_ttl(vec![inode_key(1)], stamp, at_ms(9000), ms(4000))
         .unwrap();
     assert_eq!(time, ms(1125));
     let answer = CachedAnswer::attributes(1);
@@ -157,12 +159,7 @@ fn the_kernel_is_told_to_forget_a_file_under_its_new_name() {
     );
     let stamp = (cache.grants(), 0);
     let (time, pinned) = cache
-        .cache_ttl(
-            vec![inode_key(1), inode_key(3)],
-            stamp,
-            at_ms(9000),
-            (Duration::ZERO, ms(4000)),
-        )
+        .cache_ttl(vec![inode_key(1), inode_key(3)], stamp, at_ms(9000), ms(4000))
         .unwrap();
     cache.note_name(1, at_ms(9000), time);
     cache.note_cached(
