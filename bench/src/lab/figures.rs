@@ -87,3 +87,23 @@ pub fn percentile(values: impl IntoIterator<Item = f64>, percent: usize) -> f64 
 pub fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_has_medians_the_ratio_and_the_counts_of_the_first_filesystem() {
+        let (mut first, mut other) = (Figures::new("first"), Figures::new("other"));
+        for (time, requests) in [(9.0, 70), (1.0, 50), (4.0, 60)] {
+            first.add("du", time);
+            first.add_count("du", "requests", requests);
+        }
+        other.add("du", 8.0);
+        other.add_count("du", "requests", 5);
+        other.add("ls", 3.0);
+        let table = side_by_side(&[first, other]);
+        assert_eq!(table.rows()[1], ["du", "4", "8", "0.50", "60"]);
+        assert_eq!(table.rows()[2], ["ls", "-", "3", "-", "-"]);
+    }
+}

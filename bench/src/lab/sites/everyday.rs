@@ -35,7 +35,7 @@ struct EverydayJob {
     name: &'static str,
     /// The directory of `$SOURCE` in whose copy the job runs.
     input: &'static str,
-    /// The job needs a new copy each time.
+    /// The second host needs a new copy.
     changes_input: bool,
     script: &'static str,
 }
@@ -141,16 +141,13 @@ pub(super) fn measure(lab: &SiteLab, paths: &[PathBuf], figures: &mut Figures) -
     if !source.exists() {
         shell.run(0, MAKE_SOURCE)?;
     }
-    let mut unused_input = None;
     for job in EVERYDAY_JOBS.iter().filter(|job| lab.is_selected(job.name)) {
         for host in [0, 1] {
-            if unused_input != Some(job.input) {
+            // An earlier job would leave its pages and leases behind.
+            if host == 0 || job.changes_input {
                 shell.renew(job.input)?;
             }
             shell.measure(job, host, figures)?;
-            // Only Bramble's hosts keep something of a look: their leases.
-            let is_used = job.changes_input || (host == 1 && lab.nodes.is_some());
-            unused_input = (!is_used).then_some(job.input);
         }
     }
     Ok(())
