@@ -4,7 +4,8 @@
 #
 # The page selects the figures. A comment <!-- run: RUN --> before a table names its run. The table's first heading,
 # the first cell of a row and the heading of a column then name a figure in the run's output. A comment
-# <!-- RUN: ROW --> in a first cell replaces the run and the row. A figure that is missing is an error.
+# <!-- RUN: ROW --> in a first cell replaces the run and the row, and <!-- RUN: COLUMN --> in a heading replaces the run and
+# the column. A figure that is missing is an error.
 
 function trimmed(text) {
     gsub(/^ +| +$/, "", text)
@@ -17,6 +18,16 @@ function split_row(line, into,    count, at) {
     count = split(line, into, "|")
     for (at = 1; at <= count; at++) into[at] = trimmed(into[at])
     return count
+}
+
+# Fills into["run"] and into["name"] from the cell's comment, or else with `run` and the cell's text.
+function read_source(cell, run, into) {
+    if (sub(/.*<!-- /, "", cell) && sub(/ -->$/, "", cell)) {
+        run = substr(cell, 1, index(cell, ": ") - 1)
+        cell = substr(cell, index(cell, ": ") + 2)
+    }
+    into["run"] = run
+    into["name"] = cell
 }
 
 function figure(run, table, row, column) {
@@ -67,17 +78,14 @@ line_of_table == 1 { columns = split_row($0, headings) }
 
 run != "" && line_of_table > 2 {
     split_row($0, cells)
-    row_run = run
-    row = cells[1]
-    if (sub(/.*<!-- /, "", row) && sub(/ -->$/, "", row)) {
-        row_run = substr(row, 1, index(row, ": ") - 1)
-        row = substr(row, index(row, ": ") + 2)
-    }
+    read_source(cells[1], run, of_row)
     $0 = "| " cells[1] " |"
     for (at = 2; at <= columns; at++) {
         bold = cells[at] ~ /^\*\*/ ? "**" : ""
+        read_source(headings[at], of_row["run"], of_column)
         # On the page, a dash marks a figure that does not apply.
-        $0 = $0 " " (cells[at] == "-" ? "-" : bold figure(row_run, headings[1], row, headings[at]) bold) " |"
+        if (cells[at] != "-") cells[at] = bold figure(of_column["run"], headings[1], of_row["name"], of_column["name"]) bold
+        $0 = $0 " " cells[at] " |"
     }
 }
 

@@ -49,6 +49,11 @@ fn the_page_selects_its_figures() {
             "| a <!-- usb: write --> | |",
             "| a <!-- usb: write --> | 30 |",
         ),
+        (
+            "| rate | local <!-- usb: ext4 --> |",
+            "| read | |",
+            "| read | 25 |",
+        ),
         ("| event | result |", "| pause | |", "| pause | 1 s, 2 s |"),
     ] {
         assert_eq!(fill(headings, row).unwrap(), filled);
@@ -60,6 +65,7 @@ fn an_old_figure_never_stays_in_place_of_a_missing_one() {
     for (headings, row) in [
         ("| rate | bramble |", "| read | 1 |"),
         ("| wait | bramble |", "| write | 1 |"),
+        ("| rate | ext4 <!-- sd: ext4 --> |", "| write | 1 |"),
         ("| rate | ext4 |", "| a <!-- sd: write --> | 1 |"),
     ] {
         let error = fill(headings, row).unwrap_err();
