@@ -37,8 +37,8 @@ impl TreeCall {
                 fs::create_dir_all(one.join("a/bin")).and_then(|()| append(&one.join("a/b"), &text)),
             ),
             5..8 => ("append", append(one, &text)),
-            8..11 => ("move", fs::rename(one, other)),
-            11..13 => ("swap", rename_with(one, other, RenameFlags::EXCHANGE)),
+            8..11 => ("move", move_between(one, other, RenameFlags::empty())),
+            11..13 => ("swap", move_between(one, other, RenameFlags::EXCHANGE)),
             13..15 => (
                 "rotate",
                 append(one, &text)
@@ -55,7 +55,10 @@ impl TreeCall {
                 "script",
                 append(one, "#!").and_then(|()| fs::set_permissions(one, Permissions::from_mode(0o755))),
             ),
-            19 => ("replace", remove(one).and_then(|()| fs::rename(other, one))),
+            19 => (
+                "replace",
+                remove(one).and_then(|()| move_between(other, one, RenameFlags::empty())),
+            ),
             _ => ("remove", remove(one)),
         };
         let unsuitable = [
@@ -91,6 +94,17 @@ fn random_path(top: &Path, rng: &mut StdRng) -> PathBuf {
             return path;
         }
     }
+}
+
+/// The kernel refuses to move a directory that it still knows under another parent. SEMANTICS.md promises that a stat helps.
+fn move_between(one: &Path, other: &Path, flags: RenameFlags) -> io::Result<()> {
+    rename_with(one, other, flags).or_else(|error| {
+        if error.raw_os_error() == Some(libc::ESTALE) && [one, other].map(Path::is_dir).contains(&true) {
+            rename_with(one, other, flags)
+        } else {
+            Err(error)
+        }
+    })
 }
 
 fn append(path: &Path, text: &str) -> io::Result<()> {
