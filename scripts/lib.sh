@@ -61,8 +61,7 @@ rust_version() { cargo --version 2>/dev/null | cut -d' ' -f2; }
 # recent_rust VERSION: whether this version can build Bramble.
 recent_rust() { [ -n "$1" ] && [ "$(printf '%s\n' "$(rust_min)" "$1" | sort -V | head -n1)" = "$(rust_min)" ]; }
 
-# Finds Rust, or installs Debian's packages. Never changes a toolchain of rustup, because the user has chosen
-# it.
+# Finds Rust. Debian's is too old, and a toolchain of rustup is the user's choice, so this installs none.
 need_rust() {
     if recent_rust "$(rust_version)"; then return; fi
     find_rustup
@@ -70,14 +69,7 @@ need_rust() {
     if recent_rust "$have"; then return; fi
     lacking="Rust $(rust_min) or newer is needed, and this machine has ${have:-none}"
     if command -v rustup >/dev/null; then die "$lacking: run 'rustup default stable && rustup update', then try again"; fi
-    by_hand="install it with rustup (https://rustup.rs), then try again"
-    suffix=$(debian_rust) || die "$lacking: $by_hand"
-    [ "$(id -u)" = 0 ] || die "$lacking: run 'sudo apt install rustc$suffix cargo$suffix', or $by_hand"
-    # This would replace Debian's packages of an older Rust, so the user must decide.
-    if [ -n "$have" ]; then die "$lacking: run 'apt install rustc$suffix cargo$suffix', which replaces it, or $by_hand"; fi
-    say "$lacking: installing Debian's packages"
-    need_packages "rustc$suffix" "cargo$suffix"
-    recent_rust "$(rust_version)" || die "cargo$suffix is older than Rust $(rust_min): $by_hand"
+    die "$lacking: install it with rustup (https://rustup.rs), then try again"
 }
 
 # Adds rustup's toolchain to PATH. rustup installs into the user's home, which is not root's home under sudo.
@@ -91,20 +83,6 @@ find_rustup() {
         fi
     fi
     if [ -d "$cargo_bin" ]; then PATH=$cargo_bin:$PATH; fi
-}
-
-# Prints the suffix of Debian's Rust packages that are new enough: nothing, or "-web". Older releases have the
-# "-web" packages in their security archive, to build browsers. Fails if Debian has no such package.
-debian_rust() {
-    command -v apt-get >/dev/null || return 1
-    if [ "$(id -u)" = 0 ]; then apt-get -q update >/dev/null 2>&1 || true; fi
-    for suffix in "" -web; do
-        if recent_rust "$(apt-cache policy "rustc$suffix" | sed -n 's/^ *Candidate: \([0-9.]*\).*/\1/p')"; then
-            echo "$suffix"
-            return
-        fi
-    done
-    return 1
 }
 
 need_fuse() {
@@ -143,7 +121,17 @@ triple() {
     esac
 }
 
-# need_cross ARCH: installs what Debian's Rust needs to compile for another architecture. Sets $gnu, and
+# need_rust_target TRIPLE: adds the standard library for another architecture.
+need_rust_target() {
+    [ ! -d "$(rustc --print target-libdir --target "$1")" ] || return 0
+    rustup=$(command -v rustup) || die "this Rust has no standard library for $1: install Rust with rustup (https://rustup.rs)"
+    set -- "$rustup" target add "$1"
+    # Under sudo, root's files would stop the user's next `rustup update`.
+    [ "$(id -u)" != 0 ] || set -- runuser -u "$(stat -c %U "$(rustc --print sysroot)")" -- "$@"
+    "$@"
+}
+
+# need_cross ARCH: installs what Rust needs to compile for another architecture. Sets $gnu, and
 # $emulator, which runs the compiled programs. Do not add -L /usr/$gnu to the emulator. It would then use the
 # loader of libc6-ARCH-cross with the library of libc6:ARCH. After the first thread has exited, the next one
 # hangs in an endless loop.
@@ -155,9 +143,8 @@ need_cross() {
         [ "$(id -u)" = 0 ] || die "run this as root once, to install packages for $1 (dpkg --add-architecture $1)"
         dpkg --add-architecture "$1"
     fi
-    need_packages rustc-web "libstd-rust-web-dev:$1" "libc6:$1" "libgcc-s1:$1" \
-        "gcc-$(echo "$gnu" | sed s/_/-/)" "libc6-dev-$1-cross" qemu-user-static
-    export RUSTC=/usr/bin/rustc
+    need_packages "libc6:$1" "libgcc-s1:$1" "gcc-$(echo "$gnu" | sed s/_/-/)" "libc6-dev-$1-cross" qemu-user-static
+    need_rust_target "$(triple "$1")"
     variable=CARGO_TARGET_$(triple "$1" | tr 'a-z-' 'A-Z_')
     emulator="qemu-${gnu%%-*}-static"
     export "${variable}_LINKER=$gnu-gcc" "${variable}_RUNNER=$emulator"

@@ -11,7 +11,7 @@ jobs:
     runs-on: ubuntu-latest
     # The tests mount filesystems and make network namespaces.
     container:
-      image: debian:12
+      image: rust:slim-bookworm
       options: --privileged
     timeout-minutes: 350
     strategy:
@@ -53,7 +53,7 @@ jobs:
       - uses: actions/cache/restore@v5
         with:
           path: |
-            ~/.cargo/registry
+            /usr/local/cargo/registry
             target/debug
             target/tools
           key: rest-${{ hashFiles('Cargo.*') }}

@@ -25,7 +25,7 @@ jobs:
   build:
     runs-on: ubuntu-latest
     # A program that is linked against this C library runs on all supported systems.
-    container: debian:12
+    container: rust:slim-bookworm
     timeout-minutes: 120
     steps:
       - name: Install git, from which the package gets its version
@@ -51,7 +51,7 @@ jobs:
     needs: build
     runs-on: ubuntu-latest
     container:
-      image: debian:12
+      image: rust:slim-bookworm
       options: --privileged
     timeout-minutes: 120
     steps:

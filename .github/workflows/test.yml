@@ -1,4 +1,4 @@
-# Runs both halves of `scripts/test all` on a bare Debian, as a new contributor does.
+# Runs both halves of `scripts/test all` on a Debian that has only Rust, as a new contributor does.
 name: test
 on:
   push:
@@ -39,7 +39,7 @@ jobs:
     runs-on: ubuntu-latest
     # The tests mount filesystems and make network namespaces.
     container:
-      image: debian:12
+      image: rust:slim-bookworm
       options: --privileged
     timeout-minutes: 120
     strategy:
@@ -52,7 +52,7 @@ jobs:
       - uses: actions/cache@v5
         with:
           path: |
-            ~/.cargo/registry
+            /usr/local/cargo/registry
             target/debug
             target/tools
           key: ${{ matrix.part }}-${{ hashFiles('Cargo.*') }}

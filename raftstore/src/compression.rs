@@ -48,7 +48,7 @@ impl StoredSize {
 #[must_use]
 pub fn looks_random(data: &[u8]) -> bool {
     data.len() >= PROBE_BYTES
-        && data.chunks_exact(PROBE_BYTES).all(|piece| {
+        && data.as_chunks::<PROBE_BYTES>().0.iter().all(|piece| {
             let mut seen = [false; 256];
             for byte in piece.iter().step_by(SAMPLE_DISTANCE_BYTES) {
                 seen[usize::from(*byte)] = true;

@@ -16,12 +16,10 @@ check_format() {
     scripts/check-docs
     say "names of types"
     scripts/check-names
-    want_rust_style
     with_tool "cargo fmt" check_rustfmt
 }
 
 check_lints() {
-    want_rust_style
     want_packages mkdocs shellcheck systemd
     scripts/plant-bugs --check
     say "licences"
@@ -29,16 +27,6 @@ check_lints() {
     with_tool mkdocs scripts/manual
     with_tool shellcheck check_scripts
     with_tool systemd-analyze check_units
-}
-
-# Installs rustfmt and clippy for Debian's Rust. rustup installs them by itself, from rust-toolchain.toml.
-want_rust_style() {
-    if command -v rustup >/dev/null || { cargo fmt --version && cargo clippy --version; } >/dev/null 2>&1; then return; fi
-    if dpkg-query -W -f '${db:Status-Abbrev}' rustc-web 2>/dev/null | grep -q '^ii'; then
-        want_packages rustfmt-web rust-web-clippy
-    else
-        want_packages rustfmt rust-clippy
-    fi
 }
 
 check_rustfmt() { cargo fmt --check && cargo fmt --check --manifest-path fs/kubernetes/Cargo.toml; }

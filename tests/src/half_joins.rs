@@ -84,6 +84,7 @@ fn connector(node: &Node) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     let authority = CertificateDer::from_pem_file(node.store.join("tls/ca.pem")).unwrap();
     roots.add(authority).unwrap();
+    #[expect(deprecated, reason = "see docs/design/dependencies.md")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -54,7 +54,6 @@ use crate::command::token::TokenSource;
 use crate::{bootstrap, import, output, vip};
 
 /// Runs the program with the arguments of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     bramble_status::set_commit(env!("BRAMBLE_COMMIT"));
     let matches = help::grouped(Cli::command())

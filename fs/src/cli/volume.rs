@@ -229,7 +229,7 @@ fn remove(
     if let Some(snapshot) = &volume.undo_snapshot {
         eprintln!("To undo this within a week: bramble volume restore {given}@{snapshot}");
     }
-    Ok(Some(volume).filter(|_| is_kept))
+    Ok(is_kept.then_some(volume))
 }
 
 fn create(name: String, source: Option<&str>, make: MakeVolumeArgs) -> CommandResult {

@@ -160,7 +160,7 @@ impl ImportRecord {
     fn append(&self, events: impl IntoIterator<Item = RecordEvent>) -> ImportResult<()> {
         let mut writer = BufWriter::with_capacity(128 << 10, &self.file);
         let written = events.into_iter().try_for_each(|event| {
-            let body = postcard::to_stdvec(&event).map_err(io::Error::other)?;
+            let body = postcard::to_vec(&event).map_err(io::Error::other)?;
             writer.write_all(&frame(&body))
         });
         written

@@ -421,7 +421,7 @@ impl Drop for Journal {
 }
 
 fn encode(value: &impl Serialize) -> Result<Vec<u8>, JournalError> {
-    postcard::to_stdvec(value).map_err(|error| JournalError::Io {
+    postcard::to_vec(value).map_err(|error| JournalError::Io {
         what: "encode a record".into(),
         error: error.to_string(),
     })

@@ -145,7 +145,7 @@ fn fetch(shared: &SharedJournal, found: Vec<Found>) -> Result<Vec<Entry>, Journa
             let mut entry: Entry = postcard::from_bytes(record.body).map_err(|error| {
                 segment.damaged(
                     u64::from(offset),
-                    format!("entry {index} cannot be decoded: {error}"),
+                    format!("entry {index} cannot be decoded: {error:?}"),
                 )
             })?;
             put_payload(&mut entry, payload);

@@ -400,7 +400,7 @@ fn start(
         .begin(file, slot, options.segment_bytes, generation)
         .map_err(at)?;
     let state = HeadState::default();
-    let head = postcard::to_stdvec(&state).map_err(|error| JournalError::Io {
+    let head = postcard::to_vec(&state).map_err(|error| JournalError::Io {
         what: "encode".into(),
         error: error.to_string(),
     })?;

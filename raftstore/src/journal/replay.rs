@@ -336,5 +336,5 @@ fn decode<T: DeserializeOwned>(
     record: &Record<'_>,
 ) -> Result<T, JournalError> {
     postcard::from_bytes(record.body)
-        .map_err(|error| segment.damaged(offset, format!("a record cannot be decoded: {error}")))
+        .map_err(|error| segment.damaged(offset, format!("a record cannot be decoded: {error:?}")))
 }

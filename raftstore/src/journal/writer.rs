@@ -196,7 +196,7 @@ impl Writer {
         let mut frame = FrameBuilder::new(segment.seed);
         frame.reserve(drained.records_bytes);
         if drained.next.is_some() {
-            let head = postcard::to_stdvec(&self.tail.state).map_err(|error| format!("encode: {error}"))?;
+            let head = postcard::to_vec(&self.tail.state).map_err(|error| format!("encode: {error}"))?;
             frame.push(RecordKind::State, 0, &head, &[], None);
         }
         let pushed = self.push_records(&mut frame, &drained);

@@ -73,13 +73,13 @@ pub(super) fn read<T: DeserializeOwned>(kv: &dyn Read, key: &[u8]) -> Result<Opt
     };
     postcard::from_bytes(&value).map(Some).map_err(|error| {
         KvError::Damaged(format!(
-            "the record {:?}: {error}",
+            "the record {:?}: {error:?}",
             key.escape_ascii().to_string()
         ))
     })
 }
 
 pub(super) fn record<T: Serialize>(key: &'static [u8], value: &T) -> Result<Pair, KvError> {
-    let value = postcard::to_stdvec(value).map_err(|error| KvError::Io(error.to_string()))?;
+    let value = postcard::to_vec(value).map_err(|error| KvError::Io(error.to_string()))?;
     Ok((Bytes::from_static(key), value.into()))
 }

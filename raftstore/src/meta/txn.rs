@@ -128,7 +128,6 @@ impl<'a> Txn<'a> {
 
     /// The keys in `range` with their values, in order, including own changes. Reads the engine only as far
     /// as the caller consumes the scan.
-    #[must_use]
     pub fn scan(&self, range: KeyRange, reverse: bool) -> Scan<'_> {
         if is_empty_range(&range) {
             return Box::new(std::iter::empty());

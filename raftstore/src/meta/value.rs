@@ -14,10 +14,10 @@ const INODE_VERSION: u8 = 2;
 
 fn encode_as<T: Serialize>(version: u8, value: &T) -> Result<Bytes, KvError> {
     // A vector of the exact size takes one allocation, and becomes `Bytes` without another.
-    let coded = postcard::experimental::serialized_size(value).and_then(|bytes| {
+    let coded = postcard::serialized_size(value).and_then(|bytes| {
         let mut coded = Vec::with_capacity(1 + bytes);
         coded.push(version);
-        postcard::to_io(value, coded)
+        postcard::serialize_with_flavor(value, coded)
     });
     coded
         .map(Bytes::from)
@@ -53,7 +53,7 @@ fn decode_body<T: DeserializeOwned>(what: &str, body: &[u8]) -> Result<T, KvErro
             "{what} has {} bytes too many",
             rest.len()
         ))),
-        Err(e) => Err(KvError::Damaged(format!("{what} cannot be decoded: {e}"))),
+        Err(e) => Err(KvError::Damaged(format!("{what} cannot be decoded: {e:?}"))),
     }
 }
 

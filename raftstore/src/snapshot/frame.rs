@@ -72,7 +72,7 @@ impl SnapshotFrame {
             Self::Header(meta) => {
                 frame.put_slice(&MAGIC);
                 frame.put_u16_le(VERSION);
-                let meta = postcard::to_stdvec(&**meta)
+                let meta = postcard::to_vec(&**meta)
                     .map_err(|_| SnapshotError::Malformed("metadata that cannot be encoded"))?;
                 frame.put_slice(&meta);
             }

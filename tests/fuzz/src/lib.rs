@@ -84,7 +84,7 @@ pub fn run(name: &str, samples: &[Vec<u8>], decode: &(dyn Fn(&[u8]) -> bool + Sy
 
 /// Fuzzes the postcard decoder of `T`. A decoded value must encode to bytes that decode to the same value.
 pub fn postcard<T: Serialize + DeserializeOwned>(samples: &[T]) {
-    let encode = |value: &T| postcard::to_stdvec(value).unwrap();
+    let encode = |value: &T| postcard::to_vec(value).unwrap();
     let samples: Vec<_> = samples.iter().map(encode).collect();
     run(std::any::type_name::<T>(), &samples, &|bytes| {
         let encoded = postcard::from_bytes(bytes).map(|value| encode(&value));

@@ -185,9 +185,12 @@ pub(super) fn contents(id: u64) -> Vec<u8> {
 }
 
 pub(super) fn words(bytes: &[u8]) -> Vec<u64> {
-    let words = bytes.chunks_exact(8);
-    words
-        .map(|word| u64::from_le_bytes(word.try_into().unwrap()))
+    bytes
+        .as_chunks()
+        .0
+        .iter()
+        .copied()
+        .map(u64::from_le_bytes)
         .collect()
 }
 

@@ -106,9 +106,11 @@ impl BackupService {
                     nightly_at_s: now_s,
                     last_node: self.node.clone(),
                     check_error: results.check_error.take().filter(|_| !is_other),
-                    volumes: Some(std::mem::take(&mut results.volumes))
-                        .filter(|_| !is_other)
-                        .unwrap_or_default(),
+                    volumes: if is_other {
+                        Default::default()
+                    } else {
+                        std::mem::take(&mut results.volumes)
+                    },
                     ..BackupResults::default()
                 };
             });

@@ -55,13 +55,13 @@ pub async fn send(
     connection: &mut (impl AsyncWrite + Unpin),
     message: &impl Serialize,
 ) -> Result<(), WireError> {
-    let malformed = |error: postcard::Error| WireError::Malformed(error.to_string());
-    let bytes = postcard::experimental::serialized_size(message).map_err(malformed)?;
+    let malformed = |error: postcard::SerializerError<_, _>| WireError::Malformed(error.to_string());
+    let bytes = postcard::serialized_size(message).map_err(malformed)?;
     let length = u32::try_from(bytes).ok().filter(|_| bytes <= MESSAGE_BYTES_MAX);
     let length = length.ok_or_else(|| WireError::Malformed(format!("a message has {bytes} bytes")))?;
     let mut frame = Vec::with_capacity(size_of_val(&length) + bytes);
     frame.extend(length.to_be_bytes());
-    let frame = postcard::to_io(message, frame).map_err(malformed)?;
+    let frame = postcard::serialize_with_flavor(message, frame).map_err(malformed)?;
     connection.write_all(&frame).await.map_err(broken)?;
     connection.flush().await.map_err(broken)
 }

@@ -4,7 +4,6 @@
 //! ChaCha20-Poly1305. The Raspberry Pi 3 and 4 have such processors.
 
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::default_provider;
 use rustls::{CipherSuite, SupportedCipherSuite};
 
 /// Whether this processor has AES instructions.
@@ -19,7 +18,8 @@ pub(super) fn has_aes() -> bool {
 
 /// The ciphers, with the fastest one first.
 pub(super) fn provider(has_aes: bool) -> CryptoProvider {
-    let mut provider = default_provider();
+    #[expect(deprecated, reason = "see docs/design/dependencies.md")]
+    let mut provider = rustls::crypto::ring::default_provider();
     if !has_aes {
         // The order of the others stays.
         provider.cipher_suites.sort_by_key(|suite| !is_chacha(suite));

@@ -381,7 +381,7 @@ pub async fn fetch_authority(
     timeout: Duration,
 ) -> Result<String, TlsError> {
     let unreachable = |error: &dyn std::fmt::Display| TlsError::Unreachable(peer, error.to_string());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(cipher::provider(cipher::has_aes()));
     let config = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(unusable)?

@@ -204,7 +204,7 @@ fn appends_through_two_mounts_all_arrive() {
     }
     let log = fs::read(mounts.one("log")).unwrap();
     assert_eq!(log.len(), 9000);
-    for tag in [b'a', b'b', b'c'] {
+    for tag in *b"abc" {
         let whole = log.chunks(10).filter(|record| **record == [tag; 10]).count();
         assert_eq!(whole, 300);
     }

@@ -227,8 +227,8 @@ impl DirtyFile {
         let pieces = self
             .active
             .ranges()
-            .flat_map(|(_, bytes)| bytes.chunks_exact(PROBE_BYTES));
-        pieces.filter(|piece| !looks_random(piece)).count() * PROBE_BYTES
+            .flat_map(|(_, bytes)| bytes.as_chunks::<PROBE_BYTES>().0);
+        pieces.filter(|piece| !looks_random(*piece)).count() * PROBE_BYTES
     }
 
     /// Whether the file has no uncommitted bytes.

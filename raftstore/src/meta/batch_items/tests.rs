@@ -18,7 +18,7 @@ fn touch() -> Op {
 }
 
 fn encode(op: &Op) -> Vec<u8> {
-    postcard::to_stdvec(op).unwrap()
+    postcard::to_vec(op).unwrap()
 }
 
 fn answer(op: Op) -> Result<Reply, MetaError> {

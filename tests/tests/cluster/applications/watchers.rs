@@ -330,7 +330,8 @@ fn fifty_thousand_watched_directories() {
     for round in 0..6 {
         let paths = directories.iter().map(|path| node.path(path));
         // Both kinds of round leave the same leases on the watcher's node.
-        let watcher = Some(Watcher::of(paths)).filter(|_| round % 2 == 1);
+        let watcher = Watcher::of(paths);
+        let watcher = (round % 2 == 1).then_some(watcher);
         thread::sleep(Duration::from_secs(8));
         let began = Instant::now();
         for number in 0..5000 {

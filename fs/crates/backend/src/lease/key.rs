@@ -174,7 +174,7 @@ mod tests {
             [4097, 0x8000_0000_0000_0001, 0x7fff_ffff_0000_0002]
         );
         for key in keys {
-            assert_eq!(postcard::to_stdvec(&key), postcard::to_stdvec(&key.number()));
+            assert_eq!(postcard::to_vec(&key), postcard::to_vec(&key.number()));
         }
     }
 }

@@ -192,10 +192,10 @@ impl MemoryFile {
         for offset in copied {
             let old = self.log_from(1 - self.place, offset);
             let (record, _) = record::next_record(old).ok_or(io::ErrorKind::InvalidData)?;
-            self.append(&record::frame(&record).map_err(io::Error::other)?)?;
+            self.append(&record::frame(&record)?)?;
         }
         for record in records {
-            self.append(&record::frame(&record).map_err(io::Error::other)?)?;
+            self.append(&record::frame(&record)?)?;
         }
         self.count()?;
         self.free_log(1 - self.place, old_len)

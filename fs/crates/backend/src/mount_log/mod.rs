@@ -457,7 +457,7 @@ impl LogWriter {
     }
 
     fn append(&mut self, record: &Record) -> io::Result<()> {
-        let frame = record::frame(record).map_err(io::Error::other)?;
+        let frame = record::frame(record)?;
         self.file.append(&frame)?;
         if self.file.len() >= self.replace_at {
             self.shorten()?;

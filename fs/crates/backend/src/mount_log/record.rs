@@ -1,5 +1,7 @@
 //! What the log records. Newer daemons read the logs of older ones, so new variants come last.
 
+use std::io;
+
 use bytes::Bytes;
 use raftstore::clock::Timestamp;
 use raftstore::meta::{Ino, LockKind, Op, Reply, SessionId};
@@ -136,14 +138,14 @@ pub(super) const ANSWERED: u64 = 1 << 63;
 const DISGUISE: Record = Record::Decided(ANSWERED, None);
 
 /// The bytes of a record in the log: length, checksum, contents.
-pub(super) fn frame(record: &Record) -> Result<Vec<u8>, postcard::Error> {
+pub(super) fn frame(record: &Record) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; HEAD_BYTES];
     if matches!(record, Record::Loss(_) | Record::Cancelled(_)) {
-        bytes = postcard::to_extend(&DISGUISE, bytes)?;
+        postcard::to_extend(&DISGUISE, &mut bytes).map_err(io::Error::other)?;
     }
-    bytes = postcard::to_extend(record, bytes)?;
+    postcard::to_extend(record, &mut bytes).map_err(io::Error::other)?;
     let (head, contents) = bytes.split_at_mut(HEAD_BYTES);
-    let len = u32::try_from(contents.len()).map_err(|_| postcard::Error::SerializeBufferFull)?;
+    let len = u32::try_from(contents.len()).map_err(io::Error::other)?;
     let (len_bytes, sum_bytes) = head.split_at_mut(4);
     len_bytes.copy_from_slice(&len.to_le_bytes());
     sum_bytes.copy_from_slice(&crc32fast::hash(contents).to_le_bytes());

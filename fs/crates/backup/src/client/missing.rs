@@ -73,7 +73,7 @@ impl PathSet {
     pub(super) fn to_lines(&self) -> Vec<u8> {
         self.0
             .iter()
-            .flat_map(|path| replaced(path.as_os_str().as_bytes(), b'\n', 0).chain([b'\n']))
+            .flat_map(|path| replaced(path.as_os_str().as_bytes(), b'\n', 0).chain(*b"\n"))
             .collect()
     }
 

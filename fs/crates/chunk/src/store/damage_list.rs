@@ -37,7 +37,7 @@ fn decode(bytes: &[u8]) -> Option<Vec<(ChunkId, u32, u32)>> {
     if header[..8] != MAGIC || crc != crc32fast::hash(entries) {
         return None;
     }
-    let entry = |bytes: &[u8]| {
+    let entry = |bytes: &[u8; ENTRY_BYTES]| {
         let id = ChunkId {
             session: u64::from_le_bytes(bytes[..8].try_into().ok()?),
             seq: u64::from_le_bytes(bytes[8..16].try_into().ok()?),
@@ -45,7 +45,7 @@ fn decode(bytes: &[u8]) -> Option<Vec<(ChunkId, u32, u32)>> {
         let pack = u32::from_le_bytes(bytes[16..20].try_into().ok()?);
         Some((id, pack, u32::from_le_bytes(bytes[20..24].try_into().ok()?)))
     };
-    entries.chunks_exact(ENTRY_BYTES).map(entry).collect()
+    entries.as_chunks().0.iter().map(entry).collect()
 }
 
 /// Replaces the list.

@@ -273,10 +273,12 @@ pub fn encode_chunk_header(
         block[52] = CODEC_ZSTD;
         block[53] = frames.uneven_blocks;
         for (slot, len) in block[FRAME_TABLE_AT..]
-            .chunks_exact_mut(2)
+            .as_chunks_mut()
+            .0
+            .iter_mut()
             .zip(&frames.stored_lens)
         {
-            slot.copy_from_slice(&len.to_le_bytes());
+            *slot = len.to_le_bytes();
         }
         let crc = record_crc(&block);
         put_u32(&mut block, RECORD_CRC_AT, crc);
@@ -297,12 +299,14 @@ pub fn decode_chunk_header(block: &[u8], position: &RecordPosition) -> Option<Re
         return None;
     }
     let slots = block[FRAME_TABLE_AT..]
-        .chunks_exact(2)
+        .as_chunks()
+        .0
+        .iter()
         .take((len as usize).div_ceil(FRAME_BYTES));
     let frames = FrameTable {
         len,
         uneven_blocks: block[53],
-        stored_lens: slots.map(|slot| u16::from_le_bytes([slot[0], slot[1]])).collect(),
+        stored_lens: slots.map(|slot| u16::from_le_bytes(*slot)).collect(),
     };
     frames.fits(header.len).then_some(RecordHeader {
         frames: Some(frames),
@@ -418,7 +422,7 @@ pub fn decode_directory(
     {
         return None;
     }
-    let entry = |bytes: &[u8]| {
+    let entry = |bytes: &[u8; ENTRY_BYTES]| {
         let entry = DirectoryEntry {
             id: ChunkId {
                 session: get_u64(bytes, 0),
@@ -437,7 +441,7 @@ pub fn decode_directory(
             && entry.end() <= end;
         fits.then_some(entry)
     };
-    body.chunks_exact(ENTRY_BYTES).map(entry).collect()
+    body.as_chunks().0.iter().map(entry).collect()
 }
 
 #[must_use]

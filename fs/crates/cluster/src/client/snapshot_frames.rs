@@ -138,7 +138,6 @@ pub async fn serve(
 }
 
 /// Checks the frames that another node serves.
-#[must_use]
 pub fn served(frames: Streaming<SnapshotFrame>) -> BoxStream<'static, Result<Bytes, WireError>> {
     incoming(frames).boxed()
 }

@@ -117,7 +117,7 @@ impl From<RecordError> for WireError {
 
 impl From<WireError> for Status {
     fn from(error: WireError) -> Self {
-        let details = postcard::to_stdvec(&error).unwrap_or_default();
+        let details = postcard::to_vec(&error).unwrap_or_default();
         Self::with_details(error.code(), error.to_string(), details.into())
     }
 }
@@ -160,7 +160,7 @@ pub(super) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
 /// # Errors
 /// [`WireError::Malformed`] if it is not one.
 pub fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    postcard::from_bytes(bytes).map_err(|error| WireError::Malformed(error.to_string()))
+    postcard::from_bytes(bytes).map_err(|error| WireError::Malformed(format!("{error:?}")))
 }
 
 /// Encodes a postcard message.
@@ -168,7 +168,7 @@ pub fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, WireErr
 /// # Errors
 /// [`WireError::Malformed`] if the value cannot be encoded; a defect.
 pub fn encode<T: Serialize>(value: &T) -> Result<bytes::Bytes, WireError> {
-    postcard::to_stdvec(value)
+    postcard::to_vec(value)
         .map(Into::into)
         .map_err(|error| WireError::Malformed(error.to_string()))
 }

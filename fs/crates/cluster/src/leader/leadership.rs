@@ -287,8 +287,8 @@ impl Leadership {
 /// Refuses a proposal that does not fit into a journal. It would stop this leader, and then each later one,
 /// because the proposer repeats it.
 fn check_size(proposal: &Proposal) -> Result<(), WireError> {
-    let bytes = postcard::experimental::serialized_size(proposal)
-        .map_err(|error| WireError::Malformed(error.to_string()))?;
+    let bytes =
+        postcard::serialized_size(proposal).map_err(|error| WireError::Malformed(error.to_string()))?;
     if bytes as u64 > PROPOSAL_BYTES_MAX {
         return Err(WireError::Malformed(format!(
             "a proposal of {bytes} bytes is larger than a log entry may be ({PROPOSAL_BYTES_MAX})"

@@ -94,7 +94,7 @@ impl FrameServer {
 /// Separates an append request from the id before it.
 fn with_target(frame: &Bytes) -> Result<RaftRequest, WireError> {
     let (target, rest) =
-        postcard::take_from_bytes(frame).map_err(|error| WireError::Malformed(error.to_string()))?;
+        postcard::take_from_bytes(frame).map_err(|error| WireError::Malformed(format!("{error:?}")))?;
     let data = frame.slice_ref(rest);
     Ok(RaftRequest { target, data })
 }

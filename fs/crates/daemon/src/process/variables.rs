@@ -7,8 +7,9 @@ use bramble_base::human::parse::{self, ValueError};
 use bramble_status::web;
 use tracing_subscriber::filter::Targets;
 
-/// Log lines that are written unless `BRAMBLE_LOG` says otherwise.
-pub(super) const LOGGED: &str = "info,openraft=error,lsm_tree=warn";
+/// Log lines that are written unless `BRAMBLE_LOG` says otherwise. With four cores, `lsm_tree::tree` would warn at each start
+/// that unpartitioned filters do not fit its cache. Ours are partitioned or pinned.
+pub(super) const LOGGED: &str = "info,openraft=error,lsm_tree=warn,lsm_tree::tree=error";
 const LOGGING_CRATES: [&str; 6] = ["bramble", "raftstore", "openraft", "fjall", "lsm_tree", "fuser"];
 
 const FILE: &str = "/etc/bramble/environment";

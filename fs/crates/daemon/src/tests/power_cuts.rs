@@ -125,8 +125,8 @@ impl History {
             if count >= least {
                 allowed.push(tree.clone());
             }
-            if count < most {
-                self.changes[count].apply(&mut tree);
+            if let Some(change) = self.changes[..most].get(count) {
+                change.apply(&mut tree);
             }
         }
         allowed

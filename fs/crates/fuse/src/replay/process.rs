@@ -124,7 +124,7 @@ impl ReplayProcess {
 
     fn exchange(&mut self, replay: &Replay) -> io::Result<i32> {
         let mut socket = self.socket.take().map_or_else(|| self.start(), Ok)?;
-        let message = postcard::to_stdvec(replay).map_err(io::Error::other)?;
+        let message = postcard::to_vec(replay).map_err(io::Error::other)?;
         let len = u16::try_from(message.len()).map_err(io::Error::other)?;
         socket.write_all(&[&len.to_le_bytes()[..], &message].concat())?;
         let mut errno = [0; 4];

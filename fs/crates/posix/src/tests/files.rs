@@ -100,7 +100,7 @@ async fn appends_of_two_nodes_all_arrive_whole() {
     }
     let log = read_all(&one, ino).await;
     assert_eq!(log.len(), 1200);
-    for tag in [b'a', b'b'] {
+    for tag in *b"ab" {
         let numbers: Vec<u8> = log
             .chunks(3)
             .filter(|line| line[0] == tag)

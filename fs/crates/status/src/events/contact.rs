@@ -113,7 +113,7 @@ impl ContactWatch {
             self.own_cause = None;
             let is_first = self.answered_s.replace(answered_s).is_none();
             if is_first || gap.length_s() >= OUTAGE_S_MIN {
-                self.unexplained = Some(gap).filter(|_| !is_first);
+                self.unexplained = (!is_first).then_some(gap);
                 self.settles_s = Some(now_s + SETTLE_S);
             }
             self.observe_peers(answered_s, silent_s, gap.length_s());

@@ -147,7 +147,7 @@ fn every_proposal_that_decodes_gets_an_answer() {
             op,
             payload: if has_payload { "data" } else { "" }.into(),
         };
-        postcard::to_stdvec(&proposal).unwrap()
+        postcard::to_vec(&proposal).unwrap()
     };
     let samples: Vec<_> = samples(&bench).into_iter().map(encode).collect();
     let reader = bench.reader();

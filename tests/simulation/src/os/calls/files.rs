@@ -94,8 +94,8 @@ replace! {
         read_into(fd, buffer, len)
     }
 
-    fn write(fd: c_int, bytes: *mut c_void, len: usize) -> isize {
-        write_from(fd, &[iovec { iov_base: bytes, iov_len: len }])
+    fn write(fd: c_int, bytes: *const c_void, len: usize) -> isize {
+        write_from(fd, &[iovec { iov_base: bytes.cast_mut(), iov_len: len }])
     }
 
     fn writev(fd: c_int, parts: *const iovec, count: c_int) -> isize {

@@ -6,6 +6,10 @@
     unsafe_code,
     reason = "these functions take the pointers of C, and trust them as the C library does"
 )]
+#![expect(
+    invalid_runtime_symbol_definitions,
+    reason = "`open` is variadic, but Linux on amd64 and arm64 passes its mode like a fixed argument"
+)]
 
 use std::ffi::{CStr, c_int};
 use std::os::fd::RawFd;

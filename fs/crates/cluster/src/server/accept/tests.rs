@@ -23,7 +23,9 @@ fn trusting(authority: &Authority) -> rustls::ConfigBuilder<ClientConfig, rustls
     let mut roots = RootCertStore::empty();
     let authority = CertificateDer::from_pem_slice(authority.certificate_pem.as_bytes()).unwrap();
     roots.add(authority).unwrap();
-    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    #[expect(deprecated, reason = "see docs/design/dependencies.md")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots)
