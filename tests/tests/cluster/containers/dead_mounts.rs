@@ -155,9 +155,10 @@ fn services_return_and_status_names_the_rest() {
              EnvironmentFile=/mnt/cluster/env\\nExecStart=/bin/sleep 1000\\n[Install]\\nWantedBy=mnt-cluster.mount\\n' \
              >/etc/systemd/system/eager.service; systemctl enable --now eager",
         );
+        // With the command of the services, a restarted one would count as the next run of a killed login.
         let log_in = |script: &str| {
             let id = machine.run(&format!(
-                "sh -c '{script}; exec sleep 1000' >/dev/null 2>&1 & echo $!"
+                "sh -c '{script}; exec sleep 999' >/dev/null 2>&1 & echo $!"
             ));
             insist(&format!("grep -q sleep /proc/{id}/comm"));
             id
