@@ -110,7 +110,7 @@ fn programs_keep_their_locks_while_a_temporary_node_catches_up() {
     let (node, other) = (cluster.node(victim), cluster.node(cluster.leader()));
     sh(
         &other.mount,
-        "head -c 400000 /dev/urandom | basenc --base64url -w 200 | sed s/^/f/ | xargs touch; sync .",
+        "head -c 2000000 /dev/urandom | basenc --base64url -w 200 | sed s/^/f/ | xargs touch; sync .",
     );
     sh(
         &other.mount,
@@ -119,7 +119,8 @@ fn programs_keep_their_locks_while_a_temporary_node_catches_up() {
     let held = node.open("rows");
     held.lock().unwrap();
     let wanted = other.open("rows");
-    cluster.network().slow_down(victim, "1mbit");
+    // On a much slower link, the probes would time out. Each change of the leader then begins the snapshot again.
+    cluster.network().slow_down(victim, "5mbit");
     let broken_at = Instant::now();
     let _image = cluster.break_device(victim);
     sh(&other.mount, "echo broken >>noticed; sync noticed");
