@@ -54,7 +54,7 @@ pub use cluster::{Cluster, Options, OwnCluster, SharedCluster};
 pub use failure::{wait_for, wait_for_ok, wait_for_value};
 pub use meeting::Meeting;
 pub use node::Node;
-pub use run::{assert_success, bramble, outcome, run, sh, try_run};
+pub use run::{assert_success, bramble, built_program, outcome, run, sh, try_run};
 pub use seed::Seed;
 
 use std::time::Duration;

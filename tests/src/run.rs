@@ -62,18 +62,21 @@ pub fn outcome(output: &Output) -> Result<String, String> {
 /// If there is none.
 #[must_use]
 pub fn bramble() -> PathBuf {
-    if let Some(path) = std::env::var_os("BRAMBLE") {
-        return path.into();
-    }
-    // target/debug/deps/cluster-0123 -> target/debug/bramble
+    std::env::var_os("BRAMBLE").map_or_else(|| built_program("bramble"), PathBuf::from)
+}
+
+/// A program that cargo built with the profile of this test. Cargo does not promise how deep below it a test lies.
+///
+/// # Panics
+/// If there is none.
+#[must_use]
+pub fn built_program(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    let path = test.parent().and_then(Path::parent).unwrap().join("bramble");
-    assert!(
-        path.exists(),
-        "there is no {}: run these tests with `scripts/test cluster`",
-        path.display()
-    );
-    path
+    let found = test
+        .ancestors()
+        .map(|directory| directory.join(name))
+        .find(|path| path.is_file());
+    found.unwrap_or_else(|| panic!("there is no {name}: run these tests with `scripts/test cluster`"))
 }
 
 /// One of the test programs that `scripts/test` installs with cargo.

@@ -11,11 +11,7 @@ fn simulate(seed: u64, options: &[&str]) -> (String, String) {
 
 fn simulate_rounds(seed: u64, rounds: u32, options: &[&str]) -> (String, String) {
     // `BRAMBLE` can name a program of another build.
-    let mut command = Command::new(
-        std::env::current_exe()
-            .unwrap()
-            .with_file_name("../bramble-simulate"),
-    );
+    let mut command = Command::new(bramble_tests::built_program("bramble-simulate"));
     let output = command
         .arg(seed.to_string())
         .arg(format!("--rounds={rounds}"))

@@ -91,11 +91,8 @@ fn cluster_with(chunks: u64) -> OwnCluster {
     sh(&first.mount, "touch large; sync .");
     let ino = first.path("large").metadata().unwrap().ino();
     first.stop();
-    let filler = std::env::current_exe()
-        .unwrap()
-        .with_file_name("../examples/many_chunks");
     run(
-        filler,
+        bramble_tests::built_program("examples/many_chunks"),
         [
             first.store.display().to_string(),
             ino.to_string(),
