@@ -70,7 +70,6 @@ peer_requests! {
     ClusterClient.swarm_look(SwarmLookRequest) -> SwarmLookResponse;
     ClusterClient.swarm_remove(SwarmRemoveRequest) -> SwarmRemoveResponse;
     ClusterClient.virtual_address(VirtualAddressRequest) -> VirtualAddressResponse;
-    ClusterClient.vitals(VitalsRequest) -> VitalsResponse;
     ClusterClient.volume_containers(VolumeContainersRequest) -> VolumeContainersResponse;
     MetaClient.commit_changes(CommitChangesRequest) -> CommitChangesResponse;
     MetaClient.guard_files(GuardFilesRequest) -> GuardFilesResponse;
@@ -83,6 +82,7 @@ peer_requests! {
     MetaClient.unfinished_files(UnfinishedFilesRequest) -> UnfinishedFilesResponse;
     MetaClient.written_files(WrittenFilesRequest) -> WrittenFilesResponse;
     RaftClient.last_contact(LastContactRequest) -> LastContactResponse;
+    ClusterClient.vitals(VitalsRequest) -> VitalsResponse in Lane::Probes;
     MetaClient.probe(LinkProbe) -> LinkProbe in Lane::Probes;
 }
 
