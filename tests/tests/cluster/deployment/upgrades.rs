@@ -101,6 +101,16 @@ fn check_volume_commands(nodes: &[Node], administrator: &Node, name: &str) {
         volume(&format!("rm {removed}"));
     }
     on_all("test ! -e NAME/site; test ! -e volumes/NAME-clone");
+    // A newer node has kept a snapshot of each removed volume.
+    for kept in sh(
+        &administrator.mount,
+        &format!("find .snapshots -mindepth 2 -maxdepth 2 -path '*/{name}*'"),
+    )
+    .lines()
+    {
+        let snapshot = kept.trim_start_matches(".snapshots/").replace('/', "@");
+        volume(&format!("rm {snapshot}"));
+    }
 }
 
 /// Checks that `new` has each field of `old`, with the same type. Optional values and lists differ between nodes.
