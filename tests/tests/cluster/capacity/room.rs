@@ -247,7 +247,11 @@ fn photos_between_text_give_their_room_back() {
     cluster.nodes().iter().for_each(wait_for_compression);
     let node = cluster.node(0);
     let deleted_bytes = (write_site(node, &node.mount, 20 * MIB) * PHOTO_BYTES) as u64;
-    std::thread::sleep(Duration::from_secs(3));
+    // `df` counts the log's last files only after the merger, which waits for three idle seconds.
+    wait_for("df to count the whole site", PATIENCE, || {
+        let fall_bytes = fall_during(node, || std::thread::sleep(Duration::from_secs(6)));
+        (fall_bytes < MIB / 4).then_some(())
+    });
     let (left_bytes, begun) = (offered_bytes(node), Instant::now());
     let usable_bytes = left_bytes + deleted_bytes * 9 / 10;
     sh(&node.mount, "rm *.jpg");
