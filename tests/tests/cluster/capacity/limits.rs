@@ -261,9 +261,10 @@ fn a_device_that_another_program_fills_ends_no_daemon() {
     assert_eq!(full.pid(), pid, "the daemon has ended");
 
     // The daemon also starts on a full device, with the space that it has reserved for that.
-    sh(&full.store, "fallocate -l 24M reserve");
     sh(&other.mount, &make);
     full.kill9();
+    // A running daemon would release it, until its journal has noticed the free space.
+    sh(&full.store, "fallocate -l 24M reserve");
     fill(device_dir);
     sh(&other.mount, "rm -r many; sync .");
     cluster.start(
