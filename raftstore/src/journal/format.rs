@@ -2,7 +2,9 @@
 //!
 //! All numbers are little-endian. This module does no I/O. Its decoders accept any bytes.
 
-use super::StoreIdentity;
+use serde::Serialize;
+
+use super::{JournalError, StoreIdentity};
 use crate::compression::CODEC_ZSTD;
 
 /// Frames start at multiples of this, so that a synced block is never written again.
@@ -30,6 +32,14 @@ pub(super) fn blocks(len: u64) -> u64 {
 /// Size of a record in a frame. Records start at multiples of 8.
 pub(super) fn record_bytes(body: usize, payload: usize) -> usize {
     (RECORD_HEADER_BYTES + body + payload).next_multiple_of(8)
+}
+
+/// The body of a record.
+pub(super) fn encode(value: &impl Serialize) -> Result<Vec<u8>, JournalError> {
+    postcard::to_vec(value).map_err(|error| JournalError::Io {
+        what: "encode a record".into(),
+        error: error.to_string(),
+    })
 }
 
 /// Initial value of all checksums in one generation of a segment. With it, bytes of another store, file or

@@ -8,13 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use serde::Serialize;
 use tokio::sync::{oneshot, watch};
 
 use super::batch::{PurgeBody, STATE_RECORD_BYTES_MAX};
 use super::cache::{put_payload, take_payload};
 use super::core::{Completion, Core, LogChange, Queued, QueuedRecord, SharedJournal};
-use super::format::{BLOCK_BYTES, FRAME_HEADER_BYTES, record_bytes};
+use super::format::{BLOCK_BYTES, FRAME_HEADER_BYTES, encode, record_bytes};
 use super::log::{EntryInfo, RecordLocation};
 use super::meter::Meter;
 use super::recovery::{self, Recovery};
@@ -418,13 +417,6 @@ impl Drop for Journal {
     fn drop(&mut self) {
         self.shutdown();
     }
-}
-
-fn encode(value: &impl Serialize) -> Result<Vec<u8>, JournalError> {
-    postcard::to_vec(value).map_err(|error| JournalError::Io {
-        what: "encode a record".into(),
-        error: error.to_string(),
-    })
 }
 
 fn length(len: usize) -> Result<u32, JournalError> {

@@ -12,6 +12,7 @@ use super::cache::Cache;
 use super::core::Core;
 use super::format::{
     ChecksumSeed, FRAMES_OFFSET, FrameHeader, FrameKind, RecordKind, SEGMENT_HEADER_BYTES, SegmentHeader,
+    encode,
 };
 use super::log::Log;
 use super::replay::Replay;
@@ -400,10 +401,7 @@ fn start(
         .begin(file, slot, options.segment_bytes, generation)
         .map_err(at)?;
     let state = HeadState::default();
-    let head = postcard::to_vec(&state).map_err(|error| JournalError::Io {
-        what: "encode".into(),
-        error: error.to_string(),
-    })?;
+    let head = encode(&state)?;
     let mut frame = FrameBuilder::new(segment.seed);
     frame.push(RecordKind::State, 0, &head, &[], None);
     let meta = FrameMeta {
