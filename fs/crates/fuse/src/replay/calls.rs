@@ -47,7 +47,8 @@ pub fn serve(mount: &Path) -> io::Result<()> {
         }
         let mut message = vec![0; u16::from_le_bytes(len).into()];
         socket.read_exact(&mut message)?;
-        let replay = postcard::from_bytes(&message).map_err(io::Error::other)?;
+        let replay =
+            postcard::from_bytes(&message).map_err(|error| io::Error::other(format!("{error:?}")))?;
         let errno = match copy.take().map_or_else(|| enter(mount), Ok) {
             Ok(entered) => {
                 copy = Some(entered);
