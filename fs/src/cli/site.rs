@@ -195,6 +195,14 @@ impl<'a> Site<'a> {
         }
     }
 
+    pub(super) fn exists(&self, place: &PartPlace) -> bool {
+        match place {
+            PartPlace::Plain(path) => self.mount.join(path).symlink_metadata().is_ok(),
+            // A moved volume has no path.
+            PartPlace::Volume(name) => self.list.volumes.iter().any(|volume| volume.name == *name),
+        }
+    }
+
     /// As a command takes it.
     pub(super) fn name_of(&self, place: &PartPlace) -> String {
         match place {

@@ -161,11 +161,7 @@ impl<'a> SiteRestore<'a> {
                 _ => RestorePart::Tree(place.clone(), version.source.clone()),
             });
         }
-        let existing = site
-            .places
-            .iter()
-            .filter(|place| site.mount.join(site.path_of(place)).symlink_metadata().is_ok());
-        let existing = Vec::from_iter(existing);
+        let existing = Vec::from_iter(site.places.iter().filter(|place| site.exists(place)));
         for (place, version) in site.places.iter().zip(versions) {
             if let PartPlace::Plain(path) = place {
                 PathCopier::new()?.copy_parents(

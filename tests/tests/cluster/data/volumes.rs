@@ -8,10 +8,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use bramble_tests::run::{describe, try_sh};
-use bramble_tests::{Cluster, SharedCluster, outcome, sh, wait_for, wait_for_ok};
+use bramble_tests::{Cluster, SharedCluster, assert_in_time, outcome, sh, wait_for, wait_for_ok};
 use serde_json::Value;
 
-use bramble_tests::commands::admin;
+use bramble_tests::commands::{admin, expect};
 
 /// Runs `bramble volume ARGS` on a node, which must succeed.
 fn volume(cluster: &SharedCluster, node: usize, args: &[&str]) -> String {
@@ -364,6 +364,34 @@ fn commands_say_what_is_wrong() {
     volume(&cluster, 1, &["rm", "cmd@s"]);
     volume(&cluster, 1, &["rm", "cmd", "--keep"]);
     sh(&cluster.node(0).path(""), "rm -r volumes/cmd");
+}
+
+#[test]
+fn the_restore_of_a_moved_volume_can_be_undone() {
+    let cluster = Cluster::own("volume_moved", bramble_tests::Options::default());
+    let (mover, node) = (cluster.node(cluster.follower()), cluster.node(cluster.leader()));
+    sh(&mover.mount, "mkdir -p sites/old/inner; sync .");
+    // Only a rename that a silent node has acknowledged can move a volume.
+    fs::rename(mover.path("sites/old"), mover.path("sites/new")).unwrap();
+    mover.signal("STOP");
+    let created = node.cli(&["volume", "create", "web", "--path", "sites/old/inner/web"]);
+    mover.signal("CONT");
+    assert_in_time!(created.status.success(), "{}", describe(&created));
+    sh(&mover.mount, "sync .");
+    let root = node.path("sites/new/inner/web");
+    assert_in_time!(root.exists(), "the rename had committed before the stop");
+
+    admin(node, "volume snapshot web empty", true);
+    sh(&root, "echo page >index");
+    let said = expect(node, "volume restore web empty", true, "web: moved");
+    assert_eq!(sh(&root, "ls"), "");
+    let (_, undo) = said.trim().rsplit_once(": bramble ").unwrap();
+    admin(node, undo, true);
+    sh(
+        &node.mount,
+        "mv sites/new sites/old; grep page sites/old/inner/web/index",
+    );
+    expect(node, "volume ls", true, "sites/old/inner/web");
 }
 
 #[test]
