@@ -25,7 +25,7 @@ pub use self::kernel_cache::{AnswerKind, CachedAnswer, KernelCache, KernelEntry,
 pub use self::losses::{LossMark, Losses};
 pub use self::space::{ClusterSpace, SpacePressure};
 pub use self::unflushed::Unflushed;
-pub use self::unflushed::{LayerView, index};
+pub use self::unflushed::{LayerView, index, uncovered_ranges};
 
 /// Why the cluster could not do something.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -1,10 +1,25 @@
 //! Bytes of a file that were written on this node and that its extents do not show yet.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
+
 use bytes::Bytes;
 
 /// Converts a distance within a range that is in memory, so it fits into `usize`.
 pub fn index(distance: u64) -> usize {
     usize::try_from(distance).unwrap_or(usize::MAX)
+}
+
+/// The parts of `range` outside of all `pieces`, which are offsets and lengths in any order.
+pub fn uncovered_ranges(range: Range<u64>, pieces: impl Iterator<Item = (u64, u64)>) -> Vec<Range<u64>> {
+    let (mut at, mut gaps) = (range.start, Vec::new());
+    for (offset, len) in BTreeSet::from_iter(pieces) {
+        gaps.push(at..offset.min(range.end));
+        at = at.max(offset.saturating_add(len));
+    }
+    gaps.push(at..range.end);
+    gaps.retain(|gap| !gap.is_empty());
+    gaps
 }
 
 /// The part of one layer of written bytes that is visible in a range.

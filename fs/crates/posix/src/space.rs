@@ -1,6 +1,6 @@
 //! fallocate, lseek for data and holes, and copies that share chunks.
 
-use bramble_backend::{ReadSet, SyncWhat};
+use bramble_backend::{ReadSet, SyncWhat, uncovered_ranges};
 use bytes::Bytes;
 use raftstore::meta::{AttrChange, Fallocate, FileKind, Ino, Inode, Op, Refusal, Reply, Source};
 
@@ -56,17 +56,16 @@ impl Vfs {
         self.drop_privileges(&inode, caller).await
     }
 
-    /// The bytes of a range that are neither allocated nor written. Uncommitted overwrites make it a little too low.
+    /// The bytes of a range that are neither allocated nor written.
     pub(super) async fn hole_bytes(&self, ino: Ino, offset: u64, len: u64) -> Result<u64, FsError> {
         let end = offset.saturating_add(len);
-        let unflushed: u64 = self
-            .backend
-            .unflushed(ino, offset, end)
-            .written()
-            .map(|(at, len)| end.min(at + len) - at.max(offset))
-            .sum();
-        let committed = self.allocated_in(ino, offset..end).await?;
-        Ok(len.saturating_sub(unflushed + committed.written + committed.unwritten))
+        let gaps = uncovered_ranges(offset..end, self.backend.unflushed(ino, offset, end).written());
+        let mut bytes = 0;
+        for gap in gaps {
+            let committed = self.allocated_in(ino, gap.clone()).await?;
+            bytes += (gap.end - gap.start).saturating_sub(committed.written + committed.unwritten);
+        }
+        Ok(bytes)
     }
 
     /// Returns the next data or hole at or after `offset`. ENXIO beyond the end, or if no more data follows.

@@ -1,9 +1,8 @@
 //! Checks quotas on this node, before it acknowledges a change.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bramble_backend::BackendError;
+use bramble_backend::{BackendError, uncovered_ranges};
 use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{
@@ -194,11 +193,6 @@ fn new_bytes(
         return Ok(end - start);
     }
     let there = extents.iter().map(|extent| (extent.offset, extent.len));
-    let ranges: BTreeSet<(u64, u64)> = there.chain(written).collect();
-    let (mut at, mut new) = (start, 0);
-    for (offset, len) in ranges {
-        new += offset.min(end).saturating_sub(at);
-        at = at.max(offset.saturating_add(len));
-    }
-    Ok(new + end.saturating_sub(at))
+    let gaps = uncovered_ranges(start..end, there.chain(written));
+    Ok(gaps.iter().map(|gap| gap.end - gap.start).sum())
 }

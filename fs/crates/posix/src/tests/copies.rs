@@ -67,3 +67,17 @@ async fn a_small_copy_keeps_its_holes() {
     assert_eq!(copied.await.unwrap(), 50_003);
     assert_eq!(stat(&vfs, target).await.allocated_bytes, 3);
 }
+
+#[tokio::test]
+async fn a_small_copy_keeps_the_holes_beside_an_uncommitted_overwrite() {
+    let (_cluster, _, one, _) = super::leases::leased_pair();
+    let (source, target) = (file(&one, "a").await, file(&one, "b").await);
+    write(&one, source, 5000, &[1; 5000]).await;
+    commit_all(&one).await;
+    write(&one, source, 5000, &[2; 5000]).await;
+    assert_eq!(one.hole_bytes(source, 0, 10_000).await.unwrap(), 5000);
+    let copied = one.copy_range((source, 0), (target, 0), 1 << 30, ROOT);
+    assert_eq!(copied.await.unwrap(), 10_000);
+    commit_all(&one).await;
+    assert_eq!(stat(&one, target).await.allocated_bytes, 5000);
+}
