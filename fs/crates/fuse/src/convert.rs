@@ -143,9 +143,14 @@ pub(super) fn open_flags(flags: i32, kill_suid_sgid: bool) -> OpenFlags {
         write: mode != libc::O_RDONLY,
         truncate: flags & libc::O_TRUNC != 0,
         exclusive: flags & libc::O_EXCL != 0,
+        is_synchronous: is_synchronous(flags),
         kill_suid_sgid,
         is_mapped_root: false,
     }
+}
+
+pub(super) fn is_synchronous(flags: i32) -> bool {
+    flags & (libc::O_DSYNC | libc::O_SYNC) != 0
 }
 
 /// Whether execve opens the file. The kernel passes its own flag `__FMODE_EXEC` on.

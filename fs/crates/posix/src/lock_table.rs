@@ -276,6 +276,10 @@ impl LockTable {
         self.lock().open.of_inode(ino).any(|open| open.writes)
     }
 
+    pub(super) fn may_have_synchronous_writer(&self, ino: Ino) -> bool {
+        self.lock().open.of_inode(ino).any(|open| open.may_be_synchronous)
+    }
+
     pub(super) fn inode_of_handle(&self, handle: u64) -> Option<Ino> {
         self.lock().open.inode_of(handle)
     }

@@ -39,7 +39,7 @@ impl Vfs {
             // In a box, because few opens need this large future.
             Box::pin(self.mark_running(ino, handle, token)).await?;
         }
-        self.add_handle(ino, handle, flags.write);
+        self.add_handle(ino, handle, flags);
         opening.succeed();
         // Pages that this daemon does not know come from an earlier one. No lease covers them.
         let is_known = self.invalidations().is_cached(ino);
@@ -62,7 +62,7 @@ impl Vfs {
             return Err(Refusal::NotDirectory.into());
         }
         opening.succeed();
-        let handle = self.new_handle(ino, false);
+        let handle = self.new_handle(ino, OpenFlags::default());
         self.directory_locks.opened(ino, handle);
         let cache = self
             .listings
@@ -119,7 +119,7 @@ impl Vfs {
         match reply {
             Reply::Inode(inode) => {
                 self.open.record_ino(inode.ino);
-                let handle = self.new_handle(inode.ino, flags.write);
+                let handle = self.new_handle(inode.ino, flags);
                 self.open.begin_open(inode.ino).succeed();
                 drop(creating);
                 Ok(Some(OpenedFile {

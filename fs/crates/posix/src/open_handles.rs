@@ -19,6 +19,8 @@ pub(super) fn handle_of_request(request: u64) -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct OpenHandle {
     pub(super) writes: bool,
+    /// It may have O_SYNC or O_DSYNC. The kernel repeats these flags with each write, but not with a copy.
+    pub(super) may_be_synchronous: bool,
     /// The losses that an fsync through it has reported, or need not report.
     pub(super) reported: LossMark,
     /// The losses before it was opened. Its close does not report them.
@@ -27,7 +29,7 @@ pub(super) struct OpenHandle {
 
 #[derive(Debug, Default)]
 pub(super) struct OpenHandles {
-    /// By inode and handle. Handles differ only after a loss, so they share their values to save memory.
+    /// By inode and handle. Handles rarely differ, so they share their values to save memory.
     handles: BTreeMap<(Ino, u64), Arc<OpenHandle>>,
     last_reader: Option<Arc<OpenHandle>>,
     last_writer: Option<Arc<OpenHandle>>,

@@ -133,6 +133,8 @@ impl Vfs {
         let left_bytes = len.min(original.size.saturating_sub(source_offset));
         if let Ok(left_bytes) = u32::try_from(left_bytes)
             && left_bytes <= self.limits.small_copy_bytes_max
+            // A write would return before its commit.
+            && !self.locks.may_have_synchronous_writer(target_ino)
             // A write would fill the holes.
             && self.hole_bytes(source_ino, source_offset, left_bytes.into()).await? < HOLE_BLOCK_BYTES
         {

@@ -30,6 +30,8 @@ pub struct OpenFlags {
     pub truncate: bool,
     /// O_EXCL (with creation).
     pub exclusive: bool,
+    /// O_SYNC or O_DSYNC.
+    pub is_synchronous: bool,
     /// Clear setuid and setgid if the file is truncated.
     pub kill_suid_sgid: bool,
     /// New files of the caller belong to root only because its mount maps the ids.

@@ -34,7 +34,7 @@ use super::read_ahead::ReadAhead;
 use super::removals::Removals;
 use super::shared_memory::MemoryFiles;
 use super::watches::ReplayState;
-use super::{FsError, Invalidations, OpenInodes};
+use super::{FsError, Invalidations, OpenFlags, OpenInodes};
 
 /// Requests of the kernel for which no thread waits: read-ahead, asynchronous I/O, write-back of mapped pages.
 pub const BACKGROUND_REQUESTS_MAX: u16 = 24;
@@ -208,6 +208,8 @@ impl Vfs {
             }
             let open = OpenHandle {
                 writes: open.writes,
+                // The mount log lacks the flags.
+                may_be_synchronous: open.writes,
                 // The mount log lacks this mark, so the close may report too much.
                 earlier_losses: LossMark::default(),
                 reported: LossMark(earlier.losses.marks.get(&(*ino, *handle)).copied().unwrap_or(0)),
@@ -390,8 +392,8 @@ impl Vfs {
     }
 
     /// Returns a new handle for a file or directory.
-    pub(super) fn new_handle(&self, ino: Ino, writes: bool) -> u64 {
-        self.add_handle(ino, self.handle_number(), writes)
+    pub(super) fn new_handle(&self, ino: Ino, flags: OpenFlags) -> u64 {
+        self.add_handle(ino, self.handle_number(), flags)
     }
 
     pub(super) fn handle_number(&self) -> u64 {
@@ -402,9 +404,10 @@ impl Vfs {
     }
 
     /// As [`Vfs::new_handle`], with a number from [`Vfs::handle_number`].
-    pub(super) fn add_handle(&self, ino: Ino, handle: u64, writes: bool) -> u64 {
+    pub(super) fn add_handle(&self, ino: Ino, handle: u64, flags: OpenFlags) -> u64 {
         let open = OpenHandle {
-            writes,
+            writes: flags.write,
+            may_be_synchronous: flags.write && flags.is_synchronous,
             reported: self.mark_for_open(ino),
             earlier_losses: self
                 .backend

@@ -10,6 +10,7 @@ use bramble_tests::run::try_run;
 use bramble_tests::{Cluster, OwnCluster, Seed, assert_in_time, brief_or_full, wait_for, wait_for_ok};
 use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
+use rustix::fs::copy_file_range;
 use rustix::io::{ReadWriteFlags, pwritev2};
 
 /// After a node's death, the others must continue within this time: 6 s, and the rest for a busy machine.
@@ -287,4 +288,26 @@ fn synchronous_writes_survive_the_death_of_their_node() {
         "the kill came after the commit of the plain write"
     );
     assert_eq!(lost, ["plain"]);
+}
+
+#[test]
+fn a_synchronous_copy_survives_the_death_of_its_node() {
+    let cluster = Cluster::own("kill_copy", bramble_tests::Options::default());
+    let (writer, reader) = (cluster.node(cluster.follower()), cluster.node(cluster.leader()));
+    std::fs::write(writer.path("source"), "data").unwrap();
+    let source = std::fs::File::open(writer.path("source")).unwrap();
+    // The loss of the last copy proves that no background commit has saved the first one.
+    let targets = [("O_DSYNC", libc::O_DSYNC), ("plain", 0)].map(|(name, flags)| {
+        let mut options = OpenOptions::new();
+        options.write(true).create_new(true).custom_flags(flags);
+        options.open(writer.path(name)).unwrap()
+    });
+    source.sync_all().unwrap();
+    for target in &targets {
+        assert_eq!(copy_file_range(&source, Some(&mut 0), target, None, 4), Ok(4));
+    }
+    writer.kill9();
+    let read = |name| std::fs::read(reader.path(name)).unwrap();
+    assert_eq!(read("O_DSYNC"), b"data");
+    assert_in_time!(read("plain").is_empty(), "the kill came after a commit");
 }

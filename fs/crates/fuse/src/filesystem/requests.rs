@@ -448,7 +448,7 @@ impl Filesystem for BrambleFilesystem {
         }
         let (queued, len) = (self.writes.accept(data, from_mapping), data.len());
         // The flags are also set for a single call with RWF_DSYNC or RWF_SYNC.
-        let synchronous = flags.0 & (libc::O_DSYNC | libc::O_SYNC) != 0;
+        let synchronous = convert::is_synchronous(flags.0);
         let request = move |data| WriteRequest {
             ino: ino.0,
             offset,

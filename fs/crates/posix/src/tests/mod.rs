@@ -143,6 +143,7 @@ const READ_WRITE: OpenFlags = OpenFlags {
     write: true,
     truncate: false,
     exclusive: false,
+    is_synchronous: false,
     kill_suid_sgid: false,
     is_mapped_root: false,
 };

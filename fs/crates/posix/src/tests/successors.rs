@@ -450,6 +450,31 @@ fn a_writer_that_an_older_daemon_has_refused_fences_the_mount() {
 }
 
 #[test]
+fn a_small_copy_commits_with_o_sync_also_under_the_next_daemon() {
+    let cluster = cluster();
+    let mut node = Node::new(&cluster, &LocalLeader::new(cluster.store()));
+    let (source, target) = node.run(async |vfs| {
+        let (source, target) = (file(vfs, "a").await, file(vfs, "b").await);
+        write(vfs, source, 0, b"small").await;
+        let flags = OpenFlags {
+            is_synchronous: true,
+            ..READ_WRITE
+        };
+        vfs.open(target, flags).await.unwrap();
+        (source, target)
+    });
+    for offset in [0, 5] {
+        node.run(async |vfs| {
+            let copied = vfs.copy_range((source, 0), (target, offset), 5, ROOT);
+            assert_eq!(copied.await.unwrap(), 5);
+            let committed = cluster.reader().inode(target).unwrap();
+            assert_eq!(committed.map(|inode| inode.size), Some(offset + 5));
+        });
+        node.crash();
+    }
+}
+
+#[test]
 fn files_of_the_next_session_outlive_daemons() {
     let cluster = cluster();
     let leader = LocalLeader::new(cluster.store());
