@@ -369,6 +369,8 @@ fn commands_say_what_is_wrong() {
 #[test]
 fn the_restore_of_a_moved_volume_can_be_undone() {
     let cluster = Cluster::own("volume_moved", bramble_tests::Options::default());
+    // The silent node keeps its session only if the other daemons are older than its absence, and a quarter more.
+    std::thread::sleep(Duration::from_secs(8));
     let (mover, node) = (cluster.node(cluster.follower()), cluster.node(cluster.leader()));
     sh(&mover.mount, "mkdir -p sites/old/inner; sync .");
     // Only a rename that a silent node has acknowledged can move a volume.
