@@ -389,10 +389,8 @@ fn the_restore_of_a_moved_volume_can_be_undone() {
     assert_eq!(sh(&root, "ls"), "");
     let (_, undo) = said.trim().rsplit_once(": bramble ").unwrap();
     admin(node, undo, true);
-    sh(
-        &node.mount,
-        "mv sites/new sites/old; grep page sites/old/inner/web/index",
-    );
+    assert_eq!(sh(&root, "cat index"), "page\n");
+    sh(&node.mount, "mv sites/new sites/old; sync .");
     expect(node, "volume ls", true, "sites/old/inner/web");
 }
 
