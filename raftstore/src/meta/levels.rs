@@ -9,14 +9,14 @@
 use super::Op;
 
 /// The highest feature level that this program supports. No release has it yet.
-pub const FEATURE_LEVEL: u32 = 15;
+pub const FEATURE_LEVEL: u32 = 16;
 
 /// The floor: the level of the previous release. Below it, a node has no mount, and only keeps the cluster together.
 pub const LEVEL_MIN: u32 = FEATURE_LEVEL - 1;
 
 /// The commit and the feature level of each release, the oldest first.
 #[cfg(test)]
-const RELEASES: [(&str, u32); 8] = [
+const RELEASES: [(&str, u32); 9] = [
     ("c512385", 0),
     ("4cc762f", 3),
     ("7ec512a", 6),
@@ -25,6 +25,7 @@ const RELEASES: [(&str, u32); 8] = [
     ("434a0778", 12),
     ("b8a4cdfc", 13),
     ("27d25fb7", 14),
+    ("22e9e315", 15),
 ];
 
 /// From this feature level on, the files outside of volumes have snapshots, a removed volume keeps its options, and nodes may
