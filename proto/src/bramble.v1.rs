@@ -762,7 +762,7 @@ pub struct Member {
 pub struct VolumeRequest {
     #[prost(
         oneof = "volume_request::Action",
-        tags = "1, 2, 3, 4, 7, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
+        tags = "1, 2, 3, 4, 7, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21"
     )]
     pub action: ::core::option::Option<volume_request::Action>,
 }
@@ -804,9 +804,6 @@ pub mod volume_request {
         /// A path relative to the mount point. The answer says what a snapshot or a restore of it takes.
         #[prost(string, tag = "18")]
         Locate(::prost::alloc::string::String),
-        /// Sets the schedule of a new cluster, unless the cluster has ever had one.
-        #[prost(message, tag = "19")]
-        BeginSchedule(super::VolumeList),
         /// A list of `PartPlace`. The answer lists the snapshots that have any of these parts.
         #[prost(string, tag = "20")]
         Moments(::prost::alloc::string::String),

@@ -212,7 +212,7 @@ impl Bootstrap<'_> {
         let silent = settle::wait(&store, &say)?;
         advice::print_for_node(&store, &config.mount);
         if is_new && args.peer.is_none() {
-            begin_schedule(&store)?;
+            describe_schedule(&store)?;
         }
         if silent.is_empty() {
             say(match admin::parsed_status(&store)?.cluster.nodes.len() {
@@ -385,9 +385,8 @@ impl Bootstrap<'_> {
     }
 }
 
-/// Gives a new cluster its schedule of snapshots, and says so.
-fn begin_schedule(store: &Path) -> CommandResult {
-    let list: VolumeList = admin::ask_volumes(store, Action::BeginSchedule(Default::default()))?;
+fn describe_schedule(store: &Path) -> CommandResult {
+    let list: VolumeList = admin::ask_volumes(store, Action::List(Default::default()))?;
     if let Some(schedule) = list.default_snapshot_schedule {
         say(&format!(
             "snapshots: {schedule}, for all files. They give way when space is short. For more, run \

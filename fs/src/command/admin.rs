@@ -63,8 +63,7 @@ pub(crate) fn volume_timeout(action: &Action) -> Duration {
         | Action::HideSnapshots(_)
         | Action::Locate(_)
         | Action::Moments(_)
-        | Action::MakeRoom(_)
-        | Action::BeginSchedule(_) => TIMEOUT,
+        | Action::MakeRoom(_) => TIMEOUT,
     }
 }
 

@@ -37,7 +37,8 @@ pub use path_claims::PathClaims;
 pub use request::NewVolume;
 pub use restore::{RestorePart, Restored};
 pub use schedule::{
-    INITIAL_SCHEDULE, ScheduleChoice, SnapshotScheduler, SnapshotShortage, is_initial_schedule_record,
+    INITIAL_SCHEDULE, ScheduleChoice, SnapshotScheduler, SnapshotShortage, initial_records,
+    is_initial_schedule_record,
 };
 pub use service::{Nodes, OpenFileSearch, Removal, Volumes, VolumesError, VolumesParts};
 pub use status::{CLAIM_LABEL, SnapshotStatus, VolumeList, VolumeStatus};

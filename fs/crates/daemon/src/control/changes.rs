@@ -59,7 +59,6 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
         | Action::Release(_)
         | Action::Locate(_)
         | Action::Moments(_)
-        | Action::BeginSchedule(_)
         | Action::MakeRoom(_)
         | Action::Survey(_)
         | Action::TopDirectories(_)

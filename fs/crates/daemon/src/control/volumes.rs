@@ -137,10 +137,6 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
                 .map_err(refused)?,
         ),
         Action::MakeRoom(_) => json(&volumes.make_room(0).await),
-        Action::BeginSchedule(_) => {
-            volumes.begin_schedule().await.map_err(refused)?;
-            json(&volumes.list().await.map_err(refused)?)
-        }
         Action::Survey(request) => json(&volumes.survey(&request.path).await.map_err(refused)?),
         Action::TopDirectories(request) => {
             json(&volumes.top_directories(request.complete).await.map_err(refused)?)

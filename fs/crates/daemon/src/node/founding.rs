@@ -6,7 +6,7 @@ use std::time::Duration;
 use bramble_cluster::former_members::FormerMembers;
 use bramble_data_dir::layout::{Store, Takeover};
 use openraft::errors::{InitializeError, RaftError};
-use raftstore::meta::{ClusterInfo, Op, REPLICAS_DEFAULT, Reply, SharedRecord, record_names};
+use raftstore::meta::{ClusterInfo, Op, REPLICAS_DEFAULT, Reply};
 use raftstore::raft::Member;
 
 use super::parts::NodeParts;
@@ -74,14 +74,16 @@ pub(crate) async fn found_cluster(
         .propose_system(Op::SetFeatureLevel { level })
         .await
         .map_err(|error| failed(&error))?;
-    let op = SharedRecord::default()
-        .successor("true")
-        .into_op(record_names::SNAPSHOTS_HIDDEN);
-    shared
-        .leadership
-        .propose_system(op)
-        .await
-        .map_err(|error| failed(&error))?;
+    for (name, value) in bramble_volumes::initial_records() {
+        let record = reader.shared_record(name).map_err(|error| failed(&error))?;
+        if record.version == 0 {
+            shared
+                .leadership
+                .propose_system(record.successor(value).into_op(name))
+                .await
+                .map_err(|error| failed(&error))?;
+        }
+    }
     if let Some(token) = &store.identity.first_token {
         let op = Op::AddToken {
             hash: token.hash,

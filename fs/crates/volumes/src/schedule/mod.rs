@@ -9,6 +9,6 @@ mod value;
 
 pub use ledger::SnapshotShortage;
 pub(super) use records::ScheduleTable;
-pub use records::{INITIAL_SCHEDULE, is_initial_schedule_record};
+pub use records::{INITIAL_SCHEDULE, initial_records, is_initial_schedule_record};
 pub use scheduler::SnapshotScheduler;
 pub use value::ScheduleChoice;

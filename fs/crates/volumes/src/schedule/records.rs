@@ -18,7 +18,17 @@ use crate::{Volumes, VolumesError};
 /// The default schedule of a new cluster. A snapshot holds at most the size of its volume, so these hold at most twice that.
 pub const INITIAL_SCHEDULE: &str = "daily:2";
 
-/// Whether the record of the schedules is as `bramble bootstrap` has left it.
+/// The shared records of a new cluster, by their names. They are all its settings, whichever command has created it.
+#[must_use]
+pub fn initial_records() -> [(&'static str, String); 2] {
+    let schedules = serde_json::json!({ "default": INITIAL_SCHEDULE, "is_initial": true, "volumes": {} });
+    [
+        (SNAPSHOTS_HIDDEN, "true".into()),
+        (SNAPSHOT_SCHEDULES, schedules.to_string()),
+    ]
+}
+
+/// Whether the record of the schedules is still that of a new cluster.
 #[must_use]
 pub fn is_initial_schedule_record(record: &[u8]) -> bool {
     serde_json::from_slice(record)
@@ -124,19 +134,6 @@ impl Volumes {
         let text = (!schedule.0.is_empty()).then(|| schedule.to_string());
         self.change_schedules(|table| (table.default, table.is_initial) = (text.clone(), false))
             .await
-    }
-
-    /// Sets [`INITIAL_SCHEDULE`], unless the cluster has ever had a schedule.
-    pub async fn begin_schedule(&self) -> Result<(), VolumesError> {
-        let mut copy = self
-            .reader()
-            .await?
-            .record_copy::<ScheduleTable>(SNAPSHOT_SCHEDULES)?;
-        if copy.version() == 0 {
-            (copy.value.default, copy.value.is_initial) = (Some(INITIAL_SCHEDULE.into()), true);
-            self.commit_record(&mut copy).await?;
-        }
-        Ok(())
     }
 
     /// Drops the schedule of a volume if nothing is left of the volume.

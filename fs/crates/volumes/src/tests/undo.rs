@@ -183,7 +183,18 @@ async fn a_new_cluster_keeps_two_days_and_a_removal_a_week() {
     bench.create("gone", &[]).await.unwrap();
     bench.write("volumes/gone", "file", 100).await;
     bench.volumes.remove("gone", Removal::default()).await.unwrap();
-    bench.volumes.begin_schedule().await.unwrap();
+    for (name, value) in crate::initial_records() {
+        let op = raftstore::meta::SharedRecord::default()
+            .successor(value)
+            .into_op(name);
+        bench
+            .volumes
+            .parts
+            .cluster
+            .submit(op, Default::default())
+            .await
+            .unwrap();
+    }
     let (clock, cluster) = (ManualClock::at_wall(1_797_948_000), bench.cluster);
     let mut scheduler = SnapshotScheduler::new(Arc::new(bench.volumes), clock.clone(), || true);
     for hour in 0..=7 * 24 {
