@@ -8,7 +8,7 @@ use bramble_base::human::calendar::format_time;
 use bramble_base::space::{AUTOMATIC_SUFFIX, is_automatic_name, is_undo_name};
 use bramble_posix::RoomMaker;
 use raftstore::kv::KvError;
-use raftstore::meta::{Reader, SNAPSHOTS_MAX, Snapshot, UNDO_LEVEL, VolumeError, VolumeOp};
+use raftstore::meta::{Reader, SNAPSHOTS_MAX, Snapshot, VolumeError, VolumeOp};
 use tokio::time::Instant;
 
 use super::service::{Volumes, VolumesError};
@@ -91,23 +91,18 @@ impl Volumes {
             });
         }
         all.extend(ops);
-        if reader.feature_level()? >= UNDO_LEVEL {
-            all = vec![VolumeOp::Together(all)];
-        }
-        for op in all {
-            match self.submit(op).await {
-                Err(VolumesError::Refused(error @ (VolumeError::TooLarge | VolumeError::TooMany(_)))) => {
-                    let advice = match cause {
-                        "removal" => "`bramble volume rm --with-snapshots` needs none",
-                        _ => "Nothing was changed",
-                    };
-                    return Err(VolumeError::BadOption(format!(
-                        "no snapshot can keep the present files: {error}. {advice}"
-                    ))
-                    .into());
-                }
-                answer => drop(answer?),
+        match self.submit(VolumeOp::Together(all)).await {
+            Err(VolumesError::Refused(error @ (VolumeError::TooLarge | VolumeError::TooMany(_)))) => {
+                let advice = match cause {
+                    "removal" => "`bramble volume rm --with-snapshots` needs none",
+                    _ => "Nothing was changed",
+                };
+                return Err(VolumeError::BadOption(format!(
+                    "no snapshot can keep the present files: {error}. {advice}"
+                ))
+                .into());
             }
+            answer => drop(answer?),
         }
         Ok((!saved.is_empty()).then_some(name))
     }

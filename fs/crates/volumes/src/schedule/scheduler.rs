@@ -18,7 +18,7 @@ use super::ledger::{RunningClock, SnapshotLedger};
 use super::plan::{PlanInput, ScheduledVolume, SnapshotAction, SnapshotPlan, SnapshotStep, plan};
 use super::records::ScheduleTable;
 use crate::automatic::HELD_BYTES_MIN;
-use crate::{MissedNode, Volumes, VolumesError};
+use crate::{Volumes, VolumesError};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The space of a removed snapshot is free after about 40 seconds.
@@ -149,7 +149,7 @@ impl SnapshotScheduler {
             self.volumes.commit_before_copy().await?
         };
         // The cluster's first snapshot changes the root directory, in which a silent node may have changes.
-        if is_first && missed.iter().any(MissedNode::may_be_silent) {
+        if is_first && !missed.is_empty() {
             return Ok(());
         }
         if let Some(planned) = plan.ledger {
