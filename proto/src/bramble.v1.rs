@@ -566,9 +566,6 @@ pub struct JoinRequest {
     /// Size of the device, which decides the node's share of the data. 0 if the node does not report it.
     #[prost(uint64, tag = "8")]
     pub capacity_bytes: u64,
-    /// Always true. Version 0.6.0 reads it.
-    #[prost(bool, tag = "9")]
-    pub can_finish: bool,
     /// If absent, a node keeps data, unless it replaces one without.
     #[prost(bool, optional, tag = "10")]
     pub keeps_data: ::core::option::Option<bool>,

@@ -67,7 +67,7 @@ const TROUBLES: &str = r#"
 1/vitals/host/docker/swarm/services=[{"name":"a","plain_volumes":["b"]}] 1/vitals/host/docker/own_disk_volumes={"b":"/b"}
 1/vitals/host/docker/swarm/services=[{"name":"a","has_ended":true},{"name":"b","state":"starting"}]
 1/vitals/host/docker/swarm/services=[{"name":"a","is_movable":true,"files":[{"is_writable":true},{"is_writable":true,"path":"/it's"}]}]
-1/vitals/host/docker/swarm={"knows_files":true,"machines":[{"id":"x"}],"services":[{"name":"a","running_on":["x"],"files":[{"place":"bramble"}]}]}
+1/vitals/host/docker/swarm={"machines":[{"id":"x"}],"services":[{"name":"a","running_on":["x"],"files":[{"place":"bramble"}]}]}
 1/vitals/host/docker/swarm/setbacks=[{"service":"a","kind":"paused","attempt":""}]
 1/vitals/known_services=["a"]
 1/vitals/host/address={"ip":"::1","is_held":false,"runs_keepalived":false}

@@ -4,8 +4,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
-use bramble_backup::BackupCall;
-use bramble_backup::client::BackupDaemon as _;
 use bramble_cluster::client::calls::CallError;
 use bramble_cluster::client::peers::{Lane, Peers};
 use bramble_cluster::floor::UPDATE_STEPS;
@@ -13,7 +11,6 @@ use bramble_proto::{StartNewProgramRequest, StartNewProgramResponse};
 use bramble_status::Status;
 use raftstore::meta::LEVEL_MIN;
 
-use super::backup::LocalDaemon;
 use crate::bootstrap::settle::{ClusterProgress, cluster_progress};
 use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, admin};
@@ -43,13 +40,6 @@ pub(super) fn upgrade(store: &Path) -> CommandResult {
     let complete = |limit| runtime.block_on(wait_complete(store, limit));
     let status = complete(CHECK_INTERVAL * COMPLETE_CHECKS_MIN * 2)
         .explain("an upgrade needs a cluster without problems")?;
-    let mut nodes = status.cluster.nodes.iter();
-    if let Some(node) = nodes.find(|node| node.machine.is_some_and(|machine| machine.needs_cached_writes)) {
-        bail!(
-            "{} needs Linux 6.6 or later for this version. Nothing was changed",
-            node.name
-        );
-    }
     let mut started = 0;
     for member in order(&status) {
         let name = &member.name;
@@ -77,20 +67,13 @@ pub(super) fn upgrade(store: &Path) -> CommandResult {
 /// Below the floor, the first new daemon would wait for the others, and its programs would hang.
 fn check_floor(store: &Path) -> Result<()> {
     let status = admin::parsed_status(store)?;
-    let level = match status.cluster.feature_level {
-        Some(level) => Ok(level),
+    let why = match status.cluster.feature_level {
+        Some(LEVEL_MIN..) => return Ok(()),
+        Some(_) => format!("the cluster has a feature level below {LEVEL_MIN}"),
         // The next check refuses such a cluster.
         None if !status.cluster.quorum => return Ok(()),
-        // Version 0.6.0 tells its level only there.
-        None => LocalDaemon(store)
-            .call(&BackupCall::Read)
-            .map(|overview| overview.feature_level),
-    };
-    let why = match level {
-        Ok(LEVEL_MIN..) => return Ok(()),
-        Ok(_) => format!("the cluster has a feature level below {LEVEL_MIN}"),
-        Err(error) => format!(
-            "the daemon of version {} does not tell its feature level ({error})",
+        None => format!(
+            "the daemon of version {} does not tell its feature level",
             status.version
         ),
     };

@@ -30,11 +30,7 @@ const RELEASES: [(&str, u32); 9] = [
 
 /// From this feature level on, the files outside of volumes have snapshots, a removed volume keeps its options, and nodes may
 /// propose the operations from [`super::VolumeOp::Together`] on.
-pub const UNDO_LEVEL: u32 = 15;
-
-/// From this feature level on, nodes move directories ahead of the log. An older node takes no lease of a directory's place,
-/// and could not continue a mount with such a move.
-pub const QUEUED_MOVES_LEVEL: u32 = 15;
+pub(super) const UNDO_LEVEL: u32 = 15;
 
 /// From this feature level on, a daemon that continues a session deletes only those answers that exist.
 pub(super) const LISTED_ANSWERS_LEVEL: u32 = 13;

@@ -262,7 +262,7 @@ pub enum TreeSource {
     Snapshot { volume: String, name: String },
     /// A complete [`TreeCopy`], which becomes the volume.
     Copy(ProjectId),
-    /// The directory `root` of a snapshot. Only for [`VolumeOp::BeginCopy`], from [`super::UNDO_LEVEL`] on.
+    /// The directory `root` of a snapshot. Only for [`VolumeOp::BeginCopy`], from feature level 15 on.
     Directory { volume: String, name: String, root: Ino },
 }
 
@@ -424,7 +424,7 @@ pub enum VolumeOp {
         value: String,
     },
     /// Makes all operations or none. The snapshots must come first. Answers [`super::Reply::Done`]. This operation and the following ones
-    /// need [`super::UNDO_LEVEL`].
+    /// need feature level 15.
     Together(Vec<VolumeOp>),
     /// Gives a complete copy a name outside of volumes. A directory of that name must be a project, and passes its limits on.
     /// Answers [`super::Reply::Done`].

@@ -37,9 +37,6 @@ pub struct BackupOverview {
     pub node: String,
     pub mount: PathBuf,
     pub now_s: i64,
-    /// For `bramble upgrade`. 0 from a daemon far below the floor.
-    #[serde(default)]
-    pub feature_level: u32,
     #[serde(default)]
     pub cluster_id: String,
 }

@@ -229,7 +229,7 @@ impl BackupResults {
 
     /// Whether the run that is under way has yet to save this volume.
     pub(super) fn awaits(&self, volume: &str) -> bool {
-        // An older node opens a run only for the volumes.
+        // The first files outside of volumes may have been uncommitted when the run was opened.
         let outside = (volume == OUTSIDE_NAME).then(VolumeResult::default);
         let (Some(run), Some(result)) = (&self.run, self.volumes.get(volume).or(outside.as_ref())) else {
             return false;

@@ -170,7 +170,6 @@ impl BackupService {
             mount: self.mount.clone(),
             cluster_id: self.cluster_id.clone(),
             now_s: self.clock.wall().sec,
-            feature_level: self.meta.reader().feature_level()?,
         })
     }
 

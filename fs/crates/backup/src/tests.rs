@@ -298,12 +298,12 @@ fn settings_are_parsed_and_secrets_stay_hidden() {
 }
 
 #[test]
-fn a_run_of_an_older_leader_includes_the_files_outside_of_volumes() {
+fn a_run_includes_files_outside_of_volumes_that_commit_after_its_opening() {
     let mut results = switched_on();
     results.open(BackupTask::Nightly, &volumes(), START);
     assert!(results.awaits(super::OUTSIDE_NAME) && !results.awaits("newer"));
     assert!(
         !raftstore::meta::is_volume_name(super::OUTSIDE_NAME),
-        "older nodes would take it for a volume"
+        "a volume could have that name"
     );
 }

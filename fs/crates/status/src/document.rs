@@ -202,7 +202,7 @@ pub struct ClusterStatus {
     /// `null` if the daemon cannot read the metadata.
     #[serde(default)]
     pub copies: Option<CopiesStatus>,
-    /// `null` from version 0.6.0, and while the store is blank.
+    /// `null` while the store is blank, and from daemons that are older than version 0.7.0.
     #[serde(default)]
     pub feature_level: Option<u32>,
     /// The nodes that keep the feature level below that of this program: they are away, or run another version.
@@ -303,7 +303,7 @@ pub struct MachineFacts {
     pub lacks_memory_controller: bool,
     /// Whether the kernel is too old to hand the mount to the next daemon.
     pub cannot_continue_mount: bool,
-    /// Whether the kernel is older than 6.6, which only version 0.6.0 accepts.
+    /// Always false. Version 0.7.0 reads it.
     pub needs_cached_writes: bool,
     pub has_default_host_name: bool,
 }

@@ -79,7 +79,6 @@ pub fn add_sites(status: &mut Status) {
             }],
             ..ServiceReport::default()
         }],
-        knows_files: true,
         setbacks: Vec::new(),
     };
     for node in &mut status.cluster.nodes {

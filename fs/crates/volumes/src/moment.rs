@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bramble_base::space::{is_automatic_name, is_scheduled_name};
 use futures::future::join_all;
-use raftstore::meta::{NodeId, OUTSIDE_NAME, Reader, TOGETHER_OPS_MAX, UNDO_LEVEL, VolumeError, VolumeOp};
+use raftstore::meta::{NodeId, OUTSIDE_NAME, Reader, TOGETHER_OPS_MAX, VolumeError, VolumeOp};
 use serde::{Deserialize, Serialize};
 
 use super::node_commits::{CommitAnswer, CommitRequest, MissCause, MissedNode};
@@ -44,13 +44,13 @@ fn snapshot_op((volume, name): &SnapshotNames) -> VolumeOp {
 
 /// Fails unless the files outside of volumes can get a snapshot.
 pub(super) fn check_outside(reader: &Reader) -> Result<(), VolumesError> {
-    let why = match reader.has_outside_snapshots()? {
-        true => return Ok(()),
-        false if reader.feature_level()? < UNDO_LEVEL => "all nodes run this version: finish the update",
-        false => "the leader has read all names after the update: try again in some minutes",
-    };
-    let text = format!("the files outside of volumes have no snapshots until {why}");
-    Err(VolumeError::BadOption(text).into())
+    if reader.has_outside_snapshots()? {
+        return Ok(());
+    }
+
+    let text = "the files outside of volumes have no snapshots until the leader has read all names after the update: try \
+                again in some minutes";
+    Err(VolumeError::BadOption(text.into()).into())
 }
 
 impl Volumes {
@@ -193,14 +193,8 @@ impl Volumes {
     async fn submit_snapshots(&self, wanted: &[SnapshotNames]) -> Vec<Result<(), VolumesError>> {
         let mut outcomes = Vec::new();
         for group in wanted.chunks(TOGETHER_OPS_MAX) {
-            let can_combine = self
-                .parts
-                .cluster
-                .reader()
-                .feature_level()
-                .is_ok_and(|level| level >= UNDO_LEVEL);
             let all = VolumeOp::Together(group.iter().map(snapshot_op).collect());
-            let is_done = can_combine && self.submit(all).await.is_ok();
+            let is_done = self.submit(all).await.is_ok();
             // One volume that is refused must not cost the others their snapshots.
             for names in group {
                 outcomes.push(if is_done {

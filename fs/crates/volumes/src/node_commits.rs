@@ -33,8 +33,6 @@ pub enum CommitRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommitAnswer {
     Done,
-    /// The node's version does not know the request.
-    Unsupported,
     /// A later request may succeed.
     Failed,
 }
@@ -45,8 +43,10 @@ pub enum MissCause {
     /// Its session is suspended, or has ended during the request.
     Silent,
     /// Its session goes on, but it has not answered within [`COMMIT_WAIT_MAX`], or its pause for a snapshot has failed.
+    ///
+    /// The stored result of a backup by version 0.7.0 can have the other name.
+    #[serde(alias = "older_version")]
     Late,
-    OlderVersion,
 }
 
 /// A node that may still have uncommitted changes from before a request to commit.
@@ -56,20 +56,12 @@ pub struct MissedNode {
     pub cause: MissCause,
 }
 
-impl MissedNode {
-    /// Whether a lease that the node must return could end its session.
-    pub(super) fn may_be_silent(&self) -> bool {
-        self.cause != MissCause::OlderVersion
-    }
-}
-
 impl fmt::Display for MissedNode {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "node {} ", self.name)?;
         match self.cause {
             MissCause::Silent => write!(out, "was silent"),
             MissCause::Late => write!(out, "did not confirm a commit in time"),
-            MissCause::OlderVersion => write!(out, "runs an older version, and could not be asked to commit"),
         }
     }
 }
@@ -98,7 +90,7 @@ impl Volumes {
             return Ok(());
         }
         let missed = self.commit_other_nodes().await?;
-        let silent = missed.into_iter().find(MissedNode::may_be_silent);
+        let silent = missed.into_iter().next();
         silent.map_or(Ok(()), |node| Err(VolumesError::Postponed(node)))
     }
 
@@ -115,7 +107,7 @@ impl Volumes {
         let cause = tokio::select! {
             biased;
             silent = self.until_silent(session.id) => Some(silent.map(|()| MissCause::Silent)?),
-            cause = self.ask_until_answered(session.node) => cause,
+            () = self.ask_until_done(session.node) => None,
             () = tokio::time::sleep(COMMIT_WAIT_MAX) => Some(MissCause::Late),
         };
         Ok(cause.map(|cause| MissedNode { name, cause }))
@@ -133,13 +125,9 @@ impl Volumes {
     }
 
     /// Repeats the request, because the next daemon of a node continues the changes of one that has ended.
-    async fn ask_until_answered(&self, node: NodeId) -> Option<MissCause> {
-        loop {
-            match self.parts.nodes.commit(node, CommitRequest::Commit).await {
-                CommitAnswer::Done => return None,
-                CommitAnswer::Unsupported => return Some(MissCause::OlderVersion),
-                CommitAnswer::Failed => tokio::time::sleep(COMMIT_POLL_INTERVAL).await,
-            }
+    async fn ask_until_done(&self, node: NodeId) {
+        while self.parts.nodes.commit(node, CommitRequest::Commit).await == CommitAnswer::Failed {
+            tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
         }
     }
 }

@@ -3,7 +3,7 @@
 use bramble_backend::lease::{Lease, LeaseKey, LeaseMode};
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    AttrChange, Data, Dirent, FileKind, Ino, NO_PROJECT, Op, ProjectId, QUEUED_MOVES_LEVEL, ROOT_INO, Reader,
+    AttrChange, Data, Dirent, FileKind, Ino, NO_PROJECT, Op, ProjectId, ROOT_INO, Reader,
     SNAPSHOTS_DIRECTORY, VolumeOp, snapshots_entry,
 };
 
@@ -261,9 +261,6 @@ impl LeaseList {
     /// With the leases of these inodes, a new file in any of them would end the session of a silent node.
     fn add_move(&mut self, reader: &Reader, moved: Ino, target: Ino) -> Result<bool, KvError> {
         self.add(LeaseKey::of_place(moved), LeaseMode::Exclusive);
-        if reader.feature_level()? < QUEUED_MOVES_LEVEL {
-            return Ok(false);
-        }
         let (mut path, mut at) = (Vec::new(), target);
         // The root never moves.
         while let Some(directory) = reader.inode(at)?.filter(|_| at != ROOT_INO) {

@@ -192,7 +192,7 @@ fn services_return_and_status_names_the_rest() {
         machine.run("bramble alert ack containers_cut_off; systemctl restart bramble");
         insist("bramble status | grep 'Acknowledged: job.service'");
 
-        // Version 0.6.0 has left no notes about sandboxes.
+        // A mount can end without notes about sandboxes, as after a `umount`.
         let strict = "ProtectSystem=strict\\nReadWritePaths=/mnt/cluster\\nExecStart=/bin/sh /srv/strict";
         serve(machine, "strict", strict, "ready; exec sleep 1000");
         machine.run(

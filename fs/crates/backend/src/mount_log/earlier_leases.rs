@@ -38,8 +38,8 @@ impl EarlierLeases {
         }
     }
 
-    /// Until when earlier daemons could use the leases. Older programs do not record it: then
-    /// `latest` of the first call counts.
+    /// Until when earlier daemons could use the leases. If the last one has not recorded it, `latest` of the first call
+    /// counts.
     #[must_use]
     pub fn valid_until(&self, latest: Moment) -> Moment {
         latest.min(*self.valid_until.get_or_init(|| latest))
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn the_validity_is_unknown_after_an_older_program() {
+    fn the_validity_is_unknown_after_a_daemon_that_has_not_recorded_it() {
         let (log, file) = MountLog::create().unwrap();
         let next_daemon = || EarlierLog::open(file.try_clone().unwrap()).unwrap().leases;
         assert_eq!(next_daemon().valid_until(Moment::NEVER), Moment::NEVER);
@@ -116,8 +116,8 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(next_daemon().valid_until(Moment::NEVER), at_s(7));
         }
-        let mut older_program = MemoryFile::open(file.try_clone().unwrap()).unwrap();
-        older_program.count_run().unwrap();
+        let mut killed_daemon = MemoryFile::open(file.try_clone().unwrap()).unwrap();
+        killed_daemon.count_run().unwrap();
         assert_eq!(next_daemon().valid_until(Moment::NEVER), Moment::NEVER);
     }
 }

@@ -27,7 +27,7 @@ const PAYLOAD_BYTES_MAX: usize = 256 << 20;
 const SPARE_BYTES: usize = 2 << 20;
 /// Header field: until when the leases are valid, in milliseconds of the monotonic clock.
 const VALIDITY_FIELD: usize = 8;
-/// Header field: the run that may trust [`VALIDITY_FIELD`]. Older programs count their runs, but set neither field.
+/// Header field: the run that may trust [`VALIDITY_FIELD`]. A daemon that has only counted its run sets neither field.
 const VALIDITY_RUN_FIELD: usize = 9;
 /// This header field and the next two: [`Announced`].
 const ANNOUNCED_FIELD: usize = 10;
@@ -204,8 +204,6 @@ impl MemoryFile {
     /// Makes this log the one that counts. Frees the payloads of the earlier one.
     pub(super) fn switch(&mut self) -> io::Result<()> {
         self.count()?;
-        // In this field, older daemons note since when their starts have failed.
-        self.write_header(3, 0)?;
         self.payloads.release_reserved();
         self.free_log(1 - self.place, LOG_BYTES_MAX)
     }

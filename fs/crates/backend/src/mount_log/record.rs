@@ -124,25 +124,20 @@ pub(super) enum Record {
     Decided(u64, Option<Reply>),
     /// A request has got this answer to one of its operations, and has not been answered itself.
     Answer(u64, Box<(Op, Reply)>),
-    /// Follows [`DISGUISE`] in its frame, as all later variants do.
     Loss(LossRecord),
     /// These changes of locks have undone each other, and will never commit.
     Cancelled(Vec<u64>),
 }
 
-/// With this bit, the number in [`Record::Decided`] is that of a request whose answer the kernel has. An older daemon
-/// ignores such a number. At a new variant, it would stop reading, and so lose changes after a downgrade.
+/// With this bit, the number in [`Record::Decided`] is that of a request whose answer the kernel has.
 pub(super) const ANSWERED: u64 = 1 << 63;
 
-/// An older daemon ignores this record, and the bytes behind it in the same frame. No request has the number 0.
+/// Version 0.7.0 writes this before [`Record::Loss`] and [`Record::Cancelled`], in the same frame. No request has the number 0.
 const DISGUISE: Record = Record::Decided(ANSWERED, None);
 
 /// The bytes of a record in the log: length, checksum, contents.
 pub(super) fn frame(record: &Record) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; HEAD_BYTES];
-    if matches!(record, Record::Loss(_) | Record::Cancelled(_)) {
-        postcard::to_extend(&DISGUISE, &mut bytes).map_err(io::Error::other)?;
-    }
     postcard::to_extend(record, &mut bytes).map_err(io::Error::other)?;
     let (head, contents) = bytes.split_at_mut(HEAD_BYTES);
     let len = u32::try_from(contents.len()).map_err(io::Error::other)?;
@@ -164,7 +159,6 @@ pub(super) fn next_record(log: &[u8]) -> Option<(Record, &[u8])> {
     let (contents, rest) = rest.split_at_checked(usize::try_from(len).ok()?)?;
     let is_whole = len > 0 && crc32fast::hash(contents).to_le_bytes() == sum;
     let (record, behind) = postcard::take_from_bytes(contents).ok().filter(|_| is_whole)?;
-    // This daemon in turn ignores what a newer one has disguised.
     let disguised = (record == DISGUISE).then(|| postcard::from_bytes(behind).ok());
     Some((disguised.flatten().unwrap_or(record), rest))
 }
@@ -174,14 +168,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_daemon_reads_on_behind_a_loss() {
+    fn a_loss_is_read_with_and_without_its_disguise() {
         let loss = Record::Loss(LossRecord::Complete(7));
-        let bytes = frame(&loss).unwrap();
-        assert_eq!(next_record(&bytes).unwrap().0, loss);
-        assert_eq!(
-            postcard::from_bytes::<Record>(&bytes[HEAD_BYTES..]).unwrap(),
-            DISGUISE
-        );
+        assert_eq!(next_record(&frame(&loss).unwrap()).unwrap().0, loss);
+
+        let mut contents = Vec::new();
+        postcard::to_extend(&(DISGUISE, &loss), &mut contents).unwrap();
+        let head = [u32::try_from(contents.len()).unwrap(), crc32fast::hash(&contents)];
+        let disguised = [head.map(u32::to_le_bytes).concat(), contents].concat();
+        assert_eq!(next_record(&disguised).unwrap().0, loss);
     }
 
     #[test]

@@ -6,7 +6,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bramble_chunk::roles;
 use bramble_cluster::ClusterParts;
-use bramble_cluster::client::calls::CallError;
 use bramble_cluster::server::meta::OpenFiles;
 use bramble_cluster::session::SessionKeeper;
 use bramble_proto::{
@@ -72,7 +71,6 @@ impl Nodes for VolumeHost {
             .await
         {
             Ok(_) => CommitAnswer::Done,
-            Err(CallError::Unsupported) => CommitAnswer::Unsupported,
             Err(error) => {
                 tracing::debug!(node, %error, "another node has not committed its changes yet");
                 CommitAnswer::Failed

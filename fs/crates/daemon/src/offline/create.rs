@@ -212,7 +212,6 @@ impl<'a> JoinAttempt<'a> {
             feature_level: FEATURE_LEVEL,
             room_bytes: room_for_chunks(space, config.limits.reserve_percent),
             capacity_bytes: space.map_or(0, |space| space.capacity_bytes),
-            can_finish: true,
             keeps_data,
         };
         let response = joiner::join(peer, tls::joiner_config(&authority_pem), call)

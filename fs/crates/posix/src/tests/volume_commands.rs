@@ -61,26 +61,6 @@ async fn a_removal_comes_after_all_acknowledged_changes() {
     refused(one.unlink(directory, b"link").await, libc::EROFS);
 }
 
-/// Such a node does not take the lease of the project.
-#[tokio::test]
-async fn a_removal_by_an_older_node_is_no_loss() {
-    for (prunes, reaps) in [(false, false), (true, false), (true, true)] {
-        let (cluster, _, one, _) = leased_pair();
-        change_everything(&one, volume_with_files(&one).await).await;
-        cluster.system(Op::Volume(removal())).unwrap();
-        while prunes && cluster.reader().has_doomed().unwrap() {
-            cluster
-                .system(Op::Volume(VolumeOp::Prune { entries_max: 100 }))
-                .unwrap();
-        }
-        if reaps {
-            let inodes = cluster.reader().orphans(0, 100).unwrap();
-            cluster.system(Op::Reap { inodes }).unwrap();
-        }
-        one.sync(ROOT_INO, None).await.unwrap();
-    }
-}
-
 #[tokio::test]
 async fn a_refused_change_of_a_file_that_exists_is_still_a_loss() {
     let (cluster, _, one, _) = leased_pair();

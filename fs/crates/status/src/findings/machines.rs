@@ -35,11 +35,6 @@ impl MachineFacts {
                 "Upgrade to Linux 6.9 or later, and reboot",
             ),
             (
-                self.needs_cached_writes,
-                "this kernel is too old for the next version, and can damage databases such as LMDB",
-                "Upgrade to Linux 6.6 or later, and reboot",
-            ),
-            (
                 behind_s > Some(DAY_S.cast_signed()),
                 "the clock shows a date before this program was built",
                 CLOCK_ADVICE,

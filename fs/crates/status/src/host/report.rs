@@ -54,8 +54,6 @@ pub struct SwarmView {
     pub machines: Vec<SwarmNode>,
     /// The services that should run.
     pub services: Vec<ServiceReport>,
-    /// Always true. Version 0.6.0 reads it.
-    pub knows_files: bool,
     pub setbacks: Vec<Setback>,
 }
 

@@ -81,7 +81,6 @@ impl SwarmView {
         Self {
             machines,
             services,
-            knows_files: true,
             setbacks,
         }
     }

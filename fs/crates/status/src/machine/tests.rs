@@ -28,7 +28,7 @@ fn a_node_with_kubernetes_warns_while_its_service_is_off_or_fails() {
     assert_eq!(warning(), None);
     write(&machine, "etc/bramble/kubernetes.json", "{}");
     assert!(warning().unwrap().contains("does not run"));
-    // A service of version 0.6.0, or one without an account, says nothing about the failover.
+    // A service without an account says nothing about the failover.
     write(&machine, "run/bramble-kubernetes/registration", "");
     assert_eq!(warning(), None);
     write(&machine, "run/bramble-kubernetes/failover", "no right");

@@ -62,7 +62,7 @@ pub async fn serve(inspector: Arc<Inspector>, node: NodeAddress, setting: String
 
 /// Serves for as long as the port is available.
 async fn serve_on(address: SocketAddr, reached_at: &str, inspector: Arc<Inspector>) -> WebPortError {
-    // A member with an older program cannot ask for its port.
+    // A member can ask for its port only when it starts. The administrator should learn of the conflict before that.
     if inspector.has_member_at(reached_at) {
         return WebPortError::NodePort(address.port());
     }

@@ -51,16 +51,23 @@ impl Peer {
     }
 }
 
+#[test]
+fn each_stored_cause_can_be_read() {
+    for cause in ["silent", "late", "older_version"] {
+        serde_json::from_value::<MissCause>(cause.into()).unwrap();
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn five_nodes_cost_one_wait_and_the_result_names_those_that_have_not_committed() {
-    let (bench, [_healthy, hanging, failing, older]) = Bench::with_peers().await;
+    let (bench, [_healthy, hanging, failing, silent]) = Bench::with_peers().await;
     bench.set_answer(&hanging, None);
     bench.set_answer(&failing, Some(CommitAnswer::Failed));
-    bench.set_answer(&older, Some(CommitAnswer::Unsupported));
+    silent.set_suspended(&bench.cluster, true);
     let expected = [
         hanging.missed(MissCause::Late),
         failing.missed(MissCause::Late),
-        older.missed(MissCause::OlderVersion),
+        silent.missed(MissCause::Silent),
     ];
     let begun = Instant::now();
     let taken = bench.volumes.snapshot(&["web".into()], "s", false).await.unwrap();
@@ -175,7 +182,7 @@ async fn background_steps_wait_until_each_node_answers() {
     };
     bench.volumes.remove("unused", removal).await.unwrap();
     let exists = || bench.cluster.reader().project(unused).unwrap().is_some();
-    for (answer, stays) in [(None, true), (Some(CommitAnswer::Unsupported), false)] {
+    for (answer, stays) in [(None, true), (Some(CommitAnswer::Done), false)] {
         bench.set_answer(&peer, answer);
         bench.volumes.dissolve_if_unused(unused).await;
         assert_eq!(exists(), stays);

@@ -38,7 +38,7 @@ fn the_previous_release_shares_elections_and_snapshots() {
             &format!("volume snapshot old mixed{updated}"),
             true,
         );
-        assert_eq!(said.matches("runs an older version").count(), 2 - updated);
+        assert!(!said.contains("WARNING"), "{said}");
         admin(cluster.node(0), &format!("volume rm old@mixed{updated}"), true);
         // The only node of its release gets its snapshot, and each vote, from the other release.
         let single = 2 * updated;
