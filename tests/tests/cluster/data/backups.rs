@@ -423,7 +423,7 @@ fn the_record_of_the_schedules_is_restored_and_saved_again() {
 }
 
 #[test]
-fn the_nightly_run_works_in_the_sandbox_of_the_service() {
+fn a_backup_its_restore_and_an_alert_work_under_the_packaged_unit() {
     let janitor = Janitor::new(Duration::from_secs(400));
     let hardware = machine_with_units(&janitor, "backup");
     hardware.provide_store_dir();
@@ -432,8 +432,9 @@ fn the_nightly_run_works_in_the_sandbox_of_the_service() {
     machine.run(
         r#"set -e
         bramble init --store /var/lib/bramble/store --listen 127.0.0.1:7400 --mount /mnt/cluster --name one
-        systemctl start bramble; bramble volume create web --uid 33 --mode 0700
-        cd /mnt/cluster/volumes/web; echo 1 >a; chown 33 a; chmod 4700 a
+        systemctl start bramble; install -d -o 1000 -g 1001 -m 700 /mnt/cluster/alice
+        bramble volume create web --path alice/web --uid 33 --mode 0700
+        cd /mnt/cluster/alice/web; echo 1 >a; chown 33 a; chmod 4700 a; truncate -s 8M image
         mkdir /srv/bin; echo PATH=/srv/bin:/usr/bin >/srv/env
         printf '#!/bin/sh\ncat /proc/$$/cgroup /proc/$$/oom_score_adj /proc/$$/status >/srv/seen
             { chrt -p $$; ionice; systemctl show $(grep -om1 "run-.*scope" /proc/$$/cgroup); } >>/srv/seen
@@ -461,9 +462,30 @@ fn the_nightly_run_works_in_the_sandbox_of_the_service() {
     ] {
         assert!(seen.contains(expected), "{expected:?} is not in {seen}");
     }
-    let mode =
-        machine.run("bramble backup restore web --as copy >&2; stat -c %a /mnt/cluster/volumes/copy/a");
-    assert_eq!(mode.trim(), "4700");
+
+    let restored = machine.run(
+        "set -e; cd /mnt/cluster
+        bramble volume rm --with-snapshots web >&2; rm -r alice
+        bramble backup restore web >&2
+        stat -c '%n %u:%g %a' alice alice/web/a; stat -c '%n %s %b' alice/web/image",
+    );
+    assert_eq!(
+        restored,
+        "alice 1000:1001 700\nalice/web/a 33:0 4700\nalice/web/image 8388608 0"
+    );
+
+    machine.run(
+        r"set -e; mkdir -p /run/hook/cgi-bin; cd /run/hook/cgi-bin
+        printf '#!/bin/sh\nhead -c $CONTENT_LENGTH >>got; echo Content-Type: text/plain; echo\n' >take; chmod 755 take
+        systemd-run --service-type=forking busybox httpd -p 127.0.0.1:8080 -h /run/hook
+        bramble alert to http://localhost:8080/cgi-bin/take; bramble alert delay backup_failing 1s
+        mv /srv/repository /srv/away; ! bramble backup now",
+    );
+    wait_for("the alert", PATIENCE, || {
+        machine
+            .try_run("grep backup_failing /run/hook/cgi-bin/got")
+            .then_some(())
+    });
 }
 
 /// Writes a tree like that of a web application: 100 files of 4 KiB in each directory.

@@ -55,19 +55,17 @@ impl TreeSurvey {
             }
             ControlFlow::Continue(())
         })?;
-        survey
-            .sparse_files
-            .extend(sparse.into_iter().filter_map(|(hole_bytes, path)| {
-                let attributes = OpenTree::at(top)
-                    .and_then(|tree| tree.attributes(&path))
-                    .ok()?
-                    .into();
-                Some(SparseFile {
+
+        for (hole_bytes, path) in sparse {
+            let read = OpenTree::at(top).and_then(|tree| tree.attributes(&path));
+            if let Some(attributes) = unless_vanished(read.map_err(io::Error::from), &top.join(&path))? {
+                survey.sparse_files.push(SparseFile {
                     path,
                     hole_bytes,
-                    attributes,
-                })
-            }));
+                    attributes: attributes.into(),
+                });
+            }
+        }
         Ok(survey)
     }
 }

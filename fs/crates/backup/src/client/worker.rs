@@ -1,7 +1,7 @@
 //! Does one run: saves the volumes and the other files, proves some of them, and deletes expired backups.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -20,13 +20,13 @@ use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group};
 
 use super::catalog::BackupCatalog;
 use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshots};
-use super::description::BackupDescription;
+use super::description::{BackupDescription, SavedAttributes};
 use super::error::BackupError;
 use super::repository::{ResticRepository, SNAPSHOT_NAME};
 use super::restic::END_TIMEOUT;
 use super::save::FileSaver;
 use super::setup::own_disk_warning;
-use super::survey::{PATH_BYTES_MAX, TreeSurvey, leads_down};
+use super::survey::{PATH_BYTES_MAX, TreeSurvey, leads_down, unless_vanished};
 use super::trial;
 use crate::calls::{BackupCall, BackupOverview, VolumeDefinition};
 use crate::outside::{OUTSIDE_NAME, OWN_DIRECTORIES, shown_backup_name};
@@ -42,8 +42,9 @@ struct BackupWorker<'a> {
     repository: ResticRepository,
     run: &'a BackupRun,
     reported_at: Cell<Moment>,
-    /// Says what the backups of this run lack.
-    omission: Cell<Option<String>>,
+    /// These two warnings say what the backups of this run lack.
+    long_path: Cell<Option<String>>,
+    covered_parent: Cell<Option<String>>,
 }
 
 /// An error means that this node cannot do the run. The worker itself reports the errors of single volumes.
@@ -55,7 +56,8 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
         repository: ResticRepository::new(overview.settings.clone(), store),
         run: run.ok_or(BackupError::Stopped)?,
         reported_at: Cell::default(),
-        omission: Cell::default(),
+        long_path: Cell::default(),
+        covered_parent: Cell::default(),
     };
     yield_resources(worker.run.task.is_scheduled());
     end_with_daemon(Arc::clone(&worker.repository.0.stop));
@@ -212,7 +214,7 @@ impl BackupWorker<'_> {
         let survey = TreeSurvey::of(&top, &skipped)?;
         if let Some(path) = survey.long_paths.first() {
             let start: String = printable(path).chars().take(SHOWN_PATH_CHARS_MAX).collect();
-            self.omission.set(Some(format!(
+            self.long_path.set(Some(format!(
                 "Paths of more than {PATH_BYTES_MAX} bytes are too long for restic, and are NOT saved. Shorten them. \
                  One begins with {start}"
             )));
@@ -232,19 +234,6 @@ impl BackupWorker<'_> {
         let files = saver.save(name, directory, &skipped, &survey)?;
         // If another node has taken the run over, it may have replaced the snapshot while restic read it.
         self.step(&format!("saving {}", shown_backup_name(name)))?;
-        let above = volume
-            .options
-            .get("path")
-            .and_then(|path| Path::new(path).parent());
-        let parents = above.unwrap_or(Path::new("")).ancestors().filter_map(|path| {
-            Some((
-                path.to_owned(),
-                OpenTree::at(mount)
-                    .and_then(|tree| tree.attributes(path))
-                    .ok()?
-                    .into(),
-            ))
-        });
         let description = BackupDescription {
             volume: volume.clone(),
             cluster_volumes: overview
@@ -256,12 +245,44 @@ impl BackupWorker<'_> {
             policy: Some(overview.settings.policy()),
             files_id: files.snapshot_id.clone(),
             has_outside: Some(!overview.outside.is_empty()),
-            parents: parents.collect(),
+            parents: self.parents_of(volume, mount)?,
             sparse_files: survey.sparse_files,
         };
         let tags = catalog.next_tags(!self.run.task.is_scheduled()) + ",cluster:" + &overview.cluster_id;
         self.repository.save_description(&files, &description, &tags)?;
         Ok(files.snapshot_id)
+    }
+
+    /// The attributes of the directories above a volume, which its snapshot lacks.
+    fn parents_of(
+        &self,
+        volume: &VolumeDefinition,
+        mount: &Path,
+    ) -> Result<BTreeMap<PathBuf, SavedAttributes>, BackupError> {
+        let tree = OpenTree::at(mount).map_err(BackupError::at(mount))?;
+        let above = volume
+            .options
+            .get("path")
+            .and_then(|path| Path::new(path).parent());
+
+        let mut parents = BTreeMap::new();
+        for path in above.unwrap_or(Path::new("")).ancestors() {
+            let read = tree.attributes(path).map_err(io::Error::from);
+            if read
+                .as_ref()
+                .is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
+            {
+                // Such a mount can stay for good, and must not cost the volume all its backups.
+                self.covered_parent.set(Some(format!(
+                    "Another mount covers {} on the node that has made the backup. The backups of the volumes below it \
+                     lack its owner and mode.",
+                    printable(tree.show(path))
+                )));
+            } else if let Some(attributes) = unless_vanished(read, &tree.show(path))? {
+                parents.insert(path.to_owned(), attributes.into());
+            }
+        }
+        Ok(parents)
     }
 
     /// Reports the warnings about the list of backups, and deletes the expired ones.
@@ -272,7 +293,8 @@ impl BackupWorker<'_> {
             _ => self.repository.uncached().catalog()?,
         };
         let mut warnings = catalog.warnings();
-        warnings.extend(self.omission.take());
+        warnings.extend(self.long_path.take());
+        warnings.extend(self.covered_parent.take());
         warnings.extend(own_disk_warning(&self.repository.0.settings, store));
         // The administrator may have changed the rules during the run.
         let BackupOverview {

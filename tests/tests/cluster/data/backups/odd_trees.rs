@@ -140,3 +140,18 @@ fn no_name_controls_the_terminal() {
         );
     }
 }
+
+#[test]
+fn a_mount_above_a_volume_costs_a_warning_and_no_backup() {
+    let web = SavedVolume::new("covered-parent", "--keep all");
+    let node = web.node();
+    admin(node, "volume create photos --path alice/photos", true);
+    web.cluster.janitor().add_mount(&node.path("alice"));
+    sh(&node.mount, "echo 1 >alice/photos/a; mount -t tmpfs other alice");
+
+    expect(node, "backup now", true, "lack its owner and mode");
+
+    sh(&node.mount, "umount alice");
+    admin(node, "backup restore photos --as copy", true);
+    assert_eq!(sh(&node.mount, "cat volumes/copy/a"), "1\n");
+}
