@@ -210,11 +210,12 @@ fn restore_stack(args: &RestoreArgs, restorer: &VolumeRestorer<'_>, site: &Site<
             download,
         )?);
     }
-    restore.replace(&Vec::from_iter(
-        site.places
-            .iter()
-            .filter_map(|place| restorer.downloaded_version(&downloads, place)),
-    ))?;
+
+    let mut versions = Vec::new();
+    for place in &site.places {
+        versions.extend(restorer.downloaded_version(&downloads, place)?);
+    }
+    restore.replace(&versions)?;
     for download in downloads {
         restorer
             .finish_site_download(download)?

@@ -206,7 +206,12 @@ pub(super) fn describe(settings: &BackupSettings) -> String {
 }
 
 pub(super) fn name_inner_mounts(overview: &BackupOverview) {
-    for point in client::inner_mounts(&overview.mount) {
+    let points = match client::inner_mounts(&overview.mount) {
+        Ok(points) => points,
+        // The command has done its work, which does not need this node's mount.
+        Err(error) => return eprintln!("WARNING: cannot look for other filesystems in the tree: {error}"),
+    };
+    for point in points {
         println!(
             "NOT SAVED, because it is another filesystem: {}.",
             printable(point)

@@ -140,8 +140,8 @@ impl BackupDownload<'_> {
         {
             (self.restorer.on_event)(DownloadEvent::MayNotFit(&warning));
         }
-        let mut missing =
-            fs::read(self.list()).map_or(self.wanted.clone(), |lines| PathSet::from_lines(&lines));
+        let recorded = unless_vanished(fs::read(self.list()), &self.list())?;
+        let mut missing = recorded.map_or(self.wanted.clone(), |lines| PathSet::from_lines(&lines));
         self.record(&missing)?;
         let mut attempts = 0;
         while !missing.0.is_empty() {
@@ -341,14 +341,16 @@ impl BackupDownload<'_> {
     /// restic reports only the first name of a damaged file.
     fn add_hard_links(&self, failed: &mut PathSet) -> Result<(), BackupError> {
         let target = self.target();
-        let found = failed
-            .0
-            .iter()
-            .filter_map(|path| target.join(path).symlink_metadata().ok());
-        let inodes: BTreeSet<_> = found
-            .filter(|found| found.is_file() && found.nlink() > 1)
-            .map(|found| found.ino())
-            .collect();
+        let mut inodes = BTreeSet::new();
+        for path in failed.0.iter().map(|path| target.join(path)) {
+            if let Some(found) = unless_vanished(path.symlink_metadata(), &path)?
+                && found.is_file()
+                && found.nlink() > 1
+            {
+                inodes.insert(found.ino());
+            }
+        }
+
         if !inodes.is_empty() {
             visit_files(&target, &BTreeSet::new(), |path, found| {
                 if found.is_some_and(|found| inodes.contains(&found.ino())) {
@@ -369,13 +371,13 @@ impl BackupDownload<'_> {
         }
         if is_wanted && !failed.has_within(path) {
             // An interrupted command can have moved a part of it.
-            if self.restorer.tree.is_directory(&to) {
+            if self.restorer.tree.is_directory(&to)? {
                 remove_tree(&to)?;
             }
             return fs::rename(&from, &to).map_err(BackupError::at(&to));
         }
         // A restore can need the directories above the wanted paths, too.
-        let is_fresh = is_wanted || !self.wanted.covers(path) && self.restorer.tree.is_directory(&from);
+        let is_fresh = is_wanted || !self.wanted.covers(path) && self.restorer.tree.is_directory(&from)?;
         let attributes = self
             .restorer
             .tree

@@ -100,9 +100,24 @@ impl PathSet {
             };
             failed.extend(possible_paths(error).rfind(is_repeated).map(Path::to_owned));
         })?;
+
+        let mut lookup_error = None;
+        let mut exists = |path: &Path| {
+            use io::ErrorKind::{InvalidFilename, InvalidInput, NotADirectory, NotFound};
+            let Err(error) = target.join(path).symlink_metadata() else {
+                return true;
+            };
+            // A guess can include a part of the message, and so be no valid name.
+            if !matches!(
+                error.kind(),
+                NotFound | NotADirectory | InvalidFilename | InvalidInput
+            ) {
+                lookup_error = Some(error);
+            }
+            false
+        };
         let has_ended = for_each_error(errors, |error| {
-            let known = possible_paths(error)
-                .rfind(|path| failed.contains(*path) || target.join(path).symlink_metadata().is_ok());
+            let known = possible_paths(error).rfind(|path| failed.contains(*path) || exists(path));
             failed.insert(
                 known
                     .or(possible_paths(error).next())
@@ -110,7 +125,7 @@ impl PathSet {
                     .unwrap_or_default(),
             );
         })?;
-        Ok(has_ended.then_some(Self(failed)))
+        lookup_error.map_or(Ok(has_ended.then_some(Self(failed))), Err)
     }
 }
 

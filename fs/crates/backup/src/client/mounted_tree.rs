@@ -54,8 +54,13 @@ impl MountedTree {
         Ok(())
     }
 
-    pub(super) fn is_directory(&self, path: &Path) -> bool {
-        self.tree.kind(self.relative(path)) == Ok(FileType::Directory)
+    pub(super) fn is_directory(&self, path: &Path) -> Result<bool, BackupError> {
+        match self.tree.kind(self.relative(path)) {
+            Ok(kind) => Ok(kind == FileType::Directory),
+            // What lies behind a link or in another mount is no part of the tree.
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::STALE | Errno::LOOP | Errno::XDEV) => Ok(false),
+            Err(error) => Err(BackupError::at(path)(error)),
+        }
     }
 
     pub(super) fn names(&self, path: &Path) -> Result<Vec<PathBuf>, BackupError> {

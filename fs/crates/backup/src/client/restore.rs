@@ -30,7 +30,7 @@ use super::missing::PathSet;
 use super::mounted_tree::MountedTree;
 use super::repository::ResticRepository;
 use super::selection::RestoreSelection;
-use super::survey::{has_files, leads_down};
+use super::survey::{has_files, is_present, leads_down};
 use crate::calls::{BackupCall, RESTORING_LABEL, VolumeDefinition};
 use crate::outside::OUTSIDE_NAME;
 
@@ -139,7 +139,7 @@ impl VolumeRestorer<'_> {
             )));
         }
 
-        let had_directory = existing.is_none() && directory.exists();
+        let had_directory = existing.is_none() && is_present(&directory)?;
         let scratch = self.download(backup, &description, name, PathSet::everything(), &mut notes)?;
         if existing.is_none()
             && let Some(path) = volume.options.get("path")
@@ -199,7 +199,7 @@ impl VolumeRestorer<'_> {
             cleanup: format!("bramble volume rm --with-snapshots {scratch}"),
             directory: source.join(directory),
         };
-        if !download.list().exists() {
+        if !is_present(&download.list())? {
             self.create_scratch(&scratch, &source)?;
         }
         self.fetch(&download, notes)?;
@@ -290,7 +290,7 @@ impl VolumeRestorer<'_> {
                 self.remove_scratch(scratch, false)
                     .map_err(|error| with_own_advice(&error))?;
             }
-            None if !directory.exists() => {}
+            None if !is_present(directory)? => {}
             _ => {
                 return Err(BackupError::Refused(format!(
                     "a restore needs the name {scratch}, which is taken: use --as"

@@ -21,7 +21,7 @@ use super::download::{BackupDownload, remove_tree};
 use super::error::BackupError;
 use super::missing::PathSet;
 use super::restore::{RestoreOutcome, VolumeRestorer};
-use super::survey::{TreeSurvey, has_files, leads_down};
+use super::survey::{TreeSurvey, has_files, is_present, leads_down};
 use crate::calls::BackupCall;
 use crate::outside::{OUTSIDE_NAME, OWN_DIRECTORIES};
 use crate::settings::BackupSettings;
@@ -32,39 +32,34 @@ const SCRATCH_DIRECTORY: &str = ".bramble/restoring";
 const UNWANTED_MAX: usize = 256;
 
 /// The mount points of this machine below `mount`.
-#[must_use]
-pub fn inner_mounts(mount: &Path) -> BTreeSet<PathBuf> {
-    let (table, real) = (
-        mount_table::read_own().unwrap_or_default(),
-        mount.canonicalize().unwrap_or_else(|_| mount.to_owned()),
-    );
-    let below = |point: String| {
-        Some(
-            mount.join(
-                Path::new(&point)
-                    .strip_prefix(&real)
-                    .ok()
-                    .filter(|path| leads_down(path))?,
-            ),
-        )
-    };
-    mount_table::entries(&table)
-        .filter_map(|entry| below(entry.point()))
-        .collect()
+pub fn inner_mounts(mount: &Path) -> Result<BTreeSet<PathBuf>, BackupError> {
+    let table = mount_table::read_own().map_err(BackupError::at(Path::new(mount_table::OWN_PATH)))?;
+    let real = mount.canonicalize().map_err(BackupError::at(mount))?;
+
+    let mut inner = BTreeSet::new();
+    for entry in mount_table::entries(&table) {
+        if let Ok(path) = Path::new(&entry.point()).strip_prefix(&real)
+            && leads_down(path)
+        {
+            inner.insert(mount.join(path));
+        }
+    }
+    Ok(inner)
 }
 
 /// The absolute paths that are no part of the tree outside of volumes.
-fn skipped_paths(mount: &Path, volumes: &[VolumeStatus], settings: &BackupSettings) -> BTreeSet<PathBuf> {
+fn skipped_paths(
+    mount: &Path,
+    volumes: &[VolumeStatus],
+    settings: &BackupSettings,
+) -> Result<BTreeSet<PathBuf>, BackupError> {
     let paths = volumes
         .iter()
         .filter_map(|volume| volume.path.as_ref())
         .chain(&settings.ignored);
     let paths = paths.map(Path::new).chain(OWN_DIRECTORIES.map(Path::new));
-    paths
-        .filter(|path| leads_down(path))
-        .map(|path| mount.join(path))
-        .chain(inner_mounts(mount))
-        .collect()
+    let paths = paths.filter(|path| leads_down(path)).map(|path| mount.join(path));
+    Ok(paths.chain(inner_mounts(mount)?).collect())
 }
 
 impl VolumeRestorer<'_> {
@@ -86,7 +81,7 @@ impl VolumeRestorer<'_> {
             cleanup: format!("rm -r {scratch:?}"),
             directory: scratch.join(format!("{hash:016x}")),
         };
-        if !download.list().exists() {
+        if !is_present(&download.list())? {
             remove_tree(&scratch)?;
         }
         self.fetch(&download, &mut notes)?;
@@ -99,7 +94,7 @@ impl VolumeRestorer<'_> {
             self.tree.set_attributes(self.mount, &root.into())?;
         }
         notes.extend(
-            inner_mounts(self.mount)
+            inner_mounts(self.mount)?
                 .iter()
                 .map(|point| format!("{} is another filesystem, and stays as it is.", printable(point))),
         );
@@ -122,7 +117,7 @@ impl VolumeRestorer<'_> {
             self.mount,
             &list_volumes(self.daemon)?.volumes,
             &self.repository.0.settings,
-        )))
+        )?))
     }
 
     /// The names at the top of the mount that must stay as they are, and their size.
@@ -183,7 +178,7 @@ impl VolumeRestorer<'_> {
                     .map(|(path, limits)| self.renew_quota(path, limits)),
             );
         }
-        if earlier.exists() {
+        if is_present(&earlier)? {
             notes.push(format!(
                 "{} has the files that were replaced. Restart each container that has a bind mount of them.",
                 earlier.display()
@@ -208,10 +203,10 @@ impl VolumeRestorer<'_> {
         skipped: &PathSet,
     ) -> Result<Vec<(PathBuf, PathClaims)>, BackupError> {
         let mut found = Vec::new();
-        if skipped.0.contains(path) || path.symlink_metadata().is_err() {
+        if skipped.0.contains(path) || !is_present(path)? {
             return Ok(found);
         }
-        if skipped.has_within(path) && self.tree.is_directory(path) {
+        if skipped.has_within(path) && self.tree.is_directory(path)? {
             for name in self.tree.names(path)? {
                 found.extend(self.obstacles(&path.join(name), has_files, skipped)?);
             }
@@ -265,14 +260,14 @@ impl VolumeRestorer<'_> {
         skipped: &PathSet,
         notes: &mut Vec<String>,
     ) -> Result<(), BackupError> {
-        if skipped.0.contains(to) && to.symlink_metadata().is_ok() {
+        if skipped.0.contains(to) && is_present(to)? {
             notes.push(format!(
                 "{} is a volume or an ignored path, and stays as it is.",
                 printable(to)
             ));
             return Ok(());
         }
-        if !(self.tree.is_directory(from) && self.tree.is_directory(to)) {
+        if !(self.tree.is_directory(from)? && self.tree.is_directory(to)?) {
             self.tree.remove_if_empty(to);
             return self.tree.rename(from, to);
         }

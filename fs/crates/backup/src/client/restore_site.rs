@@ -50,11 +50,18 @@ impl VolumeRestorer<'_> {
     }
 
     /// `None` if none of the `downloads` is of the place's volume.
-    #[must_use]
-    pub fn downloaded_version(&self, downloads: &[SiteDownload], place: &PartPlace) -> Option<PartVersion> {
-        let download = downloads
+    pub fn downloaded_version(
+        &self,
+        downloads: &[SiteDownload],
+        place: &PartPlace,
+    ) -> Result<Option<PartVersion>, BackupError> {
+        let Some(download) = downloads
             .iter()
-            .find(|download| download.definition.name == place.volume())?;
+            .find(|download| download.definition.name == place.volume())
+        else {
+            return Ok(None);
+        };
+
         let path = match place {
             PartPlace::Plain(path) => path.clone(),
             PartPlace::Volume(_) => String::new(),
@@ -63,11 +70,11 @@ impl VolumeRestorer<'_> {
             path,
             ..download.source.clone()
         };
-        Some(PartVersion {
-            is_directory: self.tree.is_directory(&self.mount.join(source.mounted_path())),
+        Ok(Some(PartVersion {
+            is_directory: self.tree.is_directory(&self.mount.join(source.mounted_path()))?,
             source,
             created_s: download.created_s,
-        })
+        }))
     }
 
     /// Follows the restore: sets the volume's limits, and removes the download. Returns what the administrator must know.

@@ -16,7 +16,7 @@ use super::description::{BackupDescription, description_path};
 use super::error::BackupError;
 use super::repository::{HOST, ResticRepository, SNAPSHOT_NAME};
 use super::restic::{self, ResticObserver, literal_pattern};
-use super::survey::{TreeSurvey, nanoseconds};
+use super::survey::{TreeSurvey, nanoseconds, unless_vanished};
 
 /// The last line of `restic backup --json`.
 #[derive(Debug, Deserialize)]
@@ -102,7 +102,8 @@ impl FileSaver<'_> {
     fn run(self, command: Command) -> Result<SaveSummary, BackupError> {
         let (observer, mut summary) = (ResticObserver::default(), None);
         self.repository.0.run_observed(command, &observer, |output| {
-            for line in output.lines().map_while(Result::ok) {
+            for line in output.lines() {
+                let line = line.map_err(BackupError::output)?;
                 observer
                     .status_bytes
                     .fetch_add(line.len() as u64 + 1, Ordering::Relaxed);
@@ -135,14 +136,17 @@ impl ResticRepository {
                 for line in output.lines() {
                     let line = line.map_err(BackupError::output)?;
                     let old: ListedFile = serde_json::from_str(&line).map_err(BackupError::output)?;
-                    if old.r#type == "file" && old.path.contains(char::REPLACEMENT_CHARACTER) {
+                    if old.r#type != "file" {
+                        continue;
+                    }
+                    if old.path.contains(char::REPLACEMENT_CHARACTER) {
                         unlisted_ctimes_ns +=
                             parse_rfc3339(&old.ctime).map_or(0, |at| nanoseconds(at.sec, at.nsec.into()));
+                        continue;
                     }
-                    let Ok(new) = directory
-                        .join(old.path.trim_start_matches('/'))
-                        .symlink_metadata()
-                    else {
+
+                    let path = directory.join(old.path.trim_start_matches('/'));
+                    let Some(new) = unless_vanished(path.symlink_metadata(), &path)? else {
                         continue;
                     };
                     let is_at = |text, time| {

@@ -119,6 +119,11 @@ pub(super) fn unless_vanished<T>(result: io::Result<T>, path: &Path) -> Result<O
     }
 }
 
+/// Follows no link at the end of `path`.
+pub(super) fn is_present(path: &Path) -> Result<bool, BackupError> {
+    Ok(unless_vanished(path.symlink_metadata(), path)?.is_some())
+}
+
 /// Whether a path leads below the directory to which it is joined.
 pub(super) fn leads_down(path: &Path) -> bool {
     path.file_name().is_some() && path.components().all(|part| matches!(part, Component::Normal(_)))

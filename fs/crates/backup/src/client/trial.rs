@@ -13,6 +13,7 @@ use super::catalog::StoredBackup;
 use super::error::BackupError;
 use super::missing::PathSet;
 use super::repository::{ResticRepository, SNAPSHOT_NAME};
+use super::survey::unless_vanished;
 use super::tar::{self, TarEntry, TarKind};
 
 const BUFFER_BYTES: usize = 256 << 10;
@@ -78,7 +79,8 @@ fn restore_sample(
         return Ok(());
     }
     let target = repository.0.cache.join("trial");
-    let _ = fs::remove_dir_all(&target);
+    // The files of an interrupted trial must not count for this one.
+    unless_vanished(fs::remove_dir_all(&target), &target)?;
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -87,17 +89,28 @@ fn restore_sample(
     let paths = PathSet(sample.iter().map(|(path, _)| path.clone()).collect());
     let command = repository.restore_command(backup, &paths, &target, repository.version()?);
     let ended = repository.0.run(command, |_| Ok(()));
-    let wrong = sample
-        .iter()
-        .find(|(path, bytes)| fs::read(target.join(path)).ok().as_ref() != Some(bytes));
-    fs::remove_dir_all(&target).map_err(BackupError::at(&target))?;
     // In the sandbox, restic cannot set all attributes. So only the bytes count.
-    wrong.map_or(Ok(()), |(path, _)| {
-        ended.and(Err(BackupError::Differs(format!(
-            "{} is not restored",
-            path.display()
-        ))))
-    })
+    let wrong = first_wrong(sample, &target);
+    fs::remove_dir_all(&target).map_err(BackupError::at(&target))?;
+
+    let Some(path) = wrong? else {
+        return Ok(());
+    };
+    ended?;
+    Err(BackupError::Differs(format!(
+        "{} is not restored",
+        path.display()
+    )))
+}
+
+fn first_wrong<'a>(sample: &'a TrialSample, target: &Path) -> Result<Option<&'a Path>, BackupError> {
+    for (path, bytes) in sample {
+        let restored = target.join(path);
+        if unless_vanished(fs::read(&restored), &restored)?.as_ref() != Some(bytes) {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
 }
 
 /// The archive must have the directory `top` of `directory`, with all that is below it.
