@@ -29,6 +29,11 @@ pub enum BackupError {
     Memory(u64),
     #[error("the restore has stopped before the cluster is full: {0}")]
     NoRoom(RoomShortage),
+    #[error(
+        "its snapshot `bramble-backup` was removed during the run, by a command or because a write needed the room. The \
+         earlier backups stay"
+    )]
+    SnapshotRemoved,
     #[error("the run was stopped")]
     Stopped,
     #[error("cannot understand the output of restic: {0}")]

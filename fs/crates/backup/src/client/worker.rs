@@ -14,6 +14,7 @@ use base64::prelude::BASE64_STANDARD;
 use bramble_base::human::printable;
 use bramble_base::tree::OpenTree;
 use bramble_proto::VolumeSnapshot;
+use bramble_volumes::SnapshotStatus;
 use raftstore::clock::{Clock as _, Moment, SystemClock};
 use raftstore::meta::snapshots_entry;
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group};
@@ -92,8 +93,12 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
     let moment = worker.step("preparing")?;
     for name in &request.volumes {
         if name != OUTSIDE_NAME || !moment.outside.is_empty() {
-            let refusal = snapshots.failed.get(name).cloned().map(BackupError::Refused);
-            worker.save_and_prove(name, refusal, moment.now_s, &catalog)?;
+            let taken = snapshots.taken.iter().find(|taken| taken.volume == *name);
+            let snapshot = match snapshots.failed.get(name) {
+                Some(refusal) => Err(BackupError::Refused(refusal.clone())),
+                None => taken.ok_or(BackupError::SnapshotRemoved),
+            };
+            worker.save_and_prove(name, snapshot, moment.now_s, &catalog)?;
         }
         // The report has checked the claim.
         remove_snapshots_where(daemon, |volume| volume == name)?;
@@ -145,11 +150,11 @@ impl BackupWorker<'_> {
         }
     }
 
-    /// `refusal` says why the volume has no snapshot. `moment_s` is the time of the snapshots.
+    /// An error in `snapshot` says why the volume has none. `moment_s` is the time of the snapshots.
     fn save_and_prove(
         &self,
         name: &str,
-        refusal: Option<BackupError>,
+        snapshot: Result<&SnapshotStatus, BackupError>,
         moment_s: i64,
         catalog: &BackupCatalog,
     ) -> Result<(), BackupError> {
@@ -166,24 +171,26 @@ impl BackupWorker<'_> {
         else {
             return Ok(());
         };
-        let directory = overview.mount.join(".snapshots").join(snapshots_entry(name));
         let mut written_id = None;
-        let saved = refusal.map_or_else(
-            || self.save(volume, &directory, &overview, catalog, &mut written_id),
-            Err,
-        );
+        let saved = snapshot.and_then(|snapshot| {
+            let id = self.save(volume, snapshot, &overview, catalog, &mut written_id)?;
+            Ok((snapshot, id))
+        });
+
         let mut trial = None;
-        if let Ok(id) = &saved
+        if let Ok((snapshot, id)) = &saved
             && self.run.trials.iter().any(|trial| trial == name)
         {
             self.step(&format!("restoring {} on trial", shown_backup_name(name)))?;
             let on_bytes = |done_bytes, total_bytes| self.progress(done_bytes, total_bytes);
+            let directory = snapshots_directory(&overview.mount, name);
             let skipped = left_out(name, &directory.join(SNAPSHOT_NAME), &overview);
-            trial = Some(
-                trial::prove(&self.repository, name, id, (&directory, &skipped), &on_bytes)
-                    .map_err(String::from),
-            );
+            let proven = trial::prove(&self.repository, name, id, (&directory, &skipped), &on_bytes);
+            // Without its snapshot, a trial finds differences that the backup does not have.
+            let proven = proven.or_else(|error| self.check_kept(snapshot).and(Err(error)));
+            trial = Some(proven.map_err(String::from));
         }
+
         self.report(RunEvent::Volume {
             name: name.to_owned(),
             failed_snapshot: written_id.filter(|_| saved.is_err()),
@@ -193,11 +200,11 @@ impl BackupWorker<'_> {
         .map(drop)
     }
 
-    /// Returns the id of restic's snapshot. `directory` has the snapshots of the volume.
+    /// Returns the id of restic's snapshot.
     fn save(
         &self,
         volume: &VolumeDefinition,
-        directory: &Path,
+        snapshot: &SnapshotStatus,
         overview: &BackupOverview,
         catalog: &BackupCatalog,
         written_id: &mut Option<String>,
@@ -208,10 +215,11 @@ impl BackupWorker<'_> {
             .mount
             .canonicalize()
             .map_err(BackupError::at(&overview.mount))?;
-        let directory = &mount.join(directory.strip_prefix(&overview.mount).unwrap_or(directory));
+        let directory = &snapshots_directory(mount, name);
         let top = directory.join(SNAPSHOT_NAME);
         let skipped = left_out(name, &top, overview);
-        let survey = TreeSurvey::of(&top, &skipped)?;
+        let survey =
+            TreeSurvey::of(&top, &skipped).or_else(|error| self.check_kept(snapshot).and(Err(error)))?;
         if let Some(path) = survey.long_paths.first() {
             let start: String = printable(path).chars().take(SHOWN_PATH_CHARS_MAX).collect();
             self.long_path.set(Some(format!(
@@ -231,7 +239,10 @@ impl BackupWorker<'_> {
             on_bytes: &|bytes| self.progress(bytes, survey.bytes),
             written_id,
         };
-        let files = saver.save(name, directory, &skipped, &survey)?;
+        let files = saver.save(name, directory, &skipped, &survey);
+        // The files of a removed snapshot vanish one by one, and restic can save the rest without an error.
+        self.check_kept(snapshot)?;
+        let files = files?;
         // If another node has taken the run over, it may have replaced the snapshot while restic read it.
         self.step(&format!("saving {}", shown_backup_name(name)))?;
         let description = BackupDescription {
@@ -251,6 +262,16 @@ impl BackupWorker<'_> {
         let tags = catalog.next_tags(!self.run.task.is_scheduled()) + ",cluster:" + &overview.cluster_id;
         self.repository.save_description(&files, &description, &tags)?;
         Ok(files.snapshot_id)
+    }
+
+    /// Fails unless the snapshot has been there all the time since it was taken.
+    fn check_kept(&self, taken: &SnapshotStatus) -> Result<(), BackupError> {
+        let is_same = |found: &SnapshotStatus| found.path == taken.path && found.created == taken.created;
+        if list_volumes(self.daemon)?.all_snapshots().any(is_same) {
+            Ok(())
+        } else {
+            Err(BackupError::SnapshotRemoved)
+        }
     }
 
     /// The attributes of the directories above a volume, which its snapshot lacks.
@@ -330,6 +351,10 @@ impl BackupWorker<'_> {
     }
 }
 
+fn snapshots_directory(mount: &Path, name: &str) -> PathBuf {
+    mount.join(".snapshots").join(snapshots_entry(name))
+}
+
 /// The paths in the snapshot at `top` that no backup has.
 fn left_out(name: &str, top: &Path, overview: &BackupOverview) -> BTreeSet<PathBuf> {
     let paths = overview
@@ -354,8 +379,13 @@ fn remove_snapshots_where(
     is_wanted: impl Fn(&str) -> bool,
 ) -> Result<(), BackupError> {
     for snapshot in list_volumes(daemon)?.all_snapshots() {
-        if snapshot.name == SNAPSHOT_NAME && is_wanted(&snapshot.volume) {
-            remove_snapshot(daemon, &snapshot.volume, SNAPSHOT_NAME)?;
+        if snapshot.name == SNAPSHOT_NAME
+            && is_wanted(&snapshot.volume)
+            && let Err(error) = remove_snapshot(daemon, &snapshot.volume, SNAPSHOT_NAME)
+            // Somebody else may have removed it since the first listing.
+            && list_volumes(daemon)?.all_snapshots().any(|left| left.path == snapshot.path)
+        {
+            return Err(error);
         }
     }
     Ok(())

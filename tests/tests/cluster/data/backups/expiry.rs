@@ -207,3 +207,45 @@ fn a_repository_of_an_older_version_restores_and_loses_nothing() {
     admin(node, "backup restore web --as january --date 2025-01-31", true);
     assert_eq!(sh(&node.path("volumes/january"), "cat month"), "01\n");
 }
+
+#[test]
+fn a_backup_that_loses_its_snapshot_fails_and_costs_no_older_one() {
+    const REMOVED: &str = "its snapshot `bramble-backup` was removed during the run";
+    let web = SavedVolume::new("lost-snapshot", "--keep last:1");
+    let node = web.node();
+    web.save("first");
+    let earlier = snapshots(&web.repository);
+    let saved_at_s = node.status().number("/backups/volumes/0/saved_at_s");
+    fs::write(node.path("volumes/web/file"), "second").unwrap();
+
+    let volume = |command: &str| {
+        let program = node.program.display();
+        format!("{program} volume {command} --store {} >&2", node.store.display())
+    };
+    let remove = volume("rm web@bramble-backup");
+    let take = volume("snapshot web bramble-backup");
+    for hook in [
+        // restic succeeds if a file has vanished before it lists the directory.
+        format!(r#"$real "$@" --exclude file && {remove}; exit"#),
+        format!(r#"$real "$@" --exclude file && {remove} && sleep 1 && {take}; exit"#),
+        remove.clone(),
+    ] {
+        web.set_hook(&format!("case $* in *volume:web*) {hook}; esac"));
+        expect(node, "backup now", false, &format!("web is not saved: {REMOVED}"));
+        assert_eq!(findings(node), ["backup_failing"]);
+        assert_eq!(node.status().number("/backups/volumes/0/saved_at_s"), saved_at_s);
+        assert_kept(&web.repository, &earlier);
+        assert_eq!(web.restored(), "first");
+    }
+
+    // The backup is complete before its trial begins.
+    web.set_hook_of("dump", &format!("case $* in *web.json*) ;; *) {remove}; esac"));
+    expect(node, "backup test web", false, &format!("has failed: {REMOVED}"));
+    web.set_hook("");
+    assert_eq!(web.restored(), "second");
+    expect(node, "backup test web", true, "web is saved and proven");
+
+    // The next run deletes the partial backups.
+    web.save("third");
+    assert_eq!(snapshots(&web.repository).len(), 2, "files and description");
+}
