@@ -11,6 +11,7 @@ mod undelete;
 mod whole_tree;
 mod wordpress;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -86,6 +87,61 @@ pub(crate) fn switch_on(cluster: &Cluster, node: &Node) -> PathBuf {
     );
     admin(node, &command, true);
     repository
+}
+
+/// Lets `node` make a nightly backup into the `repository` of [`switch_on`], and waits for its success.
+pub(crate) fn save_nightly(node: &Node, repository: &Path) {
+    // With its idle priority, the run would take minutes beside a test's load.
+    let dir = repository.parent().unwrap();
+    sh(
+        dir,
+        r#"mkdir -p bin; echo "PATH=$PWD/bin:$PATH" >env
+        printf '#!/bin/sh\nfor pid in $$ $PPID; do chrt --other --all-tasks --pid 0 $pid; done\nexec %s "$@"' \
+            $(which restic) >bin/restic
+        chmod +x bin/restic"#,
+    );
+
+    // The node that switches backups on gets the next run.
+    admin(node, "backup off", true);
+    let access = format!(
+        "{0}/repository --key-file {0}/key --env-file {0}/env",
+        dir.display()
+    );
+    admin(
+        node,
+        &format!("backup to {access} --at {}", time_in("12 hours")),
+        true,
+    );
+    let earlier_s = node.status().number("/backups/since_s");
+    admin(node, &format!("backup to --at {}", time_in("2 seconds")), true);
+
+    let mut workers = BTreeSet::new();
+    wait_for("the nightly run", 2 * PATIENCE, || {
+        let status = node.status().0;
+        let backups = &status["backups"];
+        let mut parts = backups["volumes"]
+            .as_array()?
+            .iter()
+            .chain([&backups["outside_backup"]]);
+        let has_failed = parts
+            .clone()
+            .any(|part| !part["save_error"].is_null() || !part["trial_error"].is_null());
+        assert!(backups["error"].is_null() && !has_failed, "{backups}");
+
+        workers.extend(backups["running_on"].as_str().map(String::from));
+        let is_saved = parts.all(|part| part["saved_at_s"].as_u64() > Some(earlier_s));
+        (is_saved && backups["running_on"].is_null()).then_some(())
+    });
+    assert_eq!(workers, BTreeSet::from([node.name.clone()]));
+}
+
+/// The checksum of a file in the newest backup of a volume, or of `/`.
+pub(crate) fn saved_checksum(repository: &Path, volume: &str, path: &str) -> String {
+    restic(
+        repository,
+        KEY,
+        &format!("dump -q --tag volume:{volume} latest {path} | cksum"),
+    )
 }
 
 fn restic(repository: &Path, key: &str, arguments: &str) -> String {

@@ -5,6 +5,7 @@ mod mixed_raft;
 pub(crate) mod old_stores;
 
 use std::mem::discriminant;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bramble_tests::installation::Installation;
@@ -16,6 +17,7 @@ use bramble_tests::{Cluster, Node, Options, assert_in_time, brief_or_full, run, 
 use rustix::process::{Flock, FlockType};
 use serde_json::Value;
 
+use crate::data::backups;
 use crate::failures::successors::Tenant;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -158,6 +160,29 @@ fn check_mixed_status(new: &Node, old: &Node) {
     }
 }
 
+/// The backup by `worker` has the volume and the plain files, also those that their nodes have not synced.
+fn check_nightly_backup(nodes: &[Node], worker: &Node, repository: &Path) {
+    for node in nodes {
+        sh(&node.mount, &format!("date +%s%N >nightly-{}", node.name));
+    }
+
+    backups::save_nightly(worker, repository);
+
+    let checksum = |path: &str| sh(&worker.mount, &format!("cksum <{path}"));
+    let plain = nodes.iter().map(|node| format!("nightly-{}", node.name));
+    for path in plain.chain(["plain/old/large".into()]) {
+        assert_eq!(
+            backups::saved_checksum(repository, "/", &format!("/{path}")),
+            checksum(&path),
+            "{path}"
+        );
+    }
+    assert_eq!(
+        backups::saved_checksum(repository, "old", "/bramble-backup/data"),
+        checksum("volumes/old/data")
+    );
+}
+
 #[test]
 #[ignore = "needs the program of the previous release in BRAMBLE_PREVIOUS"]
 fn nodes_of_two_releases_work_together() {
@@ -170,6 +195,7 @@ fn nodes_of_two_releases_work_together() {
     let nodes = cluster.nodes();
     old_stores::fill(&nodes[0], "old");
     let expected = old_stores::listing(&nodes[0]);
+    let repository = backups::switch_on(&cluster, &nodes[0]);
 
     let mut workers = Worker::start_on_each(nodes, "load");
     installed.install(&bramble());
@@ -197,6 +223,8 @@ fn nodes_of_two_releases_work_together() {
         installed.install(&bramble());
         if index < 2 {
             check_mixed_status(node, &nodes[2]);
+            // First the only new node makes the backup, and then the only old one.
+            check_nightly_backup(nodes, &nodes[2 * index], &repository);
         }
         crate::applications::sqlite_wal::check_second_node_waits(
             &nodes[(index + 1) % 3],
