@@ -10,7 +10,7 @@ use super::PATIENCE;
 use super::old_stores::{check_upgraded, fill, listing, saved_listing, unpack};
 
 /// The releases below the floor, each with its feature level.
-const OLD_RELEASES: [(&str, u64); 7] = [
+const OLD_RELEASES: [(&str, u64); 8] = [
     ("c512385", 0),
     ("4cc762f", 3),
     ("7ec512a", 6),
@@ -18,8 +18,9 @@ const OLD_RELEASES: [(&str, u64); 7] = [
     ("3448c528", 11),
     ("434a0778", 12),
     ("b8a4cdfc", 13),
+    ("27d25fb7", 14),
 ];
-const PREVIOUS_RELEASE: (&str, u64) = ("27d25fb7", 14);
+const PREVIOUS_RELEASE: (&str, u64) = ("22e9e315", 15);
 
 fn refusal(node: &Node, command: &str) -> String {
     let output = node.cli(&Vec::from_iter(command.split(' ')));

@@ -78,10 +78,33 @@ fn check_clone_and_quota(cluster: &Cluster, name: &str) {
     );
 }
 
-/// Names, attributes and checksums of everything that [`fill`] has created.
+/// Adds a snapshot of the plain files, and a removed volume that only its undo snapshot has.
+fn add_undo(node: &Node) {
+    run_volume_command(node, "snapshot / first");
+    run_volume_command(node, "create removed --size 7M");
+    sh(&node.mount, "echo kept >volumes/removed/file");
+    run_volume_command(node, "rm removed");
+}
+
+/// Checks that the results of [`add_undo`] work, and that the cluster has kept a default schedule.
+fn check_undo(cluster: &Cluster) {
+    let node = cluster.node(0);
+    let undo = sh(&node.mount, "cd .snapshots/removed; printf %s before-removal-*");
+    run_volume_command(node, &format!("restore removed {undo}"));
+    assert_eq!(sh(&cluster.node(2).mount, "cat volumes/removed/file"), "kept\n");
+
+    let list: serde_json::Value = serde_json::from_str(&node.cli_ok(&["volume", "ls", "--json"])).unwrap();
+    let volumes = list["volumes"].as_array().unwrap();
+    let restored = volumes.iter().find(|volume| volume["name"] == "removed").unwrap();
+    assert_eq!(restored["size_bytes"], 7 << 20);
+    assert!(list["default_snapshot_schedule"].is_string(), "{list}");
+}
+
+/// Names, attributes and checksums of everything that [`fill`] has created. Scheduled snapshots come and go, so it lacks them.
 pub(crate) fn listing(node: &Node) -> String {
     let script = "
-        export LC_ALL=C; set -- plain/* volumes/* .snapshots/*/*
+        export LC_ALL=C
+        set -- plain/* volumes/* $(printf '%s\\n' .snapshots/*/* | grep -Ev '/(hourly|daily|weekly|monthly)-')
         find \"$@\" -printf '%p %i %y %m %U:%G %n %s %T@ %l\\n' | sort
         find \"$@\" -type f | sort | xargs sha256sum
         find \"$@\" | sort | xargs getfattr -h -d -m '^(user|system)' -e hex";
@@ -189,11 +212,12 @@ fn stores_of_4cc762f_open_whole() {
     open_all_at_once("4cc762f");
 }
 
-fn open_with_clone_and_quota(sample: &str) {
+fn open_with_clone_and_quota(sample: &str) -> OwnCluster {
     let cluster = open_all_at_once(sample);
     for name in ["saved", "logged"] {
         check_clone_and_quota(&cluster, name);
     }
+    cluster
 }
 
 #[test]
@@ -224,6 +248,11 @@ fn stores_of_b8a4cdfc_open_whole() {
 #[test]
 fn stores_of_27d25fb7_open_whole() {
     open_with_clone_and_quota("27d25fb7");
+}
+
+#[test]
+fn stores_of_22e9e315_open_whole() {
+    check_undo(&open_with_clone_and_quota("22e9e315"));
 }
 
 #[test]
@@ -259,6 +288,7 @@ fn make_sample() {
     cluster.wait_healthy();
     fill(&nodes[1], "logged");
     add_clone_and_quota(&nodes[1], "logged");
+    add_undo(&nodes[1]);
     let expected = listing(&nodes[1]);
     nodes.iter().for_each(|node| assert_eq!(listing(node), expected));
     wait_for("compressed chunks", PATIENCE, || {
