@@ -127,6 +127,12 @@ pub trait Backend: Propose {
         false
     }
 
+    /// Returns once this node's leases have been invalid for `time`, because no majority confirms its session. That time may
+    /// have passed before the call.
+    async fn until_leases_lapse(&self, _time: Duration) {
+        std::future::pending().await
+    }
+
     /// Whether only this node can change the file for as long as its session lasts. The session may have ended.
     fn has_exclusive_lease(&self, _ino: Ino) -> bool {
         false

@@ -82,6 +82,8 @@ pub const LEASE_VALIDITY: Duration = times(4.0, KEEP_ALIVE_INTERVAL);
 /// This long after such a keep-alive, the node has certainly stopped using its leases. No session expires earlier: even
 /// a refused connection may come from a firewall.
 pub const INVALID_AFTER: Duration = times(1.25, LEASE_VALIDITY);
+/// A node whose leases have been invalid for this long has no majority. An election, even a repeated one, ends earlier.
+pub const ELECTION_GRACE: Duration = LEASE_VALIDITY;
 /// While the leases stay valid for this long, the leader may delay its answer to a keep-alive.
 pub const AMPLE_VALIDITY: Duration = sum(KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT);
 /// A report of leases must not delay the next keep-alive for longer.
@@ -108,6 +110,13 @@ const _: () = {
         LEASE_VALIDITY,
     ]);
     assert_order(&[sum(KEEP_ALIVE_INTERVAL, ELECTION_BEGUN_AFTER), LEASE_VALIDITY]);
+    assert_order(&[
+        sum(
+            KEEP_ALIVE_SPREAD,
+            sum(ELECTION_REPEATED_AFTER, KEEP_ALIVE_TIMEOUT),
+        ),
+        sum(LEASE_VALIDITY, ELECTION_GRACE),
+    ]);
 };
 
 // Sessions

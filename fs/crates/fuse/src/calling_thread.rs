@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 use bramble_base::process::container_id;
+use bramble_posix::ProcessFate;
 use bramble_posix::load::CallingProgram;
 
 /// A thread needs a core before it can go to sleep in its call, and only then /proc shows the call.
@@ -11,9 +12,6 @@ const SLEEP_CHECKS_MAX: u32 = 500;
 const SLEEP_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// A process that exits by itself waits this long for each close. A failover takes less time.
-const EXIT_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Signals whose default action does not end a process.
 const HARMLESS_SIGNALS: [i32; 8] = [
@@ -67,19 +65,13 @@ impl CallingThread {
         }
     }
 
-    /// Completes once the thread exits and must not wait any longer. The kernel closes its files then, and no signal reaches
-    /// it. So without this, no one could end such a process on a node without a majority.
-    pub(super) async fn overdue_exit(self) {
-        let mut waited = Duration::ZERO;
-        loop {
-            tokio::time::sleep(SIGNAL_CHECK_INTERVAL).await;
-            waited += SIGNAL_CHECK_INTERVAL;
-            if self
-                .exit_status()
-                .is_some_and(|status| libc::WIFSIGNALED(status) || waited >= EXIT_TIME_MAX)
-            {
-                return;
-            }
+    /// A thread that /proc does not show counts as running.
+    pub(super) fn fate(self) -> ProcessFate {
+        match self.exit_status() {
+            Some(status) if libc::WIFSIGNALED(status) => ProcessFate::Killed,
+            Some(_) => ProcessFate::Exits,
+            None if self.is_killed() == Some(true) => ProcessFate::Killed,
+            None => ProcessFate::Runs,
         }
     }
 
@@ -207,11 +199,13 @@ mod tests {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let thread = CallingThread(child.id());
         assert_eq!(thread.exit_status(), None);
+        assert_eq!(thread.fate(), ProcessFate::Runs);
         child.kill().unwrap();
         while !thread.read("stat").unwrap().contains(") Z ") {
             std::thread::yield_now();
         }
         assert_eq!(thread.exit_status(), Some(libc::SIGKILL));
+        assert_eq!(thread.fate(), ProcessFate::Killed);
         child.wait().unwrap();
     }
 

@@ -63,7 +63,7 @@ pub use pid_file::{PID_FILE_NAME, claims_pid_file};
 pub use shared_memory::remote_process_words;
 pub use space::Seek;
 pub use types::{
-    Caller, FileSystemSpace, LockRange, OpenCache, OpenFlags, OpenedFile, WriteRequest, Written,
+    Caller, FileSystemSpace, LockRange, OpenCache, OpenFlags, OpenedFile, ProcessFate, WriteRequest, Written,
 };
 pub use vfs::{BACKGROUND_REQUESTS_MAX, PosixLimits, Vfs};
 pub use volume_lock::volume_owner;

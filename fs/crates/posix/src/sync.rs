@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use bramble_backend::{LossMark, QuorumTimeout, ReadSet, SyncWhat};
+use bramble_base::timing::ELECTION_GRACE;
 use raftstore::meta::{Ino, ROOT_INO};
 
-use super::{FsError, Vfs};
+use super::{FsError, ProcessFate, Vfs};
 
 /// syncfs fails once no majority has confirmed the session for this long. An election takes less time.
 const SYNCFS_TIMEOUT: QuorumTimeout = QuorumTimeout(Some(Duration::from_secs(5)));
@@ -64,19 +65,36 @@ impl Vfs {
     }
 
     /// A process closes a writable descriptor. Other descriptors may still refer to `handle`.
-    /// If the file or the node has too many closed bytes, this waits for their commit, or until `give_up` completes.
+    /// If the file or the node has too many closed bytes, this waits for their commit.
+    ///
+    /// # Errors
+    /// [`FsError::Interrupted`] if the process ends and must not wait any longer. The commit and the unlock go on.
     pub async fn close_descriptor(
         &self,
         ino: Ino,
         handle: u64,
         owner: u64,
-        give_up: impl Future<Output = ()>,
+        fate: impl Fn() -> ProcessFate + Sync,
     ) -> Result<(), FsError> {
         let written_bytes = self.locks.written_bytes(ino);
         let commit = self.backend.begin_close(ino, written_bytes);
-        // The locks go first, because a signal can end the wait.
-        self.unlock_process(ino, owner).await?;
+
+        // The locks go first, because a signal can end the wait. Even a killed process waits for this while its node works:
+        // its parent may start a successor next.
+        tokio::select! {
+            biased;
+            unlocked = self.unlock_process(ino, owner) => unlocked?,
+            () = async { self.until_stranded(fate()).await } => return Err(FsError::Interrupted),
+        }
+
         if let Some(commit) = commit? {
+            let give_up = async {
+                match fate() {
+                    // Nobody takes the file of a killed program for finished.
+                    ProcessFate::Killed => {}
+                    fate => self.until_stranded(fate).await,
+                }
+            };
             tokio::select! {
                 biased;
                 committed = commit => committed?,
@@ -86,6 +104,16 @@ impl Vfs {
                 .update_written_bytes(ino, |bytes| bytes.saturating_sub(written_bytes));
         }
         self.check_written(ino, Some(handle))
+    }
+
+    /// Completes if the process ends and this node has no majority. No signal reaches a process while the kernel closes its
+    /// files, so nobody else could end its wait. The time counts for the node, because the files are closed one by one.
+    async fn until_stranded(&self, fate: ProcessFate) {
+        match fate {
+            ProcessFate::Runs => std::future::pending().await,
+            ProcessFate::Exits => self.backend.until_leases_lapse(ELECTION_GRACE).await,
+            ProcessFate::Killed => self.backend.until_leases_lapse(Duration::ZERO).await,
+        }
     }
 
     /// For close: fails if changes of this file were lost while `handle` was open, and it has not reported that.

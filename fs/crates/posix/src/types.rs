@@ -21,6 +21,16 @@ impl Caller {
     }
 }
 
+/// What becomes of a process that closes a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProcessFate {
+    Runs,
+    /// It ends by itself, and the kernel closes its files.
+    Exits,
+    /// A signal ends it.
+    Killed,
+}
+
 /// How a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OpenFlags {

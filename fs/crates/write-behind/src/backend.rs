@@ -496,6 +496,7 @@ fn unexpected(reply: &Reply) -> BackendError {
 pub struct LeasedBackend {
     shared: Arc<WriteBehindShared>,
     quorum_timeout: QuorumTimeout,
+    started_at: Moment,
 }
 
 impl LeasedBackend {
@@ -512,6 +513,7 @@ impl LeasedBackend {
     ) -> Arc<Self> {
         let state = WriteBehindState::new(&inner.reader(), options, Arc::clone(&log));
         Arc::new(Self {
+            started_at: clock.monotonic(),
             shared: Arc::new(WriteBehindShared {
                 reader: state.reader(),
                 losses: Arc::clone(&state.losses),
@@ -635,6 +637,18 @@ impl Backend for LeasedBackend {
             log_read(read_set, now, applied);
         }
         is_fresh
+    }
+
+    async fn until_leases_lapse(&self, time: Duration) {
+        loop {
+            // A daemon that continues a mount can get a call before its first confirmation.
+            let valid_until = self.shared.state().valid_until.max(self.started_at);
+            let left = (valid_until + time).since(self.shared.now());
+            if left.is_zero() {
+                return;
+            }
+            tokio::time::sleep(left.min(RETRY_INTERVAL)).await;
+        }
     }
 
     fn has_exclusive_lease(&self, ino: Ino) -> bool {

@@ -94,7 +94,7 @@ pub(super) struct WriteBehindState {
     pub(super) session: Option<SessionId>,
     link: Option<LeaseLink>,
     /// Leases may be used until this moment.
-    valid_until: Moment,
+    pub(super) valid_until: Moment,
     pub(super) leases: LeaseCache,
     pub(super) pending: Pending,
     reader: Reader,

@@ -2,10 +2,12 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use bramble_tests::background::BackgroundScript;
+use bramble_tests::node::signal_process;
 use bramble_tests::run::try_sh;
-use bramble_tests::{Cluster, Options, assert_in_time, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, figure, sh, wait_for};
 
 const REASON: &str = "Only 1 of 3 nodes answers, and 2 are needed.";
 
@@ -111,5 +113,71 @@ fn tools_answer_and_a_killed_program_with_a_mapping_ends() {
     assert_in_time!(
         has_ended && answers[..4] == [true; 4],
         "the program has ended: {has_ended}; {tools:?} have answered: {answers:?}"
+    );
+}
+
+/// Has 40 logs whose close waits, and locks every second one. SIGTERM lets it exit without a close of its own.
+const LOG_SERVER: &str = "import fcntl, os, signal, sys, time
+name, marks = sys.argv[1:]
+signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+logs = [os.open(f'{name}{number}', os.O_WRONLY | os.O_CREAT) for number in range(40)]
+for log in logs: os.write(log, bytes(300_000))
+for log in logs[::2]: fcntl.lockf(log, fcntl.LOCK_EX)
+for log in logs: os.fsync(log)
+os.symlink(str(os.getpid()), f'{marks}/{name}')
+while True:
+    time.sleep(0.05)
+    if os.path.exists(f'{marks}/last lines'): break
+for log in logs: os.write(log, b'last line')
+os.mkdir(f'{marks}/{name} has written')
+time.sleep(1000)";
+
+#[test]
+fn a_process_with_many_open_files_ends_at_once() {
+    const PATIENCE: Duration = Duration::from_secs(60);
+    let options = Options {
+        namespaces: true,
+        ..Options::default()
+    };
+    let cluster = Cluster::own("no_majority_exits", options);
+    let marks = cluster.local_dir("marks");
+    let signals = ["KILL", "TERM"];
+    let mut servers = signals.map(|name| {
+        let script = format!("exec python3 -c \"{LOG_SERVER}\" {name} {}", marks.display());
+        BackgroundScript::start(&cluster, &cluster.node(0).mount, &script)
+    });
+    let ids: [u32; 2] = signals.map(|name| {
+        let id = wait_for("the logs", PATIENCE, || std::fs::read_link(marks.join(name)).ok());
+        id.to_str().unwrap().parse().unwrap()
+    });
+
+    // The leases outlast the cut, so the last lines stay uncommitted.
+    cluster.network().cut_all();
+    std::fs::create_dir(marks.join("last lines")).unwrap();
+    wait_for("the last lines", PATIENCE, || {
+        let has_written = |name| marks.join(format!("{name} has written")).exists();
+        signals.into_iter().all(has_written).then_some(())
+    });
+    let times = [0, 1].map(|index| {
+        let begun = Instant::now();
+        signal_process(ids[index], signals[index]);
+        servers[index].output_within(PATIENCE).map(|_| begun.elapsed())
+    });
+    cluster.network().heal_all();
+    let [Some(killed), Some(exited)] = times else {
+        panic!("a process waits for the majority: {times:?}")
+    };
+    figure::time("the end of a killed process", killed);
+    figure::time("the exit of a process, soon after the cut", exited);
+
+    // An outage of all links loses nothing, and the locks end.
+    let check = "import fcntl
+for name in 'KILL', 'TERM':
+    for number in range(40):
+        log = open(f'{name}{number}', 'r+b'); fcntl.lockf(log, fcntl.LOCK_EX); assert log.read().endswith(b'last line')";
+    sh(&cluster.node(1).mount, &format!("python3 -c \"{check}\""));
+    assert_in_time!(
+        killed < Duration::from_secs(3) && exited < Duration::from_secs(12),
+        "{times:?}"
     );
 }

@@ -482,8 +482,9 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        let give_up = CallingThread(req.pid()).overdue_exit();
-        let work = |vfs: Arc<Vfs>| async move { vfs.close_descriptor(ino.0, fh.0, owner.0, give_up).await };
+        let thread = CallingThread(req.pid());
+        let fate = move || thread.fate();
+        let work = |vfs: Arc<Vfs>| async move { vfs.close_descriptor(ino.0, fh.0, owner.0, fate).await };
         self.serve(CallKind::Close.on(ino), req, reply, work, |reply, ()| reply.ok());
     }
 

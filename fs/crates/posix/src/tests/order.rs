@@ -10,6 +10,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{sleep, timeout};
 
+use super::super::ProcessFate;
 use super::leases::{LocalLeader, committed, leased_node, leased_pair, opened};
 use super::replaced::{rename, written};
 use super::*;
@@ -44,7 +45,7 @@ async fn empty(vfs: &Vfs, ino: Ino) {
 }
 
 async fn close(vfs: &Vfs, (ino, handle): (Ino, u64)) {
-    let closed = vfs.close_descriptor(ino, handle, 1, std::future::pending());
+    let closed = vfs.close_descriptor(ino, handle, 1, || ProcessFate::Runs);
     closed.await.unwrap();
 }
 
@@ -247,7 +248,9 @@ async fn no_call_waits_for_the_large_file_of_another_program() {
     );
     assert!(!photo.is_finished());
 
-    let given_up = one.close_descriptor(upload.0, upload.1, 1, sleep(MOMENT)).await;
+    let given_up = one
+        .close_descriptor(upload.0, upload.1, 1, || ProcessFate::Killed)
+        .await;
     assert_eq!(given_up.unwrap_err().errno(), libc::EINTR);
     cluster.set_chunks_flow(true);
     let photo = timeout(PATIENCE, photo).await.unwrap().unwrap();

@@ -1,12 +1,16 @@
 //! What programs learn when their node loses its session.
 
+use std::time::Duration;
+
 use bramble_backend::mount_log::FenceCause;
 use bramble_backend::{Backend as _, BackendError, SyncWhat};
-use bramble_base::timing::LEASE_VALIDITY;
+use bramble_base::timing::{ELECTION_GRACE, LEASE_VALIDITY};
 use futures::FutureExt as _;
 use raftstore::clock::Moment;
-use raftstore::meta::{AttrChange, Op};
+use raftstore::meta::{AttrChange, LockKind, Op};
+use tokio::time::{Instant, timeout};
 
+use super::super::{LockRequest, ProcessFate};
 use super::leases::{LocalLeader, committed, leased_pair, leased_vfs, opened};
 use super::locks::{flock, settle, soon};
 use super::*;
@@ -30,13 +34,13 @@ async fn a_writer_a_lock_or_a_lost_change_fences_the_whole_mount() {
         expire(&cluster, &one);
         assert_eq!(one.locks.log.fenced().now_or_never(), Some((cause, ino)));
         // The node opens its next session meanwhile.
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        tokio::time::sleep(Duration::from_millis(20)).await;
         for ino in [ino, bystander] {
             refused(one.open(ino, READ_WRITE).await, libc::EIO);
             refused(one.write(at(ino, 0, b"late")).await, libc::EIO);
             refused(one.lock(flock(ino, 1), true).await, libc::EIO);
             refused(one.sync(ino, None).await, libc::EIO);
-            let closed = one.close_descriptor(ino, 0, 1, std::future::pending());
+            let closed = one.close_descriptor(ino, 0, 1, || ProcessFate::Runs);
             refused(closed.await, libc::EIO);
             assert_eq!(read_all(&other, ino).await, "");
         }
@@ -162,4 +166,61 @@ async fn syncfs_commits_all_files_and_fails_without_a_majority() {
     renew();
     one.sync_filesystem().await.unwrap();
     assert!(is_committed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_process_that_ends_waits_for_its_closes_only_beside_a_majority() {
+    const LONG: Duration = Duration::from_secs(100);
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    leader.renew_until(Moment::START);
+    let one = leased_vfs(&cluster, &leader, small_limits());
+    let renew = |time| leader.renew_until(one.clock.monotonic() + time);
+    let close = async |(ino, handle), fate| one.close_descriptor(ino, handle, 1, || fate).await;
+    renew(LONG);
+    let mut files = Vec::new();
+    for number in 0..6 {
+        let file = opened(&one, &format!("log{number}")).await;
+        let lock = LockRequest {
+            kind: LockKind::Posix,
+            ..flock(file.0, 1)
+        };
+        one.lock(lock, false).await.unwrap();
+        files.push(file);
+    }
+    commit_all(&one).await;
+    cluster.set_quorum(false);
+    for (ino, _) in &files {
+        write(&one, *ino, 0, &[1; 2000]).await;
+    }
+
+    // While the leases are valid, the commit is only slow.
+    let begun = Instant::now();
+    refused(close(files[0], ProcessFate::Killed).await, libc::EINTR);
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+    refused(close(files[1], ProcessFate::Exits).await, libc::EINTR);
+    assert_eq!(begun.elapsed().as_secs(), (LONG + ELECTION_GRACE).as_secs());
+
+    // These closes wait for their unlocks.
+    let begun = Instant::now();
+    refused(close(files[2], ProcessFate::Exits).await, libc::EINTR);
+    refused(close(files[3], ProcessFate::Killed).await, libc::EINTR);
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+    assert!(timeout(LONG, close(files[4], ProcessFate::Runs)).await.is_err());
+
+    // An election takes a little longer than the leases last.
+    renew(LEASE_VALIDITY);
+    let mut closing = std::pin::pin!(close(files[5], ProcessFate::Exits));
+    let election = LEASE_VALIDITY + ELECTION_GRACE / 2;
+    assert!(timeout(election, &mut closing).await.is_err());
+    cluster.set_quorum(true);
+    renew(LONG);
+    closing.await.unwrap();
+    assert_eq!(committed(&cluster, files[5].0).0, 2000);
+
+    tokio::time::sleep(LONG / 2).await;
+    for (ino, _) in files {
+        assert_eq!(committed(&cluster, ino).0, 2000);
+        assert_eq!(cluster.reader().file_locks(ino).unwrap().iter().count(), 0);
+    }
 }
