@@ -103,6 +103,17 @@ pub enum SyncWhat {
     Everything,
 }
 
+/// What has happened to a file before a program closes a descriptor of it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FileClose {
+    /// Since programs opened the file, or since the last close that has waited for their commit.
+    pub written_bytes: u64,
+    /// The file's size before this open, and before its truncation.
+    pub earlier_size_bytes: u64,
+    /// Another descriptor of the same open has been closed after a write, and further ones may remain.
+    pub is_repeated: bool,
+}
+
 #[async_trait]
 pub trait Propose: Send + Sync + 'static {
     /// Applies `op`. Afterwards [`Backend::reader`] shows the change on this node, and every other node sees
@@ -250,15 +261,14 @@ pub trait Backend: Propose {
     fn forget_unreadable(&self, _ino: Ino, _is_open: &dyn Fn() -> bool) {}
 
     /// A program closes a descriptor of this file, so its written bytes must commit before any later change. If this node
-    /// has too many such bytes, their commit begins, and the close must wait for the returned future. Programs have
-    /// written `written_bytes` since they opened the file, or since the last such wait.
+    /// has too many such bytes, their commit begins, and the close must wait for the returned future.
     ///
     /// # Errors
     /// If this node cannot commit them.
     fn begin_close(
         &self,
         _ino: Ino,
-        _written_bytes: u64,
+        _close: FileClose,
     ) -> Result<Option<BoxFuture<'_, Result<(), BackendError>>>, BackendError> {
         Ok(None)
     }

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use bramble_backend::LossMark;
 use bramble_backend::mount_log::{FenceCause, KeptHandle, KeptLockOwner, KeptMount, LossRecord, MountLog};
+use bramble_backend::{FileClose, LossMark};
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::meta::{Ino, Lock, LockKind, LockOwner, SessionId};
 use tokio::sync::{Mutex as Turn, Notify, OwnedMutexGuard};
@@ -288,9 +288,9 @@ impl LockTable {
         self.lock().open.get(ino, handle?).copied()
     }
 
-    /// See [`OpenHandles::written_bytes`].
-    pub(super) fn written_bytes(&self, ino: Ino) -> u64 {
-        self.lock().open.written_bytes.get(&ino).copied().unwrap_or(0)
+    /// A program closes a descriptor of `handle`.
+    pub(super) fn note_close(&self, ino: Ino, handle: u64) -> FileClose {
+        self.lock().open.note_close(ino, handle)
     }
 
     pub(super) fn update_written_bytes(&self, ino: Ino, update: impl FnOnce(u64) -> u64) {

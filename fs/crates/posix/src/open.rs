@@ -1,7 +1,7 @@
 //! Opening, creating and closing files.
 
-use bramble_backend::ReadSet;
 use bramble_backend::mount_log::repeated_request;
+use bramble_backend::{FileClose, ReadSet};
 use raftstore::meta::{AttrChange, FileKind, Ino, Inode, NO_PROJECT, NewInode, Op, Refusal, Reply};
 
 use super::free_space::ENTRY_BYTES;
@@ -32,6 +32,7 @@ impl Vfs {
             self.check_writable(&inode)?;
             self.check_not_running(&inode).await?;
         }
+        let earlier_size_bytes = inode.size;
         let inode = self.truncate_if_asked(inode, flags).await?;
         self.invalidations().wait_delivered(ino).await;
         let handle = self.handle_number();
@@ -39,7 +40,7 @@ impl Vfs {
             // In a box, because few opens need this large future.
             Box::pin(self.mark_running(ino, handle, token)).await?;
         }
-        self.add_handle(ino, handle, flags);
+        self.add_handle(ino, handle, flags, earlier_size_bytes);
         opening.succeed();
         // Pages that this daemon does not know come from an earlier one. No lease covers them.
         let is_known = self.invalidations().is_cached(ino);
@@ -151,8 +152,13 @@ impl Vfs {
             .open_handle(ino, Some(handle))
             .is_some_and(|open| open.writes)
         {
+            // Only now it is certain that no descriptor remains.
+            let close = FileClose {
+                is_repeated: false,
+                ..self.locks.note_close(ino, handle)
+            };
             // No program waits for this request, or could get its error.
-            drop(self.backend.begin_close(ino, self.locks.written_bytes(ino)));
+            drop(self.backend.begin_close(ino, close));
         }
         let unlocked = self.unlock_handle(ino, handle).await;
         self.close(ino, handle);

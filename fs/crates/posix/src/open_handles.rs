@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bramble_backend::LossMark;
+use bramble_backend::{FileClose, LossMark};
 use raftstore::meta::Ino;
 
 /// Handles from here on belong to a request of the kernel. Older daemons count from 1, or from the highest open handle.
@@ -25,6 +25,10 @@ pub(super) struct OpenHandle {
     pub(super) reported: LossMark,
     /// The losses before it was opened. Its close does not report them.
     pub(super) earlier_losses: LossMark,
+    /// See [`bramble_backend::FileClose::earlier_size_bytes`]. It is 0 for a reader, so that readers share their values.
+    pub(super) earlier_size_bytes: u64,
+    /// One of its descriptors has been closed after a write.
+    pub(super) was_closed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -61,6 +65,23 @@ impl OpenHandles {
 
     pub(super) fn get(&self, ino: Ino, handle: u64) -> Option<&OpenHandle> {
         self.handles.get(&(ino, handle)).map(Arc::as_ref)
+    }
+
+    pub(super) fn note_close(&mut self, ino: Ino, handle: u64) -> FileClose {
+        let written_bytes = self.written_bytes.get(&ino).copied().unwrap_or(0);
+        let open = self.get(ino, handle).copied();
+
+        // A shell closes a descriptor before its command writes through the copy.
+        if let Some(mut open) = open.filter(|open| written_bytes > 0 && !open.was_closed) {
+            open.was_closed = true;
+            self.insert(ino, handle, open);
+        }
+
+        FileClose {
+            written_bytes,
+            earlier_size_bytes: open.map_or(0, |open| open.earlier_size_bytes),
+            is_repeated: open.is_some_and(|open| open.was_closed),
+        }
     }
 
     /// Searches all handles.

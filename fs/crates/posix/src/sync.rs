@@ -76,8 +76,8 @@ impl Vfs {
         owner: u64,
         fate: impl Fn() -> ProcessFate + Sync,
     ) -> Result<(), FsError> {
-        let written_bytes = self.locks.written_bytes(ino);
-        let commit = self.backend.begin_close(ino, written_bytes);
+        let close = self.locks.note_close(ino, handle);
+        let commit = self.backend.begin_close(ino, close);
 
         // The locks go first, because a signal can end the wait. Even a killed process waits for this while its node works:
         // its parent may start a successor next.
@@ -101,7 +101,7 @@ impl Vfs {
                 () = give_up => return Err(FsError::Interrupted),
             }
             self.locks
-                .update_written_bytes(ino, |bytes| bytes.saturating_sub(written_bytes));
+                .update_written_bytes(ino, |bytes| bytes.saturating_sub(close.written_bytes));
         }
         self.check_written(ino, Some(handle))
     }

@@ -212,6 +212,9 @@ impl Vfs {
                 may_be_synchronous: open.writes,
                 // The mount log lacks this mark, so the close may report too much.
                 earlier_losses: LossMark::default(),
+                // The mount log lacks these, so the next close counts as that of an upload.
+                earlier_size_bytes: 0,
+                was_closed: false,
                 reported: LossMark(earlier.losses.marks.get(&(*ino, *handle)).copied().unwrap_or(0)),
             };
             self.locks.opened(*ino, *handle, open);
@@ -393,7 +396,7 @@ impl Vfs {
 
     /// Returns a new handle for a file or directory.
     pub(super) fn new_handle(&self, ino: Ino, flags: OpenFlags) -> u64 {
-        self.add_handle(ino, self.handle_number(), flags)
+        self.add_handle(ino, self.handle_number(), flags, 0)
     }
 
     pub(super) fn handle_number(&self) -> u64 {
@@ -403,11 +406,13 @@ impl Vfs {
         )
     }
 
-    /// As [`Vfs::new_handle`], with a number from [`Vfs::handle_number`].
-    pub(super) fn add_handle(&self, ino: Ino, handle: u64, flags: OpenFlags) -> u64 {
+    /// As [`Vfs::new_handle`], with a number from [`Vfs::handle_number`], for a file that had `size_bytes` before the open.
+    pub(super) fn add_handle(&self, ino: Ino, handle: u64, flags: OpenFlags, size_bytes: u64) -> u64 {
         let open = OpenHandle {
             writes: flags.write,
             may_be_synchronous: flags.write && flags.is_synchronous,
+            earlier_size_bytes: if flags.write { size_bytes } else { 0 },
+            was_closed: false,
             reported: self.mark_for_open(ino),
             earlier_losses: self
                 .backend

@@ -9,8 +9,8 @@ use bramble_backend::lease::cache::Granted;
 use bramble_backend::lease::{Lease, LeaseKey, LeaseMode, REQUEST_LEASES_MAX};
 use bramble_backend::mount_log::{EarlierLog, MountLog};
 use bramble_backend::{
-    Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, ChunkGuard, ClusterSpace, KernelCache,
-    Losses, Propose, QuorumTimeout, ReadSet, SyncWhat, Unflushed,
+    Backend, BackendError, CachePermit, CacheStamp, CachedAnswer, ChunkGuard, ClusterSpace, FileClose,
+    KernelCache, Losses, Propose, QuorumTimeout, ReadSet, SyncWhat, Unflushed,
 };
 use bramble_base::task;
 use bytes::Bytes;
@@ -808,10 +808,10 @@ impl Backend for LeasedBackend {
     fn begin_close(
         &self,
         ino: Ino,
-        written_bytes: u64,
+        close: FileClose,
     ) -> Result<Option<BoxFuture<'_, Result<(), BackendError>>>, BackendError> {
         let now = self.shared.now();
-        if !self.shared.state().close_file(ino, written_bytes, now)? {
+        if !self.shared.state().close_file(ino, close, now)? {
             return Ok(None);
         }
         let flush = self

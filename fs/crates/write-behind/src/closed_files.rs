@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bramble_backend::BackendError;
+use bramble_backend::{BackendError, FileClose};
 use raftstore::clock::Moment;
 use raftstore::kv::KvError;
 use raftstore::meta::{FileKind, Ino, Inode, Op, RenameMode};
@@ -19,38 +19,56 @@ const EARLY_INTERVAL: Duration = Duration::from_millis(400);
 const REFILL_INTERVAL: Duration = Duration::from_secs(5);
 /// The early commit of fewer bytes would write several times as many.
 const UPLOAD_BYTES_MIN: u64 = 4096;
+/// So many closed bytes are worth an early commit also if they only replace others.
+const REWRITE_BYTES_MIN: usize = 64 << 10;
+/// Repeated closes get so many early commits in a row. That is enough for a few commands that fill one file.
+const REPEATED_COMMITS_MAX: u32 = 3;
 /// See [`WriteBehindState::pause_bulk`]. A database that is in use syncs more often.
 const BULK_PAUSE: Duration = Duration::from_secs(30);
 /// So many times `closed_bytes_max` fill a chunk. A smaller one is not worth its sync.
 const BULK_FACTOR: usize = 4;
 
+/// Decides how much of the budget a change may use.
+#[derive(Clone, Copy)]
+enum FinishedChange {
+    /// It needs no budget.
+    Upload,
+    Tiny,
+    /// Each command of a script closes the script's log, and finishes nothing.
+    Repeated,
+}
+
 /// A web application stores an upload, and syncs only its row in a database, which may run on another node. After a
-/// failover, that row must not point to a missing file. But PHP also closes a session file in each request, so a budget
-/// bounds the wear from tiny files.
+/// failover, that row must not point to a missing file. But PHP also rewrites a session file in each request, so a budget
+/// bounds the wear from all that adds little to its file.
 #[derive(Default)]
 pub(super) struct EarlyCommits {
-    /// The queue must commit up to this number if the budget allows it.
-    tiny_upto: u64,
     /// The queue must commit up to this number in any case.
     uploads_upto: u64,
+    /// The queue must commit up to this number if the budget allows it.
+    tiny_upto: u64,
+    /// The queue must commit up to this number if the budget is nearly whole.
+    repeated_upto: u64,
     next_at: Moment,
     /// When the budget is whole again.
     refilled_at: Moment,
 }
 
 impl EarlyCommits {
-    /// Change `number` has closed or named so many bytes.
-    fn note(&mut self, number: u64, bytes: u64) {
-        if bytes >= UPLOAD_BYTES_MIN {
-            self.uploads_upto = number;
-        } else {
-            self.tiny_upto = number;
+    fn note(&mut self, number: u64, change: FinishedChange) {
+        match change {
+            FinishedChange::Upload => self.uploads_upto = number,
+            FinishedChange::Tiny => self.tiny_upto = number,
+            FinishedChange::Repeated => self.repeated_upto = number,
         }
     }
 
     pub(super) fn note_name(&mut self, number: u64, inode: &Inode) {
-        let is_folder = inode.kind == FileKind::Directory;
-        self.note(number, if is_folder { u64::MAX } else { inode.size });
+        if inode.kind == FileKind::Directory || inode.size >= UPLOAD_BYTES_MIN {
+            self.note(number, FinishedChange::Upload);
+        } else {
+            self.note(number, FinishedChange::Tiny);
+        }
     }
 }
 
@@ -73,8 +91,12 @@ impl WriteBehindState {
         }
         if !self.pending.has_queued(early.uploads_upto) {
             let refilled_at = early.refilled_at.max(now) + REFILL_INTERVAL;
-            let has_budget = refilled_at <= now + REFILL_INTERVAL * self.options.early_commits_max;
-            if !has_budget || !self.pending.has_queued(early.tiny_upto) {
+            let is_allowed = |upto, commits_max: u32| {
+                refilled_at <= now + REFILL_INTERVAL * commits_max && self.pending.has_queued(upto)
+            };
+            if !is_allowed(early.tiny_upto, self.options.early_commits_max)
+                && !is_allowed(early.repeated_upto, REPEATED_COMMITS_MAX)
+            {
                 return false;
             }
             early.refilled_at = refilled_at;
@@ -88,7 +110,7 @@ impl WriteBehindState {
     pub(super) fn close_file(
         &mut self,
         ino: Ino,
-        written_bytes: u64,
+        close: FileClose,
         now: Moment,
     ) -> Result<bool, BackendError> {
         // The daemon before may have ended during this call. If the session ended, too, this one has never had the bytes.
@@ -100,10 +122,28 @@ impl WriteBehindState {
         if self.pending.sizes_of(ino).closed_bytes == 0 {
             return Ok(false);
         }
-        self.early.note(self.pending.number(), written_bytes);
+        let change = self.classify(ino, close)?;
+        self.early.note(self.pending.number(), change);
         let node_limit_bytes = limit_bytes * if self.allows_bulk(now) { BULK_FACTOR } else { 1 };
         // Of a slow copy, only the end is uncommitted. Another node may remove its source next.
-        Ok(written_bytes > limit_bytes as u64 || self.pending.sizes().closed_bytes > node_limit_bytes)
+        Ok(close.written_bytes > limit_bytes as u64 || self.pending.sizes().closed_bytes > node_limit_bytes)
+    }
+
+    /// The growth counts from the open, because another program's fsync may have committed most of an upload.
+    fn classify(&self, ino: Ino, close: FileClose) -> Result<FinishedChange, KvError> {
+        if self.pending.sizes_of(ino).closed_bytes >= REWRITE_BYTES_MIN {
+            return Ok(FinishedChange::Upload);
+        }
+        if close.is_repeated {
+            return Ok(FinishedChange::Repeated);
+        }
+
+        let size_bytes = self.reader_ref().inode(ino)?.map_or(0, |inode| inode.size);
+        if size_bytes.saturating_sub(close.earlier_size_bytes) >= UPLOAD_BYTES_MIN {
+            Ok(FinishedChange::Upload)
+        } else {
+            Ok(FinishedChange::Tiny)
+        }
     }
 
     /// Puts the file's bytes into the queue, as closed ones. Returns false if they are too many.

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{sleep, timeout};
 
-use super::super::ProcessFate;
+use super::super::{OpenFlags, ProcessFate};
 use super::leases::{LocalLeader, committed, leased_node, leased_pair, opened};
 use super::replaced::{rename, written};
 use super::*;
@@ -374,6 +374,94 @@ async fn only_tiny_files_use_the_early_commits_up_and_a_quiet_time_returns_them(
     }
     sleep(Duration::from_secs(120)).await;
     assert!(commits_in_20_s(2).await >= 20);
+}
+
+/// Opens a file with `O_TRUNC`, and saves `data` in it.
+async fn rewrite(vfs: &Vfs, ino: Ino, data: &[u8]) {
+    let flags = OpenFlags {
+        truncate: true,
+        ..READ_WRITE
+    };
+    let handle = vfs.open(ino, flags).await.unwrap().handle;
+    write(vfs, ino, 0, data).await;
+    close(vfs, (ino, handle)).await;
+    vfs.release(ino, handle).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_inherited_log_leaves_the_budget_to_other_files() {
+    for line_bytes in [30, 5000] {
+        let (cluster, vfs) = ageless_node();
+        let log = opened(&vfs, "log").await;
+        write(&vfs, log.0, 0, &LARGE).await;
+        close(&vfs, log).await;
+        sleep(Duration::from_secs(1)).await;
+
+        let before = cluster.store().applied_index();
+        let mut size = LARGE.len() as u64;
+        for _ in 0..40 {
+            write(&vfs, log.0, size, &LARGE[..line_bytes]).await;
+            size += line_bytes as u64;
+            close(&vfs, log).await;
+            sleep(Duration::from_millis(500)).await;
+        }
+        let commits = cluster.store().applied_index() - before;
+        assert!(commits <= 7, "{commits} commits for lines of {line_bytes} bytes");
+
+        // The last close finishes the file.
+        write(&vfs, log.0, size, b"x").await;
+        close(&vfs, log).await;
+        vfs.release(log.0, log.1).await.unwrap();
+        sleep(Duration::from_millis(510)).await;
+        assert_eq!(committed(&cluster, log.0).0, size + 1);
+
+        for number in 0..10 {
+            let note = save(&vfs, &format!("note {number}"), b"note").await;
+            sleep(Duration::from_millis(510)).await;
+            assert_eq!(committed(&cluster, note).0, 4);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rewritten_sessions_need_the_budget_and_no_upload_does() {
+    let (cluster, vfs) = ageless_node();
+    let mut sessions = Vec::new();
+    for number in 0..10 {
+        sessions.push(save(&vfs, &format!("session {number}"), &LARGE).await);
+    }
+    let commits_in_20_s = async || {
+        let before = cluster.store().applied_index();
+        for session in sessions.iter().cycle().take(40) {
+            rewrite(&vfs, *session, &LARGE).await;
+            sleep(Duration::from_millis(500)).await;
+        }
+        cluster.store().applied_index() - before
+    };
+    commits_in_20_s().await;
+    assert_eq!(commits_in_20_s().await, 4);
+
+    let is_committed = async |ino, size| {
+        sleep(Duration::from_millis(510)).await;
+        assert_eq!(committed(&cluster, ino).0, size);
+    };
+    for session in &sessions[..3] {
+        // A file that grows, and a large one that replaces a larger one.
+        for size in [30_000, 100_000, 90_000] {
+            rewrite(&vfs, *session, &vec![1; size]).await;
+            is_committed(*session, size as u64).await;
+        }
+    }
+    for number in 0..3 {
+        // Only the end of this upload is uncommitted at its close.
+        let upload = opened(&vfs, &format!("upload {number}")).await;
+        close(&vfs, upload).await;
+        write(&vfs, upload.0, 0, &LARGE).await;
+        commit_all(&vfs).await;
+        write(&vfs, upload.0, 5000, b"x").await;
+        close(&vfs, upload).await;
+        is_committed(upload.0, 5001).await;
+    }
 }
 
 /// Records the sizes after each log entry, because the node could die then.

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use bramble_tests::{Cluster, assert_in_time, assert_success, figure, sh};
+use bramble_tests::{Cluster, Options, assert_in_time, assert_success, figure, sh};
 
 use super::{BackgroundScript, on_usb_sticks};
 use crate::posix::replicas::log_index;
@@ -47,6 +47,27 @@ fn a_crawler_and_a_slow_reader_cause_few_commits() {
         for_sessions <= 8 && for_reader <= 44,
         "{for_sessions}, {for_reader}"
     );
+}
+
+#[test]
+fn a_loop_with_a_log_and_a_session_cause_few_commits() {
+    let cluster = Cluster::own("loop_commits", Options::default());
+    let mount = &cluster.node(0).mount;
+    let commits_beside = |script, warm_up_s| {
+        let _program = BackgroundScript::start(&cluster, mount, script);
+        sleep(Duration::from_secs(warm_up_s));
+        let begun = Instant::now();
+        let commits = commits_in(&cluster, 10);
+        // A loaded machine can answer late.
+        commits * 10 / begun.elapsed().as_secs()
+    };
+
+    let for_log = commits_beside("exec >>log; printf %5000s; while :; do date; sleep 0.5; done", 3);
+    // The budget of early commits lasts for about ten seconds.
+    let for_session = commits_beside("while :; do printf %5000s >session; sleep 0.25; done", 13);
+    figure::value("commits for a loop's log in 10 s", for_log);
+    figure::value("commits for a session of 5 KB in 10 s", for_session);
+    assert_in_time!(for_log <= 8 && for_session <= 8, "{for_log}, {for_session}");
 }
 
 #[test]
