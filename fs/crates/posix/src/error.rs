@@ -36,9 +36,6 @@ pub enum FsError {
     /// EBUSY.
     #[error("a running PostgreSQL has created the postmaster.pid of this directory: stop that server first")]
     PidFileInUse,
-    /// EBUSY.
-    #[error("another node keeps using this database")]
-    DatabaseInUse,
     /// ENXIO: there is no data (or no hole) at or after this offset.
     #[error("no such data or hole at or after the offset")]
     BeyondEnd,
@@ -72,7 +69,7 @@ impl FsError {
             Self::Deadlock => libc::EDEADLK,
             Self::NoLocks => libc::ENOLCK,
             Self::Interrupted => libc::EINTR,
-            Self::PidFileInUse | Self::DatabaseInUse => libc::EBUSY,
+            Self::PidFileInUse => libc::EBUSY,
             Self::Running => libc::ETXTBSY,
             Self::BeyondEnd => libc::ENXIO,
             Self::BufferTooSmall => libc::ERANGE,

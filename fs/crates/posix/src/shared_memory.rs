@@ -4,7 +4,7 @@
 //! Two nodes would overwrite each other's changes, and so lose rows or hang. Each process holds a read lock on one byte
 //! of the file while it has the mapping, and first asks for the write lock to learn whether it is alone. That request
 //! waits while another node holds the read lock. An error would be worse: some programs take it for a damaged database.
-//! Only a process that has opened the database for reading gives up.
+//! A process that has opened the database only for reading lets a restarting service go first.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -27,8 +27,11 @@ const QUESTION_SHARE: u32 = 8;
 const QUESTION_PAUSE_MIN: Duration = Duration::from_millis(5);
 /// Between its questions, a waiter reads the committed locks at this interval.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
-/// Without a limit, a viewer or a backup job would take the database from its service at the next restart, even days later.
-const READER_WAIT_MAX: Duration = Duration::from_secs(10);
+/// After a wait, a reader gets a database that has been free for this long. Otherwise a viewer or a backup job would take it
+/// from its service at the next restart, even days later.
+const RESTART_TIME: Duration = Duration::from_secs(60);
+/// A shorter wait was for a program that takes turns, and not for a service.
+const TURN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A library that shares memory through a file.
 struct MemoryLibrary {
@@ -105,8 +108,6 @@ pub(super) struct MemoryFiles {
     names: Mutex<VecDeque<(Ino, SearchedName)>>,
     /// By inode and lock owner. Each waiter is a request of the kernel, which limits their number.
     waiters: Mutex<BTreeMap<(Ino, u64), MemoryWaiter>>,
-    /// The inodes and lock owners of the last readers that have given up, the oldest first.
-    refused: Mutex<VecDeque<(Ino, u64)>>,
 }
 
 #[derive(Clone)]
@@ -114,6 +115,8 @@ struct MemoryWaiter {
     pid: u32,
     library: &'static MemoryLibrary,
     database: String,
+    /// It only reads, and has found the database free after a wait.
+    gives_way: bool,
 }
 
 /// `status` names the waiter until this is dropped.
@@ -153,23 +156,6 @@ impl MemoryFiles {
         }
         names.push_back((ino, name));
     }
-
-    fn note_refusal(&self, request: &LockRequest) {
-        let mut refused = self.refused.lock();
-        if refused.len() == FILES_MAX {
-            refused.pop_front();
-        }
-        refused.push_back((request.ino, request.token));
-    }
-
-    /// Whether the owner's previous request has given up.
-    fn take_refusal(&self, request: &LockRequest) -> bool {
-        let mut refused = self.refused.lock();
-        let at = refused
-            .iter()
-            .position(|key| *key == (request.ino, request.token));
-        at.and_then(|at| refused.remove(at)).is_some()
-    }
 }
 
 /// How a warning names a process of another node. Only that node knows its program.
@@ -180,57 +166,27 @@ pub fn remote_process_words(pid: u32, node: &str) -> String {
 
 impl Vfs {
     /// If `request` asks whether its process is alone with a database, waits until no other node uses that database, or
-    /// until `interrupted` completes. Gives up after 10 seconds if `only_reads` says that the process has opened
-    /// the given data file only for reading.
+    /// until `interrupted` completes. If `only_reads` says that the process has opened the given data file only for reading,
+    /// the database must then stay free for a minute.
     pub async fn wait_for_shared_memory<F: Future<Output = bool>>(
         &self,
         request: &LockRequest,
         interrupted: impl Future<Output = ()>,
         only_reads: impl FnOnce(Ino) -> F,
     ) -> Result<(), FsError> {
-        let Some(library) = MemoryLibrary::of_request(request) else {
+        // A request for the read lock is refused. After a wait, its process would trust what a dead node has left.
+        let Some(library) = MemoryLibrary::of_request(request).filter(|_| request.exclusive) else {
             return Ok(());
         };
-        let has_given_up = self.memory_files.take_refusal(request);
-        // A request for the read lock is refused. After a wait, its process would trust what a dead node has left.
-        if !request.exclusive {
-            // LMDB takes each error for a sign of other users, and then waits for the read lock.
-            return if has_given_up {
-                Err(FsError::DatabaseInUse)
-            } else {
-                Ok(())
-            };
-        }
         if self.shared_memory_blocker(request).await?.is_none() {
             return Ok(());
         }
         tokio::select! {
             biased;
             // In a box, because few requests need this large future.
-            waited = Box::pin(self.wait_as_listed(request, library)) => waited,
+            waited = Box::pin(self.wait_as_listed(request, library, only_reads)) => waited,
             () = interrupted => Err(FsError::Interrupted),
-            Err(error) = Box::pin(self.limit_reader(request, library, only_reads)) => Err(error),
         }
-    }
-
-    /// Fails once a reader has waited long enough. Succeeds if the process may go on waiting.
-    async fn limit_reader<F: Future<Output = bool>>(
-        &self,
-        request: &LockRequest,
-        library: &MemoryLibrary,
-        only_reads: impl FnOnce(Ino) -> F,
-    ) -> Result<(), FsError> {
-        tokio::time::sleep(READER_WAIT_MAX).await;
-        let Some(data_file) = self.data_file(request.ino, library)? else {
-            return Ok(());
-        };
-        if !only_reads(data_file).await {
-            return Ok(());
-        }
-        let database = self.describe_database(request.ino, library).await?;
-        tracing::warn!(%database, "a program that only reads gets an error, because another node keeps using this database");
-        self.memory_files.note_refusal(request);
-        Err(FsError::DatabaseInUse)
     }
 
     fn data_file(&self, ino: Ino, library: &MemoryLibrary) -> Result<Option<Ino>, FsError> {
@@ -247,24 +203,66 @@ impl Vfs {
             .map(|entry| entry.ino))
     }
 
-    async fn wait_as_listed(
+    async fn wait_as_listed<F: Future<Output = bool>>(
         &self,
         request: &LockRequest,
         library: &'static MemoryLibrary,
+        only_reads: impl FnOnce(Ino) -> F,
     ) -> Result<(), FsError> {
         let database = self.describe_database(request.ino, library).await?;
         let key = (request.ino, request.token);
-        let waiter = MemoryWaiter {
+        let mut waiter = MemoryWaiter {
             pid: request.pid,
             library,
             database,
+            gives_way: false,
         };
         self.memory_files.waiters.lock().insert(key, waiter.clone());
         let _listed = ListedWaiter(&self.memory_files, key);
-        let (begun, mut is_logged) = (Instant::now(), false);
+
+        let begun = Instant::now();
+        self.wait_until_free(request, &waiter).await?;
+        if begun.elapsed() < TURN_TIME_MAX {
+            return Ok(());
+        }
+        let Some(data_file) = self.data_file(request.ino, library)? else {
+            return Ok(());
+        };
+        if !only_reads(data_file).await {
+            return Ok(());
+        }
+
+        waiter.gives_way = true;
+        self.memory_files.waiters.lock().insert(key, waiter.clone());
+        while self.is_taken_soon(request, library).await? {
+            self.wait_until_free(request, &waiter).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether another node takes the free database within [`RESTART_TIME`]. A process of this node ends the wait at once,
+    /// because it shares the database.
+    async fn is_taken_soon(&self, request: &LockRequest, library: &MemoryLibrary) -> Result<bool, FsError> {
+        let end = Instant::now() + RESTART_TIME;
+        // A question costs no commit while this node keeps the lease, and it also shows a lock that is not committed yet.
+        while self.shared_memory_blocker(request).await?.is_none() {
+            let locks = self.backend.reader().file_locks(request.ino)?;
+            let is_own =
+                |lock: Lock| lock.owner.session == self.backend.session() && library.marks_use(&lock);
+            if Instant::now() >= end || locks.iter().any(is_own) {
+                return Ok(false);
+            }
+            tokio::time::sleep(WATCH_INTERVAL).await;
+        }
+        Ok(true)
+    }
+
+    async fn wait_until_free(&self, request: &LockRequest, waiter: &MemoryWaiter) -> Result<(), FsError> {
+        let begun = Instant::now();
+        let mut is_logged = false;
         while self.shared_memory_blocker(request).await?.is_some() {
             let question_at = Instant::now() + QUESTION_PAUSE_MIN.max(begun.elapsed() / QUESTION_SHARE);
-            while let Some(held) = self.foreign_use(request.ino, library)?
+            while let Some(held) = self.foreign_use(request.ino, waiter.library)?
                 && Instant::now() < question_at
                 && !self.backend.end_if_silent(held.owner.session).await?
             {
@@ -325,10 +323,18 @@ impl Vfs {
         let waiters = self.memory_files.waiters.lock().clone();
         // `status` has another warning for metadata that cannot be read.
         let warning = |((ino, _), waiter): ((Ino, u64), MemoryWaiter)| {
-            let held = self.foreign_use(ino, waiter.library).ok()??;
+            let program = describe(waiter.pid).unwrap_or_else(|| "a program".to_owned());
+            let Some(held) = self.foreign_use(ino, waiter.library).ok()? else {
+                return waiter.gives_way.then(|| {
+                    format!(
+                        "{program} only reads the {} database {}, and waits until that has been free for a minute. \
+                         So a service that restarts gets it first",
+                        waiter.library.name, waiter.database
+                    )
+                });
+            };
             Some(format!(
-                "{} waits for the {} database {}, because {} has it open. {}",
-                describe(waiter.pid).as_deref().unwrap_or("a program"),
+                "{program} waits for the {} database {}, because {} has it open. {}",
                 waiter.library.name,
                 waiter.database,
                 remote_process_words(held.pid, &self.node_name_of(held.owner)?),

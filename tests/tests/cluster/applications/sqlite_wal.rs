@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use bramble_tests::background::BackgroundScript;
 use bramble_tests::sys::{RangeLock, try_lock_range};
 use bramble_tests::{Cluster, Meeting, Node, Options, assert_in_time, brief_or_full, run, sh, wait_for};
 
@@ -115,6 +116,10 @@ fn wait_for_warning(seen_by: &Node, name: &str, holder: &Node) -> String {
         format!("database \"/{name}\", because "),
         format!(" on {} has it open", holder.name),
     ];
+    wait_for_status(seen_by, &parts)
+}
+
+fn wait_for_status(seen_by: &Node, parts: &[String]) -> String {
     wait_for(&parts.concat(), PATIENCE, || {
         let status = String::from_utf8(seen_by.cli(&["status"]).stdout).unwrap();
         let status = Vec::from_iter(status.split_whitespace()).join(" ");
@@ -239,7 +244,7 @@ fn lmdb_on_a_second_node_waits_and_loses_no_row() {
 }
 
 #[test]
-fn readers_give_up_and_writers_go_on_waiting() {
+fn readers_wait_and_let_a_restarting_service_go_first() {
     const LMDB: &str = "import lmdb, sys\ndb = lmdb.open('env', readonly=sys.argv[1] == 'reader')\n\
         print('open', flush=True)\nsys.stdin.read()";
     let cluster = Cluster::own("wal_readers", Options::default());
@@ -249,34 +254,54 @@ fn readers_give_up_and_writers_go_on_waiting() {
         command.args(["-c", LMDB, "writer"]).current_dir(&node.mount);
         Connection::of(command)
     };
-    let fails = |command: &str, words: &str| {
-        let said = sh(
-            &second.mount,
-            &format!("timeout --signal=KILL 60 {command} 2>&1 || true"),
-        );
-        assert!(said.contains(words), "{command}: {said}");
+    let start_services = |node: &Node| {
+        let mut sqlite = Connection::open(&node.path("db"));
+        sqlite.execute(INSERT).unwrap();
+        let mut lmdb = lmdb_writer(node);
+        lmdb.answers.next().unwrap().unwrap();
+        [sqlite, lmdb]
     };
-    std::thread::scope(|scope| {
-        let mut services = [Connection::create(&first.path("db")), lmdb_writer(first)];
-        services[1].answers.next().unwrap().unwrap();
-        let writers = [
-            scope.spawn(|| Connection::open(&second.path("db")).execute(INSERT).is_some()),
-            scope.spawn(|| lmdb_writer(second).answers.next().is_some()),
-        ];
-        wait_for_warning(second, "db", first);
-        wait_for_warning(second, "env/", first);
-        let begun = Instant::now();
-        let readers = [
-            scope.spawn(|| fails(&format!("sqlite3 -readonly db '{COUNT}'"), "disk I/O error")),
-            scope.spawn(|| fails(&format!("/usr/bin/python3 -c \"{LMDB}\" reader"), "busy")),
-        ];
-        readers.into_iter().for_each(|reader| reader.join().unwrap());
-        eprintln!("the readers have ended after {:?}", begun.elapsed());
-        assert!(begun.elapsed() >= Duration::from_secs(10));
-        assert!(writers.iter().all(|writer| !writer.is_finished()));
+    let read = |command: &str| BackgroundScript::start(&cluster, &second.mount, command);
+    drop(Connection::create(&first.path("db")));
+    let services = start_services(first);
+    let mut readers = [
+        read("exec sqlite3 -readonly db .dump"),
+        read(&format!("exec /usr/bin/python3 -c \"{LMDB}\" reader")),
+    ];
+    wait_for_warning(second, "db", first);
+    wait_for_warning(second, "env/", first);
+    let mut assert_waiting = |time| {
+        for reader in &mut readers {
+            assert_eq!(reader.output_within(time), None);
+        }
+    };
+    // Longer than SQLite's own retries.
+    assert_waiting(Duration::from_secs(6));
+
+    let stop_services = |services: [Connection; 2]| {
         drop(services);
-        assert!(writers.into_iter().all(|writer| writer.join().unwrap()));
+        let reasons = ["db", "env/"].map(|name| format!("\"/{name}\", and waits until that has been free"));
+        wait_for_status(second, &reasons);
+    };
+    stop_services(services);
+    let services = start_services(first);
+    wait_for_warning(second, "db", first);
+    wait_for_warning(second, "env/", first);
+    assert_waiting(Duration::ZERO);
+
+    // On their own node, the readers share the databases with the services.
+    stop_services(services);
+    let _services = start_services(second);
+    let [dump, opened] = readers.map(|mut reader| {
+        let output = reader.output_within(PATIENCE).expect("a reader still waits");
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
     });
+    assert!(
+        dump.matches("INSERT INTO").count() >= 2 && dump.ends_with("COMMIT;\n"),
+        "{dump}"
+    );
+    assert_eq!(opened, "open\n");
 }
 
 #[test]

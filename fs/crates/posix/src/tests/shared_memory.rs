@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raftstore::meta::{LockKind, Op};
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use super::super::{LockRange, LockRequest};
 use super::*;
@@ -215,7 +216,8 @@ async fn any_file_counts_as_an_index_if_the_search_ends_at_its_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_reader_gives_up_and_then_gets_no_read_lock() {
+async fn after_a_wait_a_reader_gets_a_database_that_has_been_free_for_a_minute() {
+    const SECOND: Duration = Duration::from_secs(1);
     let (_cluster, one, other) = two_nodes();
     for (name, data_name, byte) in [
         ("db-shm", "db", 128),
@@ -227,22 +229,56 @@ async fn only_a_reader_gives_up_and_then_gets_no_read_lock() {
         let in_use = read_lock(ino, 1, byte, byte);
         one.lock(in_use, false).await.unwrap();
         other.lookup(ROOT_INO, name.as_bytes()).await.unwrap();
-        let ask = async |exclusive, is_reader: bool, signal_after_ms| {
-            let request = LockRequest { exclusive, ..in_use };
-            let signal = tokio::time::sleep(Duration::from_millis(signal_after_ms));
-            let only_reads = |file| ready(is_reader && file == data_file);
-            other.wait_for_shared_memory(&request, signal, only_reads).await
+        let alone = LockRequest {
+            exclusive: true,
+            ..in_use
         };
-        refused(ask(true, false, 60_000).await, libc::EINTR);
-        refused(ask(true, true, 9_900).await, libc::EINTR);
-        refused(ask(true, true, 10_100).await, libc::EBUSY);
+        let ask = |is_reader: bool| {
+            let only_reads = move |file| ready(is_reader && file == data_file);
+            Box::pin(other.wait_for_shared_memory(&alone, pending(), only_reads))
+        };
+        let stop_service = async || one.unlock_process(ino, 1).await.unwrap();
+        let start_service = async || one.lock(in_use, false).await.unwrap();
+
+        // Each restart of the service begins the minute again.
+        let mut reader = ask(true);
+        for _ in 0..2 {
+            assert!(timeout(100 * SECOND, &mut reader).await.is_err());
+            assert!(warnings(&other)[0].contains("has it open"));
+            stop_service().await;
+            assert!(timeout(59 * SECOND, &mut reader).await.is_err());
+            assert!(warnings(&other)[0].contains("free for a minute"));
+            start_service().await;
+        }
+        assert!(timeout(2 * SECOND, &mut reader).await.is_err());
+        stop_service().await;
+        timeout(61 * SECOND, reader).await.unwrap().unwrap();
         assert_eq!(warnings(&other), [""; 0]);
 
-        // The other node ends between the two requests, and may have left outdated memory.
-        one.unlock_process(ino, 1).await.unwrap();
-        refused(ask(false, true, 0).await, libc::EBUSY);
-        for exclusive in [true, false] {
-            ask(exclusive, true, 0).await.unwrap();
+        // A writer does not give way, and neither does a reader after a short turn.
+        for (is_reader, wait) in [(false, 100 * SECOND), (true, SECOND / 2)] {
+            start_service().await;
+            let mut waiter = ask(is_reader);
+            assert!(timeout(wait, &mut waiter).await.is_err());
+            stop_service().await;
+            // The unlock commits at its age of 5 seconds.
+            timeout(10 * SECOND, waiter).await.unwrap().unwrap();
         }
+
+        // A signal ends the minute, and so does a service that starts on the reader's node.
+        start_service().await;
+        let signal = tokio::time::sleep(30 * SECOND);
+        let mut reader = Box::pin(other.wait_for_shared_memory(&alone, signal, |_| ready(true)));
+        assert!(timeout(2 * SECOND, &mut reader).await.is_err());
+        stop_service().await;
+        refused(reader.await, libc::EINTR);
+
+        start_service().await;
+        let mut reader = ask(true);
+        assert!(timeout(2 * SECOND, &mut reader).await.is_err());
+        stop_service().await;
+        assert!(timeout(2 * SECOND, &mut reader).await.is_err());
+        other.lock(read_lock(ino, 2, byte, byte), false).await.unwrap();
+        timeout(SECOND, reader).await.unwrap().unwrap();
     }
 }
