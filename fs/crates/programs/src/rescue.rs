@@ -97,6 +97,8 @@ impl ProgramRescue {
 
     /// Kills the programs that must not reach the new mount. The daemon calls this unless it continues a mount.
     pub async fn before_mount(&self) {
+        self.change_record(MountRecord::renew_starts);
+
         let ending = async {
             if let Some(device) = self.device_on_mount_point() {
                 self.change_record(|record| record.add(device));

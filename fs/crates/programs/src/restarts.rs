@@ -1,7 +1,8 @@
 //! The one loop that starts programs.
 //!
-//! A container or a service gets one start if the daemon has ended it, or if it has failed on the mount. A job, a
-//! container without a restart policy, and a program that a person has stopped get none. `status` names each until it runs.
+//! A container or a service gets one start for each end of a mount, if the daemon has ended it, or if it has failed on the
+//! mount. A job, a container without a restart policy, and a program that a person has stopped get none. `status` names each
+//! until it runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +26,15 @@ impl Casualty {
             ended_ms,
             starts_left: STARTS_MAX,
             was_ended: false,
+        }
+    }
+}
+
+impl MountRecord {
+    /// A program stays a casualty until its outage is over, and the next mount can end before that.
+    pub(crate) fn renew_starts(&mut self) {
+        for casualty in self.casualties.values_mut() {
+            casualty.starts_left = STARTS_MAX;
         }
     }
 }

@@ -91,6 +91,39 @@ fn a_container_gets_back_what_it_had_and_no_more() {
     insist("docker ps --format '{{.Names}}' | sort | xargs | grep -x 'bare hidden mover reader watcher'");
 }
 
+#[test]
+fn a_container_with_a_restart_policy_returns_after_each_end_of_the_mount() {
+    let cluster = docker_cluster("returns", 1);
+    let node = cluster.node(0);
+    let host = DockerHost::start(&cluster, 0);
+    let insist = |script: &str| {
+        wait_for_ok(script, PATIENCE, || {
+            outcome(&host.try_shell("/".as_ref(), script))
+        })
+    };
+    sh(&node.mount, "mkdir site; echo page >site/page; sync site/page");
+    host.shell(
+        "/".as_ref(),
+        &format!(
+            "docker run -d --network none --stop-timeout 1 --name web --restart always -v {}/site:/data {IMAGE} \
+             sh -c 'while cat /data/page >/dev/null; do sleep 0.1; done; exit 1'",
+            node.mount.display()
+        ),
+    );
+
+    // The daemon remembers a start for half a minute, so these follow each other at once.
+    for _ in 0..3 {
+        node.kill9();
+        // Docker gives up after one failed start.
+        insist("docker inspect -f '{{.State.Status}} {{.State.Error}}' web | grep '^exited .'");
+        cluster.start(0);
+        node.wait_healthy();
+        insist("docker exec web cat /data/page");
+        // The daemon must have noted its start.
+        std::thread::sleep(Duration::from_secs(1));
+    }
+}
+
 /// Starts `script` as the service `name`, and waits until it has created the file `/run/NAME/ready`.
 fn serve(machine: &BootedMachine<'_>, name: &str, settings: &str, script: &str) {
     machine.run(&format!(
