@@ -54,6 +54,8 @@ pub enum Event {
     ChunkAdded { id: ChunkId },
     /// A file uses fewer bytes of a chunk that still has references. Not sent for log payloads.
     ChunkShrunk { id: ChunkId },
+    /// A file outside of snapshots uses more bytes of a chunk that had references before. Not sent for log payloads.
+    ChunkShared { id: ChunkId },
     /// A chunk lost its last reference. Not sent for log payloads.
     ///
     /// Keep the bytes until the chunk's session has ended or its `chunk_floor` is above the chunk. Until
@@ -61,6 +63,8 @@ pub enum Event {
     ChunkDead { id: ChunkId },
     /// A restore has given this directory or file its name. Programs may still have an earlier one of that name.
     Restored { ino: Ino },
+    /// A snapshot was taken or removed.
+    Snapshots,
     /// A session ended.
     SessionExpired { session: SessionId },
     /// Nodes were added, changed or removed.

@@ -55,6 +55,7 @@ pub(crate) enum Table {
     LeftOut = 0x58,
     LastOutside = 0x59,
     RemovedVolume = 0x5a,
+    FirstChange = 0x5b,
 }
 
 /// Numbers that are stored under one key each.

@@ -22,6 +22,7 @@ pub mod record_names {
     pub const NODES_WITHOUT_DATA: &str = "nodes_without_data";
     pub const REJOINS: &str = "rejoins";
     pub const SNAPSHOT_LEDGER: &str = "snapshot-ledger";
+    pub const SNAPSHOT_NOTES: &str = "snapshot-notes";
     pub const SNAPSHOT_SCHEDULES: &str = "snapshot-schedules";
     /// `true` if the root's listing leaves the directory of the snapshots out.
     pub const SNAPSHOTS_HIDDEN: &str = "snapshots-hidden";

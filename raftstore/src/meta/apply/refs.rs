@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::meta::types::*;
-use crate::meta::{Event, Txn, keys, tables, value};
+use crate::meta::{Event, Txn, history, keys, tables, value};
 
 use super::step::{Fail, add};
 
@@ -23,13 +23,17 @@ impl RefChanges {
         self.0.get(&id).is_some_and(|files| files.contains_key(&ino))
     }
 
-    /// Writes the changed counts. Sends events for chunks that got their first reference, or lost any.
+    /// Writes the changed counts. Sends events for chunks that got their first reference, or a further one, or lost any.
     pub(super) fn commit(&mut self, txn: &mut Txn<'_>, events: &mut Vec<Event>) -> Result<(), Fail> {
         for (id, files) in std::mem::take(&mut self.0) {
             let mut changed = Vec::new();
             let (mut rows_change, mut had_reference, mut has_reference) = (false, false, false);
             let last_ino = files.keys().next_back().copied().unwrap_or_default();
             let has_shrunk = id.payload_index().is_none() && files.values().any(|delta| *delta < 0);
+            let has_grown = id.payload_index().is_none()
+                && files
+                    .iter()
+                    .any(|(ino, delta)| *delta > 0 && history::split_ino(*ino).is_none());
             for (ino, delta) in files {
                 let old = tables::chunk_ref(txn, id, ino)?;
                 let new = add("a chunk's count of live bytes", old, delta)?;
@@ -40,7 +44,7 @@ impl RefChanges {
                     changed.push((ino, new));
                 }
             }
-            let may_have_event = has_shrunk || (rows_change && id.payload_index().is_none());
+            let may_have_event = has_shrunk || has_grown || (rows_change && id.payload_index().is_none());
             let was_live = may_have_event && (had_reference || txn.has_prefix(&keys::chunk(id))?);
             for (ino, live_bytes) in changed {
                 let key = keys::chunk_ref(id, ino).into();
@@ -48,6 +52,9 @@ impl RefChanges {
                     0 => txn.delete(key),
                     _ => txn.put(key, value::encode(&live_bytes)?),
                 }
+            }
+            if was_live && has_grown {
+                events.push(Event::ChunkShared { id });
             }
             if may_have_event {
                 match (

@@ -150,6 +150,7 @@ impl Step<'_, '_> {
             is_removed: false,
         });
         self.put_history(source, &points)?;
+        self.events.push(Event::Snapshots);
         let tree = SnapshotTree {
             source,
             root,
@@ -158,7 +159,30 @@ impl Step<'_, '_> {
         };
         let key = keys::of_project(Table::SnapshotTree, snapshot);
         self.txn.put(key.into(), value::encode(&tree)?);
+        if self.context.level >= FIRST_CHANGES_LEVEL {
+            self.put_first_change(snapshot, history::NO_CHANGE)?;
+        }
         Ok(history::snapshot_ino(snapshot, root))
+    }
+
+    fn put_first_change(&mut self, snapshot: ProjectId, log_index: u64) -> Result<(), Fail> {
+        let key = keys::of_project(Table::FirstChange, snapshot);
+        self.txn.put(key.into(), value::encode(&log_index)?);
+        Ok(())
+    }
+
+    /// Records this entry as the first change for the snapshot that has got its first saved row, and for all older ones that
+    /// had none.
+    fn note_first_change(&mut self, source: ProjectId, snapshot: ProjectId) -> Result<(), Fail> {
+        let mut points = history::points(self.txn, source)?;
+        points.retain(|point| !point.is_removed && point.snapshot <= snapshot);
+        for point in points.iter().rev() {
+            if history::first_change(self.txn, point.snapshot)? != Some(history::NO_CHANGE) {
+                break;
+            }
+            self.put_first_change(point.snapshot, self.context.log_index)?;
+        }
+        Ok(())
     }
 
     /// Makes a snapshot unreadable, and schedules its saved rows for a sweep.
@@ -174,6 +198,11 @@ impl Step<'_, '_> {
         self.put_history(source, &points)?;
         self.txn
             .delete(keys::of_project(Table::SnapshotTree, snapshot).into());
+        if history::first_change(self.txn, snapshot)?.is_some() {
+            self.txn
+                .delete(keys::of_project(Table::FirstChange, snapshot).into());
+        }
+        self.events.push(Event::Snapshots);
         if source == NO_PROJECT {
             self.txn.delete(keys::of_project(Table::LeftOut, snapshot).into());
         }
@@ -375,6 +404,9 @@ impl Step<'_, '_> {
     pub(super) fn put_saved_bytes(&mut self) -> Result<(), Fail> {
         for (snapshot, bytes) in std::mem::take(&mut self.saved_bytes) {
             if let Some(mut tree) = history::tree(self.txn, snapshot)? {
+                if tree.saved_bytes == 0 && bytes > 0 && self.context.level >= FIRST_CHANGES_LEVEL {
+                    self.note_first_change(tree.source, snapshot)?;
+                }
                 tree.saved_bytes = add_to_total("bytes of a snapshot", tree.saved_bytes, bytes);
                 let key = keys::of_project(Table::SnapshotTree, snapshot);
                 self.txn.put(key.into(), value::encode(&tree)?);

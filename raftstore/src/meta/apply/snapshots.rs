@@ -49,6 +49,7 @@ fn begin_of_volume(step: &mut Step<'_, '_>, source: &Volume, parent: Ino) -> Res
     let is_instant = history::is_available(step.txn, source.project)?;
     let project = step.new_project(ProjectKind::Snapshot, ProjectLimits::default())?;
     if !is_instant {
+        step.events.push(Event::Snapshots);
         return Ok((project, tree::copy(step, source.root, parent, project)?));
     }
     let (usage, record) = (step.project(source.project)?.usage, step.project(project)?);
@@ -143,6 +144,7 @@ pub(super) fn remove(step: &mut Step<'_, '_>, volume: &str, name: &str) -> Resul
         step.end_snapshot(snapshot.project)?;
         step.txn.delete(keys::project(snapshot.project).into());
     } else {
+        step.events.push(Event::Snapshots);
         step.doom(root)?;
     }
     step.txn.delete(keys::snapshot(volume, name).into());

@@ -3,6 +3,7 @@
 //! A snapshot shows the first saved version of a row whose snapshot number is at least its own. If there is none, the
 //! row has not changed since, and the snapshot shows the volume's row. docs/design/volumes.md gives the reasons.
 
+mod keepers;
 mod view;
 
 use std::ops::Range;
@@ -17,6 +18,7 @@ use super::types::*;
 use super::volume::*;
 use super::{Reader, value};
 use crate::kv::{KvError, Read};
+pub use keepers::{Keeper, Keepers, SnapshotSpan};
 pub(super) use view::{RowPage, SnapshotView};
 
 /// The number of an inode in a snapshot has the volume's inode number in these low bits.
@@ -68,6 +70,12 @@ pub(super) fn split_ino(ino: Ino) -> Option<(ProjectId, Ino)> {
     (snapshot != NO_PROJECT).then_some((snapshot, ino & LIVE_INO_MAX))
 }
 
+/// The number of the snapshot that shows this inode, unless that snapshot is a copy.
+#[must_use]
+pub fn snapshot_number(ino: Ino) -> Option<ProjectId> {
+    split_ino(ino).map(|(snapshot, _)| snapshot)
+}
+
 /// The number in the keys of an inode's rows.
 pub(super) fn row_ino(ino: Ino) -> Ino {
     split_ino(ino).map_or(ino, |(_, ino)| ino)
@@ -110,6 +118,16 @@ pub(super) struct SnapshotTree {
 pub(super) fn tree(kv: &dyn Read, snapshot: ProjectId) -> Result<Option<SnapshotTree>, KvError> {
     let key = keys::of_project(Table::SnapshotTree, snapshot);
     get(kv, "a snapshot's tree", &key)
+}
+
+/// Stands for the first change while there is none.
+pub(super) const NO_CHANGE: u64 = u64::MAX;
+
+/// The index of the first log entry that has changed a snapshot's files. `None` for a snapshot that is a copy, or is older
+/// than [`FIRST_CHANGES_LEVEL`](super::levels::FIRST_CHANGES_LEVEL).
+pub(super) fn first_change(kv: &dyn Read, snapshot: ProjectId) -> Result<Option<u64>, KvError> {
+    let key = keys::of_project(Table::FirstChange, snapshot);
+    get(kv, "the first change after a snapshot", &key)
 }
 
 /// The directories that a snapshot of the files outside of volumes does not show: the volumes and the snapshots.
@@ -259,6 +277,28 @@ impl Reader {
         Ok(tree(self.kv(), snapshot.project)?.map(|tree| tree.saved_bytes))
     }
 
+    /// Whether the snapshot is known to show its files as they were just after the log entry `log_index`.
+    pub fn shows_state_at(&self, snapshot: &Snapshot, log_index: u64) -> Result<bool, KvError> {
+        let changed_at = first_change(self.kv(), snapshot.project)?;
+        Ok(changed_at.is_some_and(|changed_at| (snapshot.log_index..changed_at).contains(&log_index)))
+    }
+
+    /// Whether the snapshot is known to show what a new one would show.
+    pub fn shows_present_state(&self, snapshot: &Snapshot) -> Result<bool, KvError> {
+        if first_change(self.kv(), snapshot.project)? != Some(NO_CHANGE) {
+            return Ok(false);
+        }
+        if snapshot.volume != OUTSIDE_NAME {
+            let present = self.volume(&snapshot.volume)?.map(|volume| volume.project);
+            return Ok(present == self.snapshot_source(snapshot)?);
+        }
+
+        // A volume that has become a plain directory has changed no row. The list begins with the directory of the snapshots.
+        let hidden = self.directories_hidden_in(snapshot)?;
+        let roots = self.volumes()?.into_iter().map(|volume| volume.root);
+        Ok(hidden.into_iter().skip(1).eq(roots))
+    }
+
     /// The project whose rows the snapshot shows. `None` for a snapshot that is a copy.
     pub fn snapshot_source(&self, snapshot: &Snapshot) -> Result<Option<ProjectId>, KvError> {
         Ok(tree(self.kv(), snapshot.project)?.map(|tree| tree.source))
@@ -277,6 +317,11 @@ impl Reader {
     /// The copies that have neither become a volume nor been dropped.
     pub fn copies(&self) -> Result<Vec<TreeCopy>, KvError> {
         copies(self.kv())
+    }
+
+    /// The numbers of the snapshots that these copies read.
+    pub fn copied_snapshots(&self) -> Result<Vec<ProjectId>, KvError> {
+        Ok(copies(self.kv())?.into_iter().map(|copy| copy.source).collect())
     }
 
     /// Up to `extents_max` extents that end after `offset`, and whose chunk references name `ino`. For a file in a

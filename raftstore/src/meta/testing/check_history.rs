@@ -51,6 +51,15 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
         "the trees of snapshots differ from the histories",
     );
 
+    for (key, first_change) in rows::<u64>(kv, Table::FirstChange)? {
+        let tree = history::tree(kv, last_project(&key)?)?;
+        rule(tree.is_some(), "a first change belongs to no snapshot");
+        rule(
+            first_change != history::NO_CHANGE || tree.is_none_or(|tree| tree.saved_bytes == 0),
+            "a snapshot with saved rows counts as unchanged",
+        );
+    }
+
     let copies = history::copies(kv)?;
     let named = volume_tables::snapshots(kv, None)?;
     let named = named

@@ -41,6 +41,73 @@ fn a_snapshot_has_no_size_limit_and_a_clone_takes_steps() {
 }
 
 #[test]
+fn a_snapshot_shows_the_state_until_the_first_change_also_beside_a_removed_one() {
+    let bench = Bench::new();
+    let volume = bench.mkvolume("v", ProjectLimits::default());
+    let file = bench.mkfile(volume.root, "file");
+    let first = bench.snapshot("v", "first");
+    bench.snapshot("v", "passing");
+    bench.mkfile(ROOT_INO, "elsewhere");
+    let reader = bench.reader();
+    assert!(reader.shows_present_state(&first).unwrap());
+
+    let (changed_at, _) = bench.write(file, WriteAt::Append, b"x");
+    bench.volume(remove_snapshot("v", "passing")).unwrap();
+    bench.sweep_all();
+    assert!(!reader.shows_present_state(&first).unwrap());
+    let indexes = [first.log_index - 1, first.log_index, changed_at - 1, changed_at];
+    let shown = indexes.map(|index| reader.shows_state_at(&first, index).unwrap());
+    assert_eq!(shown, [false, true, true, false]);
+    bench.check();
+}
+
+#[test]
+fn a_snapshot_of_an_earlier_level_never_counts_as_unchanged() {
+    let bench = Bench::at_level(LEVEL_MIN);
+    bench.mkvolume("v", ProjectLimits::default());
+    let taken = bench.snapshot("v", "s");
+    assert_eq!(bench.rows_in(Table::FirstChange), 0);
+    bench.upgrade();
+    assert!(!bench.reader().shows_present_state(&taken).unwrap());
+}
+
+#[test]
+fn bytes_last_only_if_a_lasting_snapshot_shows_them() {
+    let bench = Bench::new();
+    let volume = bench.mkvolume("v", ProjectLimits::default());
+    let [kept, replaced] = ["kept", "replaced"].map(|name| bench.mkfile(volume.root, name));
+    let overwrite = |file| bench.write(file, WriteAt::Offset(0), &[1; 4096]).1.unwrap();
+    overwrite(kept);
+    overwrite(replaced);
+    bench.snapshot("v", "named");
+    overwrite(replaced);
+    let [first, last] = ["a", "b"].map(|name| bench.snapshot("v", name));
+    overwrite(kept);
+    overwrite(replaced);
+
+    let reader = bench.reader();
+    let keepers = Keepers::read(&reader, &[first.project, last.project].into()).unwrap();
+    let keepers_of = |name| {
+        let file = bench.lookup(last.root, name).unwrap();
+        let extent = reader.own_extents(file, 0, 1).unwrap()[0];
+        [
+            keepers.of_file(file).unwrap(),
+            keepers.of_extent(file, &extent).unwrap(),
+        ]
+    };
+    let span = SnapshotSpan {
+        first: first.project,
+        last: last.project,
+    };
+    assert_eq!(keepers_of("kept"), [Keeper::LastingSnapshot; 2]);
+    assert_eq!(
+        keepers_of("replaced"),
+        [Keeper::LastingSnapshot, Keeper::Expiring(span)]
+    );
+    assert_eq!(keepers.of_file(kept).unwrap(), Keeper::File);
+}
+
+#[test]
 fn only_the_first_change_is_saved_and_temporary_files_leave_nothing() {
     let bench = Bench::new();
     let volume = bench.mkvolume("v", ProjectLimits::default());

@@ -447,6 +447,7 @@ impl RandomHistory {
             Table::CopyWork,
             Table::LeftOut,
             Table::RemovedVolume,
+            Table::FirstChange,
         ]) {
             assert_eq!(self.bench.rows_in(table), 0, "{table:?}");
         }

@@ -182,7 +182,10 @@ impl Twin {
         events.retain(|event| {
             !matches!(
                 event,
-                Event::ChunkAdded { .. } | Event::ChunkShrunk { .. } | Event::ChunkDead { .. }
+                Event::ChunkAdded { .. }
+                    | Event::ChunkShrunk { .. }
+                    | Event::ChunkShared { .. }
+                    | Event::ChunkDead { .. }
             )
         });
         let (ahead, ahead_events) = match ahead {
