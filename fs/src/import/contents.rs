@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
 use bramble_base::tree::RoomShortage;
 use rustix::fs::{Advice, FallocateFlags, SeekFrom};
@@ -97,6 +97,22 @@ pub(super) fn update(
         copy.set_len(size).map_err(ContentsError::Copy)?;
     }
     Ok(done)
+}
+
+/// Lets the empty `copy` share the bytes of `original`. Returns false if the two are on different filesystems.
+pub(super) fn share(original: &File, stamp: &FileStamp, copy: &File) -> io::Result<bool> {
+    if original.metadata()?.dev() != copy.metadata()?.dev() {
+        return Ok(false);
+    }
+    let mut left_bytes = stamp.size_bytes;
+    while left_bytes > 0 {
+        let length = usize::try_from(left_bytes).unwrap_or(usize::MAX);
+        match rustix::fs::copy_file_range(original, None, copy, None, length)? {
+            0 => return Err(ErrorKind::UnexpectedEof.into()),
+            copied => left_bytes -= copied as u64,
+        }
+    }
+    Ok(true)
 }
 
 fn next_data(file: &File, offset: u64) -> u64 {

@@ -29,6 +29,8 @@ pub(super) struct FileCopier<'a> {
     pub(super) source: &'a OpenTree,
     pub(super) target: &'a OpenTree,
     pub(super) room: Option<&'a PassRoom<'a>>,
+    /// Whether a new copy on the filesystem of its original shares that file's bytes. Such a copy needs no room.
+    pub(super) shares_bytes: bool,
 }
 
 impl FileCopier<'_> {
@@ -106,6 +108,9 @@ impl FileCopier<'_> {
             OFlags::RDWR | OFlags::CREATE | OFlags::EXCL
         };
         let copy = File::from(self.writing(path, self.target.open(path, flags))?);
+        if self.shares_bytes && self.writing(path, contents::share(&original, &job.stamp, &copy))? {
+            return Ok(());
+        }
         outcome.contents = match contents::update(&original, &job.stamp, &copy, self.room) {
             Ok(done) => done,
             Err(ContentsError::NoRoom(shortage)) => {

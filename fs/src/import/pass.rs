@@ -125,6 +125,7 @@ impl<'a> CopyPass<'a> {
             source: &self.view.tree,
             target: &self.target.tree,
             room: self.room.as_ref(),
+            shares_bytes: false,
         }
     }
 

@@ -5,7 +5,6 @@ use std::fs::{File, Metadata};
 use std::path::Path;
 
 use bramble_base::human::progress::ProgressMeter;
-use bramble_base::space::is_automatic_name;
 use bramble_base::tree::{OpenTree, path_of, stat_of};
 use rustix::fs::{OFlags, RenameFlags};
 use rustix::io::Errno;
@@ -64,7 +63,6 @@ impl PathCopier {
     ) -> ImportResult<()> {
         let ((source, name), (parent, new_name)) = (self.split(from)?, self.split(to)?);
         let (listing, failed) = (list(&source, name)?, |error| ImportError::io("write", to, error));
-        check_room(from, &listing, &parent)?;
         let remove_draft = || {
             drop(std::fs::remove_dir_all(
                 Path::new(&path_of(&parent.root)).join(DRAFT_NAME),
@@ -79,6 +77,7 @@ impl PathCopier {
                     source: &source,
                     target: &draft,
                     room: None,
+                    shares_bytes: true,
                 },
                 &listing,
                 meter,
@@ -100,24 +99,6 @@ impl PathCopier {
         let (parent, name) = parts.ok_or_else(|| ImportError::io("open", path, Errno::INVAL))?;
         Ok((subtree(&self.0, parent)?, Path::new(name)))
     }
-}
-
-/// A write that lacks room would remove an automatic snapshot, and that may be the only place of these files.
-fn check_room(from: &Path, listing: &TreeListing, target: &OpenTree) -> ImportResult<()> {
-    let needed_bytes = listing.values().map(|stamp| stamp.stored_bytes).sum();
-    let free_bytes = target.space().map_or(u64::MAX, |space| space.available_bytes);
-    if needed_bytes > free_bytes
-        && from
-            .iter()
-            .any(|name| name.to_str().is_some_and(is_automatic_name))
-    {
-        return Err(ImportError::NoRoom {
-            target: target.name.clone(),
-            needed_bytes,
-            free_bytes,
-        });
-    }
-    Ok(())
 }
 
 fn relative(path: &Path) -> &Path {
