@@ -108,8 +108,6 @@ impl MountRecord {
 
     /// Empty if no daemon has recorded a mount since the boot.
     pub(crate) fn load(path: &Path, mount_point: &Path) -> Self {
-        // Version 0.6 has named the file after the mount point alone.
-        let _ = std::fs::rename(Self::path(path.parent().unwrap_or(path), "", mount_point), path);
         let record = serde_json::from_slice::<Self>(&std::fs::read(path).unwrap_or_default());
         let record = record.ok().filter(|record| record.mount_point == mount_point);
         record.unwrap_or_else(|| Self {
@@ -151,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_node_has_its_own_record_and_takes_over_that_of_the_last_release() {
+    fn each_node_has_its_own_record() {
         let (directory, point) = (tempfile::tempdir().unwrap(), Path::new("/mnt/cluster"));
         let record = MountRecord {
             mount_point: point.into(),
@@ -159,12 +157,11 @@ mod tests {
             ..MountRecord::default()
         };
         record
-            .save(&directory.path().join("mounts-b0ae39d3.json"))
+            .save(&MountRecord::path(directory.path(), "pi-1", point))
             .unwrap();
         let load =
             |node_name| MountRecord::load(&MountRecord::path(directory.path(), node_name, point), point);
         assert_eq!(load("pi-1"), record);
         assert_eq!(load("pi-2").served_ms, None);
-        assert_eq!(load("pi-1"), record);
     }
 }
