@@ -39,6 +39,8 @@ pub struct Options {
     pub blank: bool,
     /// Log filter of the daemons (`BRAMBLE_LOG`), if not the default.
     pub log: Option<&'static str>,
+    /// The snapshot schedules run so many times as fast as real time. With 1, a new cluster takes no snapshot for half an hour.
+    pub schedule_speed: u16,
 }
 
 impl Default for Options {
@@ -55,6 +57,7 @@ impl Default for Options {
             parents: false,
             blank: false,
             log: None,
+            schedule_speed: 1,
         }
     }
 }
@@ -259,6 +262,7 @@ impl Cluster {
             netns: self.network.netns(index),
             filter: self.options.log,
             has_parent: self.options.parents,
+            schedule_speed: self.options.schedule_speed,
             docker_plugin: self.options.docker.then(|| crate::docker::plugin_socket(&base)),
             daemon: Mutex::new(None),
         }
@@ -556,8 +560,12 @@ pub fn break_device(device: &str) -> PathBuf {
     let copy = format!("{image}-copy");
     run("cp", ["--sparse=always", image, &copy]);
     let file = fs::File::options().write(true).open(image).unwrap();
-    file.set_len(0).unwrap();
-    run("losetup", ["-c", device]);
+    // A write between the two steps gives the image a length again.
+    wait_for("an empty device", Duration::from_secs(30), || {
+        file.set_len(0).unwrap();
+        run("losetup", ["-c", device]);
+        (run("blockdev", ["--getsize64", device]).trim() == "0").then_some(())
+    });
     let of = format!("of={device}");
     let written = try_run("dd", ["if=/dev/zero", &of, "bs=4096", "count=1", "oflag=direct"]);
     let read = fs::read(device).map_or(0, |bytes| bytes.len());

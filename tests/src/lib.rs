@@ -27,6 +27,7 @@ pub mod findings;
 pub mod gluster;
 pub mod guest;
 pub mod half_joins;
+pub mod history;
 pub mod home;
 pub mod images;
 pub mod inbox;

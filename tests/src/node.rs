@@ -35,6 +35,8 @@ pub struct Node {
     pub filter: Option<&'static str>,
     /// Whether the daemon runs as a user starts it by hand: with a parent process that continues its mount.
     pub has_parent: bool,
+    /// See [`Options::schedule_speed`](crate::Options::schedule_speed).
+    pub schedule_speed: u16,
     /// The socket of Docker's volume plugin, if the node serves it.
     pub docker_plugin: Option<PathBuf>,
     pub(crate) daemon: Mutex<Option<Child>>,
@@ -77,6 +79,9 @@ impl Node {
         command.env("BRAMBLE_DISPOSABLE_STORE", "yes");
         // The test itself holds files on mounts that end, and may run in a service of the real machine.
         command.env("BRAMBLE_END_PROGRAMS", "no");
+        if self.schedule_speed > 1 {
+            command.env("BRAMBLE_SCHEDULE_SPEED", self.schedule_speed.to_string());
+        }
         if self.machine_root().exists() {
             command.env("BRAMBLE_MACHINE_ROOT", self.machine_root());
         }
