@@ -759,7 +759,7 @@ pub struct Member {
 pub struct VolumeRequest {
     #[prost(
         oneof = "volume_request::Action",
-        tags = "1, 2, 3, 4, 7, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21"
+        tags = "1, 2, 3, 4, 7, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 22"
     )]
     pub action: ::core::option::Option<volume_request::Action>,
 }
@@ -804,9 +804,9 @@ pub mod volume_request {
         /// A list of `PartPlace`. The answer lists the snapshots that have any of these parts.
         #[prost(string, tag = "20")]
         Moments(::prost::alloc::string::String),
-        /// Removes snapshots that nobody has asked for. The answer says whether more room may follow.
-        #[prost(message, tag = "21")]
-        MakeRoom(super::VolumeList),
+        /// The answer is the part of the free space in `df` that a copy must leave, so that no snapshot goes early.
+        #[prost(message, tag = "22")]
+        SnapshotRoom(super::VolumeList),
     }
 }
 /// A user of a volume on this node, other than Docker.
@@ -1076,6 +1076,17 @@ pub struct CommitChangesRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitChangesResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MakeRoomRequest {
+    #[prost(uint64, tag = "1")]
+    pub lacking_bytes: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MakeRoomResponse {
+    /// Whether the write may fit soon.
+    #[prost(bool, tag = "1")]
+    pub may_fit: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupRequest {
     /// A `BackupCall`.
@@ -1158,9 +1169,9 @@ pub struct NodeStats {
     /// Whether other programs use the device.
     #[prost(bool, tag = "14")]
     pub is_shared: bool,
-    /// Whether the node still counts or measures garbage that may save a snapshot. Then `garbage_bytes` may be too low.
-    #[prost(bool, tag = "15")]
-    pub is_counting_garbage: bool,
+    /// Bytes that become garbage when the expiring snapshots are gone.
+    #[prost(uint64, tag = "16")]
+    pub expiring_bytes: u64,
 }
 /// Asks who uses a path below the mount point, and which directories in it have a quota.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2217,6 +2228,28 @@ pub mod meta_client {
                 .insert(GrpcMethod::new("bramble.v1.Meta", "CommitChanges"));
             self.inner.unary(req, path, codec).await
         }
+        /// For a node without chunks, whose write lacks room: the callee removes the expiring snapshots that hold most.
+        pub async fn make_room(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MakeRoomRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MakeRoomResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::ReservingCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/bramble.v1.Meta/MakeRoom");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Meta", "MakeRoom"));
+            self.inner.unary(req, path, codec).await
+        }
         /// The leader asks the node of a suspended session which files its programs have open for writing.
         pub async fn written_files(
             &mut self,
@@ -2402,6 +2435,14 @@ pub mod meta_server {
             request: tonic::Request<super::CommitChangesRequest>,
         ) -> std::result::Result<
             tonic::Response<super::CommitChangesResponse>,
+            tonic::Status,
+        >;
+        /// For a node without chunks, whose write lacks room: the callee removes the expiring snapshots that hold most.
+        async fn make_room(
+            &self,
+            request: tonic::Request<super::MakeRoomRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MakeRoomResponse>,
             tonic::Status,
         >;
         /// The leader asks the node of a suspended session which files its programs have open for writing.
@@ -2815,6 +2856,49 @@ pub mod meta_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CommitChangesSvc(inner);
+                        let codec = crate::codec::ReservingCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/bramble.v1.Meta/MakeRoom" => {
+                    #[allow(non_camel_case_types)]
+                    struct MakeRoomSvc<T: Meta>(pub Arc<T>);
+                    impl<T: Meta> tonic::server::UnaryService<super::MakeRoomRequest>
+                    for MakeRoomSvc<T> {
+                        type Response = super::MakeRoomResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MakeRoomRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Meta>::make_room(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MakeRoomSvc(inner);
                         let codec = crate::codec::ReservingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

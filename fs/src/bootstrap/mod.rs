@@ -389,8 +389,8 @@ fn describe_schedule(store: &Path) -> CommandResult {
     let list: VolumeList = admin::ask_volumes(store, Action::List(Default::default()))?;
     if let Some(schedule) = list.default_snapshot_schedule {
         say(&format!(
-            "snapshots: {schedule}, for all files. They give way when space is short. For more, run \
-             `bramble volume set --all --snapshots hourly:24,daily:7`"
+            "snapshots: {schedule}, for all files. They live in free space, and go early when writes need \
+             their room"
         ));
     }
     Ok(())

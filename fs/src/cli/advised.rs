@@ -55,7 +55,9 @@ const TROUBLES: &str = r#"
 1/vitals/wear={"filesystem_errors":1,"filesystem_error_s_ago":1}
 1/machine={"low_voltage_s_ago":0} 2/machine={"clock_s":999}
 /volumes=[{"name":"a","used_bytes":9,"limit_bytes":9},{"name":"b","inodes":9,"inodes_max":9}]
-/snapshot_shortage/is_skipping=true /alerts/targets=[{"label":"a","error":"x"}]
+/snapshot_shortage/losses=[{"volume":"a"},{"volume":"a","name":"b","is_undo":true}]
+/snapshot_shortage/losses=[{"volume":"/","directory":"a"}]
+/snapshot_shortage/refused_for={"volume":"a","name":"b"} /alerts/targets=[{"label":"a","error":"x"}]
 /at_s=9999999 /backups={"volumes":[{"name":"a","save_error":"x"}],"outside":["a"]}
 /backups={"outside_backup":{"name":"/","trial_error":"x"}}
 /backups/check_error="x"

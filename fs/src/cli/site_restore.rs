@@ -198,7 +198,9 @@ impl<'a> SiteRestore<'a> {
                 Some(stack) if existing.len() == site.places.len() => format!("--stack {stack}"),
                 _ => site.arguments(existing),
             };
-            eprintln!("To undo this within a week: bramble volume restore {names} {snapshot}");
+            eprintln!(
+                "To undo this within a week, unless writes need the room first: bramble volume restore {names} {snapshot}"
+            );
         }
         Ok(())
     }

@@ -37,7 +37,7 @@ pub(super) struct SnapshotArgs {
 
 /// Bring volumes and directories back from a snapshot, and restart the programs that use them.
 ///
-/// All go back, or none. A snapshot keeps the present files for a week. A removed volume is created again.
+/// All go back, or none. A snapshot keeps the present files for a week, unless writes need its room. A removed volume is created again.
 #[derive(Debug, Args)]
 pub(super) struct SnapshotRestoreArgs {
     #[command(flatten)]

@@ -227,7 +227,9 @@ fn remove(
         human_bytes(volume.used_bytes)
     );
     if let Some(snapshot) = &volume.undo_snapshot {
-        eprintln!("To undo this within a week: bramble volume restore {given}@{snapshot}");
+        eprintln!(
+            "To undo this within a week, unless writes need the room first: bramble volume restore {given}@{snapshot}"
+        );
     }
     Ok(is_kept.then_some(volume))
 }

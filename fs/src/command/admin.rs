@@ -63,7 +63,7 @@ pub(crate) fn volume_timeout(action: &Action) -> Duration {
         | Action::HideSnapshots(_)
         | Action::Locate(_)
         | Action::Moments(_)
-        | Action::MakeRoom(_) => TIMEOUT,
+        | Action::SnapshotRoom(_) => TIMEOUT,
     }
 }
 
@@ -266,7 +266,7 @@ pub(crate) fn set_draining(store: &Path, on: bool) -> CommandResult {
 
 pub(crate) fn room_request(store: &Path) -> RoomRequest {
     let store = store.to_owned();
-    Box::new(move || ask_volumes(&store, Action::MakeRoom(Default::default())).unwrap_or(false))
+    Box::new(move || ask_volumes(&store, Action::SnapshotRoom(Default::default())).unwrap_or(0))
 }
 
 /// Commits what programs on this node have written.

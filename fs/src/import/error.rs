@@ -95,7 +95,7 @@ pub(crate) enum ImportError {
     },
     #[error(
         "the import has stopped before the cluster is full: {shortage}.\nTo go on, delete files or snapshots, and repeat the \
-         command. With --no-space-check, the import may fill the cluster, and cost scheduled snapshots.\nTo give up, remove the copies in {target}"
+         command. With --no-space-check, the import may fill the cluster, and cost snapshots that expire.\nTo give up, remove the copies in {target}"
     )]
     NearlyFull { shortage: RoomShortage, target: PathBuf },
     #[error("{0} differs from what the import has written. Repeat the command")]

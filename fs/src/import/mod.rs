@@ -90,7 +90,7 @@ pub(crate) struct ImportArgs {
     /// After the stop, compare every byte of every file. Use it if the clocks of the machines differ.
     #[arg(long)]
     read_all: bool,
-    /// Go on when the cluster is nearly full, also if the rest of the files may not fit. That can cost scheduled snapshots.
+    /// Go on when the cluster is nearly full, also if the rest of the files may not fit. That can cost snapshots that expire.
     #[arg(long)]
     no_space_check: bool,
 }

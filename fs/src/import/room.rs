@@ -45,8 +45,7 @@ impl<'a> PassRoom<'a> {
     pub(super) fn begin(target: &'a ImportTarget, growth: DecodedSize) -> Self {
         let guard = RoomGuard {
             tree: &target.filesystem,
-            has_scheduled_snapshots: target.filesystem.has_scheduled_snapshots(),
-            make_room: &target.make_room,
+            snapshot_room: &target.snapshot_room,
         };
         if let Some(warning) = guard.warning(growth) {
             say(&warning);

@@ -24,7 +24,7 @@ pub(super) struct ImportTarget {
     pub(super) filesystem: OpenTree,
     /// The target, relative to the mount point.
     pub(super) path: PathBuf,
-    pub(super) make_room: RoomRequest,
+    pub(super) snapshot_room: RoomRequest,
 }
 
 impl ImportTarget {
@@ -49,7 +49,7 @@ impl ImportTarget {
                 .map_err(|error| ImportError::io("open", &name, error))?,
             filesystem,
             path,
-            make_room: admin::room_request(store),
+            snapshot_room: admin::room_request(store),
         })
     }
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use bramble_proto::admin_client::AdminClient;
 use bramble_proto::{
     CreateTokenRequest, RemoveNodeRequest, ScrubRequest, SetNodeDataRequest, StatusRequest, VolumeList,
-    VolumeRequest, VolumeRestore, VolumeSnapshot, volume_request,
+    VolumeRequest, VolumeRestore, VolumeSet, VolumeSnapshot, volume_request,
 };
 use bramble_tests::status::Status;
-use bramble_volumes::{PartPlace, RestorePart, RestoreSource};
+use bramble_volumes::{ALL_VOLUMES_OPTION, PartPlace, RestorePart, RestoreSource};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::net::UnixStream;
@@ -114,6 +114,19 @@ pub fn scrub(on: &Node) -> CommandResult<()> {
 
 pub fn volume(on: &Node, action: volume_request::Action) -> CommandResult<()> {
     ask_volumes(on, action).map(drop)
+}
+
+/// Sets the schedule of a volume, or the default.
+pub fn set_schedule(on: &Node, of_volume: Option<&str>, schedule: &str) -> CommandResult<()> {
+    let mut request = VolumeSet {
+        name: of_volume.unwrap_or_default().into(),
+        ..VolumeSet::default()
+    };
+    request.options.insert("snapshots".into(), schedule.into());
+    if of_volume.is_none() {
+        request.options.insert(ALL_VOLUMES_OPTION.into(), "true".into());
+    }
+    volume(on, volume_request::Action::Set(request))
 }
 
 /// As `volume ls --json`.

@@ -46,8 +46,7 @@ impl Belonging {
         };
         let option = match claim {
             Claim::FullQuota => Some(("size".to_owned(), QUOTA_BYTES.to_string())),
-            Claim::Reservation => None,
-            Claim::Schedule => Some(("snapshots".to_owned(), "daily:9,weekly:9".to_owned())),
+            Claim::Reservation | Claim::Schedule => None,
         };
         let create = VolumeCreate {
             name: made.volume.clone(),
@@ -66,6 +65,8 @@ impl Belonging {
                     })
                 };
                 write();
+                // The default schedule would wait for the next hour.
+                admin::set_schedule(node, Some(&made.volume), "daily:9,weekly:9").unwrap();
                 wait_for(JOIN_TIME_MAX, "the schedule takes no snapshot", || {
                     made.count_snapshots(node) > 0
                 });

@@ -15,8 +15,10 @@ use rand::seq::IndexedRandom as _;
 use serde_json::json;
 
 use crate::device::{CAPACITIES_BYTES, Device, SPEEDS};
+use crate::history;
 use crate::limits::SmallLimits;
 use crate::node::{MOUNT_PATH, Node};
+use crate::scenarios::Scenario;
 use crate::{admin, os, trace};
 
 pub const JOURNAL_SEGMENT_BYTES: u64 = 4 << 20;
@@ -102,8 +104,11 @@ impl Cluster {
         nodes: Option<u8>,
         without_data: Option<u8>,
         limits: Option<SmallLimits>,
-        has_ready_journals: bool,
+        scenario: Option<Scenario>,
     ) -> Self {
+        // A journal may grow to its limit, which would take most of the room of these scenarios.
+        let has_ready_journals = matches!(scenario, Some(Scenario::Room | Scenario::History));
+        let passes_days = scenario == Some(Scenario::History);
         let count = usize::from(nodes.unwrap_or(*[3, 3, 3, 3, 3, 4, 5, 5, 6, 7].choose(rng).unwrap()));
         let feature_level = if rng.random_bool(0.3) && without_data.is_none() {
             LEVEL_MIN
@@ -112,7 +117,13 @@ impl Cluster {
         };
         let (tuning, journal_entries_max): (Arc<dyn Tuning>, _) = match limits {
             Some(limits) => (Arc::new(limits), [100, 400]),
+            None if passes_days => (Arc::new(history::FastSchedules), [1_000, 200_000]),
             None => (Arc::new(NoTuning), [1_000, 200_000]),
+        };
+        let capacities_bytes: &[u64] = if passes_days {
+            &[history::DEVICE_BYTES]
+        } else {
+            &CAPACITIES_BYTES
         };
         let node = |host| {
             Node::new(
@@ -120,7 +131,7 @@ impl Cluster {
                 Device::new(
                     host,
                     *SPEEDS.choose(rng).unwrap(),
-                    *CAPACITIES_BYTES.choose(rng).unwrap(),
+                    *capacities_bytes.choose(rng).unwrap(),
                 ),
                 feature_level,
                 tuning.clone(),

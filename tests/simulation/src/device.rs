@@ -147,7 +147,7 @@ impl Device {
         self.fill(self.reserve_bytes() + spare_bytes);
     }
 
-    /// With less free space, a schedule gives up snapshots.
+    /// With less free space, expiring snapshots give way on a shared device.
     pub fn short_bytes(&self) -> u64 {
         ((self.capacity_bytes - self.reserve_bytes()) / 10).min(8 << 30)
     }

@@ -15,6 +15,7 @@ use crate::{admin, progress, trace};
 
 /// A silent node keeps the files that it has removed for 180 s. A node drops a chunk after some rounds of 30 s.
 pub const FREEING_TIME_MAX: Duration = Duration::from_secs(360);
+const ROUND_TIME: Duration = Duration::from_secs(5);
 const REMOVAL_TIME_MAX: Duration = Duration::from_secs(600);
 
 fn items(list: &Value) -> &[Value] {
@@ -50,6 +51,9 @@ pub fn remove_all_and_check(nodes: &[Arc<Node>]) {
     let remover = &nodes[pick(0..nodes.len())];
     trace::line(Some(remover.host), format_args!("removes everything"));
     progress::forget_losses(remover);
+    // The invariant is about a cluster without snapshots. The pause lets a round end that has begun.
+    admin::set_schedule(remover, None, "none").unwrap();
+    std::thread::sleep(ROUND_TIME);
     remove_volumes(remover);
     let directories = must_work_within(REMOVAL_TIME_MAX, "invariant 14: rm -r", || {
         let root: &dyn OpenFile = &remover.open_root()?;

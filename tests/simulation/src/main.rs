@@ -21,6 +21,7 @@ mod device;
 mod faults;
 mod fragments;
 mod heap;
+mod history;
 mod injector;
 mod judges;
 mod kernel;

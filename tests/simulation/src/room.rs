@@ -27,7 +27,7 @@ const PAIRS_PER_SYNC: usize = 7;
 const FALL_BYTES_MAX: u64 = 3 << 20;
 /// A figure counts if it lasts this long. The cleaner's new chunks show in `df` before the garbage that they leave.
 const LASTING_S: usize = 8;
-/// A schedule gives snapshots up after three minutes of pressure.
+/// The devices count and measure their garbage within this time.
 const PRESSURE_TIME: Duration = Duration::from_secs(200);
 const JOURNAL_PREPARATION_TIME: Duration = Duration::from_secs(30);
 /// For 30 s after an fsync, the log carries small closed files. `df` counts them late, and the journal grows. A node's

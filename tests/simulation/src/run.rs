@@ -129,8 +129,7 @@ pub fn simulate(seed: u64, options: &Options) -> Report {
         nodes.or(options.nodes).or(few_nodes),
         without_data,
         limits,
-        // A journal may grow to its limit, which would take most of this scenario's room.
-        matches!(scenario, Some(Scenario::Room)),
+        scenario,
     ));
     promises::watch(cluster.clone());
     let mut run = Run {

@@ -19,7 +19,7 @@ use crate::node::{Node, STORE_PATH};
 use crate::report::Report;
 use crate::store_files::StoreFile;
 use crate::synced_file::SyncedFile;
-use crate::{admin, card_stalls, late_leader, os, progress, room, trace};
+use crate::{admin, card_stalls, history, late_leader, os, progress, room, trace};
 
 /// Five minutes on the fastest clock, less the time since the last keep-alive.
 pub const VOTE_STAYS_MIN: Duration = Duration::from_secs(280);
@@ -50,13 +50,20 @@ pub enum Scenario {
     Room,
     /// Each card in turn stalls for 0.3 to 7 seconds, beside a database on each node
     CardStalls,
+    /// A recorder steers by `df` for three days, beside the default snapshots and faults. Then a download fills the cluster
+    History,
 }
 
 impl Scenario {
     /// The smallest cluster for it: all nodes, and those without data.
     pub fn nodes(self) -> (u8, u8) {
         match self {
-            Self::LateLeader | Self::FullStart | Self::RefusedStart | Self::Room | Self::CardStalls => (3, 0),
+            Self::LateLeader
+            | Self::FullStart
+            | Self::RefusedStart
+            | Self::Room
+            | Self::CardStalls
+            | Self::History => (3, 0),
             Self::SilentVoter => (4, 0),
             Self::ThreeDeadVoters => (7, 0),
             Self::LoneWitness | Self::ReplacedHome => (3, 1),
@@ -90,6 +97,7 @@ impl Scenario {
             Self::RefusedStart => refuse_starts(&run.order[0], cluster),
             Self::CardStalls => card_stalls::play(cluster, report),
             Self::Room => room::play(cluster, &run.order),
+            Self::History => history::play(cluster, &run.order, report),
             Self::LateLeader => late_leader::play(cluster, report),
         }
         run.finish();

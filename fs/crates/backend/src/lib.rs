@@ -23,7 +23,7 @@ use raftstore::meta::{ChunkId, Dirent, Ino, MetaError, Op, ProjectId, Reader, Re
 
 pub use self::kernel_cache::{AnswerKind, CachedAnswer, KernelCache, KernelEntry, KernelNotifier};
 pub use self::losses::{LossMark, Losses};
-pub use self::space::{ClusterSpace, SpacePressure};
+pub use self::space::ClusterSpace;
 pub use self::unflushed::Unflushed;
 pub use self::unflushed::{LayerView, index, uncovered_ranges};
 
@@ -168,6 +168,9 @@ pub trait Backend: Propose {
     async fn allow_for_reaping(&self, time: Duration) {
         tokio::time::sleep(time).await;
     }
+
+    /// Returns when [`Backend::space`] counts the bytes that the applied changes have left to expiring snapshots.
+    async fn count_space(&self) {}
 
     /// Call this before a program opens a file. It waits while a node that has the file open for writing has just returned
     /// from silence. An open that `writes` counts as in [`Backend::note_rival_use`].

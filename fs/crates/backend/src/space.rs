@@ -1,7 +1,5 @@
 //! The cluster's space, as the layers above a backend see it.
 
-use bramble_base::space::short_bytes;
-
 /// Space for file data in the cluster. A byte counts once, whatever its number of replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ClusterSpace {
@@ -11,7 +9,11 @@ pub struct ClusterSpace {
     pub available_bytes: u64,
     /// The most that fits when all nodes are back. An absence never reduces it.
     pub lasting_bytes: u64,
-    /// Bytes that this node has accepted, and that the two figures above lack. They count as raw until they are stored.
+    /// What `available_bytes` gains when the expiring snapshots are gone.
+    pub expiring_bytes: u64,
+    /// The same for `lasting_bytes`.
+    pub lasting_expiring_bytes: u64,
+    /// Bytes that this node has accepted, and that the figures above lack. They count as raw until they are stored.
     pub uncommitted_bytes: u64,
     /// Too few devices have reported, so the figures may be far too high.
     pub is_presumed: bool,
@@ -25,10 +27,6 @@ pub struct ClusterSpace {
     pub takes_changes: bool,
     /// Exclusive locks stop last, because programs take them in order to remove files.
     pub takes_locks: bool,
-    /// An absence never raises it.
-    pub pressure: SpacePressure,
-    /// The same without the nodes that still count their garbage. Only this justifies a deletion.
-    pub proven_pressure: SpacePressure,
     /// The rate to which each node slows its overwrites, until the cleaner has made room.
     pub paced_bytes_per_s: Option<u64>,
 }
@@ -41,6 +39,8 @@ impl ClusterSpace {
             capacity_bytes,
             available_bytes,
             lasting_bytes: available_bytes,
+            expiring_bytes: 0,
+            lasting_expiring_bytes: 0,
             uncommitted_bytes: 0,
             is_presumed: false,
             is_estimated: false,
@@ -48,39 +48,37 @@ impl ClusterSpace {
             takes_overwrites: false,
             takes_changes: true,
             takes_locks: true,
-            pressure: SpacePressure::of_device(capacity_bytes, available_bytes),
-            proven_pressure: SpacePressure::of_device(capacity_bytes, available_bytes),
             paced_bytes_per_s: None,
         }
     }
 
-    /// What `df` offers. Reservations outlast an absence, so they do not count against the room of a stand-in.
+    /// What programs can write while all snapshots stay. Reservations outlast an absence, so they do not count against the room of a stand-in.
     #[must_use]
     pub fn free_bytes(&self, reserved_bytes: u64) -> u64 {
         self.available_bytes
             .min(self.lasting_bytes.saturating_sub(reserved_bytes))
             .saturating_sub(self.uncommitted_bytes)
     }
-}
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SpacePressure {
-    #[default]
-    Low,
-    /// The schedules give up their snapshots that hold space, except the newest of each volume.
-    Short,
-    /// The schedules give up the newest ones too, and take none.
-    Critical,
-}
-
-impl SpacePressure {
+    /// What `df` offers: the expiring snapshots give way to a write that needs their room.
     #[must_use]
-    pub fn of_device(capacity_bytes: u64, free_bytes: u64) -> Self {
-        let short_bytes = short_bytes(capacity_bytes);
-        match free_bytes {
-            bytes if bytes < short_bytes / 4 => Self::Critical,
-            bytes if bytes < short_bytes => Self::Short,
-            _ => Self::Low,
-        }
+    pub fn offered_bytes(&self, reserved_bytes: u64) -> u64 {
+        let without_snapshots = Self {
+            available_bytes: self.available_bytes.saturating_add(self.expiring_bytes),
+            lasting_bytes: self.lasting_bytes.saturating_add(self.lasting_expiring_bytes),
+            ..*self
+        };
+        without_snapshots.free_bytes(reserved_bytes)
+    }
+
+    /// The bytes that must become free before [`ClusterSpace::free_bytes`] reaches `needed_bytes`.
+    #[must_use]
+    pub fn lacking_bytes(&self, reserved_bytes: u64, needed_bytes: u64) -> u64 {
+        let needed_bytes = needed_bytes.saturating_add(self.uncommitted_bytes);
+        let lacking_now = needed_bytes.saturating_sub(self.available_bytes);
+        let lacking_later = needed_bytes
+            .saturating_add(reserved_bytes)
+            .saturating_sub(self.lasting_bytes);
+        lacking_now.max(lacking_later)
     }
 }

@@ -1,14 +1,14 @@
-//! When space is short, and which snapshots go then. The schedules and the large copies must agree on that.
+//! When space is short, and the names of the snapshots that Bramble takes by itself.
 
 const SHORT_BYTES_MAX: u64 = 8 << 30;
 
-/// With fewer free bytes, the schedules give up snapshots.
+/// With fewer free bytes, the cleaner may need the room of expiring snapshots.
 #[must_use]
 pub fn short_bytes(capacity_bytes: u64) -> u64 {
     (capacity_bytes / 10).min(SHORT_BYTES_MAX)
 }
 
-/// Ends the name of each snapshot that nobody has asked for. Such a snapshot goes as soon as its space is needed.
+/// Ends the name of each snapshot that nobody has asked for.
 pub const AUTOMATIC_SUFFIX: &str = "-auto";
 
 /// Whether a removal or a restore has taken the snapshot, as `before-restore-2026-12-22T140005Z-auto`.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use raftstore::kv::KvError;
 use raftstore::meta::{
-    CHUNK_BYTES_MAX, ChunkId, ChunkUse, Extent, Ino, LivePayload, MetaStore, NodeId, REPLICAS_DEFAULT,
-    Reader, SessionId, Source,
+    CHUNK_BYTES_MAX, ChunkId, ChunkUse, Extent, Ino, Keepers, LivePayload, MetaStore, NodeId, ProjectId,
+    REPLICAS_DEFAULT, Reader, SessionId, Source,
 };
 use tokio::sync::watch;
 
@@ -50,12 +50,15 @@ pub trait StateView: Send + Sync + 'static {
     /// The files that refer to a chunk.
     fn chunk_use(&self, id: ChunkId) -> Result<ChunkUse, KvError>;
 
+    /// What keeps the bytes of each file in use. Reads all snapshots.
+    fn keepers(&self) -> Result<Keepers, KvError>;
+
     /// Visits the extents that lie in `chunks`, each with its file, its chunk and its offset there. No table leads from a
     /// chunk to its extents, so callers ask about many chunks at once.
     fn visit_extents(
         &self,
         chunks: &BTreeSet<ChunkId>,
-        visit: &mut dyn FnMut(Ino, Extent, ChunkId, u32),
+        visit: &mut dyn FnMut(Ino, Extent, ChunkId, u32) -> Result<(), KvError>,
     ) -> Result<(), KvError> {
         let mut files = BTreeSet::new();
         for id in chunks {
@@ -70,7 +73,7 @@ pub trait StateView: Send + Sync + 'static {
                     if let Source::Chunk { id, offset } = extent.source
                         && chunks.contains(&id)
                     {
-                        visit(ino, extent, id, offset);
+                        visit(ino, extent, id, offset)?;
                     }
                 }
             }
@@ -116,11 +119,15 @@ pub enum Fate {
     Dead,
 }
 
+/// Finds the numbers of the snapshots that expire.
+pub type ExpiringSearch = fn(&Reader) -> Result<BTreeSet<ProjectId>, KvError>;
+
 /// The [`StateView`] of a node's [`MetaStore`].
 pub struct MetaView {
     meta: Arc<MetaStore>,
     reader: Reader,
     applied: watch::Receiver<u64>,
+    find_expiring: ExpiringSearch,
 }
 
 impl MetaView {
@@ -131,6 +138,16 @@ impl MetaView {
             meta: Arc::clone(meta),
             reader: meta.reader(),
             applied: meta.applied(),
+            find_expiring: |_| Ok(BTreeSet::new()),
+        }
+    }
+
+    /// Without this, all snapshots count as lasting.
+    #[must_use]
+    pub fn with_expiring(self, find_expiring: ExpiringSearch) -> Self {
+        Self {
+            find_expiring,
+            ..self
         }
     }
 }
@@ -198,6 +215,10 @@ impl StateView for MetaView {
 
     fn chunk_use(&self, id: ChunkId) -> Result<ChunkUse, KvError> {
         self.reader.chunk_use(id)
+    }
+
+    fn keepers(&self) -> Result<Keepers, KvError> {
+        Keepers::read(&self.reader, &(self.find_expiring)(&self.reader)?)
     }
 
     fn live_payloads(&self, from: u64, items_max: usize) -> Result<Vec<LivePayload>, KvError> {

@@ -20,6 +20,8 @@ pub struct ChunkWatcher {
     store: OnceLock<Weak<ChunkStore>>,
     repair: Notify,
     reclaim: Notify,
+    /// Begins the next count of used bytes at once.
+    pub(super) count_wanted: Notify,
 }
 
 /// Changes that repair and reclaiming have not taken yet.
@@ -29,7 +31,12 @@ struct PendingChecks {
     dead: VecDeque<ChunkId>,
     /// Chunks of which the files may now use another number of bytes.
     uncounted: BTreeSet<ChunkId>,
+    /// Those of them of which a file uses more than before.
+    shared: BTreeSet<ChunkId>,
     walk_for_usage: bool,
+    has_new_snapshots: bool,
+    /// How often a chunk has lost a part of its bytes or got a further user.
+    use_changes: u64,
     /// When a chunk has last lost bytes.
     shrunk_at: Option<Instant>,
     /// Index of the last log entry that changed the contents of a file.
@@ -50,6 +57,7 @@ impl PendingChecks {
     fn recount(&mut self, id: ChunkId) {
         if self.uncounted.len() >= QUEUE_CHUNKS_MAX {
             self.uncounted.clear();
+            self.shared.clear();
             self.walk_for_usage = true;
         }
         self.uncounted.insert(id);
@@ -57,6 +65,7 @@ impl PendingChecks {
 
     fn add_dead(&mut self, id: ChunkId) {
         self.uncounted.remove(&id);
+        self.shared.remove(&id);
         let overflow = enqueue(&mut self.dead, id);
         self.walk_for_garbage |= overflow;
     }
@@ -68,6 +77,19 @@ pub(super) struct ChunksToCheck {
     pub(super) chunks: Vec<ChunkId>,
     /// All chunks: the queue was full, or a change affects any of them.
     pub(super) walk: bool,
+}
+
+/// The changes since the last count of used bytes.
+#[derive(Debug, Default)]
+pub(super) struct UsageChanges {
+    pub(super) chunks: BTreeSet<ChunkId>,
+    /// Those of the chunks of which a file uses more than before.
+    pub(super) shared: BTreeSet<ChunkId>,
+    /// All chunks need a count.
+    pub(super) walk: bool,
+    pub(super) has_new_snapshots: bool,
+    /// The value of [`ChunkWatcher::use_changes`].
+    pub(super) number: u64,
 }
 
 impl ChunkWatcher {
@@ -124,12 +146,20 @@ impl ChunkWatcher {
     }
 
     /// Takes the chunks whose used bytes may have changed.
-    pub(super) fn take_uncounted(&self) -> ChunksToCheck {
+    pub(super) fn take_uncounted(&self) -> UsageChanges {
         let mut pending = self.pending();
-        ChunksToCheck {
-            chunks: std::mem::take(&mut pending.uncounted).into_iter().collect(),
+        UsageChanges {
+            chunks: std::mem::take(&mut pending.uncounted),
+            shared: std::mem::take(&mut pending.shared),
             walk: std::mem::take(&mut pending.walk_for_usage),
+            has_new_snapshots: std::mem::take(&mut pending.has_new_snapshots),
+            number: pending.use_changes,
         }
+    }
+
+    /// Grows with each change that can move bytes between files and snapshots.
+    pub(super) fn use_changes(&self) -> u64 {
+        self.pending().use_changes
     }
 
     pub(super) fn shrunk_at(&self) -> Option<Instant> {
@@ -195,7 +225,17 @@ impl Observer for ChunkWatcher {
                 }
                 Event::ChunkShrunk { id } => {
                     pending.shrunk_at = Some(Instant::now());
+                    pending.use_changes += 1;
                     pending.recount(*id);
+                }
+                Event::ChunkShared { id } => {
+                    pending.use_changes += 1;
+                    pending.recount(*id);
+                    pending.shared.insert(*id);
+                }
+                Event::Snapshots => {
+                    pending.use_changes += 1;
+                    pending.has_new_snapshots = true;
                 }
                 Event::Data { .. } => pending.written_at = index,
                 Event::Nodes | Event::Placement | Event::Reset => {
@@ -204,6 +244,7 @@ impl Observer for ChunkWatcher {
                         pending.placed_at = index;
                     }
                     pending.walk_for_usage |= matches!(event, Event::Reset);
+                    pending.has_new_snapshots |= matches!(event, Event::Reset);
                     pending.is_outdated = true;
                     pending.walk_for_missing = true;
                     pending.walk_for_garbage = true;
@@ -214,6 +255,10 @@ impl Observer for ChunkWatcher {
                 }
                 _ => {}
             }
+        }
+        // A full queue would cost a walk over all chunks.
+        if pending.uncounted.len() >= QUEUE_CHUNKS_MAX / 4 {
+            self.count_wanted.notify_one();
         }
         drop(pending);
         // A program may be waiting for this room, so `df` must show it together with the log entry.

@@ -9,6 +9,7 @@ use bramble_backend::{Backend, BackendError, ChunkGuard, ClusterSpace, Propose, 
 use bramble_base::timing::{EARLY_KEEP_ALIVE_INTERVAL, OVERDUE_AFTER, RECONNECT_TIME, SESSION_TIMEOUT};
 use bramble_chunk::store::DeviceRoom;
 use bramble_chunk::{ChunkMaintenance, ChunkReplicator, roles};
+use bramble_proto::NodeStats;
 use bytes::Bytes;
 use raftstore::blocking;
 use raftstore::compression::StoredSize;
@@ -104,6 +105,10 @@ impl NodeBackend {
         };
         let groups = |node| table.iter().filter(|homes| homes.contains(&node)).count() as u64;
         let is_estimated = Cell::new(self.has_new_garbage());
+        let own_stats = reported
+            .report_of(self.cluster.id)
+            .and_then(|report| report.stats);
+        let own_expiring_bytes = store.expiring_bytes();
         let device = |node| {
             reported.device_of(node, |stats| {
                 let share = |bytes: u64| {
@@ -120,9 +125,10 @@ impl NodeBackend {
                     capacity_bytes: stats.capacity_bytes,
                     available_bytes: stats.available_bytes.saturating_sub(share(new_bytes)),
                 };
-                store.options().room(
+                store.options().room_beside_snapshots(
                     space,
                     stats.garbage_bytes.saturating_add(share(freed_bytes)),
+                    expiring_bytes_on(stats, own_stats.as_ref(), own_expiring_bytes),
                     stats.is_shared,
                 )
             })
@@ -136,14 +142,9 @@ impl NodeBackend {
             .map(|node| (node.id, device(node.id)))
             .partition(|(node, _)| witnesses.contains(node));
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas as usize);
-        let counting = reported
-            .nodes
-            .iter()
-            .filter(|report| report.stats.is_none_or(|stats| stats.is_counting_garbage));
         Ok(SpaceModel {
             homes,
             without_data,
-            counting: counting.map(|report| report.node_id).collect(),
             copies: self.chunks.durable_copies(replicas)?..=replicas,
             is_estimated: is_estimated.get(),
         })
@@ -190,6 +191,21 @@ impl NodeBackend {
             .wait_applied(index.map_err(BackendError::stopped)?)
             .await
     }
+}
+
+/// The bytes that only expiring snapshots hold on the device that has sent `stats`.
+///
+/// A program that has deleted a file asks before the next report. So a node with a comparable share of the chunks takes its
+/// own present count, in proportion to the data of the two nodes.
+fn expiring_bytes_on(stats: &NodeStats, own_stats: Option<&NodeStats>, own_expiring_bytes: u64) -> u64 {
+    let data_bytes_of = |stats: &NodeStats| stats.pack_bytes.unwrap_or(0).saturating_sub(stats.garbage_bytes);
+    let data_bytes = data_bytes_of(stats);
+    let own_data_bytes = own_stats.map_or(0, data_bytes_of);
+    if own_data_bytes <= data_bytes / 2 {
+        return stats.expiring_bytes;
+    }
+    let bytes = u128::from(own_expiring_bytes) * u128::from(data_bytes) / u128::from(own_data_bytes);
+    u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
 /// Asks until a leader answers. A repeated question is still newer than all calls that wait for its answer.
@@ -265,6 +281,13 @@ impl Backend for NodeBackend {
             if self.has_overdue_session().unwrap_or(false) {
                 end = latest.min(Instant::now() + time);
             }
+        }
+    }
+
+    async fn count_space(&self) {
+        if let Some(maintenance) = self.maintenance.get() {
+            maintenance.hurry_survey();
+            maintenance.count_now().await;
         }
     }
 

@@ -62,7 +62,8 @@ impl ClusterPlan {
                 && let Some(pack_bytes) = stats.pack_bytes
             {
                 let largest = &mut group_bytes[usize::from(stats.chunks_complete)];
-                let bytes = pack_bytes.saturating_sub(stats.garbage_bytes) / groups;
+                let reusable_bytes = stats.garbage_bytes.saturating_add(stats.expiring_bytes);
+                let bytes = pack_bytes.saturating_sub(reusable_bytes) / groups;
                 *largest = Some(bytes).max(*largest);
                 if stats.chunks_complete {
                     least_group_bytes = least_group_bytes.min(bytes);

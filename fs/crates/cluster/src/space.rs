@@ -1,11 +1,11 @@
-//! The model of space: what the room of all devices means for `df`, writers, the cleaner and snapshot schedules.
+//! The model of space: what the room of all devices means for `df`, writers and the cleaner.
 //!
 //! All functions are pure. docs/design/space.md gives the reasons.
 
 use std::cmp::Reverse;
 use std::ops::RangeInclusive;
 
-use bramble_backend::{ClusterSpace, SpacePressure};
+use bramble_backend::ClusterSpace;
 use bramble_chunk::CleaningNeed;
 use bramble_chunk::store::{DeviceRoom, Shortage};
 use raftstore::meta::NodeId;
@@ -38,8 +38,6 @@ pub struct SpaceModel {
     /// The nodes with data.
     pub(super) homes: Vec<(NodeId, DeviceReport)>,
     pub(super) without_data: Vec<(NodeId, DeviceReport)>,
-    /// The nodes whose reports may show garbage as live data.
-    pub(super) counting: Vec<NodeId>,
     /// From the copies that fsync needs to those that a chunk should have.
     pub(super) copies: RangeInclusive<usize>,
     /// See [`ClusterSpace::is_estimated`].
@@ -87,10 +85,14 @@ impl SpaceModel {
                 .filter(|(_, device)| device.room().is_none_or(takes));
             taking.count() >= needed
         };
+        let available_bytes = fitting(&takers, DeviceRoom::free_bytes);
+        let lasting_bytes = fitting(&self.homes, DeviceRoom::free_bytes);
         ClusterSpace {
             capacity_bytes: fitting(sized, |room| room.capacity_bytes),
-            available_bytes: fitting(&takers, DeviceRoom::free_bytes),
-            lasting_bytes: fitting(&self.homes, DeviceRoom::free_bytes),
+            available_bytes,
+            lasting_bytes,
+            expiring_bytes: fitting(&takers, DeviceRoom::offered_bytes) - available_bytes,
+            lasting_expiring_bytes: fitting(&self.homes, DeviceRoom::offered_bytes) - lasting_bytes,
             uncommitted_bytes: 0,
             is_presumed: self.ranked().len() < needed,
             is_estimated: self.is_estimated,
@@ -98,27 +100,8 @@ impl SpaceModel {
             takes_overwrites: do_enough(|room| room.takes_overwrites),
             takes_changes: do_enough(|room| room.takes_changes),
             takes_locks: do_enough(|room| room.takes_locks),
-            pressure: self.pressure(&[]),
-            proven_pressure: self.pressure(&self.counting),
             paced_bytes_per_s: self.deciding().and_then(|room| room.overwrite_bytes_per_s_max()),
         }
-    }
-
-    /// Only the present report of a home is evidence for pressure.
-    fn pressure(&self, ignored: &[NodeId]) -> SpacePressure {
-        let of_home = |(node, device): &(NodeId, DeviceReport)| {
-            let room = device.room().filter(|_| !ignored.contains(node));
-            room.map_or(SpacePressure::Low, |room| {
-                SpacePressure::of_device(room.capacity_bytes, room.free_bytes())
-            })
-        };
-        let mut pressures = Vec::from_iter(self.homes.iter().map(of_home));
-        pressures.sort_unstable();
-        pressures
-            .into_iter()
-            .take(*self.copies.start())
-            .next_back()
-            .unwrap_or_default()
     }
 
     /// The known takers, roomiest first.

@@ -130,6 +130,7 @@ impl MountedFilesystem {
             clock: Arc::clone(&node.commands().cluster.clock),
             nodes: Arc::clone(node.volume_host()) as Arc<dyn Nodes>,
             open: Arc::clone(node.volume_host()) as Arc<dyn OpenFileSearch>,
+            device: node.chunk_device(),
             report: Box::new(move |text| events.record(EventKind::Volume, text)),
         }));
         vfs.set_room_maker(Arc::downgrade(&volumes) as Weak<Volumes>);
@@ -366,8 +367,9 @@ fn start_scheduler(node: &RunningNode, volumes: Arc<Volumes>) -> JoinSet<()> {
     let leadership = Arc::clone(&cluster.leadership);
     let mut tasks = JoinSet::new();
     tasks.spawn_boxed(Arc::clone(&volumes).watch_copies());
+    tasks.spawn_boxed(Arc::clone(&volumes).watch_room());
     let scheduler = SnapshotScheduler::new(volumes, Arc::clone(&cluster.clock), move || leadership.leads());
-    tasks.spawn_boxed(scheduler.run());
+    tasks.spawn_boxed(scheduler.with_speed(node.schedule_speed).run());
     tasks
 }
 

@@ -22,7 +22,6 @@ use raftstore::meta::FEATURE_LEVEL;
 use super::end::{DaemonEnd, DeviceEnd, EndCause, MountEnd, MountStage, ProcessEnd};
 use super::lifecycle;
 use super::lifecycle::ProcessParts;
-use super::node::environment::NoTuning;
 use super::predecessor::{self, Predecessor};
 use super::process::pid_file::PidFile;
 use super::process::{failed_starts, fd_store, instance_locks, logging, malloc, memory_lock, panics};
@@ -115,7 +114,7 @@ fn run_node(
         plugin,
         signals: None,
         feature_level: FEATURE_LEVEL,
-        tuning: Arc::new(NoTuning),
+        tuning: Arc::new(crate::process::variables::VariableTuning),
         interface_bytes: bramble_status::host::interface_bytes,
     };
     run_store(store, &config, device, process, kept)

@@ -3,6 +3,9 @@
 //! Bytes that a file has allocated and not written are *reserved*. They take no space on the devices, but only writes
 //! into their range may use that much.
 //!
+//! statfs also offers the bytes that only expiring snapshots hold. A call that needs them waits until the [`RoomMaker`] has
+//! removed these snapshots.
+//!
 //! On a full cluster, overwrites and small or truncated files *borrow* from the reserve of the devices. So databases go
 //! on, and programs can still save their settings. When the devices are nearly exhausted, only the calls that free space succeed.
 
@@ -15,7 +18,10 @@ use std::time::Duration;
 use bramble_backend::{ClusterSpace, SyncWhat};
 use parking_lot::Mutex;
 use raftstore::clock::Moment;
-use raftstore::meta::{Ino, NAME_BYTES_MAX, NO_PROJECT, Project, Refusal, Source};
+use raftstore::meta::{
+    Ino, Inode, NAME_BYTES_MAX, NO_PROJECT, Project, ProjectId, ProjectKind, Refusal, Source, snapshot_number,
+};
+use tokio::time::{Instant, timeout_at};
 
 use super::removals::RemovalWait;
 use super::{FileSystemSpace, FsError, Vfs};
@@ -53,12 +59,18 @@ const BLOCK_BYTES_MAX: u32 = 1 << 20;
 /// more than fit their fields.
 const INODES_TOTAL: u64 = i32::MAX as u64;
 
-/// Frees space for a call that would fail with ENOSPC.
+/// A call waits this long for snapshots to give way. With its last measurements, it ends within a minute.
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(45);
+
+/// Removes expiring snapshots for a call that would fail with ENOSPC.
 #[async_trait::async_trait]
 pub trait RoomMaker: Send + Sync {
     /// Returns whether the call may fit after another attempt. Pauses first in that case. Frees nothing if it cannot free
     /// `lacking_bytes`.
     async fn make_room(&self, lacking_bytes: u64) -> bool;
+
+    /// A program reads a file of this snapshot. Returns when no node would remove the snapshot for room.
+    async fn keep_snapshot(&self, snapshot: ProjectId);
 }
 
 /// What this node knows of the cluster's space.
@@ -80,9 +92,16 @@ pub(super) struct SpaceAccount {
 }
 
 impl SpaceAccount {
+    fn claimed_bytes(&self) -> u64 {
+        self.reserved_bytes.saturating_add(self.pending_bytes)
+    }
+
     fn free_bytes(&self) -> u64 {
-        self.devices
-            .free_bytes(self.reserved_bytes.saturating_add(self.pending_bytes))
+        self.devices.free_bytes(self.claimed_bytes())
+    }
+
+    fn offered_bytes(&self) -> u64 {
+        self.devices.offered_bytes(self.claimed_bytes())
     }
 
     fn admits(&mut self, fits: impl Fn(&mut Self) -> bool) -> bool {
@@ -178,7 +197,7 @@ impl Vfs {
         }
         let reader = self.backend.reader();
         let mut usage = reader.usage()?;
-        let (mut capacity, mut available) = (space.devices.capacity_bytes, space.free_bytes());
+        let (mut capacity, mut available) = (space.devices.capacity_bytes, space.offered_bytes());
         let mut inodes_free = INODES_TOTAL.saturating_sub(usage.inodes);
         let inode = reader.inode(ino)?.filter(|inode| inode.project != NO_PROJECT);
         let project = match inode {
@@ -220,7 +239,7 @@ impl Vfs {
 
     /// Bytes that programs can still write. Waits until a leader has reported the devices.
     pub async fn free_bytes(&self) -> Result<u64, FsError> {
-        Ok(self.measure_space().await?.free_bytes())
+        Ok(self.measure_space().await?.offered_bytes())
     }
 
     /// The rate to which this node slows overwrites now.
@@ -231,13 +250,15 @@ impl Vfs {
     /// ENOSPC unless a new name or attribute of `len` bytes fits. The rest of the devices is a
     /// reserve for the journal and the engine, and for removing files.
     pub(super) async fn check_space(&self, len: u64) -> Result<(), FsError> {
-        self.admit(|space| len <= space.free_bytes() || space.borrow(0, len.max(BORROWED_ENTRY_BYTES)))
-            .await
+        self.admit(len, |space| {
+            len <= space.free_bytes() || space.borrow(0, len.max(BORROWED_ENTRY_BYTES))
+        })
+        .await
     }
 
     /// ENOSPC if only removals and truncations may use the journal. For a change that neither takes nor frees space.
     pub(super) async fn check_journal_room(&self) -> Result<(), FsError> {
-        self.admit(|_| true).await
+        self.admit(0, |_| true).await
     }
 
     /// The same for an exclusive lock, which commits if another node wants it next. It does not wait for room.
@@ -269,7 +290,7 @@ impl Vfs {
             is_small.then_some(end - size)
         };
         let is_borrowed = AtomicBool::new(false);
-        self.admit(|space| {
+        self.admit(len.saturating_sub(reserved), |space| {
             let fits = space.take(len, reserved);
             is_borrowed.store(!fits, Ordering::Relaxed);
             let may_borrow = is_small || space.devices.takes_overwrites;
@@ -310,7 +331,7 @@ impl Vfs {
     /// As [`Vfs::check_space`], for a change that reserves `bytes` when it commits.
     pub(super) async fn reserve(&self, bytes: u64) -> Result<PendingReservation<'_>, FsError> {
         self.notice_reservations();
-        self.admit_large(bytes, |space| {
+        self.admit(bytes, |space| {
             let fits = bytes <= space.free_bytes();
             if fits {
                 space.pending_bytes += bytes;
@@ -355,12 +376,8 @@ impl Vfs {
             && space.admits(&fits)
     }
 
-    async fn admit(&self, fits: impl Fn(&mut SpaceAccount) -> bool) -> Result<(), FsError> {
-        self.admit_large(0, fits).await
-    }
-
-    /// `needed_bytes` must be free in any case.
-    async fn admit_large(
+    /// `needed_bytes` is the free space with which `fits` is true in any case.
+    async fn admit(
         &self,
         needed_bytes: u64,
         fits: impl Fn(&mut SpaceAccount) -> bool,
@@ -368,17 +385,46 @@ impl Vfs {
         if self.admits_at_once(&fits) {
             return Ok(());
         }
+
+        let deadline = Instant::now() + ROOM_WAIT_MAX;
         while !self.admits_after_waits(&fits).await? {
-            let lacking_bytes = needed_bytes.saturating_sub(self.space.lock().free_bytes());
-            match self.room_maker.get().and_then(Weak::upgrade) {
-                Some(maker) if maker.make_room(lacking_bytes).await => {}
-                _ => {
-                    self.space.lock().has_refused = true;
-                    return Err(Refusal::NoSpace.into());
+            let space = *self.space.lock();
+            let lacking_bytes = space.devices.lacking_bytes(space.claimed_bytes(), needed_bytes);
+            let may_fit = match self.room_maker.get().and_then(Weak::upgrade) {
+                // In a box, because few calls need this large future.
+                Some(maker) => {
+                    Box::pin(timeout_at(deadline, maker.make_room(lacking_bytes))).await == Ok(true)
                 }
+                None => false,
+            };
+            if !may_fit || Instant::now() >= deadline {
+                self.space.lock().has_refused = true;
+                return Err(Refusal::NoSpace.into());
             }
         }
         Ok(())
+    }
+
+    /// The number of the snapshot that has this file.
+    pub(super) fn snapshot_of(&self, inode: &Inode) -> Result<Option<ProjectId>, FsError> {
+        if inode.project == NO_PROJECT {
+            return Ok(None);
+        }
+        if let Some(snapshot) = snapshot_number(inode.ino) {
+            return Ok(Some(snapshot));
+        }
+        let project = self.backend.reader().project(inode.project)?;
+        let is_copy = project.is_some_and(|project| project.kind == ProjectKind::Snapshot);
+        Ok(is_copy.then_some(inode.project))
+    }
+
+    /// Protects a snapshot that a program reads. Its files may be the only ones that are left.
+    pub(super) async fn keep_snapshot(&self, snapshot: Option<ProjectId>) {
+        if let Some(snapshot) = snapshot
+            && let Some(maker) = self.room_maker.get().and_then(Weak::upgrade)
+        {
+            maker.keep_snapshot(snapshot).await;
+        }
     }
 
     pub fn set_room_maker(&self, maker: Weak<dyn RoomMaker>) {

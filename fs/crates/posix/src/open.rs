@@ -32,6 +32,7 @@ impl Vfs {
             self.check_writable(&inode)?;
             self.check_not_running(&inode).await?;
         }
+        self.keep_snapshot(self.snapshot_of(&inode)?).await;
         let earlier_size_bytes = inode.size;
         let inode = self.truncate_if_asked(inode, flags).await?;
         self.invalidations().wait_delivered(ino).await;

@@ -2,7 +2,7 @@
 
 use bramble_backend::{BackendError, ReadSet};
 use bytes::{Bytes, BytesMut};
-use raftstore::meta::{Extent, Ino, Inode, Reader};
+use raftstore::meta::{Extent, Ino, Inode, Reader, snapshot_number};
 
 use super::pieces::{Fetcher, clip};
 use super::vfs::present;
@@ -21,6 +21,8 @@ impl Vfs {
 
     /// Returns up to `len` bytes from `offset`. Returns fewer only at the end of the file.
     pub async fn read(&self, ino: Ino, offset: u64, len: u32) -> Result<Bytes, FsError> {
+        // A file can stay open for longer than its open protects the snapshot.
+        self.keep_snapshot(snapshot_number(ino)).await;
         for attempt in 0..READ_TRIES {
             // Repeated for each try: a chunk can be gone because of a change that this node has not applied
             // yet.

@@ -1,6 +1,6 @@
 //! Waits for the space that programs on this node have just freed.
 //!
-//! Only the committed state tells whether a snapshot or a clone keeps the bytes. Only the leader learns whether another
+//! Only the committed state tells whether a lasting snapshot or a clone keeps the bytes. Only the leader learns whether another
 //! node has a removed file open. So the node waits for both, and does not guess.
 
 use std::collections::BTreeMap;
@@ -16,6 +16,8 @@ use super::{FsError, Vfs};
 const REMOVALS_MAX: usize = 1024;
 /// A removal counts as at least this, so that many small ones cannot hide an older, large one.
 const REMOVAL_BYTES_MIN: u64 = 4096;
+/// A count takes milliseconds, unless the device stalls or a survey of shared chunks is under way.
+const COUNT_WAIT_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy)]
@@ -54,6 +56,8 @@ pub(super) struct Removals(Mutex<NumberedRemovals>);
 #[derive(Default)]
 struct NumberedRemovals {
     last_number: u64,
+    /// The value of `last_number` at the last count of the space.
+    counted_number: u64,
     by_number: BTreeMap<u64, Removal>,
 }
 
@@ -66,6 +70,15 @@ impl Removals {
         if cut_bytes > 0 {
             self.note(ino, Some(cut_bytes));
         }
+    }
+
+    /// Also returns whether a count has followed the last removal.
+    fn last_number(&self) -> (u64, bool) {
+        let removals = self.0.lock();
+        (
+            removals.last_number,
+            removals.last_number == removals.counted_number,
+        )
     }
 
     fn note(&self, ino: Ino, cut_bytes: Option<u64>) {
@@ -113,7 +126,17 @@ impl Vfs {
                 }
             }
         }
+        self.count_removals().await;
         Ok(())
+    }
+
+    /// Below a snapshot, a removal frees no chunk. Only a count shows that its bytes now belong to expiring snapshots alone.
+    async fn count_removals(&self) {
+        let (last_number, is_counted) = self.removals.last_number();
+        if !is_counted {
+            let _ = tokio::time::timeout(COUNT_WAIT_MAX, self.backend.count_space()).await;
+            self.removals.0.lock().counted_number = last_number;
+        }
     }
 
     /// `None` if the removal has taken effect.

@@ -109,7 +109,8 @@ impl Vfs {
         }
     }
 
-    /// Copies a range to another file or to another place in the same file. A large one shares its chunks. Returns
+    /// Copies a range to another file or to another place in the same file. A large one shares its chunks, and so
+    /// does each one out of a snapshot. Returns
     /// the number of bytes, which is less than `len` at the end of the source.
     pub async fn copy_range(
         &self,
@@ -133,6 +134,8 @@ impl Vfs {
         let left_bytes = len.min(original.size.saturating_sub(source_offset));
         if let Ok(left_bytes) = u32::try_from(left_bytes)
             && left_bytes <= self.limits.small_copy_bytes_max
+            // A rescue from a snapshot must fit on a full cluster.
+            && self.snapshot_of(&original)?.is_none()
             // A write would return before its commit.
             && !self.locks.may_have_synchronous_writer(target_ino)
             // A write would fill the holes.

@@ -234,7 +234,7 @@ impl Inspector {
             // The warning about the volumes covers metadata that cannot be read.
             files: details.space.then(|| parts.space.files().ok()).flatten(),
             largest_snapshots: super::snapshot_use::largest(&self.parts.meta.reader()).unwrap_or_default(),
-            snapshot_shortage: SnapshotShortage::read(&parts.meta.reader()),
+            snapshot_shortage: SnapshotShortage::read(&parts.meta.reader()).unwrap_or_default(),
             alerts: parts.alerts.status_with(details.events),
             events,
             backups: parts.backups.status(),
@@ -505,12 +505,12 @@ impl Inspector {
         }
     }
 
-    /// Garbage gives way, so it must not look like a device that fills up.
+    /// Garbage and expiring snapshots give way, so they must not look like a device that fills up.
     fn device_space(&self) -> Space {
         let mut space = self.parts.layout.device_space();
-        space.available_bytes = space
-            .available_bytes
-            .saturating_add(self.parts.chunks.store().garbage_bytes());
+        let store = self.parts.chunks.store();
+        let reusable_bytes = store.garbage_bytes() + store.expiring_bytes();
+        space.available_bytes = space.available_bytes.saturating_add(reusable_bytes);
         space
     }
 
@@ -661,7 +661,10 @@ fn member_status(
         version: heard.map(|report| report.version.clone()).unwrap_or_default(),
         memory_resident_bytes: stats.memory_resident_bytes,
         device_written_bytes: stats.device_written_bytes,
-        available_bytes: stats.available_bytes.saturating_add(stats.garbage_bytes),
+        available_bytes: stats
+            .available_bytes
+            .saturating_add(stats.garbage_bytes)
+            .saturating_add(stats.expiring_bytes),
         capacity_bytes: stats.capacity_bytes,
         chunks_complete: stats.chunks_complete,
         chunks_missing: stats.chunks_missing,

@@ -1,4 +1,4 @@
-//! Finds the snapshots that take most space.
+//! Finds the lasting snapshots that take most space. The space of the others counts as free.
 
 use std::cmp::Reverse;
 
@@ -13,7 +13,10 @@ const NAMED_BYTES_MIN: u64 = 1 << 20;
 
 pub(super) fn largest(reader: &Reader) -> Result<Vec<SnapshotUse>, KvError> {
     let mut found = Vec::new();
-    for snapshot in reader.snapshots(None)? {
+    let expiring = bramble_volumes::expiring_snapshots(reader)?;
+    let mut lasting = reader.snapshots(None)?;
+    lasting.retain(|snapshot| !expiring.contains(&snapshot.project));
+    for snapshot in lasting {
         if let Some(saved_bytes @ NAMED_BYTES_MIN..) = reader.snapshot_saved_bytes(&snapshot)? {
             let name = format!("{}@{}", snapshot.volume, snapshot.name);
             found.push(SnapshotUse { name, saved_bytes });

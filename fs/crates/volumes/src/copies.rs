@@ -134,12 +134,10 @@ impl Volumes {
         let bytes = reader
             .reserved_bytes_in(&[copy])?
             .saturating_sub(reader.reserved_bytes_in(replaced.as_slice())?);
-        let free_bytes = self
-            .parts
-            .cluster
-            .space()
-            .await?
+        let space = self.parts.cluster.space().await?;
+        let free_bytes = space
             .lasting_bytes
+            .saturating_add(space.lasting_expiring_bytes)
             .saturating_sub(reader.claimed_bytes()?);
         if bytes <= free_bytes {
             return Ok(());
@@ -193,7 +191,6 @@ impl Volumes {
             if let Err(error) = self.dissolve_unused(&mut unused).await {
                 tracing::debug!(%error, "cannot end an unused project yet");
             }
-            self.note_automatic_snapshots().await;
             if let Err(error) = self.unlock_unused().await {
                 tracing::debug!(%error, "cannot give up the lock of an unused volume yet");
             }

@@ -4,7 +4,6 @@
 //! directories for these operations, and reports the state of the volumes.
 
 mod adoption;
-mod automatic;
 mod copies;
 mod dissolution;
 mod docker_access;
@@ -16,12 +15,14 @@ mod parts;
 mod path_claims;
 mod request;
 mod restore;
+mod room;
 mod schedule;
 mod service;
 pub mod status;
 mod survey;
 #[cfg(test)]
 mod tests;
+mod undo;
 mod users;
 
 pub use docker_access::{ADOPTED_LABEL, DockerAccess};
@@ -36,8 +37,9 @@ pub use parts::{BACKUP_SNAPSHOT_NAME, PartPlace, PartSearch, PartVersion, Restor
 pub use path_claims::PathClaims;
 pub use request::NewVolume;
 pub use restore::{RestorePart, Restored};
+pub use room::{ChunkDevice, DeviceSpace, KeptSnapshot, SnapshotLoss, SnapshotShortage};
 pub use schedule::{
-    INITIAL_SCHEDULE, ScheduleChoice, SnapshotScheduler, SnapshotShortage, initial_records,
+    INITIAL_SCHEDULE, ScheduleChoice, SnapshotScheduler, expiring_snapshots, initial_records,
     is_initial_schedule_record,
 };
 pub use service::{Nodes, OpenFileSearch, Removal, Volumes, VolumesError, VolumesParts};

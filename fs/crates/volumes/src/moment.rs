@@ -32,13 +32,37 @@ pub struct TakenSnapshots {
     pub missed_nodes: Vec<MissedNode>,
 }
 
-/// The names of a volume and of its new snapshot.
-pub(super) type SnapshotNames = (String, String);
+#[derive(Debug, Clone)]
+pub(super) struct WantedSnapshot {
+    pub(super) volume: String,
+    pub(super) name: String,
+    /// An earlier snapshot of the volume that will do if the volume has not changed since.
+    pub(super) previous: Option<String>,
+}
 
-fn snapshot_op((volume, name): &SnapshotNames) -> VolumeOp {
-    VolumeOp::Snapshot {
-        volume: volume.clone(),
-        name: name.clone(),
+impl WantedSnapshot {
+    fn new(volume: &str, name: &str) -> Self {
+        Self {
+            volume: volume.to_owned(),
+            name: name.to_owned(),
+            previous: None,
+        }
+    }
+
+    /// True in doubt.
+    pub(super) fn is_needed(&self, reader: &Reader) -> bool {
+        let Some(name) = &self.previous else { return true };
+        let Ok(Some(previous)) = reader.snapshot(&self.volume, name) else {
+            return true;
+        };
+        !matches!(reader.shows_present_state(&previous), Ok(true))
+    }
+
+    fn op(&self) -> VolumeOp {
+        VolumeOp::Snapshot {
+            volume: self.volume.clone(),
+            name: self.name.clone(),
+        }
     }
 }
 
@@ -63,7 +87,7 @@ impl Volumes {
     ) -> Result<TakenSnapshots, VolumesError> {
         let reader = self.reader().await?;
         // Without schedules, scripts that use such names keep working.
-        let has_schedules = ScheduleTable::read_or_empty(&reader) != ScheduleTable::default();
+        let has_schedules = !ScheduleTable::read_or_empty(&reader).is_empty();
         if is_automatic_name(name) || is_scheduled_name(name) && has_schedules {
             let what = format!("schedules use names such as {name}: choose a name of another form");
             return Err(VolumeError::BadOption(what).into());
@@ -75,7 +99,7 @@ impl Volumes {
             } else {
                 known(&reader, volume).map(drop)
             } {
-                Ok(()) => wanted.push((volume.clone(), name.to_owned())),
+                Ok(()) => wanted.push(WantedSnapshot::new(volume, name)),
                 Err(error) if accepts_failures => _ = done.failed.insert(volume.clone(), error.to_string()),
                 Err(error) => return Err(error),
             }
@@ -84,7 +108,7 @@ impl Volumes {
         let (outcomes, missed) = self.take_at_one_moment(&wanted, missed).await?;
         done.missed_nodes = missed;
         let mut refusal = None;
-        for ((volume, _), outcome) in wanted.into_iter().zip(outcomes) {
+        for (WantedSnapshot { volume, .. }, outcome) in wanted.into_iter().zip(outcomes) {
             match outcome {
                 Ok(()) => done.taken.extend(
                     reader
@@ -105,7 +129,10 @@ impl Volumes {
 
     /// Takes snapshots with the changes of this node, and with those that other nodes have committed.
     pub async fn snapshot_committed(&self, volumes: &[String], name: &str) -> Result<(), VolumesError> {
-        let wanted = Vec::from_iter(volumes.iter().map(|volume| (volume.clone(), name.to_owned())));
+        let wanted: Vec<_> = volumes
+            .iter()
+            .map(|volume| WantedSnapshot::new(volume, name))
+            .collect();
         self.submit_snapshots(&wanted).await.into_iter().collect()
     }
 
@@ -113,7 +140,7 @@ impl Volumes {
     /// Returns the outcome of each snapshot, and all missed nodes.
     pub(super) async fn take_at_one_moment(
         &self,
-        wanted: &[SnapshotNames],
+        wanted: &[WantedSnapshot],
         mut missed: Vec<MissedNode>,
     ) -> Result<(Vec<Result<(), VolumesError>>, Vec<MissedNode>), VolumesError> {
         let mut waits = PAUSED_COMMIT_WAITS.into_iter();
@@ -132,7 +159,7 @@ impl Volumes {
                 .ask_each(&nodes, CommitRequest::Pause { id, time }, wait)
                 .await;
             let outcomes = match late.is_empty() || waits.len() == 0 {
-                true => Some(self.submit_snapshots(wanted).await),
+                true => Some(self.submit_needed(wanted).await),
                 false => None,
             };
             late.extend(
@@ -190,17 +217,39 @@ impl Volumes {
         self.flush().await.map(|()| true)
     }
 
-    async fn submit_snapshots(&self, wanted: &[SnapshotNames]) -> Vec<Result<(), VolumesError>> {
+    /// Only now, after the commits of the paused nodes, is it certain which volumes have changed.
+    async fn submit_needed(&self, wanted: &[WantedSnapshot]) -> Vec<Result<(), VolumesError>> {
+        let has_previous = wanted.iter().any(|snapshot| snapshot.previous.is_some());
+        let reader = if has_previous {
+            self.reader().await.ok()
+        } else {
+            None
+        };
+        let (indexes, needed): (Vec<_>, Vec<_>) = wanted
+            .iter()
+            .cloned()
+            .enumerate()
+            .filter(|(_, snapshot)| reader.as_ref().is_none_or(|reader| snapshot.is_needed(reader)))
+            .unzip();
+
+        let mut outcomes = vec![Ok(()); wanted.len()];
+        for (index, outcome) in indexes.into_iter().zip(self.submit_snapshots(&needed).await) {
+            outcomes[index] = outcome;
+        }
+        outcomes
+    }
+
+    async fn submit_snapshots(&self, wanted: &[WantedSnapshot]) -> Vec<Result<(), VolumesError>> {
         let mut outcomes = Vec::new();
         for group in wanted.chunks(TOGETHER_OPS_MAX) {
-            let all = VolumeOp::Together(group.iter().map(snapshot_op).collect());
+            let all = VolumeOp::Together(group.iter().map(WantedSnapshot::op).collect());
             let is_done = self.submit(all).await.is_ok();
             // One volume that is refused must not cost the others their snapshots.
-            for names in group {
+            for snapshot in group {
                 outcomes.push(if is_done {
                     Ok(())
                 } else {
-                    self.submit(snapshot_op(names)).await.map(drop)
+                    self.submit(snapshot.op()).await.map(drop)
                 });
             }
         }

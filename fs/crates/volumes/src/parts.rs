@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use bramble_base::space::{AUTOMATIC_SUFFIX, is_automatic_name, is_undo_name};
+use bramble_base::space::{AUTOMATIC_SUFFIX, is_scheduled_name, is_undo_name};
 use raftstore::kv::KvError;
 use raftstore::meta::{
     FileKind, Ino, Inode, OUTSIDE_NAME, ProjectKind, ROOT_INO, Reader, Snapshot, VOLUMES_DIRECTORY,
@@ -69,7 +69,7 @@ pub struct PartVersion {
     pub created_s: i64,
 }
 
-/// The snapshots of one name.
+/// The snapshots of one name. A part that had not changed at a round of the schedules has an earlier snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SiteMoment {
     pub name: String,
@@ -96,10 +96,21 @@ impl SiteMoment {
 
     #[must_use]
     pub fn has_name(&self, name: &str) -> bool {
-        self.versions
-            .iter()
-            .flatten()
-            .any(|version| version.source.snapshot == name)
+        MomentKey::of(&self.name) == MomentKey::of(name)
+    }
+}
+
+/// Equal for the snapshots of one moment.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct MomentKey<'a>(&'a str);
+
+impl<'a> MomentKey<'a> {
+    /// One round of the schedules gives only some volumes the suffix.
+    fn of(name: &'a str) -> Self {
+        match name.strip_suffix(AUTOMATIC_SUFFIX) {
+            Some(round) if is_scheduled_name(round) => Self(round),
+            _ => Self(name),
+        }
     }
 }
 
@@ -134,7 +145,10 @@ pub struct PartSearch<'a> {
     reader: &'a Reader,
     /// The directory of each volume, and of each removed one whose path is free.
     paths: BTreeMap<String, String>,
+    /// The snapshots of each volume, the oldest first.
     snapshots: BTreeMap<String, Vec<Snapshot>>,
+    /// The first snapshot of each round of the schedules.
+    rounds: Vec<Snapshot>,
     /// The directories of the volumes and quotas.
     roots: Vec<Ino>,
 }
@@ -142,11 +156,20 @@ pub struct PartSearch<'a> {
 impl<'a> PartSearch<'a> {
     pub fn new(reader: &'a Reader) -> Result<Self, KvError> {
         let (mut paths, mut snapshots) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
-        for snapshot in reader
-            .snapshots(None)?
-            .into_iter()
-            .filter(|snapshot| snapshot.name != BACKUP_SNAPSHOT_NAME)
-        {
+        let mut all = reader.snapshots(None)?;
+        all.retain(|snapshot| snapshot.name != BACKUP_SNAPSHOT_NAME);
+        all.sort_by_key(|snapshot| snapshot.log_index);
+
+        let mut rounds = BTreeMap::new();
+        for snapshot in &all {
+            let key = MomentKey::of(&snapshot.name);
+            if is_scheduled_name(key.0) {
+                rounds.entry(key).or_insert(snapshot);
+            }
+        }
+        let rounds = rounds.into_values().cloned().collect();
+
+        for snapshot in all {
             snapshots
                 .entry(snapshot.volume.clone())
                 .or_default()
@@ -171,6 +194,7 @@ impl<'a> PartSearch<'a> {
             reader,
             paths,
             snapshots,
+            rounds,
             roots,
         })
     }
@@ -199,7 +223,24 @@ impl<'a> PartSearch<'a> {
         Ok((!is_nested).then(|| PartPlace::Plain(path.into())))
     }
 
-    /// The snapshots that have any of the parts, the oldest first.
+    /// The snapshots of a volume, each with a snapshot that names and dates a moment which it shows.
+    fn shown_moments(&self, volume: &str) -> Result<Vec<(&Snapshot, &Snapshot)>, KvError> {
+        let own = self.snapshots.get(volume).map_or(&[][..], Vec::as_slice);
+        let mut shown = Vec::new();
+        for round in &self.rounds {
+            let earlier = &own[..own.partition_point(|snapshot| snapshot.log_index <= round.log_index)];
+            if let Some(newest) = earlier.last()
+                && self.reader.shows_state_at(newest, round.log_index)?
+            {
+                shown.push((newest, round));
+            }
+        }
+        // These come last, and so prevail.
+        shown.extend(own.iter().map(|snapshot| (snapshot, snapshot)));
+        Ok(shown)
+    }
+
+    /// The moments at which snapshots have any of the parts, the oldest first.
     pub fn moments(&self, places: &[PartPlace]) -> Result<Vec<SiteMoment>, KvError> {
         let mut moments = BTreeMap::new();
         for (index, place) in places.iter().enumerate() {
@@ -215,33 +256,26 @@ impl<'a> PartSearch<'a> {
                 .into_iter()
                 .filter_map(|(volume, path)| Some((volume, path?)))
             {
-                for snapshot in self.snapshots.get(volume).into_iter().flatten() {
+                for (snapshot, named) in self.shown_moments(volume)? {
                     let Some(top) = find(self.reader, snapshot.root, path)? else {
                         continue;
                     };
-                    // One round of the schedules gives some volumes the suffix.
-                    let name = &snapshot.name;
-                    let key = name
-                        .strip_suffix(AUTOMATIC_SUFFIX)
-                        .filter(|_| is_automatic_name(name));
-                    let (_, moment) = moments
-                        .entry((key.unwrap_or(name), is_undo_name(name)))
-                        .or_insert_with(|| {
-                            let moment = SiteMoment {
-                                name: name.clone(),
-                                created_s: snapshot.created.sec,
-                                versions: vec![None; places.len()],
-                            };
-                            (snapshot.log_index, moment)
-                        });
+                    let (_, moment) = moments.entry(MomentKey::of(&named.name)).or_insert_with(|| {
+                        let moment = SiteMoment {
+                            name: named.name.clone(),
+                            created_s: named.created.sec,
+                            versions: vec![None; places.len()],
+                        };
+                        (named.log_index, moment)
+                    });
                     moment.versions[index] = Some(PartVersion {
                         source: RestoreSource {
                             volume: volume.into(),
-                            snapshot: name.clone(),
+                            snapshot: snapshot.name.clone(),
                             path: path.into(),
                         },
                         is_directory: top.kind == FileKind::Directory,
-                        created_s: snapshot.created.sec,
+                        created_s: named.created.sec,
                     });
                 }
             }

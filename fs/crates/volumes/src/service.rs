@@ -21,11 +21,11 @@ use raftstore::meta::{
     VolumeChange, VolumeError, VolumeOp, snapshots_entry,
 };
 
-use super::automatic::RoomSearch;
 use super::copies::RunningCopies;
 use super::node_commits::{CommitAnswer, CommitRequest, MissedNode};
 use super::ownership::{EXCLUSIVE_LABEL, OwnerTurns, is_exclusive};
 use super::request::{NewVolume, below_mount};
+use super::room::{ChunkDevice, RoomSearch};
 use super::schedule::ScheduleTable;
 use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus};
 use super::users::{VolumeContainers, VolumeDisruption};
@@ -150,6 +150,8 @@ pub struct VolumesParts {
     pub nodes: Arc<dyn Nodes>,
     /// Open files on all nodes.
     pub open: Arc<dyn OpenFileSearch>,
+    /// The chunks of this node.
+    pub device: Arc<dyn ChunkDevice>,
     /// Gets a text such as "created the volume web" for each new and each removed volume.
     pub report: Box<dyn Fn(&str) + Send + Sync>,
 }
@@ -162,7 +164,7 @@ pub struct Volumes {
     pub(super) owner_turns: OwnerTurns,
     /// Counts the pauses that this daemon has asked for.
     pub(super) pauses: AtomicU32,
-    pub(super) room: tokio::sync::Mutex<RoomSearch>,
+    pub(super) room: RoomSearch,
 }
 
 impl Volumes {
@@ -173,7 +175,7 @@ impl Volumes {
             copies: RunningCopies::default(),
             owner_turns: OwnerTurns::default(),
             pauses: AtomicU32::default(),
-            room: tokio::sync::Mutex::default(),
+            room: RoomSearch::default(),
         }
     }
 
@@ -285,7 +287,7 @@ impl Volumes {
             (self.parts.report)(&format!("created the volume {name}{origin}"));
         }
         if let Some(choice) = &schedule {
-            self.set_schedule(name, choice).await?;
+            self.set_first_schedule(name, choice).await?;
             made = self.get(name).await?;
         }
         if is_purged && made.keep {
@@ -371,8 +373,8 @@ impl Volumes {
             left_over,
             removed_paths,
             outside,
-            outside_schedule: schedules.of(OUTSIDE_NAME).filter(|text| *text != "none").cloned(),
-            default_snapshot_schedule: schedules.default,
+            outside_schedule: schedules.shown_for(OUTSIDE_NAME),
+            default_snapshot_schedule: schedules.default_text().map(String::from),
             running_copies: self.copies.progress(&reader)?,
             running_adoptions: super::adoption::progress(&reader)?,
         })
@@ -621,7 +623,7 @@ impl Volumes {
             created: rfc3339(volume.created),
             users,
             snapshots,
-            snapshot_schedule: schedules.of(&volume.name).filter(|text| *text != "none").cloned(),
+            snapshot_schedule: schedules.shown_for(&volume.name),
             has_own_schedule: schedules.volumes.contains_key(&volume.name),
             missed_nodes: Vec::new(),
             undo_snapshot: None,

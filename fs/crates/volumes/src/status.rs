@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bramble_base::human::{human_bytes, human_table};
+use bramble_base::space::{AUTOMATIC_SUFFIX, is_scheduled_name};
 use raftstore::meta::{Ino, OUTSIDE_NAME, ProjectId};
 use serde::{Deserialize, Serialize};
 
@@ -156,6 +157,7 @@ const COLUMNS: [&str; 11] = [
 ];
 /// The columns after these appear only if a volume has a value for them.
 const FIXED_COLUMNS: usize = 9;
+const SNAPSHOTS_COLUMN: usize = 8;
 
 fn volume_row(volume: &VolumeStatus) -> [String; 11] {
     let nodes: BTreeSet<&str> = volume.users.iter().map(|user| user.node.as_str()).collect();
@@ -207,6 +209,30 @@ fn snapshot_row(snapshot: &SnapshotStatus) -> [String; 11] {
     ]
 }
 
+/// One row stands for all scheduled snapshots if there are more than this.
+const SCHEDULED_ROWS_MAX: usize = 2;
+
+/// The rows for the snapshots of one volume.
+fn snapshot_rows(snapshots: &[SnapshotStatus]) -> Vec<[String; 11]> {
+    let is_scheduled = |name: &str| is_scheduled_name(name.strip_suffix(AUTOMATIC_SUFFIX).unwrap_or(name));
+    let (mut scheduled, others): (Vec<_>, Vec<_>) = snapshots
+        .iter()
+        .partition(|snapshot| is_scheduled(&snapshot.name));
+    scheduled.sort_by_key(|snapshot| &snapshot.created);
+
+    let mut rows: Vec<_> = others.into_iter().map(snapshot_row).collect();
+    match scheduled[..] {
+        [oldest, .., newest] if scheduled.len() > SCHEDULED_ROWS_MAX => {
+            let mut row = snapshot_row(newest);
+            let day = oldest.created.split('T').next().unwrap_or_default();
+            row[SNAPSHOTS_COLUMN] = format!("and {} older, back to {day}", scheduled.len() - 1);
+            rows.push(row);
+        }
+        _ => rows.extend(scheduled.into_iter().map(snapshot_row)),
+    }
+    rows
+}
+
 impl VolumeList {
     pub fn all_snapshots(&self) -> impl Iterator<Item = &SnapshotStatus> {
         let of_volumes = self.volumes.iter().flat_map(|volume| &volume.snapshots);
@@ -229,9 +255,12 @@ impl VolumeList {
         let mut rows = vec![COLUMNS.map(String::from)];
         for volume in &self.volumes {
             rows.push(volume_row(volume));
-            rows.extend(volume.snapshots.iter().map(snapshot_row));
+            rows.extend(snapshot_rows(&volume.snapshots));
         }
-        rows.extend(self.left_over.iter().chain(&self.outside).map(snapshot_row));
+        for of_volume in self.left_over.chunk_by(|one, other| one.volume == other.volume) {
+            rows.extend(snapshot_rows(of_volume));
+        }
+        rows.extend(snapshot_rows(&self.outside));
         for column in FIXED_COLUMNS..COLUMNS.len() {
             if rows.iter().skip(1).all(|row| row[column] == "-") {
                 rows.iter_mut().for_each(|row| row[column].clear());

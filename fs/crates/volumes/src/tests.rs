@@ -9,6 +9,7 @@ use raftstore::clock::SystemClock;
 use raftstore::meta::{Ino, NewInode, NodeId, Op, ROOT_INO, TreeSource, VolumeChange, VolumeOp};
 
 mod node_commits;
+mod room;
 mod schedules;
 mod undo;
 
@@ -77,6 +78,7 @@ struct Bench {
     cluster: Arc<LocalCluster>,
     vfs: Arc<Vfs>,
     nodes: Arc<FakeNodes>,
+    device: Arc<room::FakeDevice>,
     volumes: Volumes,
 }
 
@@ -91,6 +93,7 @@ impl Bench {
             Arc::default(),
         );
         let nodes = Arc::new(FakeNodes::default());
+        let device = Arc::new(room::FakeDevice::default());
         let volumes = Volumes::new(VolumesParts {
             node: 2,
             cluster: backend.clone(),
@@ -101,13 +104,23 @@ impl Bench {
             clock: Arc::new(SystemClock),
             nodes: nodes.clone(),
             open: nodes.clone(),
+            device: device.clone(),
             report: Box::new(|_| ()),
         });
         Self {
             cluster,
             vfs,
             nodes,
+            device,
             volumes,
+        }
+    }
+
+    /// Gives the cluster the settings of a new one.
+    fn found(&self) {
+        for (name, value) in initial_records() {
+            let record = raftstore::meta::SharedRecord::default().successor(value);
+            self.cluster.system(record.into_op(name)).unwrap();
         }
     }
 

@@ -715,6 +715,10 @@ impl Backend for LeasedBackend {
         self.shared.inner.allow_for_reaping(time).await;
     }
 
+    async fn count_space(&self) {
+        self.shared.inner.count_space().await;
+    }
+
     async fn announce_open(&self, ino: Ino, writes: bool) {
         self.shared.inner.announce_open(ino, writes).await;
     }

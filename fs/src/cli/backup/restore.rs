@@ -44,13 +44,13 @@ pub(super) struct RestoreArgs {
     /// Restore a copy with this name.
     #[arg(long = "as", value_name = "NAME")]
     name: Option<String>,
-    /// Replace a volume that has files. A snapshot keeps these files for a week. Replaced files outside of volumes move to .bramble.
+    /// Replace a volume that has files. A snapshot keeps these files for a week, unless writes need its room. Replaced files outside of volumes move to .bramble.
     #[arg(long)]
     replace: bool,
     /// Finish the restore without the files that cannot be read, and list them.
     #[arg(long)]
     partial: bool,
-    /// Go on when the cluster is nearly full, also if the rest of the backup may not fit. That can cost scheduled snapshots.
+    /// Go on when the cluster is nearly full, also if the rest of the backup may not fit. That can cost snapshots that expire.
     #[arg(long)]
     no_space_check: bool,
     /// Take the last backup up to the end of this day in UTC. It can also be `yesterday` or `today` [default: the newest backup].

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::time::Duration;
 
+use bramble_tests::history::wait_for_snapshot;
 use bramble_tests::run::try_sh;
 use bramble_tests::{Cluster, Options, assert_in_time, sh, wait_for_ok};
 
@@ -14,6 +15,7 @@ fn df_follows_allocations_and_removals() {
         device_mib: Some(512),
         // Each segment that an idle node prepares would take 8 MiB between two readings.
         limits: vec![("journal_bytes_max", 32 << 20), ("journal_ready_bytes", 0)],
+        schedule_speed: 720,
         ..Options::default()
     };
     let cluster = Cluster::own("free_space", options);
@@ -48,6 +50,7 @@ fn df_follows_allocations_and_removals() {
         record(name);
     }
     sh(&here, "cp shared copy");
+    wait_for_snapshot(node, "v");
     let _open = File::open(there.join("open")).unwrap();
 
     let mut expected = steady_mib();

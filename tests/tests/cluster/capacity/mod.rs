@@ -5,6 +5,8 @@ pub(crate) mod compression;
 mod engines;
 mod free_space;
 mod growth;
+mod history;
+mod history_twins;
 mod leftovers;
 pub(crate) mod limits;
 pub(crate) mod room;

@@ -17,6 +17,7 @@ use bramble_tests::commands::expect;
 use bramble_tests::devices::leave_free;
 use bramble_tests::devices::with_devices;
 use bramble_tests::findings::wait_for_summary;
+use bramble_tests::history::wait_for_snapshot;
 
 const MIB: u64 = 1 << 20;
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -24,7 +25,7 @@ const PAGE_BYTES: usize = 98_000;
 const PHOTO_BYTES: usize = 21_000;
 
 /// The cluster offers about 70 MiB.
-fn small_devices() -> Options {
+pub(crate) fn small_devices() -> Options {
     Options {
         device_mib: Some(176),
         limits: vec![
@@ -161,26 +162,26 @@ fn what_a_cluster_holds_returns_by_restore_and_by_import() {
 }
 
 #[test]
-fn an_import_that_does_not_fit_leaves_the_schedules_their_room() {
-    let cluster = Cluster::own("import_room", small_devices());
+fn an_import_costs_a_snapshot_only_without_its_check() {
+    let options = Options {
+        schedule_speed: 720,
+        ..small_devices()
+    };
+    let cluster = Cluster::own("import_room", options);
     let (node, source) = (cluster.node(0), cluster.local_dir("photos"));
-    admin(node, "volume create web --snapshots daily:7", true);
-    let snapshots = || fs::read_dir(node.path(".snapshots/web")).map_or(0, Iterator::count);
-    wait_for("a scheduled snapshot", PATIENCE, || {
-        (snapshots() > 0).then_some(())
-    });
+    admin(node, "volume create web", true);
+    sh(&node.mount, "head -c 20M /dev/urandom >volumes/web/film");
+    let snapshot = node.path(wait_for_snapshot(node, "web"));
+    sh(&node.mount, "rm volumes/web/film");
+    let mib = offered_bytes(node) / MIB - 8;
+
     // One write of each copying thread would together pass the margin of so small a cluster.
-    sh(&source, "head -c 100M /dev/urandom | split -b 1M");
+    sh(&source, &format!("head -c {mib}M /dev/urandom | split -b 1M"));
     let import = format!("import {} --volume photos --stopped", source.display());
-    expect(node, &import, false, "cost scheduled snapshots");
-    // Below a tenth, the schedules would delete snapshots after three minutes.
-    let space = rustix::fs::statvfs(&node.mount).unwrap();
-    assert!(
-        (space.f_blocks / 10..space.f_blocks / 4).contains(&space.f_bavail),
-        "{} of {} blocks",
-        space.f_bavail,
-        space.f_blocks
-    );
+    expect(node, &import, false, "cost snapshots that expire");
+    assert!(snapshot.join("film").exists());
+    admin(node, &format!("{import} --no-space-check"), true);
+    assert!(!snapshot.exists());
 }
 
 #[test]
@@ -293,12 +294,17 @@ fn df_is_steady_in_a_new_cluster_and_during_an_update() {
 
 #[test]
 fn a_recorder_deletes_only_what_it_needs_beside_a_dead_node() {
-    let cluster = Cluster::own("recorder", small_devices());
+    let options = Options {
+        schedule_speed: 720,
+        ..small_devices()
+    };
+    let cluster = Cluster::own("recorder", options);
     let (node, dead) = (cluster.node(cluster.follower()), cluster.node(cluster.leader()));
     sh(
         &node.mount,
         "for n in $(seq 20); do head -c 3M /dev/urandom >$n; sync $n; done; sleep 3",
     );
+    wait_for_snapshot(node, "/");
     let needed_bytes = offered_bytes(node) + 8 * MIB;
     dead.kill9();
     let mut removed = 0;
@@ -424,66 +430,4 @@ fn a_journal_that_cannot_shrink_keeps_room_for_removals() {
     assert_eq!(refusal.raw_os_error(), Some(libc::ENOSPC));
     assert!(node.log_contains("cannot move payloads into chunks"));
     restart_all_and_delete(&cluster);
-}
-
-#[test]
-fn snapshots_that_nobody_has_asked_for_refuse_no_write() {
-    let cluster = Cluster::own("undo_room", small_devices());
-    let (node, other) = (cluster.node(0), cluster.node(1));
-    let mib = offered_bytes(node) / MIB * 6 / 10;
-    let fill = |path: &str| format!("dd if=/dev/urandom of={path} bs=1M count={mib} conv=fsync status=none");
-    admin(node, "volume create films", true);
-    sh(&node.mount, &fill("volumes/films/first"));
-    expect(node, "volume rm films", true, "To undo this");
-    assert_eq!(sh(&node.mount, "ls .snapshots/films/*"), "first\n");
-
-    // Neither a call that cannot fit nor a copy out of the snapshot may cost it.
-    let undelete = format!(
-        "undelete {} --as {}",
-        node.path("volumes/films/first").display(),
-        node.path("copy").display()
-    );
-    expect(node, &undelete, false, "has room for");
-    let refusals = bramble_tests::run::try_sh(
-        &other.mount,
-        &format!(
-            "fallocate -l {}M large || dd if=$(echo .snapshots/films/*/first) of=copy bs=1M",
-            2 * mib
-        ),
-    );
-    assert_eq!(
-        String::from_utf8_lossy(&refusals.stderr)
-            .matches("No space left")
-            .count(),
-        2
-    );
-    assert_eq!(
-        sh(&other.mount, "rm large copy; ls .snapshots/films/*"),
-        "first\n"
-    );
-
-    let began = Instant::now();
-    sh(&other.mount, &fill("second"));
-    figure::time("a write that needs the room of a removed volume", began.elapsed());
-    assert!(!node.cli_ok(&["volume", "ls"]).contains("before-removal"));
-
-    // An import stops by itself before a write would fail.
-    let source = cluster.local_dir("photos");
-    sh(&source, &fill("third"));
-    sh(&other.mount, "mkdir old; mv second old");
-    admin(node, "volume adopt old", true);
-    admin(node, "volume rm old --purge", true);
-    admin(
-        node,
-        &format!("import {} --to photos --stopped", source.display()),
-        true,
-    );
-
-    admin(node, "volume snapshot / asked-for", true);
-    let refusal = bramble_tests::run::try_sh(&other.mount, &format!("rm photos/third; {}", fill("fourth")));
-    assert!(String::from_utf8_lossy(&refusal.stderr).contains("No space left"));
-    assert_eq!(
-        sh(&node.mount, "ls .snapshots/_outside/asked-for/photos"),
-        "third\n"
-    );
 }

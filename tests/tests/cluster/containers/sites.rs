@@ -85,7 +85,9 @@ fn assert_site(cluster: &Cluster, text: &str) {
 }
 
 fn undo_command(said: &str) -> String {
-    let (_, rest) = said.split_once("within a week: bramble ").expect("no advice");
+    let (_, rest) = said
+        .split_once("need the room first: bramble ")
+        .expect("no advice");
     format!("{} --yes", rest.lines().next().unwrap())
 }
 

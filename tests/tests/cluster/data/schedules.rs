@@ -27,7 +27,10 @@ fn each_leader_takes_and_removes_the_scheduled_snapshots() {
     let first = |name: &str, prefix: &str| wait_for("a snapshot", LIMIT, || names(name, prefix).pop());
 
     volume(&["create", "web"]);
+    volume(&["create", "db"]);
     sh(&node.path("volumes/web"), "echo old >page; sync page");
+    // Only a cluster without any schedule lets a person give such a name.
+    volume(&["set", "--all", "--snapshots", "none"]);
     volume(&["snapshot", "web", "hourly-2020-01-01T0000Z"]);
     // The leader raises the feature level shortly after the last node has mounted.
     wait_for("the feature level", LIMIT, || {
@@ -40,7 +43,6 @@ fn each_leader_takes_and_removes_the_scheduled_snapshots() {
     assert!(said.contains("snapshots: hourly:24,weekly:4\n"), "{said}");
     let said = volume(&["set", "--all", "--snapshots", "daily:7"]);
     assert!(said.contains("cache keeps its own schedule: none"), "{said}");
-    volume(&["create", "db"]);
     let weekly = first("web", "weekly-");
     first("db", "daily-");
     sh(&node.path("volumes/web"), "rm page");
@@ -105,7 +107,8 @@ fn a_device_that_others_fill_costs_no_empty_snapshot() {
         },
     );
     let node = cluster.node(0);
-    let _ = node.cli_ok(&["volume", "create", "web", "--snapshots", "daily:7"]);
+    let _ = node.cli_ok(&["volume", "create", "web"]);
+    let _ = node.cli_ok(&["volume", "set", "web", "--snapshots", "daily:7"]);
     let has_snapshot = || node.cli_ok(&["volume", "ls"]).contains("web@daily");
     wait_for("a snapshot", LIMIT, || has_snapshot().then_some(()));
     let free_mib = || -> u64 {
@@ -121,11 +124,13 @@ fn a_device_that_others_fill_costs_no_empty_snapshot() {
     );
     wait_for("a full device", LIMIT, || (free_mib() < 15).then_some(()));
     let _ = node.cli_ok(&["volume", "set", "web", "--snapshots", "daily:7,weekly:4"]);
-    wait_for("the finding", LIMIT, || {
-        let status = describe(&node.cli(&["status"]));
-        assert!(has_snapshot(), "the snapshot is gone: {status}");
-        status.contains("the schedules skip new snapshots.").then_some(())
+    wait_for("a snapshot on the full device", LIMIT, || {
+        node.cli_ok(&["volume", "ls"])
+            .contains("web@weekly")
+            .then_some(())
     });
+    let status = describe(&node.cli(&["status"]));
+    assert!(has_snapshot() && !status.contains("snapshot"), "{status}");
 }
 
 #[test]

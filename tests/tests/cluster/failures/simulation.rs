@@ -97,6 +97,11 @@ fn deleting_makes_room_for_text_and_photos() {
 }
 
 #[test]
+fn no_program_notices_the_snapshots_of_three_days() {
+    play_scenario("history", "BesideRecorder");
+}
+
+#[test]
 fn no_sync_waits_for_one_card() {
     play_scenario("card-stalls", "CardStalls");
 }

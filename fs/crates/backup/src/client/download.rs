@@ -134,6 +134,7 @@ impl BackupDownload<'_> {
         for above in self.wanted.0.iter().filter_map(|path| path.parent()) {
             self.restorer.tree.make_directories(&self.files().join(above))?;
         }
+        // If the repository fails here, the download that follows reports that, or waits for its return.
         if let Some(warning) = self
             .room_guard()
             .and_then(|guard| guard.warning(self.missing_size().ok()?))
@@ -186,7 +187,7 @@ impl BackupDownload<'_> {
         }
         BackupError::Refused(format!(
             "{error}.\nTo go on, delete files or snapshots, and repeat the command. With --no-space-check, the restore may \
-             fill the cluster, and cost scheduled snapshots.\nTo give up, run `{}`",
+             fill the cluster, and cost snapshots that expire.\nTo give up, run `{}`",
             self.cleanup
         ))
     }

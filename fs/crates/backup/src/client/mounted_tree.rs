@@ -11,25 +11,19 @@ use super::error::BackupError;
 
 pub struct MountedTree {
     tree: OpenTree,
-    had_scheduled_snapshots: bool,
-    make_room: RoomRequest,
+    snapshot_room: RoomRequest,
 }
 
 impl MountedTree {
-    pub fn open(mount: &Path, make_room: RoomRequest) -> Result<Self, BackupError> {
+    pub fn open(mount: &Path, snapshot_room: RoomRequest) -> Result<Self, BackupError> {
         let tree = OpenTree::at(mount).map_err(BackupError::at(mount))?;
-        Ok(Self {
-            had_scheduled_snapshots: tree.has_scheduled_snapshots(),
-            tree,
-            make_room,
-        })
+        Ok(Self { tree, snapshot_room })
     }
 
     pub(super) fn room_guard(&self) -> RoomGuard<'_> {
         RoomGuard {
             tree: &self.tree,
-            has_scheduled_snapshots: self.had_scheduled_snapshots,
-            make_room: &self.make_room,
+            snapshot_room: &self.snapshot_room,
         }
     }
 

@@ -100,7 +100,7 @@ fn find_survivors(
         .view
         .visit_extents(&chunks, &mut |ino, expected, id, offset| {
             let Some(extents) = stages.get(&id).and_then(|stage| found.get_mut(&(*stage, id))) else {
-                return;
+                return Ok(());
             };
             if count <= PLAN_EXTENTS_MAX {
                 extents.push(Relocation {
@@ -114,6 +114,7 @@ fn find_survivors(
             while count > PLAN_EXTENTS_MAX && found.len() > 1 {
                 count -= found.pop_last().map_or(0, |(_, extents)| extents.len());
             }
+            Ok(())
         })?;
     let mut survivors: Vec<Survivor> = Vec::new();
     for ((_, chunk), mut extents) in found {

@@ -8,11 +8,11 @@ use std::time::Duration;
 use bramble_base::task;
 use raftstore::compression::Encoder;
 use raftstore::kv::KvError;
-use raftstore::meta::ChunkId;
+use raftstore::meta::{ChunkId, Keeper};
 use tokio::time::Instant;
 
 use super::{Maintainer, ROOM_CHECK_INTERVAL};
-use crate::store::UnmeasuredChunk;
+use crate::store::{MeasuredUses, UnmeasuredChunk};
 
 /// One read of the files' extents serves this many chunks.
 const MEASURED_CHUNKS_MAX: usize = 2048;
@@ -40,12 +40,24 @@ impl Maintainer {
     }
 
     pub(super) async fn measure_all(self: &Arc<Self>) -> Result<(), KvError> {
+        self.measure(MeasuredUses::All).await?;
+        self.measure(MeasuredUses::Lasting).await
+    }
+
+    fn unmeasured_bytes(&self, uses: MeasuredUses) -> u64 {
+        match uses {
+            MeasuredUses::All => self.replicator.store.unmeasured_bytes(),
+            MeasuredUses::Lasting => self.replicator.store.unmeasured_expiring_bytes(),
+        }
+    }
+
+    async fn measure(self: &Arc<Self>, uses: MeasuredUses) -> Result<(), KvError> {
         let (mut chunks, mut after) = (Vec::new(), None);
-        while self.replicator.store.unmeasured_bytes() > 0 {
+        while self.unmeasured_bytes(uses) > 0 {
             let begun = Instant::now();
             if chunks.is_empty() {
                 chunks = self
-                    .blocking(move |maintainer| maintainer.find_uses(after))
+                    .blocking(move |maintainer| maintainer.find_uses(after, uses))
                     .await?;
                 let Some(last) = chunks.last() else { break };
                 after = Some(last.id);
@@ -68,26 +80,37 @@ impl Maintainer {
             return URGENT_PAUSE_FACTOR;
         }
         store.drop_inherited_garbage();
-        if store.unmeasured_bytes() > store.room().free_bytes() / URGENT_FREE_PARTS {
+        let room = store.room();
+        if store.unmeasured_bytes() > room.free_bytes() / URGENT_FREE_PARTS
+            || store.unmeasured_expiring_bytes() > room.offered_bytes() / URGENT_FREE_PARTS
+        {
             URGENT_PAUSE_FACTOR
         } else {
             MEASURING_PAUSE_FACTOR
         }
     }
 
-    fn find_uses(&self, after: Option<ChunkId>) -> Result<Vec<UnmeasuredChunk>, KvError> {
-        let chunks = self
-            .replicator
-            .store
-            .unmeasured_chunks(after, MEASURED_CHUNKS_MAX);
-        let mut chunks = BTreeMap::from_iter(chunks.into_iter().map(|chunk| (chunk.id, chunk)));
+    fn find_uses(&self, after: Option<ChunkId>, uses: MeasuredUses) -> Result<Vec<UnmeasuredChunk>, KvError> {
+        let store = &self.replicator.store;
+        let chunks = match uses {
+            MeasuredUses::All => store.unmeasured_chunks(after, MEASURED_CHUNKS_MAX),
+            MeasuredUses::Lasting => store.unmeasured_shadows(after, MEASURED_CHUNKS_MAX),
+        };
+        let mut chunks: BTreeMap<_, _> = chunks.into_iter().map(|chunk| (chunk.id, chunk)).collect();
+
         let ids = chunks.keys().copied().collect();
+        let keepers = self.keepers()?;
         self.replicator
             .view
-            .visit_extents(&ids, &mut |_, extent, id, offset| {
-                chunks
-                    .entry(id)
-                    .and_modify(|chunk| chunk.add_use(offset, extent.len));
+            .visit_extents(&ids, &mut |ino, extent, id, offset| {
+                if uses == MeasuredUses::All
+                    || !matches!(keepers.of_extent(ino, &extent)?, Keeper::Expiring(_))
+                {
+                    chunks
+                        .entry(id)
+                        .and_modify(|chunk| chunk.add_use(offset, extent.len));
+                }
+                Ok(())
             })?;
         Ok(chunks.into_values().collect())
     }

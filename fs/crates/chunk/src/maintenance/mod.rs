@@ -3,6 +3,7 @@
 //! All of it runs at a limited rate, and waits while programs read and write.
 
 mod compaction;
+mod expiring;
 mod measuring;
 mod reclaim;
 mod repair;
@@ -16,9 +17,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftstore::meta::ChunkId;
+use raftstore::kv::KvError;
+use raftstore::meta::{ChunkId, Keepers};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -114,6 +116,12 @@ pub(super) struct Maintainer {
     awaited: Mutex<DelayedChunks>,
     /// Whether this daemon has counted the used bytes of all chunks once.
     has_counted: AtomicBool,
+    /// The counts include the changes up to this value of [`ChunkWatcher::use_changes`].
+    counted_changes: watch::Sender<u64>,
+    /// A program waits for room that only a survey can find.
+    is_survey_urgent: AtomicBool,
+    /// Empty before the first count.
+    keepers: Mutex<Option<Arc<Keepers>>>,
 }
 
 impl Maintainer {
@@ -133,10 +141,19 @@ impl Maintainer {
             scrub_wanted: Notify::new(),
             awaited: Mutex::default(),
             has_counted: AtomicBool::new(false),
+            counted_changes: watch::Sender::new(0),
+            is_survey_urgent: AtomicBool::new(false),
+            keepers: Mutex::default(),
             replicator,
             watcher,
             options,
         }
+    }
+
+    /// The snapshots as the last count has seen them. Blocks.
+    fn keepers(&self) -> Result<Arc<Keepers>, KvError> {
+        let known = self.keepers.lock().clone();
+        known.map_or_else(|| self.replicator.view.keepers().map(Arc::new), Ok)
     }
 }
 
@@ -233,6 +250,21 @@ impl ChunkMaintenance {
     #[must_use]
     pub fn has_counted_garbage(&self) -> bool {
         self.maintainer.has_counted.load(Ordering::Relaxed)
+    }
+
+    /// Returns when the store's counts include all changes that this node has applied. A survey can delay that.
+    pub async fn count_now(&self) {
+        let changes = self.maintainer.watcher.use_changes();
+        let mut counted = self.maintainer.counted_changes.subscribe();
+        if *counted.borrow() < changes {
+            self.maintainer.watcher.count_wanted.notify_one();
+            let _ = counted.wait_for(|counted| *counted >= changes).await;
+        }
+    }
+
+    /// Lets the next survey of shared chunks begin with hardly a pause.
+    pub fn hurry_survey(&self) {
+        self.maintainer.is_survey_urgent.store(true, Ordering::Relaxed);
     }
 
     /// Chunks that this node keeps until all their homes have them.

@@ -6,9 +6,10 @@ use std::sync::atomic::Ordering;
 
 use bramble_base::task;
 use raftstore::kv::KvError;
-use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, ChunkUse};
+use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, ChunkUse, Keeper, Keepers};
 use tokio::time::Instant;
 
+use super::expiring::{EarlierCount, LargestPart};
 use super::{Maintainer, ROOM_CHECK_INTERVAL};
 use crate::store::Shortage;
 use crate::view::Fate;
@@ -22,10 +23,39 @@ const SURVEY_CHUNKS_MAX: usize = 32_768;
 const SURVEY_PAUSE_FACTOR: u32 = 200;
 /// The same on a device that is short of room.
 const SHORT_SURVEY_PAUSE_FACTOR: u32 = 20;
+/// The same while a write waits for room, or after a program has asked for the room of its deletion.
+const URGENT_SURVEY_PAUSE_FACTOR: u32 = 2;
 /// A survey has one bit for this many bytes of a chunk.
 const SURVEY_UNIT_BYTES: u64 = 4096;
 
-type UsedUnits = [u64; (CHUNK_BYTES_MAX as u64 / SURVEY_UNIT_BYTES / 64) as usize];
+/// The parts of a chunk that some extents show.
+#[derive(Default)]
+struct UsedParts {
+    sum_bytes: u64,
+    units: [u64; (CHUNK_BYTES_MAX as u64 / SURVEY_UNIT_BYTES / 64) as usize],
+}
+
+impl UsedParts {
+    fn add(&mut self, offset: u32, len: u64) {
+        self.sum_bytes += len;
+        let end = (u64::from(offset) + len).min(CHUNK_BYTES_MAX.into());
+        for unit in u64::from(offset) / SURVEY_UNIT_BYTES..end.div_ceil(SURVEY_UNIT_BYTES) {
+            self.units[unit as usize / 64] |= 1 << (unit % 64);
+        }
+    }
+
+    fn bytes(&self) -> u64 {
+        let units: u32 = self.units.iter().map(|bits| bits.count_ones()).sum();
+        self.sum_bytes.min(u64::from(units) * SURVEY_UNIT_BYTES)
+    }
+}
+
+#[derive(Default)]
+struct SurveyedChunk {
+    used: UsedParts,
+    lasting: UsedParts,
+    expiring: LargestPart,
+}
 
 /// Chunks whose count is not final.
 #[derive(Default)]
@@ -34,23 +64,24 @@ struct OpenCounts {
     unsettled: BTreeSet<ChunkId>,
     /// Several files use parts of these. Only the extents show whether the parts overlap.
     shared: BTreeSet<ChunkId>,
+    /// All chunks need a count.
+    needs_walk: bool,
+    /// The applied log index at the last count of the unsettled chunks.
+    counted_at: u64,
 }
 
 impl Maintainer {
     pub(super) async fn usage_loop(self: Arc<Self>) {
-        let (mut open, mut needs_walk, mut counted_at) = (OpenCounts::default(), true, 0);
+        let mut open = OpenCounts {
+            needs_walk: true,
+            ..OpenCounts::default()
+        };
         let mut last_survey = Instant::now()..Instant::now();
         let (mut earlier_unsettled, mut compared_at) = (BTreeSet::new(), Instant::now());
         let store = &self.replicator.store;
         loop {
-            let changed = self.watcher.take_uncounted();
-            needs_walk |= changed.walk;
-            let mut chunks = BTreeSet::from_iter(changed.chunks.into_iter().chain(store.take_arrivals()));
-            let applied = self.replicator.view.applied();
-            if std::mem::replace(&mut counted_at, applied) != applied {
-                chunks.append(&mut open.unsettled);
-            }
             let pause_factor = || match store.room().shortage() {
+                _ if self.is_survey_urgent.load(Ordering::Relaxed) => URGENT_SURVEY_PAUSE_FACTOR,
                 Shortage::None => SURVEY_PAUSE_FACTOR,
                 _ => SHORT_SURVEY_PAUSE_FACTOR,
             };
@@ -58,23 +89,26 @@ impl Maintainer {
                 if !self.has_counted.load(Ordering::Relaxed) {
                     self.count_dead().await?;
                 }
-                if needs_walk {
+                self.count_changes(&mut open).await?;
+                if std::mem::take(&mut open.needs_walk) {
                     self.count_all(&mut open).await?;
                 }
-                self.count(chunks, &mut open).await?;
                 if !open.shared.is_empty()
                     && last_survey.end.elapsed() >= (last_survey.end - last_survey.start) * pause_factor()
                 {
                     let begun = Instant::now();
+                    self.is_survey_urgent.store(false, Ordering::Relaxed);
                     self.survey(&mut open).await?;
                     last_survey = begun..Instant::now();
                 }
                 Ok::<_, KvError>(())
             };
             let counted = counted.await;
-            needs_walk = counted.is_err();
+            open.needs_walk |= counted.is_err();
             // The first survey has no pause before it.
-            self.has_counted.fetch_or(counted.is_ok(), Ordering::Relaxed);
+            if counted.is_ok() && !self.has_counted.swap(true, Ordering::Relaxed) {
+                store.drop_inherited_expiring();
+            }
             if let Err(error) = counted {
                 tracing::warn!(%error, "cannot count the garbage in chunks");
                 tokio::time::sleep(self.options.retry_after).await;
@@ -90,14 +124,49 @@ impl Maintainer {
                 let store = Arc::clone(store);
                 let _ = tokio::task::spawn_blocking(move || store.save_garbage_note()).await;
             }
-            task::next_round(ROOM_CHECK_INTERVAL).await;
+            if store.is_expiring_note_outdated() {
+                let store = Arc::clone(store);
+                let _ = tokio::task::spawn_blocking(move || store.save_expiring_note()).await;
+            }
+            tokio::select! {
+                () = task::next_round(ROOM_CHECK_INTERVAL) => {}
+                () = self.watcher.count_wanted.notified() => {}
+            }
         }
+    }
+
+    /// Counts the chunks that have arrived or changed since the last call.
+    async fn count_changes(self: &Arc<Self>, open: &mut OpenCounts) -> Result<(), KvError> {
+        let mut changes = self.watcher.take_uncounted();
+        open.needs_walk |= changes.walk;
+        if changes.has_new_snapshots || self.keepers.lock().is_none() {
+            open.needs_walk |= self.read_keepers().await?;
+        }
+
+        changes.chunks.extend(self.replicator.store.take_arrivals());
+        let applied = self.replicator.view.applied();
+        if std::mem::replace(&mut open.counted_at, applied) != applied {
+            changes.chunks.append(&mut open.unsettled);
+        }
+        self.count(changes.chunks, changes.shared, open).await?;
+        self.counted_changes.send_replace(changes.number);
+        Ok(())
+    }
+
+    /// Returns whether a lasting snapshot has gone. No event names the chunks that it has shared with expiring ones.
+    async fn read_keepers(self: &Arc<Self>) -> Result<bool, KvError> {
+        let earlier = self.keepers.lock().take();
+        let keepers = self.blocking(Self::keepers).await?;
+        let has_lost_lasting = earlier.is_some_and(|earlier| keepers.has_lost_lasting(&earlier));
+        *self.keepers.lock() = Some(keepers);
+        Ok(has_lost_lasting)
     }
 
     /// Brings the counts of all live chunks up to date, as the loop would over time.
     #[cfg(test)]
     pub(crate) async fn count_usage(self: &Arc<Self>) {
         let mut open = OpenCounts::default();
+        self.read_keepers().await.expect("snapshots");
         self.count_all(&mut open).await.expect("count");
         self.survey(&mut open).await.expect("survey");
         self.measure_all().await.expect("measure");
@@ -111,9 +180,12 @@ impl Maintainer {
                 .blocking(move |maintainer| {
                     let page = maintainer.replicator.view.chunk_uses(after, PAGE_CHUNKS)?;
                     let mut found = OpenCounts::default();
-                    for chunk in &page {
-                        maintainer.count_one(chunk, &mut found)?;
-                    }
+                    let keepers = maintainer.keepers()?;
+                    maintainer.replicator.store.count_inherited(|| {
+                        page.iter().try_for_each(|chunk| {
+                            maintainer.count_one(chunk, EarlierCount::Outdated, &keepers, &mut found)
+                        })
+                    })?;
                     Ok((found, page.last().map(|chunk| chunk.id)))
                 })
                 .await?;
@@ -122,12 +194,16 @@ impl Maintainer {
             if after.is_none() {
                 return Ok(());
             }
+            // A walk can take minutes, and `df` must follow deletions meanwhile.
+            self.count_changes(open).await?;
         }
     }
 
+    /// A file has begun to share the chunks in `shared`.
     async fn count(
         self: &Arc<Self>,
         mut chunks: BTreeSet<ChunkId>,
+        shared: BTreeSet<ChunkId>,
         open: &mut OpenCounts,
     ) -> Result<(), KvError> {
         // No event says when files stop using a payload.
@@ -137,8 +213,15 @@ impl Maintainer {
         }
         let found = self.blocking(move |maintainer| {
             let mut found = OpenCounts::default();
+            let keepers = maintainer.keepers()?;
             for id in chunks {
-                maintainer.count_one(&maintainer.replicator.view.chunk_use(id)?, &mut found)?;
+                let earlier = if shared.contains(&id) {
+                    EarlierCount::Outdated
+                } else {
+                    EarlierCount::Valid
+                };
+                let chunk = maintainer.replicator.view.chunk_use(id)?;
+                maintainer.count_one(&chunk, earlier, &keepers, &mut found)?;
             }
             Ok(found)
         });
@@ -155,7 +238,13 @@ impl Maintainer {
         Ok(())
     }
 
-    fn count_one(&self, chunk: &ChunkUse, open: &mut OpenCounts) -> Result<(), KvError> {
+    fn count_one(
+        &self,
+        chunk: &ChunkUse,
+        earlier: EarlierCount,
+        keepers: &Keepers,
+        open: &mut OpenCounts,
+    ) -> Result<(), KvError> {
         let (store, view, id) = (&self.replicator.store, &self.replicator.view, chunk.id);
         let Some(len) = store.len_of(id).map(u64::from) else {
             return Ok(());
@@ -181,6 +270,14 @@ impl Maintainer {
             used_bytes = used_bytes.min(earlier_bytes);
         }
         store.set_used_bytes(id, used_bytes);
+
+        if self.count_expiring(chunk, len, earlier, keepers)? {
+            if view.is_settled(id)? {
+                open.shared.insert(id);
+            } else {
+                open.unsettled.insert(id);
+            }
+        }
         Ok(())
     }
 
@@ -189,20 +286,25 @@ impl Maintainer {
         let shared = std::mem::take(&mut open.shared);
         self.blocking(move |maintainer| {
             let (store, view) = (&maintainer.replicator.store, &maintainer.replicator.view);
-            let mut chunks = BTreeMap::<_, (u64, UsedUnits)>::new();
-            view.visit_extents(&shared, &mut |_, extent, id, offset| {
-                let (sum, units) = chunks.entry(id).or_default();
-                *sum += extent.len;
-                let end = (u64::from(offset) + extent.len).min(CHUNK_BYTES_MAX.into());
-                for unit in u64::from(offset) / SURVEY_UNIT_BYTES..end.div_ceil(SURVEY_UNIT_BYTES) {
-                    units[unit as usize / 64] |= 1 << (unit % 64);
+            let keepers = maintainer.keepers()?;
+            let mut chunks = BTreeMap::<_, SurveyedChunk>::new();
+            view.visit_extents(&shared, &mut |ino, extent, id, offset| {
+                let chunk = chunks.entry(id).or_default();
+                chunk.used.add(offset, extent.len);
+                match keepers.of_extent(ino, &extent)? {
+                    Keeper::File | Keeper::LastingSnapshot => chunk.lasting.add(offset, extent.len),
+                    Keeper::Expiring(span) => chunk.expiring.add(extent.len, span),
                 }
+                Ok(())
             })?;
-            for (id, (sum, units)) in chunks {
-                let units: u32 = units.iter().map(|bits| bits.count_ones()).sum();
-                // A chunk that has died meanwhile is counted already.
-                if store.used_bytes(id).is_some() {
-                    store.set_used_bytes(id, sum.min(u64::from(units) * SURVEY_UNIT_BYTES));
+
+            // A chunk that has died meanwhile is counted already.
+            chunks.retain(|id, _| store.used_bytes(*id).is_some());
+            for (id, chunk) in chunks {
+                store.set_used_bytes(id, chunk.used.bytes());
+                match chunk.expiring.span() {
+                    Some(span) => store.set_expiring(id, chunk.lasting.bytes(), span),
+                    None => store.clear_expiring(id),
                 }
             }
             Ok(())

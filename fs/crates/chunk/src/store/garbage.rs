@@ -12,7 +12,7 @@ use raftstore::meta::ChunkId;
 use tokio::time::Instant;
 
 use super::files::at_block;
-use super::format::{BLOCK_BYTES, body_blocks, record_blocks};
+use super::format::body_blocks;
 use super::index::{Location, Pack};
 use super::{ChunkOrigin, ChunkStore, DeviceRoom, Shortage};
 
@@ -62,7 +62,16 @@ impl Pack {
     }
 
     fn garbage_blocks(&self) -> u32 {
-        let blocks = self.dead_blocks() + self.inner_garbage_blocks;
+        self.if_notable(self.dead_blocks() + self.inner_garbage_blocks)
+    }
+
+    /// The garbage that the pack would have in addition without the expiring snapshots.
+    pub(super) fn notable_expiring_blocks(&self) -> u32 {
+        self.if_notable(self.dead_blocks() + self.inner_garbage_blocks + self.expiring_blocks)
+            - self.garbage_blocks()
+    }
+
+    fn if_notable(&self, blocks: u32) -> u32 {
         if blocks < self.record_blocks / GARBAGE_PARTS_MAX {
             0
         } else {
@@ -76,11 +85,7 @@ impl ChunkStore {
     pub(crate) fn set_used_bytes(&self, id: ChunkId, used_bytes: u64) -> u64 {
         let mut index = self.shared.index();
         let Some(at) = index.get(id) else { return 0 };
-        let blocks = match used_bytes {
-            0 => record_blocks(at.len()),
-            _ => at.if_notable((u64::from(at.len()).saturating_sub(used_bytes) / BLOCK_BYTES as u64) as u32),
-        };
-        index.set_unused_blocks(id, blocks);
+        index.set_unused_blocks(id, at.unused_blocks_beside(used_bytes));
         let garbage_blocks = index.get(id).map_or(0, Location::garbage_blocks);
         at_block(garbage_blocks.saturating_sub(at.garbage_blocks()))
     }
@@ -198,9 +203,10 @@ impl ChunkStore {
 
     #[must_use]
     pub fn room(&self) -> DeviceRoom {
-        self.shared.options.room(
+        self.shared.options.room_beside_snapshots(
             self.steady_space(self.shared.space()),
             self.garbage_bytes(),
+            self.expiring_bytes(),
             self.shared.has_neighbours.load(Ordering::Relaxed),
         )
     }
@@ -215,7 +221,12 @@ impl ChunkStore {
     pub fn spare_bytes(&self) -> u64 {
         self.shared
             .options
-            .room(self.steady_space(self.shared.space()), 0, false)
+            .room_beside_snapshots(
+                self.steady_space(self.shared.space()),
+                0,
+                self.expiring_bytes(),
+                false,
+            )
             .spare_bytes
     }
 

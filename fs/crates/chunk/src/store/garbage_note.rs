@@ -6,7 +6,7 @@ use super::files::PackFiles;
 const NOTE_NAME: &str = "garbage";
 const NOTE_BYTES: usize = 20;
 /// A note that is wrong by less than this is not worth a write.
-const NOTED_CHANGE_BYTES_MIN: u64 = 1 << 20;
+pub(super) const NOTED_CHANGE_BYTES_MIN: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct GarbageNote {

@@ -1,12 +1,14 @@
 //! The in-memory index: where each chunk is.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use raftstore::compression::{DecodedSize, StoredSize};
-use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
+use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, SnapshotSpan};
 
 use super::chunk_map::ChunkMap;
-use super::format::{BLOCK_BYTES, DirectoryEntry, PACK_BLOCKS_MAX, RecordSize, body_blocks};
+use super::expiring::Shadow;
+use super::format::{BLOCK_BYTES, DirectoryEntry, PACK_BLOCKS_MAX, RecordSize, body_blocks, record_blocks};
 use super::garbage::GARBAGE_PARTS_MAX;
 
 /// Set in [`Location::len`] once a read found damage.
@@ -14,6 +16,9 @@ const DAMAGED: u32 = 1 << 31;
 /// The bits of [`Location::len`] that hold the number of unused blocks. The length is below them.
 const UNUSED: u32 = 0x3ff << UNUSED_SHIFT;
 const UNUSED_SHIFT: u32 = CHUNK_BYTES_MAX.ilog2() + 1;
+
+/// A search holds the lock of the index for this many chunks.
+pub(super) const SEARCHED_CHUNKS_MAX: usize = 4096;
 
 /// Where a chunk's record is. It has only 14 bytes, since a store can have a million chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,6 +86,39 @@ impl Location {
     #[must_use]
     pub fn unused_blocks(self) -> u32 {
         (self.len & UNUSED) >> UNUSED_SHIFT
+    }
+
+    /// The value of [`Location::unused_blocks`] if files use this many bytes.
+    pub(super) fn unused_blocks_beside(self, used_bytes: u64) -> u32 {
+        if used_bytes == 0 {
+            return record_blocks(self.len());
+        }
+        let unused_bytes = u64::from(self.len()).saturating_sub(used_bytes);
+        self.if_notable((unused_bytes / BLOCK_BYTES as u64) as u32)
+    }
+
+    fn set_unused_blocks(&mut self, blocks: u32) {
+        debug_assert!(
+            blocks <= body_blocks(self.len()) + 1,
+            "a chunk has more unused blocks than blocks"
+        );
+        self.len = (self.len & !UNUSED) | (blocks << UNUSED_SHIFT);
+        if blocks < self.measured.unused_blocks.into() {
+            self.measured = MeasuredGarbage::default();
+        }
+    }
+
+    /// `then` is this location at the start of the measurement.
+    fn set_measured(&mut self, then: Self, garbage_blocks: u32) {
+        if self.unused_blocks() >= then.unused_blocks() {
+            // A search can miss extents that move into a snapshot meanwhile.
+            let garbage_blocks = garbage_blocks.min(self.size().blocks_of_part(self.unused_blocks()) + 1);
+            // A compressed chunk in use has less than 256 blocks of each kind.
+            self.measured = MeasuredGarbage {
+                unused_blocks: then.unused_blocks() as u8,
+                garbage_blocks: (garbage_blocks as u8).max(self.measured.garbage_blocks),
+            };
+        }
     }
 
     /// Decoded blocks of the chunk that files use; `None` if no file refers to it.
@@ -165,6 +203,8 @@ pub struct Pack {
     live_chunks: u32,
     /// The [garbage](Location::garbage_blocks) in these records.
     pub inner_garbage_blocks: u32,
+    /// The further blocks in these records that only [expiring snapshots](super::expiring) use.
+    pub expiring_blocks: u32,
     /// Nothing more will be appended.
     pub sealed: bool,
 }
@@ -182,6 +222,11 @@ pub struct Index {
     saved_blocks: u64,
     /// The sum of [`Location::unmeasured_blocks`].
     unmeasured_blocks: u64,
+    shadows: BTreeMap<ChunkId, Shadow>,
+    /// The sum of [`Pack::expiring_blocks`].
+    expiring_blocks: u64,
+    /// The sum of [`Location::unmeasured_blocks`] for the shadows.
+    unmeasured_shadow_blocks: u64,
     /// Number of chunks and packs that searches have visited.
     #[cfg(test)]
     pub visited: std::cell::Cell<usize>,
@@ -255,6 +300,7 @@ impl Index {
     /// Points a chunk to a new record. An old record is no longer in use then.
     pub fn insert(&mut self, id: ChunkId, location: Location) {
         let old = self.get(id).filter(|old| old.len() == location.len());
+        let shadow = self.shadow(id);
         self.remove(id);
         self.chunks.insert(id, location);
         let pack = self.packs.entry(location.pack).or_default();
@@ -267,38 +313,92 @@ impl Index {
                 self.recount(id, |at| at.measured = old.measured);
             }
         }
+        if let Some(shadow) = shadow {
+            if shadow.at.size() == location.size() {
+                self.put_shadow(id, shadow);
+            } else if shadow.at.len() == location.len() {
+                self.set_shadow(id, shadow.at.unused_blocks(), shadow.span);
+            }
+        }
     }
 
     pub fn set_unused_blocks(&mut self, id: ChunkId, blocks: u32) {
-        self.recount(id, |at| {
-            debug_assert!(
-                blocks <= body_blocks(at.len()) + 1,
-                "chunk {id} has more unused blocks than blocks"
-            );
-            at.len = (at.len & !UNUSED) | (blocks << UNUSED_SHIFT);
-            if blocks < at.measured.unused_blocks.into() {
-                at.measured = MeasuredGarbage::default();
-            }
-        });
+        self.recount(id, |at| at.set_unused_blocks(blocks));
     }
 
     /// `then` is the chunk's location at the start of the measurement.
     pub fn set_measured(&mut self, id: ChunkId, then: Location, garbage_blocks: u32) {
         self.recount(id, |at| {
-            if at.same_record(then) && at.unused_blocks() >= then.unused_blocks() {
-                // A search can miss extents that move into a snapshot meanwhile.
-                let garbage_blocks = garbage_blocks.min(at.size().blocks_of_part(at.unused_blocks()) + 1);
-                // A compressed chunk in use has less than 256 blocks of each kind.
-                at.measured = MeasuredGarbage {
-                    unused_blocks: then.unused_blocks() as u8,
-                    garbage_blocks: (garbage_blocks as u8).max(at.measured.garbage_blocks),
-                };
+            if at.same_record(then) {
+                at.set_measured(then, garbage_blocks);
             }
         });
     }
 
+    pub(super) fn shadow(&self, id: ChunkId) -> Option<Shadow> {
+        self.shadows.get(&id).copied()
+    }
+
+    /// The next shadows after `after`, in order, each with its chunk and that chunk's location.
+    pub(super) fn shadows_after(&self, after: Option<ChunkId>) -> Vec<(ChunkId, Location, Shadow)> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.shadows
+            .range((start, Bound::Unbounded))
+            .filter_map(|(id, shadow)| Some((*id, self.get(*id)?, *shadow)))
+            .take(SEARCHED_CHUNKS_MAX)
+            .collect()
+    }
+
+    /// Without the snapshots of `span`, the chunk would have `unused_blocks`.
+    pub(super) fn set_shadow(&mut self, id: ChunkId, unused_blocks: u32, span: SnapshotSpan) {
+        let earlier = self.remove_shadow(id).map(|shadow| shadow.at);
+        if let Some(mut at) = earlier.or_else(|| self.get(id)) {
+            at.set_unused_blocks(unused_blocks);
+            self.put_shadow(id, Shadow { at, span });
+        }
+    }
+
+    /// As [`Index::set_measured`], for the chunk's shadow.
+    pub(super) fn set_shadow_measured(&mut self, id: ChunkId, then: Location, garbage_blocks: u32) {
+        if let Some(mut shadow) = self.remove_shadow(id) {
+            if shadow.at.size() == then.size() {
+                shadow.at.set_measured(then, garbage_blocks);
+            }
+            self.put_shadow(id, shadow);
+        }
+    }
+
+    /// The chunk must have no shadow. It gets none if that would have no more unused blocks than the chunk itself.
+    fn put_shadow(&mut self, id: ChunkId, shadow: Shadow) {
+        if let Some(at) = self.get(id)
+            && shadow.at.unused_blocks() > at.unused_blocks()
+            && let Some(pack) = self.packs.get_mut(&{ at.pack })
+        {
+            pack.expiring_blocks += shadow.blocks(at);
+            self.expiring_blocks += u64::from(shadow.blocks(at));
+            self.unmeasured_shadow_blocks += u64::from(shadow.at.unmeasured_blocks());
+            self.shadows.insert(id, shadow);
+        }
+    }
+
+    pub(super) fn remove_shadow(&mut self, id: ChunkId) -> Option<Shadow> {
+        let shadow = self.shadows.remove(&id)?;
+        let at = self.get(id)?;
+        if let Some(pack) = self.packs.get_mut(&{ at.pack }) {
+            pack.expiring_blocks -= shadow.blocks(at);
+        }
+        self.expiring_blocks -= u64::from(shadow.blocks(at));
+        self.unmeasured_shadow_blocks -= u64::from(shadow.at.unmeasured_blocks());
+        Some(shadow)
+    }
+
+    pub(super) fn expiring_blocks(&self) -> u64 {
+        self.expiring_blocks
+    }
+
     /// Changes the counts of a chunk, and their sums.
     fn recount(&mut self, id: ChunkId, change: impl FnOnce(&mut Location)) {
+        let shadow = self.remove_shadow(id);
         if let Some(at) = self.chunks.get_mut(&id)
             && let Some(pack) = self.packs.get_mut(&{ at.pack })
         {
@@ -310,10 +410,14 @@ impl Index {
             self.unmeasured_blocks -= u64::from(old.unmeasured_blocks());
             self.unmeasured_blocks += u64::from(at.unmeasured_blocks());
         }
+        if let Some(shadow) = shadow {
+            self.put_shadow(id, shadow);
+        }
     }
 
     /// Removes a chunk. Returns whether there was one.
     pub fn remove(&mut self, id: ChunkId) -> bool {
+        self.remove_shadow(id);
         let Some(old) = self.chunks.remove(&id) else {
             return false;
         };
@@ -397,16 +501,17 @@ impl Index {
     /// Compares the running counts with the chunks.
     fn check_counts(&self) {
         let chunks = || self.chunks.after(None);
-        let mut counts = BTreeMap::<u32, [u32; 2]>::new();
-        for (_, at) in chunks() {
-            let [live, garbage] = counts.entry(at.pack).or_default();
+        let mut counts = BTreeMap::<u32, [u32; 3]>::new();
+        for (id, at) in chunks() {
+            let [live, garbage, expiring] = counts.entry(at.pack).or_default();
             *live += at.size().blocks();
             *garbage += at.garbage_blocks();
+            *expiring += self.shadow(id).map_or(0, |shadow| shadow.blocks(at));
         }
         for (number, pack) in &self.packs {
             let counted = counts.remove(number).unwrap_or_default();
             debug_assert_eq!(
-                [pack.live_blocks, pack.inner_garbage_blocks],
+                [pack.live_blocks, pack.inner_garbage_blocks, pack.expiring_blocks],
                 counted,
                 "pack {number} counts other blocks than its chunks have"
             );
@@ -439,6 +544,10 @@ impl Index {
     #[must_use]
     pub fn unmeasured_bytes(&self) -> u64 {
         self.unmeasured_blocks * BLOCK_BYTES as u64
+    }
+
+    pub(super) fn unmeasured_shadow_bytes(&self) -> u64 {
+        self.unmeasured_shadow_blocks * BLOCK_BYTES as u64
     }
 
     /// All packs with their numbers, oldest first.

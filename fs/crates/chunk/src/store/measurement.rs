@@ -6,22 +6,39 @@ use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
 use super::ChunkStore;
 use super::format::body_blocks;
 use super::frames::FRAME_BYTES;
-use super::index::Location;
+use super::index::{Location, SEARCHED_CHUNKS_MAX};
 
 const FRAME_SECTORS: usize = u32::BITS as usize;
 const SECTOR_BYTES: usize = FRAME_BYTES / FRAME_SECTORS;
-/// A search holds the lock of the index for this many chunks.
-const SEARCHED_CHUNKS_MAX: usize = 4096;
+
+/// The uses of a chunk that a measurement counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MeasuredUses {
+    All,
+    /// For the [shadow](super::expiring) of the chunk.
+    Lasting,
+}
 
 /// A chunk that may have more garbage than the store has counted.
 pub(crate) struct UnmeasuredChunk {
     pub(crate) id: ChunkId,
     at: Location,
+    /// The chunk's shadow, if that is what the measurement is for.
+    shadow: Option<Location>,
     /// For each frame, one bit for each sector.
     used: [u32; CHUNK_BYTES_MAX as usize / FRAME_BYTES],
 }
 
 impl UnmeasuredChunk {
+    fn without_uses(id: ChunkId, at: Location, shadow: Option<Location>) -> Self {
+        Self {
+            id,
+            at,
+            shadow,
+            used: std::array::from_fn(|_| 0),
+        }
+    }
+
     /// Records that a file uses these bytes of the chunk.
     pub(crate) fn add_use(&mut self, offset: u32, len: u64) {
         let end = (u64::from(offset) + len).min(self.at.len().into()) as usize;
@@ -38,6 +55,30 @@ impl ChunkStore {
         self.shared.index().unmeasured_bytes()
     }
 
+    /// The same for the space that expiring snapshots hold.
+    pub(crate) fn unmeasured_expiring_bytes(&self) -> u64 {
+        self.shared.index().unmeasured_shadow_bytes()
+    }
+
+    /// Up to `chunks_max` chunks after `after` whose shadows need a measurement, in order.
+    pub(crate) fn unmeasured_shadows(
+        &self,
+        mut after: Option<ChunkId>,
+        chunks_max: usize,
+    ) -> Vec<UnmeasuredChunk> {
+        let pages = std::iter::from_fn(|| {
+            let page = self.shared.index().shadows_after(after);
+            after = Some(page.last()?.0);
+            Some(page)
+        });
+        pages
+            .flatten()
+            .filter(|(_, _, shadow)| shadow.at.unmeasured_blocks() > 0)
+            .take(chunks_max)
+            .map(|(id, at, shadow)| UnmeasuredChunk::without_uses(id, at, Some(shadow.at)))
+            .collect()
+    }
+
     /// Up to `chunks_max` chunks after `after`, in order.
     pub(crate) fn unmeasured_chunks(
         &self,
@@ -50,11 +91,7 @@ impl ChunkStore {
             Some(page)
         });
         let unmeasured = pages.flatten().filter(|(_, at)| at.unmeasured_blocks() > 0);
-        let without_uses = |(id, at)| UnmeasuredChunk {
-            id,
-            at,
-            used: std::array::from_fn(|_| 0),
-        };
+        let without_uses = |(id, at)| UnmeasuredChunk::without_uses(id, at, None);
         unmeasured.take(chunks_max).map(without_uses).collect()
     }
 
@@ -63,9 +100,13 @@ impl ChunkStore {
         let body = chunk.at.size().blocks() - 1;
         // Scrubbing finds a record that cannot be read.
         let used = self.stored_bytes_in_use(chunk, encoder).map_or(body, body_blocks);
-        self.shared
-            .index()
-            .set_measured(chunk.id, chunk.at, body.saturating_sub(used));
+        let garbage_blocks = body.saturating_sub(used);
+
+        let mut index = self.shared.index();
+        match chunk.shadow {
+            Some(shadow) => index.set_shadow_measured(chunk.id, shadow, garbage_blocks),
+            None => index.set_measured(chunk.id, chunk.at, garbage_blocks),
+        }
     }
 
     /// What the used bytes would take in a new chunk.

@@ -13,6 +13,7 @@ mod chunk_map;
 mod compact;
 mod damage_list;
 mod error;
+mod expiring;
 mod files;
 mod format;
 mod frames;
@@ -45,11 +46,12 @@ use tokio::sync::{Semaphore, oneshot, watch};
 
 use buffers::Buffers;
 pub use error::{ChunkStoreError, ReadError};
+use expiring::ExpiringNote;
 use files::{PackFiles, at_block};
 pub use format::StoreIdentity;
 use garbage_note::GarbageNote;
 use index::{Index, Location};
-pub(crate) use measurement::UnmeasuredChunk;
+pub(crate) use measurement::{MeasuredUses, UnmeasuredChunk};
 use record_read::BadBlocks;
 pub use room::{ChunkOrigin, DeviceRoom, Shortage};
 use writer::{Job, Purpose, Writer, WriterQueue};
@@ -121,6 +123,7 @@ struct StoreInner {
     /// Locked before `index`.
     news: Mutex<garbage::GarbageNews>,
     garbage_note: Mutex<GarbageNote>,
+    expiring_note: Mutex<ExpiringNote>,
     intake: Mutex<intake::Intake>,
     /// The space of the active pack that no record uses yet.
     preallocated_bytes: AtomicU64,
@@ -216,6 +219,7 @@ impl ChunkStore {
         let shared = Arc::new(StoreInner {
             identity,
             options,
+            expiring_note: Mutex::new(ExpiringNote::load(&files).unwrap_or_default()),
             garbage_note: Mutex::new(GarbageNote::load(&files).unwrap_or_default()),
             files,
             buffers: Buffers::default(),

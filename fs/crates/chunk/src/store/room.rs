@@ -27,6 +27,9 @@ const COURTESY_PARTS: u64 = 5;
 /// But garbage may always take one part in this many. With less, the cleaner would wear the device out.
 const WORKING_PARTS: u64 = 10;
 
+/// Expiring snapshots may use one part in this many of the margin that a device keeps for accepted writes.
+const HISTORY_MARGIN_PARTS: u64 = 3;
+
 /// The writer of a new chunk. The origin decides how much space the device must keep free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChunkOrigin {
@@ -55,6 +58,13 @@ pub struct DeviceRoom {
     pub spare_bytes: u64,
     /// Bytes that programs can write in addition once all garbage is freed.
     pub garbage_bytes: u64,
+    /// Bytes that programs can write in addition once the expiring snapshots are gone, too.
+    pub expiring_bytes: u64,
+    /// Expiring snapshots can hold this much in the reserve, where they cost no program any room. So a small site keeps its
+    /// history on a full cluster.
+    pub history_bytes: u64,
+    /// Whether other programs use the device.
+    pub is_shared: bool,
     /// Whether the reserve can spare room for small files. The journal and the cleaner need the rest.
     pub takes_small_files: bool,
     /// The same for overwrites. They stop earlier, because below a snapshot they free nothing, and have no other bound.
@@ -72,17 +82,40 @@ impl StoreOptions {
     /// The room of a device whose store has these options. `is_shared` says that other programs use it, too.
     #[must_use]
     pub fn room(&self, space: Space, garbage_bytes: u64, is_shared: bool) -> DeviceRoom {
+        self.room_beside_snapshots(space, garbage_bytes, 0, is_shared)
+    }
+
+    /// The same for a device on which only expiring snapshots hold `expiring_bytes`.
+    #[must_use]
+    pub fn room_beside_snapshots(
+        &self,
+        space: Space,
+        garbage_bytes: u64,
+        expiring_bytes: u64,
+        is_shared: bool,
+    ) -> DeviceRoom {
         let reserve_bytes = self.reserve_share_bytes(space).max(self.reserve_bytes);
-        let spare = |bytes: u64| bytes.saturating_sub(reserve_bytes);
+        let margin_bytes = reserve_bytes.saturating_sub(self.kept_bytes(space, ChunkOrigin::Program));
+        let history_bytes = margin_bytes / HISTORY_MARGIN_PARTS;
+        let capacity_bytes = space.capacity_bytes.saturating_sub(reserve_bytes);
+        let unused_reserve_bytes = reserve_bytes - expiring_bytes.min(history_bytes);
+        let spare = |bytes: u64| bytes.saturating_sub(unused_reserve_bytes);
+
         let spare_bytes = spare(space.available_bytes);
         let unused_bytes = space.available_bytes.saturating_add(garbage_bytes);
-        let free_bytes = spare(unused_bytes.min(space.capacity_bytes)).max(spare_bytes);
+        let free_bytes = spare(unused_bytes).min(capacity_bytes).max(spare_bytes);
+        let offered_bytes = unused_bytes
+            .saturating_add(expiring_bytes)
+            .saturating_sub(reserve_bytes);
         let courtesy_bytes = spare(space.capacity_bytes / COURTESY_PARTS)
             .min(free_bytes.saturating_sub(space.capacity_bytes / WORKING_PARTS));
         DeviceRoom {
-            capacity_bytes: spare(space.capacity_bytes),
+            capacity_bytes,
             spare_bytes,
             garbage_bytes: free_bytes - spare_bytes,
+            expiring_bytes: offered_bytes.min(capacity_bytes).saturating_sub(free_bytes),
+            history_bytes,
+            is_shared,
             takes_small_files: unused_bytes >= self.upkeep_bytes(space),
             takes_overwrites: unused_bytes
                 >= self
@@ -132,10 +165,22 @@ impl DeviceRoom {
         self.spare_bytes + self.garbage_bytes
     }
 
+    /// What `df` offers. The bytes of expiring snapshots count as free, too.
+    #[must_use]
+    pub fn offered_bytes(&self) -> u64 {
+        self.free_bytes() + self.expiring_bytes
+    }
+
+    /// With fewer free bytes, the cleaner is short of room even after it has freed all garbage.
+    #[must_use]
+    pub fn working_bytes(&self) -> u64 {
+        SHORT_PACKS * self.pack_bytes
+    }
+
     /// 0 while the device is not short of room. Rises to 1, where cleaning has no rate limit.
     #[must_use]
     pub fn urgency(&self) -> f64 {
-        if self.spare_bytes < SHORT_PACKS * self.pack_bytes {
+        if self.spare_bytes < self.working_bytes() {
             return 1.0;
         }
         let factor = self.garbage_bytes as f64 / self.slack_bytes.max(1) as f64;
@@ -202,6 +247,21 @@ mod tests {
             };
             space.available_bytes = options.kept_bytes(space, ChunkOrigin::Program) + (16 << 20);
             assert_eq!(options.room(space, 0, false).free_bytes(), 0, "{space:?}");
+        }
+    }
+
+    #[test]
+    fn expiring_snapshots_change_no_offer_and_small_ones_take_no_room() {
+        let options = StoreOptions::default();
+        for (available_mib, expiring_mib) in [(500, 3), (500, 300), (62, 3), (50, 3), (50, 100)] {
+            let space = Space {
+                capacity_bytes: 2 << 30,
+                available_bytes: available_mib << 20,
+            };
+            let beside = options.room_beside_snapshots(space, 0, expiring_mib << 20, false);
+            let without = room(available_mib + expiring_mib, 0);
+            assert_eq!(beside.offered_bytes(), without.free_bytes());
+            assert_eq!(beside.expiring_bytes == 0, expiring_mib == 3);
         }
     }
 

@@ -74,6 +74,7 @@ peer_requests! {
     MetaClient.commit_changes(CommitChangesRequest) -> CommitChangesResponse;
     MetaClient.guard_files(GuardFilesRequest) -> GuardFilesResponse;
     MetaClient.keep_alive(KeepAliveRequest) -> KeepAliveResponse;
+    MetaClient.make_room(MakeRoomRequest) -> MakeRoomResponse;
     MetaClient.open_inodes(OpenInodesRequest) -> OpenInodesResponse;
     MetaClient.propose(ProposeRequest) -> ProposeResponse;
     MetaClient.read_index(ReadIndexRequest) -> ReadIndexResponse;

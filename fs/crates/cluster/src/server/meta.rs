@@ -8,10 +8,11 @@ use bramble_base::task;
 use bramble_proto::meta_server::Meta;
 use bramble_proto::{
     CommitChangesRequest, CommitChangesResponse, GuardFilesRequest, GuardFilesResponse, KeepAliveRequest,
-    KeepAliveResponse, LeaseRequest, LeaseResponse, LinkProbe, OpenInodesRequest, OpenInodesResponse,
-    ProposeRequest, ProposeResponse, ReadIndexRequest, ReadIndexResponse, TakenLeasesRequest,
-    TakenLeasesResponse, UncommittedInodesRequest, UncommittedInodesResponse, UnfinishedFilesRequest,
-    UnfinishedFilesResponse, WrittenFilesRequest, WrittenFilesResponse,
+    KeepAliveResponse, LeaseRequest, LeaseResponse, LinkProbe, MakeRoomRequest, MakeRoomResponse,
+    OpenInodesRequest, OpenInodesResponse, ProposeRequest, ProposeResponse, ReadIndexRequest,
+    ReadIndexResponse, TakenLeasesRequest, TakenLeasesResponse, UncommittedInodesRequest,
+    UncommittedInodesResponse, UnfinishedFilesRequest, UnfinishedFilesResponse, WrittenFilesRequest,
+    WrittenFilesResponse,
 };
 use bytes::Bytes;
 use futures::StreamExt;
@@ -62,6 +63,9 @@ pub trait OpenFiles: Send + Sync + 'static {
 pub trait MountChanges: Send + Sync + 'static {
     /// Commits all that were made before this call, and begins or ends a pause.
     async fn commit(&self, request: CommitChangesRequest) -> Result<(), WireError>;
+
+    /// Lets expiring snapshots give way to a write. Returns whether it may fit soon.
+    async fn make_room(&self, lacking_bytes: u64) -> bool;
 }
 
 pub struct MetaService {
@@ -235,6 +239,14 @@ impl Meta for MetaService {
         }
         self.changes.commit(request.into_inner()).await?;
         Ok(Response::new(CommitChangesResponse {}))
+    }
+
+    async fn make_room(
+        &self,
+        request: Request<MakeRoomRequest>,
+    ) -> Result<Response<MakeRoomResponse>, Status> {
+        let may_fit = self.changes.make_room(request.get_ref().lacking_bytes).await;
+        Ok(Response::new(MakeRoomResponse { may_fit }))
     }
 
     async fn written_files(

@@ -33,7 +33,6 @@ fn model(homes: &[DeviceReport], others: &[DeviceReport]) -> SpaceModel {
     SpaceModel {
         homes: (1..).zip(homes.iter().copied()).collect(),
         without_data: (11..).zip(others.iter().copied()).collect(),
-        counting: Vec::new(),
         copies: needed..=3,
         is_estimated: false,
     }
@@ -94,32 +93,10 @@ fn an_absent_device_has_no_room_and_an_unknown_one_is_not_full() {
 fn a_small_witness_limits_only_the_writes_of_an_absence() {
     let (ssd, card) = (sized(120_000, 110_000, 0), sized(8000, 3000, 0));
     let space = model(&[ssd, Absent], &[card]).space();
-    assert_eq!(
-        (space.capacity_bytes >> 20, space.pressure),
-        (120_000, SpacePressure::Low)
-    );
+    assert_eq!(space.capacity_bytes >> 20, 120_000);
     assert_eq!(space.free_bytes(60_000 << 20) >> 20, 3000);
     let space = model(&[ssd, device(0, 0)], &[card]).space();
-    assert_eq!(
-        (space.available_bytes, space.pressure),
-        (0, SpacePressure::Critical)
-    );
-}
-
-#[test]
-fn a_device_is_no_evidence_of_pressure_before_its_garbage_is_counted() {
-    let mut model = model(&[device(10, 0); 3], &[]);
-    for (counting, pressure) in [
-        (vec![1], SpacePressure::Critical),
-        (vec![1, 2], SpacePressure::Low),
-    ] {
-        model.counting = counting;
-        let space = model.space();
-        assert_eq!(
-            (space.pressure, space.proven_pressure),
-            (SpacePressure::Critical, pressure)
-        );
-    }
+    assert_eq!(space.available_bytes, 0);
 }
 
 /// The shortage for which the cleaner works, and whether writers slow down.
@@ -184,10 +161,9 @@ proptest! {
     }
 
     #[test]
-    fn an_absence_deletes_no_snapshot_and_cancels_no_reservation(mut model in any_model(), at in 0..840_usize) {
+    fn an_absence_cancels_no_reservation(mut model in any_model(), at in 0..840_usize) {
         let (before, at) = (model.space(), at % model.homes.len());
         model.homes[at].1 = Absent;
-        prop_assert!(model.space().pressure <= before.pressure);
         prop_assert!(model.space().lasting_bytes >= before.lasting_bytes);
     }
 

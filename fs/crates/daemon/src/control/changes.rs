@@ -59,7 +59,7 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
         | Action::Release(_)
         | Action::Locate(_)
         | Action::Moments(_)
-        | Action::MakeRoom(_)
+        | Action::SnapshotRoom(_)
         | Action::Survey(_)
         | Action::TopDirectories(_)
         | Action::PathClaims(_) => return None,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bramble_cluster::client::wire::WireError;
 use bramble_cluster::server::meta::MountChanges;
-use bramble_posix::{FsError, RoomMaker as _};
+use bramble_posix::FsError;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{CommitChangesRequest, QuotaSet, VolumeCreate, VolumeRemove, VolumeSet};
 use bramble_volumes::{
@@ -59,6 +59,14 @@ impl VolumesSlot {
 
 #[async_trait]
 impl MountChanges for VolumesSlot {
+    async fn make_room(&self, lacking_bytes: u64) -> bool {
+        match self.0.get() {
+            Some(volumes) => volumes.make_room_here(lacking_bytes).await,
+            // The daemon is starting.
+            None => true,
+        }
+    }
+
     async fn commit(
         &self,
         CommitChangesRequest {
@@ -136,7 +144,7 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
                 .await
                 .map_err(refused)?,
         ),
-        Action::MakeRoom(_) => json(&volumes.make_room(0).await),
+        Action::SnapshotRoom(_) => json(&volumes.snapshot_room().await.map_err(refused)?),
         Action::Survey(request) => json(&volumes.survey(&request.path).await.map_err(refused)?),
         Action::TopDirectories(request) => {
             json(&volumes.top_directories(request.complete).await.map_err(refused)?)

@@ -21,6 +21,11 @@ pub trait Tuning: Send + Sync {
     fn chunk_store(&self, _: &mut StoreOptions) {}
     fn maintenance(&self, _: &mut MaintenanceOptions) {}
     fn write_behind(&self, _: &mut WriteBehindOptions) {}
+
+    /// How many times as fast as real time the snapshot schedules run.
+    fn schedule_speed(&self) -> u32 {
+        1
+    }
 }
 
 pub struct NoTuning;

@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, OnceLock};
 
-use bramble_backend::SpacePressure;
 use bramble_base::device::weight::DeviceWeight;
 use bramble_chunk::ChunkMaintenance;
 use bramble_chunk::store::ChunkStore;
@@ -41,19 +40,6 @@ fn overhead_bytes_max(capacity_bytes: u64) -> u64 {
     capacity_bytes / 18 + (capacity_bytes / 18).min(1 << 30)
 }
 
-impl ProcessStats {
-    /// False while garbage that this node has not found yet may save a snapshot.
-    fn knows_its_pressure(&self) -> bool {
-        let room = self.chunks.room();
-        let with =
-            |bytes| SpacePressure::of_device(room.capacity_bytes, room.free_bytes().saturating_add(bytes));
-        self.maintenance
-            .get()
-            .is_some_and(|maintenance| maintenance.has_counted_garbage())
-            && with(self.chunks.unmeasured_bytes()) == with(0)
-    }
-}
-
 impl StatsSource for ProcessStats {
     fn stats(&self) -> NodeStats {
         let device = self.layout.device_space();
@@ -72,13 +58,13 @@ impl StatsSource for ProcessStats {
         self.chunks.set_shared(is_shared);
         NodeStats {
             is_shared,
-            is_counting_garbage: !self.knows_its_pressure(),
             memory_resident_bytes: memory_resident_bytes(),
             device_written_bytes: written_bytes,
             capacity_bytes,
             available_bytes,
             garbage_log_index: self.chunks.garbage_log_index(),
             garbage_bytes: self.chunks.garbage_bytes(),
+            expiring_bytes: self.chunks.expiring_bytes(),
             pack_bytes: Some(chunks.live_bytes + chunks.dead_bytes),
             draining: self.drain.is_on(),
             full: self

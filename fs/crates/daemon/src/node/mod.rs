@@ -2,6 +2,7 @@
 
 pub mod background;
 pub mod backup_host;
+mod chunk_device;
 pub mod environment;
 pub mod events;
 pub mod failure;
@@ -43,6 +44,7 @@ use raftstore::meta::{MetaStore, NodeId};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::chunk_device::LocalChunks;
 use self::environment::Environment;
 use self::failure::DaemonFailure;
 use self::monitoring::Monitoring;
@@ -70,7 +72,10 @@ pub struct RunningNode {
     transfer: LeadershipTransfer,
     mount: MountSlots,
     pub(super) write_behind: WriteBehindOptions,
+    /// See [`environment::Tuning::schedule_speed`].
+    pub(super) schedule_speed: u32,
     volume_host: Arc<VolumeHost>,
+    chunk_device: Arc<LocalChunks>,
     pub(super) changes: Arc<RemoteChanges>,
     pub(super) writers: Arc<dyn RemoteWriters>,
     monitoring: Monitoring,
@@ -147,6 +152,12 @@ impl RunningNode {
             cluster: shared.cluster(),
             session: Arc::clone(&shared.session),
             open_files: Arc::clone(&mount.open_files) as Arc<dyn OpenFiles>,
+        });
+        let chunk_device = Arc::new(LocalChunks {
+            cluster: shared.cluster(),
+            session: Arc::clone(&shared.session),
+            store: Arc::clone(shared.chunks.store()),
+            maintenance: Arc::clone(&shared.maintenance),
         });
         let writers = Arc::new(PeerWriters(shared.cluster()));
         let known_journals = Arc::new(KnownJournals::load(&store.layout, Arc::clone(&environment.clock)));
@@ -226,7 +237,9 @@ impl RunningNode {
             transfer,
             mount,
             write_behind: parts::write_behind_options(device, &*environment.tuning),
+            schedule_speed: environment.tuning.schedule_speed(),
             volume_host,
+            chunk_device,
             changes,
             writers,
             monitoring,
@@ -266,6 +279,10 @@ impl RunningNode {
     #[must_use]
     pub fn volume_host(&self) -> &Arc<VolumeHost> {
         &self.volume_host
+    }
+
+    pub(crate) fn chunk_device(&self) -> Arc<dyn bramble_volumes::ChunkDevice> {
+        Arc::clone(&self.chunk_device) as _
     }
 
     #[must_use]

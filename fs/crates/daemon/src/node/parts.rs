@@ -188,7 +188,7 @@ pub(crate) fn build(
         ReplicatorParts {
             node: id,
             store: Arc::clone(&storage.chunks),
-            view: Arc::new(MetaView::new(&meta)),
+            view: Arc::new(MetaView::new(&meta).with_expiring(bramble_volumes::expiring_snapshots)),
             transport: Arc::new(transport),
             payloads: Arc::new(JournalPayloads(Arc::clone(&storage.journal))),
         },

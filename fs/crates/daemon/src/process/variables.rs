@@ -7,13 +7,15 @@ use bramble_base::human::parse::{self, ValueError};
 use bramble_status::web;
 use tracing_subscriber::filter::Targets;
 
+use crate::node::environment::Tuning;
+
 /// Log lines that are written unless `BRAMBLE_LOG` says otherwise. With four cores, `lsm_tree::tree` would warn at each start
 /// that unpartitioned filters do not fit its cache. Ours are partitioned or pinned.
 pub(super) const LOGGED: &str = "info,openraft=error,lsm_tree=warn,lsm_tree::tree=error";
 const LOGGING_CRATES: [&str; 6] = ["bramble", "raftstore", "openraft", "fjall", "lsm_tree", "fuser"];
 
 const FILE: &str = "/etc/bramble/environment";
-const NAMES: [&str; 8] = [
+const NAMES: [&str; 9] = [
     "BRAMBLE_LOG",
     web::WEB_VARIABLE,
     "BRAMBLE_DOCKER_WAIT",
@@ -21,6 +23,7 @@ const NAMES: [&str; 8] = [
     "BRAMBLE_STORE",
     "BRAMBLE_DISPOSABLE_STORE",
     "BRAMBLE_MACHINE_ROOT",
+    "BRAMBLE_SCHEDULE_SPEED",
     "BRAMBLE_TOKEN",
 ];
 /// A name with more typos belongs to another program.
@@ -91,6 +94,16 @@ pub(crate) fn ends_programs() -> Result<bool, VariableError> {
             .ok()
             .or(parse::bare(text).is_empty().then_some(true))
     })
+}
+
+/// What a test can change in the daemon of a real process.
+pub(crate) struct VariableTuning;
+
+impl Tuning for VariableTuning {
+    fn schedule_speed(&self) -> u32 {
+        let speed: Result<u16, _> = value_of("BRAMBLE_SCHEDULE_SPEED").parse();
+        speed.map_or(1, u32::from)
+    }
 }
 
 pub(crate) fn warnings() -> impl Iterator<Item = String> {

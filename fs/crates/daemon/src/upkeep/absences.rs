@@ -33,7 +33,7 @@ impl Observer for ChangeCounter {
     fn applied(&self, _index: u64, events: &[Event]) {
         let changes = events
             .iter()
-            .filter(|event| !matches!(event, Event::ChunkShrunk { .. }));
+            .filter(|event| !matches!(event, Event::ChunkShrunk { .. } | Event::ChunkShared { .. }));
         self.0.fetch_add(changes.count() as u64, Ordering::Relaxed);
     }
 }

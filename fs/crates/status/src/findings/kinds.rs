@@ -137,8 +137,8 @@ finding_kinds! {
         monitor "Volume {} is nearly full" "Delete files in it, or raise its limit with `bramble volume set`.",
         zabbix WARNING capacity "59e38e9ba3844328a34e8b81c2bd8325" "ace37db48cd84a659b7697df5b95f119";
     SnapshotsGivenUp "snapshots_given_up" of Cluster, after 600, over "The schedules take and keep all their snapshots again.",
-        manual "For lack of space, a [schedule](VOLUMES.md#snapshot-schedules) skips snapshots, or has removed one \
-            early within 2 days",
+        manual "Within 2 days, [a lack of room](VOLUMES.md#when-space-is-short) has cost an undo, or has left a volume \
+            less than a day of history. Or a write has failed, because a snapshot stays for its readers",
         monitor "The schedules give up snapshots" "Keep more room on the devices.",
         zabbix WARNING capacity "2b1932e8acdd454f8039778a08525487" "a891739424014dd3b1a88ee68971daa0";
     DamageRepeated "damage_repeated" of Node, after 0, over "The device of {} has had no new damage.",

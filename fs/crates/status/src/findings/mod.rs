@@ -81,7 +81,7 @@ impl Status {
             self.chunks.damaged,
         ));
         findings.extend(self.volumes.iter().filter_map(volumes::full));
-        findings.extend(volumes::given_up(self.snapshot_shortage));
+        findings.extend(volumes::snapshot_shortage(&self.snapshot_shortage));
         findings.extend(self.alerts.targets.iter().filter_map(cluster::failing_target));
         findings.extend(backups::all(self));
         findings.sort_by_key(|finding| Reverse(finding.urgency));

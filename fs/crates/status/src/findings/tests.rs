@@ -34,22 +34,29 @@ fn a_stuck_change_on_any_node_is_urgent() {
 }
 
 #[test]
-fn snapshots_that_the_schedules_give_up_are_reported() {
-    for (is_skipping, removed_at_s, words) in [
-        (true, None, "schedules skip new snapshots."),
+fn a_shortened_history_names_the_largest_writer() {
+    for (volume, directory, command) in [
+        ("camera", None, "volume set camera --snapshots none"),
         (
-            false,
-            Some(0),
-            "schedules have removed snapshots early, last at 1970",
+            "/",
+            Some("films"),
+            "volume create films --path films --snapshots none",
         ),
     ] {
         let mut status = three();
-        status.snapshot_shortage = bramble_volumes::SnapshotShortage {
-            removed_at_s,
-            is_skipping,
-        };
+        status
+            .snapshot_shortage
+            .losses
+            .push(bramble_volumes::SnapshotLoss {
+                volume: volume.into(),
+                directory: directory.map(String::from),
+                ..Default::default()
+            });
         assert_eq!(names(&status), ["snapshots_given_up"]);
-        assert!(status.findings()[0].text.contains(words));
+        let finding = &status.findings()[0];
+        assert!(finding.advice.contains(command), "{finding:?}");
+        assert!(finding.text.contains(directory.unwrap_or(volume)), "{finding:?}");
+        assert!(!finding.public_text().contains("films"), "{finding:?}");
     }
 }
 

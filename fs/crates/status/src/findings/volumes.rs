@@ -1,8 +1,11 @@
 //! Findings about the limits and the snapshots of volumes.
 
+use std::collections::BTreeSet;
+
 use bramble_base::human::calendar::shown_time;
-use bramble_base::human::human_bytes;
-use bramble_volumes::SnapshotShortage;
+use bramble_base::human::{human_bytes, human_list, printable};
+use bramble_volumes::{KeptSnapshot, SnapshotLoss, SnapshotShortage};
+use raftstore::meta::{OUTSIDE_NAME, is_volume_name};
 
 use super::{Finding, FindingKind};
 use crate::document::VolumeUse;
@@ -53,23 +56,88 @@ pub(super) fn full(volume: &VolumeUse) -> Option<Finding> {
     )
 }
 
-pub(super) fn given_up(shortage: SnapshotShortage) -> Option<Finding> {
-    let losses = [
-        shortage.is_skipping.then(|| "skip new snapshots".to_owned()),
-        shortage
-            .removed_at_s
-            .map(|at_s| format!("have removed snapshots early, last at {}", shown_time(at_s))),
-    ];
-    let losses = losses
+pub(super) fn snapshot_shortage(shortage: &SnapshotShortage) -> impl Iterator<Item = Finding> {
+    let (undos, histories): (Vec<_>, Vec<_>) = shortage.losses.iter().partition(|loss| loss.is_undo);
+    let refusal = shortage.refused_for.as_ref().map(refused_write);
+    [refusal, lost_undos(&undos), lost_history(&histories)]
         .into_iter()
         .flatten()
-        .reduce(|one, other| format!("{one} and {other}"))?;
-    let text = format!("For lack of space, the schedules {losses}");
-    let advice = "Keep more room on the devices. `bramble volume ls` shows the snapshots that are left";
-    Some(
-        Finding::new(FindingKind::SnapshotsGivenUp, "", text)
-            .extent(shortage.removed_at_s.unwrap_or(0).unsigned_abs(), 0)
-            .advise(advice)
-            .run("bramble volume ls"),
-    )
+}
+
+fn refused_write(kept: &KeptSnapshot) -> Finding {
+    let name = format!("{}@{}", kept.volume, kept.name);
+    let text = format!(
+        "A write has failed for lack of room, although `df` offers it. The snapshot {name} holds that room, and stays for a \
+         day because a program has read it"
+    );
+    let command = format!("bramble volume rm {name}");
+    Finding::new(FindingKind::SnapshotsGivenUp, "", text)
+        .about(&name)
+        .advise(format!(
+            "To bring files back, use `cp -a` or `bramble undelete`, which need no room. When you have all that you need, run \
+             `{command}`"
+        ))
+        .run("bramble volume ls")
+}
+
+fn lost_undos(losses: &[&SnapshotLoss]) -> Option<Finding> {
+    let last = losses.last()?;
+    let names = losses.iter().map(|loss| format!("{}@{}", loss.volume, loss.name));
+    let text = format!(
+        "A removal or a restore can no longer be undone, because writes needed the room of its snapshot: {}, last at {}",
+        human_list(names),
+        shown_time(last.at_s)
+    );
+    let finding = Finding::new(FindingKind::SnapshotsGivenUp, "", text)
+        .about("undo")
+        .extent(last.at_s.unsigned_abs(), 0)
+        .advise("If you need those files, take them from a backup. Keep more room on the devices")
+        .run("bramble df");
+    Some(finding)
+}
+
+/// The volume that holds most gives way first. So the first loss names the largest writer.
+fn lost_history(losses: &[&SnapshotLoss]) -> Option<Finding> {
+    let first = losses.first()?;
+    let last = losses.last()?;
+    let places = losses.iter().map(|loss| match loss.volume.as_str() {
+        OUTSIDE_NAME => "the files outside of volumes",
+        volume => volume,
+    });
+    let public_text = format!(
+        "Writes needed the room of snapshots, last at {}. Less than a day of history is left for {}",
+        shown_time(last.at_s),
+        human_list(places)
+    );
+
+    let (writer, command) = match &first.directory {
+        Some(directory) if is_volume_name(directory) => (
+            format!("the directory {directory}"),
+            format!("bramble volume create {directory} --path {directory} --snapshots none"),
+        ),
+        Some(directory) => (
+            format!("the directory {}", printable(directory)),
+            "bramble volume create NAME --path DIRECTORY --snapshots none".into(),
+        ),
+        None if first.volume == OUTSIDE_NAME => (
+            "the files outside of volumes".into(),
+            "bramble volume set / --snapshots none".into(),
+        ),
+        None => (
+            format!("the volume {}", first.volume),
+            format!("bramble volume set {} --snapshots none", first.volume),
+        ),
+    };
+    let text = format!("{public_text}. The largest writer is {writer}");
+    let finding = Finding::new(FindingKind::SnapshotsGivenUp, "", text)
+        .about(&human_list(losses.iter().map(|loss| &loss.volume).collect::<BTreeSet<_>>()))
+        .advise(format!(
+            "If its old files are not worth keeping, give it no history: `{command}`. Otherwise keep more room on the devices"
+        ))
+        .run("bramble df");
+    Some(if first.directory.is_some() {
+        finding.in_public(public_text)
+    } else {
+        finding
+    })
 }

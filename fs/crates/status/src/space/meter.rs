@@ -114,7 +114,9 @@ impl SpaceMeter {
         let used_bytes = layout.disk().used_bytes(layout.root()).ok()?;
         let pack_bytes = self.pack_bytes();
         let store_bytes = (pack_bytes + journal.stats().total_bytes + rest_bytes).min(used_bytes);
-        let data_bytes = pack_bytes.saturating_sub(chunks.store().counted_garbage_bytes());
+        let used_pack_bytes = pack_bytes.saturating_sub(chunks.store().counted_garbage_bytes());
+        let expiring_bytes = chunks.store().expiring_bytes().min(used_pack_bytes);
+        let data_bytes = used_pack_bytes - expiring_bytes;
         // Garbage that the cleaner cannot free at present counts as internal.
         let garbage_bytes = chunks.store().garbage_bytes();
         let snapshots_bytes = match snapshots_bytes_max.min(data_bytes) {
@@ -125,8 +127,9 @@ impl SpaceMeter {
             capacity_bytes: space.capacity_bytes,
             files_bytes: data_bytes - snapshots_bytes.unwrap_or(0),
             snapshots_bytes,
-            internal_bytes: store_bytes.saturating_sub(data_bytes + garbage_bytes),
+            internal_bytes: store_bytes.saturating_sub(used_pack_bytes + garbage_bytes),
             garbage_bytes,
+            expiring_bytes,
             other_programs_bytes: used_bytes - store_bytes,
             reserved_bytes: space
                 .capacity_bytes
@@ -248,7 +251,10 @@ impl SpaceMeter {
         let page = self.sources.meta.reader().chunk_uses(after, PAGE_CHUNKS)?;
         let store = self.sources.chunks.store();
         let only_in_snapshots = |chunk: &ChunkUse| {
-            let part = DecodedSize(chunk.only_in_snapshots(store.used_bytes(chunk.id)?));
+            let lasting_bytes = store
+                .lasting_bytes(chunk.id)
+                .or_else(|| store.used_bytes(chunk.id))?;
+            let part = DecodedSize(chunk.only_in_snapshots(lasting_bytes));
             Some(store.stored_size(chunk.id, part)?.0)
         };
         let bytes = page.iter().filter_map(only_in_snapshots).sum();

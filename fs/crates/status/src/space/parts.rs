@@ -8,12 +8,14 @@ pub struct DeviceParts {
     pub capacity_bytes: u64,
     /// Data that several files share counts once.
     pub files_bytes: u64,
-    /// Data that only snapshots use. Until the node has counted it, it is `null` and a part of `files_bytes`.
+    /// Data that only snapshots use, of which one does not expire. Until the node has counted it, it is `null` and a part of `files_bytes`.
     pub snapshots_bytes: Option<u64>,
     /// The rest of the store: journal, metadata, caches and reserves.
     pub internal_bytes: u64,
     /// Deleted and overwritten data that the cleaner can free.
     pub garbage_bytes: u64,
+    /// Data that only expiring snapshots use. They give way when its room is needed.
+    pub expiring_bytes: u64,
     pub other_programs_bytes: u64,
     /// Free blocks that the device's filesystem keeps for root or for itself.
     pub reserved_bytes: u64,
@@ -23,7 +25,7 @@ pub struct DeviceParts {
 }
 
 impl DeviceParts {
-    /// Without the garbage, which counts as available.
+    /// Without the reusable bytes, which count as available.
     #[must_use]
     pub fn bramble_bytes(&self) -> u64 {
         self.data_bytes().saturating_add(self.internal_bytes)
@@ -33,8 +35,12 @@ impl DeviceParts {
         self.files_bytes.saturating_add(self.snapshots_bytes.unwrap_or(0))
     }
 
+    pub(crate) fn reusable_bytes(&self) -> u64 {
+        self.garbage_bytes.saturating_add(self.expiring_bytes)
+    }
+
     pub(super) fn available_bytes(&self) -> u64 {
-        self.free_bytes.saturating_add(self.garbage_bytes)
+        self.free_bytes.saturating_add(self.reusable_bytes())
     }
 
     pub(crate) fn is_mostly_other_programs(&self) -> bool {
@@ -48,7 +54,7 @@ impl DeviceParts {
             ("files", self.files_bytes),
             ("snapshots", self.snapshots_bytes.unwrap_or(0)),
             ("internal", self.internal_bytes),
-            ("reusable", self.garbage_bytes),
+            ("reusable", self.reusable_bytes()),
             ("other programs", self.other_programs_bytes),
             ("for root", self.reserved_bytes),
             ("free", self.free_bytes),

@@ -79,6 +79,7 @@ impl Status {
         };
         report.notes.extend(full.map(|finding| finding.text));
         report.notes.extend(self.note_on_copies());
+        report.notes.extend(report.expiring_sentence());
         report.notes.extend(report.compression_sentence());
         if !cluster.quorum {
             report

@@ -19,6 +19,7 @@ fn fill(status: &mut Status, index: usize, gib: [u64; 4]) {
         internal_bytes: gib[2] << 30,
         other_programs_bytes: gib[3] << 30,
         garbage_bytes: 1 << 30,
+        expiring_bytes: 0,
         reserved_bytes: 3 << 30,
         saved_bytes: 0,
         free_bytes: (54 - gib.iter().sum::<u64>()) << 30,

@@ -43,6 +43,17 @@ impl SpaceReport {
         self.capacity_sentence() + &largest.unwrap_or_default()
     }
 
+    pub(super) fn expiring_sentence(&self) -> Option<String> {
+        let parts = self.devices.iter().filter_map(|row| row.parts);
+        let bytes = parts.map(|parts| parts.expiring_bytes).max()?;
+        (bytes >= NOTED_BYTES_MIN).then(|| {
+            format!(
+                "Snapshots that expire hold up to {} of a device's reusable space. They go early when a write needs it.",
+                human_bytes(bytes)
+            )
+        })
+    }
+
     pub(super) fn compression_sentence(&self) -> Option<String> {
         let saving = |row: &DeviceRow| {
             let bytes = Some(row.parts?.saved_bytes).filter(|bytes| *bytes >= NOTED_BYTES_MIN)?;

@@ -97,6 +97,7 @@ fn add_device(vitals: &mut NodeVitals, node: u64) {
         snapshots_bytes: Some(2 << 30),
         internal_bytes: 512 << 20,
         garbage_bytes: 300 << 20,
+        expiring_bytes: 0,
         other_programs_bytes: (1536 << 20) + (node << 30),
         reserved_bytes: 2 << 30,
         saved_bytes: 7 << 30,

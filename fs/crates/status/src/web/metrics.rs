@@ -331,7 +331,7 @@ fn space(out: &mut Exposition, nodes: &[(String, &NodeVitals)]) {
             ("files", Some(parts.files_bytes)),
             ("snapshots", parts.snapshots_bytes),
             ("internal", Some(parts.internal_bytes)),
-            ("reusable", Some(parts.garbage_bytes)),
+            ("reusable", Some(parts.reusable_bytes())),
             ("other_programs", Some(parts.other_programs_bytes)),
             ("reserved", Some(parts.reserved_bytes)),
         ] {

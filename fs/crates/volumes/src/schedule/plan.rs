@@ -1,18 +1,23 @@
 //! Decides which snapshots to take and to remove. A pure function.
+//!
+//! When an hour, a day, a week or a month begins, a *round* gives all volumes their snapshots of that period, under one
+//! name. The ledger records the round itself. So a volume that has skipped it, or has lost its snapshot, waits for the next.
+//!
+//! A snapshot stands for its own round, and for all later ones in which its volume had not changed. So it expires by the age
+//! of its successor, and the newest one stays.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use bramble_backend::SpacePressure;
 use bramble_base::human::{DAY_S, HOUR_S};
 use bramble_base::space::{AUTOMATIC_SUFFIX, is_undo_name};
 use raftstore::meta::SNAPSHOTS_MAX;
 
-use super::ledger::{LEDGER_ENTRIES_MAX, LedgerEntry, SnapshotLedger, SnapshotShortage, UNDO_ENTRIES_MAX};
+use super::ledger::{LEDGER_ENTRIES_MAX, LedgerEntry, REMOVED_BYTES_MAX, SnapshotLedger, UNDO_ENTRIES_MAX};
 use super::period::SnapshotPeriod;
 use super::value::SnapshotSchedule;
 
-/// The least time between two snapshots of one period, whatever the wall clock does.
+/// The least time between two rounds of one period, whatever the wall clock does.
 const GAP_MIN_S: u64 = HOUR_S / 2;
 /// A restart of all nodes loses at most this much running time.
 const SAVE_INTERVAL_S: u64 = HOUR_S;
@@ -20,11 +25,12 @@ const SAVE_INTERVAL_S: u64 = HOUR_S;
 const UNUSED_ENTRY_S: u64 = HOUR_S;
 /// An entry that is older belongs to an earlier pass of the wall clock through the same minute.
 const SHARED_ENTRY_S: u64 = 60;
-/// The status reports an early removal for this long.
-const REPORT_S: u64 = 2 * DAY_S;
-
 /// The life of the snapshot that a removal or a restore takes.
 const UNDO_LIFE_S: u64 = 7 * DAY_S;
+/// A snapshot that a program reads expires so much later. Without a limit, a nightly `grep -r` would keep all of them.
+const READ_DELAY_S: u64 = DAY_S;
+/// What a name takes in the ledger's JSON in addition to its own bytes.
+const NAME_OVERHEAD_BYTES: usize = 16;
 
 /// A volume, or the snapshots that a removed volume has left.
 #[derive(Debug, Clone, Default)]
@@ -33,20 +39,43 @@ pub(super) struct ScheduledVolume {
     pub(super) schedule: SnapshotSchedule,
     /// Nobody has chosen that schedule.
     pub(super) is_automatic: bool,
+    /// Each of its snapshots is a copy, for which all nodes wait.
+    pub(super) is_copied: bool,
+    /// The cluster has refused its last snapshot.
+    pub(super) has_missed_round: bool,
     /// The names of all its snapshots, also of those that the schedule has not taken.
     pub(super) snapshots: BTreeSet<String>,
-    /// Those whose removal would free next to nothing.
-    pub(super) small_snapshots: BTreeSet<String>,
+    /// Those that a program has read in the last day.
+    pub(super) read_snapshots: BTreeSet<String>,
+}
+
+impl ScheduledVolume {
+    fn read_delay_s(&self, snapshot: &str) -> u64 {
+        if self.read_snapshots.contains(snapshot) {
+            READ_DELAY_S
+        } else {
+            0
+        }
+    }
+
+    fn takes(&self, period: SnapshotPeriod) -> bool {
+        // Nobody has agreed to wait for a copy each hour.
+        let is_too_often = self.is_automatic && self.is_copied && period == SnapshotPeriod::Hourly;
+        !self.is_removed && !is_too_often && self.schedule.periods().any(|kept| kept == period)
+    }
 }
 
 pub(super) struct PlanInput<'a> {
     pub(super) volumes: &'a BTreeMap<String, ScheduledVolume>,
+    /// The periods of all schedules, also of a default that no volume follows yet.
+    pub(super) periods: BTreeSet<SnapshotPeriod>,
+    /// How often the administrator has changed a schedule.
+    pub(super) choices: u64,
+    /// Whether another record needs the running time.
+    pub(super) has_notes: bool,
     pub(super) ledger: &'a SnapshotLedger,
     pub(super) wall_s: i64,
     pub(super) running_s: u64,
-    pub(super) pressure: SpacePressure,
-    /// The lowest pressure of the last minutes. Only this one removes snapshots.
-    pub(super) lasting_pressure: SpacePressure,
     /// Whether the plan may contain this action for this volume.
     pub(super) is_allowed: &'a dyn Fn(&str, SnapshotAction) -> bool,
 }
@@ -56,8 +85,6 @@ pub(super) enum SnapshotAction {
     Take,
     /// Removes a snapshot that the schedule no longer keeps.
     Expire,
-    /// Removes a snapshot before its time, because space is short.
-    GiveUp,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,13 +92,17 @@ pub(super) struct SnapshotStep {
     pub(super) action: SnapshotAction,
     pub(super) volume: String,
     pub(super) name: String,
+    /// For a new snapshot: the last one of its period. If the volume has not changed since, it needs no new one.
+    pub(super) previous: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct SnapshotPlan {
-    /// The ledger to commit before the steps, so that no crash leaves a snapshot without an entry.
-    pub(super) ledger: Option<SnapshotLedger>,
+    /// The ledger to commit before new snapshots, so that no crash leaves a snapshot without an entry.
+    pub(super) ledger_before: Option<SnapshotLedger>,
     pub(super) steps: Vec<SnapshotStep>,
+    /// The ledger to commit after them. It ends the rounds, so the next leader repeats one that a crash has interrupted.
+    pub(super) ledger_after: Option<SnapshotLedger>,
 }
 
 /// A snapshot that the schedule has taken.
@@ -82,70 +113,193 @@ struct OwnSnapshot<'a> {
     age_s: u64,
 }
 
+/// Whether the round after `last` is due.
+pub(super) fn is_round_due(last: &LedgerEntry, wall_s: i64, running_s: u64) -> bool {
+    let length_s = last.period.length_s();
+    let age_s = running_s.saturating_sub(last.running_s);
+    // A clock that was set back passes through periods that have had their round already.
+    let is_overdue = age_s >= length_s + length_s / 12;
+    let has_begun = !last.period.contains_both(last.wall_s, wall_s);
+    is_overdue || has_begun && age_s >= GAP_MIN_S.max(length_s / 24)
+}
+
 pub(super) fn plan(input: &PlanInput<'_>) -> SnapshotPlan {
+    let mut ledger = input.tidy_ledger();
+    let mut due_rounds = BTreeSet::new();
+    for last in ledger.rounds.values() {
+        if is_round_due(last, input.wall_s, input.running_s) {
+            due_rounds.insert(last.period);
+        }
+    }
+
     let mut steps = Vec::new();
-    let mut new_entries = BTreeMap::new();
-    let mut dispensable = Vec::new();
-    let mut is_skipping = false;
-    for (volume_name, volume) in input.volumes {
-        let own = input.own_snapshots(volume);
-        let mut step = |action, name: &str| {
-            let is_allowed = (input.is_allowed)(volume_name, action);
-            if is_allowed {
-                let (volume, name) = (volume_name.clone(), name.to_owned());
-                steps.push(SnapshotStep { action, volume, name });
-            }
-            is_allowed
+    let mut is_complete = true;
+    for (name, volume) in input.volumes {
+        let removed_for_s = ledger
+            .removed
+            .get(name)
+            .map(|seen_s| input.running_s.saturating_sub(*seen_s));
+        let mut volume_plan = VolumePlan {
+            input,
+            name,
+            volume,
+            own: input.own_snapshots(volume),
+            steps: &mut steps,
         };
-        let expired = expired(volume, &own);
-        for snapshot in &expired {
-            step(SnapshotAction::Expire, snapshot.name);
+        let has_expired = volume_plan.expire(removed_for_s);
+        is_complete &= volume_plan.take(&due_rounds, has_expired, &mut ledger);
+    }
+    ledger.forget_oldest(LEDGER_ENTRIES_MAX);
+
+    let has_takes = steps.iter().any(|step| step.action == SnapshotAction::Take);
+    let ledger_before = has_takes.then(|| ledger.clone());
+    if is_complete {
+        ledger.served_choices = input.choices;
+        for period in due_rounds {
+            ledger.rounds.insert(period, input.entry_now(period));
         }
-        for name in volume.snapshots.iter().filter(|name| input.is_expired_undo(name)) {
-            step(SnapshotAction::Expire, name);
+    }
+    SnapshotPlan {
+        ledger_before,
+        steps,
+        ledger_after: input.is_worth_saving(&ledger).then_some(ledger),
+    }
+}
+
+/// Adds the steps of one volume.
+struct VolumePlan<'a> {
+    input: &'a PlanInput<'a>,
+    name: &'a str,
+    volume: &'a ScheduledVolume,
+    own: Vec<OwnSnapshot<'a>>,
+    steps: &'a mut Vec<SnapshotStep>,
+}
+
+impl<'a> VolumePlan<'a> {
+    /// Returns false if the action must pause.
+    fn add(&mut self, action: SnapshotAction, name: &str, previous: Option<&str>) -> bool {
+        let is_allowed = (self.input.is_allowed)(self.name, action);
+        if is_allowed {
+            self.steps.push(SnapshotStep {
+                action,
+                volume: self.name.to_owned(),
+                name: name.to_owned(),
+                previous: previous.map(String::from),
+            });
         }
-        let mut room = SNAPSHOTS_MAX.saturating_sub(volume.snapshots.len());
-        let due = input.due_periods(volume, &own, input.pressure);
-        is_skipping |= !volume.is_automatic && due != input.due_periods(volume, &own, SpacePressure::Low);
-        for period in due {
-            if room == 0 && !expired.is_empty() {
-                break;
-            }
-            if room == 0
-                && let Some(snapshot) = displaced(volume, &own, period)
+        is_allowed
+    }
+
+    /// The oldest first.
+    fn of_period(&self, period: SnapshotPeriod) -> Vec<OwnSnapshot<'a>> {
+        let own = self.own.iter().copied();
+        own.filter(|snapshot| snapshot.entry.period == period).collect()
+    }
+
+    /// Returns whether the plan removes a snapshot.
+    fn expire(&mut self, removed_for_s: Option<u64>) -> bool {
+        let volume = self.volume;
+        let mut expired = Vec::new();
+        for (period, count) in &volume.schedule.0 {
+            expired.extend(self.expired(*period, *count, removed_for_s));
+        }
+        for name in &volume.snapshots {
+            if let Some(seen_s) = self.input.ledger.undo.get(name)
+                && self.input.running_s.saturating_sub(*seen_s) >= UNDO_LIFE_S + volume.read_delay_s(name)
             {
-                // The next plan has room.
-                step(SnapshotAction::Expire, snapshot.name);
-                break;
+                expired.push(name);
             }
+        }
+
+        let mut has_expired = false;
+        for name in expired {
+            has_expired |= self.add(SnapshotAction::Expire, name, None);
+        }
+        has_expired
+    }
+
+    /// The snapshots of a period that are old, and stand for none of the last `count` rounds.
+    fn expired(&self, period: SnapshotPeriod, count: usize, removed_for_s: Option<u64>) -> Vec<&'a str> {
+        let snapshots = self.of_period(period);
+        let Some(earlier_rounds) = (count as u64).checked_sub(1) else {
+            return snapshots.iter().map(|snapshot| snapshot.name).collect();
+        };
+        let length_s = period.length_s();
+        let span_s = length_s * earlier_rounds;
+
+        let mut expired = Vec::new();
+        for (index, snapshot) in snapshots.iter().enumerate() {
+            let newer = &snapshots[index + 1..];
+            let replaced_for_s = match newer.first() {
+                Some(successor) => Some(successor.age_s),
+                // If the ledger has had no room for the removal, the snapshot's own age counts.
+                None if self.volume.is_removed => removed_for_s.or(Some(snapshot.age_s)),
+                None => None,
+            };
+            let delay_s = self.volume.read_delay_s(snapshot.name);
+            let is_replaced = replaced_for_s.is_some_and(|time_s| time_s >= span_s + delay_s)
+                || newer.len() >= count && delay_s == 0;
+            // By number alone, each jump of the clock would cost an old one. Running time is a little slow, and months
+            // differ, so half of the last period is enough.
+            if is_replaced && snapshot.age_s >= span_s + length_s / 2 {
+                expired.push(snapshot.name);
+            }
+        }
+        expired
+    }
+
+    fn is_due(&self, period: SnapshotPeriod, due_rounds: &BTreeSet<SnapshotPeriod>) -> bool {
+        let Some(newest) = self.of_period(period).pop() else {
+            // The administrator should not wait a week for the first snapshot of a schedule that he has just chosen.
+            let is_chosen = self.input.choices != self.input.ledger.served_choices;
+            return is_chosen || due_rounds.contains(&period) || self.volume.has_missed_round;
+        };
+        let is_of_this_period =
+            period.contains_both(newest.entry.wall_s, self.input.wall_s) && newest.age_s < period.length_s();
+        !is_of_this_period && (due_rounds.contains(&period) || self.volume.has_missed_round)
+    }
+
+    /// Adds the new names to the ledger. Returns false if a snapshot must wait for the next plan.
+    fn take(
+        &mut self,
+        due_rounds: &BTreeSet<SnapshotPeriod>,
+        has_expired: bool,
+        ledger: &mut SnapshotLedger,
+    ) -> bool {
+        let volume = self.volume;
+        let mut room = SNAPSHOTS_MAX.saturating_sub(volume.snapshots.len());
+        let mut is_complete = true;
+        for period in SnapshotPeriod::ALL {
+            if !volume.takes(period) || !self.is_due(period, due_rounds) {
+                continue;
+            }
+            if room == 0 && (has_expired || self.displace(period)) {
+                return false;
+            }
+
             // Without room the cluster refuses the snapshot, and the log then tells the administrator.
-            let name =
-                period.snapshot_name(input.wall_s) + if volume.is_automatic { AUTOMATIC_SUFFIX } else { "" };
-            if input.is_usable(volume, &name) && step(SnapshotAction::Take, &name) {
-                new_entries.insert(name, period);
+            let suffix = if volume.is_automatic { AUTOMATIC_SUFFIX } else { "" };
+            let name = period.snapshot_name(self.input.wall_s) + suffix;
+            let previous = self.of_period(period).pop().map(|snapshot| snapshot.name);
+            if !self.input.is_usable(volume, &name) {
+                is_complete = false;
+            } else if self.add(SnapshotAction::Take, &name, previous) {
+                ledger.entries.entry(name).or_insert(self.input.entry_now(period));
                 room = room.saturating_sub(1);
             }
         }
-        if expired.is_empty()
-            && !volume.is_automatic
-            && (input.is_allowed)(volume_name, SnapshotAction::GiveUp)
-        {
-            let oldest = input.oldest_dispensable(volume, &own);
-            dispensable.extend(oldest.map(|snapshot| (volume_name, snapshot)));
-        }
+        is_complete
     }
-    let oldest_s = dispensable.iter().map(|(_, snapshot)| snapshot.age_s).max();
-    for (volume, snapshot) in dispensable {
-        let name = snapshot.name;
-        let is_planned = |step: &SnapshotStep| step.volume == *volume && step.name == name;
-        if Some(snapshot.age_s) == oldest_s && !steps.iter().any(is_planned) {
-            let (action, volume, name) = (SnapshotAction::GiveUp, volume.clone(), name.to_owned());
-            steps.push(SnapshotStep { action, volume, name });
-        }
+
+    /// Removes a snapshot for a new one of `period`, in a volume that has [`SNAPSHOTS_MAX`]. Returns whether there is one.
+    fn displace(&mut self, period: SnapshotPeriod) -> bool {
+        let mut counts = self.volume.schedule.0.iter();
+        let crowded = counts.find(|(period, count)| self.of_period(**period).len() > **count);
+        let snapshots = self.of_period(crowded.map_or(period, |(period, _)| *period));
+        snapshots
+            .first()
+            .is_some_and(|oldest| self.add(SnapshotAction::Expire, oldest.name, None))
     }
-    let gives_up = steps.iter().any(|step| step.action == SnapshotAction::GiveUp);
-    let ledger = input.next_ledger(new_entries, gives_up, is_skipping);
-    SnapshotPlan { ledger, steps }
 }
 
 impl PlanInput<'_> {
@@ -153,30 +307,18 @@ impl PlanInput<'_> {
         self.running_s.saturating_sub(entry.running_s)
     }
 
-    fn is_expired_undo(&self, name: &str) -> bool {
-        self.ledger
-            .undo
-            .get(name)
-            .is_some_and(|seen_s| self.running_s.saturating_sub(*seen_s) >= UNDO_LIFE_S)
-    }
-
-    fn undo_entries(&self) -> BTreeMap<String, u64> {
-        let snapshots = self.volumes.values().flat_map(|volume| &volume.snapshots);
-        let names = BTreeSet::from_iter(snapshots.filter(|name| is_undo_name(name)));
-        let mut entries = self.ledger.undo.clone();
-        entries.retain(|name, _| names.contains(name));
-        for name in names {
-            if entries.len() < UNDO_ENTRIES_MAX {
-                entries.entry(name.clone()).or_insert(self.running_s);
-            }
+    fn entry_now(&self, period: SnapshotPeriod) -> LedgerEntry {
+        LedgerEntry {
+            period,
+            wall_s: self.wall_s,
+            running_s: self.running_s,
         }
-        entries
     }
 
     /// The snapshots that the volume's schedule may remove, oldest first.
     fn own_snapshots<'a>(&self, volume: &'a ScheduledVolume) -> Vec<OwnSnapshot<'a>> {
         let own = volume.snapshots.iter().filter_map(|name| {
-            let entry = *self.ledger.entries.get(name)?;
+            let entry = self.ledger.entry_of(name)?;
             let age_s = self.age_s(&entry);
             let is_scheduled = volume.schedule.0.contains_key(&entry.period);
             is_scheduled.then_some(OwnSnapshot { name, entry, age_s })
@@ -186,150 +328,88 @@ impl PlanInput<'_> {
         own
     }
 
-    fn due_periods(
-        &self,
-        volume: &ScheduledVolume,
-        own: &[OwnSnapshot<'_>],
-        pressure: SpacePressure,
-    ) -> Vec<SnapshotPeriod> {
-        let periods_max = match pressure {
-            _ if volume.is_removed => 0,
-            SpacePressure::Low => usize::MAX,
-            _ if volume.is_automatic => 0,
-            // Only the shortest period. The snapshots of the others would be given up, and then be due again.
-            SpacePressure::Short => 1,
-            SpacePressure::Critical => 0,
-        };
-        let kept = volume.schedule.0.iter().filter(|(_, count)| **count > 0);
-        let periods = kept.map(|(period, _)| *period).take(periods_max);
-        periods.filter(|period| self.is_due(*period, own)).collect()
-    }
-
-    fn is_due(&self, period: SnapshotPeriod, own: &[OwnSnapshot<'_>]) -> bool {
-        let of_period = || own.iter().filter(|snapshot| snapshot.entry.period == period);
-        let Some(newest) = of_period().next_back() else {
-            return true;
-        };
-        let length_s = period.length_s();
-        // A clock that was set back passes through periods that have their snapshot already.
-        let is_overdue = newest.age_s >= length_s + length_s / 12;
-        let is_missing =
-            !of_period().any(|snapshot| period.contains_both(snapshot.entry.wall_s, self.wall_s));
-        is_overdue || is_missing && newest.age_s >= GAP_MIN_S.max(length_s / 24)
-    }
-
     /// Whether a new snapshot of the volume can get this name. If not, the next minute brings another name.
     fn is_usable(&self, volume: &ScheduledVolume, name: &str) -> bool {
         match self.ledger.entries.get(name) {
             Some(entry) => self.age_s(entry) <= SHARED_ENTRY_S && !volume.snapshots.contains(name),
             // An entry would claim the snapshot that a person has given this name.
-            None => !self.is_in_use(name),
+            None => self
+                .volumes
+                .values()
+                .all(|volume| !volume.snapshots.contains(name)),
         }
     }
 
-    fn is_in_use(&self, name: &str) -> bool {
-        self.volumes
+    /// The ledger with the present running time, periods, undo snapshots and removed volumes.
+    fn tidy_ledger(&self) -> SnapshotLedger {
+        let names: BTreeSet<_> = self
+            .volumes
             .values()
-            .any(|volume| volume.snapshots.contains(name))
-    }
+            .flat_map(|volume| &volume.snapshots)
+            .collect();
+        let mut ledger = self.ledger.clone();
+        ledger.running_s = self.running_s;
 
-    fn oldest_dispensable<'a>(
-        &self,
-        volume: &ScheduledVolume,
-        own: &[OwnSnapshot<'a>],
-    ) -> Option<OwnSnapshot<'a>> {
-        let ((SpacePressure::Short, [dispensable @ .., _]) | (SpacePressure::Critical, dispensable)) =
-            (self.lasting_pressure, own)
-        else {
-            return None;
-        };
-        // A removed snapshot passes the data that an older one also shows on to that one, which then goes next.
-        dispensable
-            .iter()
-            .find(|snapshot| !volume.small_snapshots.contains(snapshot.name))
-            .copied()
-    }
-
-    fn next_ledger(
-        &self,
-        new_entries: BTreeMap<String, SnapshotPeriod>,
-        gives_up: bool,
-        is_skipping: bool,
-    ) -> Option<SnapshotLedger> {
-        let (wall_s, running_s) = (self.wall_s, self.running_s);
-        let is_old = running_s.saturating_sub(self.ledger.running_s) >= SAVE_INTERVAL_S;
-        let (removed_at_s, removed_running_s) = if gives_up {
-            (Some(wall_s), running_s)
-        } else {
-            (self.ledger.shortage.removed_at_s, self.ledger.removed_running_s)
-        };
-        let removed_at_s = removed_at_s.filter(|_| running_s.saturating_sub(removed_running_s) < REPORT_S);
-        let shortage = SnapshotShortage {
-            removed_at_s,
-            is_skipping,
-        };
-        let undo = self.undo_entries();
-        let needs_time = !self.ledger.entries.is_empty() || !undo.is_empty() || removed_at_s.is_some();
-        if new_entries.is_empty()
-            && undo == self.ledger.undo
-            && shortage == self.ledger.shortage
-            && !(is_old && needs_time)
-        {
-            return None;
+        ledger.rounds.retain(|period, _| self.periods.contains(period));
+        for period in &self.periods {
+            // A period without any round counts as begun. Otherwise a new cluster would get snapshots of empty volumes.
+            let entries = self
+                .ledger
+                .entries
+                .values()
+                .filter(|entry| entry.period == *period);
+            let newest = entries.max_by_key(|entry| entry.running_s).copied();
+            ledger
+                .rounds
+                .entry(*period)
+                .or_insert(newest.unwrap_or(self.entry_now(*period)));
         }
-        let mut entries = self.ledger.entries.clone();
-        entries.retain(|name, entry| self.age_s(entry) < UNUSED_ENTRY_S || self.is_in_use(name));
-        for (name, period) in new_entries {
-            let entry = LedgerEntry {
-                period,
-                wall_s,
-                running_s,
-            };
-            entries.entry(name).or_insert(entry);
-        }
-        // The snapshots of a forgotten entry stay until the administrator removes them.
-        while entries.len() > LEDGER_ENTRIES_MAX {
-            let oldest_s = entries.values().map(|entry| entry.running_s).min();
-            entries.retain(|_, entry| Some(entry.running_s) != oldest_s);
-        }
-        Some(SnapshotLedger {
-            running_s,
-            entries,
-            undo,
-            shortage,
-            removed_running_s,
-        })
-    }
-}
+        ledger
+            .entries
+            .retain(|name, entry| self.age_s(entry) < UNUSED_ENTRY_S || names.contains(name));
 
-/// The snapshots that are both too many and too old. By number alone, each jump of the clock would cost an old one.
-fn expired<'a>(volume: &ScheduledVolume, own: &[OwnSnapshot<'a>]) -> Vec<OwnSnapshot<'a>> {
-    let mut expired = Vec::new();
-    for (period, count) in &volume.schedule.0 {
-        let length_s = period.length_s();
-        // Half a period less, because running time is a little slow and months differ.
-        let age_min_s = (length_s * *count as u64).saturating_sub(length_s / 2);
-        // No newer snapshots follow those of a removed volume.
-        let kept = if volume.is_removed { 0 } else { *count };
-        let of_period = own.iter().filter(|snapshot| snapshot.entry.period == *period);
-        let surplus = of_period.rev().skip(kept);
-        expired.extend(surplus.filter(|snapshot| snapshot.age_s >= age_min_s));
-    }
-    expired
-}
+        ledger.undo.retain(|name, _| names.contains(name));
+        for name in names.iter().filter(|name| is_undo_name(name)) {
+            if ledger.undo.len() < UNDO_ENTRIES_MAX {
+                ledger.undo.entry((*name).clone()).or_insert(self.running_s);
+            }
+        }
 
-/// The snapshot that makes room for a new one of `period`, in a volume that has [`SNAPSHOTS_MAX`].
-fn displaced<'a>(
-    volume: &ScheduledVolume,
-    own: &[OwnSnapshot<'a>],
-    period: SnapshotPeriod,
-) -> Option<OwnSnapshot<'a>> {
-    let of_period = |period| own.iter().filter(move |snapshot| snapshot.entry.period == period);
-    let mut counts = volume.schedule.0.iter();
-    let crowded = counts.find(|(period, count)| of_period(**period).count() > **count);
-    of_period(crowded.map_or(period, |(period, _)| *period))
-        .next()
-        .copied()
+        let is_removed =
+            |volume: &ScheduledVolume| volume.is_removed && !self.own_snapshots(volume).is_empty();
+        ledger
+            .removed
+            .retain(|name, _| self.volumes.get(name).is_some_and(is_removed));
+        let mut removed_bytes: usize = ledger
+            .removed
+            .keys()
+            .map(|name| name.len() + NAME_OVERHEAD_BYTES)
+            .sum();
+        for (name, volume) in self.volumes {
+            if is_removed(volume) && !ledger.removed.contains_key(name) {
+                removed_bytes += name.len() + NAME_OVERHEAD_BYTES;
+                if removed_bytes <= REMOVED_BYTES_MAX {
+                    ledger.removed.insert(name.clone(), self.running_s);
+                }
+            }
+        }
+        ledger
+    }
+
+    /// Unused entries and a running time that is nearly right are not worth a write.
+    fn is_worth_saving(&self, ledger: &SnapshotLedger) -> bool {
+        let stored = self.ledger;
+        let is_old = self.running_s.saturating_sub(stored.running_s) >= SAVE_INTERVAL_S;
+        let needs_time = self.has_notes
+            || !stored.entries.is_empty()
+            || !stored.undo.is_empty()
+            || !stored.rounds.is_empty();
+        is_old && needs_time
+            || ledger.rounds != stored.rounds
+            || ledger.undo != stored.undo
+            || ledger.removed != stored.removed
+            || ledger.served_choices != stored.served_choices
+    }
 }
 
 #[cfg(test)]

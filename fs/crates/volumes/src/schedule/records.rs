@@ -1,22 +1,22 @@
 //! Reads and changes the shared records of the schedules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bramble_backend::BackendError;
 use bytes::Bytes;
-use raftstore::meta::record_names::{SNAPSHOT_LEDGER, SNAPSHOT_SCHEDULES, SNAPSHOTS_HIDDEN};
+use raftstore::meta::record_names::{SNAPSHOT_SCHEDULES, SNAPSHOTS_HIDDEN};
 use raftstore::meta::{
     MetaError, OUTSIDE_NAME, Reader, RecordCopy, RecordError, RecordValue, Refusal, SHARED_RECORD_BYTES_MAX,
     VolumeError,
 };
 use serde::{Deserialize, Serialize};
 
-use super::ledger::{SnapshotLedger, SnapshotShortage};
-use super::value::ScheduleChoice;
+use super::period::SnapshotPeriod;
+use super::value::{ScheduleChoice, SnapshotSchedule};
 use crate::{Volumes, VolumesError};
 
-/// The default schedule of a new cluster. A snapshot holds at most the size of its volume, so these hold at most twice that.
-pub const INITIAL_SCHEDULE: &str = "daily:2";
+/// The default schedule of each cluster whose administrator has chosen none.
+pub const INITIAL_SCHEDULE: &str = "hourly:24,daily:7,weekly:4";
 
 /// The shared records of a new cluster, by their names. They are all its settings, whichever command has created it.
 #[must_use]
@@ -49,21 +49,24 @@ impl From<RecordError> for VolumesError {
 #[serde(default)]
 pub(crate) struct ScheduleTable {
     /// For volumes that have no schedule of their own.
-    pub(crate) default: Option<String>,
-    /// Nobody has chosen `default`.
+    default: Option<String>,
+    /// Nobody has chosen `default`. Then [`INITIAL_SCHEDULE`] holds, also if an earlier release has stored another one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_initial: bool,
     /// By the volume's name. An entry stays as long as the volume or one of its snapshots exists.
     pub(crate) volumes: BTreeMap<String, String>,
+    /// How often the administrator has changed the schedule of existing volumes. Their first snapshots follow at once.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(super) choices: u64,
 }
 
-impl SnapshotShortage {
-    /// Empty if the record cannot be read. The scheduler logs the error.
-    #[must_use]
-    pub fn read(reader: &Reader) -> Self {
-        let ledger = reader.record_copy::<SnapshotLedger>(SNAPSHOT_LEDGER);
-        ledger.map(|ledger| ledger.value.shortage).unwrap_or_default()
-    }
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
+/// Only a later version can have written a schedule that this one cannot parse.
+fn parse_stored(text: Option<&str>) -> SnapshotSchedule {
+    text.and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
 impl ScheduleTable {
@@ -76,9 +79,55 @@ impl ScheduleTable {
         Self::read(reader).unwrap_or_default()
     }
 
-    /// The schedule that holds for a volume.
-    pub(crate) fn of(&self, volume: &str) -> Option<&String> {
-        self.volumes.get(volume).or(self.default.as_ref())
+    pub(crate) fn is_empty(&self) -> bool {
+        self.default_text().is_none() && self.volumes.is_empty()
+    }
+
+    pub(crate) fn default_text(&self) -> Option<&str> {
+        if self.is_initial {
+            Some(INITIAL_SCHEDULE)
+        } else {
+            self.default.as_deref()
+        }
+    }
+
+    fn text_of(&self, volume: &str) -> Option<&str> {
+        self.volumes
+            .get(volume)
+            .map(String::as_str)
+            .or(self.default_text())
+    }
+
+    /// The schedule that holds for a volume, unless that is `none`.
+    pub(crate) fn shown_for(&self, volume: &str) -> Option<String> {
+        self.text_of(volume)
+            .filter(|text| *text != "none")
+            .map(String::from)
+    }
+
+    pub(super) fn schedule_of(&self, volume: &str) -> SnapshotSchedule {
+        parse_stored(self.text_of(volume))
+    }
+
+    pub(crate) fn takes_snapshots_of(&self, volume: &str) -> bool {
+        self.schedule_of(volume).periods().next().is_some()
+    }
+
+    /// The periods of which any schedule takes snapshots.
+    pub(super) fn periods(&self) -> BTreeSet<SnapshotPeriod> {
+        let own = self.volumes.values().map(String::as_str);
+        let mut periods = BTreeSet::new();
+        for text in own.chain(self.default_text()) {
+            periods.extend(parse_stored(Some(text)).periods());
+        }
+        periods
+    }
+
+    fn set(&mut self, volume: &str, choice: &ScheduleChoice) {
+        match stored_text(choice) {
+            Some(text) => self.volumes.insert(volume.to_owned(), text),
+            None => self.volumes.remove(volume),
+        };
     }
 
     /// Checks the option `snapshots` of a request to create a volume.
@@ -118,11 +167,16 @@ impl Volumes {
             return Err(VolumeError::Unknown(volume.to_owned()).into());
         }
         drop(reader);
-        self.change_schedules(|table| match stored_text(choice) {
-            Some(text) => drop(table.volumes.insert(volume.to_owned(), text)),
-            None => drop(table.volumes.remove(volume)),
-        })
-        .await
+        self.choose_schedules(|table| table.set(volume, choice)).await
+    }
+
+    /// The same for a new volume. It is still empty, so its first snapshot waits for the next round.
+    pub(crate) async fn set_first_schedule(
+        &self,
+        volume: &str,
+        choice: &ScheduleChoice,
+    ) -> Result<(), VolumesError> {
+        self.change_schedules(|table| table.set(volume, choice)).await
     }
 
     /// Sets the schedule of all volumes that have none of their own, also of later ones.
@@ -132,8 +186,22 @@ impl Volumes {
             return Err(VolumeError::BadOption(what.into()).into());
         };
         let text = (!schedule.0.is_empty()).then(|| schedule.to_string());
-        self.change_schedules(|table| (table.default, table.is_initial) = (text.clone(), false))
-            .await
+        self.choose_schedules(|table| {
+            table.default.clone_from(&text);
+            table.is_initial = false;
+        })
+        .await
+    }
+
+    async fn choose_schedules(&self, change: impl Fn(&mut ScheduleTable)) -> Result<(), VolumesError> {
+        self.change_schedules(|table| {
+            let earlier = table.clone();
+            change(table);
+            if *table != earlier {
+                table.choices += 1;
+            }
+        })
+        .await
     }
 
     /// Drops the schedule of a volume if nothing is left of the volume.
@@ -157,7 +225,7 @@ impl Volumes {
         self.change_record(SNAPSHOT_SCHEDULES, change).await
     }
 
-    async fn change_record<T: RecordValue>(
+    pub(crate) async fn change_record<T: RecordValue>(
         &self,
         name: &'static str,
         change: impl Fn(&mut T),

@@ -4,27 +4,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_backend::SpacePressure;
 use bramble_base::backoff::next_backoff;
 use bramble_base::human::HOUR_S;
 use bramble_base::task;
+use raftstore::blocking;
 use raftstore::clock::Clock;
 use raftstore::meta::{
     Ino, OUTSIDE_NAME, ROOT_INO, Reader, RecordCopy, SNAPSHOTS_DIRECTORY, VOLUMES_DIRECTORY, VolumeError,
     record_names,
 };
 
+use super::fast_clock::FastClock;
 use super::ledger::{RunningClock, SnapshotLedger};
-use super::plan::{PlanInput, ScheduledVolume, SnapshotAction, SnapshotPlan, SnapshotStep, plan};
+use super::plan::{
+    PlanInput, ScheduledVolume, SnapshotAction, SnapshotPlan, SnapshotStep, is_round_due, plan,
+};
 use super::records::ScheduleTable;
-use crate::automatic::HELD_BYTES_MIN;
+use crate::moment::WantedSnapshot;
+use crate::room::SnapshotNotes;
 use crate::{Volumes, VolumesError};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The space of a removed snapshot is free after about 40 seconds.
-const GIVE_UP_INTERVAL_S: u64 = 60;
-/// A shortage removes snapshots only after this time, because the cleaner may still make room.
-const LASTING_PRESSURE_S: u64 = 180;
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// A plan reads all snapshots. After an empty one, the next follows after this time, unless a round or a command comes first.
+const IDLE_PLAN_INTERVAL_S: u64 = 300;
 const RETRY_MIN_S: u64 = 60;
 const RETRY_MAX_S: u64 = HOUR_S;
 
@@ -43,18 +46,25 @@ impl SchedulePause {
     }
 }
 
+/// The last plan, if it had nothing to do.
+#[derive(Debug, Clone, Copy)]
+struct EmptyPlan {
+    at_s: u64,
+    /// The version of the record of the schedules.
+    schedules_version: u64,
+}
+
 /// Runs on each node, and acts only on the leader. All that the next leader needs is in the replicated state.
 pub struct SnapshotScheduler {
     volumes: Arc<Volumes>,
     clock: Arc<dyn Clock>,
+    interval: Duration,
     leads: Box<dyn Fn() -> bool + Send + Sync>,
     running: RunningClock,
     /// After a failure that concerns all volumes.
     pause: SchedulePause,
     volume_pauses: BTreeMap<(String, SnapshotAction), SchedulePause>,
-    give_up_from_s: u64,
-    /// Since when this node, as the leader, has seen at least each pressure.
-    pressure_since_s: BTreeMap<SpacePressure, u64>,
+    empty_plan: Option<EmptyPlan>,
 }
 
 impl SnapshotScheduler {
@@ -67,18 +77,31 @@ impl SnapshotScheduler {
         Self {
             volumes,
             clock,
+            interval: CHECK_INTERVAL,
             leads: Box::new(leads),
             running: RunningClock::default(),
             pause: SchedulePause::default(),
             volume_pauses: BTreeMap::new(),
-            give_up_from_s: 0,
-            pressure_since_s: BTreeMap::new(),
+            empty_plan: None,
+        }
+    }
+
+    /// Lets the time of the schedules pass `speed` times as fast, so that a test sees days go by.
+    #[must_use]
+    pub fn with_speed(self, speed: u32) -> Self {
+        if speed <= 1 {
+            return self;
+        }
+        Self {
+            clock: Arc::new(FastClock::new(self.clock, speed)),
+            interval: CHECK_INTERVAL_MIN.max(CHECK_INTERVAL / speed),
+            ..self
         }
     }
 
     pub async fn run(mut self) {
         loop {
-            task::next_round(CHECK_INTERVAL).await;
+            task::next_round(self.interval).await;
             self.check().await;
         }
     }
@@ -101,72 +124,78 @@ impl SnapshotScheduler {
     }
 
     async fn try_check(&mut self) -> Result<(), VolumesError> {
-        // A check that does not see the pressure ends its time.
-        let earlier_since_s = std::mem::take(&mut self.pressure_since_s);
-        let cluster = Arc::clone(&self.volumes.parts.cluster);
-        let has_schedules = cluster
-            .reader()
-            .shared_record(record_names::SNAPSHOT_SCHEDULES)?
-            .version
-            > 0;
-        if !has_schedules && cluster.reader().lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)?.is_none() {
+        let local = self.volumes.parts.cluster.reader();
+        let schedules_version = local.shared_record(record_names::SNAPSHOT_SCHEDULES)?.version;
+        if schedules_version == 0 && local.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)?.is_none() {
             return Ok(());
         }
+        // A follower counts the running time too, so that a change of the leader loses none.
+        let (ledger, running_s) = self.read_ledger(&local)?;
         if !(self.leads)() {
-            // A follower counts the running time too, so that a change of the leader loses none.
-            return self.read_ledger(&cluster.reader()).map(drop);
-        }
-        let space = cluster.space().await?;
-        let pressure = space.pressure;
-        for level in [SpacePressure::Short, SpacePressure::Critical] {
-            if level <= space.proven_pressure {
-                let since_s = earlier_since_s.get(&level).copied().unwrap_or(self.now_s());
-                self.pressure_since_s.insert(level, since_s);
-            }
-        }
-        if self.lasting_pressure() > SpacePressure::Low
-            && self.now_s() >= self.give_up_from_s
-            && self.volumes.give_up_automatic(0).await?
-        {
-            self.give_up_from_s = self.now_s() + GIVE_UP_INTERVAL_S;
-        }
-        // Most checks find nothing to do, and need no message to other nodes for that.
-        if self.plan(&cluster.reader(), pressure)?.0 == SnapshotPlan::default() {
             return Ok(());
         }
+
+        let mut notes = local.record_copy::<SnapshotNotes>(record_names::SNAPSHOT_NOTES)?;
+        notes.value.age(running_s);
+        self.volumes.commit_record(&mut notes).await?;
+
+        let is_idle = self.empty_plan.is_some_and(|last| {
+            last.schedules_version == schedules_version && self.now_s() < last.at_s + IDLE_PLAN_INTERVAL_S
+        });
+        let wall_s = self.clock.wall().sec;
+        let mut rounds = ledger.value.rounds.values();
+        let has_round = rounds.any(|last| is_round_due(last, wall_s, running_s));
+        if is_idle && !has_round && self.volume_pauses.is_empty() {
+            return Ok(());
+        }
+
+        // Most checks find nothing to do, and need no message to other nodes for that.
+        if self.plan(&local)?.0 == SnapshotPlan::default() {
+            self.empty_plan = Some(EmptyPlan {
+                at_s: self.now_s(),
+                schedules_version,
+            });
+            return Ok(());
+        }
+        self.empty_plan = None;
+        self.run_plan().await
+    }
+
+    async fn run_plan(&mut self) -> Result<(), VolumesError> {
         // A new leader may not have applied the last snapshots of its predecessor yet.
         let reader = self.volumes.reader().await?;
-        let (plan, mut ledger) = self.plan(&reader, pressure)?;
-        let is_first = reader.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)?.is_none();
-        drop(reader);
+        let (plan, mut ledger) = self.plan(&reader)?;
         let (takes, removals): (Vec<_>, Vec<_>) = plan
             .steps
             .into_iter()
             .partition(|step| step.action == SnapshotAction::Take);
-        let missed = if takes.is_empty() {
-            Vec::new()
-        } else {
-            self.volumes.commit_before_copy().await?
-        };
-        // The cluster's first snapshot changes the root directory, in which a silent node may have changes.
-        if is_first && !missed.is_empty() {
-            return Ok(());
-        }
-        if let Some(planned) = plan.ledger {
-            ledger.value = planned;
-            if !self.volumes.commit_record(&mut ledger).await? {
+
+        if !takes.is_empty() {
+            let missed = self.volumes.commit_before_copy().await?;
+            // The cluster's first snapshot changes the root directory, in which a silent node may have changes.
+            let is_first = reader.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)?.is_none();
+            if is_first && !missed.is_empty() {
                 return Ok(());
             }
-            self.running.read(&ledger.value, ledger.version(), self.now_s());
+            self.volumes.flush().await?;
+
+            let wanted: Vec<_> = takes.iter().map(wanted_snapshot).collect();
+            let mut outcomes = vec![Ok(()); wanted.len()];
+            // If nothing has changed, no program needs to pause.
+            if wanted.iter().any(|snapshot| snapshot.is_needed(&reader)) {
+                if !self.commit_ledger(&mut ledger, plan.ledger_before).await? || !(self.leads)() {
+                    return Ok(());
+                }
+                (outcomes, _) = self.volumes.take_at_one_moment(&wanted, missed).await?;
+            }
+            for (step, outcome) in takes.into_iter().zip(outcomes) {
+                self.note_outcome(step, outcome);
+            }
         }
-        if !takes.is_empty() && (self.leads)() {
-            let wanted = Vec::from_iter(takes.iter().map(|step| (step.volume.clone(), step.name.clone())));
-            let (outcomes, _) = self.volumes.take_at_one_moment(&wanted, missed).await?;
-            takes
-                .into_iter()
-                .zip(outcomes)
-                .for_each(|(step, outcome)| self.note_outcome(step, outcome));
+        if !self.commit_ledger(&mut ledger, plan.ledger_after).await? {
+            return Ok(());
         }
+
         for step in removals {
             if (self.leads)() && self.is_allowed_for(&step.volume, step.action) {
                 let outcome = self.volumes.remove_snapshot(&step.volume, &step.name).await;
@@ -174,6 +203,23 @@ impl SnapshotScheduler {
             }
         }
         Ok(())
+    }
+
+    /// Returns false if another leader has changed the ledger.
+    async fn commit_ledger(
+        &mut self,
+        ledger: &mut RecordCopy<SnapshotLedger>,
+        planned: Option<SnapshotLedger>,
+    ) -> Result<bool, VolumesError> {
+        let Some(planned) = planned else {
+            return Ok(true);
+        };
+        ledger.value = planned;
+        let is_committed = self.volumes.commit_record(ledger).await?;
+        if is_committed {
+            self.running.read(&ledger.value, ledger.version(), self.now_s());
+        }
+        Ok(is_committed)
     }
 
     /// Returns the ledger and the running time.
@@ -184,34 +230,30 @@ impl SnapshotScheduler {
     }
 
     /// Returns the plan, and the ledger that it is based on.
-    fn plan(
-        &mut self,
-        reader: &Reader,
-        pressure: SpacePressure,
-    ) -> Result<(SnapshotPlan, RecordCopy<SnapshotLedger>), VolumesError> {
+    fn plan(&mut self, reader: &Reader) -> Result<(SnapshotPlan, RecordCopy<SnapshotLedger>), VolumesError> {
         let (ledger, running_s) = self.read_ledger(reader)?;
-        let volumes = scheduled_volumes(reader)?;
+        let table = ScheduleTable::read(reader)?;
+        let notes = SnapshotNotes::read(reader)?;
+        let mut volumes = blocking::in_place(|| scheduled_volumes(reader, &table, &notes))?;
         self.volume_pauses
             .retain(|(volume, _), _| volumes.contains_key(volume));
-        let may_give_up = self.now_s() >= self.give_up_from_s;
+        for (name, volume) in &mut volumes {
+            volume.has_missed_round = self
+                .volume_pauses
+                .contains_key(&(name.clone(), SnapshotAction::Take));
+        }
+
         let input = PlanInput {
             volumes: &volumes,
+            periods: table.periods(),
+            choices: table.choices,
+            has_notes: !notes.is_empty(),
             ledger: &ledger.value,
             wall_s: self.clock.wall().sec,
             running_s,
-            pressure,
-            lasting_pressure: self.lasting_pressure(),
-            is_allowed: &|volume, action| {
-                self.is_allowed_for(volume, action) && (may_give_up || action != SnapshotAction::GiveUp)
-            },
+            is_allowed: &|volume, action| self.is_allowed_for(volume, action),
         };
         Ok((plan(&input), ledger))
-    }
-
-    fn lasting_pressure(&self) -> SpacePressure {
-        let mut levels = self.pressure_since_s.iter();
-        let highest = levels.rfind(|(_, since_s)| self.now_s() >= **since_s + LASTING_PRESSURE_S);
-        highest.map_or(SpacePressure::Low, |(level, _)| *level)
     }
 
     fn is_allowed_for(&self, volume: &str, action: SnapshotAction) -> bool {
@@ -220,27 +262,15 @@ impl SnapshotScheduler {
     }
 
     fn note_outcome(&mut self, step: SnapshotStep, outcome: Result<(), VolumesError>) {
-        let SnapshotStep { action, volume, name } = step;
+        let SnapshotStep {
+            action, volume, name, ..
+        } = step;
         let now_s = self.now_s();
-        match (outcome, action) {
-            (Ok(()), SnapshotAction::Take) => tracing::debug!(volume, name, "the schedule took a snapshot"),
-            (Ok(()), SnapshotAction::Expire) => {
-                tracing::debug!(volume, name, "the schedule removed a snapshot")
-            }
-            (Ok(()), SnapshotAction::GiveUp) => {
-                self.give_up_from_s = now_s + GIVE_UP_INTERVAL_S;
-                tracing::warn!(
-                    volume,
-                    name,
-                    "the devices are nearly full: the schedule removed a snapshot early"
-                );
-            }
+        match outcome {
+            Ok(()) => tracing::debug!(volume, name, ?action, "the schedule has made a step"),
             // The previous leader or the administrator was faster.
-            (
-                Err(VolumesError::Refused(VolumeError::Unknown(_) | VolumeError::UnknownSnapshot { .. })),
-                _,
-            ) => {}
-            (Err(error), _) => {
+            Err(VolumesError::Refused(VolumeError::Unknown(_) | VolumeError::UnknownSnapshot { .. })) => {}
+            Err(error) => {
                 let pause = self.volume_pauses.entry((volume.clone(), action)).or_default();
                 let retry_s = pause.extend(now_s);
                 let verb = if action == SnapshotAction::Take {
@@ -256,6 +286,14 @@ impl SnapshotScheduler {
     }
 }
 
+fn wanted_snapshot(step: &SnapshotStep) -> WantedSnapshot {
+    WantedSnapshot {
+        volume: step.volume.clone(),
+        name: step.name.clone(),
+        previous: step.previous.clone(),
+    }
+}
+
 /// Whether the top of the tree or the directory of the volumes has more than volumes. `roots` are their directories.
 fn has_plain_files(reader: &Reader, roots: &BTreeSet<Ino>) -> Result<bool, VolumesError> {
     let own = [SNAPSHOTS_DIRECTORY, VOLUMES_DIRECTORY.as_bytes(), b".bramble"];
@@ -267,35 +305,39 @@ fn has_plain_files(reader: &Reader, roots: &BTreeSet<Ino>) -> Result<bool, Volum
     Ok(items.iter().any(|item| !roots.contains(&item.entry.ino)))
 }
 
-fn scheduled_volumes(reader: &Reader) -> Result<BTreeMap<String, ScheduledVolume>, VolumesError> {
+fn scheduled_volumes(
+    reader: &Reader,
+    table: &ScheduleTable,
+    notes: &SnapshotNotes,
+) -> Result<BTreeMap<String, ScheduledVolume>, VolumesError> {
     let mut volumes = BTreeMap::new();
     let mut roots = BTreeSet::new();
     for volume in reader.volumes()? {
         roots.insert(volume.root);
-        volumes.insert(volume.name, ScheduledVolume::default());
+        let scheduled = ScheduledVolume {
+            is_copied: !reader.has_instant_snapshots(&volume)?,
+            ..ScheduledVolume::default()
+        };
+        volumes.insert(volume.name, scheduled);
     }
     if reader.has_outside_snapshots()? && has_plain_files(reader, &roots)? {
         volumes.insert(OUTSIDE_NAME.into(), ScheduledVolume::default());
     }
+
     for snapshot in reader.snapshots(None)? {
-        let held_bytes = reader.snapshot_saved_bytes(&snapshot)?;
         let volume = volumes.entry(snapshot.volume).or_insert_with(|| ScheduledVolume {
             is_removed: true,
             ..ScheduledVolume::default()
         });
-        if held_bytes.is_some_and(|bytes| bytes < HELD_BYTES_MIN) {
-            volume.small_snapshots.insert(snapshot.name.clone());
+        if notes.is_read(snapshot.project) {
+            volume.read_snapshots.insert(snapshot.name.clone());
         }
         volume.snapshots.insert(snapshot.name);
     }
-    let table = ScheduleTable::read(reader)?;
+
     for (name, volume) in &mut volumes {
         volume.is_automatic = table.is_initial && !table.volumes.contains_key(name);
-        // Only a later version can have written a schedule that this one cannot parse.
-        volume.schedule = table
-            .of(name)
-            .and_then(|text| text.parse().ok())
-            .unwrap_or_default();
+        volume.schedule = table.schedule_of(name);
     }
     Ok(volumes)
 }

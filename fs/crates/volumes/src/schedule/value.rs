@@ -29,6 +29,14 @@ pub enum ScheduleError {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SnapshotSchedule(pub(super) BTreeMap<SnapshotPeriod, usize>);
 
+impl SnapshotSchedule {
+    /// The periods of which the schedule takes snapshots.
+    pub(super) fn periods(&self) -> impl Iterator<Item = SnapshotPeriod> {
+        let kept = self.0.iter().filter(|(_, count)| **count > 0);
+        kept.map(|(period, _)| *period)
+    }
+}
+
 /// The value of the option `snapshots`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ScheduleChoice {

@@ -3,14 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bramble_backend::ClusterSpace;
 use raftstore::meta::SNAPSHOTS_MAX;
 use raftstore::testing::ManualClock;
 
 use super::*;
-
-/// After this many checks, ten seconds apart, a shortage counts as lasting.
-const LASTING_CHECKS: u64 = 18;
 
 /// 22 December 2026, 14:00 UTC.
 const START_S: i64 = 1_797_948_000;
@@ -28,9 +24,18 @@ struct ScheduleBench {
 }
 
 impl ScheduleBench {
-    async fn new(schedule: &str) -> Self {
+    /// `None` keeps the default schedule.
+    async fn new(schedule: Option<&str>) -> Self {
         let bench = Bench::new();
-        bench.create("web", &[("snapshots", schedule)]).await.unwrap();
+        bench.found();
+        bench.create("web", &[]).await.unwrap();
+        if let Some(schedule) = schedule {
+            bench
+                .volumes
+                .set_schedule("web", &schedule.parse().unwrap())
+                .await
+                .unwrap();
+        }
         let file = bench.write("volumes/web", "file", 0).await;
         let volumes = Arc::new(bench.volumes);
         let clock = ManualClock::at_wall(START_S);
@@ -66,21 +71,28 @@ impl ScheduleBench {
         }
     }
 
-    /// Replaces the first MiB of the file.
     async fn write(&self) {
-        write_bytes(&self.vfs, self.file, 1 << 20).await;
+        write_bytes(&self.vfs, self.file, 100).await;
     }
 
-    fn set_free_percent(&self, percent: u64) {
-        self.cluster.set_space(ClusterSpace::of_device(
-            CAPACITY_BYTES,
-            CAPACITY_BYTES / 100 * percent,
-        ));
-    }
-
-    fn shortage(&self) -> (bool, bool) {
-        let shortage = SnapshotShortage::read(&self.cluster.reader());
-        (shortage.removed_at_s.is_some(), shortage.is_skipping)
+    /// The names of the moments to which all `volumes` can go back, each with the snapshots that a restore takes.
+    fn moments(&self, volumes: &[&str]) -> Vec<(String, Vec<String>)> {
+        let reader = self.cluster.reader();
+        let places: Vec<_> = volumes
+            .iter()
+            .map(|name| PartPlace::Volume((*name).into()))
+            .collect();
+        let mut moments = PartSearch::new(&reader).unwrap().moments(&places).unwrap();
+        moments.retain(SiteMoment::is_regular);
+        let sources = |moment: SiteMoment| {
+            let snapshots = moment
+                .versions
+                .into_iter()
+                .flatten()
+                .map(|version| version.source.snapshot);
+            (moment.name, snapshots.collect())
+        };
+        moments.into_iter().map(sources).collect()
     }
 
     fn names(&self, volume: &str) -> Vec<String> {
@@ -97,9 +109,10 @@ impl ScheduleBench {
 
 #[tokio::test]
 async fn changing_leaders_keep_the_schedule() {
-    let mut bench = ScheduleBench::new("hourly:2").await;
+    let mut bench = ScheduleBench::new(Some("hourly:2")).await;
     for turn in 0..15 {
         bench.leader.store(turn % 2, Ordering::Relaxed);
+        bench.write().await;
         bench.run(20, 60).await;
     }
     assert_eq!(
@@ -109,69 +122,124 @@ async fn changing_leaders_keep_the_schedule() {
 }
 
 #[tokio::test]
-async fn short_space_costs_one_snapshot_a_minute() {
-    let mut bench = ScheduleBench::new("hourly:24").await;
-    for _ in 0..14 {
-        bench.write().await;
-        bench.run(2, 600).await;
-    }
-    assert_eq!(bench.names("web").len(), 5);
-    bench.set_free_percent(8);
-    bench.run(LASTING_CHECKS + 12, 10).await;
-    bench.set_free_percent(12);
-    bench.run(12, 10).await;
-    let names = bench.names("web");
-    assert_eq!((names.len(), &*names[0]), (3, "hourly-2026-12-22T1600Z"));
-}
+async fn a_new_cluster_begins_with_the_next_hour_and_skips_unchanged_trees() {
+    let mut bench = ScheduleBench::new(None).await;
+    bench.run(6, 600).await;
+    assert_eq!(bench.names("web"), [""; 0]);
+    bench.run(18, 600).await;
+    assert_eq!(bench.names("web"), ["hourly-2026-12-22T1500Z-auto"]);
 
-#[tokio::test]
-async fn only_a_lasting_shortage_costs_a_snapshot() {
-    let mut bench = ScheduleBench::new("weekly:4").await;
-    bench.write().await;
-    bench.run(1, 10).await;
-    bench.write().await;
-    for turn in 0..4 {
-        // Each new leader, and each new shortage, waits again.
-        bench.leader.store(turn / 2, Ordering::Relaxed);
-        bench.set_free_percent(1);
-        bench.run(LASTING_CHECKS, 10).await;
-        if turn % 2 == 0 {
-            bench.set_free_percent(50);
-            bench.run(1, 10).await;
+    // A backup's snapshot, which comes and goes, is no change. It hides none either.
+    for has_change in [false, true] {
+        bench
+            .volumes
+            .snapshot(&["web".into()], BACKUP_SNAPSHOT_NAME, false)
+            .await
+            .unwrap();
+        if has_change {
+            bench.write().await;
         }
+        bench
+            .volumes
+            .remove_snapshot("web", BACKUP_SNAPSHOT_NAME)
+            .await
+            .unwrap();
+        bench.run(6, 600).await;
     }
-    assert_eq!(bench.names("web").len(), 1);
-    bench.run(1, 10).await;
-    assert_eq!(bench.names("web").len(), 0);
+    assert_eq!(
+        bench.names("web"),
+        ["hourly-2026-12-22T1500Z-auto", "hourly-2026-12-22T1900Z-auto"]
+    );
 }
 
 #[tokio::test]
-async fn full_devices_cost_only_snapshots_that_hold_space() {
-    let mut bench = ScheduleBench::new("hourly:24").await;
-    bench.run(1, 3600).await;
-    bench.write().await;
-    bench.run(2, 3600).await;
-    assert_eq!(bench.shortage(), (false, false));
-    bench.set_free_percent(1);
-    bench.run(5, 60).await;
-    assert_eq!(bench.names("web").len(), 3);
-    assert_eq!(bench.shortage(), (false, true));
+async fn the_default_of_the_last_release_becomes_the_new_one() {
+    let bench = Bench::new();
+    let stored = r#"{"default":"daily:2","is_initial":true,"volumes":{}}"#;
+    let record = raftstore::meta::SharedRecord::default().successor(stored);
+    bench
+        .cluster
+        .system(record.into_op("snapshot-schedules"))
+        .unwrap();
+    let volume = bench.create("web", &[]).await.unwrap();
+    assert_eq!(volume.schedule_text(), "hourly:24,daily:7,weekly:4 (default)");
 
-    // Two snapshots show the replaced bytes, but only the later one counts them.
+    let chosen = "daily:2".parse().unwrap();
+    bench.volumes.set_default_schedule(&chosen).await.unwrap();
+    assert_eq!(
+        bench.volumes.get("web").await.unwrap().schedule_text(),
+        "daily:2 (default)"
+    );
+}
+
+#[tokio::test]
+async fn a_moment_covers_a_volume_without_changes_but_not_one_that_has_lost_its_snapshot() {
+    let mut bench = ScheduleBench::new(None).await;
+    bench.create("idle", None).await.unwrap();
+    for _ in 0..4 {
+        bench.write().await;
+        bench.run(1, 3600).await;
+    }
+    let hour = |hour: u32| format!("hourly-2026-12-22T{hour}00Z-auto");
+    let expected = [15, 16, 17].map(|number| (hour(number), vec![hour(number), hour(15)]));
+    assert_eq!(bench.moments(&["web", "idle"]), expected);
+
+    bench.create("busy", None).await.unwrap();
     bench.write().await;
-    bench.run(5, 60).await;
-    assert_eq!(bench.names("web"), ["hourly-2026-12-22T1400Z"]);
-    bench.set_free_percent(50);
-    bench.leader.store(1, Ordering::Relaxed);
-    bench.run(47, 3600).await;
-    assert_eq!(bench.shortage(), (true, false));
-    bench.run(3, 3600).await;
-    assert_eq!(bench.shortage(), (false, false));
+    bench.run(1, 3600).await;
+    bench.volumes.remove_snapshot("web", &hour(18)).await.unwrap();
+    assert_eq!(bench.moments(&["busy", "idle"]).len(), 1);
+    assert_eq!(bench.moments(&["busy", "web"]), []);
+}
+
+#[tokio::test]
+async fn three_hundred_volumes_keep_their_names_in_the_ledger_and_one_row_each() {
+    let mut bench = ScheduleBench::new(None).await;
+    let mut roots = Vec::new();
+    for number in 0..300 {
+        roots.push(bench.create(&format!("site{number}"), None).await.unwrap().root);
+    }
+    // Each volume changes in other hours than its neighbours.
+    for hour in 0..30 {
+        for root in roots.iter().skip(hour % 10).step_by(10) {
+            let op = Op::SetAttr {
+                ino: *root,
+                change: raftstore::meta::AttrChange {
+                    uid: Some(hour as u32),
+                    ..Default::default()
+                },
+            };
+            bench
+                .volumes
+                .parts
+                .cluster
+                .submit(op, Default::default())
+                .await
+                .unwrap();
+        }
+        bench.run(1, 3600).await;
+    }
+
+    let reader = bench.cluster.reader();
+    let snapshots = reader.snapshots(None).unwrap();
+    let ledger: serde_json::Value = reader.record_copy("snapshot-ledger").unwrap().value;
+    let entries = ledger["entries"].as_object().unwrap();
+    assert!(
+        snapshots
+            .iter()
+            .all(|snapshot| entries.contains_key(&snapshot.name))
+    );
+    assert!(entries.len() <= 31, "{}", entries.len());
+    assert!((900..1500).contains(&snapshots.len()), "{}", snapshots.len());
+    let hourly = bench.moments(&["site0", "site299"]);
+    assert!(hourly.len() >= 24, "{hourly:?}");
+    let rows = bench.volumes.list().await.unwrap().to_text().lines().count();
+    assert!(rows <= 2 * 301 + 2, "{rows}");
 }
 
 #[tokio::test]
 async fn a_refused_snapshot_is_tried_again_after_pauses() {
-    let mut bench = ScheduleBench::new("daily:7").await;
+    let mut bench = ScheduleBench::new(Some("daily:7")).await;
     for number in 0..SNAPSHOTS_MAX {
         bench
             .volumes
@@ -182,7 +250,7 @@ async fn a_refused_snapshot_is_tried_again_after_pauses() {
     bench.create("www", Some("daily:7")).await.unwrap();
     bench.run(60, 10).await;
     assert_eq!(bench.names("www"), ["daily-2026-12-22T1400Z"]);
-    // Each attempt writes the ledger: after 0, 1, 3 and 7 minutes.
+    // Each attempt writes the ledger: after 0, 1, 3 and 7 minutes. The first one also ends its round.
     assert_eq!(
         bench
             .cluster
@@ -190,7 +258,7 @@ async fn a_refused_snapshot_is_tried_again_after_pauses() {
             .shared_record("snapshot-ledger")
             .unwrap()
             .version,
-        4
+        5
     );
     bench.volumes.remove_snapshot("web", "0").await.unwrap();
     bench.run(60, 10).await;
@@ -199,7 +267,7 @@ async fn a_refused_snapshot_is_tried_again_after_pauses() {
 
 #[tokio::test]
 async fn a_schedule_lasts_as_long_as_its_volume_or_a_snapshot() {
-    let bench = ScheduleBench::new("daily:7").await;
+    let bench = ScheduleBench::new(Some("daily:7")).await;
     let schedule = async |given| {
         bench
             .create("web", given)
@@ -222,5 +290,8 @@ async fn a_schedule_lasts_as_long_as_its_volume_or_a_snapshot() {
     assert_eq!(schedule(None).await.unwrap(), "daily:7");
     bench.volumes.remove("web", removal).await.unwrap();
     bench.volumes.remove_snapshot("web", "kept").await.unwrap();
-    assert_eq!(schedule(None).await.unwrap(), "none");
+    assert_eq!(
+        schedule(None).await.unwrap(),
+        "hourly:24,daily:7,weekly:4 (default)"
+    );
 }

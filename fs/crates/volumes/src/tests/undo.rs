@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bramble_posix::RoomMaker as _;
 use raftstore::meta::{COPIES_MAX, ProjectLimits, SNAPSHOTS_MAX};
 use raftstore::testing::ManualClock;
 
@@ -178,23 +177,12 @@ async fn a_removed_volume_comes_back_with_its_path_its_limit_and_its_labels() {
 }
 
 #[tokio::test]
-async fn a_new_cluster_keeps_two_days_and_a_removal_a_week() {
+async fn the_undo_of_a_removal_stays_for_a_week() {
     let bench = Bench::with_site().await;
     bench.create("gone", &[]).await.unwrap();
     bench.write("volumes/gone", "file", 100).await;
     bench.volumes.remove("gone", Removal::default()).await.unwrap();
-    for (name, value) in crate::initial_records() {
-        let op = raftstore::meta::SharedRecord::default()
-            .successor(value)
-            .into_op(name);
-        bench
-            .volumes
-            .parts
-            .cluster
-            .submit(op, Default::default())
-            .await
-            .unwrap();
-    }
+    bench.found();
     let (clock, cluster) = (ManualClock::at_wall(1_797_948_000), bench.cluster);
     let mut scheduler = SnapshotScheduler::new(Arc::new(bench.volumes), clock.clone(), || true);
     for hour in 0..=7 * 24 {
@@ -203,54 +191,4 @@ async fn a_new_cluster_keeps_two_days_and_a_removal_a_week() {
         let kept = cluster.reader().snapshots(Some("gone")).unwrap();
         assert_eq!(kept.len(), usize::from(hour < 7 * 24), "after {hour} hours");
     }
-    let reader = cluster.reader();
-    let places = [
-        PartPlace::Volume("db".into()),
-        PartPlace::Plain("site/html".into()),
-    ];
-    let moments = PartSearch::new(&reader).unwrap().moments(&places).unwrap();
-    let names = Vec::from_iter(
-        moments
-            .iter()
-            .filter(|moment| moment.is_regular())
-            .map(|moment| &moment.name),
-    );
-    assert_eq!(
-        names,
-        ["s", "daily-2026-12-28T0000Z-auto", "daily-2026-12-29T0000Z-auto"]
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn only_automatic_snapshots_that_hold_space_make_room_and_the_wait_for_it_ends() {
-    let bench = Bench::with_site().await;
-    bench.restore(&["db"], "s").await.unwrap();
-    assert!(!bench.volumes.make_room(0).await, "small snapshots delay ENOSPC");
-    bench.create("large", &[]).await.unwrap();
-    bench.write("volumes/large", "file", 1 << 20).await;
-    bench.volumes.remove("large", Removal::default()).await.unwrap();
-    bench.clean_up();
-    assert!(
-        !bench.volumes.make_room(2 << 20).await,
-        "a call that cannot fit waits"
-    );
-    assert_eq!(bench.snapshot_names().len(), 4);
-    let begun = tokio::time::Instant::now();
-    while bench.volumes.make_room(0).await {
-        bench.clean_up();
-    }
-    assert!(
-        (50..60).contains(&begun.elapsed().as_secs()),
-        "{:?}",
-        begun.elapsed()
-    );
-    assert_eq!(bench.snapshot_names().len(), 3, "{:?}", bench.snapshot_names());
-    assert!(
-        bench
-            .cluster
-            .reader()
-            .snapshots(Some("large"))
-            .unwrap()
-            .is_empty()
-    );
 }

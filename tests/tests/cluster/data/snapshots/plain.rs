@@ -52,7 +52,7 @@ fn plain_directories_go_back_and_stay_plain() {
         &other.mount,
         "ln blog/html/a media/link; mv media/link top; rm top",
     );
-    let (_, undo) = said.split_once("within a week: bramble ").unwrap();
+    let (_, undo) = said.split_once("need the room first: bramble ").unwrap();
     admin(node, undo.trim(), true);
     assert_eq!(files(""), changed);
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftstore::kv::KvError;
-use raftstore::meta::{ChunkId, ChunkUse, Extent, Ino, LivePayload, NodeId, SessionId};
+use raftstore::meta::{ChunkId, ChunkUse, Extent, Ino, Keepers, LivePayload, NodeId, SessionId};
 
 use crate::MetaView;
 use crate::view::StateView;
@@ -72,6 +72,10 @@ impl StateView for CountedView {
 
     fn chunk_use(&self, id: ChunkId) -> Result<ChunkUse, KvError> {
         self.asked().chunk_use(id)
+    }
+
+    fn keepers(&self) -> Result<Keepers, KvError> {
+        self.asked().keepers()
     }
 
     fn chunk_uses(&self, after: Option<ChunkId>, chunks_max: usize) -> Result<Vec<ChunkUse>, KvError> {

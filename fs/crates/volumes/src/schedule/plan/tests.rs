@@ -10,7 +10,7 @@ const USUAL: &str = "hourly:24,daily:7,weekly:4";
 const YEAR_S: i64 = 365 * 86_400;
 const CHECK_S: u64 = 300;
 
-/// A cluster with the volume `web`, in which each step succeeds if the volume has room.
+/// A cluster whose volume `web` has just got its schedule, and in which each step succeeds if the volume has room.
 struct World {
     volumes: BTreeMap<String, ScheduledVolume>,
     ledger: SnapshotLedger,
@@ -18,7 +18,8 @@ struct World {
     running: RunningClock,
     real_s: u64,
     wall_s: i64,
-    pressure: SpacePressure,
+    /// Whether programs change the volumes between any two rounds.
+    is_busy: bool,
     /// The steps so far, each with its real time.
     done: Vec<(u64, SnapshotStep)>,
 }
@@ -32,7 +33,7 @@ impl World {
             running: RunningClock::default(),
             real_s: 0,
             wall_s: START_S,
-            pressure: SpacePressure::Low,
+            is_busy: true,
             done: Vec::new(),
         };
         world.web().schedule = schedule.parse().unwrap();
@@ -43,29 +44,42 @@ impl World {
         self.volumes.get_mut("web").unwrap()
     }
 
-    fn check(&mut self) -> Vec<SnapshotStep> {
-        let plan = plan(&PlanInput {
+    fn plan(&mut self) -> SnapshotPlan {
+        let periods = self.volumes.values().flat_map(|volume| volume.schedule.periods());
+        plan(&PlanInput {
             volumes: &self.volumes,
+            periods: periods.collect(),
+            choices: 1,
+            has_notes: false,
             ledger: &self.ledger,
             wall_s: self.wall_s,
             running_s: self.running.read(&self.ledger, self.version, self.real_s),
-            pressure: self.pressure,
-            lasting_pressure: self.pressure,
             is_allowed: &|_, _| true,
-        });
-        if let Some(ledger) = plan.ledger {
-            (self.ledger, self.version) = (ledger, self.version + 1);
+        })
+    }
+
+    fn commit(&mut self, ledger: Option<SnapshotLedger>) {
+        if let Some(ledger) = ledger {
+            self.ledger = ledger;
+            self.version += 1;
             self.running.read(&self.ledger, self.version, self.real_s);
         }
+    }
+
+    fn check(&mut self) -> Vec<SnapshotStep> {
+        let plan = self.plan();
+        self.commit(plan.ledger_before);
         for step in &plan.steps {
             let snapshots = &mut self.volumes.get_mut(&step.volume).unwrap().snapshots;
             match step.action {
                 SnapshotAction::Take if snapshots.len() == SNAPSHOTS_MAX => continue,
+                SnapshotAction::Take if !self.is_busy && step.previous.is_some() => continue,
                 SnapshotAction::Take => assert!(snapshots.insert(step.name.clone())),
-                _ => assert!(snapshots.remove(&step.name)),
+                SnapshotAction::Expire => assert!(snapshots.remove(&step.name)),
             }
             self.done.push((self.real_s, step.clone()));
         }
+        self.commit(plan.ledger_after);
         plan.steps
     }
 
@@ -207,9 +221,14 @@ fn after_a_month_without_power_one_snapshot_of_each_period_is_taken() {
 #[test]
 fn a_new_leader_repeats_nothing() {
     let mut world = World::new(USUAL);
-    assert_eq!(world.check().len(), 3);
-    // The old leader has died before its last step.
-    world.web().snapshots.remove("weekly-2026-12-22T1337Z");
+    let plan = world.plan();
+    assert_eq!(plan.steps.len(), 3);
+    // The old leader dies before its last step.
+    world.commit(plan.ledger_before);
+    world
+        .web()
+        .snapshots
+        .extend(plan.steps[..2].iter().map(|step| step.name.clone()));
     world.running = RunningClock::default();
     assert_eq!(world.check().len(), 1);
     world.pass(60);
@@ -228,7 +247,8 @@ fn snapshots_of_people_stay_whatever_their_names() {
     world.web().snapshots.extend(manual.map(String::from));
     world.run(DAY_S);
     assert_eq!(world.names("").len(), 4);
-    world.pressure = SpacePressure::Critical;
+    assert_eq!(manual.map(|name| world.ledger.origin_of(name)), [None; 3]);
+    world.web().schedule = "hourly:0".parse().unwrap();
     world.run(DAY_S);
     assert_eq!(world.names(""), manual);
 }
@@ -271,52 +291,105 @@ fn a_volume_at_the_limit_of_snapshots_keeps_the_newest() {
 }
 
 #[test]
-fn short_space_costs_the_oldest_snapshots_one_by_one() {
+fn a_snapshot_that_has_gone_early_is_not_due_again() {
     let mut world = World::new(USUAL);
     world.run(2 * DAY_S);
-    let late = ScheduledVolume {
-        schedule: "daily:7".parse().unwrap(),
+    world.web().snapshots.clear();
+    world.run(4 * CHECK_S);
+    assert_eq!(world.counts(), [0, 0, 0]);
+    world.run(2 * CHECK_S);
+    assert_eq!(world.counts(), [1, 0, 0]);
+}
+
+#[test]
+fn a_new_volume_waits_for_the_next_round() {
+    let mut world = World::new(USUAL);
+    world.run(DAY_S);
+    let new = ScheduledVolume {
+        schedule: USUAL.parse().unwrap(),
         ..ScheduledVolume::default()
     };
-    world.volumes.insert("late".into(), late);
-    world.check();
-    world.pressure = SpacePressure::Short;
-    for name in [
-        "weekly-2026-12-22T1337Z",
-        "daily-2026-12-22T1337Z",
-        "daily-2026-12-23T0002Z",
-    ] {
-        let (action, volume, name) = (SnapshotAction::GiveUp, "web".into(), name.into());
-        assert_eq!(world.check(), [SnapshotStep { action, volume, name }]);
+    world.volumes.insert("new".into(), new);
+    world.run(6 * CHECK_S);
+    let names: Vec<_> = world.volumes["new"].snapshots.iter().collect();
+    assert_eq!(names, ["hourly-2026-12-23T1402Z"]);
+}
+
+#[test]
+fn a_mistake_can_be_undone_for_three_weeks_however_long_the_volume_was_idle() {
+    for is_removal in [false, true] {
+        let mut world = World::new(USUAL);
+        world.is_busy = false;
+        world.run(60 * DAY_S);
+        assert_eq!(world.counts(), [1, 1, 1]);
+
+        world.web().is_removed = is_removal;
+        world.is_busy = true;
+        let oldest = "weekly-2026-12-22T1337Z";
+        world.run(21 * DAY_S);
+        assert!(world.names("").contains(&oldest), "{:?}", world.names(""));
+        world.run(8 * DAY_S);
+        assert!(!world.names("").contains(&oldest), "{:?}", world.names(""));
     }
-    world.run(DAY_S);
-    assert_eq!(world.names(""), ["hourly-2026-12-25T1302Z"]);
-    assert_eq!(world.times(SnapshotAction::Take, "weekly").len(), 1);
-    assert_eq!(world.volumes["late"].snapshots.len(), 1);
-    world.pressure = SpacePressure::Critical;
-    world.run(DAY_S);
-    assert_eq!(world.counts(), [0, 0, 0]);
-    world.pressure = SpacePressure::Low;
-    world.check();
+}
+
+#[test]
+fn old_snapshots_of_a_volume_that_has_become_idle_expire() {
+    let mut world = World::new(USUAL);
+    world.run(30 * DAY_S);
+    world.is_busy = false;
+    world.run(22 * DAY_S);
     assert_eq!(world.counts(), [1, 1, 1]);
 }
 
 #[test]
-fn unknown_and_large_devices_are_not_short_of_space() {
-    let pressure = |capacity_gib: u64, available_gib: u64| {
-        SpacePressure::of_device(capacity_gib << 30, available_gib << 30)
-    };
-    assert_eq!(
-        [pressure(0, 0), pressure(60, 6), pressure(4000, 9)],
-        [SpacePressure::Low; 3]
-    );
-    assert_eq!(pressure(60, 5), SpacePressure::Short);
-    assert_eq!(pressure(60, 1), SpacePressure::Critical);
+fn readers_delay_the_expiry_by_one_day() {
+    let mut world = World::new("hourly:2");
+    world.check();
+    let first = "hourly-2026-12-22T1337Z";
+    world.web().read_snapshots.insert(first.into());
+    world.run(DAY_S);
+    assert!(world.names("").contains(&first));
+    world.run(2 * HOUR_S);
+    assert!(!world.names("").contains(&first));
+}
+
+#[test]
+fn the_default_schedule_copies_a_volume_only_once_a_day() {
+    for (is_automatic, hourly) in [(true, 0), (false, 24)] {
+        let mut world = World::new(USUAL);
+        world.web().is_copied = true;
+        world.web().is_automatic = is_automatic;
+        world.run(2 * DAY_S);
+        assert_eq!(world.counts(), [hourly, 3, 1]);
+    }
+}
+
+#[test]
+fn a_forgotten_snapshot_of_the_default_schedule_expires() {
+    let mut world = World::new("hourly:2");
+    world.web().is_automatic = true;
+    world.run(DAY_S);
+    world.ledger.forget_oldest(0);
+    world.run(DAY_S);
+    assert_eq!(world.names("hourly-2026-12-24").len(), 2);
+    assert_eq!(world.counts(), [2, 0, 0]);
 }
 
 #[test]
 fn the_ledger_fits_into_its_record() {
     let mut world = World::new("hourly:1");
+    world.web().is_automatic = true;
+    world.ledger.running_s = 1_000_000_000;
+    for number in 0..=UNDO_ENTRIES_MAX {
+        let undo = format!("before-removal-2027-01-02T{number:06}Z-auto");
+        let removed = ScheduledVolume {
+            is_removed: true,
+            snapshots: [undo, "hourly-2026-01-01T0000Z-auto".into()].into(),
+            ..world.web().clone()
+        };
+        world.volumes.insert(format!("removed-{number}"), removed);
+    }
     for number in 0..LEDGER_ENTRIES_MAX as u64 {
         let (period, wall_s) = (SnapshotPeriod::Monthly, START_S - 60 * number.cast_signed());
         let running_s = 1_000_000_000 + number;
@@ -325,11 +398,16 @@ fn the_ledger_fits_into_its_record() {
             wall_s,
             running_s,
         };
-        world.ledger.entries.insert(period.snapshot_name(wall_s), entry);
+        world
+            .ledger
+            .entries
+            .insert(period.snapshot_name(wall_s) + AUTOMATIC_SUFFIX, entry);
         world.ledger.running_s = running_s;
     }
-    assert_eq!(world.check().len(), 1);
+    world.check();
     assert_eq!(world.ledger.entries.len(), LEDGER_ENTRIES_MAX);
+    assert_eq!(world.ledger.undo.len(), UNDO_ENTRIES_MAX);
+    assert!((100..UNDO_ENTRIES_MAX).contains(&world.ledger.removed.len()));
     assert!(world.ledger.entries.contains_key(world.names("")[0]));
     assert!(serde_json::to_vec(&world.ledger).unwrap().len() <= SHARED_RECORD_BYTES_MAX);
 }

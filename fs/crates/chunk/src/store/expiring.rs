@@ -1,0 +1,150 @@
+//! Counts the bytes of this device that only expiring snapshots hold. `df` offers them as free.
+//!
+//! The sizes of the snapshots cannot tell that, because chunks are compressed and shared. So the index has a *shadow* of
+//! each chunk that such snapshots use: its location as it would be counted without them. The garbage that the shadow has
+//! in addition is what their removal frees. The same rules count and measure both, so `df` does not change when a
+//! snapshot goes.
+//!
+//! Like the counts of garbage, these are only in memory, and never drop a chunk.
+
+use std::collections::BTreeMap;
+
+use raftstore::meta::{ChunkId, SnapshotSpan};
+
+use super::ChunkStore;
+use super::files::{PackFiles, at_block};
+use super::garbage_note::NOTED_CHANGE_BYTES_MIN;
+use super::index::Location;
+
+const NOTE_NAME: &str = "expiring";
+const NOTE_BYTES: usize = 12;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Shadow {
+    /// Only its counts mean anything, because it does not follow the record to another pack.
+    pub(super) at: Location,
+    /// The snapshots that hold the largest part.
+    pub(super) span: SnapshotSpan,
+}
+
+impl Shadow {
+    /// The blocks of the record `at` that the removal of all expiring snapshots turns into garbage.
+    pub(super) fn blocks(self, at: Location) -> u32 {
+        self.at.garbage_blocks().saturating_sub(at.garbage_blocks())
+    }
+}
+
+/// Keeps the total over a restart. Otherwise `df` would fall until the next daemon has counted all chunks.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ExpiringNote {
+    saved_bytes: u64,
+    /// The part of the last daemon's total that this one has not found yet.
+    inherited_bytes: u64,
+}
+
+impl ExpiringNote {
+    /// `None` if the note is missing or damaged.
+    pub(super) fn load(files: &PackFiles) -> Option<Self> {
+        let note = files.note(NOTE_NAME, NOTE_BYTES).ok()??;
+        let bytes = u64::from_le_bytes(*note.first_chunk()?);
+        (encode(bytes) == note).then_some(Self {
+            saved_bytes: bytes,
+            inherited_bytes: bytes,
+        })
+    }
+}
+
+fn encode(bytes: u64) -> Vec<u8> {
+    let mut note = bytes.to_le_bytes().to_vec();
+    note.extend(crc32fast::hash(&note).to_le_bytes());
+    note
+}
+
+impl ChunkStore {
+    /// Records that only the snapshots of `span` use the bytes of a chunk beyond `lasting_bytes`.
+    pub(crate) fn set_expiring(&self, id: ChunkId, lasting_bytes: u64, span: SnapshotSpan) {
+        let mut index = self.shared.index();
+        if let Some(at) = index.get(id) {
+            index.set_shadow(id, at.unused_blocks_beside(lasting_bytes), span);
+        }
+    }
+
+    /// Records that no expiring snapshot holds a part of the chunk.
+    pub(crate) fn clear_expiring(&self, id: ChunkId) {
+        self.shared.index().remove_shadow(id);
+    }
+
+    /// The recorded bytes that outlast the expiring snapshots. `None` if these hold no part of the chunk.
+    #[must_use]
+    pub fn lasting_bytes(&self, id: ChunkId) -> Option<u64> {
+        let shadow = self.shared.index().shadow(id)?;
+        Some(shadow.at.used_bytes().unwrap_or(0))
+    }
+
+    /// Bytes that the cleaner can free in addition once all expiring snapshots are gone.
+    #[must_use]
+    pub fn expiring_bytes(&self) -> u64 {
+        let inherited_bytes = self.shared.expiring_note.lock().inherited_bytes;
+        let index = self.shared.index();
+        if index.expiring_blocks() == 0 {
+            return inherited_bytes;
+        }
+        let found_bytes: u64 = index
+            .packs()
+            .map(|(_, pack)| at_block(pack.notable_expiring_blocks()))
+            .sum();
+        found_bytes + inherited_bytes
+    }
+
+    /// About [`ChunkStore::expiring_bytes`], by the snapshots that hold them.
+    #[must_use]
+    pub fn expiring_spans(&self) -> BTreeMap<SnapshotSpan, u64> {
+        let mut spans = BTreeMap::new();
+        let mut after = None;
+        loop {
+            // Readers need the index meanwhile.
+            let page = self.shared.index().shadows_after(after);
+            let Some((last, ..)) = page.last() else {
+                return spans;
+            };
+            after = Some(*last);
+            for (_, at, shadow) in page {
+                *spans.entry(shadow.span).or_default() += at_block(shadow.blocks(at));
+            }
+        }
+    }
+
+    /// Runs a part of the daemon's first count, and takes the bytes that it finds from the last daemon's total.
+    pub(crate) fn count_inherited<T>(&self, count: impl FnOnce() -> T) -> T {
+        let blocks_before = self.shared.index().expiring_blocks();
+        let result = count();
+        let found_blocks = self
+            .shared
+            .index()
+            .expiring_blocks()
+            .saturating_sub(blocks_before);
+
+        let mut note = self.shared.expiring_note.lock();
+        note.inherited_bytes = note.inherited_bytes.saturating_sub(found_blocks * at_block(1));
+        result
+    }
+
+    pub(crate) fn drop_inherited_expiring(&self) {
+        self.shared.expiring_note.lock().inherited_bytes = 0;
+    }
+
+    pub(crate) fn is_expiring_note_outdated(&self) -> bool {
+        let saved_bytes = self.shared.expiring_note.lock().saved_bytes;
+        saved_bytes.abs_diff(self.expiring_bytes()) >= NOTED_CHANGE_BYTES_MIN
+    }
+
+    /// Blocks.
+    pub(crate) fn save_expiring_note(&self) {
+        let bytes = self.expiring_bytes();
+        self.shared.expiring_note.lock().saved_bytes = bytes;
+        // No data depends on the figure, so it is not worth a sync.
+        if let Err(error) = self.shared.files.overwrite_note(NOTE_NAME, &encode(bytes)) {
+            tracing::debug!(%error, "cannot save the amount that expiring snapshots hold");
+        }
+    }
+}

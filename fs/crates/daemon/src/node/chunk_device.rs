@@ -1,0 +1,84 @@
+//! Tells the volumes what expiring snapshots hold on this node's device.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bramble_chunk::ChunkMaintenance;
+use bramble_chunk::store::{ChunkStore, Shortage};
+use bramble_cluster::ClusterParts;
+use bramble_cluster::session::SessionKeeper;
+use bramble_proto::MakeRoomRequest;
+use bramble_volumes::{ChunkDevice, DeviceSpace};
+use raftstore::blocking;
+use raftstore::meta::SnapshotSpan;
+
+/// After this time, the caller chooses the node again.
+const MAKE_ROOM_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub struct LocalChunks {
+    pub(crate) cluster: ClusterParts,
+    pub(crate) session: Arc<SessionKeeper>,
+    pub(crate) store: Arc<ChunkStore>,
+    /// Chunk maintenance, once it has started.
+    pub(crate) maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
+}
+
+#[async_trait]
+impl ChunkDevice for LocalChunks {
+    fn space(&self) -> Option<DeviceSpace> {
+        let maintenance = self.maintenance.get()?;
+        if !maintenance.has_counted_garbage() {
+            return None;
+        }
+        let room = self.store.room();
+        Some(DeviceSpace {
+            capacity_bytes: room.capacity_bytes,
+            free_bytes: room.free_bytes() + self.store.unmeasured_bytes(),
+            expiring_bytes: room.expiring_bytes,
+            history_bytes: room.history_bytes,
+            working_bytes: room.working_bytes(),
+            is_cleaner_short: room.shortage() > Shortage::None,
+            is_shared: room.is_shared,
+            lacks_copies: maintenance.repair_progress().full,
+            written_at: maintenance.written_at(),
+        })
+    }
+
+    async fn expiring_spans(&self) -> BTreeMap<SnapshotSpan, u64> {
+        if let Some(maintenance) = self.maintenance.get() {
+            maintenance.count_now().await;
+        }
+        blocking::in_place(|| self.store.expiring_spans())
+    }
+
+    fn hurry_count(&self) {
+        if let Some(maintenance) = self.maintenance.get() {
+            maintenance.hurry_survey();
+        }
+    }
+
+    async fn ask_for_room(&self, lacking_bytes: u64) -> bool {
+        let view = self.session.view().borrow().clone();
+        let holders = view.live_nodes().filter_map(|report| {
+            let expiring_bytes = report.stats?.expiring_bytes;
+            (report.node_id != self.cluster.id && expiring_bytes > 0)
+                .then_some((expiring_bytes, report.node_id))
+        });
+        let Some((_, node)) = holders.max() else {
+            return false;
+        };
+        match self
+            .cluster
+            .call(node, MAKE_ROOM_TIMEOUT, MakeRoomRequest { lacking_bytes })
+            .await
+        {
+            Ok(answer) => answer.may_fit,
+            Err(error) => {
+                tracing::debug!(node, %error, "another node has not made room yet");
+                true
+            }
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Tests when expiring snapshots give way, and what `status` learns of it.
+
+use std::time::Duration;
+
+use bramble_backend::ClusterSpace;
+use bramble_posix::{FsError, OpenFlags, RoomMaker};
+use raftstore::meta::{Refusal, SnapshotSpan};
+use raftstore::testing::ManualClock;
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+const HELD_BYTES: u64 = 100 * MIB;
+
+#[derive(Default)]
+pub(super) struct FakeDevice {
+    space: Mutex<DeviceSpace>,
+    spans: Mutex<BTreeMap<SnapshotSpan, u64>>,
+    asked_others: Mutex<Vec<u64>>,
+}
+
+#[async_trait]
+impl ChunkDevice for FakeDevice {
+    fn space(&self) -> Option<DeviceSpace> {
+        Some(*self.space.lock())
+    }
+
+    async fn expiring_spans(&self) -> BTreeMap<SnapshotSpan, u64> {
+        self.spans.lock().clone()
+    }
+
+    fn hurry_count(&self) {}
+
+    async fn ask_for_room(&self, lacking_bytes: u64) -> bool {
+        self.asked_others.lock().push(lacking_bytes);
+        false
+    }
+}
+
+/// A cluster in which one snapshot of the volume `films` holds [`HELD_BYTES`].
+struct RoomBench {
+    cluster: Arc<LocalCluster>,
+    vfs: Arc<Vfs>,
+    device: Arc<FakeDevice>,
+    volumes: Arc<Volumes>,
+    clock: Arc<ManualClock>,
+    scheduler: SnapshotScheduler,
+}
+
+impl RoomBench {
+    async fn new(is_undo: bool) -> Self {
+        let bench = Bench::new();
+        bench.create("films", &[]).await.unwrap();
+        bench.write("volumes/films", "film", 100).await;
+        if is_undo {
+            bench.volumes.remove("films", Removal::default()).await.unwrap();
+        } else {
+            let schedule = "weekly:4".parse().unwrap();
+            bench.volumes.set_schedule("films", &schedule).await.unwrap();
+        }
+
+        let volumes = Arc::new(bench.volumes);
+        bench.vfs.set_room_maker(Arc::downgrade(&volumes) as _);
+        let clock = ManualClock::at_wall(1_797_948_000);
+        let mut made = Self {
+            scheduler: SnapshotScheduler::new(volumes.clone(), clock.clone(), || true),
+            cluster: bench.cluster,
+            vfs: bench.vfs,
+            device: bench.device,
+            volumes,
+            clock,
+        };
+        made.pass_hours(1).await;
+        let span = SnapshotSpan::of_one(made.snapshot().unwrap().project);
+        made.device.spans.lock().insert(span, HELD_BYTES);
+        made
+    }
+
+    async fn pass_hours(&mut self, hours: u32) {
+        for _ in 0..hours {
+            self.scheduler.check().await;
+            self.clock.pass(Duration::from_secs(3600));
+        }
+    }
+
+    fn snapshot(&self) -> Option<raftstore::meta::Snapshot> {
+        self.cluster.reader().snapshots(None).unwrap().pop()
+    }
+
+    fn shortage(&self) -> SnapshotShortage {
+        SnapshotShortage::read(&self.cluster.reader()).unwrap()
+    }
+
+    fn leave_free(&self, free_mib: u64) -> DeviceSpace {
+        self.cluster.set_space(ClusterSpace {
+            expiring_bytes: HELD_BYTES,
+            lasting_expiring_bytes: HELD_BYTES,
+            ..ClusterSpace::of_device(CAPACITY_BYTES, free_mib * MIB)
+        });
+        let space = DeviceSpace {
+            capacity_bytes: CAPACITY_BYTES,
+            free_bytes: free_mib * MIB,
+            expiring_bytes: HELD_BYTES,
+            working_bytes: 16 * MIB,
+            ..DeviceSpace::default()
+        };
+        *self.device.space.lock() = space;
+        space
+    }
+
+    async fn read_film(&self) {
+        let film = self
+            .vfs
+            .lookup(self.snapshot().unwrap().root, b"film")
+            .await
+            .unwrap();
+        self.vfs.open(film.ino, OpenFlags::default()).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_cleaner_gets_the_room_of_a_scheduled_snapshot_only_near_the_end() {
+    let mut bench = RoomBench::new(false).await;
+    bench.volumes.check_device(&bench.leave_free(80)).await.unwrap();
+    assert!(bench.snapshot().is_some());
+    bench.volumes.check_device(&bench.leave_free(20)).await.unwrap();
+    assert!(bench.snapshot().is_none());
+
+    bench.pass_hours(47).await;
+    assert_eq!(bench.shortage().losses[0].volume, "films");
+    assert!(bench.snapshot().is_none(), "the week has got a second snapshot");
+    bench.pass_hours(2).await;
+    assert_eq!(bench.shortage(), SnapshotShortage::default());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_cleaner_and_other_programs_get_the_last_tenth() {
+    for is_shared in [false, true] {
+        let bench = RoomBench::new(false).await;
+        for (free_mib, stays) in [(110, true), (80, false)] {
+            let space = DeviceSpace {
+                is_shared,
+                is_cleaner_short: !is_shared,
+                ..bench.leave_free(free_mib)
+            };
+            *bench.device.space.lock() = space;
+            bench.volumes.check_device(&space).await.unwrap();
+            assert_eq!(bench.snapshot().is_some(), stays);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_undo_goes_in_its_first_day_only_for_a_write_and_status_says_so() {
+    let bench = RoomBench::new(true).await;
+    assert!(!bench.volumes.check_device(&bench.leave_free(1)).await.unwrap());
+    assert!(
+        !bench.volumes.make_room(HELD_BYTES + 1).await,
+        "the call cannot fit"
+    );
+    assert!(bench.snapshot().is_some());
+
+    assert!(bench.volumes.make_room(HELD_BYTES).await);
+    assert!(bench.snapshot().is_none());
+    assert!(bench.shortage().losses[0].is_undo);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_stays_for_a_day_after_its_last_read() {
+    let mut bench = RoomBench::new(false).await;
+    bench.leave_free(0);
+    for _ in 0..2 {
+        bench.read_film().await;
+        bench.pass_hours(25).await;
+        assert!(!bench.volumes.make_room(1).await);
+        assert_eq!(bench.shortage().refused_for.unwrap().volume, "films");
+        tokio::time::sleep(Duration::from_secs(60)).await;
+    }
+
+    bench.pass_hours(2).await;
+    assert_eq!(bench.shortage().refused_for, None);
+    assert!(bench.volumes.make_room(1).await);
+    assert!(bench.snapshot().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_room_that_never_comes_ends_within_a_minute() {
+    let bench = RoomBench::new(false).await;
+    bench.leave_free(0);
+    let begun = tokio::time::Instant::now();
+    let refusal = bench
+        .vfs
+        .fallocate(
+            ROOT_INO,
+            raftstore::meta::Fallocate::Allocate,
+            0,
+            MIB,
+            Default::default(),
+        )
+        .await;
+    assert!(
+        matches!(refusal, Err(FsError::Refused(Refusal::NoSpace))),
+        "{refusal:?}"
+    );
+    assert!(
+        (40..60).contains(&begun.elapsed().as_secs()),
+        "{:?}",
+        begun.elapsed()
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_without_chunks_asks_another_one() {
+    let bench = RoomBench::new(false).await;
+    bench.leave_free(0);
+    *bench.device.space.lock() = DeviceSpace::default();
+    assert!(!bench.volumes.make_room(7).await);
+    assert_eq!(*bench.device.asked_others.lock(), [7]);
+}
