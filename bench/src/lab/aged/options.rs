@@ -64,7 +64,7 @@ pub struct AgedOptions {
     /// Counts the bytes that the idle store writes in this many seconds after the rest.
     #[arg(long)]
     pub(super) idle: Option<u64>,
-    /// Gives Bramble this default schedule of snapshots, such as daily:2. With --history, its first snapshot counts as wear.
+    /// Gives Bramble this schedule of snapshots in place of its default, such as daily:2 or none. With --history, its first snapshot counts as wear.
     #[arg(long, conflicts_with = "mariadb")]
     pub(super) schedule: Option<String>,
     /// Measures cold reads before the load and after the rest.

@@ -177,7 +177,12 @@ pub fn set_schedule(rig: &Rig) -> Result<()> {
 
 /// For the files outside of volumes.
 pub fn add_held_space(rig: &Rig, figures: &mut Figures) -> Result<()> {
-    if rig.options.schedule.is_some() && rig.nodes.is_some() {
+    let has_snapshots = rig
+        .options
+        .schedule
+        .as_ref()
+        .is_some_and(|schedule| schedule != "none");
+    if has_snapshots && rig.nodes.is_some() {
         let list: Value = serde_json::from_str(&volume(rig, &["ls", "--json"])?).unwrap_or_default();
         for (name, field) in [
             ("in the first snapshot, MiB", "bytes"),

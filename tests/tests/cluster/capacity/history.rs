@@ -177,7 +177,7 @@ fn an_undo_goes_only_for_a_write_of_any_node_and_status_says_so() {
     );
 
     admin(node, "volume snapshot / asked-for", true);
-    let refusal = try_sh(&worker.mount, &format!("rm second; {}", fill("fourth")));
+    let refusal = try_sh(&node.mount, &format!("rm second; {}", fill("fourth")));
     assert!(String::from_utf8_lossy(&refusal.stderr).contains("No space left"));
     assert!(fs::exists(node.path(".snapshots/_outside/asked-for/second")).unwrap());
 }

@@ -68,7 +68,6 @@ fn each_leader_takes_and_removes_the_scheduled_snapshots() {
         ("set --snapshots daily:7", "<NAME>"),
         ("set web --all --snapshots daily:7", "--all"),
         ("set --all --size 1M --snapshots none", "only --snapshots"),
-        ("set --all --snapshots default", "sets the default"),
         ("quota volumes --snapshots daily:7", "is for volumes"),
         ("snapshot web daily-2026-12-22T1400Z", "another form"),
     ] {

@@ -3,6 +3,8 @@
 //! The references of a chunk give a figure at once, which is never too high. A survey of its extents then gives the exact
 //! one. The lasting bytes of a chunk grow only when a file shares it again, so a count keeps a lower figure of a survey.
 
+use std::cmp::Reverse;
+
 use raftstore::kv::KvError;
 use raftstore::meta::{ChunkUse, Keeper, Keepers, SnapshotSpan, snapshot_number};
 
@@ -15,17 +17,17 @@ pub(super) enum EarlierCount {
     Outdated,
 }
 
-/// The snapshots that hold the largest of the expiring parts of a chunk.
+/// The snapshots that hold the largest of the expiring parts of a chunk. Of equal parts, the oldest one counts.
 #[derive(Default)]
-pub(super) struct LargestPart(Option<(u64, SnapshotSpan)>);
+pub(super) struct LargestPart(Option<(u64, Reverse<SnapshotSpan>)>);
 
 impl LargestPart {
     pub(super) fn add(&mut self, bytes: u64, span: SnapshotSpan) {
-        self.0 = self.0.max(Some((bytes, span)));
+        self.0 = self.0.max(Some((bytes, Reverse(span))));
     }
 
     pub(super) fn span(&self) -> Option<SnapshotSpan> {
-        self.0.map(|(_, span)| span)
+        self.0.map(|(_, Reverse(span))| span)
     }
 }
 

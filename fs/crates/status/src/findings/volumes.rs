@@ -10,6 +10,7 @@ use raftstore::meta::{OUTSIDE_NAME, is_volume_name};
 use super::{Finding, FindingKind};
 use crate::document::VolumeUse;
 
+const NAMED_UNDOS_MAX: usize = 3;
 const NEARLY_FULL_PERCENT: u128 = 90;
 
 pub(super) fn full(volume: &VolumeUse) -> Option<Finding> {
@@ -74,7 +75,7 @@ fn refused_write(kept: &KeptSnapshot) -> Finding {
     Finding::new(FindingKind::SnapshotsGivenUp, "", text)
         .about(&name)
         .advise(format!(
-            "To bring files back, use `cp -a` or `bramble undelete`, which need no room. When you have all that you need, run \
+            "To bring files back, copy them with cp -a, which needs no room. When you have all that you need, run \
              `{command}`"
         ))
         .run("bramble volume ls")
@@ -82,7 +83,13 @@ fn refused_write(kept: &KeptSnapshot) -> Finding {
 
 fn lost_undos(losses: &[&SnapshotLoss]) -> Option<Finding> {
     let last = losses.last()?;
-    let names = losses.iter().map(|loss| format!("{}@{}", loss.volume, loss.name));
+    let newest = losses.iter().rev().take(NAMED_UNDOS_MAX);
+    let mut names: Vec<_> = newest
+        .map(|loss| format!("{}@{}", loss.volume, loss.name))
+        .collect();
+    if losses.len() > NAMED_UNDOS_MAX {
+        names.push(format!("{} more", losses.len() - NAMED_UNDOS_MAX));
+    }
     let text = format!(
         "A removal or a restore can no longer be undone, because writes needed the room of its snapshot: {}, last at {}",
         human_list(names),
@@ -96,9 +103,9 @@ fn lost_undos(losses: &[&SnapshotLoss]) -> Option<Finding> {
     Some(finding)
 }
 
-/// The volume that holds most gives way first. So the first loss names the largest writer.
+/// The volume that holds most gives way first. So the one that has given way most often is the largest writer.
 fn lost_history(losses: &[&SnapshotLoss]) -> Option<Finding> {
-    let first = losses.first()?;
+    let largest = losses.iter().rev().max_by_key(|loss| loss.repeats)?;
     let last = losses.last()?;
     let places = losses.iter().map(|loss| match loss.volume.as_str() {
         OUTSIDE_NAME => "the files outside of volumes",
@@ -110,7 +117,7 @@ fn lost_history(losses: &[&SnapshotLoss]) -> Option<Finding> {
         human_list(places)
     );
 
-    let (writer, command) = match &first.directory {
+    let (writer, command) = match &largest.directory {
         Some(directory) if is_volume_name(directory) => (
             format!("the directory {directory}"),
             format!("bramble volume create {directory} --path {directory} --snapshots none"),
@@ -119,13 +126,13 @@ fn lost_history(losses: &[&SnapshotLoss]) -> Option<Finding> {
             format!("the directory {}", printable(directory)),
             "bramble volume create NAME --path DIRECTORY --snapshots none".into(),
         ),
-        None if first.volume == OUTSIDE_NAME => (
+        None if largest.volume == OUTSIDE_NAME => (
             "the files outside of volumes".into(),
             "bramble volume set / --snapshots none".into(),
         ),
         None => (
-            format!("the volume {}", first.volume),
-            format!("bramble volume set {} --snapshots none", first.volume),
+            format!("the volume {}", largest.volume),
+            format!("bramble volume set {} --snapshots none", largest.volume),
         ),
     };
     let text = format!("{public_text}. The largest writer is {writer}");
@@ -135,7 +142,7 @@ fn lost_history(losses: &[&SnapshotLoss]) -> Option<Finding> {
             "If its old files are not worth keeping, give it no history: `{command}`. Otherwise keep more room on the devices"
         ))
         .run("bramble df");
-    Some(if first.directory.is_some() {
+    Some(if largest.directory.is_some() {
         finding.in_public(public_text)
     } else {
         finding

@@ -115,6 +115,8 @@ struct RoomTimes {
     held_at: Option<Instant>,
     /// When this node has last removed a snapshot, or has seen a removed one still hold bytes.
     freeing_at: Option<Instant>,
+    /// What expiring snapshots held on this device just before that.
+    expiring_bytes_then: u64,
 }
 
 fn is_within(at: Option<Instant>, time: Duration) -> bool {
@@ -267,7 +269,12 @@ impl Volumes {
     async fn give_way_to_write(&self, lacking_bytes: u64) -> Result<bool, VolumesError> {
         let cluster = self.parts.cluster.space().await?;
         let times = *self.room.times.lock();
-        if self.parts.device.space().is_none() || is_within(times.freeing_at, REPORT_DELAY) {
+        let Some(device) = self.parts.device.space() else {
+            return Ok(true);
+        };
+        // A removal frees nothing if a snapshot of another history has the same bytes. Then no report is worth the wait.
+        let has_freed = device.expiring_bytes < times.expiring_bytes_then;
+        if has_freed && is_within(times.freeing_at, REPORT_DELAY) {
             return Ok(true);
         }
 
@@ -293,7 +300,8 @@ impl Volumes {
         // Another node may have removed snapshots, or noted a read.
         let reader = self.reader().await?;
         let spans = self.parts.device.expiring_spans().await;
-        let Some(demand) = self.parts.device.space().as_ref().and_then(demand_of) else {
+        let device = self.parts.device.space();
+        let Some(demand) = device.as_ref().and_then(demand_of) else {
             return Ok(true);
         };
 
@@ -316,6 +324,10 @@ impl Volumes {
             .collect();
         self.note_losses(&reader, &gone, &candidates).await?;
         for Candidate { snapshot, .. } in &gone {
+            // A program may have begun to read it since the choice.
+            if SnapshotNotes::read(&reader)?.is_read(snapshot.project) {
+                break;
+            }
             match self.remove_snapshot(&snapshot.volume, &snapshot.name).await {
                 Ok(()) => tracing::info!(
                     volume = snapshot.volume,
@@ -330,7 +342,9 @@ impl Volumes {
             }
         }
         self.parts.device.hurry_count();
-        self.room.times.lock().freeing_at = Some(Instant::now());
+        let mut times = self.room.times.lock();
+        times.freeing_at = Some(Instant::now());
+        times.expiring_bytes_then = device.map_or(0, |device| device.expiring_bytes);
         Ok(true)
     }
 
@@ -380,6 +394,7 @@ impl Volumes {
                 is_undo: candidate.origin == SnapshotOrigin::Undo,
                 at_s: self.parts.clock.wall().sec,
                 directory,
+                repeats: 0,
             });
         }
         if losses.is_empty() {
@@ -467,6 +482,7 @@ impl RoomMaker for Volumes {
         }
         if let Err(error) = self.note_read(snapshot).await {
             tracing::warn!(%error, "cannot protect a snapshot that a program reads");
+            return;
         }
 
         let mut checks = self.room.read_checks.lock();

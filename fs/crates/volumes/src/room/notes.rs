@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use bramble_base::human::{DAY_S, HOUR_S};
 use raftstore::meta::record_names::SNAPSHOT_NOTES;
-use raftstore::meta::{ProjectId, Reader, RecordError};
+use raftstore::meta::{OUTSIDE_NAME, ProjectId, Reader, RecordError};
 use serde::{Deserialize, Serialize};
 
 use crate::VolumesError;
@@ -45,6 +45,8 @@ pub struct SnapshotLoss {
     pub at_s: i64,
     /// For the files outside of volumes: the top directory whose old files took most of the room.
     pub directory: Option<String>,
+    /// How many earlier losses of the same schedule this one stands for.
+    pub repeats: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,14 +75,15 @@ impl SnapshotShortage {
         let notes = SnapshotNotes::read(reader)?;
         let refused_for = notes.present_refusal(reader)?;
 
-        // The administrator has followed the advice if the volume has no schedule now.
         let schedules = ScheduleTable::read(reader)?;
-        let losses: Vec<_> = notes
-            .losses
-            .into_iter()
-            .map(|(loss, _)| loss)
-            .filter(|loss| loss.is_undo || schedules.takes_snapshots_of(&loss.volume))
-            .collect();
+        let mut losses = Vec::new();
+        for (loss, _) in notes.losses {
+            // A volume that is gone, or has no schedule now, needs no history.
+            let exists = loss.volume == OUTSIDE_NAME || reader.volume(&loss.volume)?.is_some();
+            if loss.is_undo || exists && schedules.takes_snapshots_of(&loss.volume) {
+                losses.push(loss);
+            }
+        }
         Ok(Self {
             removed_at_s: losses.last().map(|loss| loss.at_s),
             is_skipping: false,
@@ -123,10 +126,15 @@ impl SnapshotNotes {
     }
 
     /// Each undo has its own note. The schedule of a volume has one.
-    pub(super) fn add_loss(&mut self, loss: SnapshotLoss) {
-        self.losses.retain(|(earlier, _)| {
-            earlier.volume != loss.volume || earlier.name != loss.name && (earlier.is_undo || loss.is_undo)
+    pub(super) fn add_loss(&mut self, mut loss: SnapshotLoss) {
+        let same = self.losses.iter().position(|(earlier, _)| {
+            earlier.volume == loss.volume && (earlier.name == loss.name || !earlier.is_undo && !loss.is_undo)
         });
+        if let Some(index) = same {
+            let (earlier, _) = self.losses.remove(index);
+            // Several nodes can note the same removal.
+            loss.repeats = earlier.repeats + u64::from(earlier.name != loss.name);
+        }
         if self.losses.len() >= LOSSES_MAX {
             self.losses.remove(0);
         }
@@ -159,6 +167,24 @@ mod tests {
     use raftstore::meta::{NAME_BYTES_MAX, SHARED_RECORD_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 
     use super::*;
+
+    #[test]
+    fn a_schedule_counts_its_losses_once_each() {
+        let mut notes = SnapshotNotes::default();
+        for (volume, name) in [("camera", "a"), ("photos", "a"), ("camera", "b"), ("camera", "b")] {
+            notes.add_loss(SnapshotLoss {
+                volume: volume.into(),
+                name: name.into(),
+                ..SnapshotLoss::default()
+            });
+        }
+        let counts: Vec<_> = notes
+            .losses
+            .iter()
+            .map(|(loss, _)| (&*loss.volume, loss.repeats))
+            .collect();
+        assert_eq!(counts, [("photos", 0), ("camera", 1)]);
+    }
 
     #[test]
     fn the_newest_notes_fit_into_their_record() {

@@ -179,16 +179,16 @@ impl Volumes {
         self.change_schedules(|table| table.set(volume, choice)).await
     }
 
-    /// Sets the schedule of all volumes that have none of their own, also of later ones.
+    /// Sets the schedule of all volumes that have none of their own, also of later ones. `default` is that of a new cluster.
     pub async fn set_default_schedule(&self, choice: &ScheduleChoice) -> Result<(), VolumesError> {
-        let ScheduleChoice::Own(schedule) = choice else {
-            let what = "--all sets the default: give a schedule, such as hourly:24,daily:7,weekly:4, or none";
-            return Err(VolumeError::BadOption(what.into()).into());
+        let text = match choice {
+            ScheduleChoice::Default => Some(INITIAL_SCHEDULE.to_owned()),
+            ScheduleChoice::Own(schedule) if schedule.0.is_empty() => None,
+            ScheduleChoice::Own(schedule) => Some(schedule.to_string()),
         };
-        let text = (!schedule.0.is_empty()).then(|| schedule.to_string());
         self.choose_schedules(|table| {
             table.default.clone_from(&text);
-            table.is_initial = false;
+            table.is_initial = *choice == ScheduleChoice::Default;
         })
         .await
     }

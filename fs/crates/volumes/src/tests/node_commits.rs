@@ -142,9 +142,11 @@ async fn a_schedule_asks_once_for_all_volumes_and_only_the_first_snapshot_awaits
     const VOLUMES: usize = 300;
     let (bench, [peer]) = Bench::with_peers().await;
     for number in 0..VOLUMES {
-        let name = format!("v{number}");
-        bench.create(&name, &[("snapshots", "hourly:2")]).await.unwrap();
+        bench.create(&format!("v{number}"), &[]).await.unwrap();
     }
+    let schedule = "hourly:2".parse().unwrap();
+    bench.volumes.set_default_schedule(&schedule).await.unwrap();
+    let backend = Arc::clone(&bench.volumes.parts.cluster);
     let clock = ManualClock::at_wall(1_797_948_000);
     let mut scheduler = SnapshotScheduler::new(Arc::new(bench.volumes), clock.clone(), || true);
     let counts = || {
@@ -165,6 +167,17 @@ async fn a_schedule_asks_once_for_all_volumes_and_only_the_first_snapshot_awaits
         assert_eq!(counts(), (VOLUMES, 1));
     }
 
+    for volume in bench.cluster.reader().volumes().unwrap() {
+        let change = raftstore::meta::AttrChange {
+            uid: Some(1),
+            ..Default::default()
+        };
+        let op = Op::SetAttr {
+            ino: volume.root,
+            change,
+        };
+        backend.submit(op, Default::default()).await.unwrap();
+    }
     peer.set_suspended(&bench.cluster, true);
     clock.pass(Duration::from_secs(3600));
     scheduler.check().await;

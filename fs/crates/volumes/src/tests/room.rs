@@ -186,12 +186,15 @@ async fn a_snapshot_stays_for_a_day_after_its_last_read() {
 #[tokio::test(start_paused = true)]
 async fn the_wait_for_room_that_never_comes_ends_within_a_minute() {
     let bench = RoomBench::new(false).await;
+    let root = bench.cluster.reader().volume("films").unwrap().unwrap().root;
+    let film = bench.vfs.lookup(root, b"film").await.unwrap();
     bench.leave_free(0);
+    bench.vfs.free_bytes().await.unwrap();
     let begun = tokio::time::Instant::now();
     let refusal = bench
         .vfs
         .fallocate(
-            ROOT_INO,
+            film.ino,
             raftstore::meta::Fallocate::Allocate,
             0,
             MIB,

@@ -170,6 +170,18 @@ async fn the_default_of_the_last_release_becomes_the_new_one() {
         bench.volumes.get("web").await.unwrap().schedule_text(),
         "daily:2 (default)"
     );
+
+    bench
+        .volumes
+        .set_default_schedule(&ScheduleChoice::Default)
+        .await
+        .unwrap();
+    let record = bench
+        .cluster
+        .reader()
+        .shared_record("snapshot-schedules")
+        .unwrap();
+    assert!(is_initial_schedule_record(&record.value));
 }
 
 #[tokio::test]

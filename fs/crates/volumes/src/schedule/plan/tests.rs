@@ -343,15 +343,19 @@ fn old_snapshots_of_a_volume_that_has_become_idle_expire() {
 }
 
 #[test]
-fn readers_delay_the_expiry_by_one_day() {
+fn a_reader_of_all_snapshots_delays_their_expiry_by_one_day() {
     let mut world = World::new("hourly:2");
     world.check();
     let first = "hourly-2026-12-22T1337Z";
-    world.web().read_snapshots.insert(first.into());
-    world.run(DAY_S);
-    assert!(world.names("").contains(&first));
-    world.run(2 * HOUR_S);
-    assert!(!world.names("").contains(&first));
+    let mut read_all_for = |hours| {
+        for _ in 0..hours * HOUR_S / CHECK_S {
+            world.web().read_snapshots = world.web().snapshots.clone();
+            world.run(CHECK_S);
+        }
+        world.names("").contains(&first)
+    };
+    assert!(read_all_for(24));
+    assert!(!read_all_for(2));
 }
 
 #[test]
