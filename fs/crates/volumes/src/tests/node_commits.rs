@@ -141,7 +141,8 @@ async fn the_wait_for_a_node_ends_with_its_suspension_or_with_its_late_answer() 
 async fn a_schedule_asks_once_for_all_volumes_and_only_the_first_snapshot_awaits_a_silent_node() {
     const VOLUMES: usize = 300;
     let (bench, [peer]) = Bench::with_peers().await;
-    for number in 0..VOLUMES {
+    // The bench has one volume already.
+    for number in 1..VOLUMES {
         bench.create(&format!("v{number}"), &[]).await.unwrap();
     }
     let schedule = "hourly:2".parse().unwrap();
