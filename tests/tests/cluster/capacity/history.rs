@@ -85,7 +85,12 @@ fn a_rescue_that_does_not_fit_loses_no_photo() {
 
 #[test]
 fn a_download_that_cannot_fit_leaves_a_small_site_its_history() {
-    let cluster = Cluster::own("download", with_fast_clock());
+    let options = Options {
+        // The site's hourly snapshots expire after six minutes, which also a busy machine stays below.
+        schedule_speed: 240,
+        ..small_devices()
+    };
+    let cluster = Cluster::own("download", options);
     let (node, other) = (cluster.node(0), cluster.node(2));
     admin(node, "volume create site", true);
     let mut pages = Vec::new();
