@@ -23,7 +23,7 @@ pub(super) const UNDO_ENTRIES_MAX: usize = 1024;
 /// The rest of the record. The scheduled snapshots of further removed volumes expire by their own age.
 pub(super) const REMOVED_BYTES_MAX: usize = 8192;
 
-/// Who has taken a snapshot that no person has named. Such a snapshot expires, and its bytes count as free.
+/// The origin of a snapshot that no person has named. Such a snapshot expires, and its bytes count as free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SnapshotOrigin {
     Schedule,
