@@ -87,8 +87,8 @@ pub(super) struct SpaceAccount {
     borrowed_bytes: u64,
     /// When the borrowed writes so far would end at [`BORROWED_BYTES_PER_S`].
     paced_until: Moment,
-    /// A call has been refused since the cluster last had room. Further calls do not wait for reports.
-    has_refused: bool,
+    /// What statfs offered at the last refusal, unless room has appeared since. Further calls do not wait for reports.
+    refused_at_bytes: Option<u64>,
 }
 
 impl SpaceAccount {
@@ -197,7 +197,8 @@ impl Vfs {
         }
         let reader = self.backend.reader();
         let mut usage = reader.usage()?;
-        let (mut capacity, mut available) = (space.devices.capacity_bytes, space.offered_bytes());
+        let mut capacity = space.devices.capacity_bytes;
+        let mut available = space.offered_bytes();
         let mut inodes_free = INODES_TOTAL.saturating_sub(usage.inodes);
         let inode = reader.inode(ino)?.filter(|inode| inode.project != NO_PROJECT);
         let project = match inode {
@@ -390,19 +391,28 @@ impl Vfs {
         while !self.admits_after_waits(&fits).await? {
             let space = *self.space.lock();
             let lacking_bytes = space.devices.lacking_bytes(space.claimed_bytes(), needed_bytes);
-            let may_fit = match self.room_maker.get().and_then(Weak::upgrade) {
-                // In a box, because few calls need this large future.
-                Some(maker) => {
-                    Box::pin(timeout_at(deadline, maker.make_room(lacking_bytes))).await == Ok(true)
-                }
-                None => false,
-            };
-            if !may_fit || Instant::now() >= deadline {
-                self.space.lock().has_refused = true;
-                return Err(Refusal::NoSpace.into());
+            if self.make_room(lacking_bytes, deadline).await {
+                continue;
             }
+
+            // A search also finds nothing if another node has removed the snapshots since the measurement.
+            if space.devices.expiring_bytes > 0 && self.admits_after_waits(&fits).await? {
+                return Ok(());
+            }
+            self.space.lock().refused_at_bytes = Some(space.offered_bytes());
+            return Err(Refusal::NoSpace.into());
         }
         Ok(())
+    }
+
+    /// Returns whether the call may fit after another attempt.
+    async fn make_room(&self, lacking_bytes: u64, deadline: Instant) -> bool {
+        let Some(maker) = self.room_maker.get().and_then(Weak::upgrade) else {
+            return false;
+        };
+        // In a box, because few calls need this large future.
+        let answer = Box::pin(timeout_at(deadline, maker.make_room(lacking_bytes))).await;
+        answer == Ok(true) && Instant::now() < deadline
     }
 
     /// The number of the snapshot that has this file.
@@ -445,7 +455,7 @@ impl Vfs {
             } else if !std::mem::replace(&mut has_waited, true) {
                 // In a box, because few calls need this large future.
                 Box::pin(self.wait_for_removals(RemovalWait::REFUSAL)).await?;
-            } else if flushed.devices.is_estimated && !flushed.has_refused {
+            } else if flushed.devices.is_estimated && flushed.refused_at_bytes.is_none() {
                 // An estimate can be too low, so the first refusal waits for new reports.
                 tokio::time::sleep(SPACE_REPORT_WAIT).await;
             } else {
@@ -468,8 +478,14 @@ impl Vfs {
             ..*space
         };
         if space.free_bytes() >= BORROWED_BYTES_MAX {
-            (space.borrowed_bytes, space.has_refused) = (0, false);
+            space.borrowed_bytes = 0;
+            space.refused_at_bytes = None;
         }
+        // A deletion below a snapshot raises only the offer.
+        let offered_bytes = space.offered_bytes();
+        space
+            .refused_at_bytes
+            .take_if(|then_bytes| offered_bytes >= *then_bytes + BORROWED_BYTES_MAX);
         Ok(*space)
     }
 

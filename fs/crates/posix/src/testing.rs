@@ -13,7 +13,7 @@ use raftstore::clock::{Clock, SystemClock};
 use raftstore::kv::KvError;
 use raftstore::meta::testing::LocalMeta;
 use raftstore::meta::{
-    ChunkId, MetaError, MetaStore, NodeId, Observer, Op, Proposal, Reader, Reply, SessionId,
+    ChunkId, FEATURE_LEVEL, MetaError, MetaStore, NodeId, Observer, Op, Proposal, Reader, Reply, SessionId,
 };
 use tokio::sync::watch;
 
@@ -45,8 +45,13 @@ struct LocalChunks {
 impl LocalCluster {
     /// An empty filesystem with this capacity.
     pub fn new(capacity_bytes: u64) -> Result<Arc<Self>, KvError> {
+        Self::at_level(capacity_bytes, FEATURE_LEVEL)
+    }
+
+    /// The same in the middle of an update, with the feature level of an older release.
+    pub fn at_level(capacity_bytes: u64, level: u32) -> Result<Arc<Self>, KvError> {
         Ok(Arc::new(Self {
-            meta: LocalMeta::new()?,
+            meta: LocalMeta::at_level(level)?,
             chunks: Mutex::default(),
             clock: Arc::new(SystemClock),
             space: Mutex::new(ClusterSpace::of_device(capacity_bytes, capacity_bytes)),
@@ -109,7 +114,7 @@ impl LocalCluster {
         self.quorum.send_replace(there);
     }
 
-    /// Lets chunks be written, or makes them wait as on a busy device.
+    /// Lets chunks be written and counted, or makes both wait as on a busy device.
     pub fn set_chunks_flow(&self, flow: bool) {
         self.chunks_flow.send_replace(flow);
     }
@@ -323,5 +328,9 @@ impl Backend for LocalBackend {
 
     async fn space(&self) -> Result<ClusterSpace, BackendError> {
         Ok(*self.cluster.space.lock())
+    }
+
+    async fn count_space(&self) {
+        let _ = self.cluster.chunks_flow.subscribe().wait_for(|flow| *flow).await;
     }
 }

@@ -42,7 +42,7 @@ impl LocalMeta {
     }
 
     /// As [`LocalMeta::new`], with the feature level of an older release.
-    pub(crate) fn at_level(level: u32) -> Result<Self, KvError> {
+    pub fn at_level(level: u32) -> Result<Self, KvError> {
         let progress = Progress {
             log_index: 0,
             session: SessionId::SYSTEM,

@@ -8,8 +8,11 @@ use raftstore::meta::RenameMode;
 use super::leases::{leased_pair, opened};
 use super::locks::flock;
 use super::replaced::{rename, written};
+use raftstore::meta::ProjectId;
+
 use super::*;
 use crate::LockRequest;
+use crate::RoomMaker;
 
 /// More than a batch carries in these tests.
 const LARGE: [u8; 5000] = [7; 5000];
@@ -215,4 +218,79 @@ async fn overwrites_borrow_at_a_limited_rate_and_holes_count_as_growth() {
     });
     one.statfs(ROOT_INO).await.unwrap();
     refused(one.write(at(ino, 0, b"x")).await, libc::ENOSPC);
+}
+
+#[tokio::test(start_paused = true)]
+async fn statfs_waits_once_and_for_two_seconds_for_a_stalled_count() {
+    let (cluster, one, _) = two_nodes();
+    let ino = written(&one, "f", b"removed").await;
+    let emptying = OpenFlags {
+        truncate: true,
+        ..READ_WRITE
+    };
+    one.open(ino, emptying).await.unwrap();
+    cluster.set_chunks_flow(false);
+
+    for seconds in [2, 0] {
+        let begun = tokio::time::Instant::now();
+        one.statfs(ROOT_INO).await.unwrap();
+        assert_eq!(begun.elapsed().as_secs(), seconds);
+    }
+}
+
+/// Another node removes the last snapshot while this one searches, so the search finds none.
+struct LateSearch(Arc<LocalCluster>);
+
+#[async_trait::async_trait]
+impl RoomMaker for LateSearch {
+    async fn make_room(&self, _lacking_bytes: u64) -> bool {
+        self.0
+            .set_space(ClusterSpace::of_device(CAPACITY_BYTES, CAPACITY_BYTES));
+        false
+    }
+
+    async fn keep_snapshot(&self, _snapshot: ProjectId) {}
+}
+
+fn full_of_snapshots() -> ClusterSpace {
+    ClusterSpace {
+        expiring_bytes: CAPACITY_BYTES,
+        lasting_expiring_bytes: CAPACITY_BYTES,
+        ..ClusterSpace::of_device(CAPACITY_BYTES, 0)
+    }
+}
+
+#[tokio::test]
+async fn a_write_gets_the_room_that_another_node_has_freed_during_its_search() {
+    let (cluster, one, _) = two_nodes();
+    let ino = written(&one, "f", b"").await;
+    let search = Arc::new(LateSearch(cluster.clone()));
+    one.set_room_maker(Arc::downgrade(&search) as _);
+    cluster.set_space(full_of_snapshots());
+    one.statfs(ROOT_INO).await.unwrap();
+
+    one.write(at(ino, 0, &LARGE)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_deletion_below_a_snapshot_a_write_waits_for_the_reports_again() {
+    let (cluster, one, _) = two_nodes();
+    let ino = written(&one, "f", b"").await;
+    cluster.set_space(ClusterSpace::of_device(CAPACITY_BYTES, 0));
+    one.statfs(ROOT_INO).await.unwrap();
+    refused(one.write(at(ino, 0, &LARGE)).await, libc::ENOSPC);
+    cluster.set_space(full_of_snapshots());
+    one.statfs(ROOT_INO).await.unwrap();
+
+    // Another node has removed the snapshots, and the devices have not reported that room yet.
+    cluster.set_space(ClusterSpace {
+        is_estimated: true,
+        ..ClusterSpace::of_device(CAPACITY_BYTES, 0)
+    });
+    let report = async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        cluster.set_space(ClusterSpace::of_device(CAPACITY_BYTES, CAPACITY_BYTES));
+    };
+    let (outcome, ()) = tokio::join!(one.write(at(ino, 0, &LARGE)), report);
+    outcome.unwrap();
 }
