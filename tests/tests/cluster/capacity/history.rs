@@ -33,16 +33,23 @@ fn wait_for_offer(node: &Node, mib_min: u64) {
     });
 }
 
-fn is_refused(node: &Node, script: &str) -> bool {
-    succeeds(&node.mount, script).is_err_and(|error| error.contains("No space left"))
+#[track_caller]
+fn assert_refused(node: &Node, script: &str) {
+    let outcome = succeeds(&node.mount, script);
+    let is_full = outcome
+        .as_ref()
+        .is_err_and(|error| error.contains("No space left"));
+    assert!(is_full, "{script}: {outcome:?}");
 }
 
 #[test]
 fn a_rescue_that_does_not_fit_loses_no_photo() {
     let cluster = Cluster::own("rescue", with_fast_clock());
-    let (node, other) = (cluster.node(0), cluster.node(1));
+    let node = cluster.node(0);
+    let other = cluster.node(1);
     let empty_mib = offered_bytes(node) / MIB;
-    let photos = empty_mib * 6 / 10 * 5;
+    // A second copy must not fit, although snapshots and small files may use 9 MiB of the devices' reserve.
+    let photos = empty_mib * 3 / 4 * 5;
     sh(
         &node.mount,
         &format!(
@@ -61,8 +68,8 @@ fn a_rescue_that_does_not_fit_loses_no_photo() {
         format!("rsync -a {old} ."),
         format!("tar -C {old}/.. -c photos | tar -x"),
     ] {
-        assert!(is_refused(node, &copy), "{copy}");
-        assert!(is_refused(other, "head -c 30M /dev/urandom >upload"));
+        assert_refused(node, &copy);
+        assert_refused(other, "head -c 30M /dev/urandom >upload");
         assert_eq!(sums(&old), saved, "{copy}");
         let finding = wait_finding(other, "snapshots_given_up");
         let name = old.split('/').nth(2).unwrap();
@@ -91,7 +98,8 @@ fn a_download_that_cannot_fit_leaves_a_small_site_its_history() {
         ..small_devices()
     };
     let cluster = Cluster::own("download", options);
-    let (node, other) = (cluster.node(0), cluster.node(2));
+    let node = cluster.node(0);
+    let other = cluster.node(2);
     admin(node, "volume create site", true);
     let mut pages = Vec::new();
     for version in 0..2 {
@@ -109,7 +117,7 @@ fn a_download_that_cannot_fit_leaves_a_small_site_its_history() {
     sh(&node.mount, "rm films/old mail/a");
 
     let began = Instant::now();
-    assert!(is_refused(other, "head -c 200M /dev/urandom >films/new"));
+    assert_refused(other, "head -c 200M /dev/urandom >films/new");
     let time = began.elapsed();
     figure::time("a write that can never fit gets ENOSPC after", time);
     assert!(!node.path(films).exists());
@@ -145,7 +153,8 @@ fn an_undo_goes_only_for_a_write_of_any_node_and_status_says_so() {
         ..small_devices()
     };
     let cluster = Cluster::own("undo_room", options);
-    let (node, worker) = (cluster.node(0), cluster.node(3));
+    let node = cluster.node(0);
+    let worker = cluster.node(3);
     admin(node, &format!("node set {} --data none", worker.name), true);
     cluster.wait_healthy();
     wait_for_ok("the offer of three devices", PATIENCE, || {
@@ -162,7 +171,7 @@ fn an_undo_goes_only_for_a_write_of_any_node_and_status_says_so() {
     let has_undo = || sh(&node.mount, "ls .snapshots").contains("films");
 
     // Neither a call that cannot fit nor an import may cost it.
-    assert!(is_refused(worker, &format!("fallocate -l {}M large", 2 * mib)));
+    assert_refused(worker, &format!("fallocate -l {}M large", 2 * mib));
     let source = cluster.local_dir("photos");
     sh(&source, &fill("third"));
     let import = format!("import {} --to photos --stopped", source.display());
