@@ -29,7 +29,7 @@ const RELEASES: [(&str, u32); 9] = [
 ];
 
 /// From this feature level on, a snapshot knows the first later change of its files.
-pub(super) const FIRST_CHANGES_LEVEL: u32 = 16;
+pub const FIRST_CHANGES_LEVEL: u32 = 16;
 
 /// From this feature level on, the files outside of volumes have snapshots, a removed volume keeps its options, and nodes may
 /// propose the operations from [`super::VolumeOp::Together`] on.

@@ -84,7 +84,10 @@ struct Bench {
 
 impl Bench {
     fn new() -> Self {
-        let cluster = LocalCluster::new(CAPACITY_BYTES).unwrap();
+        Self::on(LocalCluster::new(CAPACITY_BYTES).unwrap())
+    }
+
+    fn on(cluster: Arc<LocalCluster>) -> Self {
         let backend: Arc<dyn Backend> = cluster.node().unwrap();
         let vfs = Vfs::new(
             backend.clone(),

@@ -6,8 +6,8 @@ use bramble_backend::BackendError;
 use bytes::Bytes;
 use raftstore::meta::record_names::{SNAPSHOT_SCHEDULES, SNAPSHOTS_HIDDEN};
 use raftstore::meta::{
-    MetaError, OUTSIDE_NAME, Reader, RecordCopy, RecordError, RecordValue, Refusal, SHARED_RECORD_BYTES_MAX,
-    VolumeError,
+    FIRST_CHANGES_LEVEL, MetaError, OUTSIDE_NAME, Reader, RecordCopy, RecordError, RecordValue, Refusal,
+    SHARED_RECORD_BYTES_MAX, VolumeError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +50,7 @@ impl From<RecordError> for VolumesError {
 pub(crate) struct ScheduleTable {
     /// For volumes that have no schedule of their own.
     default: Option<String>,
-    /// Nobody has chosen `default`. Then [`INITIAL_SCHEDULE`] holds, also if an earlier release has stored another one.
+    /// Nobody has chosen `default`. So the leader replaces that of an earlier release with [`INITIAL_SCHEDULE`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_initial: bool,
     /// By the volume's name. An entry stays as long as the volume or one of its snapshots exists.
@@ -84,11 +84,7 @@ impl ScheduleTable {
     }
 
     pub(crate) fn default_text(&self) -> Option<&str> {
-        if self.is_initial {
-            Some(INITIAL_SCHEDULE)
-        } else {
-            self.default.as_deref()
-        }
+        self.default.as_deref()
     }
 
     fn text_of(&self, volume: &str) -> Option<&str> {
@@ -191,6 +187,17 @@ impl Volumes {
             table.is_initial = *choice == ScheduleChoice::Default;
         })
         .await
+    }
+
+    /// Replaces the default of an earlier release. That waits for the end of an update, because a node of 0.7.0 counts each
+    /// snapshot as used space, and as leader would let no hourly one expire.
+    pub(super) async fn renew_initial_schedule(&self, reader: &Reader) -> Result<(), VolumesError> {
+        let mut table = reader.record_copy::<ScheduleTable>(SNAPSHOT_SCHEDULES)?;
+        if table.value.is_initial && reader.feature_level()? >= FIRST_CHANGES_LEVEL {
+            table.value.default = Some(INITIAL_SCHEDULE.to_owned());
+            self.commit_record(&mut table).await?;
+        }
+        Ok(())
     }
 
     async fn choose_schedules(&self, change: impl Fn(&mut ScheduleTable)) -> Result<(), VolumesError> {

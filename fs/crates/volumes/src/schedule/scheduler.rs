@@ -135,6 +135,8 @@ impl SnapshotScheduler {
             return Ok(());
         }
 
+        self.volumes.renew_initial_schedule(&local).await?;
+
         let mut notes = local.record_copy::<SnapshotNotes>(record_names::SNAPSHOT_NOTES)?;
         notes.value.age(running_s);
         self.volumes.commit_record(&mut notes).await?;

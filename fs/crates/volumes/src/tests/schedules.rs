@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raftstore::meta::SNAPSHOTS_MAX;
+use raftstore::meta::{FIRST_CHANGES_LEVEL, SNAPSHOTS_MAX};
 use raftstore::testing::ManualClock;
 
 use super::*;
@@ -153,26 +153,35 @@ async fn a_new_cluster_begins_with_the_next_hour_and_skips_unchanged_trees() {
 }
 
 #[tokio::test]
-async fn the_default_of_the_last_release_becomes_the_new_one() {
-    let bench = Bench::new();
+async fn the_default_of_the_last_release_becomes_the_new_one_when_the_update_ends() {
+    let bench = Bench::on(LocalCluster::at_level(CAPACITY_BYTES, FIRST_CHANGES_LEVEL - 1).unwrap());
     let stored = r#"{"default":"daily:2","is_initial":true,"volumes":{}}"#;
     let record = raftstore::meta::SharedRecord::default().successor(stored);
     bench
         .cluster
         .system(record.into_op("snapshot-schedules"))
         .unwrap();
-    let volume = bench.create("web", &[]).await.unwrap();
-    assert_eq!(volume.schedule_text(), "hourly:24,daily:7,weekly:4 (default)");
+    bench.create("web", &[]).await.unwrap();
+    let volumes = Arc::new(bench.volumes);
+    let mut scheduler = SnapshotScheduler::new(volumes.clone(), ManualClock::at_wall(START_S), || true);
+    let mut schedule_after_check = async || {
+        scheduler.check().await;
+        volumes.get("web").await.unwrap().schedule_text()
+    };
+    assert_eq!(schedule_after_check().await, "daily:2 (default)");
 
-    let chosen = "daily:2".parse().unwrap();
-    bench.volumes.set_default_schedule(&chosen).await.unwrap();
+    let level = FIRST_CHANGES_LEVEL;
+    bench.cluster.system(Op::SetFeatureLevel { level }).unwrap();
     assert_eq!(
-        bench.volumes.get("web").await.unwrap().schedule_text(),
-        "daily:2 (default)"
+        schedule_after_check().await,
+        "hourly:24,daily:7,weekly:4 (default)"
     );
 
-    bench
-        .volumes
+    let chosen = "daily:2".parse().unwrap();
+    volumes.set_default_schedule(&chosen).await.unwrap();
+    assert_eq!(schedule_after_check().await, "daily:2 (default)");
+
+    volumes
         .set_default_schedule(&ScheduleChoice::Default)
         .await
         .unwrap();
