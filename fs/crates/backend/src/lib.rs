@@ -103,7 +103,7 @@ pub enum SyncWhat {
     Everything,
 }
 
-/// What has happened to a file before a program closes a descriptor of it.
+/// What programs have done to a file when one of them closes a descriptor. It decides how soon the bytes commit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FileClose {
     /// Since programs opened the file, or since the last close that has waited for their commit.

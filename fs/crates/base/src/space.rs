@@ -28,6 +28,13 @@ pub fn is_automatic_name(name: &str) -> bool {
     is_undo_name(name) || name.strip_suffix(AUTOMATIC_SUFFIX).is_some_and(is_scheduled_name)
 }
 
+/// The round of a scheduled snapshot: its name without the suffix of the default schedule. `None` for other names.
+#[must_use]
+pub fn round_name(name: &str) -> Option<&str> {
+    let round = name.strip_suffix(AUTOMATIC_SUFFIX).unwrap_or(name);
+    is_scheduled_name(round).then_some(round)
+}
+
 fn has_form(time: &str, form: &str) -> bool {
     time.replace(|c: char| c.is_ascii_digit(), "0") == form
 }

@@ -72,13 +72,10 @@ impl Removals {
         }
     }
 
-    /// Also returns whether a count has followed the last removal.
-    fn last_number(&self) -> (u64, bool) {
+    /// The number of the last removal, unless a count has followed it.
+    fn uncounted_number(&self) -> Option<u64> {
         let removals = self.0.lock();
-        (
-            removals.last_number,
-            removals.last_number == removals.counted_number,
-        )
+        (removals.last_number != removals.counted_number).then_some(removals.last_number)
     }
 
     fn note(&self, ino: Ino, cut_bytes: Option<u64>) {
@@ -132,8 +129,7 @@ impl Vfs {
 
     /// Below a snapshot, a removal frees no chunk. Only a count shows that its bytes now belong to expiring snapshots alone.
     async fn count_removals(&self) {
-        let (last_number, is_counted) = self.removals.last_number();
-        if !is_counted {
+        if let Some(last_number) = self.removals.uncounted_number() {
             let _ = tokio::time::timeout(COUNT_WAIT_MAX, self.backend.count_space()).await;
             self.removals.0.lock().counted_number = last_number;
         }

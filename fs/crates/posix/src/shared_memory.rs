@@ -175,7 +175,10 @@ impl Vfs {
         only_reads: impl FnOnce(Ino) -> F,
     ) -> Result<(), FsError> {
         // A request for the read lock is refused. After a wait, its process would trust what a dead node has left.
-        let Some(library) = MemoryLibrary::of_request(request).filter(|_| request.exclusive) else {
+        if !request.exclusive {
+            return Ok(());
+        }
+        let Some(library) = MemoryLibrary::of_request(request) else {
             return Ok(());
         };
         if self.shared_memory_blocker(request).await?.is_none() {

@@ -158,9 +158,10 @@ impl Volumes {
             let mut late = self
                 .ask_each(&nodes, CommitRequest::Pause { id, time }, wait)
                 .await;
-            let outcomes = match late.is_empty() || waits.len() == 0 {
-                true => Some(self.submit_needed(wanted).await),
-                false => None,
+            let outcomes = if late.is_empty() || waits.len() == 0 {
+                Some(self.submit_needed(wanted).await)
+            } else {
+                None
             };
             late.extend(
                 self.ask_each(&nodes, CommitRequest::Resume { id }, RESUME_WAIT_MAX)

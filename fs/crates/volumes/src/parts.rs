@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use bramble_base::space::{AUTOMATIC_SUFFIX, is_scheduled_name, is_undo_name};
+use bramble_base::space::{is_scheduled_name, is_undo_name, round_name};
 use raftstore::kv::KvError;
 use raftstore::meta::{
     FileKind, Ino, Inode, OUTSIDE_NAME, ProjectKind, ROOT_INO, Reader, Snapshot, VOLUMES_DIRECTORY,
@@ -107,10 +107,7 @@ struct MomentKey<'a>(&'a str);
 impl<'a> MomentKey<'a> {
     /// One round of the schedules gives only some volumes the suffix.
     fn of(name: &'a str) -> Self {
-        match name.strip_suffix(AUTOMATIC_SUFFIX) {
-            Some(round) if is_scheduled_name(round) => Self(round),
-            _ => Self(name),
-        }
+        Self(round_name(name).unwrap_or(name))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bramble_base::human::{human_bytes, human_table};
-use bramble_base::space::{AUTOMATIC_SUFFIX, is_scheduled_name};
+use bramble_base::space::round_name;
 use raftstore::meta::{Ino, OUTSIDE_NAME, ProjectId};
 use serde::{Deserialize, Serialize};
 
@@ -214,10 +214,9 @@ const SCHEDULED_ROWS_MAX: usize = 2;
 
 /// The rows for the snapshots of one volume.
 fn snapshot_rows(snapshots: &[SnapshotStatus]) -> Vec<[String; 11]> {
-    let is_scheduled = |name: &str| is_scheduled_name(name.strip_suffix(AUTOMATIC_SUFFIX).unwrap_or(name));
     let (mut scheduled, others): (Vec<_>, Vec<_>) = snapshots
         .iter()
-        .partition(|snapshot| is_scheduled(&snapshot.name));
+        .partition(|snapshot| round_name(&snapshot.name).is_some());
     scheduled.sort_by_key(|snapshot| &snapshot.created);
 
     let mut rows: Vec<_> = others.into_iter().map(snapshot_row).collect();

@@ -14,8 +14,8 @@ impl Volumes {
         saved: &[&str],
         ops: Vec<VolumeOp>,
     ) -> Result<Option<String>, VolumesError> {
-        let (reader, mut wall_s) = (self.parts.cluster.reader(), self.parts.clock.wall().sec);
-        let (snapshots, mut all) = (reader.snapshots(None)?, Vec::new());
+        let snapshots = self.parts.cluster.reader().snapshots(None)?;
+        let mut wall_s = self.parts.clock.wall().sec;
         let name = loop {
             let name = format!(
                 "before-{cause}-{}{AUTOMATIC_SUFFIX}",
@@ -26,8 +26,13 @@ impl Volumes {
             }
             wall_s += 1;
         };
+
+        let mut all = Vec::new();
         for volume in saved {
-            let own = Vec::from_iter(snapshots.iter().filter(|snapshot| snapshot.volume == *volume));
+            let own: Vec<_> = snapshots
+                .iter()
+                .filter(|snapshot| snapshot.volume == *volume)
+                .collect();
             let undos = own
                 .iter()
                 .filter(|snapshot| own.len() >= SNAPSHOTS_MAX && is_undo_name(&snapshot.name));

@@ -75,3 +75,17 @@ impl Maintainer {
         Ok(needs_survey)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_the_largest_parts_the_oldest_counts() {
+        let mut largest = LargestPart::default();
+        for (bytes, snapshot) in [(1, 1), (2, 3), (2, 2), (2, 4)] {
+            largest.add(bytes, SnapshotSpan::of_one(snapshot));
+        }
+        assert_eq!(largest.span(), Some(SnapshotSpan::of_one(2)));
+    }
+}

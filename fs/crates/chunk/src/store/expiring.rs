@@ -17,7 +17,6 @@ use super::garbage_note::NOTED_CHANGE_BYTES_MIN;
 use super::index::Location;
 
 const NOTE_NAME: &str = "expiring";
-const NOTE_BYTES: usize = 12;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Shadow {
@@ -45,19 +44,12 @@ pub(super) struct ExpiringNote {
 impl ExpiringNote {
     /// `None` if the note is missing or damaged.
     pub(super) fn load(files: &PackFiles) -> Option<Self> {
-        let note = files.note(NOTE_NAME, NOTE_BYTES).ok()??;
-        let bytes = u64::from_le_bytes(*note.first_chunk()?);
-        (encode(bytes) == note).then_some(Self {
+        let [bytes] = files.load_numbers(NOTE_NAME)?;
+        Some(Self {
             saved_bytes: bytes,
             inherited_bytes: bytes,
         })
     }
-}
-
-fn encode(bytes: u64) -> Vec<u8> {
-    let mut note = bytes.to_le_bytes().to_vec();
-    note.extend(crc32fast::hash(&note).to_le_bytes());
-    note
 }
 
 impl ChunkStore {
@@ -100,18 +92,23 @@ impl ChunkStore {
     #[must_use]
     pub fn expiring_spans(&self) -> BTreeMap<SnapshotSpan, u64> {
         let mut spans = BTreeMap::new();
-        let mut after = None;
-        loop {
-            // Readers need the index meanwhile.
-            let page = self.shared.index().shadows_after(after);
-            let Some((last, ..)) = page.last() else {
-                return spans;
-            };
-            after = Some(*last);
-            for (_, at, shadow) in page {
-                *spans.entry(shadow.span).or_default() += at_block(shadow.blocks(at));
-            }
+        for (_, at, shadow) in self.shadows_after(None) {
+            *spans.entry(shadow.span).or_default() += at_block(shadow.blocks(at));
         }
+        spans
+    }
+
+    /// All shadows after `after`, in order. It locks the index for one page at a time, because readers need it meanwhile.
+    pub(super) fn shadows_after(
+        &self,
+        mut after: Option<ChunkId>,
+    ) -> impl Iterator<Item = (ChunkId, Location, Shadow)> {
+        let pages = std::iter::from_fn(move || {
+            let page = self.shared.index().shadow_page(after);
+            after = Some(page.last()?.0);
+            Some(page)
+        });
+        pages.flatten()
     }
 
     /// Runs a part of the daemon's first count, and takes the bytes that it finds from the last daemon's total.
@@ -143,7 +140,7 @@ impl ChunkStore {
         let bytes = self.expiring_bytes();
         self.shared.expiring_note.lock().saved_bytes = bytes;
         // No data depends on the figure, so it is not worth a sync.
-        if let Err(error) = self.shared.files.overwrite_note(NOTE_NAME, &encode(bytes)) {
+        if let Err(error) = self.shared.files.save_numbers(NOTE_NAME, &[bytes]) {
             tracing::debug!(%error, "cannot save the amount that expiring snapshots hold");
         }
     }

@@ -76,11 +76,27 @@ impl PackFiles {
         raftstore::disk::replace_through(&*self.disk, &draft, &self.dir.join(name), bytes, None)
     }
 
-    /// As [`PackFiles::replace_note`], for a note of a fixed length that a power cut may damage.
-    pub(super) fn overwrite_note(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+    /// Overwrites a note of numbers without a sync, so a power cut may damage it.
+    pub(super) fn save_numbers(&self, name: &str, numbers: &[u64]) -> io::Result<()> {
+        let mut bytes: Vec<_> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
+        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+
         self.disk
             .open(&self.dir.join(name), Open::Any)?
-            .write_all_at(bytes, 0)
+            .write_all_at(&bytes, 0)
+    }
+
+    /// What [`PackFiles::save_numbers`] has written. `None` if the note is missing or damaged.
+    pub(super) fn load_numbers<const COUNT: usize>(&self, name: &str) -> Option<[u64; COUNT]> {
+        let note_bytes = size_of::<[u64; COUNT]>() + size_of::<u32>();
+        let note = self.note(name, note_bytes).ok()??;
+        let (bytes, crc) = note.split_last_chunk()?;
+        if note.len() != note_bytes || crc32fast::hash(bytes) != u32::from_le_bytes(*crc) {
+            return None;
+        }
+
+        let numbers: [_; COUNT] = bytes.as_chunks().0.try_into().ok()?;
+        Some(numbers.map(u64::from_le_bytes))
     }
 
     /// The first `bytes_max` bytes of a small file beside the packs; `None` if there is none.

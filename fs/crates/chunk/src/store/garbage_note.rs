@@ -4,7 +4,6 @@ use super::ChunkStore;
 use super::files::PackFiles;
 
 const NOTE_NAME: &str = "garbage";
-const NOTE_BYTES: usize = 20;
 /// A note that is wrong by less than this is not worth a write.
 pub(super) const NOTED_CHANGE_BYTES_MIN: u64 = 1 << 20;
 
@@ -19,22 +18,12 @@ pub(super) struct GarbageNote {
 impl GarbageNote {
     /// `None` if the note is missing or damaged.
     pub(super) fn load(files: &PackFiles) -> Option<Self> {
-        let bytes = files.note(NOTE_NAME, NOTE_BYTES).ok()??;
-        let number_at = |at| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
-        let note = Self {
-            garbage_bytes: number_at(0)?,
-            pack_bytes: number_at(8)?,
+        let [garbage_bytes, pack_bytes] = files.load_numbers(NOTE_NAME)?;
+        Some(Self {
+            garbage_bytes,
+            pack_bytes,
             is_inherited: true,
-        };
-        (note.encode() == bytes).then_some(note)
-    }
-
-    fn encode(self) -> Vec<u8> {
-        let mut bytes = [self.garbage_bytes, self.pack_bytes]
-            .map(u64::to_le_bytes)
-            .concat();
-        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-        bytes
+        })
     }
 
     /// Packs shrink only by their garbage.
@@ -75,7 +64,11 @@ impl ChunkStore {
         };
         *self.shared.garbage_note.lock() = note;
         // The figure changes every second under load, and no data depends on it. So it is not worth a sync.
-        if let Err(error) = self.shared.files.overwrite_note(NOTE_NAME, &note.encode()) {
+        if let Err(error) = self
+            .shared
+            .files
+            .save_numbers(NOTE_NAME, &[note.garbage_bytes, note.pack_bytes])
+        {
             tracing::debug!(%error, "cannot save the amount of garbage");
         }
     }

@@ -340,7 +340,7 @@ impl Index {
     }
 
     /// The next shadows after `after`, in order, each with its chunk and that chunk's location.
-    pub(super) fn shadows_after(&self, after: Option<ChunkId>) -> Vec<(ChunkId, Location, Shadow)> {
+    pub(super) fn shadow_page(&self, after: Option<ChunkId>) -> Vec<(ChunkId, Location, Shadow)> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.shadows
             .range((start, Bound::Unbounded))

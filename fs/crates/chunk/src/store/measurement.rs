@@ -63,16 +63,10 @@ impl ChunkStore {
     /// Up to `chunks_max` chunks after `after` whose shadows need a measurement, in order.
     pub(crate) fn unmeasured_shadows(
         &self,
-        mut after: Option<ChunkId>,
+        after: Option<ChunkId>,
         chunks_max: usize,
     ) -> Vec<UnmeasuredChunk> {
-        let pages = std::iter::from_fn(|| {
-            let page = self.shared.index().shadows_after(after);
-            after = Some(page.last()?.0);
-            Some(page)
-        });
-        pages
-            .flatten()
+        self.shadows_after(after)
             .filter(|(_, _, shadow)| shadow.at.unmeasured_blocks() > 0)
             .take(chunks_max)
             .map(|(id, at, shadow)| UnmeasuredChunk::without_uses(id, at, Some(shadow.at)))

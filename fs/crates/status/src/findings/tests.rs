@@ -34,6 +34,34 @@ fn a_stuck_change_on_any_node_is_urgent() {
 }
 
 #[test]
+fn the_newest_three_lost_undos_are_named_and_the_others_counted() {
+    let mut status = three();
+    for volume in ["first", "second", "third", "fourth"] {
+        assert!(
+            status
+                .findings()
+                .iter()
+                .all(|finding| !finding.text.contains("more"))
+        );
+        status
+            .snapshot_shortage
+            .losses
+            .push(bramble_volumes::SnapshotLoss {
+                volume: volume.into(),
+                name: "undo".into(),
+                is_undo: true,
+                ..Default::default()
+            });
+    }
+
+    let text = &status.findings()[0].text;
+    assert!(
+        text.contains("fourth@undo, third@undo, second@undo and 1 more"),
+        "{text}"
+    );
+}
+
+#[test]
 fn a_shortened_history_names_the_largest_writer() {
     for (volume, directory, command) in [
         ("camera", None, "volume set camera --snapshots none"),

@@ -5,39 +5,42 @@
 //!
 //! **Method.** Each device counts the bytes that only such snapshots hold, by the snapshots that must go to free them. A
 //! node whose write lacks room chooses from these counts ([`choice`]). So does a node whose device is about to run out
-//! while programs write, which spares most writes the wait. All nodes choose alike, so two of them remove the same
-//! snapshots, and not twice as many.
+//! while programs write ([`demand`]), which spares most writes the wait. All nodes choose alike, so two of them remove the
+//! same snapshots, and not twice as many.
 //!
 //! **Invariants.**
 //! - Only this module removes a snapshot for its room, and never one that a person has named.
-//! - A snapshot stays for a day after a program has opened or read one of its files. That call first commits a
-//!   [note](notes), and a removal first catches up with the log.
-//! - A removal that costs an undo or the last day's history has a note before it happens, which `status` shows.
+//! - A snapshot stays for a day after a program has opened or read one of its files ([`readers`]). That call first
+//!   commits a [note](notes), and a removal first catches up with the log.
+//! - A removal that costs an undo or the last day's history has a note before it happens, which `status` shows
+//!   ([`losses`]).
 
 mod choice;
+mod demand;
+mod losses;
 mod notes;
+mod readers;
 mod writer;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bramble_backend::ClusterSpace;
-use bramble_base::human::{DAY_S, HOUR_S};
-use bramble_base::space::short_bytes;
+use bramble_base::human::DAY_S;
 use bramble_base::task;
 use bramble_posix::RoomMaker;
 use parking_lot::Mutex;
 use raftstore::blocking;
-use raftstore::meta::record_names::SNAPSHOT_NOTES;
-use raftstore::meta::{OUTSIDE_NAME, ProjectId, Reader, SnapshotSpan, VolumeError};
+use raftstore::meta::{ProjectId, Reader, SnapshotSpan, VolumeError};
 use tokio::time::Instant;
 
 use self::choice::{Candidate, Choice, Demand, Need, choose};
+use self::demand::{device_demand, undisturbed_bytes};
 pub(crate) use self::notes::SnapshotNotes;
 pub use self::notes::{KeptSnapshot, SnapshotLoss, SnapshotShortage};
-use crate::schedule::{SnapshotLedger, SnapshotOrigin};
+use self::readers::ReadChecks;
+use crate::schedule::SnapshotLedger;
 use crate::service::{Volumes, VolumesError};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,10 +52,6 @@ const ANSWER_LIFE: Duration = Duration::from_millis(250);
 const REPORT_DELAY: Duration = Duration::from_secs(4);
 /// After a removal, the cleaner has this time for the new garbage, before its shortage counts again.
 const CLEANING_TIME: Duration = Duration::from_secs(180);
-/// A node checks the note of a snapshot that programs keep reading after this time.
-const READ_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// `df` sums up as many devices: twelve nodes with three copies.
-const SUMMED_DEVICES_MAX: u64 = 4;
 
 /// The room of this node's device, by its own counts.
 #[derive(Debug, Clone, Copy, Default)]
@@ -98,8 +97,7 @@ pub(crate) struct RoomSearch {
     /// Lets one search run at a time. Has the last answer to a write.
     turn: tokio::sync::Mutex<Option<RoomAnswer>>,
     times: Mutex<RoomTimes>,
-    /// When this node has last checked the note of each snapshot that its programs read.
-    read_checks: Mutex<BTreeMap<ProjectId, Instant>>,
+    read_checks: ReadChecks,
 }
 
 #[derive(Clone, Copy)]
@@ -121,50 +119,6 @@ struct RoomTimes {
 
 fn is_within(at: Option<Instant>, time: Duration) -> bool {
     at.is_some_and(|at| at.elapsed() < time)
-}
-
-/// What the device needs of the expiring snapshots while programs write. `reserved_bytes` are those of the cluster.
-fn device_demand(
-    device: &DeviceSpace,
-    cluster: &ClusterSpace,
-    reserved_bytes: u64,
-    is_cleaning_after_removal: bool,
-) -> Option<Demand> {
-    let share = (device.capacity_bytes as f64 / cluster.capacity_bytes.max(1) as f64).min(1.0);
-    let own_reserved_bytes = (reserved_bytes as f64 * share) as u64;
-    let free_bytes = device.free_bytes.saturating_sub(own_reserved_bytes);
-    let cluster_free_bytes = cluster.free_bytes(reserved_bytes);
-
-    let short_bytes = short_bytes(device.capacity_bytes);
-    // The programs that share the device cannot wait for a removal.
-    let kept_bytes = if device.is_shared {
-        short_bytes
-    } else {
-        short_bytes / 4
-    };
-    let kept_bytes = kept_bytes.max(device.working_bytes);
-    let lacking_bytes = (kept_bytes + own_reserved_bytes).saturating_sub(device.free_bytes);
-
-    let (need, wanted_bytes, needed_bytes) = if free_bytes == 0 && cluster_free_bytes == 0 {
-        // Small writes go on in the reserve of the devices, and so do not ask for room themselves.
-        let overdrawn_bytes = own_reserved_bytes.saturating_sub(device.free_bytes);
-        (Need::Write, overdrawn_bytes + 1, overdrawn_bytes + 1)
-    } else if lacking_bytes > 0 && cluster_free_bytes < kept_bytes {
-        (Need::Cleaner, lacking_bytes, 1)
-    } else if lacking_bytes > 0 {
-        // Writes can do without this device. If it stays full without the snapshots, too, it must not cost them.
-        (Need::Cleaner, lacking_bytes, lacking_bytes)
-    } else if device.is_cleaner_short && free_bytes < short_bytes && !is_cleaning_after_removal {
-        (Need::Cleaner, 1, 1)
-    } else {
-        return None;
-    };
-    Some(Demand {
-        need,
-        wanted_bytes,
-        needed_bytes,
-        history_bytes: device.history_bytes,
-    })
 }
 
 /// The expiring snapshots, by their numbers.
@@ -189,16 +143,6 @@ fn candidates(reader: &Reader) -> Result<BTreeMap<ProjectId, Candidate>, Volumes
         candidates.insert(number, candidate);
     }
     Ok(candidates)
-}
-
-/// Whether the removal of `gone` leaves its volume without an unbroken day of history.
-fn costs_last_day(gone: &Candidate, left: &BTreeMap<ProjectId, Candidate>) -> bool {
-    !left.values().any(|other| {
-        other.origin == SnapshotOrigin::Schedule
-            && other.snapshot.volume == gone.snapshot.volume
-            && other.snapshot.log_index >= gone.snapshot.log_index
-            && !other.is_young
-    })
 }
 
 impl Volumes {
@@ -348,103 +292,15 @@ impl Volumes {
         Ok(true)
     }
 
-    async fn note_refusal(&self, kept: &Candidate) -> Result<(), VolumesError> {
-        let kept = KeptSnapshot {
-            volume: kept.snapshot.volume.clone(),
-            name: kept.snapshot.name.clone(),
-        };
-        self.change_record(SNAPSHOT_NOTES, |notes: &mut SnapshotNotes| {
-            notes.refused_for = Some(kept.clone())
-        })
-        .await
-    }
-
-    async fn note_losses(
-        &self,
-        reader: &Reader,
-        gone: &[Candidate],
-        left: &BTreeMap<ProjectId, Candidate>,
-    ) -> Result<(), VolumesError> {
-        let mut losses = Vec::new();
-        let mut shortened = BTreeSet::new();
-        // The newest one says how much of a volume's history is lost.
-        for candidate in gone.iter().rev() {
-            let snapshot = &candidate.snapshot;
-            let is_loss = match candidate.origin {
-                SnapshotOrigin::Undo => true,
-                SnapshotOrigin::Schedule => {
-                    costs_last_day(candidate, left) && shortened.insert(&snapshot.volume)
-                }
-                // The backup reports its own failure.
-                SnapshotOrigin::Backup => false,
-            };
-            if !is_loss {
-                continue;
-            }
-            let is_plain = snapshot.volume == OUTSIDE_NAME && candidate.origin == SnapshotOrigin::Schedule;
-            let directory = if is_plain {
-                let all = gone.iter().map(|candidate| &candidate.snapshot);
-                blocking::in_place(|| writer::busiest_directory(reader, all))?
-            } else {
-                None
-            };
-            losses.push(SnapshotLoss {
-                volume: snapshot.volume.clone(),
-                name: snapshot.name.clone(),
-                is_undo: candidate.origin == SnapshotOrigin::Undo,
-                at_s: self.parts.clock.wall().sec,
-                directory,
-                repeats: 0,
-            });
-        }
-        if losses.is_empty() {
-            return Ok(());
-        }
-
-        self.change_record(SNAPSHOT_NOTES, |notes: &mut SnapshotNotes| {
-            losses.iter().cloned().for_each(|loss| notes.add_loss(loss));
-        })
-        .await?;
-        for loss in losses.iter().filter(|loss| loss.is_undo) {
-            let SnapshotLoss { volume, name, .. } = loss;
-            (self.parts.report)(&format!(
-                "removed the snapshot {volume}@{name} early, because its room was needed"
-            ));
-        }
-        Ok(())
-    }
-
     /// The part of the free space in `df` that a large copy must leave, so that no snapshot goes for it.
     pub async fn snapshot_room(&self) -> Result<u64, VolumesError> {
         let cluster = self.parts.cluster.space().await?;
         if cluster.expiring_bytes == 0 {
             return Ok(0);
         }
-        let short_bytes = SUMMED_DEVICES_MAX * short_bytes(cluster.capacity_bytes / SUMMED_DEVICES_MAX);
+
         let working_bytes = self.parts.device.space().map_or(0, |device| device.working_bytes);
-        // The copy goes on between two checks, and so do the sites.
-        let kept_bytes = short_bytes.max(working_bytes) / 2 * 3;
-        Ok(cluster.expiring_bytes + kept_bytes)
-    }
-
-    async fn note_read(&self, number: ProjectId) -> Result<(), VolumesError> {
-        let reader = self.parts.cluster.reader();
-        let ledger = SnapshotLedger::read(&reader)?;
-        if SnapshotNotes::read(&reader)?.is_read_since(number, ledger.running_s.saturating_sub(HOUR_S)) {
-            return Ok(());
-        }
-
-        let snapshots = blocking::in_place(|| reader.snapshots(None))?;
-        let origin = snapshots
-            .iter()
-            .find(|snapshot| snapshot.project == number)
-            .and_then(|snapshot| ledger.origin_of(&snapshot.name));
-        // Only the backup reads its own snapshot.
-        if matches!(origin, None | Some(SnapshotOrigin::Backup)) {
-            return Ok(());
-        }
-        self.change_record(SNAPSHOT_NOTES, |notes: &mut SnapshotNotes| notes.add_read(number))
-            .await
+        Ok(cluster.expiring_bytes + undisturbed_bytes(cluster.capacity_bytes, working_bytes))
     }
 }
 
@@ -476,17 +332,6 @@ impl RoomMaker for Volumes {
     }
 
     async fn keep_snapshot(&self, snapshot: ProjectId) {
-        let checked_at = self.room.read_checks.lock().get(&snapshot).copied();
-        if is_within(checked_at, READ_CHECK_INTERVAL) {
-            return;
-        }
-        if let Err(error) = self.note_read(snapshot).await {
-            tracing::warn!(%error, "cannot protect a snapshot that a program reads");
-            return;
-        }
-
-        let mut checks = self.room.read_checks.lock();
-        checks.retain(|_, at| at.elapsed() < READ_CHECK_INTERVAL);
-        checks.insert(snapshot, Instant::now());
+        self.protect_read(snapshot).await;
     }
 }

@@ -60,3 +60,6 @@ fn saved_bytes_below(reader: &Reader, top: Ino, mut names_left: usize) -> Result
     }
     Ok(bytes)
 }
+
+#[cfg(test)]
+mod tests;

@@ -220,3 +220,24 @@ async fn a_node_without_chunks_asks_another_one() {
     assert!(!bench.volumes.make_room(7).await);
     assert_eq!(*bench.device.asked_others.lock(), [7]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_removal_that_has_freed_bytes_delays_the_next_one() {
+    for has_freed in [false, true] {
+        let bench = RoomBench::new(false).await;
+        bench.leave_free(0);
+        assert!(bench.volumes.make_room(1).await);
+        assert!(bench.snapshot().is_none());
+
+        // A snapshot of another history can have the same bytes, and the device then counts them for that one.
+        bench.volumes.remove("films", Removal::default()).await.unwrap();
+        let span = SnapshotSpan::of_one(bench.snapshot().unwrap().project);
+        *bench.device.spans.lock() = [(span, HELD_BYTES)].into();
+        if has_freed {
+            bench.device.space.lock().expiring_bytes -= MIB;
+        }
+
+        assert!(bench.volumes.make_room(1).await);
+        assert_eq!(bench.snapshot().is_some(), has_freed);
+    }
+}

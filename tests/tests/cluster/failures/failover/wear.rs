@@ -67,7 +67,7 @@ fn a_loop_with_a_log_and_a_session_cause_few_commits() {
     let for_session = commits_beside("while :; do printf %5000s >session; sleep 0.25; done", 13);
     figure::value("commits for a loop's log in 10 s", for_log);
     figure::value("commits for a session of 5 KB in 10 s", for_session);
-    assert_in_time!(for_log <= 8 && for_session <= 8, "{for_log}, {for_session}");
+    assert!(for_log <= 8 && for_session <= 8, "{for_log}, {for_session}");
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod basics;
 mod compression;
 mod crash;
 mod damage;
+mod expiring;
 mod limits;
 mod sharing;
 

@@ -114,3 +114,12 @@ fn the_bytes_of_a_removed_snapshot_save_the_next_one() {
     assert_eq!(device.choose(Need::Write, 20), remove(&[]));
     assert_eq!(device.choose(Need::Write, 21), remove(&[2]));
 }
+
+#[test]
+fn a_snapshot_that_holds_too_little_to_help_goes_after_the_newer_ones() {
+    let mut device = Device::new(&[(1, 1, 0), (2, 2, 50)]);
+    for (bytes, first) in [(NOTABLE_BYTES_MIN, 1), (NOTABLE_BYTES_MIN - 1, 2)] {
+        device.spans.insert(SnapshotSpan::of_one(1), bytes);
+        assert_eq!(device.choose(Need::Write, 1), remove(&[first]));
+    }
+}
