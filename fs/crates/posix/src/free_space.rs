@@ -120,6 +120,12 @@ impl SpaceAccount {
         fits
     }
 
+    /// A copy out of a snapshot needs only names. It must work while that snapshot fills the cluster and stays for its
+    /// reader, so names then share the reserve with overwrites.
+    fn takes_rescued_names(&self) -> bool {
+        self.devices.takes_overwrites && self.offered_bytes() > self.free_bytes()
+    }
+
     /// Counts a change of `len` bytes if the reserve takes it.
     fn borrow(&mut self, len: u64, growth_bytes: u64) -> bool {
         let fits = self.devices.takes_small_files && self.borrowed_bytes + growth_bytes <= BORROWED_BYTES_MAX;
@@ -243,6 +249,11 @@ impl Vfs {
         Ok(self.measure_space().await?.offered_bytes())
     }
 
+    /// The part of [`Vfs::free_bytes`] for which no snapshot has to go.
+    pub async fn bytes_beside_snapshots(&self) -> Result<u64, FsError> {
+        Ok(self.measure_space().await?.free_bytes())
+    }
+
     /// The rate to which this node slows overwrites now.
     pub async fn paced_bytes_per_s(&self) -> Result<Option<u64>, FsError> {
         Ok(self.backend.space().await?.paced_bytes_per_s)
@@ -252,7 +263,9 @@ impl Vfs {
     /// reserve for the journal and the engine, and for removing files.
     pub(super) async fn check_space(&self, len: u64) -> Result<(), FsError> {
         self.admit(len, |space| {
-            len <= space.free_bytes() || space.borrow(0, len.max(BORROWED_ENTRY_BYTES))
+            len <= space.free_bytes()
+                || space.takes_rescued_names()
+                || space.borrow(0, len.max(BORROWED_ENTRY_BYTES))
         })
         .await
     }

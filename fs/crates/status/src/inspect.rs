@@ -234,7 +234,7 @@ impl Inspector {
             // The warning about the volumes covers metadata that cannot be read.
             files: details.space.then(|| parts.space.files().ok()).flatten(),
             largest_snapshots: super::snapshot_use::largest(&self.parts.meta.reader()).unwrap_or_default(),
-            snapshot_shortage: SnapshotShortage::read(&parts.meta.reader()).unwrap_or_default(),
+            snapshot_shortage: self.snapshot_shortage(),
             alerts: parts.alerts.status_with(details.events),
             events,
             backups: parts.backups.status(),
@@ -503,6 +503,12 @@ impl Inspector {
                 .as_ref()
                 .map(ToString::to_string),
         }
+    }
+
+    fn snapshot_shortage(&self) -> SnapshotShortage {
+        let mut shortage = SnapshotShortage::read(&self.parts.meta.reader()).unwrap_or_default();
+        shortage.is_refusing = shortage.refused_for.is_some() && self.parts.space.is_full_beside_snapshots();
+        shortage
     }
 
     /// Garbage and expiring snapshots give way, so they must not look like a device that fills up.

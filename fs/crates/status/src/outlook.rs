@@ -95,7 +95,7 @@ impl ClusterStatus {
 }
 
 /// A write is refused as a whole, so up to this much stays free in a full volume.
-const WRITE_BYTES_MAX: u64 = 1 << 20;
+pub(crate) const WRITE_BYTES_MAX: u64 = 1 << 20;
 
 impl VolumeUse {
     /// Whether the volume refuses more data or more files.
@@ -133,7 +133,7 @@ impl Status {
         } else {
             "The filesystem is"
         };
-        let usable = if cluster.has_room() {
+        let usable = if cluster.has_room() && !self.snapshot_shortage.is_refusing {
             "available and writable"
         } else {
             "available, but there is no space for new data"

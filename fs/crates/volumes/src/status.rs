@@ -157,6 +157,7 @@ const COLUMNS: [&str; 11] = [
 ];
 /// The columns after these appear only if a volume has a value for them.
 const FIXED_COLUMNS: usize = 9;
+const PATH_COLUMN: usize = 7;
 const SNAPSHOTS_COLUMN: usize = 8;
 
 fn volume_row(volume: &VolumeStatus) -> [String; 11] {
@@ -259,7 +260,14 @@ impl VolumeList {
         for of_volume in self.left_over.chunk_by(|one, other| one.volume == other.volume) {
             rows.extend(snapshot_rows(of_volume));
         }
-        rows.extend(snapshot_rows(&self.outside));
+        if !self.outside.is_empty() {
+            let mut row = COLUMNS.map(|_| "-".to_owned());
+            row[0] = OUTSIDE_NAME.into();
+            row[PATH_COLUMN] = "outside of volumes".into();
+            row[SNAPSHOTS_COLUMN] = self.outside_schedule.as_deref().unwrap_or("none").into();
+            rows.push(row);
+            rows.extend(snapshot_rows(&self.outside));
+        }
         for column in FIXED_COLUMNS..COLUMNS.len() {
             if rows.iter().skip(1).all(|row| row[column] == "-") {
                 rows.iter_mut().for_each(|row| row[column].clear());

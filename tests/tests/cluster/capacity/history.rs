@@ -74,7 +74,14 @@ fn a_rescue_that_does_not_fit_loses_no_photo() {
         let finding = wait_finding(other, "snapshots_given_up");
         let name = old.split('/').nth(2).unwrap();
         assert!(finding["text"].as_str().unwrap().contains(name), "{finding}");
-        sh(&node.mount, "rm -r photos upload");
+        assert_eq!(finding["urgency"], "act", "{finding}");
+
+        // The advice of `status` works on the node that has used up its allowance for small files.
+        sh(
+            &node.mount,
+            &format!("cp -a {old} rescued; cd rescued; seq 1100 | xargs touch"),
+        );
+        sh(&node.mount, "rm -r photos upload rescued");
     }
 
     // These two need no room, although the photos are larger than what is left.

@@ -8,7 +8,7 @@ use raftstore::meta::RenameMode;
 use super::leases::{leased_pair, opened};
 use super::locks::flock;
 use super::replaced::{rename, written};
-use raftstore::meta::ProjectId;
+use raftstore::meta::{NewInode, ProjectId};
 
 use super::*;
 use crate::LockRequest;
@@ -293,4 +293,33 @@ async fn after_a_deletion_below_a_snapshot_a_write_waits_for_the_reports_again()
     };
     let (outcome, ()) = tokio::join!(one.write(at(ino, 0, &LARGE)), report);
     outcome.unwrap();
+}
+
+#[tokio::test]
+async fn names_need_no_allowance_while_only_snapshots_fill_the_cluster() {
+    // One more than the allowance of a node takes.
+    const NAMES: usize = 1025;
+    for (space, takes_overwrites, fitting) in [
+        (full_of_snapshots(), true, NAMES),
+        (full_of_snapshots(), false, NAMES - 1),
+        (ClusterSpace::of_device(CAPACITY_BYTES, 0), true, NAMES - 1),
+    ] {
+        let (cluster, one, _) = two_nodes();
+        cluster.set_space(ClusterSpace {
+            takes_small_files: true,
+            takes_overwrites,
+            ..space
+        });
+
+        let mut made = 0;
+        for number in 0..NAMES {
+            let name = number.to_string();
+            made += usize::from(
+                one.make(ROOT_INO, name.as_bytes(), NewInode::file())
+                    .await
+                    .is_ok(),
+            );
+        }
+        assert_eq!(made, fitting);
+    }
 }

@@ -20,7 +20,9 @@ const WORN_PERCENT: u64 = 90;
 const REPAIR_REPORTED_S: u64 = 30 * DAY_S;
 
 pub(super) fn full(status: &Status, node: &MemberStatus) -> Option<Finding> {
-    let lacks_space = node.full || node.lacks_space || node.is_full_without_data();
+    // If a snapshot that stays for its reader keeps repair waiting, the finding about that snapshot has the remedy.
+    let is_full = node.full && !status.snapshot_shortage.is_refusing;
+    let lacks_space = is_full || node.lacks_space || node.is_full_without_data();
     let is_standing_in = status.cluster.is_standing_in(node);
     let fills_soon =
         is_standing_in && !lacks_space && node.chunks_full_in_s().is_some_and(|left_s| left_s < DAY_S);

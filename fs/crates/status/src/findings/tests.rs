@@ -34,6 +34,21 @@ fn a_stuck_change_on_any_node_is_urgent() {
 }
 
 #[test]
+fn a_read_snapshot_is_urgent_while_it_keeps_programs_from_writing() {
+    for is_refusing in [false, true] {
+        let mut status = three();
+        status.snapshot_shortage.refused_for = Some(bramble_volumes::KeptSnapshot::default());
+        status.snapshot_shortage.is_refusing = is_refusing;
+        // Repair lacks that room, too, although the device counts as half empty.
+        status.cluster.nodes[1].full = is_refusing;
+
+        assert_eq!(names(&status), ["snapshots_given_up"]);
+        assert_eq!(status.urgency() == crate::Urgency::Act, is_refusing);
+        assert_eq!(status.state().unwrap().contains("no space"), is_refusing);
+    }
+}
+
+#[test]
 fn the_newest_three_lost_undos_are_named_and_the_others_counted() {
     let mut status = three();
     for volume in ["first", "second", "third", "fourth"] {

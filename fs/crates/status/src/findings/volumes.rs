@@ -59,7 +59,10 @@ pub(super) fn full(volume: &VolumeUse) -> Option<Finding> {
 
 pub(super) fn snapshot_shortage(shortage: &SnapshotShortage) -> impl Iterator<Item = Finding> {
     let (undos, histories): (Vec<_>, Vec<_>) = shortage.losses.iter().partition(|loss| loss.is_undo);
-    let refusal = shortage.refused_for.as_ref().map(refused_write);
+    let refusal = shortage
+        .refused_for
+        .as_ref()
+        .map(|kept| refused_write(kept).urgent_if(shortage.is_refusing));
     [refusal, lost_undos(&undos), lost_history(&histories)]
         .into_iter()
         .flatten()

@@ -21,6 +21,7 @@ use super::files::{self, DeletedFile, FilesUse};
 use super::growth::GrowthHistory;
 use super::parts::DeviceParts;
 use super::reading::{Reading, ReadingPace};
+use crate::outlook::WRITE_BYTES_MAX;
 use crate::wear::WearRecorder;
 
 const STORE_PACE: ReadingPace = ReadingPace {
@@ -148,6 +149,13 @@ impl SpaceMeter {
         tokio::task::unconstrained(self.vfs()?.free_bytes())
             .now_or_never()?
             .ok()
+    }
+
+    /// Whether a large write would need the room of a snapshot.
+    pub(crate) fn is_full_beside_snapshots(&self) -> bool {
+        let Some(vfs) = self.vfs() else { return false };
+        let measured = tokio::task::unconstrained(vfs.bytes_beside_snapshots()).now_or_never();
+        matches!(measured, Some(Ok(bytes)) if bytes < WRITE_BYTES_MAX)
     }
 
     pub(crate) fn paced_bytes_per_s(&self) -> Option<u64> {

@@ -158,7 +158,9 @@ pub(super) fn choose(
     let gain_bytes = (freed_bytes + removable_bytes).saturating_sub(demand.history_bytes);
     if gain_bytes < demand.needed_bytes && freed_bytes < demand.needed_bytes {
         let all_bytes = freed_bytes + removable_bytes + read_bytes.values().sum::<u64>();
-        let would_fit = all_bytes.saturating_sub(demand.history_bytes) >= demand.needed_bytes;
+        // A snapshot that would give only a little room is not the reason why the cluster is full.
+        let notable_bytes = demand.needed_bytes.max(demand.history_bytes);
+        let would_fit = all_bytes.saturating_sub(demand.history_bytes) >= notable_bytes;
         let largest = read_bytes.into_iter().max_by_key(|(_, bytes)| *bytes);
         let read = if would_fit {
             largest.map(|(number, _)| number)

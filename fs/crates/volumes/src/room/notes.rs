@@ -3,6 +3,7 @@
 //! Any node adds a note. Only the leader counts running time, so it dates each new note, and drops the old ones.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use bramble_base::human::{DAY_S, HOUR_S};
 use raftstore::meta::record_names::SNAPSHOT_NOTES;
@@ -68,6 +69,8 @@ pub struct SnapshotShortage {
     pub losses: Vec<SnapshotLoss>,
     /// A write has got ENOSPC, because this snapshot stays for the program that has read it.
     pub refused_for: Option<KeptSnapshot>,
+    /// The cluster is still full for that reason. [`SnapshotShortage::read`] cannot tell, and leaves it false.
+    pub is_refusing: bool,
 }
 
 impl SnapshotShortage {
@@ -76,8 +79,18 @@ impl SnapshotShortage {
         let refused_for = notes.present_refusal(reader)?;
 
         let schedules = ScheduleTable::read(reader)?;
+        let volumes = reader.volumes()?;
         let mut losses = Vec::new();
         for (loss, _) in notes.losses {
+            // The administrator has followed the advice for the largest writer.
+            let has_volume = |directory: &String| {
+                let mut paths = volumes.iter().map(|volume| volume.options.path_for(&volume.name));
+                paths.any(|path| Path::new(&path).starts_with(directory))
+            };
+            if loss.directory.as_ref().is_some_and(has_volume) {
+                continue;
+            }
+
             // A volume that is gone, or has no schedule now, needs no history.
             let exists = loss.volume == OUTSIDE_NAME || reader.volume(&loss.volume)?.is_some();
             if loss.is_undo || exists && schedules.takes_snapshots_of(&loss.volume) {
@@ -89,6 +102,7 @@ impl SnapshotShortage {
             is_skipping: false,
             losses,
             refused_for,
+            is_refusing: false,
         })
     }
 }

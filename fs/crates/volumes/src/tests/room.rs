@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bramble_backend::ClusterSpace;
 use bramble_posix::{FsError, OpenFlags, RoomMaker};
+use raftstore::meta::record_names::SNAPSHOT_NOTES;
 use raftstore::meta::{Refusal, SnapshotSpan};
 use raftstore::testing::ManualClock;
 
@@ -240,4 +241,24 @@ async fn only_a_removal_that_has_freed_bytes_delays_the_next_one() {
         assert!(bench.volumes.make_room(1).await);
         assert_eq!(bench.snapshot().is_some(), has_freed);
     }
+}
+
+#[tokio::test]
+async fn a_directory_that_has_become_a_volume_is_not_the_largest_writer() {
+    let bench = Bench::new();
+    bench.found();
+    let loss = SnapshotLoss {
+        volume: "/".into(),
+        directory: Some("camera".into()),
+        ..SnapshotLoss::default()
+    };
+    let notes = serde_json::json!({ "losses": [[loss, null]] });
+    let record = raftstore::meta::SharedRecord::default().successor(notes.to_string());
+    bench.cluster.system(record.into_op(SNAPSHOT_NOTES)).unwrap();
+    let losses = || SnapshotShortage::read(&bench.cluster.reader()).unwrap().losses;
+
+    bench.create("other", &[("path", "cameras")]).await.unwrap();
+    assert_eq!(losses(), [loss]);
+    bench.create("camera", &[("path", "camera")]).await.unwrap();
+    assert_eq!(losses(), []);
 }

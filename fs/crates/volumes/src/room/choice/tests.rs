@@ -94,6 +94,15 @@ fn a_snapshot_that_was_read_stays_with_all_that_show_its_bytes() {
 }
 
 #[test]
+fn a_read_snapshot_that_would_hardly_help_is_not_blamed() {
+    for (mib, read) in [(9, None), (10, Some(1))] {
+        let mut device = Device::new(&[(1, 1, mib)]);
+        device.snapshot(1).is_read = true;
+        assert_eq!(device.choose(Need::Write, 1), Choice::Refuse { read });
+    }
+}
+
+#[test]
 fn a_young_undo_goes_only_for_a_write_and_a_backup_last() {
     let mut device = Device::new(&[(1, 1, 90), (11, 11, 50), (21, 21, 10)]);
     device.snapshot(1).origin = SnapshotOrigin::Backup;
