@@ -74,7 +74,7 @@ fn a_rescue_that_does_not_fit_loses_no_photo() {
         let finding = wait_finding(other, "snapshots_given_up");
         let name = old.split('/').nth(2).unwrap();
         assert!(finding["text"].as_str().unwrap().contains(name), "{finding}");
-        assert_eq!(finding["urgency"], "act", "{finding}");
+        assert_eq!(finding["urgency"], "ACT", "{finding}");
 
         // The advice of `status` works on the node that has used up its allowance for small files.
         sh(

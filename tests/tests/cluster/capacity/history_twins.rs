@@ -220,10 +220,13 @@ impl Twins<'_> {
 
     fn preallocate(&mut self) {
         let margin_bytes = self.difference_bytes_max;
-        let refusals = self.run("preallocation", |twin| {
+        // Right after fast writes, `df` is an estimate. An allocation by that figure would make its error last.
+        self.run("the removal of an old image", |twin| {
             twin.write("old", 40).unwrap();
             twin.pass_an_hour("/");
             twin.sh("rm old");
+        });
+        let refusals = self.run("preallocation", |twin| {
             let file = File::create(twin.node.path("image")).unwrap();
             let offered = offered_bytes(twin.node);
             let allocate = |bytes| {
