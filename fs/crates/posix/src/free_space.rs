@@ -62,6 +62,9 @@ const INODES_TOTAL: u64 = i32::MAX as u64;
 /// A call waits this long for snapshots to give way. With its last measurements, it ends within a minute.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(45);
 
+/// A copy out of a snapshot counts as over when it has shared no bytes for this time.
+const RESCUE_PAUSE_MAX: Duration = Duration::from_secs(60);
+
 /// Removes expiring snapshots for a call that would fail with ENOSPC.
 #[async_trait::async_trait]
 pub trait RoomMaker: Send + Sync {
@@ -89,6 +92,8 @@ pub(super) struct SpaceAccount {
     paced_until: Moment,
     /// What statfs offered at the last refusal, unless room has appeared since. Further calls do not wait for reports.
     refused_at_bytes: Option<u64>,
+    /// When a program of this node has last copied bytes out of a snapshot.
+    rescued_at: Option<Moment>,
 }
 
 impl SpaceAccount {
@@ -120,10 +125,11 @@ impl SpaceAccount {
         fits
     }
 
-    /// A copy out of a snapshot needs only names. It must work while that snapshot fills the cluster and stays for its
-    /// reader, so names then share the reserve with overwrites.
-    fn takes_rescued_names(&self) -> bool {
-        self.devices.takes_overwrites && self.offered_bytes() > self.free_bytes()
+    /// A copy out of a snapshot needs only names, and must work on a full cluster. So these share the reserve with
+    /// overwrites. At its start, the snapshot fills the cluster. At its end, the shared bytes count as used.
+    fn takes_rescued_names(&self, now: Moment) -> bool {
+        let is_rescuing = self.rescued_at.is_some_and(|at| now.since(at) < RESCUE_PAUSE_MAX);
+        self.devices.takes_overwrites && (is_rescuing || self.offered_bytes() > self.free_bytes())
     }
 
     /// Counts a change of `len` bytes if the reserve takes it.
@@ -264,7 +270,7 @@ impl Vfs {
     pub(super) async fn check_space(&self, len: u64) -> Result<(), FsError> {
         self.admit(len, |space| {
             len <= space.free_bytes()
-                || space.takes_rescued_names()
+                || space.takes_rescued_names(self.clock.monotonic())
                 || space.borrow(0, len.max(BORROWED_ENTRY_BYTES))
         })
         .await
@@ -439,6 +445,11 @@ impl Vfs {
         let project = self.backend.reader().project(inode.project)?;
         let is_copy = project.is_some_and(|project| project.kind == ProjectKind::Snapshot);
         Ok(is_copy.then_some(inode.project))
+    }
+
+    /// A program copies bytes out of a snapshot.
+    pub(super) fn note_rescue(&self) {
+        self.space.lock().rescued_at = Some(self.clock.monotonic());
     }
 
     /// Protects a snapshot that a program reads. Its files may be the only ones that are left.

@@ -110,8 +110,7 @@ impl Vfs {
     }
 
     /// Copies a range to another file or to another place in the same file. A large one shares its chunks, and so
-    /// does each one out of a snapshot. Returns
-    /// the number of bytes, which is less than `len` at the end of the source.
+    /// does each one out of a snapshot. Returns the number of bytes, which is less than `len` at the end of the source.
     pub async fn copy_range(
         &self,
         source: (Ino, u64),
@@ -130,12 +129,17 @@ impl Vfs {
         let session = self.call_session();
         self.refresh(ReadSet::whole(&[source_ino])).await?;
         let original = present(&self.backend.reader(), source_ino)?;
+        let is_rescue = self.snapshot_of(&original)?.is_some();
+        if is_rescue {
+            self.note_rescue();
+        }
+
         // `cp` asks for a huge length, and then once more at the end of the file.
         let left_bytes = len.min(original.size.saturating_sub(source_offset));
         if let Ok(left_bytes) = u32::try_from(left_bytes)
             && left_bytes <= self.limits.small_copy_bytes_max
             // A rescue from a snapshot must fit on a full cluster.
-            && self.snapshot_of(&original)?.is_none()
+            && !is_rescue
             // A write would return before its commit.
             && !self.locks.may_have_synchronous_writer(target_ino)
             // A write would fill the holes.

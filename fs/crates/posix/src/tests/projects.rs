@@ -367,3 +367,40 @@ async fn the_space_of_a_removed_file_can_be_used_at_once() {
     refused(try_write(&one, files[3], size, 1).await, libc::EDQUOT);
     assert!(start.elapsed() < Duration::from_secs(1));
 }
+
+#[tokio::test]
+async fn the_names_of_a_copy_out_of_a_snapshot_fit_on_a_full_cluster() {
+    let cluster = cluster();
+    let clock = raftstore::testing::ManualClock::at_wall(0);
+    let vfs = Vfs::new(
+        cluster.node().unwrap(),
+        clock.clone(),
+        small_limits(),
+        Arc::default(),
+    );
+    let root = volume(&vfs, "v", 0, 0).await.root;
+    write(&vfs, file_in(&vfs, root, "old").await, 0, b"photo").await;
+    let snapshot = VolumeOp::Snapshot {
+        volume: "v".into(),
+        name: "s".into(),
+    };
+    let Ok(Reply::Snapshot(snapshot)) = submit(&vfs, snapshot).await else {
+        panic!("no snapshot");
+    };
+    let saved = vfs.lookup(snapshot.root, b"old").await.unwrap().ino;
+    let copy = file_in(&vfs, root, "copy").await;
+
+    cluster.set_space(bramble_backend::ClusterSpace {
+        takes_overwrites: true,
+        ..bramble_backend::ClusterSpace::of_device(CAPACITY_BYTES, 0)
+    });
+    vfs.statfs(ROOT_INO).await.unwrap();
+    let make = async |name| vfs.make(root, name, new(FileKind::Regular, 0o644)).await;
+    refused(make(b"early").await, libc::ENOSPC);
+
+    vfs.copy_range((saved, 0), (copy, 0), 5, ROOT).await.unwrap();
+    clock.pass(std::time::Duration::from_secs(59));
+    make(b"next").await.unwrap();
+    clock.pass(std::time::Duration::from_secs(1));
+    refused(make(b"late").await, libc::ENOSPC);
+}
