@@ -3,10 +3,12 @@
 use std::fmt;
 use std::time::Duration;
 
+use bramble_base::timing::SUSPENSION_MAX;
 use futures::future::try_join_all;
 use raftstore::kv::KvError;
 use raftstore::meta::{NodeId, Session, SessionId};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::service::{Volumes, VolumesError, node_name};
 
@@ -14,6 +16,8 @@ use super::service::{Volumes, VolumesError, node_name};
 pub const COMMIT_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Time between two requests to a node, and between two looks at its session.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Each look at a silent node makes the others commit.
+const SILENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommitRequest {
@@ -92,6 +96,19 @@ impl Volumes {
         let missed = self.commit_other_nodes().await?;
         let silent = missed.into_iter().next();
         silent.map_or(Ok(()), |node| Err(VolumesError::Postponed(node)))
+    }
+
+    /// For a command that takes the lease of all files outside of volumes, but concerns only some of them. The wait ends when
+    /// each silent node has returned, or the leader has ended its session. A node that answers and cannot commit fails it.
+    pub(super) async fn wait_for_silent_nodes(&self) -> Result<(), VolumesError> {
+        let deadline = Instant::now() + SUSPENSION_MAX + 2 * COMMIT_WAIT_MAX;
+        loop {
+            match self.check_step(StepUrgency::Background).await {
+                Err(VolumesError::Postponed(_)) if Instant::now() < deadline => self.count_step(),
+                outcome => return outcome,
+            }
+            tokio::time::sleep(SILENCE_POLL_INTERVAL).await;
+        }
     }
 
     async fn commit_other_nodes(&self) -> Result<Vec<MissedNode>, VolumesError> {

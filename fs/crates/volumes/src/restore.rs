@@ -117,6 +117,13 @@ impl Volumes {
         }
         let mut attempts = 0;
         let undo_snapshot = loop {
+            // The quota for the swap would end the session of a silent node that has unsynced changes in any other plain directory.
+            if parts
+                .iter()
+                .any(|part| matches!(part, RestorePart::Tree(PartPlace::Plain(_), _)))
+            {
+                self.wait_for_silent_nodes().await?;
+            }
             let mut ops = Vec::new();
             for (part, copy) in parts.iter().zip(&copies) {
                 ops.push(

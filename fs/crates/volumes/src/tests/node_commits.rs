@@ -214,3 +214,32 @@ async fn background_steps_wait_until_each_node_answers() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_restore_of_a_plain_directory_waits_for_a_silent_node() {
+    let (bench, [peer]) = Bench::with_peers().await;
+    bench.volumes.directory("blog").await.unwrap();
+    let names = ["/".to_owned(), "web".to_owned()];
+    bench.volumes.snapshot_committed(&names, "good").await.unwrap();
+    bench.write("blog", "new", 1).await;
+    peer.set_suspended(&bench.cluster, true);
+
+    let begun = tokio::time::Instant::now();
+    bench.restore(&["web"], "good").await.unwrap();
+    assert_eq!(begun.elapsed().as_secs(), 0);
+
+    // No leader ends the session here, so the limit of the wait does.
+    let refusal = bench.restore(&["/blog"], "good").await.unwrap_err();
+    assert!(matches!(refusal, VolumesError::Postponed(_)), "{refusal}");
+    assert_eq!(begun.elapsed().as_secs(), 200);
+    assert!(bench.ino("blog/new").await.is_some());
+
+    let comeback = async {
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        assert!(bench.ino("blog/new").await.is_some());
+        peer.set_suspended(&bench.cluster, false);
+    };
+    let (restored, ()) = tokio::join!(bench.restore(&["/blog"], "good"), comeback);
+    restored.unwrap();
+    assert!(bench.ino("blog/new").await.is_none());
+}
