@@ -155,7 +155,7 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: NodeCommand,
     },
-    /// Manage volumes: directories that can have a size limit and snapshots.
+    /// Manage volumes and snapshots, and take a broken site back to an earlier hour.
     Volume {
         #[command(subcommand)]
         command: VolumeCommand,

@@ -1,4 +1,6 @@
-//! Finds the volumes and directories of a stack, and the containers that use them.
+//! A site: the volumes and directories that one snapshot or one restore takes together.
+
+mod stack;
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
@@ -6,34 +8,35 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Result, anyhow, bail, ensure};
 use bramble_base::human::{human_list, printable};
 use bramble_proto::volume_request::Action;
-use bramble_swarm::{PathUser, PathUserKind};
 use bramble_volumes::{PartPlace, VolumeList};
 use raftstore::meta::{OUTSIDE_NAME, VOLUMES_DIRECTORY};
 
+pub(super) use self::stack::SiteMount;
+use self::stack::{Obstacle, TreeFacts};
 use crate::command::admin::{self, ask_volumes};
 use crate::command::all_nodes;
 
 /// As in Linux.
 const LINKS_MAX: usize = 40;
 
-/// A mount of a container or of a service that leads into the tree.
-pub(super) struct TreeUser {
-    pub(super) node: String,
-    pub(super) user: PathUser,
-    /// Relative to the mount point.
-    pub(super) path: PathBuf,
-    /// The name of the volume, if the plugin provides the mount.
-    volume: Option<String>,
+/// Why a restore leaves a path of its stack as it is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StayReason {
+    ReadOnly,
+    /// The stack has gained it since the moment.
+    Newer,
+    /// Backups leave it out.
+    Ignored,
 }
 
-/// What one snapshot or one restore takes together.
 pub(super) struct Site<'a> {
     pub(super) store: &'a Path,
     pub(super) mount: PathBuf,
     pub(super) stack: Option<String>,
     pub(super) places: Vec<PartPlace>,
-    /// The directories that the stack binds, and that contain volumes, quotas or snapshots. They are relative to the mount point.
-    pub(super) divided: Vec<PathBuf>,
+    /// Each as a command takes it.
+    pub(super) stays: Vec<(String, StayReason)>,
+    obstacles: Vec<Obstacle>,
     pub(super) list: VolumeList,
 }
 
@@ -49,7 +52,8 @@ impl<'a> Site<'a> {
             mount,
             stack: None,
             places: Vec::new(),
-            divided: Vec::new(),
+            stays: Vec::new(),
+            obstacles: Vec::new(),
             list,
         })
     }
@@ -57,19 +61,24 @@ impl<'a> Site<'a> {
     /// A name with a slash is a path.
     pub(super) fn of_names(store: &'a Path, names: &[String]) -> Result<Self> {
         let mut site = Self::empty(store)?;
+        let mut places = BTreeSet::new();
         for name in names {
             ensure!(
                 name != OUTSIDE_NAME,
                 "name the directories outside of volumes, such as {}/blog. Nothing was changed",
                 site.mount.display()
             );
-            let place = match name.contains('/') {
-                true => site.place_named(Path::new(name))?,
-                false => PartPlace::Volume(name.clone()),
-            };
-            site.places.push(place);
+            if name.contains('/') {
+                places.insert(site.place_named(Path::new(name))?);
+            } else {
+                places.insert(PartPlace::Volume(name.clone()));
+            }
         }
-        Ok(site.without_repeats())
+
+        let places = stack::without_inner(&places, &site);
+        site.obstacles = stack::divided(&places, &site);
+        site.places = places.into_iter().collect();
+        Ok(site)
     }
 
     fn place_named(&self, given: &Path) -> Result<PartPlace> {
@@ -82,7 +91,9 @@ impl<'a> Site<'a> {
                 self.mount.display()
             )
         })?;
-        let inside = self.without_links(inside);
+
+        // The administrator has named a link that leads elsewhere, so that link goes back.
+        let inside = self.follow_links(inside).unwrap_or_else(|| inside.into());
         match self.locate(&inside)? {
             Some(place) if self.path_of(&place) == inside => Ok(place),
             Some(place) => bail!(
@@ -100,88 +111,142 @@ impl<'a> Site<'a> {
     /// A stack of Swarm, or a project of Compose.
     pub(super) fn of_stack(store: &'a Path, name: &str) -> Result<Self> {
         let mut site = Self::empty(store)?;
-        let (users, missing) = site.users()?;
+        let (mounts, missing) = site.mounts()?;
         if !missing.is_empty() {
             eprintln!(
                 "WARNING: the containers on these nodes are unknown: {}.",
                 human_list(&missing)
             );
         }
-        let own = users
+
+        let writers = mounts
             .iter()
-            .filter(|found| found.user.stack.as_deref() == Some(name));
-        for (volume, path) in BTreeSet::from_iter(own.map(|found| (&found.volume, &found.path))) {
-            let place = match volume {
-                Some(volume) => Some(PartPlace::Volume(volume.clone())),
-                None => site.locate(path)?,
-            };
-            site.divided.extend(place.is_none().then(|| path.clone()));
-            site.places.extend(place);
-        }
-        if site.places.is_empty() && site.divided.is_empty() {
-            let known = BTreeSet::from_iter(
-                users
-                    .iter()
-                    .filter_map(|found| found.user.stack.as_deref())
-                    .filter(|stack| *stack != name),
-            );
+            .filter(|found| found.path.is_some() && found.user.mount.is_writable);
+        let known: BTreeSet<_> = writers.filter_map(|found| found.user.stack.as_deref()).collect();
+        if !known.contains(name) {
             let known = (!known.is_empty())
                 .then(|| format!(" These stacks have files there: {}.", human_list(known)));
             bail!(
-                "no stack and no project named {name:?} has files in {}.{} For a stack that is removed, name its volumes and \
+                "no stack and no project named {name:?} can write in {}.{} For a stack that is removed, name its volumes and \
                  directories. Nothing was changed",
                 site.mount.display(),
                 known.unwrap_or_default()
             );
         }
+
+        let parts = stack::parts_of(name, &mounts, &site)?;
+        let read_only = parts.read_only.iter().map(|path| site.shown_path(path));
+        site.stays = read_only.map(|path| (path, StayReason::ReadOnly)).collect();
         site.stack = Some(name.into());
-        Ok(site.without_repeats())
+        site.places = parts.places.into_iter().collect();
+        site.obstacles = parts.obstacles.into_iter().collect();
+        Ok(site)
     }
 
-    /// A directory takes all plain files below it.
-    fn without_repeats(mut self) -> Self {
-        let all = BTreeSet::from_iter(std::mem::take(&mut self.places));
-        let is_inner = |place: &PartPlace| {
-            matches!(place, PartPlace::Plain(_))
-                && all
-                    .iter()
-                    .any(|other| other != place && self.path_of(place).starts_with(self.path_of(other)))
+    /// Takes a place out of the restore.
+    pub(super) fn leave(&mut self, place: &PartPlace, reason: StayReason) {
+        self.stays.push((self.name_of(place), reason));
+        self.places.retain(|other| other != place);
+    }
+
+    /// For a restore from backups that lack the `ignored` paths.
+    pub(super) fn leave_ignored(&mut self, ignored: &[String]) {
+        for place in self.places.clone() {
+            let PartPlace::Plain(own) = &place else { continue };
+            if ignored.iter().any(|path| Path::new(own).starts_with(path)) {
+                if self.stack.is_some() {
+                    self.leave(&place, StayReason::Ignored);
+                } else {
+                    self.note_unsaved(place);
+                }
+            } else if let Some(path) = ignored.iter().find(|path| Path::new(path).starts_with(own)) {
+                let path = path.into();
+                self.obstacles.push(Obstacle::Ignored { place, path });
+            }
+        }
+    }
+
+    /// The backup lacks the place. It cannot tell whether that is new, or had another name.
+    pub(super) fn note_unsaved(&mut self, place: PartPlace) {
+        self.obstacles.push(Obstacle::Unsaved(place));
+    }
+
+    /// Fails unless the site can go back as a whole. `command_for` turns names into the command that restores them.
+    pub(super) fn check_whole(&self, command_for: impl Fn(&str) -> String) -> Result<()> {
+        if self.obstacles.is_empty() {
+            return Ok(());
+        }
+
+        let mut text = String::from("the site cannot go back as a whole. Nothing was changed.");
+        for obstacle in &self.obstacles {
+            text += &format!("\n- {}.", self.describe(obstacle));
+        }
+        let is_blocked = |place: &PartPlace| {
+            self.obstacles.iter().any(|obstacle| match obstacle {
+                Obstacle::Shared { place: other, .. } | Obstacle::Ignored { place: other, .. } => {
+                    other == place
+                }
+                Obstacle::Unsaved(other) => other == place,
+                Obstacle::Divided(path) => *path == self.path_of(place),
+                _ => false,
+            })
         };
-        self.places = all.iter().filter(|place| !is_inner(place)).cloned().collect();
-        self
-    }
-
-    /// Fails if a directory contains a volume, because no snapshot has both.
-    pub(super) fn check_undivided(&self) -> Result<()> {
-        let paths = Vec::from_iter(self.places.iter().map(|place| self.path_of(place)));
-        let outer = paths.iter().filter(|outer| {
-            paths
-                .iter()
-                .any(|inner| inner != *outer && inner.starts_with(outer))
-        });
-        if let Some(path) = self.divided.iter().chain(outer).next() {
-            let others = self.places.iter().filter(|place| self.path_of(place) != *path);
-            bail!(
-                "{} contains volumes, quotas or snapshots, so it cannot go back as a whole. Nothing was changed. Name the \
-                 directories in it, and the other parts: {}",
-                printable(self.mount.join(path)),
-                self.arguments(others)
+        let free: Vec<_> = self.places.iter().filter(|place| !is_blocked(place)).collect();
+        if !free.is_empty() {
+            text += &format!(
+                "\nThis restores only the other parts: {}",
+                command_for(&self.arguments(free))
             );
         }
-        Ok(())
+        bail!(text)
+    }
+
+    fn describe(&self, obstacle: &Obstacle) -> String {
+        match obstacle {
+            Obstacle::Elsewhere(source) => format!(
+                "It also writes to {}, which is not in {}",
+                printable(source),
+                self.mount.display()
+            ),
+            Obstacle::Inside { path, whole } => format!(
+                "{} is part of {}, which goes back only as a whole. Name that if all its files may go back",
+                self.shown_path(path),
+                self.name_of(whole)
+            ),
+            Obstacle::Divided(path) => format!(
+                "{} contains volumes, quotas or snapshots. Name the directories in it",
+                self.shown_path(path)
+            ),
+            Obstacle::Shared { place, stack } => {
+                format!(
+                    "The stack {} writes to {}, too",
+                    printable(stack),
+                    self.name_of(place)
+                )
+            }
+            Obstacle::Unsaved(place) => format!(
+                "The backup lacks {}: that is newer, had another name, or is ignored",
+                self.name_of(place)
+            ),
+            Obstacle::Template(source) => format!(
+                "No container tells what {} stands for. Name these volumes or directories",
+                printable(source)
+            ),
+            Obstacle::Ignored { place, path } => format!(
+                "{} contains {}, which no backup has. Name the other directories in it",
+                self.name_of(place),
+                self.shown_path(path)
+            ),
+        }
     }
 
     /// As a shell takes them.
     pub(super) fn arguments<'p>(&self, places: impl IntoIterator<Item = &'p PartPlace>) -> String {
-        let quote = |name: String| match name.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
-            true => name,
-            false => format!("'{}'", name.replace('\'', r"'\''")),
-        };
-        Vec::from_iter(places.into_iter().map(|place| quote(self.name_of(place)))).join(" ")
-    }
-
-    fn locate(&self, path: &Path) -> Result<Option<PartPlace>> {
-        ask_volumes(self.store, Action::Locate(path.to_string_lossy().into()))
+        let names: Vec<_> = places
+            .into_iter()
+            .map(|place| shell_word(&self.name_of(place)))
+            .collect();
+        names.join(" ")
     }
 
     /// Relative to the mount point.
@@ -206,71 +271,78 @@ impl<'a> Site<'a> {
     /// As a command takes it.
     pub(super) fn name_of(&self, place: &PartPlace) -> String {
         match place {
-            PartPlace::Plain(path) => printable(self.mount.join(path)),
+            PartPlace::Plain(path) => self.shown_path(Path::new(path)),
             PartPlace::Volume(name) => name.clone(),
         }
     }
 
-    /// The names under which the parts have their snapshots and backups.
+    fn shown_path(&self, path: &Path) -> String {
+        printable(self.mount.join(path))
+    }
+
+    /// The names under which the parts have their snapshots and backups. They cover the obstacles in the tree, too.
     pub(super) fn volumes(&self) -> Vec<&str> {
-        let is_inside = |path: &str| self.divided.iter().any(|top| Path::new(path).starts_with(top));
-        let inner = self
-            .list
-            .volumes
-            .iter()
-            .filter(|volume| volume.path.as_deref().is_some_and(is_inside));
-        let of_divided = inner
-            .map(|volume| volume.name.as_str())
-            .chain(self.divided.first().map(|_| OUTSIDE_NAME));
-        Vec::from_iter(BTreeSet::from_iter(
-            self.places.iter().map(PartPlace::volume).chain(of_divided),
-        ))
-    }
-
-    /// The place that the user has, or has a part of.
-    pub(super) fn place_of(&self, user: &TreeUser) -> Option<&PartPlace> {
-        self.places
-            .iter()
-            .find(|place| user.path.starts_with(self.path_of(place)))
-    }
-
-    /// The users of the tree on all nodes, and the nodes that have not answered.
-    pub(super) fn users(&self) -> Result<(Vec<TreeUser>, Vec<String>)> {
-        let (answers, mut users) = (all_nodes::path_users(self.store)?, Vec::new());
-        for (node, machine) in answers.given {
-            for user in machine.users {
-                // Docker keeps the volumes of removed stacks, and Swarm the tasks of earlier versions of a service.
-                if user.kind == PathUserKind::LocalVolume
-                    || user.kind == PathUserKind::StoppedContainer && user.service.is_some()
-                {
-                    continue;
+        let mut names: BTreeSet<_> = self.places.iter().map(PartPlace::volume).collect();
+        for obstacle in &self.obstacles {
+            match obstacle {
+                Obstacle::Inside { whole, .. } => _ = names.insert(whole.volume()),
+                Obstacle::Divided(top) => {
+                    let is_inside = |path: &str| Path::new(path).starts_with(top);
+                    let inner = self
+                        .list
+                        .volumes
+                        .iter()
+                        .filter(|volume| volume.path.as_deref().is_some_and(is_inside));
+                    names.extend(inner.map(|volume| volume.name.as_str()));
+                    names.insert(OUTSIDE_NAME);
                 }
-                let mut volumes = self
-                    .list
-                    .volumes
-                    .iter()
-                    .filter(|volume| !volume.is_hidden_from_docker());
-                let is_volume = user.mount.is_of_plugin()
-                    || !user.mount.is_local_volume() && volumes.any(|volume| volume.name == user.mount.name);
-                let volume = is_volume.then(|| user.mount.name.clone());
-                let path = match (&volume, user.mount.source.strip_prefix(&machine.mount)) {
-                    (Some(name), _) => self.path_of(&PartPlace::Volume(name.clone())),
-                    (None, Ok(path)) => self.without_links(path),
-                    (None, Err(_)) => continue,
-                };
-                users.push(TreeUser {
-                    node: node.clone(),
-                    user,
-                    path,
-                    volume,
-                });
+                _ => {}
             }
         }
-        Ok((users, answers.missing))
+        names.into_iter().collect()
+    }
+
+    /// Whether the mount shows one of the places, or a part of one.
+    pub(super) fn is_used_by(&self, mount: &SiteMount) -> bool {
+        let is_in_place = |path: &PathBuf| {
+            self.places
+                .iter()
+                .any(|place| path.starts_with(self.path_of(place)))
+        };
+        mount.path.as_ref().is_some_and(is_in_place)
+    }
+
+    /// The mounts on all nodes, and the nodes that have not answered.
+    pub(super) fn mounts(&self) -> Result<(Vec<SiteMount>, Vec<String>)> {
+        let answers = all_nodes::path_users(self.store)?;
+        Ok((stack::mounts_of(&answers.given, self), answers.missing))
+    }
+}
+
+pub(super) fn shell_word(text: &str) -> String {
+    if text.chars().all(|c| c.is_alphanumeric() || "/._-:".contains(c)) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
+impl TreeFacts for Site<'_> {
+    fn has_volume(&self, name: &str) -> bool {
+        let mut volumes = self.list.volumes.iter();
+        volumes.any(|volume| volume.name == name && !volume.is_hidden_from_docker())
+    }
+
+    fn path_of(&self, place: &PartPlace) -> PathBuf {
+        Site::path_of(self, place)
+    }
+
+    fn locate(&self, path: &Path) -> Result<Option<PartPlace>> {
+        ask_volumes(self.store, Action::Locate(path.to_string_lossy().into()))
     }
 
     /// Docker follows symbolic links, too. Their targets may have been removed.
-    fn without_links(&self, path: &Path) -> PathBuf {
+    fn follow_links(&self, path: &Path) -> Option<PathBuf> {
         let mut real = self.mount.join(path);
         for _ in 0..LINKS_MAX {
             let links = real
@@ -281,6 +353,7 @@ impl<'a> Site<'a> {
                 .with_file_name("")
                 .join(target)
                 .join(real.strip_prefix(link).unwrap_or(path));
+
             real = PathBuf::new();
             for part in joined.components() {
                 match part {
@@ -289,6 +362,6 @@ impl<'a> Site<'a> {
                 }
             }
         }
-        real.strip_prefix(&self.mount).unwrap_or(path).to_owned()
+        real.strip_prefix(&self.mount).ok().map(PathBuf::from)
     }
 }

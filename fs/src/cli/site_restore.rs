@@ -1,4 +1,7 @@
-//! The steps of a restore under a running site: the question, the replacement, and the wait for its containers.
+//! The steps of a restore under a running site: its plan, the replacement, and the wait for its containers.
+
+mod plan;
+mod programs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -11,13 +14,15 @@ use bramble_base::human::{human_list, human_time, parse};
 use bramble_proto::admin_client::AdminClient;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{PathClaimList, VolumeRestore};
-use bramble_swarm::PathUserKind;
 use bramble_volumes::{PartPlace, PartVersion, PathClaims, RestorePart, Restored, VolumeList};
 use raftstore::clock::{Clock as _, SystemClock};
 use raftstore::disk::{Disk as _, RealDisk};
 use tonic::transport::Channel;
 
-use super::site::{Site, TreeUser};
+use self::plan::RestorePlan;
+pub(super) use self::plan::{RestorePoint, time_with_age};
+use self::programs::{RestartWatch, SitePrograms};
+use super::site::{Site, SiteMount, StayReason};
 use crate::command::admin::{self, ask_volumes, next_progress, parse_answer, send_volume_action};
 use crate::command::{CommandResult, Explain as _, terminal, tree};
 use crate::import::path_copier::PathCopier;
@@ -26,48 +31,45 @@ use crate::import::path_copier::PathCopier;
 const RESTART_WAIT_MAX: Duration = Duration::from_secs(180);
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A service of Swarm, or a single container.
-#[derive(Default)]
-struct SiteProgram {
-    is_supervised: bool,
-    /// The node, the name and the start of each running container.
-    runs: BTreeSet<(String, String, i64)>,
-    ready: BTreeSet<(String, String, i64)>,
+fn programs_of(site: &Site<'_>, mounts: &[SiteMount]) -> SitePrograms {
+    let (mut own, mut others): (Vec<_>, Vec<_>) = mounts.iter().partition(|mount| site.is_used_by(mount));
+
+    // A container restarts after the one whose network it shares.
+    let mut next = 0;
+    while let Some(&owner) = own.get(next) {
+        own.extend(others.extract_if(.., |mount| {
+            mount.node == owner.node && mount.user.network_owner.as_ref() == Some(&owner.user.name)
+        }));
+        next += 1;
+    }
+    programs::programs_of(own.into_iter().map(|mount| (mount.node.as_str(), &mount.user)))
 }
 
-type SitePrograms = BTreeMap<String, SiteProgram>;
-
-impl SiteProgram {
-    fn has_restarted_since(&self, before: &Self) -> bool {
-        self.ready.difference(&before.runs).count() >= before.runs.len().max(1)
-            && self.runs.is_disjoint(&before.runs)
-    }
-}
-
-fn programs_of(site: &Site<'_>, users: &[TreeUser]) -> SitePrograms {
-    let mut programs = SitePrograms::new();
-    for TreeUser { node, user, .. } in users.iter().filter(|found| site.place_of(found).is_some()) {
-        match user.kind {
-            PathUserKind::Service if user.is_supervised => {
-                programs.entry(user.name.clone()).or_default().is_supervised = true
-            }
-            PathUserKind::RunningContainer => {
-                let name = user
-                    .service
-                    .clone()
-                    .unwrap_or_else(|| format!("{} on {node}", user.name));
-                let (program, run) = (
-                    programs.entry(name).or_default(),
-                    (node.clone(), user.name.clone(), user.started_ms),
-                );
-                program.is_supervised |= user.is_supervised;
-                program.ready.extend(user.is_ready.then(|| run.clone()));
-                program.runs.insert(run);
-            }
-            _ => {}
-        }
-    }
+/// The programs that a restore concerns now.
+fn running_programs(site: &Site<'_>, mounts: &[SiteMount]) -> SitePrograms {
+    let mut programs = programs_of(site, mounts);
+    programs.retain(|_, program| !program.has_finished());
     programs
+}
+
+/// The programs that have files of the site open.
+fn other_users(site: &Site<'_>) -> BTreeSet<String> {
+    let mut users = BTreeSet::new();
+    for place in &site.places {
+        let path = site.path_of(place).into_os_string().into_encoded_bytes().into();
+        // The path may be missing.
+        let claims = ask_volumes::<PathClaims>(site.store, Action::PathClaims(PathClaimList { path }));
+        users.extend(claims.unwrap_or_default().users);
+    }
+    users
+}
+
+fn service_updates_s(site: &Site<'_>, mounts: &[SiteMount]) -> BTreeMap<String, i64> {
+    let is_own =
+        |mount: &&SiteMount| site.is_used_by(mount) || site.stack.is_some() && mount.user.stack == site.stack;
+    let own = mounts.iter().filter(is_own);
+    own.filter_map(|mount| Some((mount.user.name.clone(), mount.user.updated_s?)))
+        .collect()
 }
 
 /// A restore to which the administrator has agreed.
@@ -77,56 +79,36 @@ pub(super) struct SiteRestore<'a> {
 }
 
 impl<'a> SiteRestore<'a> {
-    /// Says what the restore replaces and restarts, and asks. A script needs no answer for parts that no program uses.
-    pub(super) fn confirm(site: &'a Site<'a>, source: &str, has_agreed: bool) -> Result<Self> {
-        let (users, _) = site.users()?;
-        for found in users
+    /// Prints the plan, and asks. A script needs no answer for named parts that no program uses.
+    pub(super) fn confirm(site: &'a Site<'a>, point: &RestorePoint, has_agreed: bool) -> Result<Self> {
+        let (mounts, missing) = site.mounts()?;
+        let before = running_programs(site, &mounts);
+        let has_plain_parts = site
+            .places
             .iter()
-            .filter(|found| site.stack.is_some() && found.user.stack != site.stack)
-        {
-            if let (Some(other), Some(place)) = (&found.user.stack, site.place_of(found)) {
-                bail!(
-                    "the stack {other} uses {}, too. Nothing was changed. In place of --stack, name the parts that go back: {}",
-                    site.name_of(place),
-                    site.arguments(&site.places)
-                );
-            }
-        }
-        let before = programs_of(site, &users);
-        let (supervised, loose): (Vec<_>, Vec<_>) = before
-            .keys()
-            .cloned()
-            .partition(|name| before[name].is_supervised);
-        let mut others = BTreeSet::new();
-        for place in site.places.iter().filter(|_| before.is_empty()) {
-            let path = site.path_of(place).into_os_string().into_encoded_bytes().into();
-            // The path may be missing.
-            let claims = ask_volumes::<PathClaims>(site.store, Action::PathClaims(PathClaimList { path }));
-            others.extend(claims.unwrap_or_default().users);
-        }
-        let parts = human_list(site.places.iter().map(|place| site.name_of(place)));
-        let is_used = !before.is_empty() || !others.is_empty();
-        let mut plan = format!("This replaces {parts} with {source}.");
-        for (names, text) in [
-            (supervised, "It restarts"),
-            (
-                loose,
-                "These have no restart policy, and keep the old files until you restart them:",
-            ),
-            (Vec::from_iter(others), "It restarts or ends what uses the files:"),
-        ] {
-            plan.extend((!names.is_empty()).then(|| format!("\n{text} {}.", human_list(names))));
-        }
-        let answer = if has_agreed {
-            None
-        } else {
-            terminal::ask(&format!("{plan}\nGo on? [y/N]"))
+            .any(|place| matches!(place, PartPlace::Plain(_)));
+        let plan = RestorePlan {
+            point,
+            parts: site.places.iter().map(|place| site.name_of(place)).collect(),
+            stays: &site.stays,
+            programs: &before,
+            other_users: if before.is_empty() {
+                other_users(site)
+            } else {
+                BTreeSet::new()
+            },
+            updates_s: service_updates_s(site, &mounts),
+            silent_nodes: if has_plain_parts { missing } else { Vec::new() },
+            now_s: SystemClock.wall().sec,
         };
-        match answer {
-            Some(answer) => ensure!(parse::boolean(&answer) == Ok(true), "nothing was changed"),
-            None if !is_used && site.stack.is_none() => {}
-            None if has_agreed => println!("{plan}"),
-            None => bail!("{plan}\nNothing was changed, because the files are in use. Add --yes to go on"),
+        eprintln!("{plan}");
+
+        if !has_agreed {
+            match terminal::ask("Go on? [y/N]") {
+                Some(answer) => ensure!(parse::boolean(&answer) == Ok(true), "nothing was changed"),
+                None if !plan.has_users() && site.stack.is_none() => {}
+                None => bail!("nothing was changed, because the files are in use. Add --yes to go on"),
+            }
         }
         Ok(Self { site, before })
     }
@@ -194,8 +176,13 @@ impl<'a> SiteRestore<'a> {
             }
         }
         if let Some(snapshot) = undo_snapshot {
+            let has_all_parts = existing.len() == site.places.len()
+                && site
+                    .stays
+                    .iter()
+                    .all(|(_, reason)| *reason == StayReason::ReadOnly);
             let names = match &site.stack {
-                Some(stack) if existing.len() == site.places.len() => format!("--stack {stack}"),
+                Some(stack) if has_all_parts => format!("--stack {stack}"),
                 _ => site.arguments(existing),
             };
             eprintln!(
@@ -208,61 +195,70 @@ impl<'a> SiteRestore<'a> {
     /// The question or a download can have taken long.
     fn note_programs(&mut self) -> CommandResult {
         if !self.before.is_empty() {
-            self.before = programs_of(self.site, &self.site.users()?.0);
+            self.before = running_programs(self.site, &self.site.mounts()?.0);
         }
         Ok(())
     }
 
-    /// Returns when all containers that had the old files run with the restored ones.
+    /// Returns when all containers that had the old files run steadily with the restored ones.
     pub(super) fn await_programs(&self) -> CommandResult {
         if self.before.is_empty() {
             return Ok(());
         }
-        let (began, mut meter) = (
-            SystemClock.monotonic(),
-            ProgressMeter::new(Arc::new(SystemClock), "waiting"),
-        );
+
+        let began = SystemClock.monotonic();
+        let mut meter = ProgressMeter::new(Arc::new(SystemClock), "waiting");
+        let mut watch = RestartWatch::new(&self.before);
         let lacking = loop {
             // A daemon or a Docker that does not answer now may answer the next time.
-            let now = self
-                .site
-                .users()
-                .map(|(users, _)| programs_of(self.site, &users))
-                .unwrap_or_default();
-            let is_back = |name: &String| {
-                now.get(name)
-                    .is_some_and(|program| program.has_restarted_since(&self.before[name]))
-            };
-            let lacking = Vec::from_iter(self.before.keys().filter(|name| !is_back(name)));
-            let awaited = Vec::from_iter(lacking.iter().filter(|name| self.before[**name].is_supervised));
-            if awaited.is_empty() || SystemClock.monotonic().since(began) >= RESTART_WAIT_MAX {
+            let (mounts, _) = self.site.mounts().unwrap_or_default();
+            let elapsed = SystemClock.monotonic().since(began);
+            let lacking = watch.lacking(&programs_of(self.site, &mounts), elapsed);
+
+            let awaited: Vec<_> = lacking
+                .iter()
+                .filter(|name| self.before[**name].is_supervised)
+                .collect();
+            if awaited.is_empty() || elapsed >= RESTART_WAIT_MAX {
                 break lacking;
             }
             meter.show(|_| human_list(awaited));
             std::thread::sleep(RESTART_POLL_INTERVAL);
         };
         drop(meter);
-        let back = Vec::from_iter(self.before.keys().filter(|name| !lacking.contains(name)));
+
+        let back: Vec<_> = self
+            .before
+            .keys()
+            .filter(|name| !lacking.contains(name))
+            .collect();
         if !back.is_empty() {
             println!("Running with the restored files: {}.", human_list(back));
         }
-        let (late, loose): (Vec<_>, Vec<_>) = lacking
+        self.judge(lacking)
+    }
+
+    /// Fails if the site needs one of the programs that do not run.
+    fn judge(&self, mut lacking: BTreeSet<&String>) -> CommandResult {
+        lacking.retain(|name| !self.before[*name].is_one_off);
+        let (late, left): (Vec<_>, Vec<_>) = lacking
             .into_iter()
             .partition(|name| self.before[*name].is_supervised);
-        let wait = human_time(RESTART_WAIT_MAX.as_secs());
+
         let mut problems = Vec::new();
-        problems.extend((!late.is_empty()).then(|| {
-            format!(
-                "these do not run with them after {wait}: {}. `bramble status` says more",
+        if !late.is_empty() {
+            problems.push(format!(
+                "these do not stay up with them after {}: {}. `bramble status` says more",
+                human_time(RESTART_WAIT_MAX.as_secs()),
                 human_list(late)
-            )
-        }));
-        problems.extend((!loose.is_empty()).then(|| {
-            format!(
-                "these keep the old ones until you restart them: {}",
-                human_list(loose)
-            )
-        }));
+            ));
+        }
+        if !left.is_empty() {
+            problems.push(format!(
+                "these lack them until you restart them: {}",
+                human_list(left)
+            ));
+        }
         ensure!(
             problems.is_empty(),
             "the files are restored, but {}",

@@ -1,24 +1,23 @@
 //! `bramble volume snapshot` and `restore`.
 
+mod moments;
+
 use std::path::Path;
 
-use anyhow::{Result, anyhow, bail, ensure};
-use bramble_base::human::calendar::shown_time;
-use bramble_base::human::human_list;
+use anyhow::{Result, bail, ensure};
 use bramble_proto::VolumeSnapshot;
 use bramble_proto::volume_request::Action;
-use bramble_volumes::{BACKUP_SNAPSHOT_NAME, PartPlace, SiteMoment, TakenSnapshots};
+use bramble_volumes::{BACKUP_SNAPSHOT_NAME, TakenSnapshots};
 use clap::Args;
-use raftstore::meta::{OUTSIDE_NAME, VolumeError};
+use raftstore::meta::OUTSIDE_NAME;
 
-use super::site::Site;
-use super::site_restore::SiteRestore;
+use self::moments::WantedMoment;
+use super::site::{Site, StayReason};
+use super::site_restore::{RestorePoint, SiteRestore};
 use super::volume::{split, warn_of_missed_nodes};
 use crate::command::CommandResult;
 use crate::command::admin::ask_volumes;
 use crate::command::store_arg::StoreArg;
-
-const MOMENTS_SHOWN_MAX: usize = 12;
 
 /// Take snapshots of one moment. Their files appear in .snapshots/VOLUME/NAME, and cannot be changed.
 ///
@@ -30,14 +29,14 @@ pub(super) struct SnapshotArgs {
     /// The volumes, or / for all files outside of volumes, and then the name of the snapshot. Also VOLUME@SNAPSHOT.
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
-    /// Take the volumes and the bound directories of this stack of Swarm, or of this project of Compose.
+    /// Take the volumes and the directories that this stack of Swarm, or this project of Compose, can write.
     #[arg(long, value_name = "STACK")]
     stack: Option<String>,
 }
 
 /// Bring volumes and directories back from a snapshot, and restart the programs that use them.
 ///
-/// All go back, or none. A snapshot keeps the present files for a week, unless writes need its room. A removed volume is created again.
+/// Without a snapshot or a date, the command lists the moments, and asks for one. All parts go back, or none. A snapshot keeps the present files for a week, unless writes need its room. A removed volume is created again.
 #[derive(Debug, Args)]
 pub(super) struct SnapshotRestoreArgs {
     #[command(flatten)]
@@ -45,21 +44,25 @@ pub(super) struct SnapshotRestoreArgs {
     /// The volumes, or paths outside of volumes, and then the name of the snapshot. Also VOLUME@SNAPSHOT.
     #[arg(required_unless_present = "stack", value_name = "NAME")]
     names: Vec<String>,
-    /// Restore the volumes and the bound directories of this stack of Swarm, or of this project of Compose. Without a
-    /// snapshot or a date, the command lists its snapshots.
+    /// Restore the volumes and the directories that this stack of Swarm, or this project of Compose, can write.
     #[arg(long, value_name = "STACK")]
     stack: Option<String>,
-    /// In place of a name: the last snapshot up to the end of this day in UTC. It can also be `yesterday` or `today`.
-    #[arg(long, value_name = "YYYY-MM-DD", value_parser = crate::command::day::end_of_day)]
+    /// In place of a name: the last snapshot up to this age, local day or local time, such as 2h, yesterday, 14:00 or "2026-12-25 14:00".
+    #[arg(long, value_name = "WHEN", value_parser = crate::command::day::last_second)]
     date: Option<i64>,
     /// Do not ask.
     #[arg(long, short, alias = "force")]
     yes: bool,
 }
 
+/// A path can contain `@`, too.
+fn is_snapshot_of_volume(name: &str) -> bool {
+    name.contains('@') && (!name.contains('/') || name.starts_with("/@"))
+}
+
 /// Takes NAME... SNAPSHOT, or VOLUME@SNAPSHOT. Beside a stack, it takes only the snapshot.
 fn parts_and_snapshot(names: &[String], has_stack: bool) -> Result<(Vec<String>, String)> {
-    let has_at = |name: &String| name.contains('@') && (!name.contains('/') || name.starts_with("/@"));
+    let has_at = |name: &String| is_snapshot_of_volume(name);
     match names {
         [both] if !has_stack && has_at(both) => {
             split(both).map(|(volume, snapshot)| (vec![volume], snapshot))
@@ -114,98 +117,58 @@ pub(super) fn take(args: &SnapshotArgs) -> CommandResult {
     Ok(())
 }
 
+impl SnapshotRestoreArgs {
+    /// The names of the parts, and the moment if the command has one.
+    fn request(&self) -> Result<(Vec<String>, Option<WantedMoment>)> {
+        let has_snapshot = self.names.iter().any(|name| is_snapshot_of_volume(name));
+        if let Some(until_s) = self.date {
+            ensure!(
+                !has_snapshot && (self.stack.is_none() || self.names.is_empty()),
+                "give a snapshot or --date, but not both. Nothing was changed"
+            );
+            return Ok((self.names.clone(), Some(WantedMoment::Until(until_s))));
+        }
+
+        let has_only_parts = match &self.names[..] {
+            [] => true,
+            _ if has_snapshot || self.stack.is_some() => false,
+            [_] => true,
+            [.., last] => last.contains('/'),
+        };
+        if has_only_parts {
+            return Ok((self.names.clone(), None));
+        }
+        let (names, snapshot) = parts_and_snapshot(&self.names, self.stack.is_some())?;
+        Ok((names, Some(WantedMoment::Named(snapshot))))
+    }
+}
+
 pub(super) fn restore(args: &SnapshotRestoreArgs) -> CommandResult {
-    let (names, snapshot) = match (args.date, &args.stack, &args.names[..]) {
-        (_, Some(_), []) => (Vec::new(), None),
-        (Some(_), None, names) if !names.iter().any(|name| name.contains('@') && !name.contains('/')) => {
-            (names.into(), None)
-        }
-        (Some(_), ..) => bail!("give a snapshot or --date, but not both. Nothing was changed"),
-        (None, stack, names) => {
-            parts_and_snapshot(names, stack.is_some()).map(|(names, snapshot)| (names, Some(snapshot)))?
-        }
-    };
+    let (names, wanted) = args.request()?;
     let store: &Path = &args.store;
-    let site = match &args.stack {
+    let mut site = match &args.stack {
         Some(stack) => Site::of_stack(store, stack)?,
         None => Site::of_names(store, &names)?,
     };
-    site.check_undivided()?;
-    let moments: Vec<SiteMoment> = ask_volumes(store, Action::Moments(serde_json::to_string(&site.places)?))?;
-    let moment = choose(&site, &moments, snapshot.as_deref(), args.date)?;
-    let time = if moment.is_whole() {
-        shown_time(moment.created_s)
-    } else {
-        "different moments".into()
-    };
-    let mut restore = SiteRestore::confirm(
-        &site,
-        &format!("the snapshot {} of {time}", moment.name),
-        args.yes,
-    )?;
-    restore.replace(&Vec::from_iter(moment.versions.iter().flatten().cloned()))?;
-    restore.await_programs()
-}
+    let moment_arguments = wanted.as_ref().map(WantedMoment::arguments).unwrap_or_default();
+    site.check_whole(|names| format!("bramble volume restore {names}{moment_arguments}"))?;
 
-/// Returns a moment that has all places.
-fn choose<'m>(
-    site: &Site<'_>,
-    moments: &'m [SiteMoment],
-    name: Option<&str>,
-    until_s: Option<i64>,
-) -> Result<&'m SiteMoment> {
-    for place in &site.places {
-        if let PartPlace::Volume(volume) = place
-            && site.list.directory_of(volume).is_none()
-            && site
-                .list
-                .all_snapshots()
-                .all(|snapshot| snapshot.volume != *volume)
-        {
-            return Err(VolumeError::Unknown(volume.clone()).into());
-        }
-    }
-    let why = match (name, until_s) {
-        (Some(name), _) => {
-            let moment = moments.iter().find(|moment| moment.has_name(name));
-            let has = |index: &usize| moment.is_some_and(|moment| moment.versions[*index].is_some());
-            let lacking = Vec::from_iter(
-                (0..site.places.len())
-                    .filter(|index| !has(index))
-                    .map(|index| &site.places[index]),
-            );
-            match (moment, &lacking[..]) {
-                (Some(moment), []) => return Ok(moment),
-                (_, [PartPlace::Volume(volume)]) => format!("volume {volume} has no snapshot {name}"),
-                _ => format!(
-                    "no snapshot {name} has {}",
-                    human_list(lacking.iter().map(|place| site.name_of(place)))
-                ),
-            }
-        }
-        (None, Some(until_s)) => {
-            let regular = moments
-                .iter()
-                .filter(|moment| moment.is_regular() && moment.created_s <= until_s);
-            match regular.max_by_key(|moment| moment.created_s) {
-                Some(moment) => return Ok(moment),
-                None => "no snapshot up to that day has all parts".into(),
-            }
-        }
-        (None, None) => "give a snapshot or --date".into(),
-    };
-    let whole = Vec::from_iter(moments.iter().filter(|moment| moment.is_whole()));
-    let shown = whole
+    let moment = moments::choose(&site, wanted.as_ref())?;
+    let absent: Vec<_> = moment
+        .absent
         .iter()
-        .enumerate()
-        .filter(|(index, _)| *index == 0 || index + MOMENTS_SHOWN_MAX > whole.len());
-    let lines = String::from_iter(
-        shown.map(|(_, moment)| format!("\n    {}  {}", shown_time(moment.created_s), moment.name)),
-    );
-    Err(match lines.is_empty() {
-        true => anyhow!(
-            "{why}. Nothing was changed. `bramble volume ls` and `bramble backup ls` show what is saved"
-        ),
-        false => anyhow!("{why}. Nothing was changed. The first and the last snapshots are:{lines}"),
-    })
+        .map(|index| site.places[*index].clone())
+        .collect();
+    for place in &absent {
+        site.leave(place, StayReason::Newer);
+    }
+
+    let point = RestorePoint {
+        name: format!("the snapshot {}", moment.name),
+        time_s: moment.is_whole().then_some(moment.created_s),
+    };
+    let versions: Vec<_> = moment.versions.into_iter().flatten().collect();
+    let mut restore = SiteRestore::confirm(&site, &point, args.yes)?;
+    restore.replace(&versions)?;
+    restore.await_programs()
 }

@@ -37,8 +37,8 @@ pub(super) struct UndeleteArgs {
     /// Only list the versions.
     #[arg(long, conflicts_with_all = ["copy", "replace"])]
     list: bool,
-    /// Take the last version that was saved up to the end of this day in UTC. It can also be `yesterday` or `today`.
-    #[arg(long, value_name = "YYYY-MM-DD", value_parser = crate::command::day::end_of_day)]
+    /// Take the last version that was saved up to this age, local day or local time, such as 2h, yesterday, 14:00 or "2026-12-25 14:00".
+    #[arg(long, value_name = "WHEN", value_parser = crate::command::day::last_second)]
     date: Option<i64>,
     /// Take the version with this id from --list, or from the snapshot with this name.
     #[arg(long, conflicts_with = "date")]

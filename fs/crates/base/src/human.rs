@@ -1,6 +1,7 @@
 //! Formats sizes and times for people, in the same way for every command. [`parse`] reads the values that they type.
 
 pub mod calendar;
+pub mod moment;
 pub mod parse;
 pub mod progress;
 

@@ -22,6 +22,12 @@ pub fn is_undo_name(name: &str) -> bool {
         .any(|time| has_form(time, "-0000-00-00T000000Z"))
 }
 
+/// Whether the snapshot has the files that a restore has replaced.
+#[must_use]
+pub fn is_restore_undo(name: &str) -> bool {
+    is_undo_name(name) && name.starts_with("before-restore")
+}
+
 /// Whether a removal, a restore or the schedule of a new cluster has taken the snapshot.
 #[must_use]
 pub fn is_automatic_name(name: &str) -> bool {

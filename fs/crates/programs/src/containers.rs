@@ -30,6 +30,8 @@ enum Supervisor {
     Systemd,
     Swarm(TaskVerdict),
     Kubelet,
+    /// It has no restart policy, but the administrator has agreed to a restore.
+    Restore,
     /// It is a job, or its runtime does not answer.
     Nobody,
 }
@@ -70,13 +72,26 @@ fn ending(supervisor: Supervisor, danger: Danger, saves_elsewhere: bool) -> Endi
         // After a stop, its status would be 0, and Swarm would leave it down.
         Supervisor::Swarm(Wanted(TaskRestart::OnFailure)) if saves_elsewhere => Ending::Spare,
         Supervisor::Swarm(Wanted(TaskRestart::OnFailure)) => Ending::Kill,
-        Supervisor::Swarm(Wanted(TaskRestart::Always)) | Supervisor::Systemd => Ending::Stop,
+        Supervisor::Swarm(Wanted(TaskRestart::Always)) | Supervisor::Systemd | Supervisor::Restore => {
+            Ending::Stop
+        }
         _ if saves_elsewhere => Ending::Stop,
         Supervisor::Runtime if danger == Danger::Rival => Ending::Kill,
         Supervisor::Swarm(_) | Supervisor::Kubelet if danger == Danger::WritableCopy => Ending::Kill,
         _ => Ending::Stop,
     }
 }
+
+/// As [`ending`]. But the administrator has agreed, so no task is spared for its other files.
+fn ending_after_restore(supervisor: Supervisor, danger: Danger, saves_elsewhere: bool) -> Ending {
+    if supervisor == Supervisor::Swarm(TaskVerdict::Wanted(TaskRestart::OnFailure)) {
+        Ending::Kill
+    } else {
+        ending(supervisor, danger, saves_elsewhere)
+    }
+}
+
+type EndingRule = fn(Supervisor, Danger, bool) -> Ending;
 
 pub(crate) struct LostContainer<'p> {
     owner: &'p Supervised,
@@ -304,7 +319,7 @@ impl Sweep<'_> {
                     tracing::info!(container = container.name(), "gave a container the new mount")
                 }
                 Repair::Later => {}
-                Repair::NeedsRestart => self.end_container(container, supervisor, memory).await,
+                Repair::NeedsRestart => self.end_container(container, supervisor, ending, memory).await,
             }
             lost.extend((repair != Repair::Done).then(|| container.name()));
         }
@@ -355,19 +370,29 @@ impl Sweep<'_> {
         is_confined: bool,
         memory: &mut SweepMemory,
     ) {
-        let supervisor = self.supervisor(container).await;
+        let details = container.runtime.as_ref().map(|(_, details)| details);
+        let mut supervisor = self.supervisor(container).await;
+        if supervisor == Supervisor::Nobody && details.is_some_and(ContainerDetails::restarts_after_restore) {
+            supervisor = Supervisor::Restore;
+        }
+
         if container.is_rival() && !is_confined {
             self.note_container_end(container, supervisor, "killing");
             self.kill(&container.members).await;
-        } else {
-            self.end_container(container, supervisor, memory).await;
+            // Each other supervisor starts it again by itself.
+            if supervisor != Supervisor::Restore {
+                return;
+            }
         }
+        self.end_container(container, supervisor, ending_after_restore, memory)
+            .await;
     }
 
     async fn end_container(
         &self,
         container: &LostContainer<'_>,
         supervisor: Supervisor,
+        ending: EndingRule,
         memory: &mut SweepMemory,
     ) {
         let (now, first) = (
@@ -417,7 +442,9 @@ impl Sweep<'_> {
                         let now_ms = self.rescue.now_ms();
                         task::spawn(async move {
                             let stopped = match supervisor {
-                                Supervisor::Runtime => socket.restart_container(&id, now_ms).await,
+                                Supervisor::Runtime | Supervisor::Restore => {
+                                    socket.restart_container(&id, now_ms).await
+                                }
                                 _ => socket.stop_container(&id).await,
                             };
                             if let Err(error) = stopped {
@@ -472,6 +499,20 @@ mod tests {
         ] {
             let found = [false, true].map(|saves| dangers.map(|danger| ending(supervisor, danger, saves)));
             assert_eq!(found, [only_on_tree, saving_elsewhere], "{supervisor:?}");
+        }
+    }
+
+    #[test]
+    fn a_restore_spares_no_container_that_can_run_again() {
+        let on_failure = Swarm(TaskVerdict::Wanted(TaskRestart::OnFailure));
+        for danger in [Danger::Rival, Danger::WritableCopy, Danger::None] {
+            for saves_elsewhere in [false, true] {
+                assert_eq!(ending_after_restore(on_failure, danger, saves_elsewhere), Kill);
+                assert_eq!(
+                    ending_after_restore(Supervisor::Restore, danger, saves_elsewhere),
+                    Stop
+                );
+            }
         }
     }
 }

@@ -2,12 +2,13 @@
 //!
 //! A container or a service gets one start for each end of a mount, if the daemon has ended it, or if it has failed on the
 //! mount. A job, a container without a restart policy, and a program that a person has stopped get none. `status` names each
-//! until it runs.
+//! until it runs. A container that shares the network of such a container restarts after it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bramble_base::process::process_ids;
-use bramble_swarm::{Docker as _, DockerSocket, LastRun, RunPhase, StartObstacle, SwarmState};
+use bramble_base::task;
+use bramble_swarm::{Container, Docker as _, DockerSocket, LastRun, RunPhase, StartObstacle, SwarmState};
 
 use crate::owner::Supervised;
 use crate::processes::ProcessStat;
@@ -50,11 +51,14 @@ enum NextStep {
 
 fn next_step(casualty: &Casualty, run: &LastRun, is_outage_over: bool) -> NextStep {
     let has_returned = run.started_ms > casualty.ended_ms;
+    // A container fails only at its start. So the daemon's own restart has failed, for example for lack of a shared network.
+    let is_restarted = casualty.was_ended && matches!(casualty.program, Supervised::Container(_));
+    let may_start = (!run.is_job || is_restarted) && casualty.starts_left > 0;
     match run.phase {
         RunPhase::Running if is_outage_over && has_returned => NextStep::Forget,
         // It may also be on its way down.
         RunPhase::Running => NextStep::Watch,
-        RunPhase::Down if run.has_failed && !run.is_job && casualty.starts_left > 0 => NextStep::Start,
+        RunPhase::Down if run.has_failed && may_start => NextStep::Start,
         // It has finished, or a person has stopped it.
         RunPhase::Down if has_returned && !run.has_failed => NextStep::Forget,
         RunPhase::Down | RunPhase::Changing => NextStep::Report,
@@ -64,6 +68,16 @@ fn next_step(casualty: &Casualty, run: &LastRun, is_outage_over: bool) -> NextSt
 fn has_failed_in_outage(record: &MountRecord, run: &LastRun) -> bool {
     let is_within = |outage: Outage| (outage.from_ms..=outage.until_ms).contains(&run.ended_ms);
     run.has_failed && !run.is_job && record.outage.is_some_and(is_within)
+}
+
+/// Whether a container has the network namespace of an earlier run of its owner. `casualty` is its own record.
+fn has_old_network(run: &LastRun, casualty: Option<&Casualty>, owner: &LastRun) -> bool {
+    // Two restarts at once would look like a person's stop.
+    let is_restarting = casualty.is_some_and(|casualty| run.started_ms <= casualty.ended_ms);
+    run.phase == RunPhase::Running
+        && owner.phase == RunPhase::Running
+        && run.started_ms < owner.started_ms
+        && !is_restarting
 }
 
 struct ObservedProgram {
@@ -208,6 +222,52 @@ impl ProgramRescue {
         Some(observed.collect())
     }
 
+    /// Restarts a container that has lost its network, because the daemon has ended the container that owns it.
+    async fn renew_network(
+        &self,
+        runtime: &DockerSocket,
+        container: &Container,
+        all: &[Container],
+    ) -> Option<()> {
+        let owner = container.network_owner(all)?;
+        if !container.is_active() || !self.record.lock().casualties.contains_key(&owner.name()) {
+            return None;
+        }
+
+        let details = briefly(runtime.inspect_container(&container.id)).await?.ok()?;
+        let owner_run = briefly(runtime.inspect_container(&owner.id))
+            .await?
+            .ok()?
+            .last_run();
+        let casualty = self.record.lock().casualties.get(&container.name()).cloned();
+        if !details.restarts_after_restore()
+            || !has_old_network(&details.last_run(), casualty.as_ref(), &owner_run)
+        {
+            return None;
+        }
+
+        let now_ms = self.now_ms();
+        let casualty = Casualty {
+            was_ended: true,
+            ..Casualty::new(Supervised::Container(container.id.clone()), now_ms)
+        };
+        self.change_record(|record| _ = record.casualties.insert(container.name(), casualty));
+        tracing::warn!(
+            program = container.name(),
+            "restarting a container that has lost its network"
+        );
+
+        // The runtime answers after the grace period.
+        let runtime = runtime.clone();
+        let id = container.id.clone();
+        task::spawn(async move {
+            if let Err(error) = runtime.restart_container(&id, now_ms).await {
+                tracing::warn!(id, %error, "the restart of a container has not ended well yet");
+            }
+        });
+        Some(())
+    }
+
     /// Docker does not apply a restart policy again after a start has failed.
     async fn observe_containers(
         &self,
@@ -218,6 +278,9 @@ impl ProgramRescue {
     ) -> Option<()> {
         let mount = &self.settings.mount_point;
         let containers = briefly(runtime.list_containers()).await?.ok()?;
+        for container in &containers {
+            self.renew_network(&runtime, container, &containers).await;
+        }
         // Swarm replaces its tasks, and `status` has their services.
         for container in containers.iter().filter(|container| !container.is_task()) {
             let is_known = record.casualties.contains_key(&container.name());
@@ -235,7 +298,10 @@ impl ProgramRescue {
             let (obstacle, run) = (details.start_obstacle(mount), details.last_run());
             let has_evidence = obstacle.is_some()
                 || has_failed_in_outage(record, &run) && container.usable_mounts().count() > 0;
-            let mut may_start = true;
+            // Docker starts no container while the owner of its network is down.
+            let mut may_start = container
+                .network_owner(&containers)
+                .is_none_or(Container::is_active);
             if obstacle == Some(StartObstacle::SwarmNetwork) {
                 let own = briefly(runtime.own()).await?.ok()?;
                 may_start = own.state == SwarmState::Active && own.error.is_empty();
@@ -287,6 +353,12 @@ mod tests {
             run.is_job = true;
             let of_job = if step == Start { Report } else { step };
             assert_eq!(next_step(&casualty, &run, is_over), of_job);
+
+            let restarted = Casualty {
+                was_ended: true,
+                ..casualty
+            };
+            assert_eq!(next_step(&restarted, &run, is_over), step);
         }
     }
 }

@@ -23,11 +23,16 @@ pub struct SiteReach {
     pub moments: usize,
     /// The times of the oldest and of the newest one: seconds since 1970.
     pub span_s: Option<(i64, i64)>,
+    /// It also writes outside of the tree, so `--stack` refuses it.
+    pub is_split: bool,
 }
 
 impl SiteReach {
     pub(crate) fn sentence(&self) -> String {
         let stack = &self.stack;
+        if self.is_split {
+            return format!("{stack} can go back only in parts");
+        }
         match self
             .span_s
             .map(|(first_s, last_s)| (shown_time(first_s), shown_time(last_s)))
@@ -44,18 +49,23 @@ impl SiteReach {
 
 pub(crate) fn of_stacks(reader: &Reader, swarm: &SwarmView, mount: &Path) -> Result<Vec<SiteReach>, KvError> {
     let mut stacks = BTreeMap::<_, BTreeSet<_>>::new();
+    let mut split = BTreeSet::new();
     for service in &swarm.services {
+        let Some(stack) = &service.stack else { continue };
         for files in &service.files {
+            // Only the containers know what a template stands for.
+            if !files.is_writable || files.path.contains("{{") || files.volume.contains("{{") {
+                continue;
+            }
             let is_named = files.place == FilesPlace::ByName && reader.volume(&files.volume)?.is_some();
-            if let Some(stack) = service
-                .stack
-                .as_ref()
-                .filter(|_| files.place == FilesPlace::Bramble || is_named)
-            {
+            let is_unnamed = files.volume.is_empty() && files.path.is_empty();
+            if files.place == FilesPlace::Bramble || is_named {
                 stacks
                     .entry(stack)
                     .or_default()
                     .insert((&files.path, &files.volume));
+            } else if files.place != FilesPlace::System && !is_unnamed {
+                split.insert(stack);
             }
         }
     }
@@ -82,6 +92,7 @@ pub(crate) fn of_stacks(reader: &Reader, swarm: &SwarmView, mount: &Path) -> Res
             stack: stack.clone(),
             moments: times_s.len(),
             span_s: times_s.first().copied().zip(times_s.last().copied()),
+            is_split: split.contains(stack),
         });
     }
     Ok(sites)

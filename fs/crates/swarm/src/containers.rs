@@ -7,7 +7,7 @@ use bramble_base::human::calendar::parse_rfc3339;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::paths::path_users::{DRIVER, DockerMount};
+use crate::paths::path_users::{DRIVER, DockerMount, ONE_OFF_LABEL};
 use crate::paths::storage::is_of_system;
 use crate::services::list;
 
@@ -21,11 +21,27 @@ pub struct Container {
     /// The first one is the container's own name, with a leading slash.
     names: Option<Vec<String>>,
     state: String,
+    /// As `docker ps` shows it.
+    status: String,
     labels: Option<BTreeMap<String, String>>,
     pub(crate) mounts: Option<Vec<DockerMount>>,
+    host_config: HostConfig,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct HostConfig {
+    network_mode: String,
 }
 
 impl Container {
+    /// The container among `all` whose network namespace this one has joined. After a restart, that one has a new namespace.
+    #[must_use]
+    pub fn network_owner<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
+        let id = self.host_config.network_mode.strip_prefix("container:")?;
+        all.iter().find(|other| other.id == id)
+    }
+
     #[must_use]
     pub fn name(&self) -> String {
         let name = self.names.iter().flatten().next().unwrap_or(&self.id);
@@ -46,6 +62,11 @@ impl Container {
     #[must_use]
     pub fn is_active(&self) -> bool {
         matches!(self.state.as_str(), "running" | "paused" | "restarting")
+    }
+
+    /// Whether its last run has ended with status 0.
+    pub(crate) fn has_finished(&self) -> bool {
+        self.status.starts_with("Exited (0)")
     }
 
     /// Whether the container has one of the cluster's volumes, and can still use it.
@@ -169,6 +190,20 @@ impl ContainerDetails {
                 state["Health"]["Status"].as_str(),
                 None | Some("healthy" | "none")
             )
+    }
+
+    pub(crate) fn has_health_check(&self) -> bool {
+        !matches!(self.0["State"]["Health"]["Status"].as_str(), None | Some("none"))
+    }
+
+    pub(crate) fn is_one_off(&self) -> bool {
+        self.0["Config"]["Labels"][ONE_OFF_LABEL] == "True" || self.0["HostConfig"]["AutoRemove"] == true
+    }
+
+    /// Whether its runtime restarts it after a restore. That needs no restart policy, because the administrator has agreed.
+    #[must_use]
+    pub fn restarts_after_restore(&self) -> bool {
+        self.task_id().is_none() && !self.is_one_off() && !self.is_paused()
     }
 
     #[must_use]

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use bramble_base::human::calendar::parse_rfc3339;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::docker::SwarmNode;
 use crate::paths::path_users::{DockerMount, LOCAL_DRIVER, stack_in};
-use crate::paths::storage::{MountKind, ServiceFiles};
+use crate::paths::storage::{FilesPlace, MountKind, ServiceFiles};
 use crate::setbacks::Setback;
 use crate::tasks::{ReplicaHistory, ReplicaState, SwarmTask};
 
@@ -50,6 +51,11 @@ pub struct SwarmService {
     failed_update: Option<Setback>,
     /// When a job has last begun.
     job_run: String,
+    /// Swarm replaces no task that has ended.
+    never_restarts: bool,
+    /// See [`PathUser::updated_s`](crate::PathUser::updated_s).
+    pub(crate) updated_s: Option<i64>,
+    pub(crate) attempts_max: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -108,8 +114,29 @@ impl From<Value> for SwarmService {
             may_lose_ports: !has_network && ports.iter().any(|port| port["PublishMode"] == "host"),
             failed_update: Setback::of_update(&service),
             job_run: string(&service["JobStatus"]["LastExecution"]),
+            never_restarts: restart["Condition"] == "none",
+            updated_s: update_time(&service),
+            attempts_max: restart["MaxAttempts"].as_u64().filter(|attempts| *attempts > 0),
         }
     }
+}
+
+/// `None` after a rollback, and after an update that has only scaled or moved the service.
+fn update_time(service: &Value) -> Option<i64> {
+    let container_of = |spec: &str| {
+        service
+            .get(spec)
+            .map(|spec| &spec["TaskTemplate"]["ContainerSpec"])
+    };
+    let status = &service["UpdateStatus"];
+    if container_of("PreviousSpec")? == container_of("Spec")?
+        || string(&status["State"]).starts_with("rollback")
+    {
+        return None;
+    }
+
+    let time = status["StartedAt"].as_str().or(service["UpdatedAt"].as_str())?;
+    Some(parse_rfc3339(time)?.sec)
 }
 
 pub(crate) fn string(value: &Value) -> String {
@@ -122,9 +149,11 @@ pub(crate) fn list(value: &Value) -> &[Value] {
 
 fn parse_mount(mount: &Value) -> DockerMount {
     let source = string(&mount["Source"]);
+    let is_writable = mount["ReadOnly"] != true;
     if mount["Type"] != "volume" {
         return DockerMount {
             source: source.into(),
+            is_writable,
             ..DockerMount::default()
         };
     }
@@ -132,11 +161,11 @@ fn parse_mount(mount: &Value) -> DockerMount {
     let options = BTreeMap::deserialize(&driver["Options"]).unwrap_or_default();
     // Without a driver and without options, Docker takes an existing volume of any driver.
     let default = if options.is_empty() { "" } else { LOCAL_DRIVER };
-    DockerMount::of_volume(
-        source,
-        driver["Name"].as_str().unwrap_or(default).into(),
-        &options,
-    )
+    let driver = driver["Name"].as_str().unwrap_or(default);
+    DockerMount {
+        is_writable,
+        ..DockerMount::of_volume(source, driver.into(), &options)
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -187,7 +216,20 @@ impl SwarmService {
 
     /// Whether Swarm keeps at least one task running.
     pub(crate) fn is_supervised(&self) -> bool {
-        matches!(self.mode, ServiceMode::Replicated(1..) | ServiceMode::Global) && !self.may_finish
+        matches!(self.mode, ServiceMode::Replicated(1..) | ServiceMode::Global) && !self.never_restarts
+    }
+
+    pub(crate) fn can_finish(&self) -> bool {
+        self.stays_ended
+    }
+
+    /// Whether its last task has ended with status 0, and none runs. A service that prepares a site does that.
+    pub(crate) fn has_finished(&self, tasks: &[SwarmTask]) -> bool {
+        let mut own = tasks.iter().filter(|task| task.service_id == self.id);
+        let last = own.clone().max_by_key(|task| task.created_s);
+        self.stays_ended
+            && last.is_some_and(|task| task.state == "complete")
+            && !own.any(SwarmTask::is_active)
     }
 
     fn allows(&self, node: &SwarmNode) -> bool {
@@ -199,6 +241,18 @@ impl SwarmService {
     pub fn is_movable(&self, nodes: &[SwarmNode]) -> bool {
         matches!(self.mode, ServiceMode::Replicated(_))
             && nodes.iter().filter(|node| self.allows(node)).count() > 1
+    }
+
+    /// A restore ends a series of crashes, as an update does. `bramble` is the mount point of the filesystem.
+    pub fn note_restore(&self, tasks: &mut [SwarmTask], bramble: &Path, restored_s: i64) {
+        // A volume without a driver can be one of the cluster.
+        let may_be_restored =
+            |files: ServiceFiles| matches!(files.place, FilesPlace::Bramble | FilesPlace::ByName);
+        if self.files(bramble).any(may_be_restored) {
+            for task in tasks.iter_mut().filter(|task| task.service_id == self.id) {
+                task.precedes_restore = task.created_s < restored_s;
+            }
+        }
     }
 
     /// The place of each mount. `bramble` is the mount point of the filesystem.

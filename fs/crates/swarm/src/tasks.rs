@@ -55,6 +55,8 @@ pub struct SwarmTask {
     spec: String,
     /// By the clock of Swarm's leader.
     pub(crate) created_s: i64,
+    /// It has begun with files that a restore may have replaced since. So its end is no part of a series of crashes.
+    pub(crate) precedes_restore: bool,
 }
 
 impl From<Value> for SwarmTask {
@@ -74,6 +76,7 @@ impl From<Value> for SwarmTask {
                 .unwrap_or(0),
             spec: task["Spec"].to_string(),
             created_s: created.map_or(0, |time| time.sec),
+            precedes_restore: false,
         }
     }
 }
@@ -116,7 +119,7 @@ impl ReplicaHistory<'_> {
             // Swarm creates a replacement as soon as a task has ended.
             let run_s = end_s.abs_diff(task.created_s);
             let has_crashed = match task.state.as_str() {
-                _ if task.has_ended_with_docker(run_s) => false,
+                _ if task.precedes_restore || task.has_ended_with_docker(run_s) => false,
                 "failed" | "rejected" => true,
                 "complete" => !may_finish,
                 _ => false,

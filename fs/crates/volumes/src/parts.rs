@@ -1,6 +1,6 @@
 //! The parts of a site, and the moments to which they can go back together.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bramble_base::space::{is_scheduled_name, is_undo_name, round_name};
@@ -76,16 +76,22 @@ pub struct SiteMoment {
     pub created_s: i64,
     /// One for each part.
     pub versions: Vec<Option<PartVersion>>,
+    /// The indexes of the parts that have no version because they did not exist then.
+    pub absent: BTreeSet<usize>,
 }
 
 impl SiteMoment {
-    /// Whether each part has a snapshot, and all are of the same moment.
+    /// The indexes of the parts that existed, or may have, and of which no snapshot is left.
+    pub fn lacking(&self) -> impl Iterator<Item = usize> {
+        (0..self.versions.len())
+            .filter(|index| self.versions[*index].is_none() && !self.absent.contains(index))
+    }
+
+    /// Whether each part that existed has a snapshot, and all are of the same moment.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         let is_near = |version: &PartVersion| version.created_s.abs_diff(self.created_s) <= MOMENT_S_MAX;
-        self.versions
-            .iter()
-            .all(|version| version.as_ref().is_some_and(is_near))
+        self.lacking().next().is_none() && self.versions.iter().flatten().all(is_near)
     }
 
     /// Whether a date can stand for it. A restore or a removal has saved what its user did not want.
@@ -262,6 +268,7 @@ impl<'a> PartSearch<'a> {
                             name: named.name.clone(),
                             created_s: named.created.sec,
                             versions: vec![None; places.len()],
+                            absent: BTreeSet::new(),
                         };
                         (named.log_index, moment)
                     });
@@ -279,7 +286,70 @@ impl<'a> PartSearch<'a> {
         }
         let mut moments = Vec::from_iter(moments.into_values());
         moments.sort_by_key(|(log_index, _)| *log_index);
-        Ok(moments.into_iter().map(|(_, moment)| moment).collect())
+        let mut moments: Vec<_> = moments.into_iter().map(|(_, moment)| moment).collect();
+        for (index, place) in places.iter().enumerate() {
+            self.mark_absences(place, index, &mut moments)?;
+        }
+        Ok(moments)
+    }
+
+    /// A missing version alone is no evidence, because its snapshot may have gone early.
+    fn mark_absences(
+        &self,
+        place: &PartPlace,
+        index: usize,
+        moments: &mut [SiteMoment],
+    ) -> Result<(), KvError> {
+        let plain_snapshots: BTreeMap<_, _> = self
+            .shown_moments(OUTSIDE_NAME)?
+            .into_iter()
+            .map(|(snapshot, named)| (MomentKey::of(&named.name), snapshot))
+            .collect();
+        let created_s = self.first_creation_s(place.volume())?;
+        let top = match place {
+            PartPlace::Plain(path) => find(self.reader, ROOT_INO, path)?.map(|top| top.ino),
+            PartPlace::Volume(name) => self.reader.volume(name)?.map(|volume| volume.root),
+        };
+
+        for moment in moments
+            .iter_mut()
+            .filter(|moment| moment.versions[index].is_none())
+        {
+            let plain = plain_snapshots.get(&MomentKey::of(&moment.name));
+            let is_new_name = match place {
+                PartPlace::Plain(_) => plain.is_some(),
+                PartPlace::Volume(_) => created_s.is_some_and(|created_s| created_s > moment.created_s),
+            };
+            let has_existed = match (plain, top) {
+                (Some(snapshot), Some(top)) => self.has_existed(snapshot, top)?,
+                _ => false,
+            };
+            if is_new_name && !has_existed {
+                moment.absent.insert(index);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a snapshot of the plain files has the inode under any name, or leaves it out as a part of a volume.
+    fn has_existed(&self, snapshot: &Snapshot, ino: Ino) -> Result<bool, KvError> {
+        for hidden in self.reader.directories_hidden_in(snapshot)? {
+            if contains_any(self.reader, hidden, &[ino])? {
+                return Ok(true);
+            }
+        }
+        // A snapshot adds the same offset to the number of each inode.
+        Ok(self.reader.inode(snapshot.root - ROOT_INO + ino)?.is_some())
+    }
+
+    /// `None` if there is no such volume, or if a snapshot shows an earlier one of this name.
+    fn first_creation_s(&self, name: &str) -> Result<Option<i64>, KvError> {
+        let Some(volume) = self.reader.volume(name)? else {
+            return Ok(None);
+        };
+        let oldest = self.snapshots.get(name).and_then(|snapshots| snapshots.first());
+        let is_first = oldest.is_none_or(|oldest| oldest.created >= volume.created);
+        Ok(is_first.then_some(volume.created.sec))
     }
 }
 

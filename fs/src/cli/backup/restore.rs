@@ -9,34 +9,36 @@ use bramble_backup::client::{
     VolumeRestorer,
 };
 use bramble_backup::shown_backup_name;
-use bramble_base::human::calendar::{self, shown_time};
+use bramble_base::human::calendar::{parse_rfc3339, shown_time};
 use bramble_base::human::progress::ProgressMeter;
 use bramble_base::human::{human_bytes, human_list, human_table};
-use bramble_volumes::PartPlace;
+use bramble_volumes::{PartPlace, VolumeStatus};
 use clap::Args;
 use parking_lot::Mutex;
 use raftstore::clock::SystemClock;
+use raftstore::meta::OUTSIDE_NAME;
 
 use super::LocalDaemon;
 use super::access::SourceArgs;
 use super::target::describe;
-use crate::cli::site::Site;
-use crate::cli::site_restore::SiteRestore;
-use crate::command::{CommandResult, tree};
+use crate::cli::site::{Site, StayReason};
+use crate::cli::site_restore::{RestorePoint, SiteRestore};
+use crate::command::{CommandResult, day, tree};
 
 #[derive(Debug, Args)]
 pub(super) struct RestoreArgs {
     #[command(flatten)]
     source: SourceArgs,
-    /// The volume to restore, or / for the files outside of volumes.
-    #[arg(required_unless_present_any = ["all", "stack"])]
-    volume: Option<String>,
+    /// The volume to restore, or / for the files outside of volumes. Several volumes, and paths outside of volumes, go back
+    /// together.
+    #[arg(required_unless_present_any = ["all", "stack"], value_name = "NAME")]
+    names: Vec<String>,
     /// Restore all volumes and all other files, and the snapshot schedules if this cluster has none.
-    #[arg(long, conflicts_with_all = ["volume", "name", "id"])]
+    #[arg(long, conflicts_with_all = ["names", "name", "id"])]
     all: bool,
-    /// Restore the volumes and the bound directories of this stack of Swarm, or of this project of Compose. They replace the
+    /// Restore the volumes and the directories that this stack of Swarm, or this project of Compose, can write. They replace the
     /// present files together, and are of one moment.
-    #[arg(long, value_name = "STACK", conflicts_with_all = ["volume", "all", "name", "id"])]
+    #[arg(long, value_name = "STACK", conflicts_with_all = ["names", "all", "name", "id"])]
     stack: Option<String>,
     /// Do not ask before replacing files and restarting their programs.
     #[arg(long, short)]
@@ -53,8 +55,8 @@ pub(super) struct RestoreArgs {
     /// Go on when the cluster is nearly full, also if the rest of the backup may not fit. That can cost snapshots that expire.
     #[arg(long)]
     no_space_check: bool,
-    /// Take the last backup up to the end of this day in UTC. It can also be `yesterday` or `today` [default: the newest backup].
-    #[arg(long, value_name = "YYYY-MM-DD", value_parser = crate::command::day::end_of_day)]
+    /// Take the last backup up to this age, local day or local time, such as 2h, yesterday, 14:00 or "2026-12-25 14:00" [default: the newest backup].
+    #[arg(long, value_name = "WHEN", value_parser = crate::command::day::last_second)]
     date: Option<i64>,
     /// Take the backup with this id from `bramble backup ls`.
     #[arg(long, conflicts_with = "date")]
@@ -91,7 +93,7 @@ pub(super) fn list(source: &SourceArgs, volume: Option<&str>) -> CommandResult {
 }
 
 pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
-    let (overview, repository, catalog) = args.source.open(args.volume.as_deref())?;
+    let (overview, repository, catalog) = args.source.open(args.single_volume())?;
     let _lock = tree::lock(&overview.mount, "restore")?;
     let restorer = VolumeRestorer {
         daemon: &LocalDaemon(&args.source.store),
@@ -110,15 +112,17 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
         },
     };
     let until_s = args.date;
-    if let Some(stack) = &args.stack {
-        return restore_stack(args, &restorer, &Site::of_stack(&args.source.store, stack)?);
+    if let Some(site) = args.site()? {
+        return restore_site(args, &restorer, site, &overview.settings.ignored);
     }
-    let Some(volume) = &args.volume else {
+    let Some(volume) = args.single_volume() else {
         let selection = RestoreSelection::of(&catalog, &repository, until_s);
         let names = Vec::from_iter(selection.backups.iter().map(|backup| backup.volume.clone()));
-        args.under_programs(names, "their backups", || {
-            restore_all(&restorer, &selection, until_s)
-        })?;
+        let point = RestorePoint {
+            name: "their backups".into(),
+            time_s: selection.backups.iter().map(|backup| backup.time.sec).min(),
+        };
+        args.under_programs(names, &point, || restore_all(&restorer, &selection))?;
         if !overview.settings.is_on {
             println!(
                 "Backups of this cluster are off. `bramble backup to REPOSITORY --key-file FILE` switches them on."
@@ -133,10 +137,10 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
     let backup = backup.ok_or_else(|| {
         anyhow!("the repository has no such backup of {volume}: `bramble backup ls` lists the backups")
     })?;
-    let name = args.name.as_ref().unwrap_or(volume);
-    args.under_programs(vec![name.clone()], &format!("the backup of {}", shown_time(backup.time.sec)), || {
+    let name = args.name.as_deref().unwrap_or(volume);
+    args.under_programs(vec![name.into()], &point_of(backup), || {
         ensure!(
-            restore_one(&restorer, backup, name, until_s)?,
+            restore_one(&restorer, backup, name)?,
             "volume {name} exists and has files. Restore a copy with --as NAME, or add --replace: a snapshot then keeps \
              the present files"
         );
@@ -144,12 +148,54 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
     })
 }
 
+fn point_of(backup: &StoredBackup) -> RestorePoint {
+    RestorePoint {
+        name: "the backup".into(),
+        time_s: Some(backup.time.sec),
+    }
+}
+
 impl RestoreArgs {
+    /// `None` unless the command names exactly one volume, or `/`.
+    fn single_volume(&self) -> Option<&str> {
+        match &self.names[..] {
+            [name] if name == OUTSIDE_NAME || !name.contains('/') => Some(name),
+            _ => None,
+        }
+    }
+
+    /// The parts that go back together, if the command names a stack, a path or several volumes.
+    fn site(&self) -> Result<Option<Site<'_>>> {
+        if let Some(stack) = &self.stack {
+            return Site::of_stack(&self.source.store, stack).map(Some);
+        }
+        if self.names.is_empty() || self.single_volume().is_some() {
+            return Ok(None);
+        }
+
+        ensure!(
+            self.name.is_none() && self.id.is_none(),
+            "--as and --id need a single volume. Nothing was changed"
+        );
+        let site = Site::of_names(&self.source.store, &self.names)?;
+        if let Some(place) = site
+            .places
+            .iter()
+            .find(|place| !self.replace && site.exists(place))
+        {
+            bail!(
+                "{} exists, and nothing was changed. Add --replace: a snapshot then keeps the present files",
+                site.name_of(place)
+            );
+        }
+        Ok(Some(site))
+    }
+
     /// Asks before `restore` replaces any of these volumes, and waits for their containers afterwards.
     fn under_programs(
         &self,
         mut names: Vec<String>,
-        source: &str,
+        point: &RestorePoint,
         restore: impl FnOnce() -> CommandResult,
     ) -> CommandResult {
         let mut site = Site::of_names(&self.source.store, &[])?;
@@ -164,41 +210,82 @@ impl RestoreArgs {
             return restore();
         }
         site.places = names.into_iter().map(PartPlace::Volume).collect();
-        let programs = SiteRestore::confirm(&site, source, self.yes)?;
+        let programs = SiteRestore::confirm(&site, point, self.yes)?;
         restore()?;
         programs.await_programs()
     }
 }
 
-fn restore_stack(args: &RestoreArgs, restorer: &VolumeRestorer<'_>, site: &Site<'_>) -> CommandResult {
-    site.check_undivided()?;
-    let backups = restorer.catalog.of_one_run(&site.volumes(), args.date).ok_or_else(|| {
-        let until = if args.date.is_some() { " up to that day" } else { "" };
-        anyhow!("no run{until} has saved all of {}: `bramble backup ls` lists the backups. Nothing was changed", human_list(site.volumes()))
-    })?;
-    for (place, backup) in site
-        .places
-        .iter()
-        .flat_map(|place| backups.iter().map(move |backup| (place, backup)))
+/// The backups of the last run up to `until_s` that has the site. The volumes that a stack has gained since then stay.
+fn choose_run<'c>(
+    restorer: &VolumeRestorer<'c>,
+    site: &mut Site<'_>,
+    until_s: Option<i64>,
+) -> Result<Vec<&'c StoredBackup>> {
+    let catalog = restorer.catalog;
+    if site.stack.is_some()
+        && let Some(last) = catalog.newest_of_all(until_s)
     {
-        if let PartPlace::Plain(path) = place
-            && backup.volume == place.volume()
-        {
-            let found = restorer.repository.find_path(backup, Path::new(path))?;
-            ensure!(
-                found.is_some(),
-                "the backup {} lacks {}. Nothing was changed",
-                backup.short_id(),
-                site.name_of(place)
-            );
+        let is_newer = |volume: &&VolumeStatus| {
+            // A volume that keeps its directory may have been a plain one.
+            !volume.keep
+                && catalog.best(&volume.name, until_s).is_none()
+                && parse_rfc3339(&volume.created).is_some_and(|created| created.sec >= last.time.sec)
+        };
+        let newer = site.list.volumes.iter().filter(is_newer);
+        let mut places: Vec<_> = newer
+            .map(|volume| PartPlace::Volume(volume.name.clone()))
+            .collect();
+        places.retain(|place| site.places.contains(place));
+        for place in &places {
+            site.leave(place, StayReason::Newer);
         }
     }
-    let time = backups
-        .iter()
-        .map(|backup| backup.time.sec)
-        .min()
-        .unwrap_or_default();
-    let mut restore = SiteRestore::confirm(site, &format!("the backup of {}", shown_time(time)), args.yes)?;
+
+    let advice = "`bramble backup ls` lists the backups. Nothing was changed";
+    ensure!(
+        !site.places.is_empty(),
+        "no backup has a part of the site: {advice}"
+    );
+    let backups = catalog.of_one_run(&site.volumes(), until_s).ok_or_else(|| {
+        let until = if until_s.is_some() { " up to that time" } else { "" };
+        anyhow!(
+            "no run{until} has saved all of {}: {advice}",
+            human_list(site.volumes())
+        )
+    })?;
+
+    for place in site.places.clone() {
+        if let PartPlace::Plain(path) = &place
+            && let Some(backup) = backups.iter().find(|backup| backup.volume == OUTSIDE_NAME)
+            && restorer.repository.find_path(backup, Path::new(path))?.is_none()
+        {
+            site.note_unsaved(place);
+        }
+    }
+    Ok(backups)
+}
+
+/// No backup has the `ignored` paths.
+fn restore_site(
+    args: &RestoreArgs,
+    restorer: &VolumeRestorer<'_>,
+    mut site: Site<'_>,
+    ignored: &[String],
+) -> CommandResult {
+    site.leave_ignored(ignored);
+    let date = args.date.map(day::arguments).unwrap_or_default();
+    let command_for = |names: &str| format!("bramble backup restore {names} --replace{date}");
+    site.check_whole(command_for)?;
+
+    let backups = choose_run(restorer, &mut site, args.date)?;
+    site.check_whole(command_for)?;
+    let point = RestorePoint {
+        name: "the backup".into(),
+        time_s: backups.iter().map(|backup| backup.time.sec).min(),
+    };
+    let mut restore = SiteRestore::confirm(&site, &point, args.yes)?;
+
     let mut downloads = Vec::new();
     for backup in backups {
         let download = |restorer: &VolumeRestorer<'_>| restorer.download_for_site(backup, &site.places);
@@ -206,7 +293,6 @@ fn restore_stack(args: &RestoreArgs, restorer: &VolumeRestorer<'_>, site: &Site<
             restorer,
             backup,
             shown_backup_name(&backup.volume),
-            args.date,
             download,
         )?);
     }
@@ -230,10 +316,9 @@ fn restore_one(
     restorer: &VolumeRestorer<'_>,
     backup: &StoredBackup,
     name: &str,
-    until_s: Option<i64>,
 ) -> Result<bool, BackupError> {
     let (volume, name) = (name, shown_backup_name(name));
-    let outcome = with_progress(restorer, backup, name, until_s, |restorer| {
+    let outcome = with_progress(restorer, backup, name, |restorer| {
         restorer.restore(backup, volume)
     })?;
     let RestoreOutcome::Restored { directory, notes } = outcome else {
@@ -250,16 +335,10 @@ fn with_progress<T>(
     restorer: &VolumeRestorer<'_>,
     backup: &StoredBackup,
     name: &str,
-    until_s: Option<i64>,
     download: impl FnOnce(&VolumeRestorer<'_>) -> T,
 ) -> T {
     let (time, size) = (shown_time(backup.time.sec), human_bytes(backup.bytes));
     println!("{name}: backup of {time} ({size})");
-    if until_s.is_some_and(|until_s| backup.time.sec + calendar::utc_offset_s() > until_s) {
-        println!(
-            "{name}: WARNING: --date is in UTC. In this machine's time zone, this backup is of the next day."
-        );
-    }
     let new_meter = || ProgressMeter::new(Arc::new(SystemClock), name);
     let shown = Mutex::new((new_meter(), 0));
     let on_event = &|event: DownloadEvent<'_>| {
@@ -285,18 +364,14 @@ fn with_progress<T>(
     })
 }
 
-fn restore_all(
-    restorer: &VolumeRestorer<'_>,
-    selection: &RestoreSelection<'_>,
-    until_s: Option<i64>,
-) -> CommandResult {
+fn restore_all(restorer: &VolumeRestorer<'_>, selection: &RestoreSelection<'_>) -> CommandResult {
     if selection.backups.is_empty() {
         bail!("the repository has no such backup: `bramble backup ls` lists the backups");
     }
     let mut errors = Vec::new();
     for backup in &selection.backups {
         let name = shown_backup_name(&backup.volume);
-        match restore_one(restorer, backup, &backup.volume, until_s) {
+        match restore_one(restorer, backup, &backup.volume) {
             Ok(true) => {}
             Ok(false) => {
                 println!("{name}: NOT restored, because the volume has files. --replace replaces them.")

@@ -8,9 +8,10 @@ use anyhow::{Result, anyhow};
 use bramble_backup::BackupOverview;
 use bramble_backup::client::{ResticRepository, SNAPSHOT_NAME, StoredBackup, VersionStamp};
 use bramble_base::human::calendar::{parse_rfc3339, shown_time};
+use bramble_base::space::is_restore_undo;
 use bramble_volumes::VolumeList;
 use raftstore::clock::Timestamp;
-use raftstore::meta::VOLUMES_DIRECTORY;
+use raftstore::meta::{OUTSIDE_NAME, ROOT_INO, VOLUMES_DIRECTORY};
 
 use crate::command::Explain as _;
 use crate::import::path_copier::PathCopier;
@@ -59,7 +60,8 @@ pub(super) struct VersionSearch<'a> {
 }
 
 impl VersionSearch<'_> {
-    /// Yields the versions in the sources that `is_wanted` accepts, the last one saved first. An error leaves a gap.
+    /// Yields the versions in the sources that `is_wanted` accepts, the last one saved first. An error leaves a gap. The
+    /// files that a restore has replaced come last, because they are what its user did not want.
     ///
     /// The repository is slow and can be away, so the search opens it only when it gets to the time of the last backup.
     pub(super) fn versions(
@@ -72,8 +74,10 @@ impl VersionSearch<'_> {
                 .is_some_and(|top| self.path.starts_with(top))
         });
         let last_backup_s = saved.filter_map(|(_, result)| result.saved_at_s).max();
-        let (newer, mut older): (Vec<_>, Vec<_>) = self
-            .snapshots()
+        let (rejected, regular): (Vec<_>, Vec<_>) =
+            self.snapshots().partition(|source| self.is_rejected(source));
+        let (newer, mut older): (Vec<_>, Vec<_>) = regular
+            .into_iter()
             .partition(|source| Some(source.saved_at_s) > last_backup_s);
         let older = std::iter::once_with(move || {
             let failure = self.backups().map(|backups| older.extend(backups)).err();
@@ -81,8 +85,28 @@ impl VersionSearch<'_> {
         });
         let sources = newest_first(newer).map(Ok).chain(older.flatten());
         sources
+            .chain(newest_first(rejected).map(Ok))
             .filter(move |source| source.as_ref().map_or(true, &is_wanted))
             .filter_map(|source| source.and_then(|source| self.look_into(source)).transpose())
+    }
+
+    /// Whether a restore has replaced this version. The snapshot of the plain files also has all that the restore has left alone.
+    fn is_rejected(&self, source: &VersionSource) -> bool {
+        if !is_restore_undo(&source.id) {
+            return false;
+        }
+        source.volume != OUTSIDE_NAME || self.has_new_parent(source) == Some(true)
+    }
+
+    /// Whether another directory has taken the place of the path's parent since a snapshot of the plain files.
+    fn has_new_parent(&self, source: &VersionSource) -> Option<bool> {
+        let number_of = |path: &Path| Some(path.symlink_metadata().ok()?.ino());
+        let top = source.path.ancestors().nth(self.path.iter().count())?;
+
+        // A snapshot adds the same offset to the number of each inode.
+        let offset = number_of(top)?.checked_sub(ROOT_INO)?;
+        let present = number_of(self.mount.join(self.path).parent()?)?;
+        Some(number_of(source.path.parent()?)? != present + offset)
     }
 
     fn look_into(&self, source: VersionSource) -> Result<Option<(VersionSource, VersionStamp)>> {

@@ -18,16 +18,22 @@ const PARTS: [&str; 4] = [
     "conf/site.conf",
 ];
 
-/// `db` keeps a file open and writes to it, as a database does. `web` serves all parts.
+/// `db` keeps a file open and writes to it, as a database does. `web` serves all parts. It also reads the family's photos,
+/// and has a volume without a name, as an image can declare one.
 const STACK: &str = r#"
 version: "3.8"
-x-task: &task { image: busybox, stop_signal: SIGKILL, networks: [host] }
+x-task: &task
+  image: busybox
+  stop_signal: SIGKILL
+  networks: [host]
+  healthcheck: { test: [CMD, "true"], interval: 1s }
 services:
   web:
     <<: *task
     command: httpd -f -p 8080 -h /data
-    volumes: ["html:/data/html", "TREE/uploads:/data/uploads", "db:/data/db", "TREE/conf/site.conf:/data/site.conf"]
-    deploy: { restart_policy: { delay: 1s }, placement: { constraints: ["node.hostname == node1"] } }
+    volumes: ["html:/data/html", "TREE/uploads:/data/uploads", "db:/data/db", "TREE/conf/site.conf:/data/site.conf",
+      "TREE/photos:/photos:ro", "/cache"]
+    deploy: { restart_policy: { condition: on-failure, delay: 1s }, placement: { constraints: ["node.hostname == node1"] } }
   db:
     <<: *task
     command: ["sh", "-c", "exec 3>>/data/log; page=$$(cat /data/page); while echo $$page >&3; do echo $$page >/data/last; usleep 20000; done"]
@@ -46,7 +52,7 @@ fn deploy_blog(cluster: &Cluster, hosts: &[DockerHost]) {
     admin(node, "volume create blog_html", true);
     sh(
         &node.mount,
-        "mkdir uploads db conf; chown 33 conf; echo stays >conf/other",
+        "mkdir uploads db conf photos; chown 33 conf; echo stays >conf/other",
     );
     write_parts(node, "good");
     let last = &cluster.nodes()[hosts.len() - 1].name;
@@ -120,7 +126,7 @@ fn a_broken_stack_comes_back_with_one_command() {
     });
 
     write_parts(node, "bad");
-    sh(&node.mount, "echo new | tee conf/other uploads/new");
+    sh(&node.mount, "echo new | tee conf/other uploads/new photos/new");
     expect(
         node,
         "volume restore --stack blag good --yes",
@@ -153,12 +159,20 @@ fn a_broken_stack_comes_back_with_one_command() {
     );
     assert_site(&cluster, "good");
     figure::time("from the command until the old pages", began.elapsed());
-    assert_eq!(sh(&node.mount, "ls uploads; cat conf/other"), "page\nnew\n");
+    assert_eq!(
+        sh(&node.mount, "ls uploads; cat conf/other photos/new"),
+        "page\nnew\nnew\n"
+    );
+    assert!(
+        said.contains("photos stays as it is, because the stack only reads it"),
+        "{said}"
+    );
 
     admin(node, &undo_command(&said), true);
     assert_site(&cluster, "bad");
     admin(node, "volume restore --stack blog --date today --yes", true);
     assert_site(&cluster, "good");
+    assert!(!node.status_text().contains("again and again"));
 
     // An `rm` in the wrong place.
     sh(&node.mount, "rm -r uploads conf volumes/blog_html/*");
@@ -181,41 +195,217 @@ fn a_broken_stack_comes_back_with_one_command() {
     assert_eq!(sh(&node.mount, "stat -c %u conf"), "33\n");
 }
 
-#[test]
-fn a_project_of_compose_goes_back_unless_it_shares_a_directory() {
-    let cluster = docker_cluster("site_compose", 1);
-    let (node, host) = (cluster.node(0), DockerHost::start(&cluster, 0));
-    sh(&node.mount, "mkdir wiki; echo good >wiki/page");
-    let start = |name: &str, project: &str, restart: &str| {
-        let options =
-            format!("--name {name} --label com.docker.compose.project={project} --restart {restart}");
-        host.shell(&node.mount, &format!("docker run -d --network none --stop-signal KILL {options} -v $PWD/wiki:/data {IMAGE} sleep 1000"));
+/// Starts a container as Compose does. `options` have its mounts, and can replace the network and the health check.
+fn compose_up(host: &DockerHost, node: &Node, project: &str, name: &str, options: &str) {
+    let labels =
+        format!("--label com.docker.compose.project={project} --label com.docker.compose.oneoff=False");
+    let network = if options.contains("--network") {
+        ""
+    } else {
+        "--network none"
     };
-    start("app", "wiki", "unless-stopped");
-    admin(node, "volume snapshot --stack wiki good", true);
-    sh(&node.mount, "echo bad >wiki/page");
-
-    start("guest", "other", "no");
-    expect(
-        node,
-        "volume restore --stack wiki good --yes",
-        false,
-        "the stack other uses",
+    host.shell(
+        &node.mount,
+        &format!(
+            "docker run -d --name {name} {labels} {network} --stop-signal KILL --health-cmd true --health-interval 1s \
+             {options} {IMAGE} sleep 1000"
+        ),
     );
-    assert_eq!(sh(&node.mount, "cat wiki/page"), "bad\n");
+}
 
-    let by_path = format!("volume restore {} good --yes", node.path("wiki").display());
-    expect(
+fn start_of(host: &DockerHost, container: &str) -> String {
+    host.docker(&[
+        "inspect",
+        "-f",
+        "{{.State.Running}} {{.State.StartedAt}}",
+        container,
+    ])
+}
+
+#[test]
+fn a_project_of_compose_restarts_in_order_and_leaves_bystanders_alone() {
+    let cluster = docker_cluster("site_compose", 1);
+    let node = cluster.node(0);
+    let host = DockerHost::start(&cluster, 0);
+    sh(
+        &node.mount,
+        "mkdir vpn wiki dumps; echo good | tee vpn/page wiki/page dumps/page",
+    );
+    // Compose's default is no restart policy. `vpn` takes longest to stop, and `proxy` has no files.
+    compose_up(
+        &host,
         node,
-        &by_path,
-        false,
-        "keep the old ones until you restart them: guest on node1",
+        "wiki",
+        "vpn",
+        "-v $PWD/vpn:/data --stop-signal TERM --stop-timeout 3",
+    );
+    compose_up(
+        &host,
+        node,
+        "wiki",
+        "app",
+        "-v $PWD/wiki:/data --network container:vpn",
+    );
+    compose_up(&host, node, "wiki", "proxy", "--network container:vpn");
+    compose_up(
+        &host,
+        node,
+        "wiki",
+        "dump",
+        "-v $PWD/dumps:/data --label com.docker.compose.oneoff=True",
+    );
+    admin(node, "volume snapshot --stack wiki good", true);
+
+    sh(
+        &node.mount,
+        "mkdir search; echo bad | tee vpn/page wiki/page dumps/page search/page",
+    );
+    compose_up(&host, node, "wiki", "search", "-v $PWD/search:/data");
+    let bystanders = || ["dump", "search"].map(|name| start_of(&host, name));
+    let before = bystanders();
+    expect(node, "volume restore --stack wiki", false, "ago)  good");
+
+    let restore = "volume restore --stack wiki good --yes";
+    let said = expect(
+        node,
+        restore,
+        true,
+        "It restarts app on node1, proxy on node1 and vpn on node1.",
+    );
+    assert!(
+        said.contains("search stays as it is, because it is newer"),
+        "{said}"
     );
     assert_eq!(host.docker(&["exec", "app", "cat", "/data/page"]), "good");
     assert_eq!(
-        host.docker(&["inspect", "-f", "{{.State.Running}} {{.RestartCount}}", "guest"]),
-        "true 0"
+        sh(&node.mount, "cat vpn/page dumps/page search/page"),
+        "good\nbad\nbad\n"
     );
+    assert_eq!(bystanders(), before);
+    let network_of = |name| host.docker(&["exec", name, "readlink", "/proc/1/ns/net"]);
+    assert_eq!(["app", "proxy"].map(network_of), ["vpn"; 2].map(network_of));
+
+    // A directory with a new name is not a new one, so the site cannot go back without it.
+    sh(&node.mount, "mv dumps archive");
+    compose_up(&host, node, "wiki", "archive", "-v $PWD/archive:/data");
+    expect(node, restore, false, "no snapshot good has");
+
+    // These all stop at once, so the two find no network at their first start.
+    compose_up(&host, node, "quick", "owner", "-v $PWD/dumps:/data");
+    for name in ["one", "two"] {
+        compose_up(
+            &host,
+            node,
+            "quick",
+            name,
+            "-v $PWD/dumps:/data --network container:owner",
+        );
+    }
+    expect(
+        node,
+        "volume restore --stack quick good --yes",
+        true,
+        "Running with",
+    );
+    assert_eq!(["one", "two"].map(network_of), ["owner"; 2].map(network_of));
+}
+
+#[test]
+fn a_project_that_cannot_go_back_whole_gets_the_command_for_its_other_parts() {
+    let cluster = docker_cluster("site_refused", 1);
+    let node = cluster.node(0);
+    let host = DockerHost::start(&cluster, 0);
+    admin(node, "volume create share", true);
+    let pages = "wiki/page media/page volumes/share/uploads/page";
+    sh(
+        &node.mount,
+        &format!("mkdir wiki media volumes/share/uploads; echo good | tee {pages}"),
+    );
+    let mounts = "-v $PWD/wiki:/a -v $PWD/media:/b -v $PWD/volumes/share/uploads:/c -v local_db:/d";
+    compose_up(&host, node, "wiki", "app", mounts);
+    compose_up(&host, node, "other", "sorter", "-v $PWD/media:/data");
+    switch_on(&cluster, node);
+    admin(node, "backup now", true);
+    expect(node, "volume snapshot --stack wiki good", true, "share@good");
+    let sorter = start_of(&host, "sorter");
+
+    for refused in [
+        "volume restore --stack wiki good",
+        "backup restore --stack wiki --date today",
+    ] {
+        sh(&node.mount, &format!("echo bad | tee {pages}"));
+        let app = start_of(&host, "app");
+        let said = admin(node, &format!("{refused} --yes"), false);
+        for words in [
+            "also writes to local_db",
+            "uploads is part of share",
+            "The stack other writes to",
+        ] {
+            assert!(said.contains(words), "{said}");
+        }
+        assert_eq!(sh(&node.mount, &format!("cat {pages}")), "bad\nbad\nbad\n");
+        assert_eq!(start_of(&host, "app"), app);
+
+        let (_, offer) = said.split_once("the other parts: bramble ").expect(&said);
+        admin(node, &format!("{} --yes", offer.lines().next().unwrap()), true);
+        assert_eq!(
+            host.docker(&["exec", "app", "cat", "/a/page", "/b/page", "/c/page"]),
+            "good\nbad\nbad"
+        );
+    }
+    assert_eq!(start_of(&host, "sorter"), sorter);
+}
+
+#[test]
+fn a_backup_leaves_what_it_ignores_and_what_the_project_has_gained() {
+    let cluster = docker_cluster("site_ignored", 1);
+    let node = cluster.node(0);
+    let host = DockerHost::start(&cluster, 0);
+    sh(
+        &node.mount,
+        "mkdir -p conf cache cloud/films; echo good | tee conf/page cache/page cloud/films/page",
+    );
+    let repository = switch_on(&cluster, node);
+    let [cache, films] = ["cache", "cloud/films"].map(|path| node.path(path).display().to_string());
+    admin(
+        node,
+        &format!(
+            "backup to {} --ignore {cache} --ignore {films}",
+            repository.display()
+        ),
+        true,
+    );
+    admin(node, "backup now", true);
+
+    admin(node, "volume create search", true);
+    let pages = "conf/page cache/page cloud/films/page volumes/search/page";
+    sh(&node.mount, &format!("echo bad | tee {pages}"));
+    compose_up(&host, node, "cloud", "cloud", "-v $PWD/cloud:/data");
+    expect(
+        node,
+        "backup restore --stack cloud --yes",
+        false,
+        "films, which no backup has",
+    );
+
+    compose_up(
+        &host,
+        node,
+        "wiki",
+        "app",
+        "-v $PWD/conf:/a -v $PWD/cache:/b -v $PWD/volumes/search:/c",
+    );
+    let said = expect(
+        node,
+        "backup restore --stack wiki --yes",
+        true,
+        "because the backups ignore it",
+    );
+    assert!(
+        said.contains("search stays as it is, because it is newer"),
+        "{said}"
+    );
+    assert_eq!(sh(&node.mount, &format!("cat {pages}")), "good\nbad\nbad\nbad\n");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use bramble_base::human::calendar::parse_end_of_day;
+use bramble_base::human::calendar::parse_rfc3339;
 use proptest::prelude::*;
 
 use super::catalog::{BackupCatalog, ResticSnapshot};
@@ -51,7 +51,10 @@ fn only_a_described_snapshot_is_a_backup() {
     ]);
     let newest = |date| {
         catalog
-            .newest("web", parse_end_of_day(date).ok())
+            .newest(
+                "web",
+                parse_rfc3339(&format!("{date}T23:59:59Z")).map(|time| time.sec),
+            )
             .map(|backup| backup.short_id())
     };
     assert_eq!(

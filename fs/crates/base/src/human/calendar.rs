@@ -1,6 +1,6 @@
 //! Reads and writes dates, and numbers the days, weeks and months. Times are seconds since 1970, in UTC.
 
-use chrono::{DateTime, Datelike as _, NaiveDate, Utc};
+use chrono::{DateTime, Datelike as _, Utc};
 use raftstore::clock::Timestamp;
 
 use super::DAY_S;
@@ -36,13 +36,6 @@ pub fn parse_rfc3339(text: &str) -> Option<Timestamp> {
         sec: time.timestamp(),
         nsec: time.timestamp_subsec_nanos(),
     })
-}
-
-/// Returns the last second of a day such as `2026-12-25`.
-pub fn parse_end_of_day(text: &str) -> Result<i64, String> {
-    let date = text.trim().parse::<NaiveDate>().ok();
-    let end = date.and_then(|date| date.and_hms_opt(23, 59, 59));
-    Ok(end.ok_or("give a date such as 2026-12-25")?.and_utc().timestamp())
 }
 
 /// How far this machine's time zone is ahead of UTC.
@@ -85,13 +78,5 @@ mod tests {
     fn times_have_zones_and_fractions() {
         let time = parse_rfc3339("1970-01-02T00:00:01.25-01:30").unwrap();
         assert_eq!((time.sec, time.nsec), (86_400 + 5401, 250_000_000));
-    }
-
-    #[test]
-    fn a_date_must_exist() {
-        assert_eq!(parse_end_of_day(" 2024-2-29\n"), Ok(1_709_251_199));
-        for date in ["", "2026-13-01", "2026-02-30", "yesterday"] {
-            assert!(parse_end_of_day(date).is_err(), "{date}");
-        }
     }
 }

@@ -185,6 +185,7 @@ impl Monitoring {
             environment.docker.clone(),
             layout.clone(),
             store.config.mount.clone(),
+            Arc::clone(&shared.meta),
             Arc::clone(&shared.clock),
         ));
         let start_warnings = environment.device_warning.iter().chain(&storage.warnings);

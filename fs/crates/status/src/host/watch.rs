@@ -5,12 +5,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bramble_base::space::is_restore_undo;
 use bramble_base::task;
 use bramble_data_dir::files;
 use bramble_data_dir::layout::Layout;
 use bramble_swarm::{Docker as _, DockerError, DockerMount, DockerSocket, SwarmNode, SwarmState};
 use parking_lot::Mutex;
+use raftstore::blocking;
 use raftstore::clock::{Clock, Moment};
+use raftstore::meta::MetaStore;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
@@ -37,6 +40,7 @@ pub struct HostWatch {
     docker: Option<Arc<DockerSocket>>,
     layout: Layout,
     mount: PathBuf,
+    meta: Arc<MetaStore>,
     clock: Arc<dyn Clock>,
     wanted: Notify,
     last: watch::Sender<Option<HostReading>>,
@@ -51,12 +55,14 @@ impl HostWatch {
         docker: Option<Arc<DockerSocket>>,
         layout: Layout,
         mount: PathBuf,
+        meta: Arc<MetaStore>,
         clock: Arc<dyn Clock>,
     ) -> Self {
         Self {
             docker,
             layout,
             mount,
+            meta,
             clock,
             wanted: Notify::new(),
             last: watch::Sender::default(),
@@ -269,8 +275,17 @@ impl HostWatch {
         Some(report)
     }
 
+    /// The time of the newest snapshot that undoes a restore.
+    fn last_restore_s(&self) -> Option<i64> {
+        let snapshots = blocking::in_place(|| self.meta.reader().snapshots(None)).ok()?;
+        let undos = snapshots
+            .iter()
+            .filter(|snapshot| is_restore_undo(&snapshot.name));
+        undos.map(|snapshot| snapshot.created.sec).max()
+    }
+
     async fn read_swarm(&self, docker: &DockerSocket, report: &mut DockerReport) -> Result<(), DockerError> {
-        let (machines, services, tasks) =
+        let (machines, services, mut tasks) =
             tokio::try_join!(docker.nodes(), docker.services(), docker.tasks())?;
         // Docker can wait long for a volume plugin. That says nothing about Swarm.
         *self.asked_at.lock() = None;
@@ -279,7 +294,8 @@ impl HostWatch {
         let is_outdated = |volume: &&DockerMount| {
             let mut wanted = services.iter().flat_map(|service| &service.mounts);
             wanted.any(|wanted| {
-                wanted.name == volume.name && wanted.source.starts_with(&self.mount) && wanted != *volume
+                let differs = wanted.source != volume.source || wanted.driver != volume.driver;
+                wanted.name == volume.name && wanted.source.starts_with(&self.mount) && differs
             })
         };
         report.outdated_volumes = volumes
@@ -287,6 +303,11 @@ impl HostWatch {
             .filter(is_outdated)
             .map(|volume| volume.name.clone())
             .collect();
+        if let Some(restored_s) = self.last_restore_s() {
+            for service in &services {
+                service.note_restore(&mut tasks, &self.mount, restored_s);
+            }
+        }
         report.swarm = Some(SwarmView::new(
             machines,
             &services,
@@ -376,6 +397,7 @@ mod tests {
             Some(Arc::new(docker)),
             layout,
             "/mnt".into(),
+            raftstore::meta::testing::LocalMeta::new().unwrap().store(),
             Arc::new(SystemClock),
         );
         let report = watch.read_docker().await.unwrap();

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 use super::DockerSocket;
-use crate::paths::path_users::{LOCAL_DRIVER, resolve_links, stack_in};
+use crate::paths::path_users::{LOCAL_DRIVER, is_anonymous, resolve_links, stack_in};
 use crate::{Container, Docker as _, DockerError, DockerMount, PathUser, PathUserKind, SwarmService};
 
 #[derive(Deserialize)]
@@ -46,9 +46,7 @@ impl DockerSocket {
     /// Returns the directory of each named volume that has its files on this machine's own disk.
     pub async fn own_disk_volumes(&self) -> Result<BTreeMap<String, PathBuf>, DockerError> {
         let is_wanted = |volume: &LocalVolume| {
-            let is_anonymous =
-                volume.name.len() == 64 && volume.name.bytes().all(|byte| byte.is_ascii_hexdigit());
-            !is_anonymous
+            !is_anonymous(&volume.name)
                 && volume
                     .options
                     .as_ref()
@@ -90,6 +88,7 @@ impl DockerSocket {
         }
         let mut volumes = BTreeMap::<String, DockerMount>::new();
         for mount in &mut unresolved {
+            let is_writable = mount.is_writable;
             if let Some(volume) = volumes.get(&mount.name) {
                 **mount = volume.clone();
             } else if mount.is_local_volume() {
@@ -101,6 +100,7 @@ impl DockerSocket {
                 }
                 volumes.insert(mount.name.clone(), mount.clone());
             }
+            mount.is_writable = is_writable;
         }
         resolve_links(unresolved).await;
         let mounts = containers
@@ -116,13 +116,10 @@ impl DockerSocket {
             kind,
             name,
             mount,
-            stack: None,
-            service: None,
-            is_supervised: false,
-            started_ms: 0,
-            is_ready: false,
+            ..PathUser::default()
         };
-        for container in self.containers().await? {
+        let containers = self.containers().await?;
+        for container in &containers {
             let mut user = plain(
                 PathUserKind::StoppedContainer,
                 container.name(),
@@ -130,17 +127,29 @@ impl DockerSocket {
             );
             user.stack = stack_in(|name| container.label(name));
             user.service = container.label("com.docker.swarm.service.name").map(String::from);
-            if container.is_active() && container.usable_mounts().next().is_some() {
+            user.network_owner = container.network_owner(&containers).map(Container::name);
+            let mut mounts: Vec<_> = container.usable_mounts().cloned().collect();
+            if mounts.is_empty() && user.network_owner.is_some() {
+                mounts.push(DockerMount::default());
+            }
+
+            user.has_finished = container.has_finished() && !container.is_task();
+            if (container.is_active() || user.has_finished) && !mounts.is_empty() {
                 let details = match self.inspect_container(&container.id).await {
                     // It has just been removed.
                     Err(DockerError::Refused(_)) => continue,
                     details => details?,
                 };
-                let run = details.last_run();
-                (user.kind, user.is_ready) = (PathUserKind::RunningContainer, details.is_ready());
-                (user.started_ms, user.is_supervised) = (run.started_ms, !run.is_job && !details.is_paused());
+                if container.is_active() {
+                    user.kind = PathUserKind::RunningContainer;
+                }
+                user.is_supervised = details.restarts_after_restore();
+                user.is_one_off = details.is_one_off();
+                user.started_ms = details.last_run().started_ms;
+                user.is_ready = details.is_ready();
+                user.has_health_check = details.has_health_check();
             }
-            users.extend(container.usable_mounts().cloned().map(|mount| PathUser {
+            users.extend(mounts.into_iter().map(|mount| PathUser {
                 mount,
                 ..user.clone()
             }));
@@ -149,10 +158,18 @@ impl DockerSocket {
             users.push(plain(PathUserKind::LocalVolume, volume.name.clone(), volume));
         }
         if self.own().await?.swarm_id.is_some() {
-            for service in self.services().await? {
+            let services = self.services().await?;
+            let tasks = if services.iter().any(SwarmService::can_finish) {
+                self.tasks().await?
+            } else {
+                Vec::new()
+            };
+            for service in services {
                 users.extend(service.mounts.iter().map(|mount| PathUser {
                     stack: service.stack.clone(),
-                    is_supervised: service.is_supervised(),
+                    is_supervised: service.is_supervised() && !service.has_finished(&tasks),
+                    updated_s: service.updated_s,
+                    attempts_max: service.attempts_max,
                     ..plain(PathUserKind::Service, service.name.clone(), mount.clone())
                 }));
             }

@@ -9,6 +9,8 @@ use std::path::{Component, Path, PathBuf};
 use bramble_base::mount::mount_table;
 use serde::{Deserialize, Serialize};
 
+use super::storage::is_of_system;
+
 /// Name of Bramble's volume driver in Docker.
 pub(crate) const DRIVER: &str = "bramble";
 pub(crate) const LOCAL_DRIVER: &str = "local";
@@ -18,7 +20,7 @@ const LINKS_MAX: u32 = 40;
 const REMOTE_FILESYSTEMS: [&str; 6] = ["fuse", "nfs", "cifs", "smb", "ceph", "autofs"];
 
 /// The fields have the names of Docker's list of containers.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DockerMount {
     /// The path on the machine. It can be empty for a volume that binds no directory.
@@ -27,6 +29,27 @@ pub struct DockerMount {
     pub name: String,
     /// The volume's driver. Empty for a bind mount.
     pub driver: String,
+    #[serde(rename = "RW")]
+    pub is_writable: bool,
+    /// It is a `local` volume of the type tmpfs.
+    pub is_in_memory: bool,
+}
+
+impl Default for DockerMount {
+    fn default() -> Self {
+        Self {
+            source: PathBuf::new(),
+            name: String::new(),
+            driver: String::new(),
+            is_writable: true,
+            is_in_memory: false,
+        }
+    }
+}
+
+/// Whether Docker has made the name up, for example for the `VOLUME` of an image.
+pub(crate) fn is_anonymous(volume: &str) -> bool {
+    volume.len() == 64 && volume.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 impl DockerMount {
@@ -38,7 +61,25 @@ impl DockerMount {
             .filter(|_| binds)
             .map(PathBuf::from)
             .unwrap_or_default();
-        Self { source, name, driver }
+        Self {
+            source,
+            name,
+            driver,
+            is_writable: true,
+            is_in_memory: options.get("type").is_some_and(|kind| kind == "tmpfs"),
+        }
+    }
+
+    /// Whether a new container would find the files again. Memory, sockets and volumes without a name keep none.
+    #[must_use]
+    pub fn keeps_files(&self) -> bool {
+        if self.is_in_memory || is_anonymous(&self.name) {
+            false
+        } else if self.name.is_empty() {
+            !self.source.as_os_str().is_empty() && !is_of_system(&self.source)
+        } else {
+            true
+        }
     }
 
     #[must_use]
@@ -58,41 +99,57 @@ impl DockerMount {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PathUserKind {
     RunningContainer,
+    #[default]
     StoppedContainer,
     Service,
     LocalVolume,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct PathUser {
     pub kind: PathUserKind,
     pub name: String,
     pub mount: DockerMount,
     /// Its stack of Swarm or its project of Compose, if any.
-    #[serde(default)]
     pub stack: Option<String>,
     /// For a task of Swarm.
-    #[serde(default)]
     pub service: Option<String>,
-    /// Whether its supervisor runs it again after a restart. False for a job, and for a service without replicas.
-    #[serde(default)]
+    /// Whether it runs again after a restore. For a task, its service tells that.
     pub is_supervised: bool,
-    /// The start of a running container, by the wall clock.
-    #[serde(default)]
+    /// It comes from `docker compose run` or `docker run --rm`, so a second run could repeat its effects.
+    pub is_one_off: bool,
+    /// It has ended with status 0, and nothing starts it again.
+    pub has_finished: bool,
+    /// The start of a container that runs or has finished, by the wall clock.
     pub started_ms: i64,
     /// Whether it runs, and has passed its health check if it has one.
-    #[serde(default)]
     pub is_ready: bool,
+    pub has_health_check: bool,
+    /// The name of the container whose network it shares. It restarts after that one, and so is listed without a mount, too.
+    pub network_owner: Option<String>,
+    /// When a service has got its present containers, if `docker service rollback` would bring earlier ones back.
+    pub updated_s: Option<i64>,
+    /// How often Swarm restarts a task of the service, if that has a limit.
+    pub attempts_max: Option<u64>,
 }
+
+pub(crate) const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 
 /// The stack or the project among the labels of a container or of a service.
 pub(crate) fn stack_in<'a>(label: impl Fn(&str) -> Option<&'a str>) -> Option<String> {
-    let names = ["com.docker.stack.namespace", "com.docker.compose.project"];
-    names.into_iter().find_map(label).map(String::from)
+    if let Some(stack) = label("com.docker.stack.namespace") {
+        return Some(stack.into());
+    }
+    // An image that Compose has built has the project's label, too, and passes it on to each `docker run`.
+    if label(ONE_OFF_LABEL) != Some("False") {
+        return None;
+    }
+    label("com.docker.compose.project").map(String::from)
 }
 
 /// Docker reports a path as the user typed it. This follows its symbolic links, as far as they are on local disks.
@@ -151,6 +208,18 @@ mod tests {
             let options = [("o", flags), ("device", "/db/")].map(|(name, value)| (name.into(), value.into()));
             let mount = DockerMount::of_volume("db".into(), driver.into(), &options.into());
             assert_eq!(mount.source, Path::new(source), "{driver} {flags}");
+        }
+    }
+
+    #[test]
+    fn only_the_services_of_compose_belong_to_its_project() {
+        for (one_off, stack) in [(Some("False"), Some("wiki")), (Some("True"), None), (None, None)] {
+            let label = |name: &str| match name {
+                "com.docker.compose.project" => Some("wiki"),
+                ONE_OFF_LABEL => one_off,
+                _ => None,
+            };
+            assert_eq!(stack_in(label).as_deref(), stack);
         }
     }
 

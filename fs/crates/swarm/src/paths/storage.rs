@@ -20,6 +20,12 @@ const SYSTEM_PATHS: [&str; 8] = [
     "/etc/timezone",
     "/usr/share/zoneinfo",
 ];
+/// Tools that manage Docker bind these. The volumes below them do have files.
+const DOCKER_PATHS: [&str; 3] = [
+    "/var/lib/docker",
+    "/var/lib/docker/containers",
+    "/var/lib/docker/volumes",
+];
 const SERVER_FILESYSTEMS: [&str; 4] = ["nfs", "nfs4", "cifs", "smb3"];
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -57,7 +63,6 @@ pub(crate) struct MountKind {
     /// `bind`, `volume`, `tmpfs` or a newer type.
     kind: String,
     options: BTreeMap<String, String>,
-    is_writable: bool,
 }
 
 impl MountKind {
@@ -66,7 +71,6 @@ impl MountKind {
             kind: string(&mount["Type"]),
             options: BTreeMap::deserialize(&mount["VolumeOptions"]["DriverConfig"]["Options"])
                 .unwrap_or_default(),
-            is_writable: mount["ReadOnly"] != true,
         }
     }
 
@@ -74,7 +78,6 @@ impl MountKind {
         Self {
             kind: "volume".into(),
             options,
-            is_writable: true,
         }
     }
 
@@ -98,7 +101,7 @@ impl MountKind {
             volume: mount.name.clone(),
             path: source.display().to_string(),
             place,
-            is_writable: self.is_writable,
+            is_writable: mount.is_writable,
         }
     }
 }
@@ -106,6 +109,7 @@ impl MountKind {
 /// A socket may exist only on another machine, so its name must tell.
 pub(crate) fn is_of_system(path: &Path) -> bool {
     SYSTEM_PATHS.iter().any(|system| path.starts_with(system))
+        || DOCKER_PATHS.iter().any(|own| path == Path::new(own))
         || path
             .extension()
             .is_some_and(|end| end == "sock" || end == "socket")

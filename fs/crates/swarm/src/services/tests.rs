@@ -2,7 +2,6 @@ use bramble_base::human::calendar::format_time;
 use serde_json::json;
 
 use super::*;
-use crate::FilesPlace;
 
 /// Each task is "NODE STATE DESIRED_STATE", the oldest first, each 45 s after the one before. The node `c` is down.
 fn replicas(spec: &Value, tasks: &[&str]) -> ServiceReplicas {
@@ -10,6 +9,7 @@ fn replicas(spec: &Value, tasks: &[&str]) -> ServiceReplicas {
 }
 
 /// `age_s` is that of the last task. A fourth word is the task's slot, and a fifth its image.
+/// `RestoredAt` in `spec` is the time of the last restore.
 fn replicas_after(age_s: usize, spec: &Value, tasks: &[&str]) -> ServiceReplicas {
     let now_s = (45 * tasks.len().saturating_sub(1) + age_s) as i64;
     let nodes = ["a", "b", "c"].map(|name| SwarmNode {
@@ -38,8 +38,12 @@ fn replicas_after(age_s: usize, spec: &Value, tasks: &[&str]) -> ServiceReplicas
         }
         SwarmTask::from(task)
     };
-    let tasks: Vec<_> = tasks.iter().enumerate().map(task).collect();
-    SwarmService::from(json!({ "Spec": spec })).replicas(&tasks, &nodes, now_s)
+    let mut tasks: Vec<_> = tasks.iter().enumerate().map(task).collect();
+    let service = SwarmService::from(json!({ "Spec": spec }));
+    if let Some(restored_s) = spec["RestoredAt"].as_i64() {
+        service.note_restore(&mut tasks, Path::new("/mnt/cluster"), restored_s);
+    }
+    service.replicas(&tasks, &nodes, now_s)
 }
 
 fn replicated(replicas: u32, restart: &str) -> Value {
@@ -268,4 +272,44 @@ fn global_and_pinned_services_do_not_move() {
     pinned["TaskTemplate"]["Placement"]["Constraints"] = json!(["node.id == a"]);
     let moves = |spec| SwarmService::from(json!({ "Spec": spec })).is_movable(&nodes);
     assert_eq!([free, global, pinned].map(moves), [true, false, false]);
+}
+
+#[test]
+fn a_restore_ends_the_crashes_of_a_service_with_files_in_the_tree() {
+    let failed = "a failed shutdown";
+    for (source, restored_s, state) in [
+        ("/mnt/cluster/blog", 134, ReplicaState::Running),
+        ("/mnt/cluster/blog", 0, ReplicaState::Crashing),
+        ("/srv/blog", 134, ReplicaState::Crashing),
+    ] {
+        let mut spec = replicated(1, "any");
+        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([{ "Type": "bind", "Source": source }]);
+        spec["RestoredAt"] = restored_s.into();
+        let found = replicas(&spec, &[failed, failed, failed, "a running running"]);
+        assert_eq!(found.state, state, "{source} {restored_s}");
+    }
+}
+
+#[test]
+fn only_an_update_of_the_containers_can_be_rolled_back() {
+    for (earlier_image, state, updated_s) in [
+        (Some("old"), "completed", Some(60)),
+        (Some("old"), "rollback_completed", None),
+        (Some("new"), "completed", None),
+        (None, "completed", None),
+    ] {
+        let spec = |image| json!({ "TaskTemplate": { "ContainerSpec": { "Image": image } } });
+        let mut service = json!({
+            "Spec": spec("new"),
+            "UpdateStatus": { "State": state, "StartedAt": "1970-01-01T00:01:00Z" },
+        });
+        if let Some(image) = earlier_image {
+            service["PreviousSpec"] = spec(image);
+        }
+        assert_eq!(
+            SwarmService::from(service).updated_s,
+            updated_s,
+            "{earlier_image:?} {state}"
+        );
+    }
 }

@@ -47,7 +47,7 @@ fn mount_backup_disk(node: &BootedMachine<'_>, disk: &str) {
 #[ignore = "boots six machines with Docker and WordPress"]
 fn the_site_survives_a_pulled_plug_and_the_loss_of_all_machines() {
     let (home, tutorial) = (Home::with_debian("trixie"), ManualPage::open("TUTORIAL.md"));
-    let pages = ["../README.md", "DIAGNOSIS.md", "VOLUMES.md"].map(ManualPage::open_consoles);
+    let pages = ["../README.md", "DIAGNOSIS.md", "VOLUMES.md", "RESTORE.md"].map(ManualPage::open_consoles);
     let backups = ManualPage::open_consoles("BACKUP.md");
     example::pack_images(&home);
     sh(home.dir(), "cp /usr/bin/restic srv");

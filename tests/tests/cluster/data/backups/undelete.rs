@@ -2,7 +2,7 @@
 
 use bramble_tests::{Cluster, Node, Options, sh};
 
-use super::{FILL, admin, expect, listing, switch_on};
+use super::{FILL, admin, expect, listing, on_terminal, switch_on};
 
 /// `@` in the arguments stands for the mount point.
 #[track_caller]
@@ -67,7 +67,7 @@ fn snapshots_bring_files_back_and_overwrite_nothing_unasked() {
     assert_eq!(sh(&web, "cat page out/old"), "second\nfirst\n");
     undelete(
         node,
-        "@/volumes/web/page --replace --date 2999-01-01",
+        "@/volumes/web/page --replace --date today",
         true,
         "snapshot d of",
     );
@@ -137,4 +137,50 @@ fn backups_bring_files_back_inside_and_outside_of_volumes() {
 
     admin(node, "volume rm web --purge --with-snapshots", true);
     undelete(node, "@/sites/web/page --as @/page", true, "Found in the backup");
+}
+
+#[test]
+fn a_file_that_a_restore_has_rejected_comes_back_only_if_there_is_no_other() {
+    let cluster = Cluster::own("undelete_rejected", Options::one_node());
+    let node = cluster.node(0);
+    admin(node, "volume create web", true);
+    let web = node.path("volumes/web");
+    sh(&web, "echo good >index.php");
+    admin(node, "volume snapshot web good", true);
+    sh(&web, "echo hacked >index.php; echo late >post");
+
+    // The first answer chooses the newest moment, and the second one agrees.
+    let said = on_terminal(node, "volume restore web", "'1\ny'");
+    assert!(
+        said.contains("ago)  good") && said.contains("later changes there are lost"),
+        "{said}"
+    );
+    sh(&web, "rm index.php");
+    undelete(node, "@/volumes/web/index.php", true, "snapshot good");
+    undelete(node, "@/volumes/web/post", true, "snapshot before-restore");
+    assert_eq!(sh(&web, "cat index.php post"), "good\nlate\n");
+    undelete(
+        node,
+        "@/volumes/web/post --list --date 2999-01-01",
+        false,
+        "in the future",
+    );
+
+    // All plain files share one snapshot, but the restore has rejected only those of its directory.
+    sh(
+        &node.mount,
+        "mkdir blog docs; echo first | tee blog/page docs/page",
+    );
+    admin(node, "volume snapshot / good", true);
+    // The command compares the times of snapshots to the second.
+    sh(&node.mount, "sleep 1; echo second | tee blog/page docs/page");
+    admin(
+        node,
+        &format!("volume restore {} good", node.path("blog").display()),
+        true,
+    );
+    sh(&node.mount, "rm blog/page docs/page");
+    undelete(node, "@/blog/page", true, "Restored");
+    undelete(node, "@/docs/page", true, "Restored");
+    assert_eq!(sh(&node.mount, "cat blog/page docs/page"), "first\nsecond\n");
 }

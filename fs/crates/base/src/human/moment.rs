@@ -1,0 +1,132 @@
+//! Reads a moment of the past, as people name one for a restore: a day, a time or an age.
+
+use chrono::{DateTime, Days, Local, NaiveDate, NaiveTime, TimeZone, Timelike as _, Utc};
+
+use super::parse;
+
+/// A schedule takes its snapshots some seconds after the full hour. They count for that hour, and for the day that ends.
+const ROUND_DELAY_S: i64 = 59;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum MomentError {
+    #[error(
+        "give an age such as 2h, a day such as `yesterday` or 2026-12-25, or a time such as 14:00 or \"2026-12-25 14:00\""
+    )]
+    Unreadable,
+    #[error("that is in the future")]
+    Future,
+    #[error("the clocks of this time zone have skipped that time")]
+    Skipped,
+}
+
+/// Returns the last second that still belongs to the moment. Days and times are local, unless they end in `UTC`.
+pub fn parse_moment(text: &str, now_s: i64) -> Result<i64, MomentError> {
+    parse_in_zone(text, now_s, &Local)
+}
+
+fn parse_in_zone(text: &str, now_s: i64, zone: &impl TimeZone) -> Result<i64, MomentError> {
+    let text = parse::bare(text).to_lowercase();
+
+    // A number alone may be a date or a time without its separators.
+    if text.contains(char::is_alphabetic)
+        && let Ok(age) = parse::duration(text.strip_suffix("ago").unwrap_or(&text))
+    {
+        return Ok(now_s.saturating_sub_unsigned(age.as_secs()));
+    }
+
+    let span = match text.strip_suffix("utc").or(text.strip_suffix('z')) {
+        Some(text) => parse_span(text.trim(), now_s, &Utc)?,
+        None => parse_span(&text, now_s, zone)?,
+    };
+    if span.first_s > now_s {
+        return Err(MomentError::Future);
+    }
+    Ok(span.last_s)
+}
+
+struct Span {
+    first_s: i64,
+    last_s: i64,
+}
+
+fn parse_span(text: &str, now_s: i64, zone: &impl TimeZone) -> Result<Span, MomentError> {
+    let now = DateTime::from_timestamp(now_s, 0).unwrap_or_default();
+    let today = now.with_timezone(zone).date_naive();
+    // An hour that the clocks repeat counts with its first pass, so that the moment is never later than was meant.
+    let second_of = |day: NaiveDate, time| {
+        let found = zone.from_local_datetime(&day.and_time(time)).earliest();
+        found.map(|found| found.timestamp()).ok_or(MomentError::Skipped)
+    };
+
+    if !text.contains(':') {
+        let day = parse_day(text, today)?;
+        let end = NaiveTime::from_hms_opt(23, 59, 59).unwrap_or_default();
+        return Ok(Span {
+            first_s: if day > today { i64::MAX } else { now_s },
+            last_s: second_of(day, end)? + 1 + ROUND_DELAY_S,
+        });
+    }
+
+    let (day, time) = text.rsplit_once([' ', 't']).unwrap_or(("today", text));
+    let time: NaiveTime = time.parse().map_err(|_| MomentError::Unreadable)?;
+    let first_s = second_of(parse_day(day.trim(), today)?, time)?;
+    let delay_s = if time.second() == 0 { ROUND_DELAY_S } else { 0 };
+    Ok(Span {
+        first_s,
+        last_s: first_s + delay_s,
+    })
+}
+
+fn parse_day(text: &str, today: NaiveDate) -> Result<NaiveDate, MomentError> {
+    let day = match text {
+        "today" => Some(today),
+        "yesterday" => today.checked_sub_days(Days::new(1)),
+        _ => text.parse().ok(),
+    };
+    day.ok_or(MomentError::Unreadable)
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::FixedOffset;
+
+    use super::*;
+    use crate::human::calendar::{format_time, parse_rfc3339};
+
+    /// It is 17:00 on 1 March in Los Angeles, and 2 March in UTC.
+    fn in_los_angeles(text: &str) -> Result<String, MomentError> {
+        let now_s = parse_rfc3339("2026-03-02T01:00:00Z").unwrap().sec;
+        let last_s = parse_in_zone(text, now_s, &FixedOffset::west_opt(8 * 3600).unwrap())?;
+        Ok(format_time(last_s, "%m-%d %H:%M:%S"))
+    }
+
+    #[test]
+    fn days_and_times_are_local_and_take_the_snapshot_that_ends_them() {
+        for (text, last_in_utc) in [
+            ("Yesterday", "03-01 08:00:59"),
+            (" 2026-2-28\n", "03-01 08:00:59"),
+            ("today", "03-02 08:00:59"),
+            ("14:00", "03-01 22:00:59"),
+            ("9:05", "03-01 17:05:59"),
+            ("17:00", "03-02 01:00:59"),
+            ("yesterday  18:30:10", "03-01 02:30:10"),
+            ("2026-02-27T14:00", "02-27 22:00:59"),
+            ("2026-03-02 00:00 UTC", "03-02 00:00:59"),
+            ("2026-03-01T14:00:05Z", "03-01 14:00:05"),
+            ("2h", "03-01 23:00:00"),
+            ("1 day ago", "03-01 01:00:00"),
+        ] {
+            assert_eq!(in_los_angeles(text).as_deref(), Ok(last_in_utc), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_future_and_other_text_are_refused() {
+        for text in ["2026-03-02", "17:01", "2999-01-01 00:00 UTC"] {
+            assert_eq!(in_los_angeles(text), Err(MomentError::Future), "{text}");
+        }
+        for text in ["", "tomorrow", "20260301", "14", "2026-02-30", "25:00", "-2h"] {
+            assert_eq!(in_los_angeles(text), Err(MomentError::Unreadable), "{text}");
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Decides which volumes and directories go back with a stack. Pure functions.
+//!
+//! **Problem.** A restore must not take back files that the stack cannot have broken, and must not leave a part of the site
+//! behind: the old pages would then run on the new database.
+//!
+//! **Method.** The parts of a stack are the paths that its services and containers can write. Each such path that cannot go
+//! back on its own is an [`Obstacle`], and the restore refuses.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use bramble_swarm::{DockerMount, PathUser, PathUserKind};
+use bramble_volumes::PartPlace;
+
+use crate::command::all_nodes::MachinePaths;
+
+/// What the cluster knows about its tree. Paths are relative to the mount point.
+pub(super) trait TreeFacts {
+    /// Whether Docker finds a volume of the cluster under this name.
+    fn has_volume(&self, name: &str) -> bool;
+
+    fn path_of(&self, place: &PartPlace) -> PathBuf;
+
+    /// The part that has `path`. `None` if the path contains volumes, quotas or snapshots.
+    fn locate(&self, path: &Path) -> Result<Option<PartPlace>>;
+
+    /// `None` if a symbolic link leads out of the tree.
+    fn follow_links(&self, path: &Path) -> Option<PathBuf>;
+}
+
+/// One mount of a container or of a service.
+pub(in crate::cli) struct SiteMount {
+    pub(in crate::cli) node: String,
+    pub(in crate::cli) user: PathUser,
+    /// Relative to the mount point. `None` if the files are not in the tree.
+    pub(in crate::cli) path: Option<PathBuf>,
+    /// The plugin provides it.
+    is_volume: bool,
+}
+
+/// Why a stack cannot go back as a whole.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Obstacle {
+    /// It writes to this volume or path, which is not in the tree.
+    Elsewhere(String),
+    /// It binds only `path`, and the other files of `whole` are not its own.
+    Inside { path: PathBuf, whole: PartPlace },
+    /// The directory contains volumes, quotas or snapshots, and no snapshot has both.
+    Divided(PathBuf),
+    /// Another stack writes there, too.
+    Shared { place: PartPlace, stack: String },
+    /// No container tells what this source with a template stands for.
+    Template(String),
+    /// The chosen backup lacks it.
+    Unsaved(PartPlace),
+    /// The place contains a path that no backup has.
+    Ignored { place: PartPlace, path: PathBuf },
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct StackParts {
+    pub(super) places: BTreeSet<PartPlace>,
+    /// The paths that the stack only reads, unless they lie in one of the `places`.
+    pub(super) read_only: BTreeSet<PathBuf>,
+    pub(super) obstacles: BTreeSet<Obstacle>,
+}
+
+/// As the stack's file names it.
+fn source_of(mount: &DockerMount) -> String {
+    if mount.source.as_os_str().is_empty() || !mount.name.is_empty() && !mount.is_local_volume() {
+        mount.name.clone()
+    } else {
+        mount.source.to_string_lossy().into_owned()
+    }
+}
+
+/// The text before and after the templates in a source such as `db-{{.Task.Slot}}`.
+fn around_template(source: &str) -> Option<(&str, &str)> {
+    Some((source.split_once("{{")?.0, source.rsplit_once("}}")?.1))
+}
+
+/// Whether Swarm has made the mount of `task` from the template in the mount of `service`.
+fn is_made_from(task: &PathUser, service: &PathUser) -> bool {
+    let made = source_of(&task.mount);
+    task.service.as_ref() == Some(&service.name)
+        && around_template(&source_of(&service.mount))
+            .is_some_and(|(start, end)| made.starts_with(start) && made.ends_with(end))
+}
+
+/// The mounts of all machines, each with its path in the tree.
+pub(super) fn mounts_of(machines: &[(String, MachinePaths)], tree: &dyn TreeFacts) -> Vec<SiteMount> {
+    let users = machines.iter().flat_map(|(_, machine)| &machine.users);
+    let services: Vec<_> = users.filter(|user| user.kind == PathUserKind::Service).collect();
+
+    let mut mounts = Vec::new();
+    for (node, machine) in machines {
+        for user in &machine.users {
+            // Docker keeps the volumes of removed stacks, and Swarm the tasks of earlier versions of a service.
+            let is_old_task = user.kind == PathUserKind::StoppedContainer
+                && user.service.is_some()
+                && !services.iter().any(|service| is_made_from(user, service));
+            if is_old_task || user.kind == PathUserKind::LocalVolume {
+                continue;
+            }
+
+            let mount = &user.mount;
+            let is_volume = mount.is_of_plugin() || !mount.is_local_volume() && tree.has_volume(&mount.name);
+            let path = if is_volume {
+                Some(tree.path_of(&PartPlace::Volume(mount.name.clone())))
+            } else {
+                let inside = mount.source.strip_prefix(&machine.mount).ok();
+                inside.and_then(|path| tree.follow_links(path))
+            };
+            mounts.push(SiteMount {
+                node: node.clone(),
+                user: user.clone(),
+                path,
+                is_volume,
+            });
+        }
+    }
+    mounts
+}
+
+/// Leaves out each plain path that another of the places contains.
+pub(super) fn without_inner(places: &BTreeSet<PartPlace>, tree: &dyn TreeFacts) -> BTreeSet<PartPlace> {
+    let is_inner = |place: &PartPlace| {
+        let mut others = places.iter().filter(|other| *other != place);
+        matches!(place, PartPlace::Plain(_))
+            && others.any(|other| tree.path_of(place).starts_with(tree.path_of(other)))
+    };
+    places.iter().filter(|place| !is_inner(place)).cloned().collect()
+}
+
+/// The places that contain another one. That is a removed volume, which no snapshot of the directory around it has.
+pub(super) fn divided(places: &BTreeSet<PartPlace>, tree: &dyn TreeFacts) -> Vec<Obstacle> {
+    let paths: Vec<_> = places.iter().map(|place| tree.path_of(place)).collect();
+    let has_inner = |outer: &&PathBuf| {
+        paths
+            .iter()
+            .any(|inner| inner != *outer && inner.starts_with(outer))
+    };
+    paths
+        .iter()
+        .filter(has_inner)
+        .cloned()
+        .map(Obstacle::Divided)
+        .collect()
+}
+
+pub(super) fn parts_of(stack: &str, mounts: &[SiteMount], tree: &dyn TreeFacts) -> Result<StackParts> {
+    let (own, others): (Vec<_>, Vec<_>) = mounts
+        .iter()
+        .partition(|found| found.user.stack.as_deref() == Some(stack));
+
+    let mut parts = StackParts::default();
+    let mut bound = BTreeSet::new();
+    for found in &own {
+        let mount = &found.user.mount;
+        let source = source_of(mount);
+        if around_template(&source).is_some() {
+            if mount.is_writable && !own.iter().any(|task| is_made_from(&task.user, &found.user)) {
+                parts.obstacles.insert(Obstacle::Template(source));
+            }
+            continue;
+        }
+        match &found.path {
+            Some(path) if !mount.is_writable => _ = parts.read_only.insert(path.clone()),
+            Some(_) if found.is_volume => _ = parts.places.insert(PartPlace::Volume(mount.name.clone())),
+            Some(path) => _ = bound.insert(path),
+            None if mount.is_writable && mount.keeps_files() => {
+                parts.obstacles.insert(Obstacle::Elsewhere(source));
+            }
+            None => {}
+        }
+    }
+
+    // A directory sorts before the paths in it.
+    for path in bound {
+        match tree.locate(path)? {
+            Some(place) if tree.path_of(&place) == *path => _ = parts.places.insert(place),
+            Some(whole) if parts.places.contains(&whole) => {}
+            Some(whole) => {
+                let path = path.clone();
+                parts.obstacles.insert(Obstacle::Inside { path, whole });
+            }
+            None => _ = parts.obstacles.insert(Obstacle::Divided(path.clone())),
+        }
+    }
+    parts.places = without_inner(&parts.places, tree);
+    parts.obstacles.extend(divided(&parts.places, tree));
+
+    let place_with = |path: &Path| {
+        let mut places = parts.places.iter();
+        places.find(|place| path.starts_with(tree.path_of(place)))
+    };
+    parts.read_only.retain(|path| place_with(path).is_none());
+    for found in others.iter().filter(|found| found.user.mount.is_writable) {
+        if let Some(stack) = found.user.stack.clone()
+            && let Some(place) = found.path.as_deref().and_then(place_with).cloned()
+        {
+            parts.obstacles.insert(Obstacle::Shared { place, stack });
+        }
+    }
+    Ok(parts)
+}
+
+#[cfg(test)]
+mod tests;

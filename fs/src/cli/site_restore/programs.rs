@@ -1,0 +1,186 @@
+//! The containers of a site, and when they count as running again. Pure functions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bramble_swarm::{PathUser, PathUserKind};
+
+/// A container without a health check must stay up for this time. An image that migrates its files can fail after seconds.
+pub(super) const STEADY_TIME: Duration = Duration::from_secs(15);
+
+/// One start of a container.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ContainerRun {
+    node: String,
+    name: String,
+    started_ms: i64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RunHealth {
+    Healthy,
+    /// It has no health check.
+    Up,
+    NotReady,
+    /// It has ended with status 0, as a job does.
+    Finished,
+}
+
+/// A service of Swarm, or a single container.
+#[derive(Debug, Default)]
+pub(super) struct SiteProgram {
+    /// Whether it runs again after the restore.
+    pub(super) is_supervised: bool,
+    pub(super) is_one_off: bool,
+    pub(super) attempts_max: Option<u64>,
+    runs: BTreeMap<ContainerRun, RunHealth>,
+}
+
+impl SiteProgram {
+    /// A restore leaves such a container stopped.
+    pub(super) fn has_finished(&self) -> bool {
+        !self.runs.is_empty() && self.runs.values().all(|health| *health == RunHealth::Finished)
+    }
+}
+
+/// By the names that the plan shows.
+pub(super) type SitePrograms = BTreeMap<String, SiteProgram>;
+
+/// Takes the mounts of the replaced files, each with the name of its node.
+pub(super) fn programs_of<'a>(users: impl Iterator<Item = (&'a str, &'a PathUser)>) -> SitePrograms {
+    let mut programs = SitePrograms::new();
+    for (node, user) in users {
+        match user.kind {
+            PathUserKind::Service if user.is_supervised => {
+                let program = programs.entry(user.name.clone()).or_default();
+                program.is_supervised = true;
+                program.attempts_max = user.attempts_max;
+            }
+            kind if kind == PathUserKind::RunningContainer || user.has_finished => {
+                let name = user
+                    .service
+                    .clone()
+                    .unwrap_or_else(|| format!("{} on {node}", user.name));
+                let run = ContainerRun {
+                    node: node.to_owned(),
+                    name: user.name.clone(),
+                    started_ms: user.started_ms,
+                };
+                let health = match (user.is_ready, user.has_health_check) {
+                    (true, true) => RunHealth::Healthy,
+                    (true, false) => RunHealth::Up,
+                    (false, _) if user.has_finished => RunHealth::Finished,
+                    (false, _) => RunHealth::NotReady,
+                };
+
+                let program = programs.entry(name).or_default();
+                program.is_supervised |= user.is_supervised;
+                program.is_one_off |= user.is_one_off;
+                program.runs.insert(run, health);
+            }
+            _ => {}
+        }
+    }
+    programs
+}
+
+/// Follows the programs after a restore. It uses no time of another machine, whose clock may be wrong.
+pub(super) struct RestartWatch<'a> {
+    before: &'a SitePrograms,
+    /// When the watch has first seen each run that is up now.
+    first_seen: BTreeMap<ContainerRun, Duration>,
+}
+
+impl<'a> RestartWatch<'a> {
+    pub(super) fn new(before: &'a SitePrograms) -> Self {
+        Self {
+            before,
+            first_seen: BTreeMap::new(),
+        }
+    }
+
+    /// The names of the programs that do not run steadily with the restored files, `elapsed` after the restore.
+    pub(super) fn lacking(&mut self, now: &SitePrograms, elapsed: Duration) -> BTreeSet<&'a String> {
+        let mut first_seen = BTreeMap::new();
+        let mut lacking = BTreeSet::new();
+        for (name, before) in self.before {
+            let mut steady_runs = 0;
+            let mut has_old_run = false;
+            for (run, health) in now.get(name).into_iter().flat_map(|program| &program.runs) {
+                has_old_run |= before.runs.contains_key(run);
+                let seen_at = self.first_seen.get(run).copied().unwrap_or(elapsed);
+                if *health == RunHealth::Up {
+                    first_seen.insert(run.clone(), seen_at);
+                }
+                if matches!(health, RunHealth::Healthy | RunHealth::Finished)
+                    || *health == RunHealth::Up && elapsed >= seen_at + STEADY_TIME
+                {
+                    steady_runs += 1;
+                }
+            }
+            if has_old_run || steady_runs < before.runs.len().max(1) {
+                lacking.insert(name);
+            }
+        }
+        self.first_seen = first_seen;
+        lacking
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn web(started_ms: i64, has_health_check: bool, is_ready: bool) -> SitePrograms {
+        let user = PathUser {
+            kind: PathUserKind::RunningContainer,
+            name: "web".into(),
+            started_ms,
+            has_health_check,
+            is_ready,
+            ..PathUser::default()
+        };
+        programs_of([("pi", &user)].into_iter())
+    }
+
+    #[test]
+    fn a_job_is_back_when_a_new_run_has_finished() {
+        let before = web(1, false, true);
+        for (started_ms, is_back) in [(1, false), (2, true)] {
+            let job = PathUser {
+                name: "web".into(),
+                has_finished: true,
+                started_ms,
+                ..PathUser::default()
+            };
+            let now = programs_of([("pi", &job)].into_iter());
+            assert_eq!(
+                RestartWatch::new(&before)
+                    .lacking(&now, Duration::ZERO)
+                    .is_empty(),
+                is_back
+            );
+        }
+    }
+
+    #[test]
+    fn a_container_is_back_when_it_is_healthy_or_one_run_has_lasted() {
+        let before = web(1, false, true);
+        let mut watch = RestartWatch::new(&before);
+        let mut is_back = |now, seconds| watch.lacking(&now, Duration::from_secs(seconds)).is_empty();
+
+        assert!(!is_back(web(1, true, true), 0), "it has the old files");
+        assert!(!is_back(web(2, true, false), 1));
+        assert!(!is_back(web(2, true, false), 60));
+        assert!(is_back(web(2, true, true), 61));
+
+        assert!(!is_back(web(3, false, true), 100));
+        assert!(
+            !is_back(web(4, false, true), 106),
+            "it has failed after six seconds"
+        );
+        assert!(!is_back(web(4, false, true), 120));
+        assert!(is_back(web(4, false, true), 121));
+        assert!(!is_back(SitePrograms::new(), 122));
+    }
+}
