@@ -277,7 +277,20 @@ impl Volumes {
             labels,
             source,
         };
-        let mut made = self.submit_for_volume(op).await?;
+
+        // A round of the schedules must not find the new volume with the default. The snapshots of a removed volume keep
+        // their schedule until the creation has succeeded.
+        let is_unused_name = is_new && usable && reader.snapshots(Some(name))?.is_empty();
+        let early_schedule = schedule.as_ref().filter(|_| is_unused_name);
+        if let Some(choice) = early_schedule {
+            self.set_first_schedule(name, choice).await?;
+        }
+        let made = self.submit_for_volume(op).await;
+        if made.is_err() && early_schedule.is_some() {
+            self.drop_unused_schedule(name).await;
+        }
+
+        let mut made = made?;
         if exclusive && !made.exclusive {
             // The volume existed. The operation does not compare labels.
             let (name, option) = (made.name, "exclusive".into());

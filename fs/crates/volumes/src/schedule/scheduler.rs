@@ -234,12 +234,15 @@ impl SnapshotScheduler {
     /// Returns the plan, and the ledger that it is based on.
     fn plan(&mut self, reader: &Reader) -> Result<(SnapshotPlan, RecordCopy<SnapshotLedger>), VolumesError> {
         let (ledger, running_s) = self.read_ledger(reader)?;
-        let table = ScheduleTable::read(reader)?;
         let notes = SnapshotNotes::read(reader)?;
-        let mut volumes = blocking::in_place(|| scheduled_volumes(reader, &table, &notes))?;
+        let mut volumes = blocking::in_place(|| scheduled_volumes(reader, &notes))?;
+        // After the volumes, because a new volume has its schedule before it exists.
+        let table = ScheduleTable::read(reader)?;
         self.volume_pauses
             .retain(|(volume, _), _| volumes.contains_key(volume));
         for (name, volume) in &mut volumes {
+            volume.is_automatic = table.is_initial && !table.volumes.contains_key(name);
+            volume.schedule = table.schedule_of(name);
             volume.has_missed_round = self
                 .volume_pauses
                 .contains_key(&(name.clone(), SnapshotAction::Take));
@@ -309,7 +312,6 @@ fn has_plain_files(reader: &Reader, roots: &BTreeSet<Ino>) -> Result<bool, Volum
 
 fn scheduled_volumes(
     reader: &Reader,
-    table: &ScheduleTable,
     notes: &SnapshotNotes,
 ) -> Result<BTreeMap<String, ScheduledVolume>, VolumesError> {
     let mut volumes = BTreeMap::new();
@@ -335,11 +337,6 @@ fn scheduled_volumes(
             volume.read_snapshots.insert(snapshot.name.clone());
         }
         volume.snapshots.insert(snapshot.name);
-    }
-
-    for (name, volume) in &mut volumes {
-        volume.is_automatic = table.is_initial && !table.volumes.contains_key(name);
-        volume.schedule = table.schedule_of(name);
     }
     Ok(volumes)
 }

@@ -316,3 +316,22 @@ async fn a_schedule_lasts_as_long_as_its_volume_or_a_snapshot() {
         "hourly:24,daily:7,weekly:4 (default)"
     );
 }
+
+#[tokio::test]
+async fn no_round_finds_a_new_volume_without_its_own_schedule() {
+    let mut bench = Bench::new();
+    bench.found();
+    let reader = bench.cluster.reader();
+    let has_history = move |volume: &str| {
+        let table = crate::schedule::ScheduleTable::read(&reader).unwrap();
+        table.takes_snapshots_of(volume)
+    };
+    // The report directly follows the creation.
+    let at_creation = has_history.clone();
+    bench.volumes.parts.report = Box::new(move |_| assert!(!at_creation("films")));
+    bench.create("films", &[("snapshots", "none")]).await.unwrap();
+
+    let inside = [("snapshots", "none"), ("path", "volumes/films/inner")];
+    bench.create("refused", &inside).await.unwrap_err();
+    assert!(has_history("refused"));
+}
