@@ -10,7 +10,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use bramble_proto::VolumeRemove;
 use bramble_proto::volume_request::Action;
 use futures::StreamExt as _;
@@ -126,7 +126,7 @@ impl ClaimServer {
             };
             let done = match step {
                 Ok(step) => self.carry_out(&object, step).await,
-                Err(why) => Err(anyhow!(why)),
+                Err(refusal) => Err(refusal.into()),
             };
             if let Err(error) = done {
                 self.report(&object, reason, &format!("{error:#}")).await?;

@@ -67,8 +67,41 @@ pub enum ClaimStep {
     },
 }
 
+/// Why an object gets no step. The text becomes its event.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum ClaimRefusal {
+    #[error("Bramble makes no block volumes: use `volumeMode: Filesystem`")]
+    Block,
+    #[error("Bramble makes no volume for a selector: remove it, or create a PersistentVolume that matches")]
+    Selector,
+    #[error("Bramble makes no VolumeAttributesClass: use the parameters of a StorageClass")]
+    AttributesClass,
+    #[error("the StorageClass {0} is missing")]
+    MissingClass(String),
+    #[error("each claim decides its own {0}: remove that parameter from the StorageClass")]
+    ReservedParameter(String),
+    #[error("the requested storage is too large")]
+    TooLarge,
+    #[error("Bramble has another volume named {0}: create the claim again")]
+    NameTaken(String),
+    #[error("the volumes {0} and {1} both belong to this claim: remove one with `bramble volume rm`")]
+    TwoVolumes(String, String),
+    #[error("Bramble clones only a claim of the same namespace. For a snapshot, use `bramble volume clone`")]
+    ForeignSource,
+    #[error("the claim {0} has no volume of Bramble")]
+    MissingSource(String),
+    #[error("a clone must request at least as much storage as the claim {0}")]
+    SmallClone(String),
+    #[error(
+        "the volume stays, because it was not made for {persistent}. `bramble volume rm {volume}` deletes it"
+    )]
+    NotMadeFor { persistent: String, volume: String },
+    #[error("the volume stays, because the PersistentVolume {0} names it, too")]
+    NamedTwice(String),
+}
+
 /// The claim or the PersistentVolume that needs a step, and the step or the reason why there is none.
-pub type Task = (ObjectReference, Result<ClaimStep, String>);
+pub type Task = (ObjectReference, Result<ClaimStep, ClaimRefusal>);
 
 fn requested_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
     storage_bytes(claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref())
@@ -112,7 +145,7 @@ impl StorageState {
         (persistent.spec.as_ref()?.claim_ref.as_ref()?.uid == claim.metadata.uid).then_some(persistent)
     }
 
-    fn step_for(&self, claim: &PersistentVolumeClaim) -> Option<Result<ClaimStep, String>> {
+    fn step_for(&self, claim: &PersistentVolumeClaim) -> Option<Result<ClaimStep, ClaimRefusal>> {
         if claim
             .spec
             .as_ref()?
@@ -152,30 +185,22 @@ impl StorageState {
             .filter(move |persistent| volume_of(persistent) == Some(volume))
     }
 
-    fn provision(&self, claim: &PersistentVolumeClaim) -> Result<ClaimStep, String> {
+    fn provision(&self, claim: &PersistentVolumeClaim) -> Result<ClaimStep, ClaimRefusal> {
         let spec = claim.spec.clone().unwrap_or_default();
-        for (is_asked, what) in [
-            (
-                spec.volume_mode.as_deref() == Some("Block"),
-                "block volumes: use `volumeMode: Filesystem`",
-            ),
-            (
-                spec.selector.is_some(),
-                "volume for a selector: remove it, or create a PersistentVolume that matches",
-            ),
-            (
-                spec.volume_attributes_class_name.is_some(),
-                "VolumeAttributesClass: use the parameters of a StorageClass",
-            ),
-        ] {
-            if is_asked {
-                return Err(format!("Bramble makes no {what}"));
-            }
+        if spec.volume_mode.as_deref() == Some("Block") {
+            return Err(ClaimRefusal::Block);
         }
+        if spec.selector.is_some() {
+            return Err(ClaimRefusal::Selector);
+        }
+        if spec.volume_attributes_class_name.is_some() {
+            return Err(ClaimRefusal::AttributesClass);
+        }
+
         let class_name = spec.storage_class_name.unwrap_or_default();
         let class = self.classes.iter().find(|class| class.name_any() == class_name);
-        let class = class.ok_or_else(|| format!("the StorageClass {class_name} is missing"))?;
-        let size_bytes = requested_bytes(claim).ok_or("the requested storage is too large")?;
+        let class = class.ok_or_else(|| ClaimRefusal::MissingClass(class_name.clone()))?;
+        let size_bytes = requested_bytes(claim).ok_or(ClaimRefusal::TooLarge)?;
         let asked = spec.access_modes.unwrap_or_default();
         let modes = Vec::from_iter(
             ACCESS_MODES
@@ -240,11 +265,7 @@ impl StorageState {
                     persistent,
                 });
             }
-            Some(_) => {
-                return Err(format!(
-                    "Bramble has another volume named {name}: create the claim again"
-                ));
-            }
+            Some(_) => return Err(ClaimRefusal::NameTaken(name)),
             None => {}
         }
         let source = self.source_of(claim, size_bytes)?;
@@ -268,7 +289,7 @@ impl StorageState {
 
     /// The volume of an earlier claim with this name, after a restore or in a new installation of Kubernetes. That of a deleted
     /// claim is gone, has its PersistentVolume, or has lost its label.
-    fn earlier_volume(&self, claim: &PersistentVolumeClaim) -> Option<Result<&ListedVolume, String>> {
+    fn earlier_volume(&self, claim: &PersistentVolumeClaim) -> Option<Result<&ListedVolume, ClaimRefusal>> {
         let text = claim_text(claim);
         let is_earlier = |volume: &&ListedVolume| {
             volume.labels.get(CLAIM_LABEL) == Some(&text)
@@ -278,15 +299,19 @@ impl StorageState {
         match Vec::from_iter(self.volumes.iter().filter(is_earlier))[..] {
             [] => None,
             [volume] => Some(Ok(volume)),
-            [one, other, ..] => Some(Err(format!(
-                "the volumes {} and {} both belong to this claim: remove one with `bramble volume rm`",
-                one.name, other.name
+            [one, other, ..] => Some(Err(ClaimRefusal::TwoVolumes(
+                one.name.clone(),
+                other.name.clone(),
             ))),
         }
     }
 
     /// The volume to clone. The API server copies `dataSource` to `dataSourceRef`.
-    fn source_of(&self, claim: &PersistentVolumeClaim, size_bytes: u64) -> Result<Option<&str>, String> {
+    fn source_of(
+        &self,
+        claim: &PersistentVolumeClaim,
+        size_bytes: u64,
+    ) -> Result<Option<&str>, ClaimRefusal> {
         let Some(source) = claim.spec.as_ref().and_then(|spec| spec.data_source_ref.as_ref()) else {
             return Ok(None);
         };
@@ -298,7 +323,7 @@ impl StorageState {
                 .as_ref()
                 .is_some_and(|other| Some(other) != claim.metadata.namespace.as_ref())
         {
-            return Err("Bramble clones only a claim of the same namespace. For a snapshot, use `bramble volume clone`".into());
+            return Err(ClaimRefusal::ForeignSource);
         }
         let mut neighbours = self
             .claims
@@ -306,18 +331,14 @@ impl StorageState {
             .filter(|other| other.namespace() == claim.namespace());
         let original = neighbours.find(|other| other.name_any() == source.name);
         let found = original.and_then(|original| Some((original, volume_of(self.bound_to(original)?)?)));
-        let (original, volume) =
-            found.ok_or_else(|| format!("the claim {} has no volume of Bramble", source.name))?;
+        let (original, volume) = found.ok_or_else(|| ClaimRefusal::MissingSource(source.name.clone()))?;
         if requested_bytes(original) > Some(size_bytes) {
-            return Err(format!(
-                "a clone must request at least as much storage as the claim {}",
-                source.name
-            ));
+            return Err(ClaimRefusal::SmallClone(source.name.clone()));
         }
         Ok(Some(volume))
     }
 
-    fn deletion(&self, persistent: &PersistentVolume) -> Option<Result<ClaimStep, String>> {
+    fn deletion(&self, persistent: &PersistentVolume) -> Option<Result<ClaimStep, ClaimRefusal>> {
         let (name, own_name) = (volume_of(persistent)?, persistent.name_any());
         if persistent.status.as_ref()?.phase.as_deref()? != "Released" {
             return None;
@@ -343,14 +364,12 @@ impl StorageState {
             return Some(Ok(ClaimStep::Delete { volume: None }));
         };
         Some(if volume.labels.get(MADE_FOR_LABEL) != Some(&own_name) {
-            Err(format!(
-                "the volume stays, because it was not made for {own_name}. `bramble volume rm {name}` deletes it"
-            ))
+            Err(ClaimRefusal::NotMadeFor {
+                persistent: own_name,
+                volume: name.into(),
+            })
         } else if let Some(other) = self.naming(name).find(|other| other.name_any() != own_name) {
-            Err(format!(
-                "the volume stays, because the PersistentVolume {} names it, too",
-                other.name_any()
-            ))
+            Err(ClaimRefusal::NamedTwice(other.name_any()))
         } else {
             Ok(ClaimStep::Delete {
                 volume: Some(name.into()),
@@ -359,7 +378,7 @@ impl StorageState {
     }
 }
 
-fn options_of(class: &StorageClass) -> Result<HashMap<String, String>, String> {
+fn options_of(class: &StorageClass) -> Result<HashMap<String, String>, ClaimRefusal> {
     let mut options = HashMap::new();
     // Charts copy these from other drivers, such as the type of the filesystem.
     for (name, value) in class
@@ -370,9 +389,7 @@ fn options_of(class: &StorageClass) -> Result<HashMap<String, String>, String> {
     {
         let name = name.trim().to_lowercase();
         if matches!(name.as_str(), "size" | "path" | "exclusive") {
-            return Err(format!(
-                "each claim decides its own {name}: remove that parameter from the StorageClass"
-            ));
+            return Err(ClaimRefusal::ReservedParameter(name));
         }
         options.insert(name, value.clone());
     }

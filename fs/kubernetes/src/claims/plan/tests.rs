@@ -26,7 +26,7 @@ fn with_claim(claim: PersistentVolumeClaim) -> StorageState {
     }
 }
 
-fn only_step(state: &StorageState) -> Result<ClaimStep, String> {
+fn only_step(state: &StorageState) -> Result<ClaimStep, ClaimRefusal> {
     let [(_, step)] = state.tasks().try_into().unwrap();
     step
 }
@@ -110,12 +110,17 @@ fn a_claim_that_cannot_be_served_gets_the_reason() {
             claim("new", &more),
             claim("thief", &json!({ "volumeName": "pvc-data5678-9" })),
         ]);
-        let refusal = only_step(&state).unwrap_err();
+        let refusal = only_step(&state).unwrap_err().to_string();
         assert!(refusal.contains(reason), "{refusal}");
     }
     let mut state = with_claim(claim("data", &json!({})));
     state.classes[0].parameters = Some([("Path".into(), "etc".into())].into());
-    assert!(only_step(&state).unwrap_err().contains("its own path"));
+    assert!(
+        only_step(&state)
+            .unwrap_err()
+            .to_string()
+            .contains("its own path")
+    );
 }
 
 #[test]
@@ -158,7 +163,12 @@ fn only_its_own_released_persistent_volume_deletes_a_volume() {
     let mut other = state.persistent[0].clone();
     other.metadata.name = Some("other".into());
     state.persistent.push(other);
-    let reasons = Vec::from_iter(state.tasks().into_iter().map(|(_, step)| step.unwrap_err()));
+    let reasons = Vec::from_iter(
+        state
+            .tasks()
+            .into_iter()
+            .map(|(_, step)| step.unwrap_err().to_string()),
+    );
     assert!(
         reasons[0].contains("other names it") && reasons[1].contains("not made for other"),
         "{reasons:?}"
@@ -196,6 +206,7 @@ fn a_claim_takes_its_earlier_volume_unless_it_was_deleted_on_purpose() {
             .remove(0)
             .1
             .unwrap_err()
+            .to_string()
             .contains("restored and copy")
     );
     state.volumes.pop();
