@@ -169,9 +169,11 @@ impl ClaimServer {
                 persistent,
                 size_bytes,
             } => {
-                self.daemon
-                    .set(&volume, "size", &format!("{size_bytes}B"))
-                    .await?;
+                if let Some(volume) = volume {
+                    self.daemon
+                        .set(&volume, "size", &format!("{size_bytes}B"))
+                        .await?;
+                }
                 let (capacity, params) = (
                     json!({ "capacity": { "storage": quantity::size_text(size_bytes) } }),
                     PatchParams::default(),

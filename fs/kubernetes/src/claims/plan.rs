@@ -52,8 +52,9 @@ pub enum ClaimStep {
         options: Vec<(String, String)>,
         persistent: Value,
     },
+    /// `volume` is `None` if its limit needs no change.
     Grow {
-        volume: String,
+        volume: Option<String>,
         persistent: String,
         size_bytes: u64,
     },
@@ -90,8 +91,8 @@ pub enum ClaimRefusal {
     ForeignSource,
     #[error("the claim {0} has no volume of Bramble")]
     MissingSource(String),
-    #[error("a clone must request at least as much storage as the claim {0}")]
-    SmallClone(String),
+    #[error("a clone must request at least as much storage as the claim {source_claim} has: {}", size_text(*size_bytes))]
+    SmallClone { source_claim: String, size_bytes: u64 },
     #[error(
         "the volume stays, because it was not made for {persistent}. `bramble volume rm {volume}` deletes it"
     )]
@@ -113,6 +114,16 @@ fn claim_text(claim: &PersistentVolumeClaim) -> String {
 
 fn persistent_name(claim: &PersistentVolumeClaim) -> String {
     format!("pvc-{}", claim.uid().unwrap_or_default())
+}
+
+/// The size that `volume` has once it fulfils a request. Its limit can have grown since the manifest was written.
+fn granted_bytes(volume: &ListedVolume, requested_bytes: u64) -> u64 {
+    requested_bytes.max(volume.size_bytes.unwrap_or(0))
+}
+
+/// A volume without a limit gets none, because its files can exceed the request.
+fn must_grow(volume: &ListedVolume, requested_bytes: u64) -> bool {
+    volume.size_bytes.is_some_and(|limit| limit < requested_bytes)
 }
 
 impl StorageState {
@@ -161,11 +172,10 @@ impl StorageState {
         let volume = self.volume(volume_of(persistent)?)?;
         let (size_bytes, text) = (requested_bytes(claim)?, claim_text(claim));
         if size_bytes > storage_bytes(claim.status.as_ref()?.capacity.as_ref())? {
-            let (volume, persistent) = (volume.name.clone(), persistent.name_any());
             return Some(Ok(ClaimStep::Grow {
-                volume,
-                persistent,
-                size_bytes,
+                volume: must_grow(volume, size_bytes).then(|| volume.name.clone()),
+                persistent: persistent.name_any(),
+                size_bytes: granted_bytes(volume, size_bytes),
             }));
         }
         let is_labelled = volume.labels.get(CLAIM_LABEL) == Some(&text);
@@ -229,11 +239,12 @@ impl StorageState {
             .filter(|_| self.volume(&new_name).is_none())
             .transpose()?;
         let name = earlier.map_or(new_name, |volume| volume.name.clone());
+        let capacity_bytes = earlier.map_or(size_bytes, |volume| granted_bytes(volume, size_bytes));
         let persistent = json!({
             "metadata": { "name": persistent_name(claim), "annotations": { CREATOR_ANNOTATION: DRIVER } },
             "spec": {
                 "accessModes": modes,
-                "capacity": { "storage": size_text(size_bytes) },
+                "capacity": { "storage": size_text(capacity_bytes) },
                 "claimRef": claim.object_ref(&()),
                 "csi": { "driver": DRIVER, "volumeHandle": name },
                 "mountOptions": class.mount_options,
@@ -245,9 +256,7 @@ impl StorageState {
             },
         });
         if let Some(earlier) = earlier {
-            // A limit that has grown since the manifest was written stays.
-            let size_bytes = earlier.size_bytes.map(|limit| limit.max(size_bytes));
-            let size = size_bytes.map(|bytes| ("size".into(), format!("{bytes}B")));
+            let size = must_grow(earlier, size_bytes).then(|| ("size".into(), format!("{size_bytes}B")));
             let exclusive = ("exclusive".into(), options.contains_key("exclusive").to_string());
             let options = size
                 .into_iter()
@@ -332,9 +341,17 @@ impl StorageState {
         let original = neighbours.find(|other| other.name_any() == source.name);
         let found = original.and_then(|original| Some((original, volume_of(self.bound_to(original)?)?)));
         let (original, volume) = found.ok_or_else(|| ClaimRefusal::MissingSource(source.name.clone()))?;
-        if requested_bytes(original) > Some(size_bytes) {
-            return Err(ClaimRefusal::SmallClone(source.name.clone()));
+
+        let requested_bytes = requested_bytes(original).unwrap_or(0);
+        let limit_bytes = self.volume(volume).and_then(|volume| volume.size_bytes);
+        let source_bytes = requested_bytes.max(limit_bytes.unwrap_or(0));
+        if source_bytes > size_bytes {
+            return Err(ClaimRefusal::SmallClone {
+                source_claim: source.name.clone(),
+                size_bytes: source_bytes,
+            });
         }
+
         Ok(Some(volume))
     }
 

@@ -45,6 +45,7 @@ fn bound() -> StorageState {
     state.volumes.push(ListedVolume {
         name: volume.name,
         labels: volume.labels.into_iter().collect(),
+        size_bytes: Some(1 << 20),
         ..ListedVolume::default()
     });
     assert!(matches!(
@@ -131,6 +132,7 @@ fn a_larger_request_grows_the_volume() {
     assert!(matches!(
         only_step(&state),
         Ok(ClaimStep::Grow {
+            volume: Some(_),
             size_bytes: 0x20_0000,
             ..
         })
@@ -196,7 +198,7 @@ fn a_claim_takes_its_earlier_volume_unless_it_was_deleted_on_purpose() {
     assert_eq!(persistent["spec"]["csi"]["volumeHandle"], "restored");
     assert_eq!(
         Vec::from_iter(options.iter().map(|(_, value)| value)),
-        ["5242880B", "true", "pvc-db5678-9"]
+        ["true", "pvc-db5678-9"]
     );
 
     state.volumes.push(earlier("copy"));
@@ -225,4 +227,145 @@ fn a_claim_takes_its_earlier_volume_unless_it_was_deleted_on_purpose() {
         state.tasks().remove(0).1,
         Ok(ClaimStep::Provide { volume: Some(_), .. })
     ));
+}
+
+/// Does what the service and Kubernetes would do, until only refusals are left. Returns those.
+fn settle(state: &mut StorageState) -> Vec<String> {
+    for _ in 0..5 {
+        let tasks = state.tasks();
+        if tasks.iter().all(|(_, step)| step.is_err()) {
+            let refusals = tasks.into_iter().filter_map(|(_, step)| step.err());
+            return refusals.map(|refusal| refusal.to_string()).collect();
+        }
+
+        for (object, step) in tasks {
+            if let Ok(step) = step {
+                carry_out(state, &object, step);
+            }
+        }
+    }
+
+    panic!("the steps do not end: {:?}", state.tasks())
+}
+
+fn carry_out(state: &mut StorageState, object: &ObjectReference, step: ClaimStep) {
+    match step {
+        ClaimStep::Provide { volume, persistent } => {
+            if let Some(volume) = volume {
+                state.volumes.push(ListedVolume {
+                    name: volume.name.clone(),
+                    labels: volume.labels.into_iter().collect(),
+                    ..ListedVolume::default()
+                });
+                set(state, &volume.name, "size", &volume.options["size"]);
+            }
+            bind(state, object, persistent);
+        }
+        ClaimStep::TakeOver {
+            volume,
+            options,
+            persistent,
+        } => {
+            for (option, value) in options {
+                set(state, &volume, &option, &value);
+            }
+            bind(state, object, persistent);
+        }
+        ClaimStep::Grow {
+            volume, size_bytes, ..
+        } => {
+            if let Some(volume) = volume {
+                set(state, &volume, "size", &format!("{size_bytes}B"));
+            }
+            let status = json!({ "capacity": { "storage": size_text(size_bytes) } });
+            claim_of(state, object).status = from_value(status).unwrap();
+        }
+        ClaimStep::Label { volume, claim } => set(state, &volume, CLAIM_LABEL, &claim),
+        ClaimStep::Delete { volume } => {
+            state.volumes.retain(|own| Some(&own.name) != volume.as_ref());
+            state.persistent.retain(|own| own.metadata.name != object.name);
+        }
+    }
+}
+
+fn set(state: &mut StorageState, volume: &str, option: &str, value: &str) {
+    let volume = state.volumes.iter_mut().find(|own| own.name == volume).unwrap();
+    match option {
+        "size" => volume.size_bytes = Some(value.trim_end_matches('B').parse().unwrap()),
+        "exclusive" => volume.exclusive = value.parse().unwrap(),
+        label => drop(volume.labels.insert(label.into(), value.into())),
+    }
+}
+
+fn claim_of<'s>(state: &'s mut StorageState, object: &ObjectReference) -> &'s mut PersistentVolumeClaim {
+    let mut claims = state.claims.iter_mut();
+    claims.find(|claim| claim.metadata.uid == object.uid).unwrap()
+}
+
+fn bind(state: &mut StorageState, object: &ObjectReference, persistent: Value) {
+    let claim = claim_of(state, object);
+    claim.spec.as_mut().unwrap().volume_name = persistent["metadata"]["name"].as_str().map(String::from);
+    claim.status = from_value(json!({ "capacity": persistent["spec"]["capacity"] })).unwrap();
+
+    state.persistent.push(from_value(persistent).unwrap());
+}
+
+fn request(state: &mut StorageState, size: &str) {
+    let resources = json!({ "requests": { "storage": size } });
+    state.claims[0].spec.as_mut().unwrap().resources = from_value(resources).unwrap();
+}
+
+fn capacity(state: &StorageState) -> Option<u64> {
+    storage_bytes(state.claims[0].status.as_ref()?.capacity.as_ref())
+}
+
+/// The new claim `data`, and the volume that a restore has created for its name.
+fn restored(size_bytes: Option<u64>) -> StorageState {
+    let labels = [(CLAIM_LABEL, "shop/data"), (MADE_FOR_LABEL, "pvc-old")];
+    let mut state = with_claim(claim("data", &json!({})));
+    state.volumes.push(ListedVolume {
+        name: "restored".into(),
+        labels: labels.map(|(key, value)| (key.into(), value.into())).into(),
+        size_bytes,
+        ..ListedVolume::default()
+    });
+    state
+}
+
+#[test]
+fn a_claim_shows_the_real_size_of_the_volume_that_it_takes_over() {
+    for (asked, size_bytes) in [("1Mi", 4 << 20), ("8Mi", 8 << 20)] {
+        let mut state = restored(Some(4 << 20));
+        request(&mut state, asked);
+        settle(&mut state);
+
+        assert_eq!(capacity(&state), Some(size_bytes), "{asked}");
+        assert_eq!(state.volumes[0].size_bytes, Some(size_bytes), "{asked}");
+    }
+}
+
+#[test]
+fn a_larger_request_never_lowers_a_limit() {
+    for (limit, shown_bytes) in [(Some(4 << 20), 4 << 20), (None, 2 << 20)] {
+        let mut state = bound();
+        state.volumes[0].size_bytes = limit;
+        request(&mut state, "2Mi");
+        settle(&mut state);
+
+        assert_eq!(state.volumes[0].size_bytes, limit);
+        assert_eq!(capacity(&state), Some(shown_bytes));
+    }
+}
+
+#[test]
+fn a_clone_must_request_the_real_size_of_its_source() {
+    let mut state = restored(Some(4 << 20));
+    settle(&mut state);
+
+    let source = json!({ "kind": "PersistentVolumeClaim", "name": "data" });
+    let copy = claim("copy", &json!({ "dataSourceRef": source }));
+    state.claims.push(copy);
+
+    let refusals = settle(&mut state).concat();
+    assert!(refusals.contains("4Mi"), "{refusals:?}");
 }
