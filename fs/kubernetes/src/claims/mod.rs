@@ -15,12 +15,13 @@ use bramble_proto::VolumeRemove;
 use bramble_proto::volume_request::Action;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{Event, ObjectReference, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::CSIDriver;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions, WatchParams};
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use self::plan::{CLAIM_LABEL, ClaimStep, StorageState};
+use self::plan::{ClaimStep, StorageState};
 use crate::FailureLog;
 use crate::api::{DRIVER, ask, list_all, unless_present};
 use crate::daemon::{Daemon, ListedVolume};
@@ -95,6 +96,7 @@ impl ClaimServer {
             persistent: persistent.items,
             classes: list_all(&self.client).await?.items,
             volumes: self.daemon.volumes().await?,
+            driver: ask(Api::<CSIDriver>::all(self.client.clone()).get(DRIVER)).await?,
         };
         Ok((state, versions))
     }
@@ -121,6 +123,7 @@ impl ClaimServer {
         for (object, step) in tasks {
             let reason = match step {
                 Ok(ClaimStep::Grow { .. }) => "VolumeResizeFailed",
+                Ok(ClaimStep::Label { .. }) => "VolumeLabelFailed",
                 _ if object.namespace.is_some() => "ProvisioningFailed",
                 _ => "VolumeFailedDelete",
             };
@@ -184,7 +187,7 @@ impl ClaimServer {
                 let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), namespace);
                 ask(claims.patch_status(name, &params, &Patch::Merge(json!({ "status": capacity })))).await?;
             }
-            ClaimStep::Label { volume, claim } => drop(self.daemon.set(&volume, CLAIM_LABEL, &claim).await?),
+            ClaimStep::Label { volume, key, value } => drop(self.daemon.set(&volume, key, &value).await?),
             ClaimStep::Delete { volume } => {
                 if let Some(name) = volume {
                     let removal = VolumeRemove {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use bramble_proto::VolumeCreate;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass};
 use kube::{Resource as _, ResourceExt as _};
 use serde_json::{Value, json};
 
@@ -18,7 +18,12 @@ const CREATOR_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
 /// A label of a volume: the PersistentVolume that it was made for. Only that one can delete it.
 const MADE_FOR_LABEL: &str = "bramble.persistent-volume";
 /// A label of a volume: its last claim, for `bramble volume ls`.
-pub const CLAIM_LABEL: &str = "bramble.claim";
+const CLAIM_LABEL: &str = "bramble.claim";
+/// A label of a volume: the installation of Kubernetes that has had it last. A restore creates a volume without it, and so does
+/// version 0.7.0.
+const INSTALLATION_LABEL: &str = "bramble.kubernetes-installation";
+/// Ends the claim's label once somebody has deleted the claim. Unlike [`INSTALLATION_LABEL`], this also keeps a claim away
+/// after a restore, in a later installation, and under a service of version 0.7.0.
 const DELETED_MARK: &str = " (deleted)";
 /// With the longest namespace, this keeps a volume's name within 128 bytes.
 const CLAIM_NAME_CHARS_MAX: usize = 48;
@@ -37,6 +42,8 @@ pub struct StorageState {
     pub persistent: Vec<PersistentVolume>,
     pub classes: Vec<StorageClass>,
     pub volumes: Vec<ListedVolume>,
+    /// Its uid identifies the installation. That of a namespace would need a right that the account of an earlier `setup` lacks.
+    pub driver: CSIDriver,
 }
 
 #[derive(Debug, PartialEq)]
@@ -60,12 +67,11 @@ pub enum ClaimStep {
     },
     Label {
         volume: String,
-        claim: String,
+        key: &'static str,
+        value: String,
     },
     /// `volume` is `None` if it is gone.
-    Delete {
-        volume: Option<String>,
-    },
+    Delete { volume: Option<String> },
 }
 
 /// Why an object gets no step. The text becomes its event.
@@ -87,6 +93,11 @@ pub enum ClaimRefusal {
     NameTaken(String),
     #[error("the volumes {0} and {1} both belong to this claim: remove one with `bramble volume rm`")]
     TwoVolumes(String, String),
+    #[error(
+        "the volume {volume} belongs to this claim, but is in use on {node}: stop its user. After a new installation of \
+         Kubernetes, repeat `bramble-kubernetes setup` there"
+    )]
+    InUse { volume: String, node: String },
     #[error("Bramble clones only a claim of the same namespace. For a snapshot, use `bramble volume clone`")]
     ForeignSource,
     #[error("the claim {0} has no volume of Bramble")]
@@ -101,7 +112,8 @@ pub enum ClaimRefusal {
     NamedTwice(String),
 }
 
-/// The claim or the PersistentVolume that needs a step, and the step or the reason why there is none.
+/// The claim or the PersistentVolume that needs a step, and the step or the reason why there is none. The CSIDriver stands for
+/// the volumes themselves.
 pub type Task = (ObjectReference, Result<ClaimStep, ClaimRefusal>);
 
 fn requested_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
@@ -126,6 +138,20 @@ fn must_grow(volume: &ListedVolume, requested_bytes: u64) -> bool {
     volume.size_bytes.is_some_and(|limit| limit < requested_bytes)
 }
 
+/// `None` if the volume has the mark, or no claim.
+fn marking_as_deleted(volume: &ListedVolume) -> Option<ClaimStep> {
+    let claim = volume.labels.get(CLAIM_LABEL)?;
+    if claim.ends_with(DELETED_MARK) {
+        return None;
+    }
+
+    Some(ClaimStep::Label {
+        volume: volume.name.clone(),
+        key: CLAIM_LABEL,
+        value: format!("{claim}{DELETED_MARK}"),
+    })
+}
+
 impl StorageState {
     pub fn tasks(&self) -> Vec<Task> {
         let living = self
@@ -137,7 +163,50 @@ impl StorageState {
             .persistent
             .iter()
             .filter_map(|own| Some((own.object_ref(&()), self.deletion(own)?)));
-        of_claims.chain(released).collect()
+        let of_volumes = self
+            .volumes
+            .iter()
+            .filter_map(|volume| Some((self.driver.object_ref(&()), Ok(self.relabelling(volume)?))));
+
+        // A volume can only get a label before its deletion.
+        of_claims.chain(of_volumes).chain(released).collect()
+    }
+
+    fn installation(&self) -> &str {
+        self.driver.metadata.uid.as_deref().unwrap_or_default()
+    }
+
+    fn is_of_this_installation(&self, volume: &ListedVolume) -> bool {
+        let label = volume.labels.get(INSTALLATION_LABEL);
+        label.is_some_and(|uid| uid == self.installation())
+    }
+
+    /// Records what a later claim must know about a volume that was made for a claim.
+    fn relabelling(&self, volume: &ListedVolume) -> Option<ClaimStep> {
+        let made_for = volume.labels.get(MADE_FOR_LABEL)?;
+        let is_named = self.naming(&volume.name).next().is_some();
+
+        if !self.is_of_this_installation(volume) {
+            // The label waits for the PersistentVolume, so that a takeover can be repeated until that exists.
+            return is_named.then(|| ClaimStep::Label {
+                volume: volume.name.clone(),
+                key: INSTALLATION_LABEL,
+                value: self.installation().into(),
+            });
+        }
+
+        // A new volume exists before its PersistentVolume.
+        if is_named
+            || self
+                .claims
+                .iter()
+                .any(|claim| persistent_name(claim) == *made_for)
+        {
+            return None;
+        }
+
+        // A PersistentVolume that is deleted with its claim leaves the phase `Released` too soon for any round.
+        marking_as_deleted(volume)
     }
 
     fn volume(&self, name: &str) -> Option<&ListedVolume> {
@@ -184,7 +253,8 @@ impl StorageState {
         (is_first && !is_labelled).then(|| {
             Ok(ClaimStep::Label {
                 volume: volume.name.clone(),
-                claim: text,
+                key: CLAIM_LABEL,
+                value: text,
             })
         })
     }
@@ -240,6 +310,12 @@ impl StorageState {
             .transpose()?;
         let name = earlier.map_or(new_name, |volume| volume.name.clone());
         let capacity_bytes = earlier.map_or(size_bytes, |volume| granted_bytes(volume, size_bytes));
+        // The earlier PersistentVolume may have had the policy `Retain`, and it is gone.
+        let policy = if earlier.is_some() {
+            Some("Retain")
+        } else {
+            class.reclaim_policy.as_deref()
+        };
         let persistent = json!({
             "metadata": { "name": persistent_name(claim), "annotations": { CREATOR_ANNOTATION: DRIVER } },
             "spec": {
@@ -251,7 +327,7 @@ impl StorageState {
                 "nodeAffinity": { "required": { "nodeSelectorTerms": [
                     { "matchExpressions": [{ "key": MEMBER_LABEL, "operator": "Exists" }] },
                 ]}},
-                "persistentVolumeReclaimPolicy": class.reclaim_policy,
+                "persistentVolumeReclaimPolicy": policy,
                 "storageClassName": class_name,
             },
         });
@@ -285,6 +361,7 @@ impl StorageState {
         let labels = [
             (MADE_FOR_LABEL.into(), persistent_name(claim)),
             (CLAIM_LABEL.into(), claim_text(claim)),
+            (INSTALLATION_LABEL.into(), self.installation().into()),
         ];
         let volume = Some(VolumeCreate {
             name,
@@ -296,17 +373,23 @@ impl StorageState {
         Ok(ClaimStep::Provide { volume, persistent })
     }
 
-    /// The volume of an earlier claim with this name, after a restore or in a new installation of Kubernetes. That of a deleted
-    /// claim is gone, has its PersistentVolume, or has lost its label.
+    /// The volume of an earlier claim with this name, after a restore or in a new installation of Kubernetes. An installation
+    /// loses a claim only if somebody deletes it, so it never takes one of its own volumes.
     fn earlier_volume(&self, claim: &PersistentVolumeClaim) -> Option<Result<&ListedVolume, ClaimRefusal>> {
         let text = claim_text(claim);
         let is_earlier = |volume: &&ListedVolume| {
             volume.labels.get(CLAIM_LABEL) == Some(&text)
                 && volume.labels.contains_key(MADE_FOR_LABEL)
+                && !self.is_of_this_installation(volume)
                 && self.naming(&volume.name).next().is_none()
         };
         match Vec::from_iter(self.volumes.iter().filter(is_earlier))[..] {
             [] => None,
+            // The claim waits, because an empty volume would hide the files for good.
+            [volume] if let Some(user) = volume.users.first() => Some(Err(ClaimRefusal::InUse {
+                volume: volume.name.clone(),
+                node: user.node.clone(),
+            })),
             [volume] => Some(Ok(volume)),
             [one, other, ..] => Some(Err(ClaimRefusal::TwoVolumes(
                 one.name.clone(),
@@ -367,15 +450,12 @@ impl StorageState {
             .as_deref()?
             != "Delete"
         {
+            if self.naming(name).count() > 1 {
+                return None;
+            }
+
             // Somebody has deleted the claim on purpose, so the next one of its name starts empty.
-            let claim = self.volume(name)?.labels.get(CLAIM_LABEL)?;
-            let is_only = self.naming(name).count() == 1;
-            return (is_only && !claim.ends_with(DELETED_MARK)).then(|| {
-                Ok(ClaimStep::Label {
-                    volume: name.into(),
-                    claim: format!("{claim}{DELETED_MARK}"),
-                })
-            });
+            return marking_as_deleted(self.volume(name)?).map(Ok);
         }
         let Some(volume) = self.volume(name) else {
             return Some(Ok(ClaimStep::Delete { volume: None }));

@@ -1,6 +1,7 @@
 use serde_json::from_value;
 
 use super::*;
+use crate::daemon::ListedUser;
 
 fn claim(name: &str, more: &Value) -> PersistentVolumeClaim {
     let mut spec = json!({
@@ -22,6 +23,7 @@ fn with_claim(claim: PersistentVolumeClaim) -> StorageState {
     StorageState {
         claims: vec![claim],
         classes: vec![from_value(class).unwrap()],
+        driver: from_value(json!({ "metadata": { "name": DRIVER, "uid": "first" }, "spec": {} })).unwrap(),
         ..StorageState::default()
     }
 }
@@ -159,7 +161,8 @@ fn only_its_own_released_persistent_volume_deletes_a_volume() {
         .persistent_volume_reclaim_policy = Some("Retain".into());
     assert!(matches!(only_step(&state), Ok(ClaimStep::Label { .. })));
     state.persistent.clear();
-    assert_eq!(state.tasks(), [], "an empty Kubernetes deletes nothing");
+    settle(&mut state);
+    assert_eq!(state.volumes.len(), 1, "an empty Kubernetes deletes nothing");
 
     let mut state = released();
     let mut other = state.persistent[0].clone();
@@ -217,16 +220,9 @@ fn a_claim_takes_its_earlier_volume_unless_it_was_deleted_on_purpose() {
     let released =
         json!({ "metadata": { "name": "pvc-old" }, "spec": spec, "status": { "phase": "Released" } });
     state.persistent.push(from_value(released).unwrap());
-    let [(_, new), (_, Ok(ClaimStep::Label { claim, .. }))] = &state.tasks()[..] else {
-        panic!("the volume keeps its claim")
-    };
-    assert!(matches!(new, Ok(ClaimStep::Provide { volume: Some(_), .. })));
-    state.volumes[0].labels.insert(CLAIM_LABEL.into(), claim.clone());
-    state.persistent.clear();
-    assert!(matches!(
-        state.tasks().remove(0).1,
-        Ok(ClaimStep::Provide { volume: Some(_), .. })
-    ));
+    settle(&mut state);
+    assert_eq!(volume_of(&state.persistent[1]), Some("shop_db_db5678-9"));
+    assert_eq!(state.volumes[0].labels[CLAIM_LABEL], "shop/db (deleted)");
 }
 
 /// Does what the service and Kubernetes would do, until only refusals are left. Returns those.
@@ -280,7 +276,7 @@ fn carry_out(state: &mut StorageState, object: &ObjectReference, step: ClaimStep
             let status = json!({ "capacity": { "storage": size_text(size_bytes) } });
             claim_of(state, object).status = from_value(status).unwrap();
         }
-        ClaimStep::Label { volume, claim } => set(state, &volume, CLAIM_LABEL, &claim),
+        ClaimStep::Label { volume, key, value } => set(state, &volume, key, &value),
         ClaimStep::Delete { volume } => {
             state.volumes.retain(|own| Some(&own.name) != volume.as_ref());
             state.persistent.retain(|own| own.metadata.name != object.name);
@@ -368,4 +364,144 @@ fn a_clone_must_request_the_real_size_of_its_source() {
 
     let refusals = settle(&mut state).concat();
     assert!(refusals.contains("4Mi"), "{refusals:?}");
+}
+
+fn set_policy(state: &mut StorageState, policy: &str) {
+    let spec = state.persistent[0].spec.as_mut().unwrap();
+    spec.persistent_volume_reclaim_policy = Some(policy.into());
+}
+
+fn delete_claim(state: &mut StorageState) {
+    state.claims.clear();
+    state.persistent[0].status = from_value(json!({ "phase": "Released" })).unwrap();
+}
+
+/// The service never sees the phase `Released`.
+fn delete_both_objects(state: &mut StorageState) {
+    state.claims.clear();
+    state.persistent.clear();
+}
+
+fn install_anew(state: &mut StorageState) {
+    delete_both_objects(state);
+    state.driver.metadata.uid = Some("second".into());
+}
+
+/// Creates the claim `data` again, and returns the name of its volume.
+fn apply_again(state: &mut StorageState, uid: &str) -> String {
+    let mut again = claim("data", &json!({}));
+    again.metadata.uid = Some(uid.into());
+    state.claims.push(again);
+    assert_eq!(settle(state), [""; 0]);
+
+    volume_of(state.persistent.last().unwrap()).unwrap().into()
+}
+
+#[test]
+fn a_claim_that_was_deleted_with_its_persistent_volume_starts_empty() {
+    for policy in ["Delete", "Retain"] {
+        let mut state = bound();
+        set_policy(&mut state, policy);
+        delete_both_objects(&mut state);
+        assert_eq!(apply_again(&mut state, "again"), "shop_data_again", "{policy}");
+
+        delete_claim(&mut state);
+        settle(&mut state);
+        let left: Vec<_> = state.volumes.iter().map(|volume| &volume.name).collect();
+        assert_eq!(left, ["shop_data_data5678"], "{policy}");
+    }
+}
+
+#[test]
+fn a_new_installation_takes_only_the_volume_that_nobody_has_deleted() {
+    let mut state = bound();
+    delete_both_objects(&mut state);
+    apply_again(&mut state, "again");
+
+    install_anew(&mut state);
+    assert_eq!(settle(&mut state), [""; 0]);
+    assert_eq!(apply_again(&mut state, "third"), "shop_data_again");
+
+    delete_both_objects(&mut state);
+    assert_eq!(apply_again(&mut state, "fourth"), "shop_data_fourth");
+}
+
+#[test]
+fn a_volume_that_was_taken_over_outlives_its_claim() {
+    let mut state = bound();
+    set_policy(&mut state, "Retain");
+    install_anew(&mut state);
+    assert_eq!(apply_again(&mut state, "again"), "shop_data_data5678");
+
+    delete_claim(&mut state);
+    settle(&mut state);
+    assert_eq!(state.volumes.len(), 1);
+
+    set_policy(&mut state, "Delete");
+    settle(&mut state);
+    assert_eq!(state.volumes.len(), 0);
+}
+
+#[test]
+fn a_claim_waits_while_its_earlier_volume_is_in_use() {
+    let mut state = restored(None);
+    state.volumes[0].users.push(ListedUser {
+        node: "pi-2".into(),
+        id: "pod 1234 (writes)".into(),
+    });
+    let refusals = settle(&mut state).concat();
+    assert!(refusals.contains("in use on pi-2"), "{refusals:?}");
+    assert_eq!(state.persistent, []);
+
+    state.volumes[0].users.clear();
+    settle(&mut state);
+    assert_eq!(volume_of(&state.persistent[0]), Some("restored"));
+}
+
+#[test]
+fn a_volume_of_an_older_service_joins_the_installation_that_names_it() {
+    // Version 0.7.0 creates a volume without the label, and takes one over without a change of it.
+    for label in [None, Some("earlier")] {
+        let mut state = bound();
+        let labels = &mut state.volumes[0].labels;
+        labels.remove(INSTALLATION_LABEL);
+        labels.extend(label.map(|uid| (INSTALLATION_LABEL.into(), uid.into())));
+        settle(&mut state);
+
+        delete_both_objects(&mut state);
+        assert_eq!(apply_again(&mut state, "again"), "shop_data_again", "{label:?}");
+    }
+}
+
+#[test]
+fn a_deleted_claim_leaves_the_mark_that_an_older_service_knows() {
+    let mut state = bound();
+    delete_both_objects(&mut state);
+    settle(&mut state);
+
+    assert_eq!(state.volumes[0].labels[CLAIM_LABEL], "shop/data (deleted)");
+}
+
+#[test]
+fn an_interrupted_takeover_goes_on() {
+    let mut state = restored(Some(4 << 20));
+    let Ok(ClaimStep::TakeOver { options, .. }) = only_step(&state) else {
+        panic!("a new volume")
+    };
+    for (option, value) in options {
+        set(&mut state, "restored", &option, &value);
+    }
+    settle(&mut state);
+
+    assert_eq!(volume_of(&state.persistent[0]), Some("restored"));
+    assert_eq!(state.volumes[0].labels[CLAIM_LABEL], "shop/data");
+}
+
+#[test]
+fn the_mark_of_an_older_service_keeps_a_claim_away() {
+    let mut state = restored(None);
+    set(&mut state, "restored", CLAIM_LABEL, "shop/data (deleted)");
+    settle(&mut state);
+
+    assert_eq!(volume_of(&state.persistent[0]), Some("shop_data_data5678"));
 }
