@@ -17,6 +17,11 @@ impl ControlPlane {
         self.insist(&format!("kubectl exec {pod} -- sh -ec '{script}'"))
     }
 
+    fn raise(&self, claim: &str, size: &str) {
+        let patch = json!({ "spec": { "resources": { "requests": { "storage": size } } } });
+        self.run(&format!("kubectl patch pvc {claim} -p '{patch}'"));
+    }
+
     fn await_event(&self, object: &str, words: &str) {
         self.insist(&format!(
             "kubectl get events --field-selector involvedObject.name={object} | grep -F '{words}'"
@@ -84,7 +89,7 @@ fn a_lost_volume_returns_only_with_its_lock(plane: &ControlPlane, hosts: &[Host<
 fn the_size_is_a_quota_that_can_grow(plane: &ControlPlane, hosts: &[Host<'_>]) {
     let fill = "dd if=/dev/urandom of=/data/large bs=1M count=12 conv=fsync";
     plane.exec("second", &format!("{fill} 2>&1 | grep -i quota"));
-    plane.run(r#"kubectl patch pvc once -p '{"spec": {"resources": {"requests": {"storage": "32Mi"}}}}'"#);
+    plane.raise("once", "32Mi");
     plane.insist("kubectl get pvc once | grep 32Mi");
     plane.exec("second", fill);
     hosts[1].insist(
@@ -183,16 +188,102 @@ fn the_policy_decides_a_deletion(plane: &ControlPlane, hosts: &[Host<'_>]) {
     ));
 }
 
-/// A new installation of Kubernetes has no PersistentVolume, and neither has a cluster that was restored from a backup.
-fn only_a_claim_that_nobody_has_deleted_finds_its_volume(plane: &ControlPlane) {
-    let manifests = || plane.apply(&[claim("once", "ReadWriteOnce", "8Mi"), pod("site", "once", 0)]);
+fn a_claim_that_is_deleted_with_its_persistent_volume_starts_empty(plane: &ControlPlane, hosts: &[Host<'_>]) {
+    let create_empty = || {
+        plane.apply(&[claim("once", "ReadWriteOnce", "8Mi")]);
+        let directory = plane.directory_of("once").display().to_string();
+        hosts[0].run(&format!(
+            "cd {directory}; test -z \"$(ls)\"; echo row >file; sync file"
+        ));
+        directory
+    };
     plane.run("kubectl delete pv --all");
-    manifests();
-    plane.exec("site", "test ! -e /data/large; echo row >/data/new");
-    plane.run("kubectl delete pod site; kubectl delete pv --all --wait=false; kubectl delete pvc once");
-    plane.insist("kubectl get pv >listed 2>&1; grep 'No resources' listed");
-    manifests();
-    plane.exec("site", "grep row /data/new");
+
+    let mut retained = Vec::new();
+    for policy in ["Delete", "Retain"] {
+        for objects in ["pvc/once pv/$name", "pv/$name pvc/once"] {
+            let directory = create_empty();
+            plane.run(&format!(
+                r#"name=$(kubectl get pvc once -o jsonpath={{.spec.volumeName}})
+                   kubectl patch pv $name -p '{{"spec": {{"persistentVolumeReclaimPolicy": "{policy}"}}}}'
+                   kubectl delete {objects}"#
+            ));
+            if policy == "Retain" {
+                retained.push(directory);
+            }
+        }
+    }
+
+    let last = create_empty();
+    plane.run("kubectl delete pvc once");
+    hosts[0].insist(&format!("test ! -e {last}"));
+
+    for directory in retained {
+        let volume = directory.rsplit('/').next().unwrap();
+        hosts[0].run(&format!("grep row {directory}/file"));
+        hosts[0].insist(&format!(
+            "bramble volume ls | grep '^{volume} .*default/once (deleted)$'"
+        ));
+    }
+}
+
+/// The services see what a new installation would show them: no claim, no PersistentVolume, and another CSIDriver.
+fn lose_all_objects(plane: &ControlPlane, hosts: &[Host<'_>]) {
+    for host in hosts {
+        host.run("systemctl stop bramble-kubernetes");
+    }
+
+    plane.run("kubectl delete pvc --all; kubectl delete pv --all; kubectl delete csidriver bramble");
+
+    for host in hosts {
+        host.run("bramble-kubernetes setup");
+    }
+}
+
+/// The volumes of deleted claims with the same name still exist.
+fn a_new_installation_takes_a_volume_over_with_its_size(plane: &ControlPlane, hosts: &[Host<'_>]) {
+    let manifests = |size| plane.apply(&[claim("once", "ReadWriteOnce", size), pod("site", "once", 0)]);
+    let await_size = |size: &str| {
+        plane.insist(&format!(
+            "kubectl get pvc once -o jsonpath={{.status.capacity.storage}} | grep -x {size}"
+        ))
+    };
+    let write = |name: &str, mebibytes: u32| {
+        plane.exec(
+            "site",
+            &format!("dd if=/dev/urandom of=/data/{name} bs=1M count={mebibytes} conv=fsync"),
+        )
+    };
+
+    manifests("8Mi");
+    let directory = plane.directory_of("once");
+    plane.raise("once", "32Mi");
+    await_size("32Mi");
+    write("large", 20);
+    plane.run("kubectl delete pod site");
+
+    lose_all_objects(plane, hosts);
+    manifests("8Mi");
+    await_size("32Mi");
+    assert_eq!(plane.directory_of("once"), directory);
+
+    // The service has seen the smaller request by the time that it has served a later claim.
+    plane.raise("once", "16Mi");
+    plane.apply(&[claim("later", "ReadWriteOnce", "1Mi")]);
+    plane.directory_of("later");
+    write("more", 4);
+    await_size("32Mi");
+
+    plane.raise("once", "48Mi");
+    await_size("48Mi");
+    write("most", 16);
+
+    let volume = directory.file_name().unwrap().display();
+    plane.run("kubectl delete pod site; kubectl delete pvc once");
+    hosts[0].insist(&format!(
+        "bramble volume ls | grep '^{volume} .*default/once (deleted)$'"
+    ));
+    hosts[0].run(&format!("test -s {}/large", directory.display()));
 }
 
 #[test]
@@ -208,5 +299,6 @@ fn claims_work_as_users_expect() {
     classes_have_options_and_refusals_have_reasons(&plane);
     an_existing_volume_is_named_and_never_deleted(&plane, &hosts);
     the_policy_decides_a_deletion(&plane, &hosts);
-    only_a_claim_that_nobody_has_deleted_finds_its_volume(&plane);
+    a_claim_that_is_deleted_with_its_persistent_volume_starts_empty(&plane, &hosts);
+    a_new_installation_takes_a_volume_over_with_its_size(&plane, &hosts);
 }
