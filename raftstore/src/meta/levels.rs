@@ -31,6 +31,9 @@ const RELEASES: [(&str, u32); 9] = [
 /// From this feature level on, a snapshot knows the first later change of its files.
 pub const FIRST_CHANGES_LEVEL: u32 = 16;
 
+/// From this feature level on, a file that outlives its project through a hard link can get further plain names.
+pub(super) const SURVIVOR_LINKS_LEVEL: u32 = 16;
+
 /// From this feature level on, the files outside of volumes have snapshots, a removed volume keeps its options, and nodes may
 /// propose the operations from [`super::VolumeOp::Together`] on.
 pub(super) const UNDO_LEVEL: u32 = 15;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::meta::keys;
+use crate::meta::levels::SURVIVOR_LINKS_LEVEL;
 use crate::meta::types::*;
 use crate::meta::{NO_PROJECT, Project, ProjectId, ProjectKind, Refusal, Txn, tables, value, volume_tables};
 
@@ -203,13 +204,33 @@ impl Step<'_, '_> {
     /// EXDEV if the file and the directory belong to different projects. A file has no parent, so its side of a new border
     /// is unknown until the adoption ends.
     pub(super) fn check_link_border(&mut self, file: &Inode, directory: &Inode) -> Result<(), Fail> {
-        if file.project != directory.project {
-            for project in [self.border_of(file.project)?, self.border_of(directory.project)?] {
-                if project != NO_PROJECT && !self.is_adopting(project)? {
-                    return Err(Refusal::CrossesProjects.into());
-                }
+        if file.project == directory.project {
+            return Ok(());
+        }
+
+        let own = if self.has_outlived_project(file)? {
+            NO_PROJECT
+        } else {
+            self.border_of(file.project)?
+        };
+        for project in [own, self.border_of(directory.project)?] {
+            if project != NO_PROJECT && !self.is_adopting(project)? {
+                return Err(Refusal::CrossesProjects.into());
             }
         }
         Ok(())
+    }
+
+    /// Such a file stays in the removed project only for the snapshots, which need its old rows.
+    fn has_outlived_project(&mut self, file: &Inode) -> Result<bool, Fail> {
+        if self.context.level < SURVIVOR_LINKS_LEVEL
+            || file.project == NO_PROJECT
+            || !file.may_have_outside_name()
+        {
+            return Ok(false);
+        }
+
+        let kind = self.project(file.project)?.kind;
+        Ok(matches!(kind, ProjectKind::Removed | ProjectKind::Replaced))
     }
 }

@@ -38,6 +38,46 @@ fn a_file_that_outlives_its_volume_can_be_changed() {
 }
 
 #[test]
+fn a_file_that_outlives_a_restored_directory_can_get_more_links() {
+    for level in [SURVIVOR_LINKS_LEVEL - 1, FEATURE_LEVEL] {
+        let bench = Bench::at_level(level);
+        let [media, downloads] = ["media", "downloads"].map(|name| bench.mkdir(ROOT_INO, name));
+        let file = bench.mkfile(media, "film");
+        bench.link(file, downloads, "film").unwrap();
+        let volume = bench.mkvolume("v", ProjectLimits::default());
+        let copy = bench.begin_copy(TreeSource::Volume("v".into())).unwrap();
+        while !bench.continue_copy(copy, 100) {}
+        let quota = VolumeOp::SetQuota {
+            directory: media,
+            limits: ProjectLimits::default(),
+        };
+        bench.volume(quota).unwrap();
+        let restore = VolumeOp::RestoreDirectory {
+            parent: ROOT_INO,
+            entry: "media".into(),
+            copy,
+        };
+        bench.volume(restore).unwrap();
+
+        if level < SURVIVOR_LINKS_LEVEL {
+            assert!(bench.link(file, downloads, "early").is_err());
+            bench.upgrade();
+        }
+        bench.link(file, downloads, "early").unwrap();
+        bench.prune_all();
+        let taken = bench.snapshot(OUTSIDE_NAME, "s");
+        bench.link(file, ROOT_INO, "late").unwrap();
+        assert!(bench.link(file, volume.root, "film").is_err());
+
+        bench.write(file, WriteAt::Append, &[1; 5000]).1.unwrap();
+        let saved = bench.lookup(taken.root, "downloads").unwrap();
+        assert_eq!(bench.inode(bench.lookup(saved, "early").unwrap()).size, 0);
+        assert_eq!(bench.inode(file).nlink, 3);
+        bench.check();
+    }
+}
+
+#[test]
 fn snapshots_copy_nothing_once_the_last_foreign_name_is_gone() {
     for level in [5, 6, FEATURE_LEVEL] {
         let bench = Bench::at_level(level);
