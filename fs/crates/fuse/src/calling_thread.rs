@@ -1,6 +1,7 @@
 //! What /proc says about the thread that waits for a request. FUSE itself sends only the thread's id.
 
 use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bramble_base::process::container_id;
@@ -12,6 +13,8 @@ const SLEEP_CHECKS_MAX: u32 = 500;
 const SLEEP_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+const CAP_SYS_ADMIN: u32 = 21;
 
 /// Signals whose default action does not end a process.
 const HARMLESS_SIGNALS: [i32; 8] = [
@@ -53,7 +56,7 @@ impl CallingThread {
     pub(super) async fn stop_request(self) {
         let is_pending = || {
             let status = self.read("status")?;
-            let set = |name| signal_set(&status, name);
+            let set = |name| bit_set(&status, name);
             let pending = (set("SigPnd:")? | set("ShdPnd:")?) & !set("SigBlk:")?;
             Some(pending & (bit(libc::SIGINT) | bit(libc::SIGTERM)) != 0)
         };
@@ -96,6 +99,29 @@ impl CallingThread {
     pub(super) fn ids(self) -> Option<(u32, u32)> {
         let directory = std::fs::metadata(format!("/proc/{}", self.0)).ok()?;
         Some((directory.uid(), directory.gid()))
+    }
+
+    /// Whether it has a mount table of its own, as a container or a service with a sandbox has, and cannot leave that. The
+    /// programs that set up such a table can leave it, because they have CAP_SYS_ADMIN on the machine.
+    pub(super) fn is_sandboxed(self) -> bool {
+        let Some(mounts) = self.namespace("mnt") else {
+            return false;
+        };
+        let daemon = Self(std::process::id());
+        if [daemon, Self(1)]
+            .iter()
+            .any(|other| other.namespace("mnt").as_ref() == Some(&mounts))
+        {
+            return false;
+        }
+
+        let capabilities = self.read("status").and_then(|status| bit_set(&status, "CapEff:"));
+        let is_admin = capabilities.is_some_and(|set| set & 1 << CAP_SYS_ADMIN != 0);
+        !is_admin || self.namespace("user") != daemon.namespace("user")
+    }
+
+    fn namespace(self, kind: &str) -> Option<PathBuf> {
+        std::fs::read_link(format!("/proc/{}/ns/{kind}", self.0)).ok()
     }
 
     /// False if /proc cannot tell.
@@ -175,13 +201,13 @@ pub fn describe_process(id: u32) -> Option<String> {
 /// The kernel turns most fatal signals into SIGKILL. It does not if the signal dumps core, or if the thread has a
 /// pending signal already. So all pending signals count.
 fn has_fatal_signal(status: &str) -> Option<bool> {
-    let set = |name| signal_set(status, name);
+    let set = |name| bit_set(status, name);
     let pending = set("SigPnd:")? | set("ShdPnd:")?;
     let harmless = HARMLESS_SIGNALS.iter().fold(0, |set, signal| set | bit(*signal));
     Some(pending & !(set("SigBlk:")? | set("SigIgn:")? | set("SigCgt:")? | harmless) != 0)
 }
 
-fn signal_set(status: &str, name: &str) -> Option<u64> {
+fn bit_set(status: &str, name: &str) -> Option<u64> {
     let value = status.lines().find_map(|line| line.strip_prefix(name))?;
     u64::from_str_radix(value.trim(), 16).ok()
 }

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use fuser::{FileHandle, INodeNo, ReplyDirectory, ReplyDirectoryPlus, Request};
 
-use super::{BrambleFilesystem, GENERATION};
+use super::{BrambleFilesystem, GENERATION, is_snapshots_entry};
 use crate::convert;
 use crate::request_times::CallKind;
 
@@ -55,15 +55,15 @@ impl BrambleFilesystem {
             req,
             reply,
             |vfs| async move { vfs.answer_listing(ino.0, fh.0, cookie, entries_max).await },
-            |mut reply, entries| {
+            move |mut reply, entries| {
                 for (entry, cached) in &entries {
                     let name = OsStr::from_bytes(&entry.name);
                     let is_full = match cached {
-                        Some((inode, permit)) => {
+                        Some((inode, permit)) if !is_snapshots_entry(ino, &entry.name) => {
                             let attributes = convert::attributes(inode);
                             reply.add(entry.cookie, name, &permit.time, &attributes, GENERATION)
                         }
-                        None => reply.add_without_attr(
+                        _ => reply.add_without_attr(
                             INodeNo(entry.ino),
                             entry.cookie,
                             convert::file_type(entry.kind),

@@ -16,7 +16,7 @@ use bramble_posix::{FsError, Vfs};
 use bytes::Bytes;
 use fuser::{Generation, INodeNo, ReplyEntry, Request};
 use futures::{FutureExt as _, TryFutureExt as _};
-use raftstore::meta::{Inode, NewInode};
+use raftstore::meta::{Inode, NewInode, ROOT_INO, SNAPSHOTS_DIRECTORY};
 use tokio::runtime::Handle;
 
 use super::call::Call;
@@ -36,6 +36,12 @@ use super::write_queue::WriteQueue;
 const TTL: Duration = Duration::ZERO;
 /// Inode numbers are never reused.
 pub(super) const GENERATION: Generation = Generation(0);
+
+/// A sandbox that hides a directory must not find it in the snapshots. All programs share the kernel's cache of names, so the
+/// kernel must ask for this one each time. A bind mount of a snapshot needs no such request.
+fn is_snapshots_entry(parent: INodeNo, name: &[u8]) -> bool {
+    parent.0 == ROOT_INO && name == SNAPSHOTS_DIRECTORY
+}
 
 /// Receives the kernel's requests.
 pub(super) struct BrambleFilesystem {

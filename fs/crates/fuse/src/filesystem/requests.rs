@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bramble_backend::mount_log;
 use bramble_posix::{Caller, FsError, LockRequest, PID_FILE_NAME, Seek, Vfs, WriteRequest, claims_pid_file};
@@ -21,7 +22,7 @@ use raftstore::meta::{AttrChange, FileKind, LockKind, NewInode, Refusal, XATTR_L
 
 use super::capabilities::negotiate;
 use super::locks::LockAction;
-use super::{BrambleFilesystem, GENERATION, TTL, owned};
+use super::{BrambleFilesystem, GENERATION, TTL, is_snapshots_entry, owned};
 use crate::call::Call;
 use crate::calling_thread::CallingThread;
 use crate::convert;
@@ -90,15 +91,21 @@ impl Filesystem for BrambleFilesystem {
             return replay.lookup(parent.0, owned(name), reply);
         }
         let (name, thread) = (owned(name), req.pid());
+        let is_guarded = is_snapshots_entry(parent, &name);
+        if is_guarded && CallingThread(thread).is_sandboxed() {
+            return reply.error(Errno::EACCES);
+        }
+
         let is_renaming = CallingThread(thread).is_renaming();
         self.serve(
             CallKind::Lookup.on(parent),
             req,
             reply,
             |vfs| async move { vfs.answer_lookup(thread, parent.0, name, is_renaming).await },
-            |reply, (inode, permit)| {
+            move |reply, (inode, permit)| {
                 let attributes = inode.map_or_else(convert::no_entry, |inode| convert::attributes(&inode));
-                reply.entry(&permit.time, &attributes, GENERATION);
+                let name_time = if is_guarded { Duration::ZERO } else { permit.time };
+                reply.entry_with_ttls(&permit.time, &name_time, &attributes, GENERATION);
             },
         );
     }
