@@ -525,8 +525,14 @@ pub struct VolumeContainersResponse {
     #[prost(string, repeated, tag = "2")]
     pub stopped: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PathUsersRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PathUsersRequest {
+    /// What a restore is about to replace, relative to the mount point.
+    #[prost(string, repeated, tag = "1")]
+    pub replaced: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "2")]
+    pub wants_stacks: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PathUsersResponse {
     /// A list of `PathUser`. It is empty on a machine without Docker.
@@ -535,6 +541,12 @@ pub struct PathUsersResponse {
     /// The callee's mount point.
     #[prost(string, tag = "2")]
     pub mount: ::prost::alloc::string::String,
+    /// A `RestoreForecast` for the replaced paths. It is empty without such paths, and without a mount.
+    #[prost(string, tag = "3")]
+    pub forecast_json: ::prost::alloc::string::String,
+    /// A list of `KnownStack`, also of those that have been removed. It is empty unless the request wants it.
+    #[prost(string, tag = "4")]
+    pub stacks_json: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VirtualAddressRequest {}
@@ -759,7 +771,7 @@ pub struct Member {
 pub struct VolumeRequest {
     #[prost(
         oneof = "volume_request::Action",
-        tags = "1, 2, 3, 4, 7, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 22"
+        tags = "1, 2, 3, 4, 7, 9, 10, 12, 13, 14, 15, 16, 17, 18, 20, 22"
     )]
     pub action: ::core::option::Option<volume_request::Action>,
 }
@@ -781,8 +793,6 @@ pub mod volume_request {
         Survey(super::DirectorySurvey),
         #[prost(message, tag = "10")]
         TopDirectories(super::TopDirectoryList),
-        #[prost(message, tag = "11")]
-        PathClaims(super::PathClaimList),
         /// Whether the root's listing leaves .snapshots out.
         #[prost(bool, tag = "12")]
         HideSnapshots(bool),
@@ -1172,12 +1182,6 @@ pub struct NodeStats {
     /// Bytes that become garbage when the expiring snapshots are gone.
     #[prost(uint64, tag = "16")]
     pub expiring_bytes: u64,
-}
-/// Asks who uses a path below the mount point, and which directories in it have a quota.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PathClaimList {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub path: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -50,7 +50,7 @@ pub(super) fn run(args: &AdoptArgs) -> CommandResult {
         .config
         .ok_or_else(|| anyhow!("the daemon reports no mount point"))?
         .mount;
-    let answers = all_nodes::path_users(store)?;
+    let answers = all_nodes::path_users(store, Default::default())?;
     let machines = || answers.given.iter().map(|(_, machine)| machine);
     let paths = if args.directories.is_empty() {
         if !answers.missing.is_empty() {

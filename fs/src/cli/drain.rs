@@ -14,6 +14,7 @@ use bramble_status::{MemberStatus, Status};
 use raftstore::clock::{Clock as _, SystemClock};
 
 use self::swarm::SwarmMachine;
+pub(super) use self::swarm::docker_of;
 use crate::command::{CommandResult, Explain as _, admin, terminal};
 
 /// If no other node leads after this time, none can.

@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Result, anyhow, bail, ensure};
 use bramble_base::human::{human_list, printable};
+use bramble_proto::PathUsersRequest;
 use bramble_proto::volume_request::Action;
 use bramble_volumes::{PartPlace, VolumeList};
 use raftstore::meta::{OUTSIDE_NAME, VOLUMES_DIRECTORY};
@@ -14,7 +15,7 @@ use raftstore::meta::{OUTSIDE_NAME, VOLUMES_DIRECTORY};
 pub(super) use self::stack::SiteMount;
 use self::stack::{Obstacle, TreeFacts};
 use crate::command::admin::{self, ask_volumes};
-use crate::command::all_nodes;
+use crate::command::all_nodes::{self, MachinePaths};
 
 /// As in Linux.
 const LINKS_MAX: usize = 40;
@@ -33,6 +34,8 @@ pub(super) struct Site<'a> {
     pub(super) store: &'a Path,
     pub(super) mount: PathBuf,
     pub(super) stack: Option<String>,
+    /// Only the nodes remember the stack.
+    pub(super) is_removed: bool,
     pub(super) places: Vec<PartPlace>,
     /// Each as a command takes it.
     pub(super) stays: Vec<(String, StayReason)>,
@@ -41,7 +44,7 @@ pub(super) struct Site<'a> {
 }
 
 impl<'a> Site<'a> {
-    fn empty(store: &'a Path) -> Result<Self> {
+    pub(super) fn empty(store: &'a Path) -> Result<Self> {
         let list = ask_volumes(store, Action::List(Default::default()))?;
         let config = admin::status_of_this_version(store)?.config;
         let mount = config
@@ -51,6 +54,7 @@ impl<'a> Site<'a> {
             store,
             mount,
             stack: None,
+            is_removed: false,
             places: Vec::new(),
             stays: Vec::new(),
             obstacles: Vec::new(),
@@ -108,16 +112,27 @@ impl<'a> Site<'a> {
         }
     }
 
+    /// The volume or the plain directory at `path`, if the daemon can replace it as a whole.
+    pub(super) fn whole_part(&self, path: &Path) -> Result<Option<PartPlace>> {
+        Ok(self.locate(path)?.filter(|place| self.path_of(place) == path))
+    }
+
     /// A stack of Swarm, or a project of Compose.
     pub(super) fn of_stack(store: &'a Path, name: &str) -> Result<Self> {
         let mut site = Self::empty(store)?;
-        let (mounts, missing) = site.mounts()?;
-        if !missing.is_empty() {
+        let request = PathUsersRequest {
+            wants_stacks: true,
+            ..PathUsersRequest::default()
+        };
+        let mut answers = all_nodes::path_users(store, request)?;
+        if !answers.missing.is_empty() {
             eprintln!(
                 "WARNING: the containers on these nodes are unknown: {}.",
-                human_list(&missing)
+                human_list(&answers.missing)
             );
         }
+        site.is_removed = stack::recall_removed(name, &mut answers.given);
+        let mounts = site.mounts_of(&answers.given);
 
         let writers = mounts
             .iter()
@@ -127,8 +142,8 @@ impl<'a> Site<'a> {
             let known = (!known.is_empty())
                 .then(|| format!(" These stacks have files there: {}.", human_list(known)));
             bail!(
-                "no stack and no project named {name:?} can write in {}.{} For a stack that is removed, name its volumes and \
-                 directories. Nothing was changed",
+                "no stack and no project named {name:?} can write in {}.{} You can also name volumes and directories. Nothing \
+                 was changed",
                 site.mount.display(),
                 known.unwrap_or_default()
             );
@@ -219,7 +234,7 @@ impl<'a> Site<'a> {
             ),
             Obstacle::Shared { place, stack } => {
                 format!(
-                    "The stack {} writes to {}, too",
+                    "The stack {} writes to {}, too. Mount that with `:ro` where it is only read",
                     printable(stack),
                     self.name_of(place)
                 )
@@ -268,6 +283,12 @@ impl<'a> Site<'a> {
         }
     }
 
+    /// An empty directory has none.
+    pub(super) fn has_files(&self, place: &PartPlace) -> bool {
+        let entries = self.mount.join(self.path_of(place)).read_dir();
+        self.exists(place) && !entries.is_ok_and(|mut entries| entries.next().is_none())
+    }
+
     /// As a command takes it.
     pub(super) fn name_of(&self, place: &PartPlace) -> String {
         match place {
@@ -276,7 +297,7 @@ impl<'a> Site<'a> {
         }
     }
 
-    fn shown_path(&self, path: &Path) -> String {
+    pub(super) fn shown_path(&self, path: &Path) -> String {
         printable(self.mount.join(path))
     }
 
@@ -312,10 +333,8 @@ impl<'a> Site<'a> {
         mount.path.as_ref().is_some_and(is_in_place)
     }
 
-    /// The mounts on all nodes, and the nodes that have not answered.
-    pub(super) fn mounts(&self) -> Result<(Vec<SiteMount>, Vec<String>)> {
-        let answers = all_nodes::path_users(self.store)?;
-        Ok((stack::mounts_of(&answers.given, self), answers.missing))
+    pub(super) fn mounts_of(&self, machines: &[(String, MachinePaths)]) -> Vec<SiteMount> {
+        stack::mounts_of(machines, self)
     }
 }
 

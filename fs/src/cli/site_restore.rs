@@ -1,104 +1,68 @@
-//! The steps of a restore under a running site: its plan, the replacement, and the wait for its containers.
+//! The steps that `volume restore`, `backup restore` and `undelete` share. `docs/design/volumes.md` has the reasons.
+//!
+//! 1. **Plan**: [`SiteRestore::confirm`] prints what will happen, and asks.
+//! 2. **Stage**: the caller or the daemon builds each part where no program sees it.
+//! 3. **Swap**: [`SiteRestore::swap`] has the daemon replace all parts in one log entry.
+//! 4. **Restart**: each node restarts its programs, and [`SiteRestore::await_programs`] watches them.
 
 mod plan;
 mod programs;
+mod users;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use bramble_base::human::progress::ProgressMeter;
-use bramble_base::human::{human_list, human_time, parse};
+use bramble_base::human::{human_list, parse};
+use bramble_proto::VolumeRestore;
 use bramble_proto::admin_client::AdminClient;
 use bramble_proto::volume_request::Action;
-use bramble_proto::{PathClaimList, VolumeRestore};
-use bramble_volumes::{PartPlace, PartVersion, PathClaims, RestorePart, Restored, VolumeList};
+use bramble_volumes::{PartPlace, PartVersion, RestorePart, Restored, VolumeList};
 use raftstore::clock::{Clock as _, SystemClock};
 use raftstore::disk::{Disk as _, RealDisk};
 use tonic::transport::Channel;
 
-use self::plan::RestorePlan;
+use self::plan::{RestorePlan, other_program_lines};
 pub(super) use self::plan::{RestorePoint, time_with_age};
-use self::programs::{RestartWatch, SitePrograms};
-use super::site::{Site, SiteMount, StayReason};
+use self::programs::{RestartWatch, failure};
+use self::users::{SiteUsers, present_programs};
+use super::drain::docker_of;
+use super::site::{Site, StayReason};
 use crate::command::admin::{self, ask_volumes, next_progress, parse_answer, send_volume_action};
+use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, Explain as _, terminal, tree};
 use crate::import::path_copier::PathCopier;
 
-/// A database on a slow device can take minutes to recover.
-const RESTART_WAIT_MAX: Duration = Duration::from_secs(180);
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-fn programs_of(site: &Site<'_>, mounts: &[SiteMount]) -> SitePrograms {
-    let (mut own, mut others): (Vec<_>, Vec<_>) = mounts.iter().partition(|mount| site.is_used_by(mount));
-
-    // A container restarts after the one whose network it shares.
-    let mut next = 0;
-    while let Some(&owner) = own.get(next) {
-        own.extend(others.extract_if(.., |mount| {
-            mount.node == owner.node && mount.user.network_owner.as_ref() == Some(&owner.user.name)
-        }));
-        next += 1;
-    }
-    programs::programs_of(own.into_iter().map(|mount| (mount.node.as_str(), &mount.user)))
-}
-
-/// The programs that a restore concerns now.
-fn running_programs(site: &Site<'_>, mounts: &[SiteMount]) -> SitePrograms {
-    let mut programs = programs_of(site, mounts);
-    programs.retain(|_, program| !program.has_finished());
-    programs
-}
-
-/// The programs that have files of the site open.
-fn other_users(site: &Site<'_>) -> BTreeSet<String> {
-    let mut users = BTreeSet::new();
-    for place in &site.places {
-        let path = site.path_of(place).into_os_string().into_encoded_bytes().into();
-        // The path may be missing.
-        let claims = ask_volumes::<PathClaims>(site.store, Action::PathClaims(PathClaimList { path }));
-        users.extend(claims.unwrap_or_default().users);
-    }
-    users
-}
-
-fn service_updates_s(site: &Site<'_>, mounts: &[SiteMount]) -> BTreeMap<String, i64> {
-    let is_own =
-        |mount: &&SiteMount| site.is_used_by(mount) || site.stack.is_some() && mount.user.stack == site.stack;
-    let own = mounts.iter().filter(is_own);
-    own.filter_map(|mount| Some((mount.user.name.clone(), mount.user.updated_s?)))
-        .collect()
+/// Fails if a restore of the site would take a mount from a program.
+pub(super) fn check_mounts(site: &Site<'_>) -> CommandResult {
+    SiteUsers::of(site).map(drop)
 }
 
 /// A restore to which the administrator has agreed.
 pub(super) struct SiteRestore<'a> {
     site: &'a Site<'a>,
-    before: SitePrograms,
+    before: SiteUsers,
 }
 
 impl<'a> SiteRestore<'a> {
     /// Prints the plan, and asks. A script needs no answer for named parts that no program uses.
     pub(super) fn confirm(site: &'a Site<'a>, point: &RestorePoint, has_agreed: bool) -> Result<Self> {
-        let (mounts, missing) = site.mounts()?;
-        let before = running_programs(site, &mounts);
-        let has_plain_parts = site
-            .places
-            .iter()
-            .any(|place| matches!(place, PartPlace::Plain(_)));
+        let before = SiteUsers::of(site)?;
         let plan = RestorePlan {
             point,
             parts: site.places.iter().map(|place| site.name_of(place)).collect(),
+            has_files: site.places.iter().any(|place| site.has_files(place)),
+            has_plain_parts: site
+                .places
+                .iter()
+                .any(|place| matches!(place, PartPlace::Plain(_))),
             stays: &site.stays,
-            programs: &before,
-            other_users: if before.is_empty() {
-                other_users(site)
-            } else {
-                BTreeSet::new()
-            },
-            updates_s: service_updates_s(site, &mounts),
-            silent_nodes: if has_plain_parts { missing } else { Vec::new() },
+            users: &before,
             now_s: SystemClock.wall().sec,
         };
         eprintln!("{plan}");
@@ -106,14 +70,14 @@ impl<'a> SiteRestore<'a> {
         if !has_agreed {
             match terminal::ask("Go on? [y/N]") {
                 Some(answer) => ensure!(parse::boolean(&answer) == Ok(true), "nothing was changed"),
-                None if !plan.has_users() && site.stack.is_none() => {}
+                None if before.is_empty() && site.stack.is_none() => {}
                 None => bail!("nothing was changed, because the files are in use. Add --yes to go on"),
             }
         }
         Ok(Self { site, before })
     }
 
-    /// Replaces each place with its version, and says how to undo that.
+    /// Replaces each place with its version in a snapshot.
     pub(super) fn replace(&mut self, versions: &[PartVersion]) -> CommandResult {
         let site = self.site;
         let has_files = versions.iter().any(|version| !version.is_directory);
@@ -121,6 +85,8 @@ impl<'a> SiteRestore<'a> {
             .then(|| tree::lock(&site.mount, "restore-of-files"))
             .transpose()?;
         let staging = format!("{}/restored-files", tree::DIR);
+        let files = PathCopier::new()?;
+
         let mut parts = Vec::new();
         for (place, version) in site.places.iter().zip(versions) {
             parts.push(match place {
@@ -129,12 +95,8 @@ impl<'a> SiteRestore<'a> {
                     std::fs::create_dir_all(site.mount.join(&staging))
                         .cannot("create", site.mount.join(&staging))?;
                     let meter = ProgressMeter::new(Arc::new(SystemClock), "copy");
-                    PathCopier::new()?.copy(
-                        &site.mount.join(version.source.mounted_path()),
-                        &site.mount.join(&from),
-                        true,
-                        meter,
-                    )?;
+                    let saved = site.mount.join(version.source.mounted_path());
+                    files.copy(&saved, &site.mount.join(&from), true, meter)?;
                     RestorePart::File {
                         path: path.clone(),
                         from,
@@ -143,18 +105,30 @@ impl<'a> SiteRestore<'a> {
                 _ => RestorePart::Tree(place.clone(), version.source.clone()),
             });
         }
-        let existing = Vec::from_iter(site.places.iter().filter(|place| site.exists(place)));
         for (place, version) in site.places.iter().zip(versions) {
             if let PartPlace::Plain(path) = place {
-                PathCopier::new()?.copy_parents(
-                    &site.mount.join(version.source.mounted_path()),
-                    &site.mount.join(path),
-                )?;
+                let saved = site.mount.join(version.source.mounted_path());
+                files.copy_parents(&saved, &site.mount.join(path))?;
             }
         }
-        self.note_programs()?;
+
+        let swapped = self.swap(&parts);
+        if has_files {
+            RealDisk
+                .remove_dir_all(&site.mount.join(&staging))
+                .cannot("remove", site.mount.join(&staging))?;
+        }
+        swapped
+    }
+
+    /// Puts one staged part into each place, and says how to undo that.
+    pub(super) fn swap(&mut self, parts: &[RestorePart]) -> CommandResult {
+        let site = self.site;
+        self.look_again()?;
+        let existing = Vec::from_iter(site.places.iter().filter(|place| site.exists(place)));
+
         let action = Action::Restore(VolumeRestore {
-            json: serde_json::to_string(&parts)?,
+            json: serde_json::to_string(parts)?,
         });
         let answer = admin::ask(site.store, admin::TREE_TIMEOUT, async |client| {
             tokio::select! {
@@ -162,12 +136,8 @@ impl<'a> SiteRestore<'a> {
                 never = show_copies(client) => match never {},
             }
         });
-        if has_files {
-            RealDisk
-                .remove_dir_all(&site.mount.join(&staging))
-                .cannot("remove", site.mount.join(&staging))?;
-        }
         let Restored { undo_snapshot } = parse_answer(&answer?)?;
+
         let list: VolumeList = ask_volumes(site.store, Action::List(Default::default()))?;
         for place in &site.places {
             match place {
@@ -192,34 +162,52 @@ impl<'a> SiteRestore<'a> {
         Ok(())
     }
 
-    /// The question or a download can have taken long.
-    fn note_programs(&mut self) -> CommandResult {
-        if !self.before.is_empty() {
-            self.before = running_programs(self.site, &self.site.mounts()?.0);
+    /// The question or a download can have taken long, so this comes right before the swap.
+    fn look_again(&mut self) -> CommandResult {
+        let mut now = SiteUsers::of(self.site)?;
+        now.others
+            .retain(|name, _| !self.before.others.contains_key(name));
+        for line in other_program_lines(&now) {
+            eprintln!("{line}");
         }
+
+        let started = now
+            .programs
+            .keys()
+            .filter(|name| !self.before.programs.contains_key(*name));
+        let started = Vec::from_iter(started);
+        if !started.is_empty() {
+            eprintln!(
+                "These have started since, and lose their files, too: {}.",
+                human_list(started)
+            );
+        }
+        self.before.programs = now.programs;
         Ok(())
     }
 
     /// Returns when all containers that had the old files run steadily with the restored ones.
     pub(super) fn await_programs(&self) -> CommandResult {
-        if self.before.is_empty() {
+        if self.site.is_removed {
+            println!("The stack is removed. Deploy it again.");
+        }
+        let before = &self.before.programs;
+        if before.is_empty() {
             return Ok(());
         }
+        self.update_services()?;
 
         let began = SystemClock.monotonic();
         let mut meter = ProgressMeter::new(Arc::new(SystemClock), "waiting");
-        let mut watch = RestartWatch::new(&self.before);
+        let mut watch = RestartWatch::new(before);
         let lacking = loop {
             // A daemon or a Docker that does not answer now may answer the next time.
-            let (mounts, _) = self.site.mounts().unwrap_or_default();
+            let now = present_programs(self.site).unwrap_or_default();
             let elapsed = SystemClock.monotonic().since(began);
-            let lacking = watch.lacking(&programs_of(self.site, &mounts), elapsed);
+            let lacking = watch.lacking(&now, elapsed);
 
-            let awaited: Vec<_> = lacking
-                .iter()
-                .filter(|name| self.before[**name].is_supervised)
-                .collect();
-            if awaited.is_empty() || elapsed >= RESTART_WAIT_MAX {
+            let awaited = watch.awaited(&lacking, elapsed);
+            if awaited.is_empty() {
                 break lacking;
             }
             meter.show(|_| human_list(awaited));
@@ -227,43 +215,30 @@ impl<'a> SiteRestore<'a> {
         };
         drop(meter);
 
-        let back: Vec<_> = self
-            .before
-            .keys()
-            .filter(|name| !lacking.contains(name))
-            .collect();
+        let back: BTreeSet<_> = before.keys().filter(|name| !lacking.contains(name)).collect();
         if !back.is_empty() {
             println!("Running with the restored files: {}.", human_list(back));
         }
-        self.judge(lacking)
+        match failure(before, lacking) {
+            Some(why) => bail!("the files are restored, but {why}"),
+            None => Ok(()),
+        }
     }
 
-    /// Fails if the site needs one of the programs that do not run.
-    fn judge(&self, mut lacking: BTreeSet<&String>) -> CommandResult {
-        lacking.retain(|name| !self.before[*name].is_one_off);
-        let (late, left): (Vec<_>, Vec<_>) = lacking
-            .into_iter()
-            .partition(|name| self.before[*name].is_supervised);
+    /// Restarts the services that Swarm would leave down. One node must do that for all.
+    fn update_services(&self) -> CommandResult {
+        for (name, program) in &self.before.programs {
+            if !program.needs_update {
+                continue;
+            }
 
-        let mut problems = Vec::new();
-        if !late.is_empty() {
-            problems.push(format!(
-                "these do not stay up with them after {}: {}. `bramble status` says more",
-                human_time(RESTART_WAIT_MAX.as_secs()),
-                human_list(late)
-            ));
+            let docker = docker_of(admin::parsed_status(self.site.store).ok().as_ref());
+            if let Err(error) = Runtime::new()?.block_on(docker.force_update(name)) {
+                eprintln!(
+                    "WARNING: cannot update {name}: {error}. Run `docker service update --force {name}` on a manager."
+                );
+            }
         }
-        if !left.is_empty() {
-            problems.push(format!(
-                "these lack them until you restart them: {}",
-                human_list(left)
-            ));
-        }
-        ensure!(
-            problems.is_empty(),
-            "the files are restored, but {}",
-            problems.join(". And ")
-        );
         Ok(())
     }
 }

@@ -5,13 +5,13 @@ mod moments;
 use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
+use bramble_base::human::moment::WantedMoment;
 use bramble_proto::VolumeSnapshot;
 use bramble_proto::volume_request::Action;
-use bramble_volumes::{BACKUP_SNAPSHOT_NAME, TakenSnapshots};
+use bramble_volumes::{BACKUP_SNAPSHOT_NAME, TakenSnapshots, VolumeList};
 use clap::Args;
 use raftstore::meta::OUTSIDE_NAME;
 
-use self::moments::WantedMoment;
 use super::site::{Site, StayReason};
 use super::site_restore::{RestorePoint, SiteRestore};
 use super::volume::{split, warn_of_missed_nodes};
@@ -75,8 +75,24 @@ fn parts_and_snapshot(names: &[String], has_stack: bool) -> Result<(Vec<String>,
     }
 }
 
+/// The name for a snapshot of a stack's `volumes`. If the stack itself has taken that name, the daemon refuses it.
+fn free_name(list: &VolumeList, stack: &str, volumes: &[String], name: String) -> String {
+    let owners_of = |name: &str| {
+        let named = list.all_snapshots().filter(|snapshot| snapshot.name == name);
+        let owners = named.map(|snapshot| &snapshot.volume);
+        Vec::from_iter(owners.filter(|owner| volumes.contains(owner)))
+    };
+
+    let long = moments::name_with_stack(stack, &name);
+    if owners_of(&name) == [OUTSIDE_NAME] || !owners_of(&long).is_empty() {
+        long
+    } else {
+        name
+    }
+}
+
 pub(super) fn take(args: &SnapshotArgs) -> CommandResult {
-    let (mut volumes, name) = parts_and_snapshot(&args.names, args.stack.is_some())?;
+    let (mut volumes, mut name) = parts_and_snapshot(&args.names, args.stack.is_some())?;
     if let Some(stack) = &args.stack {
         let site = Site::of_stack(&args.store, stack)?;
         // Docker creates a volume only for its first container.
@@ -93,6 +109,7 @@ pub(super) fn take(args: &SnapshotArgs) -> CommandResult {
             !volumes.is_empty(),
             "the stack {stack} has no volumes yet. Nothing was changed"
         );
+        name = free_name(&site.list, stack, &volumes, name);
     } else if let Some(path) = volumes
         .iter()
         .find(|name| name.contains('/') && *name != OUTSIDE_NAME)
@@ -150,7 +167,7 @@ pub(super) fn restore(args: &SnapshotRestoreArgs) -> CommandResult {
         Some(stack) => Site::of_stack(store, stack)?,
         None => Site::of_names(store, &names)?,
     };
-    let moment_arguments = wanted.as_ref().map(WantedMoment::arguments).unwrap_or_default();
+    let moment_arguments = wanted.as_ref().map(moments::arguments).unwrap_or_default();
     site.check_whole(|names| format!("bramble volume restore {names}{moment_arguments}"))?;
 
     let moment = moments::choose(&site, wanted.as_ref())?;

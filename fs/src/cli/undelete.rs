@@ -9,10 +9,12 @@ use anyhow::{Error, Result, anyhow, bail, ensure};
 use bramble_backup::BackupCall;
 use bramble_backup::client::{BackupDaemon as _, MountedTree, ResticRepository, VersionStamp};
 use bramble_base::human::calendar::shown_time;
+use bramble_base::human::moment::WantedMoment;
 use bramble_base::human::progress::ProgressMeter;
 use bramble_base::human::{human_bytes, human_table};
 use bramble_proto::VolumeList as ListRequest;
 use bramble_proto::volume_request::Action;
+use bramble_volumes::{PartPlace, PartVersion, RestorePart, RestoreSource};
 use clap::Args;
 use parking_lot::Mutex;
 use raftstore::clock::SystemClock;
@@ -20,6 +22,8 @@ use raftstore::disk::{Disk as _, RealDisk};
 
 use self::versions::{VersionSearch, VersionSource, stamp_of};
 use super::backup::LocalDaemon;
+use super::site::{Site, shell_word};
+use super::site_restore::{RestorePoint, SiteRestore};
 use crate::command::store_arg::StoreArg;
 use crate::command::{CommandResult, Explain as _, tree};
 use crate::import::path_copier::PathCopier;
@@ -27,7 +31,8 @@ use crate::import::path_copier::PathCopier;
 /// Bring back a file or a directory that was deleted or overwritten.
 ///
 /// Takes the newest version that a snapshot or a backup has, with its owner, mode and times. If the file exists, takes the
-/// newest version with another size or time, and needs --as or --replace.
+/// newest version with another size or time, and needs --as or --replace. A directory also takes the place of an empty one,
+/// and the containers with a mount of it restart.
 #[derive(Debug, Args)]
 pub(super) struct UndeleteArgs {
     #[command(flatten)]
@@ -72,31 +77,53 @@ pub(super) fn run(args: &UndeleteArgs) -> CommandResult {
             )
         })?,
     };
-    let present = files.metadata(&path)?.as_ref().map(stamp_of);
+    let present = stamp_of(&files, &path)?;
     if args.list {
         return args.list(&search, present);
     }
     let target = resolve(args.copy.as_ref().unwrap_or(&path), &mount)?;
-    let is_taken = args.check_target(&files, &target)?;
+    let taken = args.check_target(&files, &target)?;
     let (source, stamp) = args.choose(&search, present)?;
+    ensure!(
+        taken.is_none_or(|taken| taken.is_directory == stamp.is_directory),
+        "{} is of another kind than its version in {}, and nothing was changed. Remove it, or restore a copy with --as NEW-PATH",
+        target.display(),
+        source.describe()
+    );
+
+    if stamp.is_directory
+        && args.copy.is_none()
+        && let Some(inside) = search.path.to_str()
+    {
+        return args.restore_directory(&search, &source, inside);
+    }
+
     println!(
         "Found in {} ({}, changed {}).",
         source.describe(),
         size_text(&stamp),
         shown_time(stamp.mtime.sec)
     );
-    args.restore(&search, &source, stamp.size_bytes, &target)?;
+    args.with_version(&search, &source, stamp.size_bytes, |from| {
+        if args.copy.is_none() {
+            files.copy_parents(from, &target)?;
+        }
+        Ok(files.copy(from, &target, taken.is_some(), meter("copy"))?)
+    })?;
     println!("Restored {}, with its owner and mode.", target.display());
-    if is_taken {
-        println!("If a running container has a bind mount of this single file, restart it.");
+    if taken.is_some() {
+        println!("If a running container has a bind mount of it, restart that container.");
     }
     Ok(())
 }
 
+fn meter(label: &str) -> ProgressMeter {
+    ProgressMeter::new(Arc::new(SystemClock), label)
+}
+
 impl UndeleteArgs {
-    fn accepts(&self, source: &VersionSource) -> bool {
-        self.date.is_none_or(|until_s| source.saved_at_s <= until_s)
-            && self.id.as_ref().is_none_or(|id| *id == source.id)
+    fn wanted(&self) -> WantedMoment {
+        WantedMoment::new(self.id.as_deref(), self.date)
     }
 
     fn has_choice(&self) -> bool {
@@ -116,7 +143,7 @@ impl UndeleteArgs {
 
     fn list(&self, search: &VersionSearch<'_>, present: Option<VersionStamp>) -> CommandResult {
         let (mut versions, mut errors) = (Vec::new(), Vec::new());
-        for version in search.versions(|source| self.accepts(source)) {
+        for version in search.versions(&self.wanted()) {
             version.map_or_else(
                 |error| errors.push(error.to_string()),
                 |version| versions.push(version),
@@ -150,13 +177,18 @@ impl UndeleteArgs {
         Ok(())
     }
 
-    /// Returns whether the restore replaces a file.
-    fn check_target(&self, files: &PathCopier, target: &Path) -> Result<bool> {
-        let advice = match files.metadata(target)? {
-            None => return Ok(false),
-            Some(found) if found.is_dir() => "name a file in it",
-            Some(_) if self.replace => return Ok(true),
-            Some(_) => "add --replace",
+    /// Returns what the restore replaces: a file, or an empty directory.
+    fn check_target(&self, files: &PathCopier, target: &Path) -> Result<Option<VersionStamp>> {
+        let found = stamp_of(files, target)?;
+        let advice = match found {
+            None => return Ok(None),
+            Some(stamp) if stamp.is_empty_directory && self.copy.is_none() => return Ok(found),
+            Some(stamp) if stamp.is_directory => format!(
+                "name a file in it. Outside of volumes, `bramble volume restore {}` replaces all its files",
+                shell_word(&target.to_string_lossy())
+            ),
+            Some(_) if self.replace => return Ok(found),
+            Some(_) => "add --replace".into(),
         };
         Err(anyhow!(
             "{} exists, and nothing was changed. Restore a copy with --as NEW-PATH, or {advice}. --list shows the versions",
@@ -169,11 +201,16 @@ impl UndeleteArgs {
         search: &VersionSearch<'_>,
         present: Option<VersionStamp>,
     ) -> Result<(VersionSource, VersionStamp)> {
-        let (mut has_gap, mut has_same) = (false, false);
-        for version in search.versions(|source| self.accepts(source)) {
+        let mut has_gap = false;
+        let mut has_same = false;
+        let mut emptied = None;
+        for version in search.versions(&self.wanted()) {
             match version {
                 // A snapshot can have followed the mistake.
                 Ok((_, stamp)) if !self.has_choice() && is_same_file(&stamp, present) => has_same = true,
+                Ok(version) if !self.has_choice() && version.1.is_empty_directory => {
+                    emptied.get_or_insert(version);
+                }
                 Ok((source, _)) if has_gap && self.id.is_none() => {
                     bail!(
                         "a newer version may exist, so nothing was changed. To take {}, use --id {}",
@@ -188,6 +225,12 @@ impl UndeleteArgs {
                 }
             }
         }
+
+        match emptied {
+            Some(version) if !has_gap && present.is_none() => return Ok(version),
+            Some(_) if !has_gap => bail!("{} is empty in all snapshots and backups", self.path.display()),
+            _ => {}
+        }
         bail!(match (has_gap, has_same) {
             (true, _) => "no version was found, but the search was incomplete".into(),
             (_, true) => {
@@ -198,13 +241,57 @@ impl UndeleteArgs {
         })
     }
 
-    fn restore(
+    /// Nothing is lost, so the command does not ask. `path` is relative to the mount point.
+    fn restore_directory(
         &self,
         search: &VersionSearch<'_>,
         source: &VersionSource,
-        size_bytes: u64,
-        target: &Path,
+        path: &str,
     ) -> CommandResult {
+        let mut site = Site::empty(&self.store)?;
+        let whole = site
+            .whole_part(Path::new(path))?
+            .filter(|_| source.backup.is_none());
+        site.places = vec![whole.clone().unwrap_or_else(|| PartPlace::Plain(path.into()))];
+        if whole.is_none() {
+            self.check_volume(search, source)?;
+        }
+        let point = RestorePoint {
+            name: format!("the {} {}", source.kind(), source.id),
+            time_s: Some(source.saved_at_s),
+        };
+        let mut restore = SiteRestore::confirm(&site, &point, true)?;
+
+        if whole.is_some() {
+            let source = RestoreSource {
+                volume: source.volume.clone(),
+                snapshot: source.id.clone(),
+                path: search
+                    .path
+                    .strip_prefix(&source.directory)?
+                    .to_string_lossy()
+                    .into(),
+            };
+            restore.replace(&[PartVersion {
+                source,
+                is_directory: true,
+                created_s: point.time_s.unwrap_or_default(),
+            }])?;
+        } else {
+            // The daemon copies only whole volumes and plain directories. A rename brings any other copy into its place.
+            self.with_version(search, source, 0, |from| {
+                let target = search.mount.join(path);
+                search.files.copy_parents(from, &target)?;
+                let draft = search.files.draft(from, &target, meter("copy"))?;
+                let from = draft.path.strip_prefix(search.mount)?.to_string_lossy().into();
+                let path = path.into();
+                restore.swap(&[RestorePart::File { path, from }])
+            })?;
+        }
+        restore.await_programs()
+    }
+
+    fn check_volume(&self, search: &VersionSearch<'_>, source: &VersionSource) -> CommandResult {
         // A plain directory in its place would prevent the restore of the volume.
         if self.copy.is_none() && !search.mount.join(&source.directory).exists() {
             bail!(
@@ -212,14 +299,20 @@ impl UndeleteArgs {
                 source.volume
             );
         }
+        Ok(())
+    }
+
+    /// Gives `copy` the path of a version. That of a backup is downloaded first.
+    fn with_version(
+        &self,
+        search: &VersionSearch<'_>,
+        source: &VersionSource,
+        size_bytes: u64,
+        copy: impl FnOnce(&Path) -> CommandResult,
+    ) -> CommandResult {
+        self.check_volume(search, source)?;
         let _lock = tree::lock(&search.overview.mount, "undelete")?;
-        let meter = |label| ProgressMeter::new(Arc::new(SystemClock), label);
-        let copy = |from: &Path| {
-            if self.copy.is_none() {
-                search.files.copy_parents(from, target)?;
-            }
-            Ok(search.files.copy(from, target, self.replace, meter("copy"))?)
-        };
+
         // restic follows symbolic links, so it must not write where a container can create one.
         let download = search.mount.join(tree::DIR).join("undelete");
         let remove_download = || RealDisk.remove_dir_all(&download).cannot("remove", &download);

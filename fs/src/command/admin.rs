@@ -53,7 +53,6 @@ pub(crate) fn volume_timeout(action: &Action) -> Duration {
         | Action::Snapshot(_)
         | Action::Quota(_)
         | Action::Survey(_)
-        | Action::PathClaims(_)
         | Action::TopDirectories(_) => TREE_TIMEOUT,
         Action::List(_)
         | Action::Get(_)

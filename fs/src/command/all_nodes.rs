@@ -9,9 +9,11 @@ use bramble_cluster::client::peers::Peers;
 use bramble_cluster::client::wire::WireError;
 use bramble_data_dir::memory_dir::served_layout;
 use bramble_data_dir::tls::Credentials;
+use bramble_programs::RestoreForecast;
 use bramble_proto::PathUsersRequest;
 use bramble_status::MemberStatus;
-use bramble_swarm::PathUser;
+use bramble_swarm::{KnownStack, PathUser};
+use serde::de::DeserializeOwned;
 
 use super::admin;
 use super::runtime::Runtime;
@@ -56,19 +58,31 @@ pub(crate) fn ask<R: PeerRequest, T>(
     Ok(NodeAnswers { given, missing })
 }
 
+#[derive(Default)]
 pub(crate) struct MachinePaths {
     /// The node's mount point.
     pub(crate) mount: PathBuf,
     pub(crate) users: Vec<PathUser>,
+    /// `None` unless the request has replaced paths, and the node can tell.
+    pub(crate) forecast: Option<RestoreForecast>,
+    pub(crate) stacks: Vec<KnownStack>,
 }
 
 /// The containers, services and local volumes of all machines.
-pub(crate) fn path_users(store: &Path) -> Result<NodeAnswers<MachinePaths>> {
-    ask(store, PathUsersRequest {}, |answer| {
+pub(crate) fn path_users(store: &Path, request: PathUsersRequest) -> Result<NodeAnswers<MachinePaths>> {
+    ask(store, request, |answer| {
         Ok(MachinePaths {
             mount: answer.mount.into(),
-            users: serde_json::from_str(&answer.json)
-                .map_err(|error| WireError::Malformed(error.to_string()))?,
+            users: parse_field(&answer.json)?,
+            forecast: parse_field(&answer.forecast_json)?,
+            stacks: parse_field(&answer.stacks_json)?,
         })
     })
+}
+
+fn parse_field<T: DeserializeOwned + Default>(json: &str) -> Result<T, WireError> {
+    if json.is_empty() {
+        return Ok(T::default());
+    }
+    serde_json::from_str(json).map_err(|error| WireError::Malformed(error.to_string()))
 }

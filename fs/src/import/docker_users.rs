@@ -13,7 +13,7 @@ use crate::command::all_nodes;
 
 /// Returns whether it has named any. The copy does not depend on the answer, so a failure is only a note.
 pub(super) fn report(store: &Path, source: &ImportSource) -> bool {
-    let answers = match all_nodes::path_users(store) {
+    let answers = match all_nodes::path_users(store, Default::default()) {
         Ok(answers) => answers,
         Err(why) => {
             say(&format!(

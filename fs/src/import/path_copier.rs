@@ -2,20 +2,43 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bramble_base::human::progress::ProgressMeter;
 use bramble_base::tree::{OpenTree, path_of, stat_of};
+use parking_lot::Mutex;
 use rustix::fs::{OFlags, RenameFlags};
 use rustix::io::Errno;
 
 use super::copier::FileCopier;
 use super::error::{ImportError, ImportResult};
 use super::listing::{FileStamp, TreeListing, list_tree};
+use super::parallel;
 use super::plan::CopyJob;
 
 /// The directory for an unfinished copy. It is beside the target, because a rename cannot enter a volume.
 const DRAFT_NAME: &str = ".bramble-unfinished-copy";
+
+/// Each shared file waits for its commit, and one flush of the devices serves all that wait.
+const THREADS_MAX: usize = 64;
+
+/// A complete copy. What no rename has taken is removed with this value.
+pub(crate) struct DraftCopy {
+    parent: OpenTree,
+    pub(crate) path: PathBuf,
+}
+
+impl DraftCopy {
+    fn remove(&self) {
+        let _ = std::fs::remove_dir_all(Path::new(&path_of(&self.parent.root)).join(DRAFT_NAME));
+    }
+}
+
+impl Drop for DraftCopy {
+    fn drop(&mut self) {
+        self.remove();
+    }
+}
 
 /// Takes absolute paths, and follows no symbolic link in them. Only one copier may work in a directory at a time.
 pub(crate) struct PathCopier(OpenTree);
@@ -40,6 +63,14 @@ impl PathCopier {
         found.map_err(|error| ImportError::io("read", path, error))
     }
 
+    /// For a directory.
+    pub(crate) fn is_empty(&self, path: &Path) -> ImportResult<bool> {
+        let directory = subtree(&self.0, path)?;
+        let entries = std::fs::read_dir(path_of(&directory.root));
+        let mut entries = entries.map_err(|error| ImportError::io("read", path, error))?;
+        Ok(entries.next().is_none())
+    }
+
     /// Creates the missing directories above `to`. Each gets the attributes of the one as far above `from`.
     pub(crate) fn copy_parents(&self, from: &Path, to: &Path) -> ImportResult<()> {
         let pairs: Vec<_> = from.ancestors().zip(to.ancestors()).skip(1).collect();
@@ -61,36 +92,42 @@ impl PathCopier {
         may_replace: bool,
         meter: ProgressMeter,
     ) -> ImportResult<()> {
-        let ((source, name), (parent, new_name)) = (self.split(from)?, self.split(to)?);
-        let (listing, failed) = (list(&source, name)?, |error| ImportError::io("write", to, error));
-        let remove_draft = || {
-            drop(std::fs::remove_dir_all(
-                Path::new(&path_of(&parent.root)).join(DRAFT_NAME),
-            ))
+        let draft = self.draft(from, to, meter)?;
+        let (directory, name) = self.split(&draft.path)?;
+        let (parent, new_name) = self.split(to)?;
+        let flags = if may_replace {
+            RenameFlags::empty()
+        } else {
+            RenameFlags::NOREPLACE
         };
+
+        let failed = |error| ImportError::io("write", to, error);
+        rustix::fs::renameat_with(&directory.root, name, &parent.root, new_name, flags).map_err(failed)?;
+        drop(draft);
+        parent.sync().map_err(failed)
+    }
+
+    /// Makes a copy that a rename can bring to `to`.
+    pub(crate) fn draft(&self, from: &Path, to: &Path, meter: ProgressMeter) -> ImportResult<DraftCopy> {
+        let (source, name) = self.split(from)?;
+        let listing = list(&source, name)?;
+        let draft = DraftCopy {
+            parent: self.split(to)?.0,
+            path: to.with_file_name(DRAFT_NAME).join(name),
+        };
+
         // An interrupted command can have left one.
-        remove_draft();
-        parent.make_directory(Path::new(DRAFT_NAME)).map_err(failed)?;
-        let copied = subtree(&parent, Path::new(DRAFT_NAME)).and_then(|draft| {
-            copy_all(
-                &FileCopier {
-                    source: &source,
-                    target: &draft,
-                    room: None,
-                    shares_bytes: true,
-                },
-                &listing,
-                meter,
-            )?;
-            let flags = if may_replace {
-                RenameFlags::empty()
-            } else {
-                RenameFlags::NOREPLACE
-            };
-            rustix::fs::renameat_with(&draft.root, name, &parent.root, new_name, flags).map_err(failed)
-        });
-        remove_draft();
-        copied.and_then(|()| parent.sync().map_err(failed))
+        draft.remove();
+        let made = draft.parent.make_directory(Path::new(DRAFT_NAME));
+        made.map_err(|error| ImportError::io("write", to, error))?;
+        let copier = FileCopier {
+            source: &source,
+            target: &subtree(&draft.parent, Path::new(DRAFT_NAME))?,
+            room: None,
+            shares_bytes: true,
+        };
+        copy_all(&copier, &listing, meter)?;
+        Ok(draft)
     }
 
     /// Returns the directory of `path`, and the name in it.
@@ -123,7 +160,7 @@ fn list(tree: &OpenTree, name: &Path) -> ImportResult<TreeListing> {
         .collect())
 }
 
-fn copy_all(copier: &FileCopier<'_>, listing: &TreeListing, mut meter: ProgressMeter) -> ImportResult<()> {
+fn copy_all(copier: &FileCopier<'_>, listing: &TreeListing, meter: ProgressMeter) -> ImportResult<()> {
     let mut jobs = BTreeMap::<u64, CopyJob>::new();
     for (path, &stamp) in listing {
         if stamp.is_dir() {
@@ -143,12 +180,21 @@ fn copy_all(copier: &FileCopier<'_>, listing: &TreeListing, mut meter: ProgressM
             );
         }
     }
-    let (mut done_bytes, total_bytes) = (0, jobs.values().map(|job| job.stamp.stored_bytes).sum());
-    for job in jobs.values() {
-        meter.update(done_bytes, total_bytes);
+
+    let jobs = Vec::from_iter(jobs.into_values());
+    let total_bytes = jobs.iter().map(|job| job.stamp.stored_bytes).sum();
+    let progress = Mutex::new((meter, 0));
+    let device_of = |tree: &OpenTree| rustix::fs::fstat(&tree.root).map(|stat| stat.st_dev);
+    let is_shared = device_of(copier.source) == device_of(copier.target);
+    let threads = if is_shared { THREADS_MAX } else { 1 };
+    parallel::map_on(threads, &jobs, |job| {
         copier.copy(job)?;
-        done_bytes += job.stamp.stored_bytes;
-    }
+        let (meter, done_bytes) = &mut *progress.lock();
+        *done_bytes += job.stamp.stored_bytes;
+        meter.update(*done_bytes, total_bytes);
+        Ok(())
+    })?;
+
     // New entries would change the times of a directory.
     for (path, _) in listing.iter().filter(|(_, stamp)| stamp.is_dir()) {
         copy_attributes((copier.source, path), (copier.target, path))?;

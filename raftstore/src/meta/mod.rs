@@ -34,7 +34,7 @@ pub use applied::AppliedState;
 pub use batch::*;
 pub use error::{MetaError, Refusal};
 pub use event::{Event, Observer};
-pub use history::{Keeper, Keepers, SnapshotSpan, snapshot_number};
+pub use history::{Keeper, Keepers, SnapshotSpan, row_ino, snapshot_ino, snapshot_number};
 pub use join::*;
 pub use levels::*;
 pub use lock_index::FileLocks;

@@ -38,7 +38,9 @@ pub struct FileMapping {
 }
 
 impl FileMapping {
-    fn parse(line: &str) -> Option<Self> {
+    /// Takes a line of `/proc/PID/maps`.
+    #[must_use]
+    pub fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split(' ');
         let (access, (major, minor)) = (fields.nth(1)?, fields.nth(1)?.split_once(':')?);
         let number = |text| u32::from_str_radix(text, 16).ok();

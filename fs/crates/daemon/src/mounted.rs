@@ -15,7 +15,7 @@ use bramble_data_dir::memory_dir::{RUN_DIR, is_run_dir_in_memory};
 use bramble_docker::{DockerPlugin, PluginSocket, local_volumes};
 use bramble_fuse::{self as fuse, MountHandle, MountOptions, MountParts};
 use bramble_posix::{PosixLimits, Vfs};
-use bramble_programs::{MountLocks, ProgramRescue, RescueSettings};
+use bramble_programs::{MountLocks, ProgramRescue, RescueSettings, RestoreForecaster};
 use bramble_status::events::EventKind;
 use bramble_status::process::memory_resident_bytes;
 use bramble_volumes::{DockerAccess, Nodes, OpenFileSearch, SnapshotScheduler, Volumes, VolumesParts};
@@ -185,6 +185,8 @@ impl MountedFilesystem {
         if let Some((rescue, _)) = &rescue {
             let watch = RestoreWatch::new(Arc::clone(&backend) as Arc<dyn Backend>);
             node.meta().observe(Arc::clone(&watch) as Arc<dyn Observer>);
+            let forecaster = RestoreForecaster::new(Arc::clone(rescue), Arc::clone(&watch) as _);
+            node.mount().forecaster.get_or_init(|| forecaster);
             scheduler.spawn_boxed(watch.run(Arc::clone(rescue), Arc::clone(&volumes)));
         }
         let name = &node.store().config.name;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bramble_backend::Backend;
 use bramble_base::task;
 use bramble_programs::{FileFate, FileFates, ProgramRescue, ReplacedSearch};
-use bramble_volumes::Volumes;
+use bramble_volumes::{Volumes, contains_any};
 use parking_lot::Mutex;
 use raftstore::clock::{Clock as _, Moment, SystemClock};
 use raftstore::kv::KvError;
@@ -78,6 +78,29 @@ impl RestoreWatch {
         }
     }
 
+    /// Ends at the first name that is missing. The path begins at the tree's root.
+    fn inodes_along(&self, path: &Path) -> Vec<Ino> {
+        let reader = self.backend.reader();
+        let inodes = path.iter().skip(1).scan(ROOT_INO, |at, name| {
+            *at = reader.lookup(*at, name.as_encoded_bytes()).ok()??.ino;
+            Some(*at)
+        });
+        inodes.collect()
+    }
+
+    fn is_below(&self, ino: Ino, top: Ino) -> Result<bool, KvError> {
+        let reader = self.backend.reader();
+        let Some(inode) = reader.inode(ino)? else {
+            return Ok(false);
+        };
+        if inode.kind == FileKind::Directory {
+            return contains_any(&reader, top, &[ino]);
+        }
+
+        let project = reader.project(inode.project)?;
+        Ok(ino == top || project.is_some_and(|project| project.root == top))
+    }
+
     fn fate(&self, ino: Ino) -> Result<FileFate, KvError> {
         let reader = self.backend.reader();
         let Some(inode) = reader.inode(ino)? else {
@@ -100,14 +123,17 @@ impl FileFates for RestoreWatch {
     }
 
     fn restored_at(&self, path: &Path) -> Option<Moment> {
-        let (reader, restored) = (self.backend.reader(), self.restored.lock().clone());
-        let inodes = path.iter().skip(1).scan(ROOT_INO, |at, name| {
-            *at = reader.lookup(*at, name.as_encoded_bytes()).ok()??.ino;
-            Some(*at)
-        });
-        inodes
+        let restored = self.restored.lock().clone();
+        self.inodes_along(path)
+            .into_iter()
             .filter_map(|ino| Some(restored.iter().find(|(top, _)| *top == ino)?.1))
             .max()
+    }
+
+    fn lies_in(&self, inode: u64, path: &Path) -> bool {
+        let along = self.inodes_along(path);
+        let top = along.last().filter(|_| along.len() + 1 == path.iter().count());
+        top.is_some_and(|top| self.is_below(inode, *top).unwrap_or(false))
     }
 }
 

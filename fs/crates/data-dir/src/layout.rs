@@ -22,6 +22,7 @@
 //!   repairs       repairs of data that the device has lost (JSON)
 //!   probe         exists while the device is being checked after a failure
 //!   vip.json      the last settings of `bramble vip`
+//!   stacks.json   the mounts of the stacks that Docker has or had
 //!   removed       exists once the cluster has removed this node
 //!   docker-used   exists while this machine's Docker is in a Swarm, or has containers that use the filesystem
 //!   damaged-*/    damaged data that a repair has moved aside
@@ -190,6 +191,10 @@ impl Layout {
     #[must_use]
     pub fn vip(&self) -> PathBuf {
         self.root.join("vip.json")
+    }
+    #[must_use]
+    pub fn known_stacks(&self) -> PathBuf {
+        self.root.join("stacks.json")
     }
     #[must_use]
     pub fn docker_used(&self) -> PathBuf {

@@ -1,13 +1,14 @@
 //! Gives a container the new mount, or ends it in the way that its supervisor allows.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use bramble_base::task;
 use bramble_swarm::{ContainerDetails, DockerSocket, TaskRestart, TaskVerdict};
 use futures::future::join_all;
 
 use crate::copies::{BareDirectory, MountCopy};
+use crate::forecast::RestoreEffect;
 use crate::helper::{HelperError, HelperRequest};
 use crate::owner::Supervised;
 use crate::processes::{MountView, SeenProcess, distinct_views};
@@ -94,7 +95,7 @@ fn ending_after_restore(supervisor: Supervisor, danger: Danger, saves_elsewhere:
 type EndingRule = fn(Supervisor, Danger, bool) -> Ending;
 
 pub(crate) struct LostContainer<'p> {
-    owner: &'p Supervised,
+    pub(crate) owner: &'p Supervised,
     /// The oldest comes first.
     pub(crate) members: Vec<&'p SeenProcess>,
     /// The process that waits for the container: a shim of containerd, or conmon.
@@ -105,8 +106,17 @@ pub(crate) struct LostContainer<'p> {
 }
 
 impl LostContainer<'_> {
-    fn views(&self) -> Vec<&MountView> {
+    pub(crate) fn views(&self) -> Vec<&MountView> {
         distinct_views(self.members.iter().copied())
+    }
+
+    /// Where its runtime has given it mounts.
+    pub(crate) fn declared_points(&self) -> Vec<PathBuf> {
+        self.bundle.as_ref().map(Bundle::mount_points).unwrap_or_default()
+    }
+
+    fn details(&self) -> Option<&ContainerDetails> {
+        self.runtime.as_ref().map(|(_, details)| details)
     }
 
     fn is_of(&self, runtime: RuntimeKind) -> bool {
@@ -136,6 +146,37 @@ impl LostContainer<'_> {
     }
 }
 
+/// Each container of which a process fulfils `is_wanted`, as far as /proc shows it.
+pub(crate) fn containers_among(
+    all: &[SeenProcess],
+    is_wanted: impl Fn(&SeenProcess) -> bool,
+) -> Vec<LostContainer<'_>> {
+    let wanted = all
+        .iter()
+        .filter(|process| process.is_in_container() && is_wanted(process));
+    let owners = BTreeSet::from_iter(wanted.filter_map(|process| process.owner.as_ref()));
+
+    let mut containers = Vec::new();
+    for owner in owners {
+        let members = Vec::from_iter(all.iter().filter(|process| process.owner.as_ref() == Some(owner)));
+        let parents = members.iter().filter_map(|member| {
+            all.iter()
+                .find(|other| other.stat.key.id == member.stat.parent_id && other.owner != member.owner)
+        });
+        let mut monitors =
+            parents.filter_map(|parent| Some((parent, Bundle::of(owner.key(), parent.stat.key.id)?)));
+        let (monitor, bundle) = monitors.next().unzip();
+        containers.push(LostContainer {
+            owner,
+            members,
+            monitor,
+            bundle,
+            runtime: None,
+        });
+    }
+    containers
+}
+
 impl Sweep<'_> {
     /// Asks the runtimes about each container of which a process fulfils `is_lost`.
     pub(crate) async fn containers<'p>(
@@ -143,35 +184,17 @@ impl Sweep<'_> {
         all: &'p [SeenProcess],
         is_lost: impl Fn(&SeenProcess) -> bool,
     ) -> Vec<LostContainer<'p>> {
-        let lost = all
-            .iter()
-            .filter(|process| process.is_in_container() && is_lost(process));
-        let owners = BTreeSet::from_iter(lost.filter_map(|process| process.owner.as_ref()));
-        let inspected = owners.into_iter().map(async |owner| {
-            let members = Vec::from_iter(all.iter().filter(|process| process.owner.as_ref() == Some(owner)));
-            let parents = members.iter().filter_map(|member| {
-                all.iter()
-                    .find(|other| other.stat.key.id == member.stat.parent_id && other.owner != member.owner)
+        let inspected = containers_among(all, is_lost)
+            .into_iter()
+            .map(async |mut container| {
+                if let Some(bundle) = &container.bundle
+                    && let Some(socket) = self.rescue.socket_of(bundle.runtime)
+                    && let Some(Ok(details)) = briefly(socket.inspect_container(container.owner.key())).await
+                {
+                    container.runtime = Some((socket, details));
+                }
+                container
             });
-            let mut monitors =
-                parents.filter_map(|parent| Some((parent, Bundle::of(owner.key(), parent.stat.key.id)?)));
-            let (monitor, bundle) = monitors.next().unzip();
-            let mut runtime = None;
-            if let Some(socket) = bundle
-                .as_ref()
-                .and_then(|bundle| self.rescue.socket_of(bundle.runtime))
-                && let Some(Ok(details)) = briefly(socket.inspect_container(owner.key())).await
-            {
-                runtime = Some((socket, details));
-            }
-            LostContainer {
-                owner,
-                members,
-                monitor,
-                bundle,
-                runtime,
-            }
-        });
         join_all(Vec::from_iter(inspected)).await
     }
 
@@ -363,6 +386,35 @@ impl Sweep<'_> {
         }
     }
 
+    async fn supervisor_after_restore(&self, container: &LostContainer<'_>) -> Supervisor {
+        let supervisor = self.supervisor(container).await;
+        let may_restart = container
+            .details()
+            .is_some_and(ContainerDetails::restarts_after_restore);
+        if supervisor == Supervisor::Nobody && may_restart {
+            Supervisor::Restore
+        } else {
+            supervisor
+        }
+    }
+
+    /// What [`Self::end_after_restore`] would do.
+    pub(crate) async fn effect_of_restore(
+        &self,
+        container: &LostContainer<'_>,
+        is_confined: bool,
+    ) -> RestoreEffect {
+        let supervisor = self.supervisor_after_restore(container).await;
+        let is_killed = container.is_rival() && !is_confined;
+        let is_paused = container.details().is_some_and(ContainerDetails::is_paused);
+        let is_spared = ending_after_restore(supervisor, Danger::None, false) == Ending::Spare;
+        match (is_killed, is_spared) {
+            (true, true) => RestoreEffect::End,
+            (false, _) if is_spared || is_paused => RestoreEffect::Keep,
+            _ => RestoreEffect::Restart,
+        }
+    }
+
     /// For a container that has a replaced file. Without a mount of that file, it could also reach the restored ones.
     pub(crate) async fn end_after_restore(
         &self,
@@ -370,12 +422,7 @@ impl Sweep<'_> {
         is_confined: bool,
         memory: &mut SweepMemory,
     ) {
-        let details = container.runtime.as_ref().map(|(_, details)| details);
-        let mut supervisor = self.supervisor(container).await;
-        if supervisor == Supervisor::Nobody && details.is_some_and(ContainerDetails::restarts_after_restore) {
-            supervisor = Supervisor::Restore;
-        }
-
+        let supervisor = self.supervisor_after_restore(container).await;
         if container.is_rival() && !is_confined {
             self.note_container_end(container, supervisor, "killing");
             self.kill(&container.members).await;
@@ -399,7 +446,7 @@ impl Sweep<'_> {
             self.rescue.settings.clock.monotonic(),
             container.members[0].stat.key,
         );
-        let details = container.runtime.as_ref().map(|(_, details)| details);
+        let details = container.details();
         let stopped_at = memory.stopped_at.get(&first).copied();
         let is_overdue =
             supervisor == Supervisor::Kubelet && stopped_at.is_some_and(|at| now >= at + POD_GRACE);
@@ -436,21 +483,9 @@ impl Sweep<'_> {
                     .as_ref()
                     .filter(|_| supervisor != Supervisor::Kubelet)
                 {
-                    // The runtime answers after the grace period.
                     Some((socket, _)) => {
-                        let (socket, id) = (socket.clone(), container.owner.key().to_owned());
-                        let now_ms = self.rescue.now_ms();
-                        task::spawn(async move {
-                            let stopped = match supervisor {
-                                Supervisor::Runtime | Supervisor::Restore => {
-                                    socket.restart_container(&id, now_ms).await
-                                }
-                                _ => socket.stop_container(&id).await,
-                            };
-                            if let Err(error) = stopped {
-                                tracing::warn!(id, %error, "the restart of a container has not ended well yet");
-                            }
-                        });
+                        let restarts = matches!(supervisor, Supervisor::Runtime | Supervisor::Restore);
+                        self.rescue.begin_stop(socket, container.owner.key(), restarts);
                     }
                     // Without this signal, the end of the grace period kills it.
                     None => _ = self.ask(HelperRequest::Terminate(first)).await,

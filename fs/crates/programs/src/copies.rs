@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use bramble_base::mount::DISPLACED_SUFFIX;
 use bramble_base::mount::mount_point::MOUNT_TYPE;
 use bramble_base::mount::mount_table::{self, MountEntry};
 use rustix::mount::MountAttrFlags;
@@ -23,6 +24,17 @@ impl MountCopy<'_> {
             .is_some_and(|above| above.escaped_point != "/" && (above.is_shared() || above.is_slave()))
     }
 
+    /// Whether it lies directly in the root filesystem of its table.
+    pub(crate) fn is_at_top(&self) -> bool {
+        self.parent.is_some_and(|parent| parent.escaped_point == "/")
+    }
+
+    /// The path from the tree's root that a program reaches at `point` through this copy.
+    pub(crate) fn tree_path(&self, point: &Path) -> Option<PathBuf> {
+        let below = point.strip_prefix(self.entry.point()).ok()?;
+        Some(shown_directory(&self.entry).iter().chain(below).collect())
+    }
+
     pub(crate) fn restrictions(&self) -> MountAttrFlags {
         let all = [
             ("ro", MountAttrFlags::MOUNT_ATTR_RDONLY),
@@ -41,7 +53,10 @@ impl MountCopy<'_> {
 /// The path that a copy shows, from the tree's root.
 pub(crate) fn shown_directory(entry: &MountEntry<'_>) -> PathBuf {
     // The kernel marks each name that has left its cache.
-    entry.root().trim_end_matches("//deleted").into()
+    let root = entry.root();
+    let names = root.trim_end_matches("//deleted").split('/');
+    let names = Vec::from_iter(names.map(|name| name.trim_end_matches(DISPLACED_SUFFIX)));
+    names.join("/").into()
 }
 
 /// The directory below the mount. A container that has bound it while nothing was mounted has no copy, and no tree.

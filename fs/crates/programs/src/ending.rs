@@ -54,6 +54,15 @@ pub(crate) struct Rival<'p> {
     pub(crate) processes: Vec<&'p SeenProcess>,
 }
 
+impl Rival<'_> {
+    pub(crate) fn name(&self) -> String {
+        match self.service {
+            Some(unit) => unit.key().to_owned(),
+            None => self.processes[0].describe(),
+        }
+    }
+}
+
 /// `all` has the oldest process first.
 pub(crate) fn rivals<'p>(all: &'p [SeenProcess], whole_services: &BTreeSet<&Supervised>) -> Vec<Rival<'p>> {
     let mut rivals = Vec::<Rival<'_>>::new();
@@ -109,21 +118,23 @@ fn family<'p>(member: &'p SeenProcess, all: &'p [SeenProcess]) -> Vec<&'p SeenPr
 }
 
 impl Sweep<'_> {
+    pub(crate) async fn rivals_among<'p>(&self, all: &'p [SeenProcess]) -> Vec<Rival<'p>> {
+        let whole = self
+            .whole_services(all.iter().filter(|process| process.is_rival))
+            .await;
+        let whole = whole.into_keys().filter(|service| !hosts_others(service, all));
+        rivals(all, &whole.collect())
+    }
+
     /// Kills the programs outside of containers that could write beside a successor. Returns the other processes.
     pub(crate) async fn kill_rivals(&self) -> Vec<SeenProcess> {
         for round in (0..ENDING_ROUNDS_MAX).take_while(|_| self.rescue.settings.includes_machine) {
             let all = self.scan().await;
-            let whole = self
-                .whole_services(all.iter().filter(|process| process.is_rival))
-                .await;
-            let whole = whole.into_keys().filter(|service| !hosts_others(service, &all));
-            let rivals = rivals(&all, &whole.collect());
+            let rivals = self.rivals_among(&all).await;
             // A later round finds only the rest of these programs.
             for rival in rivals.iter().filter(|_| round == 0) {
                 let first = rival.processes[0];
-                let name = rival
-                    .service
-                    .map_or_else(|| first.describe(), |unit| unit.key().to_owned());
+                let name = rival.name();
                 self.note_end(&name, rival.service, "killing");
                 let newest_start_ticks = all.last().map_or(0, |newest| newest.stat.key.start_ticks);
                 let killed = rival.service.is_none().then(|| {

@@ -8,7 +8,8 @@
 //! 3. It puts the new mount in the place of each dead copy, or restarts the program ([`repair`], [`containers`]).
 //! 4. It starts the containers and services that are down ([`restarts`]).
 //!
-//! The programs that have lost files to a restore end and start by the same rules ([`replaced`]).
+//! The programs that have lost files to a restore end and start by the same rules ([`replaced`]), and the plan of a restore
+//! names them beforehand ([`forecast`]).
 //!
 //! Signals and mounts need privileges, so a [`helper`] makes these calls.
 
@@ -16,6 +17,7 @@ mod access;
 mod containers;
 mod copies;
 mod ending;
+mod forecast;
 pub mod helper;
 mod owner;
 mod pods;
@@ -30,6 +32,7 @@ mod runtimes;
 mod services;
 mod sweep;
 
+pub use forecast::{LostMount, RestoreEffect, RestoreForecast, RestoreForecaster};
 pub use replaced::{FileFate, FileFates, ReplacedSearch};
 pub use report::LostPrograms;
 pub use rescue::{MountLocks, ProgramRescue, RescueSettings};

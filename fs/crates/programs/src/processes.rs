@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bramble_base::process::{file_mappings, process_ids, process_text};
+use bramble_base::process::{FileMapping, file_mappings, process_ids, process_text};
 use raftstore::clock::Moment;
 use rustix::fs::{AtFlags, CWD, OFlags, StatxFlags, makedev};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -259,6 +259,22 @@ fn watched_inodes(info: &str) -> impl Iterator<Item = (u64, u64)> {
             field("ino:")?,
         ))
     })
+}
+
+/// The inodes of `device` that a process has open or mapped, each with its path as the process sees it.
+pub(crate) fn held_files(process: ProcessKey, device: u64) -> Vec<(u64, PathBuf)> {
+    let descriptors = fs::read_dir(process.path("fd")).into_iter().flatten().flatten();
+    let opened = descriptors.filter_map(|entry| {
+        let (_, inode) = identify(&entry.path()).filter(|(own, _)| *own == device)?;
+        Some((inode, fs::read_link(entry.path()).ok()?))
+    });
+
+    let maps = process_text(process.id, "maps");
+    let mapped = maps.lines().filter_map(|line| {
+        let mapping = FileMapping::parse(line).filter(|mapping| mapping.device == device)?;
+        Some((mapping.ino, line[line.find('/')?..].into()))
+    });
+    opened.chain(mapped).collect()
 }
 
 /// The device and the inode behind a link of /proc, from the kernel's cache.

@@ -1,6 +1,6 @@
 //! Gives the machine and its services the new mount, or restarts them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crate::containers::LostContainer;
@@ -10,8 +10,20 @@ use crate::helper::{HelperError, HelperRequest, Replacement};
 use crate::owner::Supervised;
 use crate::processes::{MountView, ProcessKey, SeenProcess, distinct_views};
 use crate::runtimes::Bundle;
+use crate::services::ServiceState;
 use crate::sweep::{Sweep, SweepMemory};
 use crate::{pods, services};
+
+/// The service of a process, if a restart repeats no job and ends no other program. `whole` is from [`Sweep::whole_services`].
+pub(crate) fn restartable_service<'p>(
+    process: &'p SeenProcess,
+    whole: &BTreeMap<&Supervised, ServiceState>,
+    all: &[SeenProcess],
+) -> Option<&'p Supervised> {
+    let service = process.owner.as_ref()?;
+    let state = whole.get(service)?;
+    (!state.run.is_job && !hosts_others(service, all)).then_some(service)
+}
 
 impl Sweep<'_> {
     /// Replaces the dead copies, and tells `status` what `all` have lost. Returns whether they have lost anything.
@@ -74,9 +86,7 @@ impl Sweep<'_> {
     ) -> BTreeSet<String> {
         let (whole, mut names) = (self.whole_services(stuck.iter().copied()).await, BTreeSet::new());
         for process in stuck {
-            let service = process.owner.as_ref().filter(|service| {
-                whole.get(service).is_some_and(|state| !state.run.is_job) && !hosts_others(service, all)
-            });
+            let service = restartable_service(process, &whole, all);
             let first = all
                 .iter()
                 .find(|other| other.owner == process.owner)

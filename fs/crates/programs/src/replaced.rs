@@ -8,7 +8,7 @@ use bramble_base::mount::mount_table;
 use raftstore::clock::Moment;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 
-use crate::containers::LostContainer;
+use crate::containers::{LostContainer, containers_among};
 use crate::copies::{MountCopy, copies_of, shown_directory};
 use crate::ending::is_protected;
 use crate::processes::{MountView, ProcessKey, SeenProcess, distinct_views};
@@ -32,6 +32,9 @@ pub trait FileFates: Send + Sync + 'static {
 
     /// When this daemon has seen the last restore of `path`, or of a directory above it. The path begins at the tree's root.
     fn restored_at(&self, path: &Path) -> Option<Moment>;
+
+    /// Whether the inode is `path`, or lies below it. False for a plain file below it, which knows no directory.
+    fn lies_in(&self, inode: u64, path: &Path) -> bool;
 }
 
 /// A bind mount of a directory or file that is not present.
@@ -40,7 +43,6 @@ struct StaleCopy {
     point: PathBuf,
     fate: FileFate,
     name: String,
-    /// It lies directly in the root filesystem of its table.
     is_at_top: bool,
 }
 
@@ -77,7 +79,7 @@ fn stale_copies(view: &MountView, device: u64, fates: &dyn FileFates) -> Vec<Sta
         point: copy.entry.point().into(),
         fate: fate_of(&copy, view, fates),
         name: describe_copy(&copy),
-        is_at_top: copy.parent.is_some_and(|parent| parent.escaped_point == "/"),
+        is_at_top: copy.is_at_top(),
     });
     judged.filter(|copy| copy.fate != FileFate::Present).collect()
 }
@@ -87,11 +89,7 @@ type StaleCopies = BTreeMap<ProcessKey, Vec<StaleCopy>>;
 
 /// The worst fate of what the container was given. One with the machine's whole tree also has the mounts of other containers.
 fn mounted_fate(container: &LostContainer<'_>, stale: &StaleCopies) -> FileFate {
-    let declared = container
-        .bundle
-        .as_ref()
-        .map(|bundle| bundle.mount_points())
-        .unwrap_or_default();
+    let declared = container.declared_points();
     let copies = container
         .members
         .iter()
@@ -101,11 +99,30 @@ fn mounted_fate(container: &LostContainer<'_>, stale: &StaleCopies) -> FileFate 
     own.map(|copy| copy.fate).max().unwrap_or(FileFate::Present)
 }
 
+/// Whether a restore has replaced the directory on which the container had a mount. The kernel has then dropped that mount.
+fn has_lost_mount_point(container: &LostContainer<'_>, device: u64, fates: &dyn FileFates) -> bool {
+    let declared = container.declared_points();
+    let started_at = container.members[0].stat.key.started_at();
+    let is_restored = |path: PathBuf| fates.restored_at(&path) >= Some(started_at);
+
+    let views = container.views();
+    let mut copies = views.iter().flat_map(|view| copies_of(&view.table, &[device]));
+    copies.any(|copy| {
+        // A copy that is itself replaced shows the old directories.
+        !is_restored(shown_directory(&copy.entry))
+            && declared
+                .iter()
+                .filter_map(|point| copy.tree_path(point))
+                .any(is_restored)
+    })
+}
+
 /// The passes of one daemon.
 pub struct ReplacedSearch {
     rescue: Arc<ProgramRescue>,
     fates: Arc<dyn FileFates>,
     memory: SweepMemory,
+    has_seen_restore: bool,
 }
 
 impl ReplacedSearch {
@@ -115,12 +132,14 @@ impl ReplacedSearch {
             rescue,
             fates,
             memory: SweepMemory::default(),
+            has_seen_restore: false,
         }
     }
 
     /// Calls `writers_ended` as soon as no program with an old file can write to a restored one. Returns the worst fate that
     /// any program has.
     pub async fn pass(&mut self, is_after_restore: bool, writers_ended: impl FnOnce()) -> FileFate {
+        self.has_seen_restore |= is_after_restore;
         let (rescue, memory) = (&*self.rescue, &mut self.memory);
         let Some(mut mount) = rescue.device_on_mount_point().and_then(RecordedMount::of) else {
             writers_ended();
@@ -158,8 +177,16 @@ impl ReplacedSearch {
             names.extend(copies.iter().map(|copy| (copy.name.clone(), copy.fate)));
             sweep.renew_machine_mounts(machine, copies, device, memory).await;
         }
+
+        let mut unmounted = containers_among(&all, |_| self.has_seen_restore);
+        unmounted.retain(|container| has_lost_mount_point(container, device, &*self.fates));
+        let is_unmounted = |process: &SeenProcess| {
+            let mut owners = unmounted.iter().map(|container| container.owner);
+            owners.any(|owner| process.owner.as_ref() == Some(owner))
+        };
+        let has_replaced = |process: &SeenProcess| process.hold.is_some() || is_unmounted(process);
         let is_lost =
-            |process: &SeenProcess| process.hold.is_some() || stale.contains_key(&process.view.process);
+            |process: &SeenProcess| has_replaced(process) || stale.contains_key(&process.view.process);
         let mut containers = sweep.containers(&all, is_lost).await;
         containers.sort_by_key(|container| !container.is_rival());
         let mut writers_ended = Some(writers_ended);
@@ -168,12 +195,11 @@ impl ReplacedSearch {
                 writers_ended();
             }
             let mounted = mounted_fate(container, &stale);
-            let holds = container.members.iter().any(|member| member.hold.is_some());
+            let holds = container.members.iter().any(|member| has_replaced(member));
             let fate = if holds { FileFate::Replaced } else { mounted };
             if fate == FileFate::Replaced {
-                sweep
-                    .end_after_restore(container, mounted == FileFate::Replaced, memory)
-                    .await;
+                let is_confined = mounted == FileFate::Replaced && !is_unmounted(container.members[0]);
+                sweep.end_after_restore(container, is_confined, memory).await;
             }
             names.extend((fate != FileFate::Present).then(|| (container.name(), fate)));
         }

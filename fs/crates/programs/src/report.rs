@@ -36,8 +36,8 @@ impl LostPrograms {
         });
         let with_removed = listed(&self.with_removed).map(|names| {
             format!(
-                "these programs still have a directory that was removed or restored: {names}. Restart them, and repeat a bind \
-                 mount. In a shell, run `cd \"$PWD\"`"
+                "these programs still have a directory that was removed or restored: {names}. `bramble undelete PATH` brings \
+                 a removed one back. Otherwise restart them, and repeat a bind mount. In a shell, run `cd \"$PWD\"`"
             )
         });
         let down = limited(&self.down.lock()).into_iter();

@@ -246,10 +246,9 @@ impl ProgramRescue {
             return None;
         }
 
-        let now_ms = self.now_ms();
         let casualty = Casualty {
             was_ended: true,
-            ..Casualty::new(Supervised::Container(container.id.clone()), now_ms)
+            ..Casualty::new(Supervised::Container(container.id.clone()), self.now_ms())
         };
         self.change_record(|record| _ = record.casualties.insert(container.name(), casualty));
         tracing::warn!(
@@ -257,15 +256,25 @@ impl ProgramRescue {
             "restarting a container that has lost its network"
         );
 
-        // The runtime answers after the grace period.
+        self.begin_stop(runtime, &container.id, true);
+        Some(())
+    }
+
+    /// Returns at once, because the runtime answers only after the container's grace period.
+    pub(crate) fn begin_stop(&self, runtime: &DockerSocket, id: &str, restarts: bool) {
         let runtime = runtime.clone();
-        let id = container.id.clone();
+        let id = id.to_owned();
+        let now_ms = self.now_ms();
         task::spawn(async move {
-            if let Err(error) = runtime.restart_container(&id, now_ms).await {
+            let stopped = if restarts {
+                runtime.restart_container(&id, now_ms).await
+            } else {
+                runtime.stop_container(&id).await
+            };
+            if let Err(error) = stopped {
                 tracing::warn!(id, %error, "the restart of a container has not ended well yet");
             }
         });
-        Some(())
     }
 
     /// Docker does not apply a restart policy again after a start has failed.

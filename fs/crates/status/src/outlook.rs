@@ -184,6 +184,20 @@ mod tests {
     }
 
     #[test]
+    fn a_volume_is_full_when_one_write_may_not_fit() {
+        let is_full = |limit_bytes: u64, free_bytes| {
+            let volume = VolumeUse {
+                limit_bytes: Some(limit_bytes),
+                used_bytes: limit_bytes - free_bytes,
+                ..VolumeUse::default()
+            };
+            volume.is_full()
+        };
+        assert!(is_full(1 << 30, WRITE_BYTES_MAX) && !is_full(1 << 30, WRITE_BYTES_MAX + 1));
+        assert!(is_full(800, 100) && !is_full(800, 101));
+    }
+
+    #[test]
     fn says_how_many_nodes_may_fail_now() {
         for (nodes, may_fail) in [(3, 1), (5, 2)] {
             assert_eq!(

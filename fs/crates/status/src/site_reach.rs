@@ -1,9 +1,10 @@
 //! Finds out how far back the snapshots can take each stack of Swarm.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bramble_base::human::calendar::shown_time;
+use bramble_base::human::moment::SavedMoment as _;
 use bramble_swarm::FilesPlace;
 use bramble_volumes::{PartPlace, PartSearch};
 use raftstore::kv::KvError;
@@ -23,7 +24,7 @@ pub struct SiteReach {
     pub moments: usize,
     /// The times of the oldest and of the newest one: seconds since 1970.
     pub span_s: Option<(i64, i64)>,
-    /// It also writes outside of the tree, so `--stack` refuses it.
+    /// It also writes outside of the tree, in a part of a volume, or where another stack writes. So `--stack` refuses it.
     pub is_split: bool,
 }
 
@@ -72,27 +73,49 @@ pub(crate) fn of_stacks(reader: &Reader, swarm: &SwarmView, mount: &Path) -> Res
     if stacks.is_empty() {
         return Ok(Vec::new());
     }
-    let (search, mut sites) = (PartSearch::new(reader)?, Vec::new());
+
+    let search = PartSearch::new(reader)?;
+    let mut places_of = BTreeMap::new();
+    let mut paths_of = BTreeMap::new();
     for (stack, mounts) in stacks.into_iter().take(SITES_MAX) {
         let mut places = Vec::new();
+        let mut paths = Vec::new();
         for (path, volume) in mounts {
-            places.extend(match Path::new(path).strip_prefix(mount) {
-                Ok(path) => search.locate(path)?,
-                Err(_) => Some(PartPlace::Volume(volume.clone())),
-            });
+            if let Ok(path) = Path::new(path).strip_prefix(mount) {
+                places.extend(search.locate(path)?);
+                paths.push(path.to_owned());
+            } else {
+                let place = PartPlace::Volume(volume.clone());
+                paths.push(search.path_of(&place));
+                places.push(place);
+            }
         }
+        places_of.insert(stack, places);
+        paths_of.insert(stack, paths);
+    }
+
+    let mut sites = Vec::new();
+    for (stack, places) in places_of {
+        let tops = Vec::from_iter(places.iter().map(|place| search.path_of(place)));
+        let is_in_part = |path: &PathBuf| tops.iter().any(|top| path.starts_with(top));
+        let own = &paths_of[stack];
+        let is_exact = own.iter().all(is_in_part) && tops.iter().all(|top| own.contains(top));
+        let is_shared = paths_of
+            .iter()
+            .any(|(other, paths)| *other != stack && paths.iter().any(is_in_part));
+
         let times_s = Vec::from_iter(
             search
                 .moments(&places)?
                 .iter()
-                .filter(|moment| moment.is_regular())
+                .filter(|moment| moment.is_whole() && !moment.is_last_resort())
                 .map(|moment| moment.created_s),
         );
         sites.push(SiteReach {
             stack: stack.clone(),
             moments: times_s.len(),
             span_s: times_s.first().copied().zip(times_s.last().copied()),
-            is_split: split.contains(stack),
+            is_split: split.contains(stack) || !is_exact || is_shared,
         });
     }
     Ok(sites)

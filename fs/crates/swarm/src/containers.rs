@@ -21,6 +21,8 @@ pub struct Container {
     /// The first one is the container's own name, with a leading slash.
     names: Option<Vec<String>>,
     state: String,
+    #[serde(rename = "Created")]
+    pub(crate) created_s: i64,
     /// As `docker ps` shows it.
     status: String,
     labels: Option<BTreeMap<String, String>>,

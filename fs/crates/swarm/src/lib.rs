@@ -22,6 +22,7 @@ pub use enrolment::rules::{NodeSwarmReport, SwarmReport};
 pub use enrolment::{managers, rules};
 pub use images::has_image;
 pub use paths::bind_mounts::find_bind_mount;
+pub use paths::known_stacks::{KnownStack, StackMemory, StackMounts};
 pub use paths::path_users::{DockerMount, PathUser, PathUserKind};
 pub use paths::storage::{FilesPlace, ServiceFiles};
 pub use services::{ServiceReplicas, SwarmService};

@@ -52,7 +52,7 @@ pub struct SwarmService {
     /// When a job has last begun.
     job_run: String,
     /// Swarm replaces no task that has ended.
-    never_restarts: bool,
+    pub(crate) never_restarts: bool,
     /// See [`PathUser::updated_s`](crate::PathUser::updated_s).
     pub(crate) updated_s: Option<i64>,
     pub(crate) attempts_max: Option<u64>,
@@ -214,9 +214,9 @@ impl SwarmService {
         }
     }
 
-    /// Whether Swarm keeps at least one task running.
+    /// Whether it is meant to have a running task.
     pub(crate) fn is_supervised(&self) -> bool {
-        matches!(self.mode, ServiceMode::Replicated(1..) | ServiceMode::Global) && !self.never_restarts
+        matches!(self.mode, ServiceMode::Replicated(1..) | ServiceMode::Global)
     }
 
     pub(crate) fn can_finish(&self) -> bool {

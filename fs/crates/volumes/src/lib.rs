@@ -12,7 +12,6 @@ mod node_commits;
 mod options;
 mod ownership;
 mod parts;
-mod path_claims;
 mod request;
 mod restore;
 mod room;
@@ -33,8 +32,9 @@ pub use options::{
     take_schedule,
 };
 pub use ownership::EXCLUSIVE_LABEL;
-pub use parts::{BACKUP_SNAPSHOT_NAME, PartPlace, PartSearch, PartVersion, RestoreSource, SiteMoment};
-pub use path_claims::PathClaims;
+pub use parts::{
+    BACKUP_SNAPSHOT_NAME, PartPlace, PartSearch, PartVersion, RestoreSource, SiteMoment, contains_any,
+};
 pub use request::NewVolume;
 pub use restore::{RestorePart, Restored};
 pub use room::{ChunkDevice, DeviceSpace, KeptSnapshot, SnapshotLoss, SnapshotShortage};
@@ -43,6 +43,6 @@ pub use schedule::{
     is_initial_schedule_record,
 };
 pub use service::{Nodes, OpenFileSearch, Removal, Volumes, VolumesError, VolumesParts};
-pub use status::{CLAIM_LABEL, SnapshotStatus, VolumeList, VolumeStatus};
+pub use status::{CLAIM_LABEL, INSTALLATION_LABEL, SnapshotStatus, VolumeList, VolumeStatus};
 pub use survey::{DirectoryUse, PathSurvey};
 pub use users::VolumeContainers;

@@ -3,15 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use bramble_base::space::{is_scheduled_name, is_undo_name, round_name};
+use bramble_base::human::moment::SavedMoment;
+use bramble_base::space::{is_restore_undo, is_scheduled_name, is_undo_name, round_name};
 use raftstore::kv::KvError;
 use raftstore::meta::{
     FileKind, Ino, Inode, OUTSIDE_NAME, ProjectKind, ROOT_INO, Reader, Snapshot, VOLUMES_DIRECTORY,
-    snapshots_entry,
+    snapshot_ino, snapshots_entry,
 };
 use serde::{Deserialize, Serialize};
 
 use super::service::{Volumes, VolumesError};
+use super::undo::REMOVALS_S_MAX;
 
 /// Each backup run takes snapshots of this name, and removes them again.
 pub const BACKUP_SNAPSHOT_NAME: &str = "bramble-backup";
@@ -90,19 +92,27 @@ impl SiteMoment {
     /// Whether each part that existed has a snapshot, and all are of the same moment.
     #[must_use]
     pub fn is_whole(&self) -> bool {
-        let is_near = |version: &PartVersion| version.created_s.abs_diff(self.created_s) <= MOMENT_S_MAX;
+        let spread_s = if is_undo_name(&self.name) {
+            REMOVALS_S_MAX + MOMENT_S_MAX
+        } else {
+            MOMENT_S_MAX
+        };
+        let is_near = |version: &PartVersion| version.created_s.abs_diff(self.created_s) <= spread_s;
         self.lacking().next().is_none() && self.versions.iter().flatten().all(is_near)
     }
+}
 
-    /// Whether a date can stand for it. A restore or a removal has saved what its user did not want.
-    #[must_use]
-    pub fn is_regular(&self) -> bool {
-        self.is_whole() && !is_undo_name(&self.name)
+impl SavedMoment for SiteMoment {
+    fn time_s(&self) -> i64 {
+        self.created_s
     }
 
-    #[must_use]
-    pub fn has_name(&self, name: &str) -> bool {
+    fn has_name(&self, name: &str) -> bool {
         MomentKey::of(&self.name) == MomentKey::of(name)
+    }
+
+    fn is_last_resort(&self) -> bool {
+        is_restore_undo(&self.name)
     }
 }
 
@@ -128,7 +138,7 @@ pub(super) fn find(reader: &Reader, mut at: Ino, path: &str) -> Result<Option<In
 }
 
 /// Whether any of the `directories` is `top`, or lies below it.
-pub(super) fn contains_any(reader: &Reader, top: Ino, directories: &[Ino]) -> Result<bool, KvError> {
+pub fn contains_any(reader: &Reader, top: Ino, directories: &[Ino]) -> Result<bool, KvError> {
     for mut at in directories.iter().copied() {
         while at != ROOT_INO
             && at != top
@@ -200,6 +210,17 @@ impl<'a> PartSearch<'a> {
             rounds,
             roots,
         })
+    }
+
+    #[must_use]
+    pub fn path_of(&self, place: &PartPlace) -> PathBuf {
+        match place {
+            PartPlace::Plain(path) => path.into(),
+            PartPlace::Volume(name) => self
+                .paths
+                .get(name)
+                .map_or_else(|| Path::new(VOLUMES_DIRECTORY).join(name), PathBuf::from),
+        }
     }
 
     /// The part that has `path`. `None` if the path is Bramble's own, or contains a volume or a quota.
@@ -287,8 +308,14 @@ impl<'a> PartSearch<'a> {
         let mut moments = Vec::from_iter(moments.into_values());
         moments.sort_by_key(|(log_index, _)| *log_index);
         let mut moments: Vec<_> = moments.into_iter().map(|(_, moment)| moment).collect();
+
+        let plain_snapshots: BTreeMap<_, _> = self
+            .shown_moments(OUTSIDE_NAME)?
+            .into_iter()
+            .map(|(snapshot, named)| (MomentKey::of(&named.name), snapshot))
+            .collect();
         for (index, place) in places.iter().enumerate() {
-            self.mark_absences(place, index, &mut moments)?;
+            self.mark_absences(place, index, &plain_snapshots, &mut moments)?;
         }
         Ok(moments)
     }
@@ -298,13 +325,9 @@ impl<'a> PartSearch<'a> {
         &self,
         place: &PartPlace,
         index: usize,
+        plain_snapshots: &BTreeMap<MomentKey<'_>, &Snapshot>,
         moments: &mut [SiteMoment],
     ) -> Result<(), KvError> {
-        let plain_snapshots: BTreeMap<_, _> = self
-            .shown_moments(OUTSIDE_NAME)?
-            .into_iter()
-            .map(|(snapshot, named)| (MomentKey::of(&named.name), snapshot))
-            .collect();
         let created_s = self.first_creation_s(place.volume())?;
         let top = match place {
             PartPlace::Plain(path) => find(self.reader, ROOT_INO, path)?.map(|top| top.ino),
@@ -338,8 +361,7 @@ impl<'a> PartSearch<'a> {
                 return Ok(true);
             }
         }
-        // A snapshot adds the same offset to the number of each inode.
-        Ok(self.reader.inode(snapshot.root - ROOT_INO + ino)?.is_some())
+        Ok(self.reader.inode(snapshot_ino(snapshot.project, ino))?.is_some())
     }
 
     /// `None` if there is no such volume, or if a snapshot shows an earlier one of this name.

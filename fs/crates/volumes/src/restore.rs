@@ -12,6 +12,7 @@ use super::copies::PreparedCopy;
 use super::moment::check_outside;
 use super::parts::{PartPlace, RestoreSource, contains_any, find};
 use super::service::{Volumes, VolumesError};
+use super::status::INSTALLATION_LABEL;
 
 /// A plain directory is a project only for the restore, and any node ends such a project after 10 seconds.
 const SWAP_ATTEMPTS_MAX: u32 = 3;
@@ -19,7 +20,8 @@ const SWAP_ATTEMPTS_MAX: u32 = 3;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestorePart {
     Tree(PartPlace, RestoreSource),
-    /// The caller has copied the file to `from`, outside of volumes.
+    /// The caller has made a copy at `from`, which a rename can bring to `path`. That can be a file outside of volumes, or
+    /// a directory that takes the place of none or of an empty one.
     File {
         path: String,
         from: String,
@@ -58,7 +60,7 @@ fn tree_source(reader: &Reader, source: &RestoreSource) -> Result<TreeSource, Vo
 fn check_replaceable(reader: &Reader, part: &RestorePart, old: &Inode) -> Result<(), VolumesError> {
     match part {
         RestorePart::File { path, .. } if old.kind == FileKind::Directory && old.size > 0 => Err(bad_place(
-            format!("{path} was a file, and is a directory with files now: move that away"),
+            format!("{path} was a file or was empty, and is a directory with files now: move that away"),
         )),
         RestorePart::Tree(PartPlace::Plain(path), source) => {
             let snapshot = reader.snapshot(&source.volume, &source.snapshot)?;
@@ -74,6 +76,25 @@ fn check_replaceable(reader: &Reader, part: &RestorePart, old: &Inode) -> Result
         }
         _ => Ok(()),
     }
+}
+
+/// Whether any of the parts has more than an empty directory in the snapshots `undo`.
+fn has_replaced_files(reader: &Reader, parts: &[RestorePart], undo: &str) -> Result<bool, VolumesError> {
+    for part in parts {
+        let (volume, path) = match part {
+            RestorePart::Tree(PartPlace::Volume(name), _) => (name.as_str(), ""),
+            RestorePart::Tree(PartPlace::Plain(path), _) | RestorePart::File { path, .. } => {
+                (OUTSIDE_NAME, path.as_str())
+            }
+        };
+        if let Some(snapshot) = reader.snapshot(volume, undo)?
+            && let Some(old) = find(reader, snapshot.root, path)?
+            && (old.kind != FileKind::Directory || old.size > 0)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 impl Volumes {
@@ -101,7 +122,10 @@ impl Volumes {
                     let old = find(&reader, ROOT_INO, path)?;
                     old.iter()
                         .try_for_each(|old| check_replaceable(&reader, part, old))?;
-                    (OUTSIDE_NAME, old.map(|old| old.project))
+                    // The log entry refuses a directory that has got files, so it loses none.
+                    let is_renamed = matches!(part, RestorePart::File { .. });
+                    let lost = old.filter(|old| !is_renamed || old.kind != FileKind::Directory);
+                    (OUTSIDE_NAME, lost.map(|old| old.project))
                 }
             };
             if present.is_some() && !saved.contains(&name) {
@@ -147,6 +171,16 @@ impl Volumes {
         for copy in copies.iter().flatten().filter_map(PreparedCopy::project) {
             self.lift_border(copy).await;
         }
+
+        // Only the snapshot can tell that, because it also has what other nodes had not committed before.
+        if let Some(name) = &undo_snapshot
+            && !has_replaced_files(&self.reader().await?, parts, name)?
+        {
+            for volume in saved {
+                self.remove_snapshot(volume, name).await?;
+            }
+            return Ok(Restored::default());
+        }
         Ok(Restored { undo_snapshot })
     }
 
@@ -162,9 +196,10 @@ impl Volumes {
             }
             RestorePart::Tree(PartPlace::Volume(name), _) => {
                 let removed = reader.removed_volume(name)?;
-                let (mut options, labels) = removed
+                let (mut options, mut labels) = removed
                     .map(|volume| (volume.options, volume.labels))
                     .unwrap_or_default();
+                labels.remove(INSTALLATION_LABEL);
                 if find(&reader, ROOT_INO, &options.path_for(name))?.is_some() {
                     (options.path, options.keep) = (String::new(), false);
                 }

@@ -280,13 +280,13 @@ impl Volumes {
 
         // A round of the schedules must not find the new volume with the default. The snapshots of a removed volume keep
         // their schedule until the creation has succeeded.
-        let is_unused_name = is_new && usable && reader.snapshots(Some(name))?.is_empty();
-        let early_schedule = schedule.as_ref().filter(|_| is_unused_name);
-        if let Some(choice) = early_schedule {
+        let is_schedule_early =
+            schedule.is_some() && is_new && usable && reader.snapshots(Some(name))?.is_empty();
+        if is_schedule_early && let Some(choice) = &schedule {
             self.set_first_schedule(name, choice).await?;
         }
         let made = self.submit_for_volume(op).await;
-        if made.is_err() && early_schedule.is_some() {
+        if made.is_err() && is_schedule_early {
             self.drop_unused_schedule(name).await;
         }
 
@@ -533,11 +533,7 @@ impl Volumes {
     }
 
     /// The name of a node that has `top` open, or a file below it.
-    pub(super) async fn opener_below(
-        &self,
-        reader: &Reader,
-        top: Ino,
-    ) -> Result<Option<String>, VolumesError> {
+    async fn opener_below(&self, reader: &Reader, top: Ino) -> Result<Option<String>, VolumesError> {
         let inodes = self.inodes_of(top).await?;
         let mut rechecks = 0;
         for some in inodes.chunks(PAGE) {

@@ -11,6 +11,8 @@ use super::node_commits::MissedNode;
 
 /// The label with the namespace and the name of a volume's last claim in Kubernetes.
 pub const CLAIM_LABEL: &str = "bramble.claim";
+/// The label with the installation of Kubernetes that has a volume. A restored volume lacks it, so that a new claim can take it.
+pub const INSTALLATION_LABEL: &str = "bramble.kubernetes-installation";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeStatus {

@@ -2,9 +2,42 @@
 
 use bramble_base::human::calendar::format_time;
 use bramble_base::space::{AUTOMATIC_SUFFIX, is_undo_name};
-use raftstore::meta::{SNAPSHOTS_MAX, VolumeError, VolumeOp};
+use raftstore::meta::{SNAPSHOTS_MAX, Snapshot, VolumeError, VolumeOp};
 
 use super::service::{Volumes, VolumesError};
+
+/// Docker removes the volumes of a stack one after the other. Those of this time form one moment.
+pub(super) const REMOVALS_S_MAX: u64 = 60;
+
+fn undo_name(cause: &str, saved: &[&str], snapshots: &[Snapshot], now_s: i64) -> String {
+    let name_at = |time_s| {
+        let time = format_time(time_s, "%Y-%m-%dT%H%M%SZ");
+        format!("before-{cause}-{time}{AUTOMATIC_SUFFIX}")
+    };
+    let owners_of = |name: &str| {
+        let named = snapshots.iter().filter(|snapshot| snapshot.name == name);
+        Vec::from_iter(named.map(|snapshot| snapshot.volume.as_str()))
+    };
+
+    if cause == "removal" {
+        for age_s in 0..REMOVALS_S_MAX {
+            let name = name_at(now_s.saturating_sub_unsigned(age_s));
+            let owners = owners_of(&name);
+            if owners.iter().any(|owner| saved.contains(owner)) {
+                break;
+            }
+            if !owners.is_empty() {
+                return name;
+            }
+        }
+    }
+
+    let mut time_s = now_s;
+    while !owners_of(&name_at(time_s)).is_empty() {
+        time_s += 1;
+    }
+    name_at(time_s)
+}
 
 impl Volumes {
     /// Makes `ops`, which delete files, together with a snapshot of each of the `saved` volumes. Returns the snapshots' name.
@@ -15,17 +48,7 @@ impl Volumes {
         ops: Vec<VolumeOp>,
     ) -> Result<Option<String>, VolumesError> {
         let snapshots = self.parts.cluster.reader().snapshots(None)?;
-        let mut wall_s = self.parts.clock.wall().sec;
-        let name = loop {
-            let name = format!(
-                "before-{cause}-{}{AUTOMATIC_SUFFIX}",
-                format_time(wall_s, "%Y-%m-%dT%H%M%SZ")
-            );
-            if snapshots.iter().all(|snapshot| snapshot.name != name) {
-                break name;
-            }
-            wall_s += 1;
-        };
+        let name = undo_name(cause, saved, &snapshots, self.parts.clock.wall().sec);
 
         let mut all = Vec::new();
         for volume in saved {

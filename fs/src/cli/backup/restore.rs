@@ -10,6 +10,7 @@ use bramble_backup::client::{
 };
 use bramble_backup::shown_backup_name;
 use bramble_base::human::calendar::{parse_rfc3339, shown_time};
+use bramble_base::human::moment::WantedMoment;
 use bramble_base::human::progress::ProgressMeter;
 use bramble_base::human::{human_bytes, human_list, human_table};
 use bramble_volumes::{PartPlace, VolumeStatus};
@@ -22,7 +23,7 @@ use super::LocalDaemon;
 use super::access::SourceArgs;
 use super::target::describe;
 use crate::cli::site::{Site, StayReason};
-use crate::cli::site_restore::{RestorePoint, SiteRestore};
+use crate::cli::site_restore::{self, RestorePoint, SiteRestore};
 use crate::command::{CommandResult, day, tree};
 
 #[derive(Debug, Args)]
@@ -46,7 +47,7 @@ pub(super) struct RestoreArgs {
     /// Restore a copy with this name.
     #[arg(long = "as", value_name = "NAME")]
     name: Option<String>,
-    /// Replace a volume that has files. A snapshot keeps these files for a week, unless writes need its room. Replaced files outside of volumes move to .bramble.
+    /// Replace the files that exist. A snapshot keeps them for a week, unless writes need its room.
     #[arg(long)]
     replace: bool,
     /// Finish the restore without the files that cannot be read, and list them.
@@ -105,6 +106,7 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
         )?,
         catalog: &catalog,
         on_event: &|_| {},
+        before_swap: &|_| Ok(()),
         options: RestoreOptions {
             may_replace: args.replace,
             accepts_partial: args.partial,
@@ -117,12 +119,19 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
     }
     let Some(volume) = args.single_volume() else {
         let selection = RestoreSelection::of(&catalog, &repository, until_s);
-        let names = Vec::from_iter(selection.backups.iter().map(|backup| backup.volume.clone()));
+        let targets = Vec::from_iter(
+            selection
+                .backups
+                .iter()
+                .map(|backup| (backup.volume.as_str(), *backup)),
+        );
         let point = RestorePoint {
             name: "their backups".into(),
             time_s: selection.backups.iter().map(|backup| backup.time.sec).min(),
         };
-        args.under_programs(names, &point, || restore_all(&restorer, &selection))?;
+        args.under_programs(&restorer, &targets, &point, |restorer| {
+            restore_all(restorer, &selection)
+        })?;
         if !overview.settings.is_on {
             println!(
                 "Backups of this cluster are off. `bramble backup to REPOSITORY --key-file FILE` switches them on."
@@ -130,17 +139,14 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
         }
         return Ok(());
     };
-    let backup = match &args.id {
-        Some(id) => catalog.with_id(volume, id),
-        None => catalog.best(volume, until_s),
-    };
+    let backup = catalog.best(volume, &WantedMoment::new(args.id.as_deref(), until_s));
     let backup = backup.ok_or_else(|| {
         anyhow!("the repository has no such backup of {volume}: `bramble backup ls` lists the backups")
     })?;
     let name = args.name.as_deref().unwrap_or(volume);
-    args.under_programs(vec![name.into()], &point_of(backup), || {
+    args.under_programs(&restorer, &[(name, backup)], &point_of(backup), |restorer| {
         ensure!(
-            restore_one(&restorer, backup, name)?,
+            restore_one(restorer, backup, name)?,
             "volume {name} exists and has files. Restore a copy with --as NAME, or add --replace: a snapshot then keeps \
              the present files"
         );
@@ -191,29 +197,45 @@ impl RestoreArgs {
         Ok(Some(site))
     }
 
-    /// Asks before `restore` replaces any of these volumes, and waits for their containers afterwards.
+    /// Asks before `restore` replaces anything in these volumes or in `/`, and waits for the containers afterwards.
     fn under_programs(
         &self,
-        mut names: Vec<String>,
+        restorer: &VolumeRestorer<'_>,
+        targets: &[(&str, &StoredBackup)],
         point: &RestorePoint,
-        restore: impl FnOnce() -> CommandResult,
+        restore: impl FnOnce(&VolumeRestorer<'_>) -> CommandResult,
     ) -> CommandResult {
-        let mut site = Site::of_names(&self.source.store, &[])?;
-        // A volume's own directory counts as one inode.
-        names.retain(|name| {
-            site.list
-                .volumes
-                .iter()
-                .any(|volume| volume.name == *name && (self.replace || volume.inodes <= 1))
-        });
-        if names.is_empty() {
-            return restore();
+        let mut site = Site::empty(&self.source.store)?;
+        for &(name, backup) in targets {
+            let volume = PartPlace::Volume(name.into());
+            if name == OUTSIDE_NAME && backup.volume == name {
+                let paths = restorer.replaced_outside(backup)?;
+                site.places.extend(paths.into_iter().map(PartPlace::Plain));
+            } else if site.exists(&volume) && (self.replace || !site.has_files(&volume)) {
+                site.places.push(volume);
+            }
         }
-        site.places = names.into_iter().map(PartPlace::Volume).collect();
+        if site.places.is_empty() {
+            return restore(restorer);
+        }
+
         let programs = SiteRestore::confirm(&site, point, self.yes)?;
-        restore()?;
+        restore(&VolumeRestorer {
+            before_swap: &|places| {
+                let checked = check_mounts(&self.source.store, places);
+                checked.map_err(|error| BackupError::Refused(error.to_string()))
+            },
+            ..*restorer
+        })?;
         programs.await_programs()
     }
+}
+
+/// A download can take hours, and a sandbox can have started meanwhile.
+fn check_mounts(store: &Path, places: &[PartPlace]) -> CommandResult {
+    let mut site = Site::empty(store)?;
+    site.places = places.into();
+    site_restore::check_mounts(&site)
 }
 
 /// The backups of the last run up to `until_s` that has the site. The volumes that a stack has gained since then stay.
@@ -229,7 +251,9 @@ fn choose_run<'c>(
         let is_newer = |volume: &&VolumeStatus| {
             // A volume that keeps its directory may have been a plain one.
             !volume.keep
-                && catalog.best(&volume.name, until_s).is_none()
+                && catalog
+                    .best(&volume.name, &WantedMoment::new(None, until_s))
+                    .is_none()
                 && parse_rfc3339(&volume.created).is_some_and(|created| created.sec >= last.time.sec)
         };
         let newer = site.list.volumes.iter().filter(is_newer);

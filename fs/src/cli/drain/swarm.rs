@@ -42,7 +42,7 @@ fn own_docker(status: Option<&Status>) -> Option<&DockerReport> {
     status?.own_member()?.docker()
 }
 
-pub(super) fn docker_of(status: Option<&Status>) -> DockerSocket {
+pub(in crate::cli) fn docker_of(status: Option<&Status>) -> DockerSocket {
     DockerSocket::new(&socket(status), true)
 }
 

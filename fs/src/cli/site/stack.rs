@@ -123,6 +123,31 @@ pub(super) fn mounts_of(machines: &[(String, MachinePaths)], tree: &dyn TreeFact
     mounts
 }
 
+/// If Docker has forgotten the stack, adds the mounts that the nodes remember of it. Returns whether it has.
+pub(super) fn recall_removed(stack: &str, machines: &mut [(String, MachinePaths)]) -> bool {
+    // The tasks of a removed stack end one after the other.
+    let is_lasting = |user: &PathUser| user.stack.as_deref() == Some(stack) && user.service.is_none();
+    if machines
+        .iter()
+        .any(|(_, machine)| machine.users.iter().any(is_lasting))
+    {
+        return false;
+    }
+
+    for (_, machine) in machines {
+        let known = machine.stacks.iter().filter(|known| known.name == stack);
+        let users = known.flat_map(|known| &known.mounts).map(|mount| PathUser {
+            kind: PathUserKind::Service,
+            name: stack.into(),
+            mount: mount.clone(),
+            stack: Some(stack.into()),
+            ..PathUser::default()
+        });
+        machine.users.extend(users);
+    }
+    true
+}
+
 /// Leaves out each plain path that another of the places contains.
 pub(super) fn without_inner(places: &BTreeSet<PartPlace>, tree: &dyn TreeFacts) -> BTreeSet<PartPlace> {
     let is_inner = |place: &PartPlace| {

@@ -1,13 +1,14 @@
 //! Says what a restore will do, before it does anything. A pure function.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bramble_base::human::calendar::shown_time;
 use bramble_base::human::{human_list, human_time};
 use bramble_base::timing::SUSPENSION_MAX;
+use bramble_programs::RestoreEffect;
 
-use super::programs::{SiteProgram, SitePrograms};
+use super::programs::SiteProgram;
+use super::users::SiteUsers;
 use crate::cli::site::StayReason;
 
 /// The snapshot or the backup to which a site goes back.
@@ -21,14 +22,12 @@ pub(in crate::cli) struct RestorePoint {
 pub(super) struct RestorePlan<'a> {
     pub(super) point: &'a RestorePoint,
     pub(super) parts: Vec<String>,
+    /// Whether any of the parts is more than an empty directory now.
+    pub(super) has_files: bool,
+    /// A restore outside of volumes waits for the nodes that do not answer.
+    pub(super) has_plain_parts: bool,
     pub(super) stays: &'a [(String, StayReason)],
-    pub(super) programs: &'a SitePrograms,
-    /// What else has the files open. It is known only if no container has them.
-    pub(super) other_users: BTreeSet<String>,
-    /// When each service of the site has last got other containers.
-    pub(super) updates_s: BTreeMap<String, i64>,
-    /// The nodes that have not answered, if the restore must wait for them.
-    pub(super) silent_nodes: Vec<String>,
+    pub(super) users: &'a SiteUsers,
     pub(super) now_s: i64,
 }
 
@@ -38,29 +37,64 @@ pub(in crate::cli) fn time_with_age(time_s: i64, now_s: i64) -> String {
     format!("{} ({} ago)", shown_time(time_s), human_time(age_s))
 }
 
-impl RestorePlan<'_> {
-    pub(super) fn has_users(&self) -> bool {
-        !self.programs.is_empty() || !self.other_users.is_empty()
+/// What happens to the programs that Docker does not list with a mount of the files.
+pub(super) fn other_program_lines(users: &SiteUsers) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (effect, start) in [
+        (
+            RestoreEffect::Restart,
+            "It also restarts these, which use the files",
+        ),
+        (
+            RestoreEffect::End,
+            "It kills these, which use the files, and nothing starts them again",
+        ),
+        (
+            RestoreEffect::Keep,
+            "These keep the old files until you restart them",
+        ),
+    ] {
+        let meant = users.others.iter().filter(|(_, own)| **own == effect);
+        let names = Vec::from_iter(meant.map(|(name, _)| name));
+        if !names.is_empty() {
+            lines.push(format!("{start}: {}.", human_list(names)));
+        }
     }
+    lines
+}
 
+impl RestorePlan<'_> {
     fn names_of(&self, is_meant: impl Fn(&SiteProgram) -> bool) -> Vec<&String> {
-        let meant = self.programs.iter().filter(|(_, program)| is_meant(program));
+        let meant = self
+            .users
+            .programs
+            .iter()
+            .filter(|(_, program)| is_meant(program));
         meant.map(|(name, _)| name).collect()
     }
 
-    fn update_warnings(&self) -> impl Iterator<Item = String> {
-        let is_later = |time_s: i64| self.point.time_s.is_some_and(|point_s| time_s > point_s);
-        let later = self
-            .updates_s
-            .iter()
-            .filter(move |(_, time_s)| is_later(**time_s));
-        later.map(|(service, time_s)| {
-            format!(
+    fn update_warnings(&self) -> Vec<String> {
+        let is_later =
+            |(_, time_s): &(&String, &i64)| self.point.time_s.is_some_and(|point_s| **time_s > point_s);
+
+        let mut lines = Vec::new();
+        for (service, time_s) in self.users.service_updates_s.iter().filter(is_later) {
+            lines.push(format!(
                 "WARNING: {service} was updated later, at {}. If that has broken the site, first run `docker service rollback \
                  {service}`.",
                 time_with_age(*time_s, self.now_s)
-            )
-        })
+            ));
+        }
+
+        let created = self.users.container_creations_s.iter().filter(is_later);
+        let created = Vec::from_iter(created.map(|(name, _)| name));
+        if !created.is_empty() {
+            lines.push(format!(
+                "WARNING: Compose has created {} later. If a newer image has broken the site, first go back to the earlier one.",
+                human_list(created)
+            ));
+        }
+        lines
     }
 
     fn file_lines(&self) -> Vec<String> {
@@ -68,22 +102,43 @@ impl RestorePlan<'_> {
             Some(time_s) => time_with_age(time_s, self.now_s),
             None => "different moments".into(),
         };
-        let mut lines = vec![
-            format!(
-                "This replaces {} with {} of {time}.",
-                human_list(&self.parts),
-                self.point.name
-            ),
-            "All later changes there are lost.".into(),
-        ];
+        let parts = human_list(&self.parts);
+        let point = &self.point.name;
+        let mut lines = if self.has_files {
+            vec![
+                format!("This replaces {parts} with {point} of {time}."),
+                "All later changes there are lost.".into(),
+            ]
+        } else {
+            vec![format!("This brings {parts} back from {point} of {time}.")]
+        };
 
-        for (name, reason) in self.stays {
-            let reason = match reason {
-                StayReason::ReadOnly => "the stack only reads it",
-                StayReason::Newer => "it is newer than that moment",
-                StayReason::Ignored => "the backups ignore it",
-            };
-            lines.push(format!("{name} stays as it is, because {reason}."));
+        for (reason, of_one, of_several) in [
+            (
+                StayReason::ReadOnly,
+                "the stack only reads it",
+                "the stack only reads them",
+            ),
+            (
+                StayReason::Newer,
+                "it is newer than that moment",
+                "they are newer than that moment",
+            ),
+            (
+                StayReason::Ignored,
+                "the backups ignore it",
+                "the backups ignore them",
+            ),
+        ] {
+            let meant = self.stays.iter().filter(|(_, own)| *own == reason);
+            match &Vec::from_iter(meant.map(|(name, _)| name))[..] {
+                [] => {}
+                [name] => lines.push(format!("{name} stays as it is, because {of_one}.")),
+                names => lines.push(format!(
+                    "{} stay as they are, because {of_several}.",
+                    human_list(names)
+                )),
+            }
         }
         lines
     }
@@ -94,8 +149,13 @@ impl RestorePlan<'_> {
         if !restarted.is_empty() {
             lines.push(format!("It restarts {}.", human_list(restarted)));
         }
-        for (name, program) in self.programs {
-            if let Some(attempts) = program.attempts_max {
+        for (name, program) in &self.users.programs {
+            if program.needs_update {
+                lines.push(format!(
+                    "Swarm never restarts {name}, so the command updates it. `docker service rollback` then no longer undoes the \
+                     update before that."
+                ));
+            } else if let Some(attempts) = program.attempts_max {
                 lines.push(format!(
                     "That uses up one of the {attempts} in `max_attempts` of {name}. After the last one, only `docker service \
                      update --force {name}` starts it."
@@ -110,13 +170,26 @@ impl RestorePlan<'_> {
                 human_list(left)
             ));
         }
-        if !self.other_users.is_empty() {
+        lines.extend(other_program_lines(self.users));
+        lines
+    }
+
+    fn node_lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        let silent = &self.users.silent_nodes;
+        let unknown = Vec::from_iter(silent.iter().chain(&self.users.unknown_nodes));
+        if !unknown.is_empty() {
             lines.push(format!(
-                "It restarts or ends what uses the files: {}.",
-                human_list(&self.other_users)
+                "It also restarts or kills what uses the files on {}.",
+                human_list(unknown)
             ));
-        } else if !self.programs.is_empty() {
-            lines.push("It restarts or ends any other program that has one of the files open.".into());
+        }
+        if self.has_plain_parts && !silent.is_empty() {
+            lines.push(format!(
+                "It first waits up to {} for the unsynced changes of {}.",
+                human_time(SUSPENSION_MAX.as_secs()),
+                human_list(silent)
+            ));
         }
         lines
     }
@@ -124,17 +197,13 @@ impl RestorePlan<'_> {
 
 impl fmt::Display for RestorePlan<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut lines: Vec<_> = self.update_warnings().collect();
-        lines.extend(self.file_lines());
-        lines.extend(self.program_lines());
-        if !self.silent_nodes.is_empty() {
-            lines.push(format!(
-                "It first waits up to {} for the unsynced changes of {}.",
-                human_time(SUSPENSION_MAX.as_secs()),
-                human_list(&self.silent_nodes)
-            ));
-        }
-        out.write_str(&lines.join("\n"))
+        let lines = [
+            self.update_warnings(),
+            self.file_lines(),
+            self.program_lines(),
+            self.node_lines(),
+        ];
+        out.write_str(&lines.concat().join("\n"))
     }
 }
 

@@ -3,10 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bramble_base::human::{human_list, human_time};
 use bramble_swarm::{PathUser, PathUserKind};
 
 /// A container without a health check must stay up for this time. An image that migrates its files can fail after seconds.
-pub(super) const STEADY_TIME: Duration = Duration::from_secs(15);
+const STEADY_TIME: Duration = Duration::from_secs(15);
+/// A database on a slow device can take minutes to recover.
+const RESTART_WAIT_MAX: Duration = Duration::from_secs(180);
 
 /// One start of a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +36,8 @@ pub(super) struct SiteProgram {
     pub(super) is_supervised: bool,
     pub(super) is_one_off: bool,
     pub(super) attempts_max: Option<u64>,
+    /// See [`PathUser::needs_update`].
+    pub(super) needs_update: bool,
     runs: BTreeMap<ContainerRun, RunHealth>,
 }
 
@@ -55,6 +60,7 @@ pub(super) fn programs_of<'a>(users: impl Iterator<Item = (&'a str, &'a PathUser
                 let program = programs.entry(user.name.clone()).or_default();
                 program.is_supervised = true;
                 program.attempts_max = user.attempts_max;
+                program.needs_update = user.needs_update;
             }
             kind if kind == PathUserKind::RunningContainer || user.has_finished => {
                 let name = user
@@ -125,6 +131,36 @@ impl<'a> RestartWatch<'a> {
         self.first_seen = first_seen;
         lacking
     }
+
+    /// Those of the `lacking` programs that may still come back.
+    pub(super) fn awaited(&self, lacking: &BTreeSet<&'a String>, elapsed: Duration) -> Vec<&'a String> {
+        let may_return = |name: &&String| self.before[*name].is_supervised && elapsed < RESTART_WAIT_MAX;
+        lacking.iter().copied().filter(may_return).collect()
+    }
+}
+
+/// Says why the site does not run, if it needs one of the `lacking` programs.
+pub(super) fn failure(programs: &SitePrograms, mut lacking: BTreeSet<&String>) -> Option<String> {
+    lacking.retain(|name| !programs[*name].is_one_off);
+    let (late, left): (Vec<_>, Vec<_>) = lacking
+        .into_iter()
+        .partition(|name| programs[*name].is_supervised);
+
+    let mut problems = Vec::new();
+    if !late.is_empty() {
+        problems.push(format!(
+            "these do not stay up with them after {}: {}. `bramble status` says more",
+            human_time(RESTART_WAIT_MAX.as_secs()),
+            human_list(late)
+        ));
+    }
+    if !left.is_empty() {
+        problems.push(format!(
+            "these lack them until you restart them: {}",
+            human_list(left)
+        ));
+    }
+    (!problems.is_empty()).then(|| problems.join(". And "))
 }
 
 #[cfg(test)]
@@ -138,9 +174,27 @@ mod tests {
             started_ms,
             has_health_check,
             is_ready,
+            is_supervised: true,
             ..PathUser::default()
         };
         programs_of([("pi", &user)].into_iter())
+    }
+
+    #[test]
+    fn the_wait_for_a_container_that_stays_unhealthy_ends_with_a_failure() {
+        let before = web(1, true, true);
+        let mut watch = RestartWatch::new(&before);
+        let lacking = watch.lacking(&web(2, true, false), RESTART_WAIT_MAX);
+
+        let just_before = RESTART_WAIT_MAX - Duration::from_millis(1);
+        assert_eq!(watch.awaited(&lacking, just_before), ["web on pi"]);
+        assert!(watch.awaited(&lacking, RESTART_WAIT_MAX).is_empty());
+        assert!(
+            failure(&before, lacking)
+                .unwrap()
+                .contains("after 3 minutes: web on pi")
+        );
+        assert_eq!(failure(&before, BTreeSet::new()), None);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Chooses the moment to which a site goes back, among those that its snapshots show.
 
 use anyhow::{Result, anyhow, bail};
+use bramble_base::human::moment::WantedMoment;
 use bramble_base::human::{human_list, human_table};
 use bramble_proto::volume_request::Action;
 use bramble_volumes::{PartPlace, SiteMoment};
@@ -14,20 +15,18 @@ use crate::command::{day, terminal};
 
 const LISTING_ADVICE: &str = "`bramble volume ls` and `bramble backup ls` show what is saved";
 
-pub(super) enum WantedMoment {
-    Named(String),
-    /// The last one up to this time.
-    Until(i64),
+/// As a shell takes them, after a space.
+pub(super) fn arguments(wanted: &WantedMoment) -> String {
+    match wanted {
+        WantedMoment::Named(name) => format!(" {}", shell_word(name)),
+        WantedMoment::Until(until_s) => day::arguments(*until_s),
+        WantedMoment::Newest => String::new(),
+    }
 }
 
-impl WantedMoment {
-    /// As a shell takes them, after a space.
-    pub(super) fn arguments(&self) -> String {
-        match self {
-            Self::Named(name) => format!(" {}", shell_word(name)),
-            Self::Until(until_s) => day::arguments(*until_s),
-        }
-    }
+/// All stacks share the snapshots of the plain files. So a stack's snapshot gets this name if another stack has taken `name`.
+pub(super) fn name_with_stack(stack: &str, name: &str) -> String {
+    format!("{stack}.{name}")
 }
 
 /// Returns a moment that has all places which existed then. Without a wish, it asks for one.
@@ -42,7 +41,11 @@ pub(super) fn choose(site: &Site<'_>, wanted: Option<&WantedMoment>) -> Result<S
 
     let found = match wanted {
         Some(WantedMoment::Named(name)) => find_named(site, &moments, name),
-        Some(WantedMoment::Until(until_s)) => find_last(&moments, *until_s),
+        Some(wanted) => {
+            let whole = moments.iter().rev().filter(|moment| moment.is_whole());
+            let best = wanted.best(whole);
+            best.ok_or_else(|| "no snapshot up to that time has all parts".into())
+        }
         None => Err("give a snapshot, as VOLUME@SNAPSHOT or as the last name, or give --date".into()),
     };
     let why = match found {
@@ -84,7 +87,12 @@ fn check_known(site: &Site<'_>) -> Result<()> {
 }
 
 fn find_named<'m>(site: &Site<'_>, moments: &'m [SiteMoment], name: &str) -> Result<&'m SiteMoment, String> {
-    let moment = moments.iter().find(|moment| moment.has_name(name));
+    let find = |name: String| WantedMoment::Named(name).best(moments);
+    let own = site
+        .stack
+        .as_ref()
+        .and_then(|stack| find(name_with_stack(stack, name)));
+    let moment = own.or_else(|| find(name.into()));
     let lacking: Vec<_> = match moment {
         Some(moment) => moment.lacking().map(|index| &site.places[index]).collect(),
         None => site.places.iter().collect(),
@@ -98,15 +106,6 @@ fn find_named<'m>(site: &Site<'_>, moments: &'m [SiteMoment], name: &str) -> Res
             Err(format!("no snapshot {name} has {names}"))
         }
     }
-}
-
-fn find_last(moments: &[SiteMoment], until_s: i64) -> Result<&SiteMoment, String> {
-    let regular = moments
-        .iter()
-        .filter(|moment| moment.is_regular() && moment.created_s <= until_s);
-    regular
-        .max_by_key(|moment| moment.created_s)
-        .ok_or_else(|| "no snapshot up to that time has all parts".into())
 }
 
 /// The newest moment has the number 1. It comes last, so that it stays on the screen.

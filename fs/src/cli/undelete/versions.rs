@@ -1,6 +1,5 @@
 //! Searches the snapshots and the backups for the versions of a path.
 
-use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -8,10 +7,11 @@ use anyhow::{Result, anyhow};
 use bramble_backup::BackupOverview;
 use bramble_backup::client::{ResticRepository, SNAPSHOT_NAME, StoredBackup, VersionStamp};
 use bramble_base::human::calendar::{parse_rfc3339, shown_time};
+use bramble_base::human::moment::{SavedMoment, WantedMoment};
 use bramble_base::space::is_restore_undo;
 use bramble_volumes::VolumeList;
 use raftstore::clock::Timestamp;
-use raftstore::meta::{OUTSIDE_NAME, ROOT_INO, VOLUMES_DIRECTORY};
+use raftstore::meta::{OUTSIDE_NAME, VOLUMES_DIRECTORY, row_ino};
 
 use crate::command::Explain as _;
 use crate::import::path_copier::PathCopier;
@@ -28,6 +28,22 @@ pub(super) struct VersionSource {
     pub(super) backup: Option<StoredBackup>,
     /// Absolute for a snapshot, and relative to the volume for a backup.
     pub(super) path: PathBuf,
+    /// A restore has replaced this version, so it is what its user did not want.
+    is_rejected: bool,
+}
+
+impl SavedMoment for VersionSource {
+    fn time_s(&self) -> i64 {
+        self.saved_at_s
+    }
+
+    fn has_name(&self, name: &str) -> bool {
+        self.id == name
+    }
+
+    fn is_last_resort(&self) -> bool {
+        self.is_rejected
+    }
 }
 
 impl VersionSource {
@@ -60,13 +76,12 @@ pub(super) struct VersionSearch<'a> {
 }
 
 impl VersionSearch<'_> {
-    /// Yields the versions in the sources that `is_wanted` accepts, the last one saved first. An error leaves a gap. The
-    /// files that a restore has replaced come last, because they are what its user did not want.
+    /// Yields the versions that fit, the best one first. An error leaves a gap.
     ///
     /// The repository is slow and can be away, so the search opens it only when it gets to the time of the last backup.
     pub(super) fn versions(
         &self,
-        is_wanted: impl Fn(&VersionSource) -> bool,
+        wanted: &WantedMoment,
     ) -> impl Iterator<Item = Result<(VersionSource, VersionStamp)>> {
         let results = self.overview.results.volumes.iter();
         let saved = results.filter(|(volume, _)| {
@@ -74,20 +89,17 @@ impl VersionSearch<'_> {
                 .is_some_and(|top| self.path.starts_with(top))
         });
         let last_backup_s = saved.filter_map(|(_, result)| result.saved_at_s).max();
-        let (rejected, regular): (Vec<_>, Vec<_>) =
-            self.snapshots().partition(|source| self.is_rejected(source));
-        let (newer, mut older): (Vec<_>, Vec<_>) = regular
-            .into_iter()
-            .partition(|source| Some(source.saved_at_s) > last_backup_s);
+
+        let (newer, mut older): (Vec<_>, Vec<_>) = self
+            .snapshots()
+            .partition(|source| !source.is_rejected && Some(source.saved_at_s) > last_backup_s);
+        let ranked = |sources| wanted.ranked(newest_first(sources)).into_iter().map(Ok);
         let older = std::iter::once_with(move || {
             let failure = self.backups().map(|backups| older.extend(backups)).err();
-            failure.map(Err).into_iter().chain(newest_first(older).map(Ok))
+            failure.map(Err).into_iter().chain(ranked(older))
         });
-        let sources = newest_first(newer).map(Ok).chain(older.flatten());
-        sources
-            .chain(newest_first(rejected).map(Ok))
-            .filter(move |source| source.as_ref().map_or(true, &is_wanted))
-            .filter_map(|source| source.and_then(|source| self.look_into(source)).transpose())
+        let sources = ranked(newer).chain(older.flatten());
+        sources.filter_map(|source| source.and_then(|source| self.look_into(source)).transpose())
     }
 
     /// Whether a restore has replaced this version. The snapshot of the plain files also has all that the restore has left alone.
@@ -101,24 +113,15 @@ impl VersionSearch<'_> {
     /// Whether another directory has taken the place of the path's parent since a snapshot of the plain files.
     fn has_new_parent(&self, source: &VersionSource) -> Option<bool> {
         let number_of = |path: &Path| Some(path.symlink_metadata().ok()?.ino());
-        let top = source.path.ancestors().nth(self.path.iter().count())?;
-
-        // A snapshot adds the same offset to the number of each inode.
-        let offset = number_of(top)?.checked_sub(ROOT_INO)?;
         let present = number_of(self.mount.join(self.path).parent()?)?;
-        Some(number_of(source.path.parent()?)? != present + offset)
+        Some(row_ino(number_of(source.path.parent()?)?) != present)
     }
 
     fn look_into(&self, source: VersionSource) -> Result<Option<(VersionSource, VersionStamp)>> {
         let failed = format!("cannot search {}", source.describe());
         let stamp = match &source.backup {
             Some(backup) => self.repository.find_path(backup, &source.path).explain(failed)?,
-            None => self
-                .files
-                .metadata(&source.path)
-                .explain(failed)?
-                .as_ref()
-                .map(stamp_of),
+            None => stamp_of(self.files, &source.path).explain(failed)?,
         };
         Ok(stamp.map(|stamp| (source, stamp)))
     }
@@ -137,7 +140,7 @@ impl VersionSearch<'_> {
                 let directory = self
                     .directory(&volume)
                     .unwrap_or_else(|| usual_directory(&volume));
-                Some(VersionSource {
+                let mut source = VersionSource {
                     id: snapshot.name.clone(),
                     saved_at_s: parse_rfc3339(&snapshot.created)?.sec,
                     path: self
@@ -147,7 +150,10 @@ impl VersionSearch<'_> {
                     backup: None,
                     volume,
                     directory,
-                })
+                    is_rejected: false,
+                };
+                source.is_rejected = self.is_rejected(&source);
+                Some(source)
             })
     }
 
@@ -187,6 +193,7 @@ impl VersionSearch<'_> {
                 directory: directory.clone(),
                 backup: Some(backup),
                 path: path.to_owned(),
+                is_rejected: false,
             }));
         }
         Ok(sources)
@@ -202,14 +209,18 @@ fn newest_first(mut sources: Vec<VersionSource>) -> impl Iterator<Item = Version
     sources.into_iter().rev()
 }
 
-pub(super) fn stamp_of(file: &Metadata) -> VersionStamp {
-    let nsec = file.mtime_nsec().try_into().unwrap_or(0);
-    VersionStamp {
+/// `None` if the path does not exist.
+pub(super) fn stamp_of(files: &PathCopier, path: &Path) -> Result<Option<VersionStamp>> {
+    let Some(file) = files.metadata(path)? else {
+        return Ok(None);
+    };
+    Ok(Some(VersionStamp {
         is_directory: file.is_dir(),
+        is_empty_directory: file.is_dir() && files.is_empty(path)?,
         size_bytes: if file.is_file() { file.len() } else { 0 },
         mtime: Timestamp {
             sec: file.mtime(),
-            nsec,
+            nsec: file.mtime_nsec().try_into().unwrap_or(0),
         },
-    }
+    }))
 }

@@ -60,7 +60,8 @@ impl HistoryKind {
 }
 
 /// The number under which a snapshot shows the inode `ino` of its volume.
-pub(super) fn snapshot_ino(snapshot: ProjectId, ino: Ino) -> Ino {
+#[must_use]
+pub fn snapshot_ino(snapshot: ProjectId, ino: Ino) -> Ino {
     u64::from(snapshot) << INO_BITS | ino
 }
 
@@ -76,8 +77,9 @@ pub fn snapshot_number(ino: Ino) -> Option<ProjectId> {
     split_ino(ino).map(|(snapshot, _)| snapshot)
 }
 
-/// The number in the keys of an inode's rows.
-pub(super) fn row_ino(ino: Ino) -> Ino {
+/// The number in the keys of an inode's rows. For an inode of a snapshot, that is its number in the volume.
+#[must_use]
+pub fn row_ino(ino: Ino) -> Ino {
     split_ino(ino).map_or(ino, |(_, ino)| ino)
 }
 

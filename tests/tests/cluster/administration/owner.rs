@@ -8,6 +8,7 @@ mod ordinary_days;
 mod outages;
 mod reboots;
 mod recovery;
+mod restores;
 mod services;
 mod tutorial;
 mod undo;

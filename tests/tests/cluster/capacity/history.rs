@@ -4,6 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use bramble_tests::commands::{admin, expect};
+use bramble_tests::devices::throttle;
 use bramble_tests::findings::{finding_in, wait_finding};
 use bramble_tests::history::{scheduled_names, wait_for_snapshot};
 use bramble_tests::run::try_sh;
@@ -229,4 +230,47 @@ fn a_stack_goes_back_to_an_hour_in_which_a_part_had_not_changed() {
         sh(&node.mount, "cat volumes/html/page volumes/db/table"),
         "old\nold\n"
     );
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn many_small_files_come_back_on_full_sticks() {
+    let options = Options {
+        device_mib: Some(400),
+        ..small_devices()
+    };
+    let cluster = Cluster::own("small_rescue", options);
+    let node = cluster.node(cluster.follower());
+    admin(node, "volume create web", true);
+    let web = node.path("volumes/web");
+    sh(
+        &web,
+        "for n in $(seq 200); do mkdir -p site/$n; head -c 400K /dev/urandom | split -b 4K - site/$n/; done; sync .",
+    );
+    let sums = || {
+        sh(
+            &web,
+            "find site -type f | wc -l; find site -type f | sort | xargs cat | cksum",
+        )
+    };
+    let saved = sums();
+    assert!(saved.starts_with("20000\n"), "{saved}");
+    admin(node, "volume snapshot web good", true);
+    sh(&web, "rm -r site; sync .");
+
+    // The files have 78 MiB.
+    let filler_mib = offered_bytes(node) / MIB - 40;
+    sh(
+        &node.mount,
+        &format!("head -c {filler_mib}M /dev/urandom >filler; sync filler"),
+    );
+    assert!(offered_bytes(node) < 60 * MIB);
+    for node in cluster.nodes() {
+        throttle(&cluster, node, 60);
+    }
+
+    let began = Instant::now();
+    admin(node, &format!("undelete {}", web.join("site").display()), true);
+    figure::time("undelete of 20,000 files", began.elapsed());
+    assert_eq!(sums(), saved);
 }

@@ -433,3 +433,81 @@ fn a_volume_that_docker_has_removed_comes_back() {
         left.is_empty().then_some(()).ok_or(left)
     });
 }
+
+#[test]
+fn a_removed_project_comes_back_with_its_removed_volumes() {
+    let cluster = docker_cluster("site_removed", 1);
+    let node = cluster.node(0);
+    let host = DockerHost::start(&cluster, 0);
+    for name in ["db", "html"] {
+        host.docker(&["volume", "create", "-d", "bramble", name]);
+    }
+    compose_up(&host, node, "wiki", "app", "-v db:/db -v html:/data");
+    admin(node, "volume snapshot --stack wiki early", true);
+    sh(&node.mount, "echo late | tee volumes/db/page volumes/html/page");
+
+    host.shell(
+        &node.mount,
+        "docker rm -f app; docker volume rm db; sleep 1; docker volume rm html",
+    );
+    wait_for("the removal", PATIENCE, || {
+        (!node.path("volumes/html").exists()).then_some(())
+    });
+    let said = expect(
+        node,
+        "volume restore --stack wiki --date today --yes",
+        true,
+        "Deploy it again",
+    );
+    assert!(
+        said.contains("db and html back from the snapshot before-removal"),
+        "{said}"
+    );
+    assert_eq!(sh(&node.mount, "cat volumes/*/page"), "late\nlate\n");
+}
+
+#[test]
+fn no_container_gains_access_and_undelete_restarts_one_that_has_lost_its_directory() {
+    let cluster = docker_cluster("site_access", 1);
+    let node = cluster.node(0);
+    let host = DockerHost::start(&cluster, 0);
+    admin(node, "volume create web", true);
+    sh(
+        &node.mount,
+        "mkdir secret volumes/web/themes; echo good | tee secret/page volumes/web/themes/page",
+    );
+    admin(node, "volume snapshot / web good", true);
+    compose_up(
+        &host,
+        node,
+        "files",
+        "files",
+        "-v $PWD:/data --tmpfs /data/secret",
+    );
+    compose_up(&host, node, "blog", "blog", "-v $PWD/volumes/web/themes:/data");
+    let files = start_of(&host, "files");
+
+    let restore = format!("volume restore {} good --yes", node.path("secret").display());
+    expect(node, &restore, false, "files on node1 has a mount on");
+    assert_eq!(
+        sh(&node.mount, "cat .snapshots/_outside/good/secret/page"),
+        "good\n"
+    );
+    let look = "ls /data/secret; ls /data/.snapshots 2>&1 | grep -o 'Permission denied'";
+    assert_eq!(
+        host.docker(&["exec", "files", "sh", "-c", look]),
+        "Permission denied"
+    );
+
+    // The node makes the kernel forget the old directory after a second, when its name is taken.
+    sh(&node.path("volumes/web"), "rm -r themes; mkdir themes; sleep 2");
+    let undelete = format!("undelete {}", node.path("volumes/web/themes").display());
+    expect(
+        node,
+        &undelete,
+        true,
+        "Running with the restored files: blog on node1.",
+    );
+    assert_eq!(host.docker(&["exec", "blog", "cat", "/data/page"]), "good");
+    assert_eq!(start_of(&host, "files"), files);
+}

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bramble_base::human::calendar::{parse_rfc3339, shown_time};
+use bramble_base::human::moment::{SavedMoment, WantedMoment};
 use raftstore::clock::Timestamp;
 use raftstore::meta::is_volume_name;
 use serde::Deserialize;
@@ -122,6 +123,20 @@ impl StoredBackup {
     }
 }
 
+impl SavedMoment for StoredBackup {
+    fn time_s(&self) -> i64 {
+        self.time.sec
+    }
+
+    fn has_name(&self, name: &str) -> bool {
+        name == self.short_id() || name == self.id
+    }
+
+    fn is_last_resort(&self) -> bool {
+        self.description_id.is_empty()
+    }
+}
+
 /// The directory of restic's snapshot that has the files. It is empty for [`OUTSIDE_NAME`]: there, the root of the snapshot is
 /// the mount point.
 pub(super) fn top_of(volume: &str) -> &'static str {
@@ -136,7 +151,7 @@ fn short(id: &str) -> &str {
 pub struct BackupCatalog {
     /// By volume, the last one saved first. No list is empty.
     pub volumes: BTreeMap<String, Vec<StoredBackup>>,
-    /// Snapshots of files without a description.
+    /// Snapshots of files without a description, the newest first.
     pub(super) incomplete: Vec<StoredBackup>,
     /// Descriptions whose files are gone, and which no backup of their volume follows.
     lost: Vec<StoredBackup>,
@@ -174,6 +189,9 @@ impl BackupCatalog {
         for backups in catalog.volumes.values_mut() {
             backups.sort_by_key(|backup| std::cmp::Reverse(backup.position()));
         }
+        catalog
+            .incomplete
+            .sort_by_key(|backup| std::cmp::Reverse(backup.time));
         let described = descriptions.values().filter_map(|own| {
             let volume = described_name(own.paths.as_ref()?.first()?)?;
             Some(StoredBackup::of(volume, parse_rfc3339(&own.time)?, own, own))
@@ -193,46 +211,25 @@ impl BackupCatalog {
         catalog
     }
 
-    /// As [`BackupCatalog::newest`]. Without a complete backup, takes one that lacks its description.
+    /// Can take a backup that lacks its description.
     #[must_use]
-    pub fn best(&self, volume: &str, until_s: Option<i64>) -> Option<&StoredBackup> {
-        let fits = |backup: &&StoredBackup| {
-            backup.volume == volume && backup.time.sec <= until_s.unwrap_or(i64::MAX)
-        };
-        self.newest(volume, until_s).or_else(|| {
-            self.incomplete
-                .iter()
-                .filter(fits)
-                .max_by_key(|backup| backup.time)
-        })
+    pub fn best(&self, volume: &str, wanted: &WantedMoment) -> Option<&StoredBackup> {
+        let complete = self.volumes.get(volume).into_iter().flatten();
+        let incomplete = self.incomplete.iter().filter(|backup| backup.volume == volume);
+        wanted.best(complete.chain(incomplete))
     }
 
-    /// Also finds a backup that lacks its description.
-    #[must_use]
-    pub fn with_id(&self, volume: &str, id: &str) -> Option<&StoredBackup> {
-        let mut all = self.volumes.values().flatten().chain(&self.incomplete);
-        all.find(|backup| backup.volume == volume && [backup.short_id(), &backup.id].contains(&id))
-    }
-
-    /// The backup of a volume that was saved last, or the one with the last date that is not after `until_s`.
+    /// The complete backup of a volume that was saved last, or the one with the last date that is not after `until_s`.
     #[must_use]
     pub fn newest(&self, volume: &str, until_s: Option<i64>) -> Option<&StoredBackup> {
-        let backups = self.volumes.get(volume)?;
-        let Some(until_s) = until_s else {
-            return backups.first();
-        };
-        backups
-            .iter()
-            .filter(|backup| backup.time.sec <= until_s)
-            .max_by_key(|backup| backup.time)
+        WantedMoment::new(None, until_s).best(self.volumes.get(volume)?)
     }
 
     /// One backup for each of the volumes, from the last run up to `until_s` that has saved them all.
     #[must_use]
     pub fn of_one_run(&self, volumes: &[&str], until_s: Option<i64>) -> Option<Vec<&StoredBackup>> {
-        let firsts = self.volumes.get(*volumes.first()?)?.iter();
-        let mut firsts = firsts.filter(|first| first.time.sec <= until_s.unwrap_or(i64::MAX));
-        firsts.find_map(|first| {
+        let firsts = WantedMoment::new(None, until_s).ranked(self.volumes.get(*volumes.first()?)?);
+        firsts.into_iter().find_map(|first| {
             let is_twin = |other: &&StoredBackup| {
                 *other == first
                     || first.run_tag > 0 && (other.run_tag, &other.cluster) == (first.run_tag, &first.cluster)

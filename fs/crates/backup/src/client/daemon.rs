@@ -1,8 +1,8 @@
 //! What the work needs from the daemon of this node.
 
 use bramble_proto::volume_request::Action;
-use bramble_proto::{VolumeList as ListRequest, VolumeRemove, VolumeSnapshot};
-use bramble_volumes::{TakenSnapshots, VolumeList};
+use bramble_proto::{VolumeList as ListRequest, VolumeRemove, VolumeRestore, VolumeSnapshot};
+use bramble_volumes::{PartPlace, RestorePart, Restored, TakenSnapshots, VolumeList};
 
 use super::error::BackupError;
 use crate::calls::{BackupCall, BackupOverview};
@@ -28,6 +28,20 @@ pub(super) fn take_snapshots(
 ) -> Result<TakenSnapshots, BackupError> {
     let taken = daemon.volume(Action::Snapshot(request))?;
     serde_json::from_str(&taken).map_err(|error| BackupError::Daemon(error.to_string()))
+}
+
+/// Replaces the parts in one log entry. Returns the snapshot that has their earlier files, if they had any.
+pub(super) fn swap(daemon: &dyn BackupDaemon, parts: &[RestorePart]) -> Result<Option<String>, BackupError> {
+    let json = serde_json::to_string(parts).map_err(BackupError::output)?;
+    let answer = daemon.volume(Action::Restore(VolumeRestore { json }))?;
+    let restored: Restored = serde_json::from_str(&answer).map_err(BackupError::output)?;
+    Ok(restored.undo_snapshot)
+}
+
+/// The part that has `path`. `None` if the path contains a volume or a quota.
+pub(super) fn locate(daemon: &dyn BackupDaemon, path: &str) -> Result<Option<PartPlace>, BackupError> {
+    let answer = daemon.volume(Action::Locate(path.into()))?;
+    serde_json::from_str(&answer).map_err(BackupError::output)
 }
 
 pub(super) fn remove_snapshot(

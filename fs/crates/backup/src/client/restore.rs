@@ -12,17 +12,17 @@ use base64::prelude::BASE64_STANDARD;
 use bramble_base::human::human_bytes;
 use bramble_base::space::{is_automatic_name, is_scheduled_name};
 use bramble_proto::volume_request::Action;
-use bramble_proto::{VolumeCreate, VolumeRemove, VolumeRestore, VolumeSet, VolumeSnapshot};
+use bramble_proto::{VolumeCreate, VolumeRemove, VolumeSet, VolumeSnapshot};
 use bramble_volumes::{
-    CLAIM_LABEL, EXCLUSIVE_LABEL, LABEL_OPTION_PREFIX, PartPlace, RestorePart, RestoreSource, Restored,
-    VolumeStatus, is_initial_schedule_record,
+    CLAIM_LABEL, EXCLUSIVE_LABEL, INSTALLATION_LABEL, LABEL_OPTION_PREFIX, PartPlace, RestorePart,
+    RestoreSource, VolumeStatus, is_initial_schedule_record,
 };
 use raftstore::meta::{
     VOLUME_NAME_BYTES_MAX, VOLUMES_DIRECTORY, VolumeError, is_volume_name, snapshots_entry,
 };
 
 use super::catalog::{BackupCatalog, StoredBackup};
-use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshots};
+use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, swap, take_snapshots};
 use super::description::BackupDescription;
 use super::download::{BackupDownload, DownloadEvent, DownloadFailure, remove_tree};
 use super::error::BackupError;
@@ -61,6 +61,8 @@ pub enum RestoreOutcome {
     },
 }
 
+type SwapCheck<'a> = dyn Fn(&[PartPlace]) -> Result<(), BackupError> + Sync + 'a;
+
 /// The caller must make sure that no other restore runs in the cluster.
 pub struct VolumeRestorer<'a> {
     pub daemon: &'a dyn BackupDaemon,
@@ -70,6 +72,8 @@ pub struct VolumeRestorer<'a> {
     pub catalog: &'a BackupCatalog,
     pub options: RestoreOptions,
     pub on_event: &'a (dyn Fn(DownloadEvent<'_>) + Sync),
+    /// Can refuse the replacement of these places after the download.
+    pub before_swap: &'a SwapCheck<'a>,
 }
 
 impl VolumeRestorer<'_> {
@@ -226,16 +230,13 @@ impl VolumeRestorer<'_> {
     /// Returns how to undo that, if the volume had files.
     fn replace_files(&self, scratch: &str, volume: &VolumeStatus) -> Result<Option<String>, BackupError> {
         let name = &volume.name;
-        let part = RestorePart::Tree(PartPlace::Volume(name.clone()), self.seal(scratch)?);
-        let json = serde_json::to_string(&[part]).map_err(BackupError::output)?;
-        let answer = self.daemon.volume(Action::Restore(VolumeRestore { json }))?;
-        let Restored { undo_snapshot } = serde_json::from_str(&answer).map_err(BackupError::output)?;
-        let Some(snapshot) = undo_snapshot else {
+        let place = PartPlace::Volume(name.clone());
+        (self.before_swap)(std::slice::from_ref(&place))?;
+
+        let part = RestorePart::Tree(place, self.seal(scratch)?);
+        let Some(snapshot) = swap(self.daemon, &[part])? else {
             return Ok(None);
         };
-        if is_empty_directory(&self.mount.join(".snapshots").join(name).join(&snapshot)) {
-            return remove_snapshot(self.daemon, name, &snapshot).map(|()| None);
-        }
         Ok(Some(format!(
             "The snapshot {name}@{snapshot} has the files that were replaced. `bramble volume restore {name}@{snapshot}` brings them back."
         )))
@@ -305,8 +306,18 @@ impl VolumeRestorer<'_> {
         Ok(())
     }
 
-    /// A damaged description must not cost the files.
     pub(super) fn describe(
+        &self,
+        backup: &StoredBackup,
+        notes: &mut Vec<String>,
+    ) -> Result<BackupDescription, BackupError> {
+        let mut description = self.read_description(backup, notes)?;
+        description.volume.labels.remove(INSTALLATION_LABEL);
+        Ok(description)
+    }
+
+    /// A damaged description must not cost the files.
+    fn read_description(
         &self,
         backup: &StoredBackup,
         notes: &mut Vec<String>,

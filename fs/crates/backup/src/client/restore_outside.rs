@@ -1,33 +1,36 @@
 //! Brings the files outside of volumes back to their paths.
 //!
 //! Each name at the top of the mount comes back as a whole, or not at all. A mix of old and new files would ruin a database.
+//!
+//! A missing path is renamed out of the download. The daemon replaces a present one, as for any other restore. It cannot replace
+//! a directory that contains a volume, a quota or a path that must stay. So the entries of such a directory go back one by one.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 
-use bramble_base::human::calendar::{format_time, shown_time};
-use bramble_base::human::{human_list, printable};
+use bramble_base::human::calendar::shown_time;
+use bramble_base::human::printable;
 use bramble_base::mount::mount_table;
-use bramble_proto::volume_request::Action;
-use bramble_proto::{PathClaimList, QuotaSet};
-use bramble_volumes::{PathClaims, VolumeStatus};
-use raftstore::meta::ProjectLimits;
+use bramble_proto::VolumeSnapshot;
+use bramble_volumes::{PartPlace, RestorePart, RestoreSource, VolumeStatus};
+use raftstore::meta::COPIES_MAX;
 
 use super::catalog::StoredBackup;
-use super::daemon::list_volumes;
+use super::daemon::{list_volumes, locate, remove_snapshot, swap, take_snapshots};
 use super::download::{BackupDownload, remove_tree};
 use super::error::BackupError;
 use super::missing::PathSet;
 use super::restore::{RestoreOutcome, VolumeRestorer};
 use super::survey::{TreeSurvey, has_files, is_present, leads_down};
-use crate::calls::BackupCall;
 use crate::outside::{OUTSIDE_NAME, OWN_DIRECTORIES};
 use crate::settings::BackupSettings;
 
 /// No rename leaves a volume, so this download is in a plain directory.
 const SCRATCH_DIRECTORY: &str = ".bramble/restoring";
+/// The snapshot of the plain files from which the daemon takes the download.
+const SCRATCH_SNAPSHOT: &str = "bramble-restoring";
 /// Each is an argument of restic.
 const UNWANTED_MAX: usize = 256;
 
@@ -133,56 +136,89 @@ impl VolumeRestorer<'_> {
         Ok((names, bytes))
     }
 
-    /// Moves the download to the top of the mount. Returns the names that have stayed as they were.
+    /// The present paths that a restore of this backup replaces, relative to the mount point.
+    pub fn replaced_outside(&self, backup: &StoredBackup) -> Result<Vec<String>, BackupError> {
+        let mut paths = self.present_parts(&self.skipped()?)?;
+        if paths.is_empty() {
+            return Ok(paths);
+        }
+
+        let directories = paths.iter().flat_map(|path| Path::new(path).ancestors().skip(1));
+        let saved = self.repository.entries_of(backup, &directories.collect())?;
+        paths.retain(|path| self.is_replaced(path, |path| saved.contains(path)));
+        Ok(paths)
+    }
+
+    /// The present paths that the daemon could replace, each as a whole.
+    fn present_parts(&self, skipped: &PathSet) -> Result<Vec<String>, BackupError> {
+        let mut open = Vec::new();
+        for name in self.tree.names(self.mount)? {
+            let path = self.mount.join(name);
+            if self.options.may_replace || !has_files(&path, &skipped.0)? {
+                open.push(path);
+            }
+        }
+
+        let mut parts = Vec::new();
+        while let Some(path) = open.pop() {
+            let Some(inside) = self.tree.relative(&path).to_str() else {
+                continue;
+            };
+            if skipped.0.contains(&path) {
+                continue;
+            }
+            if self.tree.is_directory(&path)?
+                && (skipped.has_within(&path) || locate(self.daemon, inside)?.is_none())
+            {
+                open.extend(self.tree.names(&path)?.into_iter().map(|name| path.join(name)));
+            } else {
+                parts.push(inside.to_owned());
+            }
+        }
+        parts.sort();
+        Ok(parts)
+    }
+
+    /// A path that the backup lacks is removed if the directory at the top goes back.
+    fn is_replaced(&self, path: &str, is_saved: impl Fn(&Path) -> bool) -> bool {
+        let top = path.split_once('/').map_or(path, |(top, _)| top);
+        is_saved(Path::new(if self.options.may_replace { top } else { path }))
+    }
+
+    /// Brings the download to the top of the mount. Returns the names that have stayed as they were.
     fn place(
         &self,
         download: &BackupDownload<'_>,
         notes: &mut Vec<String>,
     ) -> Result<BTreeSet<PathBuf>, BackupError> {
-        let now_s = self.daemon.call(&BackupCall::Read)?.now_s;
-        let earlier = self
-            .mount
-            .join(format_time(now_s, ".bramble/before-restore-%Y-%m-%dT%H%M%SZ"));
         // restic may have taken hours, so the first look at the mount is out of date.
-        let (skipped, mut occupied, mut errors) = (self.skipped()?, download.unwanted.0.clone(), Vec::new());
-        let mut placements = Vec::new();
-        for name in self.tree.names(&download.top())? {
-            let to = self.mount.join(&name);
-            match has_files(&to, &skipped.0)? {
-                true if !self.options.may_replace => drop(occupied.insert(name)),
-                has_files => placements.push((name, self.obstacles(&to, has_files, &skipped)?)),
+        let skipped = self.skipped()?;
+        let top = download.top();
+        let mut occupied = download.unwanted.0.clone();
+        for name in self.tree.names(&top)? {
+            if !self.options.may_replace && has_files(&self.mount.join(&name), &skipped.0)? {
+                occupied.insert(name);
             }
         }
+        let mut paths = self.present_parts(&skipped)?;
+        paths.retain(|path| self.is_replaced(path, |path| top.join(path).symlink_metadata().is_ok()));
+        (self.before_swap)(&Vec::from_iter(paths.iter().cloned().map(PartPlace::Plain)))?;
+
         fs::remove_file(download.list()).map_err(BackupError::at(&download.directory))?;
-        for (name, obstacles) in placements {
-            let cleared = obstacles.iter().try_for_each(|(path, _)| {
-                let aside = earlier.join(self.tree.relative(path));
-                aside
-                    .parent()
-                    .map_or(Ok(()), |parent| self.tree.make_directories(parent))?;
-                self.tree.rename(path, &aside)
-            });
-            let placed = cleared.and_then(|()| {
-                self.move_in(
-                    &download.top().join(&name),
-                    &self.mount.join(&name),
-                    &skipped,
-                    notes,
-                )
-            });
-            errors.extend(placed.err().map(String::from));
-            let quotas = obstacles.into_iter().flat_map(|(_, claims)| claims.quotas);
-            notes.extend(
-                quotas
-                    .filter(|(_, limits)| limits.any())
-                    .map(|(path, limits)| self.renew_quota(path, limits)),
-            );
-        }
-        if is_present(&earlier)? {
-            notes.push(format!(
-                "{} has the files that were replaced. Restart each container that has a bind mount of them.",
-                earlier.display()
-            ));
+        let mut errors = Vec::new();
+        match self.replace_parts(download, &paths, notes) {
+            Err(error) => errors.push(error.to_string()),
+            Ok(()) => {
+                for name in self
+                    .tree
+                    .names(&top)?
+                    .iter()
+                    .filter(|name| !occupied.contains(*name))
+                {
+                    let moved = self.move_in(&top.join(name), &self.mount.join(name), &skipped, notes);
+                    errors.extend(moved.err().map(String::from));
+                }
+            }
         }
         if errors.is_empty() {
             return Ok(occupied);
@@ -190,67 +226,92 @@ impl VolumeRestorer<'_> {
         Err(BackupError::Refused(format!(
             "cannot move all files to their paths ({}). Copy the rest from {}. {}",
             errors.join("; "),
-            download.top().display(),
+            top.display(),
             notes.join(" ")
         )))
     }
 
-    /// The paths that must move aside before `path` comes back. Fails if any of them is in use.
-    fn obstacles(
+    /// Replaces the present `paths`, and takes their versions out of the download.
+    fn replace_parts(
         &self,
-        path: &Path,
-        has_files: bool,
-        skipped: &PathSet,
-    ) -> Result<Vec<(PathBuf, PathClaims)>, BackupError> {
-        let mut found = Vec::new();
-        if skipped.0.contains(path) || !is_present(path)? {
-            return Ok(found);
+        download: &BackupDownload<'_>,
+        paths: &[String],
+        notes: &mut Vec<String>,
+    ) -> Result<(), BackupError> {
+        if paths.is_empty() {
+            return Ok(());
         }
-        if skipped.has_within(path) && self.tree.is_directory(path)? {
-            for name in self.tree.names(path)? {
-                found.extend(self.obstacles(&path.join(name), has_files, skipped)?);
+
+        let empty = download.directory.with_extension("empty");
+        self.tree.make_directories(&empty)?;
+        let mut parts = Vec::new();
+        let mut emptied = Vec::new();
+        let mut copied = Vec::new();
+        for path in paths {
+            let saved = download.top().join(path);
+            let present = self.mount.join(path);
+            if self.tree.is_directory(&saved)? {
+                parts.push(self.tree_part(path, &saved));
+                copied.push(saved);
+            } else if is_present(&saved)?
+                && (!self.tree.is_directory(&present)? || self.tree.names(&present)?.is_empty())
+            {
+                let from = self.tree.relative(&saved).to_string_lossy().into();
+                let path = path.clone();
+                parts.push(RestorePart::File { path, from });
+            } else {
+                // That way, the snapshot for the undo has it, and its programs restart.
+                parts.push(self.tree_part(path, &empty));
+                emptied.push(present);
             }
-            return Ok(found);
         }
-        let request = PathClaimList {
-            path: self
-                .tree
-                .relative(path)
-                .as_os_str()
-                .as_encoded_bytes()
-                .to_vec()
-                .into(),
-        };
-        let answer = self.daemon.volume(Action::PathClaims(request))?;
-        let claims: PathClaims = serde_json::from_str(&answer).map_err(BackupError::output)?;
-        // Empty directories stay for their bind mounts. But no rename enters one with a quota.
-        if !has_files && claims.quotas.is_empty() {
-            return Ok(found);
+
+        self.swap_from_snapshot(&parts, notes)?;
+        for directory in emptied {
+            self.tree.remove_if_empty(&directory);
         }
-        if !claims.users.is_empty() {
-            return Err(BackupError::Refused(format!(
-                "{} is in use by {}, and nothing was changed. End that and repeat the command, which keeps its download. Or \
-                 restore a copy with --as",
-                printable(path),
-                human_list(&claims.users)
-            )));
-        }
-        Ok(vec![(path.to_owned(), claims)])
+        copied.iter().try_for_each(|saved| remove_tree(saved))
     }
 
-    /// Gives a restored directory the quota of the one that it has replaced. Returns a note.
-    fn renew_quota(&self, path: String, limits: ProjectLimits) -> String {
-        let name = printable(&path);
-        let options = [("size", limits.bytes, "B"), ("inodes", limits.inodes, "")]
-            .into_iter()
-            .filter(|(_, limit, _)| *limit > 0);
-        let options = options
-            .map(|(option, limit, unit)| (option.to_owned(), format!("{limit}{unit}")))
-            .collect();
-        match self.daemon.volume(Action::Quota(QuotaSet { path, options })) {
-            Ok(_) => format!("{name} keeps its quota."),
-            Err(error) => format!("WARNING: the quota of {name} is gone: {error}."),
+    fn tree_part(&self, path: &str, saved: &Path) -> RestorePart {
+        let source = RestoreSource {
+            volume: OUTSIDE_NAME.into(),
+            snapshot: SCRATCH_SNAPSHOT.into(),
+            path: self.tree.relative(saved).to_string_lossy().into(),
+        };
+        RestorePart::Tree(PartPlace::Plain(path.into()), source)
+    }
+
+    fn swap_from_snapshot(&self, parts: &[RestorePart], notes: &mut Vec<String>) -> Result<(), BackupError> {
+        // An interrupted restore can have left one.
+        let earlier = list_volumes(self.daemon)?.outside;
+        if earlier.iter().any(|snapshot| snapshot.name == SCRATCH_SNAPSHOT) {
+            remove_snapshot(self.daemon, OUTSIDE_NAME, SCRATCH_SNAPSHOT)?;
         }
+        let request = VolumeSnapshot {
+            volumes: vec![OUTSIDE_NAME.into()],
+            name: SCRATCH_SNAPSHOT.into(),
+            ..VolumeSnapshot::default()
+        };
+        take_snapshots(self.daemon, request)?;
+
+        let mut has_undo = false;
+        let swapped = parts.chunks(COPIES_MAX).try_for_each(|parts| {
+            match swap(self.daemon, parts)? {
+                // The first one has the earlier files of all parts.
+                Some(undo) if has_undo => remove_snapshot(self.daemon, OUTSIDE_NAME, &undo)?,
+                Some(undo) => {
+                    has_undo = true;
+                    notes.push(format!(
+                        "The snapshot /@{undo} has the files that were replaced. `bramble volume restore PATH {undo}` brings them back."
+                    ));
+                }
+                None => {}
+            }
+            Ok(())
+        });
+        let removed = remove_snapshot(self.daemon, OUTSIDE_NAME, SCRATCH_SNAPSHOT);
+        swapped.and(removed)
     }
 
     fn move_in(
@@ -263,6 +324,13 @@ impl VolumeRestorer<'_> {
         if skipped.0.contains(to) && is_present(to)? {
             notes.push(format!(
                 "{} is a volume or an ignored path, and stays as it is.",
+                printable(to)
+            ));
+            return Ok(());
+        }
+        if to.to_str().is_none() && has_files(to, &skipped.0)? {
+            notes.push(format!(
+                "{} has no name in UTF-8, and stays as it is.",
                 printable(to)
             ));
             return Ok(());

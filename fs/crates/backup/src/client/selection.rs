@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use bramble_base::human::moment::WantedMoment;
+
 use super::catalog::{BackupCatalog, StoredBackup};
 use super::repository::ResticRepository;
 use crate::outside::OUTSIDE_NAME;
@@ -44,8 +46,9 @@ impl<'a> RestoreSelection<'a> {
             .chain(&catalog.incomplete)
             .map(|backup| &backup.volume)
             .collect();
+        let wanted = WantedMoment::new(None, until_s);
         let mut selection = Self::default();
-        for backup in names.into_iter().filter_map(|name| catalog.best(name, until_s)) {
+        for backup in names.into_iter().filter_map(|name| catalog.best(name, &wanted)) {
             match last_of_cluster.get(&backup.cluster) {
                 Some((position, last)) if *position > backup.position() && last.lacks(&backup.volume) => {
                     selection.removed.push(&backup.volume)
@@ -65,7 +68,7 @@ impl<'a> RestoreSelection<'a> {
         let expected = last.cluster_volumes.into_iter().chain(outside);
         selection
             .unsaved
-            .extend(expected.filter(|name| catalog.best(name, until_s).is_none()));
+            .extend(expected.filter(|name| catalog.best(name, &wanted).is_none()));
         selection.schedules_base64 = last.schedules_base64;
         selection
     }

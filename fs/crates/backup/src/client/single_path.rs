@@ -1,5 +1,6 @@
 //! Finds and fetches one path of a backup.
 
+use std::collections::BTreeSet;
 use std::io::BufRead as _;
 use std::path::{Path, PathBuf};
 
@@ -18,6 +19,7 @@ use super::restic::ResticObserver;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VersionStamp {
     pub is_directory: bool,
+    pub is_empty_directory: bool,
     /// 0 unless it is a regular file.
     pub size_bytes: u64,
     pub mtime: Timestamp,
@@ -42,43 +44,69 @@ impl ResticRepository {
     /// `path` is relative to the volume.
     pub fn find_path(&self, backup: &StoredBackup, path: &Path) -> Result<Option<VersionStamp>, BackupError> {
         let path = Path::new("/").join(saved_path(backup, path));
+        let depth = path.iter().count();
+        let mut stamp = None;
+        self.list(backup, &[&path], |node| {
+            // JSON cannot show all names, so only the depth tells the path from its parents and its entries.
+            let own_depth = Path::new(&node.path).iter().count();
+            if own_depth == depth {
+                stamp = Some(VersionStamp {
+                    is_directory: node.r#type == "dir",
+                    is_empty_directory: node.r#type == "dir",
+                    size_bytes: node.size,
+                    mtime: parse_rfc3339(&node.mtime).unwrap_or_default(),
+                });
+            } else if own_depth > depth
+                && let Some(stamp) = &mut stamp
+            {
+                stamp.is_empty_directory = false;
+            }
+        })?;
+        Ok(stamp)
+    }
+
+    /// Visits these absolute paths of restic's snapshot, and their entries. Without a path, it visits all.
+    fn list(
+        &self,
+        backup: &StoredBackup,
+        paths: &[&Path],
+        mut visit: impl FnMut(ListedNode),
+    ) -> Result<(), BackupError> {
         let mut command = self.0.command(&["ls", "--json", "--no-lock", &backup.id]);
-        command.arg(&path);
+        command.args(paths);
         self.0.run(command, |output| {
             for line in output.lines() {
                 let line = line.map_err(BackupError::output)?;
-                let node: ListedNode = serde_json::from_str(&line).map_err(BackupError::output)?;
-                // JSON cannot show all names, so only the depth tells the path from its parents and its entries.
-                if Path::new(&node.path).iter().count() == path.iter().count() {
-                    let mtime = parse_rfc3339(&node.mtime).unwrap_or_default();
-                    return Ok(Some(VersionStamp {
-                        is_directory: node.r#type == "dir",
-                        size_bytes: node.size,
-                        mtime,
-                    }));
-                }
+                visit(serde_json::from_str(&line).map_err(BackupError::output)?);
             }
-            Ok(None)
+            Ok(())
         })
+    }
+
+    /// The entries of these directories of restic's snapshot. All paths are relative to its top.
+    pub(super) fn entries_of(
+        &self,
+        backup: &StoredBackup,
+        directories: &BTreeSet<&Path>,
+    ) -> Result<BTreeSet<PathBuf>, BackupError> {
+        let absolute = Vec::from_iter(directories.iter().map(|path| Path::new("/").join(path)));
+        let absolute = Vec::from_iter(absolute.iter().map(PathBuf::as_path));
+        let mut entries = BTreeSet::new();
+        self.list(backup, &absolute, |node| {
+            entries.insert(node.path.trim_start_matches('/').into());
+        })?;
+        Ok(entries)
     }
 
     /// The size of the files at or below these paths of restic's snapshot.
     pub(super) fn bytes_of(&self, backup: &StoredBackup, paths: &PathSet) -> Result<u64, BackupError> {
-        self.0.run(
-            self.0.command(&["ls", "--json", "--no-lock", &backup.id]),
-            |output| {
-                output.lines().try_fold(0, |bytes, line| {
-                    let node: ListedNode = serde_json::from_str(&line.map_err(BackupError::output)?)
-                        .map_err(BackupError::output)?;
-                    Ok(bytes
-                        + if paths.covers(Path::new(node.path.trim_start_matches('/'))) {
-                            node.size
-                        } else {
-                            0
-                        })
-                })
-            },
-        )
+        let mut bytes = 0;
+        self.list(backup, &[], |node| {
+            if paths.covers(Path::new(node.path.trim_start_matches('/'))) {
+                bytes += node.size;
+            }
+        })?;
+        Ok(bytes)
     }
 
     /// Restores `path` with its parents into the new directory `target`. Returns its place there.

@@ -9,6 +9,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use bramble_base::human::moment::WantedMoment;
+
 use super::catalog::StoredBackup;
 use super::error::BackupError;
 use super::missing::PathSet;
@@ -34,7 +36,7 @@ pub(super) fn prove(
     let repository = repository.uncached();
     let catalog = repository.catalog()?;
     let backup = catalog
-        .with_id(volume, id)
+        .best(volume, &WantedMoment::Named(id.into()))
         .ok_or_else(|| BackupError::Refused("the repository does not list the new backup".into()))?;
     repository
         .description(backup)

@@ -1,6 +1,8 @@
-//! Reads a moment of the past, as people name one for a restore: a day, a time or an age.
+//! Reads a moment of the past as people name one, and chooses the snapshot or the backup for it. Each restore uses these rules.
 
-use chrono::{DateTime, Days, Local, NaiveDate, NaiveTime, TimeZone, Timelike as _, Utc};
+use std::cmp::Reverse;
+
+use chrono::{DateTime, Datelike as _, Days, Local, NaiveDate, NaiveTime, TimeZone, Timelike as _, Utc};
 
 use super::parse;
 
@@ -17,6 +19,69 @@ pub enum MomentError {
     Future,
     #[error("the clocks of this time zone have skipped that time")]
     Skipped,
+}
+
+/// A snapshot or a backup.
+pub trait SavedMoment {
+    fn time_s(&self) -> i64;
+
+    fn has_name(&self, name: &str) -> bool;
+
+    /// Whether it may be incomplete, or has what a restore has rejected. Any other one is better.
+    fn is_last_resort(&self) -> bool;
+}
+
+impl<M: SavedMoment> SavedMoment for &M {
+    fn time_s(&self) -> i64 {
+        M::time_s(self)
+    }
+
+    fn has_name(&self, name: &str) -> bool {
+        M::has_name(self, name)
+    }
+
+    fn is_last_resort(&self) -> bool {
+        M::is_last_resort(self)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WantedMoment {
+    /// The one that was saved last, whatever the clocks say.
+    Newest,
+    /// The last one up to this time.
+    Until(i64),
+    Named(String),
+}
+
+impl WantedMoment {
+    #[must_use]
+    pub fn new(name: Option<&str>, until_s: Option<i64>) -> Self {
+        match name {
+            Some(name) => Self::Named(name.into()),
+            None => until_s.map_or(Self::Newest, Self::Until),
+        }
+    }
+
+    /// Returns the moments that fit, the best one first. `saved` begins with the one that was saved last.
+    pub fn ranked<M: SavedMoment>(&self, saved: impl IntoIterator<Item = M>) -> Vec<M> {
+        let mut fitting = Vec::from_iter(saved);
+        match self {
+            Self::Newest => {}
+            Self::Named(name) => fitting.retain(|moment| moment.has_name(name)),
+            Self::Until(until_s) => {
+                fitting.retain(|moment| moment.time_s() <= *until_s);
+                fitting.sort_by_key(|moment| Reverse(moment.time_s()));
+            }
+        }
+        fitting.sort_by_key(M::is_last_resort);
+        fitting
+    }
+
+    /// The first of [`Self::ranked`].
+    pub fn best<M: SavedMoment>(&self, saved: impl IntoIterator<Item = M>) -> Option<M> {
+        self.ranked(saved).into_iter().next()
+    }
 }
 
 /// Returns the last second that still belongs to the moment. Days and times are local, unless they end in `UTC`.
@@ -81,7 +146,8 @@ fn parse_day(text: &str, today: NaiveDate) -> Result<NaiveDate, MomentError> {
     let day = match text {
         "today" => Some(today),
         "yesterday" => today.checked_sub_days(Days::new(1)),
-        _ => text.parse().ok(),
+        // 26-12-25 would be a day of the year 26.
+        _ => text.parse().ok().filter(|day: &NaiveDate| day.year() >= 1970),
     };
     day.ok_or(MomentError::Unreadable)
 }
@@ -120,12 +186,51 @@ mod tests {
         }
     }
 
+    impl SavedMoment for (&str, i64) {
+        fn time_s(&self) -> i64 {
+            self.1
+        }
+
+        fn has_name(&self, name: &str) -> bool {
+            self.0 == name
+        }
+
+        fn is_last_resort(&self) -> bool {
+            self.0 == "rejected"
+        }
+    }
+
+    #[test]
+    fn a_last_resort_comes_after_all_others_unless_it_is_named() {
+        // A wrong clock has dated the second one.
+        let saved = [("rejected", 30), ("last", 5), ("earlier", 20), ("first", 10)];
+        for (wanted, names) in [
+            (WantedMoment::Newest, "last earlier first rejected"),
+            (WantedMoment::Until(30), "earlier first last rejected"),
+            (WantedMoment::Until(19), "first last"),
+            (WantedMoment::Until(4), ""),
+            (WantedMoment::Named("rejected".into()), "rejected"),
+        ] {
+            let ranked = Vec::from_iter(wanted.ranked(saved).iter().map(|moment| moment.0));
+            assert_eq!(ranked.join(" "), names, "{wanted:?}");
+        }
+    }
+
     #[test]
     fn the_future_and_other_text_are_refused() {
         for text in ["2026-03-02", "17:01", "2999-01-01 00:00 UTC"] {
             assert_eq!(in_los_angeles(text), Err(MomentError::Future), "{text}");
         }
-        for text in ["", "tomorrow", "20260301", "14", "2026-02-30", "25:00", "-2h"] {
+        for text in [
+            "",
+            "tomorrow",
+            "20260301",
+            "14",
+            "2026-02-30",
+            "26-02-01",
+            "25:00",
+            "-2h",
+        ] {
             assert_eq!(in_los_angeles(text), Err(MomentError::Unreadable), "{text}");
         }
     }

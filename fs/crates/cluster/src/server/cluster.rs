@@ -434,7 +434,7 @@ impl Cluster for ClusterService {
         request: Request<PathUsersRequest>,
     ) -> Result<Response<PathUsersResponse>, Status> {
         self.auth.caller(&request)?;
-        Ok(Response::new(self.docker.path_users().await?))
+        Ok(Response::new(self.docker.path_users(request.get_ref()).await?))
     }
 
     async fn virtual_address(

@@ -1,7 +1,7 @@
 //! What other nodes can ask about Docker and the virtual address on this machine.
 
 use bramble_proto::{
-    PathUsersResponse, SwarmLookResponse, VirtualAddressResponse, VolumeContainersRequest,
+    PathUsersRequest, PathUsersResponse, SwarmLookResponse, VirtualAddressResponse, VolumeContainersRequest,
     VolumeContainersResponse,
 };
 
@@ -22,8 +22,8 @@ pub trait LocalDocker: Send + Sync + 'static {
         request: &VolumeContainersRequest,
     ) -> Result<VolumeContainersResponse, WireError>;
 
-    /// Lists the containers, services and local volumes with their paths.
-    async fn path_users(&self) -> Result<PathUsersResponse, WireError>;
+    /// Lists the containers, services and local volumes with their paths, and says what a restore would do here.
+    async fn path_users(&self, request: &PathUsersRequest) -> Result<PathUsersResponse, WireError>;
 
     async fn virtual_address(&self) -> Result<VirtualAddressResponse, WireError>;
 

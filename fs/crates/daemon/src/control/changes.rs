@@ -33,7 +33,7 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
                 RestorePart::File { .. } => None,
             }));
             match sources.is_empty() {
-                true => "restored a file".into(),
+                true => "restored a file or a directory".into(),
                 false => format!("restored the snapshot {}", human_list(sources)),
             }
         }
@@ -61,8 +61,7 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
         | Action::Moments(_)
         | Action::SnapshotRoom(_)
         | Action::Survey(_)
-        | Action::TopDirectories(_)
-        | Action::PathClaims(_) => return None,
+        | Action::TopDirectories(_) => return None,
     };
     Some((EventKind::Command, text))
 }

@@ -37,7 +37,7 @@ impl VolumesSlot {
             .get()
             .ok_or_else(|| WireError::NotNow("the filesystem is not mounted yet: try again".into()))?;
         let late = match action {
-            Action::List(_) | Action::Get(_) | Action::Locate(_) | Action::Survey(_) | Action::TopDirectories(_) | Action::PathClaims(_) | Action::Moments(_) => {
+            Action::List(_) | Action::Get(_) | Action::Locate(_) | Action::Survey(_) | Action::TopDirectories(_) | Action::Moments(_) => {
                 WireError::NotNow("no answer within 20 s: see `bramble status`".into())
             }
             _ => WireError::Unknown(
@@ -151,7 +151,6 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
         }
         Action::HideSnapshots(is_hidden) => json(&volumes.hide_snapshots(is_hidden).await.map_err(refused)?),
         Action::Quota(request) => quota(volumes, request).await,
-        Action::PathClaims(request) => json(&volumes.path_claims(&request.path).await.map_err(refused)?),
     }
 }
 

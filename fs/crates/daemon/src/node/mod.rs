@@ -15,6 +15,7 @@ pub mod mount_slots;
 pub mod parts;
 pub mod serving;
 mod shutdown_drains;
+mod stack_notes;
 pub mod start_error;
 pub mod swarm_host;
 mod swarm_roles;
@@ -50,6 +51,7 @@ use self::failure::DaemonFailure;
 use self::monitoring::Monitoring;
 use self::mount_slots::MountSlots;
 use self::serving::ServerParts;
+use self::stack_notes::StackNotes;
 use self::start_error::StartError;
 use self::swarm_host::SwarmHost;
 use self::swarm_roles::SwarmRoles;
@@ -161,6 +163,8 @@ impl RunningNode {
         });
         let writers = Arc::new(PeerWriters(shared.cluster()));
         let known_journals = Arc::new(KnownJournals::load(&store.layout, Arc::clone(&environment.clock)));
+        let docker = environment.docker.clone();
+        let stacks = docker.map(|docker| Arc::new(StackNotes::new(docker, store.layout.clone())));
         let (stop, _) = watch::channel(false);
         serving::serve(
             &mut tasks,
@@ -179,7 +183,8 @@ impl RunningNode {
                     environment.docker.clone().map(|docker| docker as _),
                     store.config.mount.clone(),
                     store.layout.vip(),
-                ),
+                )
+                .for_restores(stacks.clone(), Arc::clone(&mount.forecaster)),
                 known_journals: Arc::clone(&known_journals),
                 waiters: Arc::clone(&handles.waiters),
                 program: Arc::clone(&environment.program) as Arc<dyn RunningProgram>,
@@ -219,6 +224,9 @@ impl RunningNode {
                 Arc::clone(&monitoring.host),
             ));
             tasks.spawn_boxed(SwarmRoles::new(&shared, docker).follow_votes());
+        }
+        if let Some(stacks) = stacks {
+            tasks.spawn_boxed(stacks.watch());
         }
         background::start_leases(&mut tasks, &shared, &mount.lease_holder);
         monitoring.start(&mut tasks, Arc::clone(&shared.clock));

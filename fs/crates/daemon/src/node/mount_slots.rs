@@ -2,14 +2,14 @@
 //! mounted, so these parts are empty at first.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bramble_backend::lease::LeaseHolder;
 use bramble_cluster::lease_client::LeaseHolderSlot;
 use bramble_cluster::server::meta::OpenFiles;
 use bramble_docker::local_volumes::LocalVolumes;
 use bramble_posix::Vfs;
-use bramble_programs::LostPrograms;
+use bramble_programs::{LostPrograms, RestoreForecaster};
 use bramble_volumes::Volumes;
 use parking_lot::Mutex;
 use raftstore::meta::Ino;
@@ -22,6 +22,7 @@ pub struct MountSlots {
     pub(crate) lease_holder: Arc<LeaseHolderSlot>,
     pub(crate) volumes: Arc<VolumesSlot>,
     pub(crate) lost_programs: Arc<LostPrograms>,
+    pub(crate) forecaster: Arc<OnceLock<RestoreForecaster>>,
     pub(crate) local_volumes: Arc<LocalVolumes>,
     pub(crate) vfs: Arc<Mutex<Weak<Vfs>>>,
     mounted: Arc<AtomicBool>,

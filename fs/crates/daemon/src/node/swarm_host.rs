@@ -1,16 +1,19 @@
 //! Answers other nodes' questions about Docker on this machine, and removes dead machines from its Swarm.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bramble_cluster::client::wire::WireError;
 use bramble_cluster::server::local_docker::LocalDocker;
+use bramble_programs::RestoreForecaster;
 use bramble_proto as proto;
 use bramble_swarm::{
     Container, Docker, DockerError, JoinTokens, SwarmNode, SwarmReport, SwarmState, find_bind_mount, rules,
 };
+
+use super::stack_notes::StackNotes;
 
 /// Attempts to remove a machine that was demoted. It leaves the managers' own consensus in the background.
 const REMOVALS_MAX: u32 = 20;
@@ -29,6 +32,13 @@ pub(crate) struct SwarmHost {
     mount: PathBuf,
     /// The file with the settings of the virtual address.
     vip_settings: PathBuf,
+    stacks: Option<Arc<StackNotes>>,
+    /// Empty until the mount.
+    forecaster: Arc<OnceLock<RestoreForecaster>>,
+}
+
+fn to_json(value: &impl serde::Serialize) -> Result<String, WireError> {
+    serde_json::to_string(value).map_err(|error| WireError::NotNow(error.to_string()))
 }
 
 impl SwarmHost {
@@ -38,6 +48,20 @@ impl SwarmHost {
             docker,
             mount,
             vip_settings,
+            stacks: None,
+            forecaster: Arc::default(),
+        }
+    }
+
+    pub(crate) fn for_restores(
+        self,
+        stacks: Option<Arc<StackNotes>>,
+        forecaster: Arc<OnceLock<RestoreForecaster>>,
+    ) -> Self {
+        Self {
+            stacks,
+            forecaster,
+            ..self
         }
     }
 
@@ -130,19 +154,37 @@ impl LocalDocker for SwarmHost {
         Ok(users)
     }
 
-    async fn path_users(&self) -> Result<proto::PathUsersResponse, WireError> {
+    async fn path_users(
+        &self,
+        request: &proto::PathUsersRequest,
+    ) -> Result<proto::PathUsersResponse, WireError> {
         let listed = match &self.docker {
             Some(docker) => docker.path_users().await,
             None => Err(DockerError::Absent),
         };
         let users = match listed {
             Err(DockerError::Absent) => Vec::new(),
+            // The forecast finds the containers without Docker, and the sandboxes must not go unseen.
+            Err(_) if !request.replaced.is_empty() => Vec::new(),
             listed => listed.map_err(|error| WireError::NotNow(error.to_string()))?,
         };
-        Ok(proto::PathUsersResponse {
-            json: serde_json::to_string(&users).map_err(|error| WireError::NotNow(error.to_string()))?,
+        let mut response = proto::PathUsersResponse {
+            json: to_json(&users)?,
             mount: self.mount.display().to_string(),
-        })
+            ..proto::PathUsersResponse::default()
+        };
+
+        if request.wants_stacks
+            && let Some(stacks) = &self.stacks
+        {
+            response.stacks_json = to_json(&stacks.known().await)?;
+        }
+        if !request.replaced.is_empty()
+            && let Some(forecaster) = self.forecaster.get()
+        {
+            response.forecast_json = to_json(&forecaster.forecast(&request.replaced).await)?;
+        }
+        Ok(response)
     }
 
     async fn virtual_address(&self) -> Result<proto::VirtualAddressResponse, WireError> {

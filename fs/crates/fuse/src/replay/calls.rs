@@ -6,6 +6,7 @@ use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
+use bramble_base::mount::DISPLACED_SUFFIX;
 use bramble_base::tree::path_of;
 use bramble_posix::watches::{EntryPath, PHANTOM_FILE, Replay, SCRATCH_NAME};
 use nix::poll::{PollFd, PollFlags, poll};
@@ -177,11 +178,10 @@ fn prune(ino: Ino) -> Result<()> {
     };
     // A working directory keeps its parent, and also its name in /proc unless another file has taken that.
     let parent = open_name(&directory, b"..")?;
-    for name in path
-        .rsplit(|byte| *byte == b'/')
-        .take(1)
-        .chain([SCRATCH_NAME.as_bytes()])
-    {
+    let own = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+    // A restore finds the bind mounts of a removed directory by its name.
+    let displaced = [own, DISPLACED_SUFFIX.as_bytes()].concat();
+    for name in [own, &displaced, SCRATCH_NAME.as_bytes()] {
         if open_name(&parent, name)
             .and_then(fs::fstat)
             .is_ok_and(|found| found.st_ino == ino)

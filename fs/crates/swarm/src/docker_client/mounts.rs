@@ -7,7 +7,9 @@ use serde::Deserialize;
 
 use super::DockerSocket;
 use crate::paths::path_users::{LOCAL_DRIVER, is_anonymous, resolve_links, stack_in};
-use crate::{Container, Docker as _, DockerError, DockerMount, PathUser, PathUserKind, SwarmService};
+use crate::{
+    Container, Docker as _, DockerError, DockerMount, PathUser, PathUserKind, StackMounts, SwarmService,
+};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -110,6 +112,30 @@ impl DockerSocket {
         Ok(containers)
     }
 
+    /// The mounts of the services of each stack, and of the containers of each project of Compose.
+    pub async fn stack_mounts(&self) -> Result<StackMounts, DockerError> {
+        let mut stacks = StackMounts::new();
+        for container in self.containers().await? {
+            if let Some(project) = stack_in(|name| container.label(name))
+                && !container.is_task()
+            {
+                let named = container
+                    .usable_mounts()
+                    .filter(|mount| !is_anonymous(&mount.name));
+                stacks.entry(project).or_default().extend(named.cloned());
+            }
+        }
+
+        if self.own().await?.swarm_id.is_some() {
+            for service in self.services().await? {
+                if let Some(stack) = service.stack {
+                    stacks.entry(stack).or_default().extend(service.mounts);
+                }
+            }
+        }
+        Ok(stacks)
+    }
+
     pub(super) async fn list_path_users(&self) -> Result<Vec<PathUser>, DockerError> {
         let mut users = Vec::new();
         let plain = |kind, name, mount| PathUser {
@@ -142,6 +168,9 @@ impl DockerSocket {
                 };
                 if container.is_active() {
                     user.kind = PathUserKind::RunningContainer;
+                    if user.stack.is_some() && !container.is_task() {
+                        user.updated_s = Some(container.created_s);
+                    }
                 }
                 user.is_supervised = details.restarts_after_restore();
                 user.is_one_off = details.is_one_off();
@@ -170,6 +199,7 @@ impl DockerSocket {
                     is_supervised: service.is_supervised() && !service.has_finished(&tasks),
                     updated_s: service.updated_s,
                     attempts_max: service.attempts_max,
+                    needs_update: service.never_restarts,
                     ..plain(PathUserKind::Service, service.name.clone(), mount.clone())
                 }));
             }

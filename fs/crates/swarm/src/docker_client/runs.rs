@@ -4,7 +4,7 @@ use hyper::Method;
 use serde_json::Value;
 
 use super::{DockerSocket, node_path};
-use crate::services::list;
+use crate::services::{list, string};
 use crate::{Docker as _, DockerError, SwarmState};
 
 /// Whether Swarm wants a task to go on.
@@ -65,6 +65,21 @@ impl DockerSocket {
             matches!(task["Status"]["State"].as_str(), Some("starting" | "running"))
                 && mounts.any(|mount| mount["Source"] == volume)
         }))
+    }
+
+    /// Replaces the tasks of a service, as `docker service update --force` does. Only for managers.
+    pub async fn force_update(&self, service: &str) -> Result<(), DockerError> {
+        let mut service: Value = self.get(&format!("/services/{service}")).await?;
+        let path = format!(
+            "/services/{}/update?version={}",
+            string(&service["ID"]),
+            service["Version"]["Index"]
+        );
+
+        let mut spec = service["Spec"].take();
+        let count = &mut spec["TaskTemplate"]["ForceUpdate"];
+        *count = (count.as_u64().unwrap_or(0) + 1).into();
+        self.call(Method::POST, &path, Some(spec)).await.map(drop)
     }
 
     /// With the container's own signal and grace period.

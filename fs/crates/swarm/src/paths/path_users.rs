@@ -20,7 +20,7 @@ const LINKS_MAX: u32 = 40;
 const REMOTE_FILESYSTEMS: [&str; 6] = ["fuse", "nfs", "cifs", "smb", "ceph", "autofs"];
 
 /// The fields have the names of Docker's list of containers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DockerMount {
     /// The path on the machine. It can be empty for a volume that binds no directory.
@@ -132,10 +132,24 @@ pub struct PathUser {
     pub has_health_check: bool,
     /// The name of the container whose network it shares. It restarts after that one, and so is listed without a mount, too.
     pub network_owner: Option<String>,
-    /// When a service has got its present containers, if `docker service rollback` would bring earlier ones back.
+    /// When a service has got its present containers, if `docker service rollback` would bring earlier ones back. For a
+    /// running container of Compose: when it was created.
     pub updated_s: Option<i64>,
     /// How often Swarm restarts a task of the service, if that has a limit.
     pub attempts_max: Option<u64>,
+    /// Swarm replaces no task of the service, so only an update restarts it.
+    pub needs_update: bool,
+}
+
+impl PathUser {
+    /// Without the id of Swarm's task: `shop_db.1`.
+    #[must_use]
+    pub fn short_name(&self) -> &str {
+        match self.name.rsplit_once('.') {
+            Some((slot, _)) if self.service.is_some() => slot,
+            _ => &self.name,
+        }
+    }
 }
 
 pub(crate) const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";

@@ -10,12 +10,14 @@ use crate::paths::path_users::{DockerMount, LOCAL_DRIVER};
 use crate::services::string;
 
 /// A service wants these from whichever machine runs it.
-const SYSTEM_PATHS: [&str; 8] = [
+const SYSTEM_PATHS: [&str; 10] = [
     "/dev",
     "/proc",
     "/sys",
     "/run",
     "/var/run",
+    "/lib/modules",
+    "/usr/lib/modules",
     "/etc/localtime",
     "/etc/timezone",
     "/usr/share/zoneinfo",

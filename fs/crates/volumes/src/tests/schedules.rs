@@ -83,7 +83,7 @@ impl ScheduleBench {
             .map(|name| PartPlace::Volume((*name).into()))
             .collect();
         let mut moments = PartSearch::new(&reader).unwrap().moments(&places).unwrap();
-        moments.retain(SiteMoment::is_regular);
+        moments.retain(SiteMoment::is_whole);
         let sources = |moment: SiteMoment| {
             let snapshots = moment
                 .versions

@@ -1,5 +1,7 @@
 //! The shapes of stacks on home servers, each with the parts that go back.
 
+use bramble_swarm::KnownStack;
+
 use super::*;
 
 /// The tree is at `/c`. Each volume is at `volumes/NAME`.
@@ -75,12 +77,22 @@ fn user(text: &str) -> PathUser {
     }
 }
 
+/// The owner `known` stands for a mount that the node remembers.
 fn plan_of(mounts: &str) -> String {
+    let users = mounts.split(", ").map(user);
+    let (known, users): (Vec<_>, _) = users.partition(|user| user.stack.as_deref() == Some("known"));
     let machine = MachinePaths {
         mount: "/c".into(),
-        users: mounts.split(", ").map(user).collect(),
+        users,
+        stacks: vec![KnownStack {
+            name: "site".into(),
+            mounts: known.into_iter().map(|user| user.mount).collect(),
+        }],
+        forecast: None,
     };
-    let parts = parts_of("site", &mounts_of(&[("pi".into(), machine)], &Tree), &Tree).unwrap();
+    let mut machines = [("pi".into(), machine)];
+    recall_removed("site", &mut machines);
+    let parts = parts_of("site", &mounts_of(&machines, &Tree), &Tree).unwrap();
 
     let name = |place: &PartPlace| match place {
         PartPlace::Volume(name) => name.clone(),
@@ -171,6 +183,67 @@ fn a_stack_goes_back_with_what_it_can_write() {
             "/c/app/{{.Node.Hostname}}/data, task /c/app/pi/data",
             "/c/app/pi/data",
         ),
+        (
+            "a removed stack, of which one task still runs",
+            "known db:bramble, known /c/html, known /c/photos:ro, task /c/html",
+            "db, /c/html, stays /c/photos",
+        ),
+        ("a stack that was deployed again", "known db-old, db", "db"),
+        (
+            "a cloud whose web server and proxy only read what others write",
+            "db, html, html:ro, certs:bramble, /c/nc/nginx.conf:ro, /var/run/docker.sock:ro",
+            "certs, db, html, stays /c/nc/nginx.conf",
+        ),
+        (
+            "a photo library with a cache of models",
+            "/c/im/library, /c/im/pg, models:bramble, /etc/localtime:ro",
+            "models, /c/im/library, /c/im/pg",
+        ),
+        (
+            "an archive of documents with a broker, an inbox and an export",
+            "db, data:bramble, redis:bramble, /c/pl/export, /c/pl/consume",
+            "data, db, redis, /c/pl/consume, /c/pl/export",
+        ),
+        (
+            "a password manager behind its own proxy",
+            "/c/vw/data, /c/vw/caddy, /c/vw/Caddyfile:ro, task x:unnamed",
+            "/c/vw/caddy, /c/vw/data, stays /c/vw/Caddyfile",
+        ),
+        (
+            "a Git server with the machine's time zone",
+            "/c/git/data, /c/git/pg, /etc/timezone:ro, /etc/localtime:ro",
+            "/c/git/data, /c/git/pg",
+        ),
+        (
+            "downloaders and sorters behind a VPN, with one library",
+            "/c/arr/vpn, /c/arr/sorter, /c/media, /c/media/torrents, /var/run/docker.sock",
+            "/c/arr/sorter, /c/arr/vpn, /c/media",
+        ),
+        (
+            "a monitoring server with scripts that it only reads",
+            "/c/z/pg, /c/z/export, /c/z/mibs:ro, share:ro, tmp:tmpfs",
+            "/c/z/export, /c/z/pg, stays /c/volumes/share, stays /c/z/mibs",
+        ),
+        (
+            "home automation with the machine's bus",
+            "/c/ha, /run/dbus:ro",
+            "/c/ha",
+        ),
+        (
+            "a VPN server with the kernel's modules",
+            "/c/wg, /lib/modules, /usr/lib/modules",
+            "/c/wg",
+        ),
+        (
+            "a mail server with single files inside and outside of its directories",
+            "db, /c/mc/web, /c/mc/web:ro, /c/mc/web/inc/init.php, /c/mc/php.ini, /c/mc/mysql:ro",
+            "db, /c/mc/php.ini, /c/mc/web, stays /c/mc/mysql",
+        ),
+        (
+            "read-only code around writable uploads",
+            "/c/app:ro, /c/app/uploads",
+            "/c/app/uploads, stays /c/app",
+        ),
     ] {
         assert_eq!(plan_of(mounts), plan, "{shape}");
     }
@@ -199,6 +272,16 @@ fn a_stack_that_cannot_go_back_whole_has_an_obstacle() {
             "uploads inside the family's share",
             "db, /c/volumes/share/uploads",
             "db, INSIDE share",
+        ),
+        (
+            "a Git server that keeps keys in the machine's home",
+            "/c/git, /home/git/.ssh",
+            "/c/git, ELSEWHERE /home/git/.ssh",
+        ),
+        (
+            "a manager of all stacks' directories",
+            "/c/manager, /c/stacks, kuma /c/stacks/kuma/data",
+            "/c/manager, /c/stacks, SHARED /c/stacks with kuma",
         ),
         ("the whole tree", "db, /c", "db, DIVIDED /c/"),
         (

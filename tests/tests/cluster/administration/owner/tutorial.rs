@@ -47,7 +47,8 @@ fn mount_backup_disk(node: &BootedMachine<'_>, disk: &str) {
 #[ignore = "boots six machines with Docker and WordPress"]
 fn the_site_survives_a_pulled_plug_and_the_loss_of_all_machines() {
     let (home, tutorial) = (Home::with_debian("trixie"), ManualPage::open("TUTORIAL.md"));
-    let pages = ["../README.md", "DIAGNOSIS.md", "VOLUMES.md", "RESTORE.md"].map(ManualPage::open_consoles);
+    let pages = ["../README.md", "DIAGNOSIS.md", "VOLUMES.md"].map(ManualPage::open_consoles);
+    let restores = ManualPage::open_consoles("RESTORE.md");
     let backups = ManualPage::open_consoles("BACKUP.md");
     example::pack_images(&home);
     sh(home.dir(), "cp /usr/bin/restic srv");
@@ -91,6 +92,13 @@ fn the_site_survives_a_pulled_plug_and_the_loss_of_all_machines() {
         let _author = blog.keep_publishing(scope);
         blog.settle("the restore of the site", &nodes);
         pages.iter().for_each(|page| page.run_rest(&nodes[..1], &[]));
+        for block in [
+            "bramble undelete",
+            "restore web before-update",
+            "volume rm web-test",
+        ] {
+            restores.run(block, &nodes[..1], &[]);
+        }
     });
 
     let disk = &pis[0].ssd;
@@ -98,20 +106,20 @@ fn the_site_survives_a_pulled_plug_and_the_loss_of_all_machines() {
     mount_backup_disk(&nodes[0], disk);
     let said = backups.run("backup now", &nodes[..1], &OFFLINE);
     let key = said.lines().find_map(|line| line.strip_prefix("    ")).unwrap();
-    backups.run("--replace", &nodes[..1], &OFFLINE);
+    restores.run("--replace", &nodes[..1], &OFFLINE);
     on_all_at_once(&mut nodes, BootedMachine::cut_power);
     assert!(!blog.answers());
 
     let nodes = form_cluster(&home, &blank_pis, &tutorial);
     mount_backup_disk(&nodes[0], disk);
     nodes[0].run(&format!("echo {key} >/root/key"));
-    backups.run_rest(&nodes[..1], &OFFLINE);
+    restores.run_rest(&nodes[..1], &OFFLINE);
     example::start_mesh(&nodes[0], "wordpress_inside", WEB);
     wait_site();
     eprintln!("{} posts are back", blog.check_posts("the restore"));
     assert!(blog.publish(0));
     pages
         .iter()
-        .chain([&tutorial, &backups])
+        .chain([&tutorial, &restores, &backups])
         .for_each(ManualPage::assert_all_have_run);
 }

@@ -60,24 +60,48 @@ fn a_directory_comes_back_with_its_quota() {
 }
 
 #[test]
-fn a_restore_replaces_nothing_that_is_in_use() {
+fn a_script_replaces_nothing_that_is_in_use() {
     let web = SavedVolume::new("used", "--keep all");
     let node = web.node();
     sh(&node.mount, "mkdir db; echo 1 | tee a db/f");
     web.save("first");
     sh(&node.mount, "echo 2 | tee a db/f");
     let open = File::open(node.path("db/f")).unwrap();
-    expect(
-        node,
-        "backup restore / --replace",
-        false,
-        "db is in use by a program on node",
+    let said = expect(node, "backup restore / --replace", false, "Add --yes");
+    assert!(
+        said.contains(&format!("(process {})", std::process::id())),
+        "{said}"
     );
     assert_eq!(sh(&node.mount, "cat a db/f"), "2\n2\n");
     drop(open);
-    web.set_hook_of("restore", "exit 1");
     admin(node, "backup restore / --replace", true);
     assert_eq!(sh(&node.mount, "cat a db/f"), "1\n1\n");
+}
+
+#[test]
+fn more_paths_than_one_log_entry_takes_go_back_with_one_undo() {
+    let web = SavedVolume::new("many-paths", "--keep all");
+    let node = web.node();
+    let write = |text| format!("for n in $(seq 64); do echo {text} >$n; done; echo {text} >dir/f");
+    sh(
+        &node.mount,
+        &format!("mkdir dir; echo old >kind; {}", write("old")),
+    );
+    web.save("first");
+    sh(
+        &node.mount,
+        &format!("rm kind; mkdir kind; echo new >kind/f; {}", write("new")),
+    );
+
+    admin(node, "backup restore / --replace", true);
+    assert_eq!(sh(&node.mount, "cat [0-9]* dir/f kind"), "old\n".repeat(66));
+    assert_eq!(
+        sh(
+            &node.path(".snapshots/_outside"),
+            "ls | grep -c restor; cd before-*; cat [0-9]* dir/f kind/f"
+        ),
+        format!("1\n{}", "new\n".repeat(66))
+    );
 }
 
 #[test]

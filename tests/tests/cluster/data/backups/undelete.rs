@@ -184,3 +184,40 @@ fn a_file_that_a_restore_has_rejected_comes_back_only_if_there_is_no_other() {
     undelete(node, "@/docs/page", true, "Restored");
     assert_eq!(sh(&node.mount, "cat blog/page docs/page"), "first\nsecond\n");
 }
+
+#[test]
+fn an_emptied_directory_gets_its_last_files_back() {
+    let cluster = Cluster::own("undelete_emptied", Options::one_node());
+    let node = cluster.node(0);
+    admin(node, "volume create web", true);
+    switch_on(&cluster, node);
+    let for_both = |script: &str| {
+        sh(
+            &node.mount,
+            &format!("for dir in themes volumes/web/themes; do {script}; done"),
+        )
+    };
+    for_both("mkdir $dir; echo saved >$dir/style");
+    admin(node, "backup now", true);
+
+    for (text, source) in [("saved", "the backup"), ("later", "the snapshot later")] {
+        for_both("rm $dir/*");
+        admin(node, &format!("volume snapshot / web after-{text}"), true);
+        admin(node, "backup now", true);
+        for path in ["@/themes", "@/volumes/web/themes"] {
+            undelete(node, path, true, &format!("back from {source}"));
+        }
+        assert_eq!(for_both("cat $dir/style"), format!("{text}\n").repeat(2));
+
+        for_both("echo later >$dir/style");
+        admin(node, &format!("volume snapshot / web later-{text}"), true);
+    }
+    undelete(node, "@/themes", false, "bramble volume restore");
+    assert_eq!(
+        sh(
+            &node.mount,
+            "ls -A volumes/web; ls .snapshots/* | grep -c before- || true"
+        ),
+        "themes\n0\n"
+    );
+}

@@ -85,7 +85,7 @@ fn files_outside_of_volumes_are_never_mixed_or_overwritten() {
     assert_eq!(
         sh(
             &node.path("shop"),
-            "cat cache/f 'c[a]che/f' db/f ../.bramble/before-*/shop/new; test ! -e new"
+            "cat cache/f 'c[a]che/f' db/f ../.snapshots/_outside/before-*/shop/new; test ! -e new"
         ),
         "1\n2\n2\n2\n"
     );

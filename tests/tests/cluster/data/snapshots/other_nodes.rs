@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
+use std::time::Duration;
 
 use bramble_tests::{Cluster, Options, assert_in_time, sh, wait_for};
 
@@ -93,4 +94,30 @@ fn a_copy_names_a_silent_node_which_keeps_its_changes() {
         sh(&other.mount, "cat .snapshots/app/during/log") == "synced ",
         "the changes were committed before the cut"
     );
+}
+
+#[test]
+fn the_restore_of_a_plain_directory_waits_for_a_silent_node() {
+    let cluster = with_links("silent_at_restore");
+    let victim = cluster.follower();
+    let node = cluster.node(victim);
+    let other = cluster.node(cluster.leader());
+    sh(&other.mount, "mkdir blog shop; echo good >blog/page");
+    admin(other, "volume snapshot / good", true);
+    sh(&other.mount, "echo bad >blog/page; sync blog/page");
+    let mut log = node.open("shop/log");
+    log.sync_all().unwrap();
+    log.write_all(b"late").unwrap();
+    cut_until_suspended(&cluster, victim);
+
+    let command = format!("volume restore {} good --yes", other.path("blog").display());
+    std::thread::scope(|scope| {
+        let restore = scope.spawn(|| expect(other, &command, true, "It first waits up to"));
+        std::thread::sleep(Duration::from_secs(20));
+        let has_waited = !restore.is_finished();
+        cluster.network().heal(victim);
+        assert!(has_waited);
+    });
+    log.sync_all().expect("the restore has ended the mount");
+    assert_eq!(sh(&other.mount, "cat blog/page shop/log"), "good\nlate");
 }

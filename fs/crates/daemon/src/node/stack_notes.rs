@@ -1,0 +1,81 @@
+//! Keeps the mounts of Docker's stacks in the node's store, so that a removed stack can go back.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bramble_base::task;
+use bramble_data_dir::files;
+use bramble_data_dir::layout::Layout;
+use bramble_swarm::{DockerSocket, KnownStack, StackMemory, StackMounts};
+use parking_lot::Mutex;
+
+const ROUND_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(crate) struct StackNotes {
+    docker: Arc<DockerSocket>,
+    layout: Layout,
+    /// `None` until the first use, which reads the store.
+    memory: Mutex<Option<StackMemory>>,
+}
+
+impl StackNotes {
+    pub(super) fn new(docker: Arc<DockerSocket>, layout: Layout) -> Self {
+        Self {
+            docker,
+            layout,
+            memory: Mutex::default(),
+        }
+    }
+
+    pub(super) async fn watch(self: Arc<Self>) {
+        loop {
+            task::next_round(ROUND_INTERVAL).await;
+            if let Some(seen) = self.look().await {
+                self.change(|memory| memory.note_round(seen)).await;
+            }
+        }
+    }
+
+    /// The stacks that Docker has now, and those that it had.
+    pub(super) async fn known(self: &Arc<Self>) -> Vec<KnownStack> {
+        let seen = self.look().await.unwrap_or_default();
+        self.change(move |memory| memory.add(&seen)).await
+    }
+
+    async fn look(&self) -> Option<StackMounts> {
+        // A connection to systemd's socket would start a stopped Docker.
+        if !self.docker.is_running() {
+            return None;
+        }
+
+        let listed = self.docker.stack_mounts().await;
+        listed
+            .inspect_err(|error| tracing::debug!(%error, "Docker does not list its stacks"))
+            .ok()
+    }
+
+    /// Returns the stacks after the change.
+    async fn change(
+        self: &Arc<Self>,
+        change: impl FnOnce(&mut StackMemory) + Send + 'static,
+    ) -> Vec<KnownStack> {
+        let notes = Arc::clone(self);
+        let changed = tokio::task::spawn_blocking(move || {
+            let disk = &**notes.layout.disk();
+            let path = notes.layout.known_stacks();
+            let mut memory = notes.memory.lock();
+            let memory = memory
+                .get_or_insert_with(|| StackMemory::new(files::read_json(disk, &path).unwrap_or_default()));
+
+            let before = memory.known().to_vec();
+            change(memory);
+            if memory.known() != before
+                && let Err(error) = files::replace_json(disk, &path, &memory.known())
+            {
+                tracing::debug!(%error, "cannot note the stacks");
+            }
+            memory.known().to_vec()
+        });
+        changed.await.unwrap_or_default()
+    }
+}

@@ -1,0 +1,322 @@
+//! Says what a restore will do to the programs of this machine, and changes nothing.
+//!
+//! **Problem.** The plan of a restore must name each program that gets a signal, and Docker knows only the mounts of its own
+//! containers. The kernel also drops each mount on a replaced directory, which would lift a sandbox's rule.
+//!
+//! **Method.** The forecast takes the files below the planned paths for replaced ones, and puts the questions of
+//! [`crate::replaced`] to the same functions. The mount tables show the mounts on those paths.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bramble_base::mount::mount_table::MountEntry;
+use raftstore::clock::Moment;
+use serde::{Deserialize, Serialize};
+
+use crate::containers::LostContainer;
+use crate::copies::{MountCopy, copies_of, shown_directory};
+use crate::ending::is_protected;
+use crate::owner::Supervised;
+use crate::processes::{SeenProcess, distinct_views, held_files};
+use crate::record::RecordedMount;
+use crate::repair::restartable_service;
+use crate::replaced::{FileFate, FileFates};
+use crate::rescue::ProgramRescue;
+use crate::sweep::Sweep;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RestoreEffect {
+    Restart,
+    /// It is killed, and nothing starts it again.
+    End,
+    /// It goes on with the old files.
+    Keep,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LostMount {
+    pub program: String,
+    /// Its mount point, from the tree's root.
+    pub path: String,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct RestoreForecast {
+    /// By the name of a container, of a service of systemd, or of a process.
+    pub programs: BTreeMap<String, RestoreEffect>,
+    pub lost_mounts: BTreeSet<LostMount>,
+}
+
+/// Paths from the tree's root.
+#[derive(Clone)]
+struct ReplacedPaths(Vec<PathBuf>);
+
+impl ReplacedPaths {
+    fn cover(&self, path: &Path) -> bool {
+        self.0.iter().any(|top| path.starts_with(top))
+    }
+
+    fn are_shown_by(&self, copy: &MountCopy<'_>) -> bool {
+        self.cover(&shown_directory(&copy.entry))
+    }
+}
+
+/// The fates as they will be.
+struct PlannedFates {
+    present: Arc<dyn FileFates>,
+    replaced: ReplacedPaths,
+    /// The files that programs have opened by one of these paths.
+    opened: BTreeSet<u64>,
+}
+
+impl FileFates for PlannedFates {
+    fn of_inode(&self, inode: u64) -> FileFate {
+        if self.opened.contains(&inode) || self.replaced.0.iter().any(|path| self.lies_in(inode, path)) {
+            FileFate::Replaced
+        } else {
+            FileFate::Present
+        }
+    }
+
+    fn restored_at(&self, path: &Path) -> Option<Moment> {
+        self.present.restored_at(path)
+    }
+
+    fn lies_in(&self, inode: u64, path: &Path) -> bool {
+        self.present.lies_in(inode, path)
+    }
+}
+
+fn opened_below(all: &[SeenProcess], device: u64, replaced: &ReplacedPaths) -> BTreeSet<u64> {
+    let mut opened = BTreeSet::new();
+    for process in all.iter().filter(|process| process.hold.is_some()) {
+        let mut copies = copies_of(&process.view.table, &[device]);
+        copies.sort_by_key(|copy| copy.entry.escaped_point.len());
+        for (inode, link) in held_files(process.stat.key, device) {
+            let path = copies.iter().rev().find_map(|copy| copy.tree_path(&link));
+            if path.is_some_and(|path| replaced.cover(&path)) {
+                opened.insert(inode);
+            }
+        }
+    }
+    opened
+}
+
+/// The mounts of a table that the kernel will drop, each with whether its loss would give the program access.
+fn dropped_mounts(table: &str, device: u64, replaced: &ReplacedPaths) -> BTreeMap<PathBuf, bool> {
+    let copies = copies_of(table, &[device]);
+    let mut dropped = BTreeMap::new();
+
+    // A copy of a replaced directory keeps the old one, with the mounts in it.
+    for outer in copies.iter().filter(|copy| !replaced.are_shown_by(copy)) {
+        let is_harmless = |inner: &MountEntry<'_>, path: &Path| {
+            let copy = copies.iter().find(|copy| copy.entry.id == inner.id);
+            copy.is_some_and(|copy| {
+                shown_directory(inner) == path
+                    && copy.inner.is_empty()
+                    && outer.restrictions().contains(copy.restrictions())
+            })
+        };
+        for inner in &outer.inner {
+            if let Some(path) = outer.tree_path(inner.point().as_ref())
+                && replaced.cover(&path)
+            {
+                let gives_access = !is_harmless(inner, &path);
+                *dropped.entry(path).or_default() |= gives_access;
+            }
+        }
+    }
+    dropped
+}
+
+pub struct RestoreForecaster {
+    rescue: Arc<ProgramRescue>,
+    fates: Arc<dyn FileFates>,
+}
+
+impl RestoreForecaster {
+    #[must_use]
+    pub fn new(rescue: Arc<ProgramRescue>, fates: Arc<dyn FileFates>) -> Self {
+        Self { rescue, fates }
+    }
+
+    /// The paths are relative to the mount point.
+    pub async fn forecast(&self, paths: &[String]) -> RestoreForecast {
+        let Some(mut mount) = self.rescue.device_on_mount_point().and_then(RecordedMount::of) else {
+            return RestoreForecast::default();
+        };
+        mount.may_have_successors = false;
+        let device = mount.device;
+        let replaced = ReplacedPaths(paths.iter().map(|path| Path::new("/").join(path)).collect());
+
+        let mut sweep = Sweep::new(&self.rescue, vec![mount]);
+        let holders = sweep.scan().await;
+        let wanted = replaced.clone();
+        let opened = tokio::task::spawn_blocking(move || opened_below(&holders, device, &wanted)).await;
+        sweep.fates = Some(Arc::new(PlannedFates {
+            present: Arc::clone(&self.fates),
+            replaced: replaced.clone(),
+            opened: opened.unwrap_or_default(),
+        }));
+
+        let all = sweep.scan().await;
+        let mut forecast = RestoreForecast::default();
+        forecast.add_machine_programs(&sweep, &all).await;
+
+        let has_copy = |process: &SeenProcess| !copies_of(&process.view.table, &[device]).is_empty();
+        let containers = sweep.containers(&all, has_copy).await;
+        for container in &containers {
+            forecast.add_container(&sweep, container, device, &replaced).await;
+        }
+        forecast.add_lost_mounts(&all, &containers, device, &replaced);
+        forecast
+    }
+}
+
+impl RestoreForecast {
+    async fn add_machine_programs(&mut self, sweep: &Sweep<'_>, all: &[SeenProcess]) {
+        let is_stuck = |process: &&SeenProcess| {
+            process.hold.is_some() && !process.is_in_container() && !is_protected(process)
+        };
+        let mut stuck = Vec::from_iter(all.iter().filter(is_stuck));
+        let whole = sweep.whole_services(stuck.iter().copied()).await;
+
+        if sweep.rescue.settings.includes_machine {
+            for rival in sweep.rivals_among(all).await {
+                let effect = match restartable_service(rival.processes[0], &whole, all) {
+                    Some(_) => RestoreEffect::Restart,
+                    None => RestoreEffect::End,
+                };
+                self.programs.insert(rival.name(), effect);
+                stuck.retain(|process| rival.processes.iter().all(|own| own.stat.key != process.stat.key));
+            }
+        }
+
+        for process in stuck {
+            match restartable_service(process, &whole, all) {
+                Some(service) => self.programs.insert(service.key().into(), RestoreEffect::Restart),
+                None => self.programs.insert(process.describe(), RestoreEffect::Keep),
+            };
+        }
+    }
+
+    async fn add_container(
+        &mut self,
+        sweep: &Sweep<'_>,
+        container: &LostContainer<'_>,
+        device: u64,
+        replaced: &ReplacedPaths,
+    ) {
+        let declared = container.declared_points();
+        let mut is_confined = false;
+        let mut loses_mount = false;
+        for view in container.views() {
+            for copy in copies_of(&view.table, &[device]) {
+                if replaced.are_shown_by(&copy) {
+                    is_confined |= copy.is_at_top() || declared.contains(&copy.entry.point().into());
+                } else {
+                    let mut paths = declared.iter().filter_map(|point| copy.tree_path(point));
+                    loses_mount |= paths.any(|path| replaced.cover(&path));
+                }
+            }
+        }
+
+        if is_confined || loses_mount || container.members.iter().any(|member| member.hold.is_some()) {
+            let effect = sweep
+                .effect_of_restore(container, is_confined && !loses_mount)
+                .await;
+            self.programs.insert(container.name(), effect);
+        }
+    }
+
+    /// A program that restarts gets its mounts again. Until then, it must not gain access.
+    fn add_lost_mounts(
+        &mut self,
+        all: &[SeenProcess],
+        containers: &[LostContainer<'_>],
+        device: u64,
+        replaced: &ReplacedPaths,
+    ) {
+        let mut of_machine = BTreeSet::new();
+        for view in distinct_views(all.iter()) {
+            let Some(first) = all.iter().find(|process| process.stat.key == view.process) else {
+                continue;
+            };
+            let container = containers
+                .iter()
+                .find(|container| first.owner.as_ref() == Some(container.owner));
+            let program = match (container, &first.owner) {
+                _ if view.is_of_machine => "the machine".into(),
+                (Some(container), _) => container.name(),
+                (None, Some(Supervised::Service(unit))) => unit.clone(),
+                (None, _) => first.describe(),
+            };
+            let restarts = self.programs.get(&program) == Some(&RestoreEffect::Restart);
+
+            for (path, gives_access) in dropped_mounts(&view.table, device, replaced) {
+                // The kernel passes the machine's mounts on to most services.
+                if of_machine.contains(&path) || restarts && !gives_access {
+                    continue;
+                }
+                self.lost_mounts.insert(LostMount {
+                    program: program.clone(),
+                    path: path.to_string_lossy().into(),
+                });
+                if view.is_of_machine {
+                    of_machine.insert(path);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_on_a_replaced_directory_is_dropped_unless_its_copy_is_replaced_too() {
+        let tree = |id, parent_id, root, point, access| {
+            format!("{id} {parent_id} 0:42 {root} {point} {access} - fuse.bramble bramble rw\n")
+        };
+        let cover = |point| format!("3 2 0:9 / {point} rw - tmpfs tmpfs rw\n");
+        for (outer, inner, dropped) in [
+            (
+                ("/", "rw"),
+                tree(3, 2, "/site/db", "/a/site/db", "ro"),
+                "/site/db gives access",
+            ),
+            (
+                ("/", "rw"),
+                cover("/a/site/db/keys"),
+                "/site/db/keys gives access",
+            ),
+            (
+                ("/site", "rw"),
+                tree(3, 2, "/other", "/a/db", "rw"),
+                "/site/db gives access",
+            ),
+            (("/site", "ro"), tree(3, 2, "/site/db", "/a/db", "rw"), "/site/db"),
+            (("/site", "rw"), cover("/a/dbs"), ""),
+            (("/site/db", "rw"), cover("/a/keys"), ""),
+        ] {
+            let (root, access) = outer;
+            let table = format!(
+                "1 0 0:7 / / rw - overlay o rw\n{}{inner}",
+                tree(2, 1, root, "/a", access)
+            );
+            let replaced = ReplacedPaths(vec!["/site/db".into()]);
+
+            let mut found = String::new();
+            for (path, gives_access) in dropped_mounts(&table, rustix::fs::makedev(0, 42), &replaced) {
+                found += path.to_str().unwrap();
+                if gives_access {
+                    found += " gives access";
+                }
+            }
+            assert_eq!(found, dropped, "{table}");
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Remembers the mounts of each stack. Pure functions.
+//!
+//! **Problem.** Docker forgets a stack that is removed, and that is when its owner wants it back.
+//!
+//! **Method.** Each node notes the stacks that its Docker shows, and keeps the notes of those that have gone.
+//!
+//! **Invariant.** A note never has only a part of its stack. Docker removes the containers of a stack one after the other, so a
+//! note loses a mount only if two rounds in a row have seen the same mounts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::path_users::DockerMount;
+
+/// Beyond this, the removed stack that has changed longest ago is forgotten.
+const STACKS_MAX: usize = 256;
+
+/// By the name of the stack.
+pub type StackMounts = BTreeMap<String, BTreeSet<DockerMount>>;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownStack {
+    pub name: String,
+    pub mounts: BTreeSet<DockerMount>,
+}
+
+#[derive(Debug, Default)]
+pub struct StackMemory {
+    /// The one that has changed last comes last.
+    known: Vec<KnownStack>,
+    last_round: StackMounts,
+}
+
+impl StackMemory {
+    #[must_use]
+    pub fn new(known: Vec<KnownStack>) -> Self {
+        Self {
+            known,
+            last_round: StackMounts::new(),
+        }
+    }
+
+    #[must_use]
+    pub fn known(&self) -> &[KnownStack] {
+        &self.known
+    }
+
+    /// For the regular looks at Docker. Their interval must be longer than the removal of a stack takes.
+    pub fn note_round(&mut self, seen: StackMounts) {
+        for stack in &mut self.known {
+            if let Some(mounts) = seen.get(&stack.name)
+                && self.last_round.get(&stack.name) == Some(mounts)
+            {
+                stack.mounts.clone_from(mounts);
+            }
+        }
+        self.add(&seen);
+        self.last_round = seen;
+    }
+
+    /// Takes nothing away, so it can be called at any time.
+    pub fn add(&mut self, seen: &StackMounts) {
+        for (name, mounts) in seen {
+            let index = self.known.iter().position(|stack| stack.name == *name);
+            if mounts.is_empty() || index.is_some_and(|index| self.known[index].mounts.is_superset(mounts)) {
+                continue;
+            }
+
+            let mut mounts = mounts.clone();
+            if let Some(index) = index {
+                mounts.extend(self.known.remove(index).mounts);
+            }
+            let name = name.clone();
+            self.known.push(KnownStack { name, mounts });
+        }
+
+        while self.known.len() > STACKS_MAX
+            && let Some(index) = self
+                .known
+                .iter()
+                .position(|stack| !seen.contains_key(&stack.name))
+        {
+            self.known.remove(index);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seen(stack: &str, volumes: &str) -> StackMounts {
+        let mounts = volumes.split(' ').map(|name| DockerMount {
+            name: name.into(),
+            ..DockerMount::default()
+        });
+        [(stack.into(), mounts.collect())].into()
+    }
+
+    #[test]
+    fn a_stack_that_is_half_removed_keeps_its_mounts_and_an_update_changes_them() {
+        let mut memory = StackMemory::default();
+        let mut after_round = |stacks| {
+            memory.note_round(stacks);
+            let names = memory.known()[0].mounts.iter().map(|mount| mount.name.as_str());
+            Vec::from_iter(names).join(" ")
+        };
+
+        assert_eq!(after_round(seen("blog", "db html")), "db html");
+        assert_eq!(after_round(seen("blog", "db")), "db html");
+        assert_eq!(after_round(StackMounts::new()), "db html");
+        assert_eq!(after_round(seen("blog", "db www")), "db html www");
+        assert_eq!(after_round(seen("blog", "db www")), "db www");
+    }
+
+    #[test]
+    fn the_oldest_removed_stack_gives_way() {
+        let mut memory = StackMemory::default();
+        for number in 0..=STACKS_MAX {
+            let mut stacks = seen("first", "db");
+            stacks.extend(seen(&format!("test{number}"), "db"));
+            memory.add(&stacks);
+        }
+
+        let names = Vec::from_iter(memory.known().iter().map(|stack| stack.name.as_str()));
+        assert_eq!(names.len(), STACKS_MAX);
+        assert_eq!(names[..2], ["first", "test2"]);
+    }
+}

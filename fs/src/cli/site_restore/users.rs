@@ -1,0 +1,131 @@
+//! Asks all nodes what a restore would do to their programs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use anyhow::{Result, bail};
+use bramble_base::human::printable;
+use bramble_programs::RestoreEffect;
+use bramble_proto::PathUsersRequest;
+use bramble_swarm::PathUserKind;
+
+use super::programs::{SitePrograms, programs_of};
+use crate::cli::site::{Site, SiteMount};
+use crate::command::all_nodes;
+
+#[derive(Debug, Default)]
+pub(super) struct SiteUsers {
+    /// The services and the containers that have a mount of the files. The restore waits for these.
+    pub(super) programs: SitePrograms,
+    /// All others that use the files, by the names that the plan shows.
+    pub(super) others: BTreeMap<String, RestoreEffect>,
+    /// When each service of the site has last got other containers.
+    pub(super) service_updates_s: BTreeMap<String, i64>,
+    /// When each container of the site's project of Compose was created.
+    pub(super) container_creations_s: BTreeMap<String, i64>,
+    /// The nodes that have not answered.
+    pub(super) silent_nodes: Vec<String>,
+    /// The nodes that have answered, and cannot say what else uses the files.
+    pub(super) unknown_nodes: Vec<String>,
+}
+
+impl SiteUsers {
+    /// Fails if the restore would take a mount from a program.
+    pub(super) fn of(site: &Site<'_>) -> Result<Self> {
+        let paths = site.places.iter().map(|place| site.path_of(place));
+        let request = PathUsersRequest {
+            replaced: paths.map(|path| path.to_string_lossy().into()).collect(),
+            ..PathUsersRequest::default()
+        };
+        let answers = all_nodes::path_users(site.store, request)?;
+        let mounts = site.mounts_of(&answers.given);
+        let own = own_mounts(site, &mounts);
+
+        let mut users = Self {
+            programs: programs_with(&own),
+            silent_nodes: answers.missing,
+            ..Self::default()
+        };
+        users.programs.retain(|_, program| !program.has_finished());
+        users.note_updates(site, &mounts);
+
+        let mut lost_mounts = BTreeSet::new();
+        for (node, machine) in answers.given {
+            let Some(mut forecast) = machine.forecast else {
+                users.unknown_nodes.push(node);
+                continue;
+            };
+            for mount in own.iter().filter(|mount| mount.node == node) {
+                forecast.programs.remove(mount.user.short_name());
+            }
+            for (name, effect) in forecast.programs {
+                users
+                    .others
+                    .insert(format!("{} on {node}", printable(name)), effect);
+            }
+            for lost in forecast.lost_mounts {
+                let path = site.shown_path(Path::new(lost.path.trim_start_matches('/')));
+                lost_mounts.insert(format!(
+                    "\n- {} on {node} has a mount on {path}.",
+                    printable(lost.program)
+                ));
+            }
+        }
+
+        if !lost_mounts.is_empty() {
+            bail!(
+                "the kernel would drop these mounts, and with them what they hide or protect. Nothing was changed.{}\n\
+                 Stop these programs or remove the mounts, and repeat the command",
+                String::from_iter(lost_mounts)
+            );
+        }
+        Ok(users)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.programs.is_empty() && self.others.is_empty()
+    }
+
+    fn note_updates(&mut self, site: &Site<'_>, mounts: &[SiteMount]) {
+        for mount in mounts {
+            let is_own = site.is_used_by(mount) || site.stack.is_some() && mount.user.stack == site.stack;
+            let times_s = if mount.user.kind == PathUserKind::Service {
+                &mut self.service_updates_s
+            } else {
+                &mut self.container_creations_s
+            };
+            if is_own && let Some(time_s) = mount.user.updated_s {
+                times_s.insert(mount.user.name.clone(), time_s);
+            }
+        }
+    }
+}
+
+/// The services and the containers that have a mount of the files now.
+pub(super) fn present_programs(site: &Site<'_>) -> Result<SitePrograms> {
+    let answers = all_nodes::path_users(site.store, PathUsersRequest::default())?;
+    let mounts = site.mounts_of(&answers.given);
+    Ok(programs_with(&own_mounts(site, &mounts)))
+}
+
+fn own_mounts<'m>(site: &Site<'_>, mounts: &'m [SiteMount]) -> Vec<&'m SiteMount> {
+    let (mut own, mut others): (Vec<_>, Vec<_>) = mounts.iter().partition(|mount| site.is_used_by(mount));
+
+    // A container restarts after the one whose network it shares. The mount of a task's service can be a template.
+    let mut next = 0;
+    while let Some(&owner) = own.get(next) {
+        own.extend(others.extract_if(.., |mount| {
+            let user = &mount.user;
+            let is_its_service =
+                user.kind == PathUserKind::Service && owner.user.service.as_ref() == Some(&user.name);
+            is_its_service
+                || mount.node == owner.node && user.network_owner.as_ref() == Some(&owner.user.name)
+        }));
+        next += 1;
+    }
+    own
+}
+
+fn programs_with(mounts: &[&SiteMount]) -> SitePrograms {
+    programs_of(mounts.iter().map(|mount| (mount.node.as_str(), &mount.user)))
+}
