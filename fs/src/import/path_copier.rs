@@ -19,8 +19,9 @@ use super::plan::CopyJob;
 /// The directory for an unfinished copy. It is beside the target, because a rename cannot enter a volume.
 const DRAFT_NAME: &str = ".bramble-unfinished-copy";
 
-/// Each shared file waits for its commit, and one flush of the devices serves all that wait.
-const THREADS_MAX: usize = 64;
+/// Each shared file waits for its commit, and one flush of the devices serves all that wait. A thread has three
+/// open files, of the usual 1,024.
+const THREADS_MAX: usize = 192;
 
 /// A complete copy. What no rename has taken is removed with this value.
 pub(crate) struct DraftCopy {

@@ -511,3 +511,35 @@ fn no_container_gains_access_and_undelete_restarts_one_that_has_lost_its_directo
     assert_eq!(host.docker(&["exec", "blog", "cat", "/data/page"]), "good");
     assert_eq!(start_of(&host, "files"), files);
 }
+
+#[test]
+fn a_shared_network_returns_after_the_end_of_a_mount() {
+    let cluster = docker_cluster("site_network", 1);
+    let node = cluster.node(0);
+    let host = DockerHost::start(&cluster, 0);
+    sh(&node.mount, "mkdir vpn");
+    // No new mount can replace a working directory, so `vpn` must restart.
+    compose_up(
+        &host,
+        node,
+        "media",
+        "vpn",
+        "--restart always -v $PWD/vpn:/data -w /data",
+    );
+    compose_up(
+        &host,
+        node,
+        "media",
+        "app",
+        "--restart always --network container:vpn",
+    );
+    let first_start = start_of(&host, "vpn");
+
+    node.stop();
+    cluster.start(0);
+    let look = "for name in vpn app; do docker exec $name readlink /proc/1/ns/net || echo $name; done | uniq | wc -l";
+    wait_for("one network for both", PATIENCE, || {
+        let has_restarted = start_of(&host, "vpn") != first_start;
+        (has_restarted && host.shell(&node.mount, look).trim() == "1").then_some(())
+    });
+}
