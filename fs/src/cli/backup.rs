@@ -18,6 +18,7 @@ use clap::{Args, Subcommand};
 
 use self::access::SourceArgs;
 use self::request::request;
+pub(super) use self::restore::restore_volume;
 use self::restore::{RestoreArgs, list, restore};
 use self::target::{TargetArgs, show_key, switch_off, switch_on};
 use crate::command::CommandResult;

@@ -28,6 +28,12 @@ pub(super) enum StayReason {
     Newer,
     /// Backups leave it out.
     Ignored,
+    /// No container of the stack has it any more.
+    Dropped,
+    /// The moment is the removal of the stack's volumes, which has left it alone.
+    Unremoved,
+    /// It has files, and the command lacks `--replace`.
+    Occupied,
 }
 
 pub(super) struct Site<'a> {
@@ -39,6 +45,8 @@ pub(super) struct Site<'a> {
     pub(super) places: Vec<PartPlace>,
     /// Each as a command takes it.
     pub(super) stays: Vec<(String, StayReason)>,
+    /// What else the plan must say, in whole sentences.
+    pub(super) remarks: Vec<String>,
     obstacles: Vec<Obstacle>,
     pub(super) list: VolumeList,
 }
@@ -57,6 +65,7 @@ impl<'a> Site<'a> {
             is_removed: false,
             places: Vec::new(),
             stays: Vec::new(),
+            remarks: Vec::new(),
             obstacles: Vec::new(),
             list,
         })
@@ -152,6 +161,17 @@ impl<'a> Site<'a> {
         let parts = stack::parts_of(name, &mounts, &site)?;
         let read_only = parts.read_only.iter().map(|path| site.shown_path(path));
         site.stays = read_only.map(|path| (path, StayReason::ReadOnly)).collect();
+        for path in stack::dropped_paths(name, &answers.given, &mounts, &site) {
+            if site.mount.join(&path).exists() {
+                site.stays.push((site.shown_path(&path), StayReason::Dropped));
+            }
+        }
+        if !parts.writers_above.is_empty() {
+            site.remarks.push(format!(
+                "These stacks can write there, too, through a directory above, and lose what they have written: {}.",
+                human_list(parts.writers_above.iter().map(printable))
+            ));
+        }
         site.stack = Some(name.into());
         site.places = parts.places.into_iter().collect();
         site.obstacles = parts.obstacles.into_iter().collect();
@@ -186,6 +206,32 @@ impl<'a> Site<'a> {
         self.obstacles.push(Obstacle::Unsaved(place));
     }
 
+    /// For a restore from a backup of the plain files, which lacks the directory `path` of a volume that is gone.
+    pub(super) fn note_former_volume(&mut self, volume: &str, path: &str) {
+        if let Some(place) = self.plain_place_with(path).cloned() {
+            let volume = volume.into();
+            self.obstacles.push(Obstacle::FormerVolume { place, volume });
+        }
+    }
+
+    /// No snapshot or backup of a plain directory has the volumes in it. Says so for those that have been removed.
+    pub(super) fn remark_removed_volumes(&mut self) {
+        for (volume, path) in &self.list.removed_paths {
+            if self.plain_place_with(path).is_some() {
+                self.remarks.push(format!(
+                    "WARNING: {} was the volume {volume}. If it is missing afterwards, `bramble volume restore {volume}` brings it back.",
+                    self.shown_path(Path::new(path))
+                ));
+            }
+        }
+    }
+
+    fn plain_place_with(&self, path: &str) -> Option<&PartPlace> {
+        let has_path =
+            |place: &&PartPlace| matches!(place, PartPlace::Plain(top) if Path::new(path).starts_with(top));
+        self.places.iter().find(has_path)
+    }
+
     /// Fails unless the site can go back as a whole. `command_for` turns names into the command that restores them.
     pub(super) fn check_whole(&self, command_for: impl Fn(&str) -> String) -> Result<()> {
         if self.obstacles.is_empty() {
@@ -198,9 +244,9 @@ impl<'a> Site<'a> {
         }
         let is_blocked = |place: &PartPlace| {
             self.obstacles.iter().any(|obstacle| match obstacle {
-                Obstacle::Shared { place: other, .. } | Obstacle::Ignored { place: other, .. } => {
-                    other == place
-                }
+                Obstacle::Shared { place: other, .. }
+                | Obstacle::Ignored { place: other, .. }
+                | Obstacle::FormerVolume { place: other, .. } => other == place,
                 Obstacle::Unsaved(other) => other == place,
                 Obstacle::Divided(path) => *path == self.path_of(place),
                 _ => false,
@@ -241,6 +287,10 @@ impl<'a> Site<'a> {
             }
             Obstacle::Unsaved(place) => format!(
                 "The backup lacks {}: that is newer, had another name, or is ignored",
+                self.name_of(place)
+            ),
+            Obstacle::FormerVolume { place, volume } => format!(
+                "{} contained the volume {volume}, which has its own backup. Name that and the other directories in it",
                 self.name_of(place)
             ),
             Obstacle::Template(source) => format!(

@@ -9,7 +9,6 @@ mod plan;
 mod programs;
 mod users;
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +26,7 @@ use tonic::transport::Channel;
 
 use self::plan::{RestorePlan, other_program_lines};
 pub(super) use self::plan::{RestorePoint, time_with_age};
-use self::programs::{RestartWatch, failure};
+use self::programs::{RestartWatch, SiteProgram, failure};
 use self::users::{SiteUsers, present_programs};
 use super::drain::docker_of;
 use super::site::{Site, StayReason};
@@ -62,6 +61,7 @@ impl<'a> SiteRestore<'a> {
                 .iter()
                 .any(|place| matches!(place, PartPlace::Plain(_))),
             stays: &site.stays,
+            remarks: &site.remarks,
             users: &before,
             now_s: SystemClock.wall().sec,
         };
@@ -150,7 +150,7 @@ impl<'a> SiteRestore<'a> {
                 && site
                     .stays
                     .iter()
-                    .all(|(_, reason)| *reason == StayReason::ReadOnly);
+                    .all(|(_, reason)| matches!(reason, StayReason::ReadOnly | StayReason::Dropped));
             let names = match &site.stack {
                 Some(stack) if has_all_parts => format!("--stack {stack}"),
                 _ => site.arguments(existing),
@@ -183,6 +183,7 @@ impl<'a> SiteRestore<'a> {
             );
         }
         self.before.programs = now.programs;
+        self.before.stopped = now.stopped;
         Ok(())
     }
 
@@ -191,16 +192,40 @@ impl<'a> SiteRestore<'a> {
         if self.site.is_removed {
             println!("The stack is removed. Deploy it again.");
         }
+
+        let mut problems = Vec::from_iter(self.watch_restarts()?);
+        let crashed = self
+            .before
+            .stopped
+            .iter()
+            .filter(|(_, has_crashed)| **has_crashed);
+        let crashed = Vec::from_iter(crashed.map(|(name, _)| name));
+        if !crashed.is_empty() {
+            problems.push(format!(
+                "these had crashed before, and stay down until `docker compose up -d`: {}",
+                human_list(crashed)
+            ));
+        }
+        ensure!(
+            problems.is_empty(),
+            "the files are restored, but {}",
+            problems.join(". And ")
+        );
+        Ok(())
+    }
+
+    /// Returns why the site does not run, if it does not.
+    fn watch_restarts(&self) -> Result<Option<String>> {
         let before = &self.before.programs;
         if before.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
         self.update_services()?;
 
         let began = SystemClock.monotonic();
         let mut meter = ProgressMeter::new(Arc::new(SystemClock), "waiting");
         let mut watch = RestartWatch::new(before);
-        let lacking = loop {
+        let (lacking, now) = loop {
             // A daemon or a Docker that does not answer now may answer the next time.
             let now = present_programs(self.site).unwrap_or_default();
             let elapsed = SystemClock.monotonic().since(began);
@@ -208,21 +233,26 @@ impl<'a> SiteRestore<'a> {
 
             let awaited = watch.awaited(&lacking, elapsed);
             if awaited.is_empty() {
-                break lacking;
+                break (lacking, now);
             }
             meter.show(|_| human_list(awaited));
             std::thread::sleep(RESTART_POLL_INTERVAL);
         };
         drop(meter);
 
-        let back: BTreeSet<_> = before.keys().filter(|name| !lacking.contains(name)).collect();
-        if !back.is_empty() {
-            println!("Running with the restored files: {}.", human_list(back));
+        let back = before.keys().filter(|name| !lacking.contains(name));
+        let (ended, running): (Vec<_>, Vec<_>) =
+            back.partition(|name| now.get(*name).is_some_and(SiteProgram::has_finished));
+        if !running.is_empty() {
+            println!("Running with the restored files: {}.", human_list(running));
         }
-        match failure(before, lacking) {
-            Some(why) => bail!("the files are restored, but {why}"),
-            None => Ok(()),
+        if !ended.is_empty() {
+            println!(
+                "These have started again, and have ended with status 0: {}.",
+                human_list(ended)
+            );
         }
+        Ok(failure(before, lacking))
     }
 
     /// Restarts the services that Swarm would leave down. One node must do that for all.

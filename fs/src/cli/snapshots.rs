@@ -8,7 +8,7 @@ use anyhow::{Result, bail, ensure};
 use bramble_base::human::moment::WantedMoment;
 use bramble_proto::VolumeSnapshot;
 use bramble_proto::volume_request::Action;
-use bramble_volumes::{BACKUP_SNAPSHOT_NAME, TakenSnapshots, VolumeList};
+use bramble_volumes::{BACKUP_SNAPSHOT_NAME, PartPlace, TakenSnapshots, VolumeList};
 use clap::Args;
 use raftstore::meta::OUTSIDE_NAME;
 
@@ -177,8 +177,14 @@ pub(super) fn restore(args: &SnapshotRestoreArgs) -> CommandResult {
         .map(|index| site.places[*index].clone())
         .collect();
     for place in &absent {
-        site.leave(place, StayReason::Newer);
+        let reason = if moment.is_removal() && matches!(place, PartPlace::Plain(_)) {
+            StayReason::Unremoved
+        } else {
+            StayReason::Newer
+        };
+        site.leave(place, reason);
     }
+    site.remark_removed_volumes();
 
     let point = RestorePoint {
         name: format!("the snapshot {}", moment.name),

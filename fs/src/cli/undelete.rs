@@ -21,7 +21,7 @@ use raftstore::clock::SystemClock;
 use raftstore::disk::{Disk as _, RealDisk};
 
 use self::versions::{VersionSearch, VersionSource, stamp_of};
-use super::backup::LocalDaemon;
+use super::backup::{LocalDaemon, restore_volume};
 use super::site::{Site, shell_word};
 use super::site_restore::{RestorePoint, SiteRestore};
 use crate::command::store_arg::StoreArg;
@@ -248,11 +248,22 @@ impl UndeleteArgs {
         source: &VersionSource,
         path: &str,
     ) -> CommandResult {
+        if source.backup.is_some() && search.path == source.directory {
+            return restore_volume(&self.store, &source.volume, &source.id);
+        }
+
         let mut site = Site::empty(&self.store)?;
         let whole = site
             .whole_part(Path::new(path))?
             .filter(|_| source.backup.is_none());
         site.places = vec![whole.clone().unwrap_or_else(|| PartPlace::Plain(path.into()))];
+        site.remark_removed_volumes();
+        if source.backup.is_some() {
+            for ignored in search.ignored_inside() {
+                let remark = format!("WARNING: no backup has {}.", site.shown_path(Path::new(ignored)));
+                site.remarks.push(remark);
+            }
+        }
         if whole.is_none() {
             self.check_volume(search, source)?;
         }

@@ -79,7 +79,7 @@ pub(super) enum VolumeCommand {
     Restore(SnapshotRestoreArgs),
     /// Choose whether the mount's top directory lists .snapshots, on all nodes.
     ///
-    /// While it is hidden, programs such as rsync, du and find stay out of the snapshots. Paths into .snapshots always work.
+    /// While it is hidden, programs such as rsync, du and find stay out of the snapshots. Paths into .snapshots work all the same.
     Snapdir {
         #[command(flatten)]
         store: StoreArg,

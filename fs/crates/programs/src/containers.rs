@@ -1,13 +1,13 @@
 //! Gives a container the new mount, or ends it in the way that its supervisor allows.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bramble_swarm::{ContainerDetails, DockerSocket, TaskRestart, TaskVerdict};
 use futures::future::join_all;
 
-use crate::copies::{BareDirectory, MountCopy};
+use crate::copies::{BareDirectory, MountCopy, copies_of, shown_directory};
 use crate::forecast::RestoreEffect;
 use crate::helper::{HelperError, HelperRequest};
 use crate::owner::Supervised;
@@ -94,6 +94,15 @@ fn ending_after_restore(supervisor: Supervisor, danger: Danger, saves_elsewhere:
 
 type EndingRule = fn(Supervisor, Danger, bool) -> Ending;
 
+/// What a restore takes from the mounts of a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MountLoss {
+    /// The container keeps the old directory or file, and cannot reach the restored one.
+    Source,
+    /// The kernel drops a mount with the directory on which it lay. The mount around it then shows the restored files.
+    Point,
+}
+
 pub(crate) struct LostContainer<'p> {
     pub(crate) owner: &'p Supervised,
     /// The oldest comes first.
@@ -113,6 +122,40 @@ impl LostContainer<'_> {
     /// Where its runtime has given it mounts.
     pub(crate) fn declared_points(&self) -> Vec<PathBuf> {
         self.bundle.as_ref().map(Bundle::mount_points).unwrap_or_default()
+    }
+
+    /// What it loses of its mounts if the paths are replaced for which `is_replaced` is true. These begin at the tree's root.
+    pub(crate) fn mount_loss(
+        &self,
+        (mount_point, device): (&Path, u64),
+        is_replaced: impl Fn(&Path) -> bool,
+    ) -> Option<MountLoss> {
+        let mut sources = self
+            .bundle
+            .iter()
+            .flat_map(|bundle| bundle.sources_in(mount_point));
+        let mut loss = sources
+            .any(|path| is_replaced(&path))
+            .then_some(MountLoss::Source);
+
+        let declared = self.declared_points();
+        for view in self.views() {
+            for copy in copies_of(&view.table, &[device]) {
+                if is_replaced(&shown_directory(&copy.entry)) {
+                    // One with the machine's whole tree also has the mounts of other containers.
+                    if copy.is_at_top() || declared.contains(&copy.entry.point().into()) {
+                        loss = Some(MountLoss::Source);
+                    }
+                } else if declared
+                    .iter()
+                    .filter_map(|point| copy.tree_path(point))
+                    .any(|path| is_replaced(&path))
+                {
+                    return Some(MountLoss::Point);
+                }
+            }
+        }
+        loss
     }
 
     fn details(&self) -> Option<&ContainerDetails> {

@@ -10,11 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bramble_base::mount::mount_table::MountEntry;
+use bramble_base::mount::mount_table::{self, MountEntry};
 use raftstore::clock::Moment;
 use serde::{Deserialize, Serialize};
 
-use crate::containers::LostContainer;
+use crate::containers::{LostContainer, MountLoss};
 use crate::copies::{MountCopy, copies_of, shown_directory};
 use crate::ending::is_protected;
 use crate::owner::Supervised;
@@ -131,6 +131,42 @@ fn dropped_mounts(table: &str, device: u64, replaced: &ReplacedPaths) -> BTreeMa
     dropped
 }
 
+/// The directories for which a sandbox has its own rule on one of the machine's `renewed` bind mounts. The kernel passes the new
+/// mount on without that rule. Only a read-only mount around it is carried over ([`crate::access`]).
+fn lifted_rules(table: &str, device: u64, renewed: &[MountCopy<'_>]) -> BTreeSet<PathBuf> {
+    let copies = copies_of(table, &[device]);
+    let mut lifted = BTreeSet::new();
+    for original in renewed {
+        let point = PathBuf::from(original.entry.point());
+        let stacked = Vec::from_iter(mount_table::mounted_on(table, &point));
+        if !stacked
+            .iter()
+            .any(|mount| mount.device == original.entry.device && mount.is_slave())
+        {
+            continue;
+        }
+
+        let has_rule = match copies
+            .iter()
+            .find(|copy| copy.entry.escaped_point == original.entry.escaped_point)
+        {
+            Some(copy) => {
+                let stays_read_only = original.entry.has_option("ro")
+                    || copy.parent.is_some_and(|parent| parent.has_option("ro"));
+                copy.inner.len() > original.inner.len() || copy.entry.has_option("ro") && !stays_read_only
+            }
+            // A cover above this point stays.
+            None => stacked
+                .last()
+                .is_some_and(|top| top.device != original.entry.device),
+        };
+        if has_rule {
+            lifted.insert(shown_directory(&original.entry));
+        }
+    }
+    lifted
+}
+
 pub struct RestoreForecaster {
     rescue: Arc<ProgramRescue>,
     fates: Arc<dyn FileFates>,
@@ -209,24 +245,11 @@ impl RestoreForecast {
         device: u64,
         replaced: &ReplacedPaths,
     ) {
-        let declared = container.declared_points();
-        let mut is_confined = false;
-        let mut loses_mount = false;
-        for view in container.views() {
-            for copy in copies_of(&view.table, &[device]) {
-                if replaced.are_shown_by(&copy) {
-                    is_confined |= copy.is_at_top() || declared.contains(&copy.entry.point().into());
-                } else {
-                    let mut paths = declared.iter().filter_map(|point| copy.tree_path(point));
-                    loses_mount |= paths.any(|path| replaced.cover(&path));
-                }
-            }
-        }
-
-        if is_confined || loses_mount || container.members.iter().any(|member| member.hold.is_some()) {
-            let effect = sweep
-                .effect_of_restore(container, is_confined && !loses_mount)
-                .await;
+        let tree = (sweep.rescue.settings.mount_point.as_path(), device);
+        let loss = container.mount_loss(tree, |path| replaced.cover(path));
+        if loss.is_some() || container.members.iter().any(|member| member.hold.is_some()) {
+            let is_confined = loss == Some(MountLoss::Source);
+            let effect = sweep.effect_of_restore(container, is_confined).await;
             self.programs.insert(container.name(), effect);
         }
     }
@@ -239,8 +262,17 @@ impl RestoreForecast {
         device: u64,
         replaced: &ReplacedPaths,
     ) {
+        let views = distinct_views(all.iter());
+        let shown_in = |table| {
+            let mut copies = copies_of(table, &[device]);
+            copies.retain(|copy| replaced.are_shown_by(copy));
+            copies
+        };
+        let machine = views.first().filter(|view| view.is_of_machine);
+        let renewed = machine.map(|view| shown_in(&view.table)).unwrap_or_default();
+
         let mut of_machine = BTreeSet::new();
-        for view in distinct_views(all.iter()) {
+        for view in &views {
             let Some(first) = all.iter().find(|process| process.stat.key == view.process) else {
                 continue;
             };
@@ -255,7 +287,24 @@ impl RestoreForecast {
             };
             let restarts = self.programs.get(&program) == Some(&RestoreEffect::Restart);
 
-            for (path, gives_access) in dropped_mounts(&view.table, device, replaced) {
+            // Such as that of a service's `BindPaths=`.
+            let is_own = |copy: &MountCopy<'_>| {
+                let mut points = renewed.iter().map(|original| original.entry.escaped_point);
+                !points.any(|point| copy.entry.escaped_point == point)
+            };
+            if !first.is_in_container() && shown_in(&view.table).iter().any(is_own) {
+                self.programs
+                    .entry(program.clone())
+                    .or_insert(RestoreEffect::Keep);
+            }
+
+            let mut dropped = dropped_mounts(&view.table, device, replaced);
+            dropped.extend(
+                lifted_rules(&view.table, device, &renewed)
+                    .into_iter()
+                    .map(|path| (path, true)),
+            );
+            for (path, gives_access) in dropped {
                 // The kernel passes the machine's mounts on to most services.
                 if of_machine.contains(&path) || restarts && !gives_access {
                     continue;
@@ -275,6 +324,31 @@ impl RestoreForecast {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_sandboxs_own_rule_on_a_bind_mount_of_the_machine_is_lifted() {
+        let table = |root, bind, rest| {
+            format!(
+                "1 0 8:1 / / {root} master:1 - ext4 sda rw\n2 1 0:42 /www /srv/www {bind} master:2 - fuse.bramble bramble rw\n{rest}"
+            )
+        };
+        let device = rustix::fs::makedev(0, 42);
+        let machine = table("rw", "rw", "");
+        for (sandbox, is_lifted) in [
+            (table("rw", "rw,nosuid", ""), false),
+            (table("ro", "ro", ""), false),
+            (table("rw", "rw", "3 1 0:9 / /srv ro - tmpfs tmpfs rw"), false),
+            (table("rw", "ro", ""), true),
+            (table("rw", "rw", "3 2 0:9 / /srv/www ro - tmpfs tmpfs rw"), true),
+            (
+                table("rw", "rw", "3 2 0:9 / /srv/www/keys ro - tmpfs tmpfs rw"),
+                true,
+            ),
+        ] {
+            let lifted = lifted_rules(&sandbox, device, &copies_of(&machine, &[device]));
+            assert_eq!(lifted.contains(Path::new("/www")), is_lifted, "{sandbox}");
+        }
+    }
 
     #[test]
     fn a_mount_on_a_replaced_directory_is_dropped_unless_its_copy_is_replaced_too() {

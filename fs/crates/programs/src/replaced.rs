@@ -8,7 +8,7 @@ use bramble_base::mount::mount_table;
 use raftstore::clock::Moment;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 
-use crate::containers::{LostContainer, containers_among};
+use crate::containers::{LostContainer, MountLoss, containers_among};
 use crate::copies::{MountCopy, copies_of, shown_directory};
 use crate::ending::is_protected;
 use crate::processes::{MountView, ProcessKey, SeenProcess, distinct_views};
@@ -99,24 +99,6 @@ fn mounted_fate(container: &LostContainer<'_>, stale: &StaleCopies) -> FileFate 
     own.map(|copy| copy.fate).max().unwrap_or(FileFate::Present)
 }
 
-/// Whether a restore has replaced the directory on which the container had a mount. The kernel has then dropped that mount.
-fn has_lost_mount_point(container: &LostContainer<'_>, device: u64, fates: &dyn FileFates) -> bool {
-    let declared = container.declared_points();
-    let started_at = container.members[0].stat.key.started_at();
-    let is_restored = |path: PathBuf| fates.restored_at(&path) >= Some(started_at);
-
-    let views = container.views();
-    let mut copies = views.iter().flat_map(|view| copies_of(&view.table, &[device]));
-    copies.any(|copy| {
-        // A copy that is itself replaced shows the old directories.
-        !is_restored(shown_directory(&copy.entry))
-            && declared
-                .iter()
-                .filter_map(|point| copy.tree_path(point))
-                .any(is_restored)
-    })
-}
-
 /// The passes of one daemon.
 pub struct ReplacedSearch {
     rescue: Arc<ProgramRescue>,
@@ -178,15 +160,23 @@ impl ReplacedSearch {
             sweep.renew_machine_mounts(machine, copies, device, memory).await;
         }
 
-        let mut unmounted = containers_among(&all, |_| self.has_seen_restore);
-        unmounted.retain(|container| has_lost_mount_point(container, device, &*self.fates));
-        let is_unmounted = |process: &SeenProcess| {
-            let mut owners = unmounted.iter().map(|container| container.owner);
-            owners.any(|owner| process.owner.as_ref() == Some(owner))
+        // The inode of a mount does not tell: its file may have been renamed or removed before the restore.
+        let mut losses = BTreeMap::new();
+        for container in containers_among(&all, |_| self.has_seen_restore) {
+            let started_at = container.members[0].stat.key.started_at();
+            let is_restored = |path: &Path| self.fates.restored_at(path) >= Some(started_at);
+            if let Some(loss) = container.mount_loss((&rescue.settings.mount_point, device), is_restored) {
+                losses.insert(container.owner, loss);
+            }
+        }
+        let is_lost = |process: &SeenProcess| {
+            process.hold.is_some()
+                || stale.contains_key(&process.view.process)
+                || process
+                    .owner
+                    .as_ref()
+                    .is_some_and(|owner| losses.contains_key(owner))
         };
-        let has_replaced = |process: &SeenProcess| process.hold.is_some() || is_unmounted(process);
-        let is_lost =
-            |process: &SeenProcess| has_replaced(process) || stale.contains_key(&process.view.process);
         let mut containers = sweep.containers(&all, is_lost).await;
         containers.sort_by_key(|container| !container.is_rival());
         let mut writers_ended = Some(writers_ended);
@@ -195,10 +185,16 @@ impl ReplacedSearch {
                 writers_ended();
             }
             let mounted = mounted_fate(container, &stale);
-            let holds = container.members.iter().any(|member| has_replaced(member));
-            let fate = if holds { FileFate::Replaced } else { mounted };
+            let by_inode = (mounted == FileFate::Replaced).then_some(MountLoss::Source);
+            let loss = losses.get(container.owner).copied().or(by_inode);
+            let holds = container.members.iter().any(|member| member.hold.is_some());
+            let fate = if holds || loss.is_some() {
+                FileFate::Replaced
+            } else {
+                mounted
+            };
             if fate == FileFate::Replaced {
-                let is_confined = mounted == FileFate::Replaced && !is_unmounted(container.members[0]);
+                let is_confined = loss == Some(MountLoss::Source);
                 sweep.end_after_restore(container, is_confined, memory).await;
             }
             names.extend((fate != FileFate::Present).then(|| (container.name(), fate)));

@@ -1,6 +1,6 @@
 //! What the runtimes of containers know: the mounts that a container was given, and how its last run has ended.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bramble_base::mount::mount_table;
@@ -97,6 +97,15 @@ impl Bundle {
             .iter()
             .map(|mount| mount.destination.clone())
             .collect()
+    }
+
+    /// The paths from the tree's root that the container was given. A directory that was renamed since has its old path.
+    pub(crate) fn sources_in(&self, mount_point: &Path) -> impl Iterator<Item = PathBuf> {
+        let inside = self
+            .mounts
+            .iter()
+            .filter_map(move |mount| mount.source.strip_prefix(mount_point).ok());
+        inside.map(|path| Path::new("/").join(path))
     }
 
     /// Whether `table` lacks a mount that lay within a bind mount. A failed lookup in a dead copy removes such a mount.

@@ -71,6 +71,15 @@ impl Container {
         self.status.starts_with("Exited (0)")
     }
 
+    /// Whether its last run has failed. `docker stop` leaves the status 0, 137 or 143.
+    pub(crate) fn has_crashed(&self) -> bool {
+        let status = self
+            .status
+            .strip_prefix("Exited (")
+            .and_then(|rest| rest.split_once(')'));
+        status.is_some_and(|(status, _)| !["0", "137", "143"].contains(&status))
+    }
+
     /// Whether the container has one of the cluster's volumes, and can still use it.
     #[must_use]
     pub fn has_volume(&self, volume: &str) -> bool {

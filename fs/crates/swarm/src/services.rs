@@ -52,7 +52,7 @@ pub struct SwarmService {
     /// When a job has last begun.
     job_run: String,
     /// Swarm replaces no task that has ended.
-    pub(crate) never_restarts: bool,
+    never_restarts: bool,
     /// See [`PathUser::updated_s`](crate::PathUser::updated_s).
     pub(crate) updated_s: Option<i64>,
     pub(crate) attempts_max: Option<u64>,
@@ -219,8 +219,14 @@ impl SwarmService {
         matches!(self.mode, ServiceMode::Replicated(1..) | ServiceMode::Global)
     }
 
-    pub(crate) fn can_finish(&self) -> bool {
-        self.stays_ended
+    pub(crate) fn can_stay_down(&self) -> bool {
+        self.stays_ended || self.attempts_max.is_some()
+    }
+
+    /// Whether Swarm would start no task after a restore: it never does, or it has given up.
+    pub(crate) fn needs_update(&self, tasks: &[SwarmTask]) -> bool {
+        let mut own = tasks.iter().filter(|task| task.service_id == self.id);
+        self.never_restarts || self.attempts_max.is_some() && !own.any(SwarmTask::is_wanted)
     }
 
     /// Whether its last task has ended with status 0, and none runs. A service that prepares a site does that.

@@ -89,10 +89,16 @@ impl SiteMoment {
             .filter(|index| self.versions[*index].is_none() && !self.absent.contains(index))
     }
 
+    /// Whether the removal of volumes has taken it.
+    #[must_use]
+    pub fn is_removal(&self) -> bool {
+        is_undo_name(&self.name) && !is_restore_undo(&self.name)
+    }
+
     /// Whether each part that existed has a snapshot, and all are of the same moment.
     #[must_use]
     pub fn is_whole(&self) -> bool {
-        let spread_s = if is_undo_name(&self.name) {
+        let spread_s = if self.is_removal() {
             REMOVALS_S_MAX + MOMENT_S_MAX
         } else {
             MOMENT_S_MAX

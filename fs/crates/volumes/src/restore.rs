@@ -1,5 +1,7 @@
 //! Brings volumes, plain directories and single files back from snapshots: all of them in one log entry, or none.
 
+use std::collections::BTreeMap;
+
 use bramble_posix::FsError;
 use bytes::Bytes;
 use raftstore::meta::{
@@ -11,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::copies::PreparedCopy;
 use super::moment::check_outside;
 use super::parts::{PartPlace, RestoreSource, contains_any, find};
+use super::request::NewVolume;
 use super::service::{Volumes, VolumesError};
 use super::status::INSTALLATION_LABEL;
 
@@ -20,6 +23,13 @@ const SWAP_ATTEMPTS_MAX: u32 = 3;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestorePart {
     Tree(PartPlace, RestoreSource),
+    /// A volume that does not exist, with its options as on the command line.
+    NewVolume {
+        name: String,
+        options: BTreeMap<String, String>,
+        labels: BTreeMap<String, String>,
+        source: RestoreSource,
+    },
     /// The caller has made a copy at `from`, which a rename can bring to `path`. That can be a file outside of volumes, or
     /// a directory that takes the place of none or of an empty one.
     File {
@@ -82,6 +92,7 @@ fn check_replaceable(reader: &Reader, part: &RestorePart, old: &Inode) -> Result
 fn has_replaced_files(reader: &Reader, parts: &[RestorePart], undo: &str) -> Result<bool, VolumesError> {
     for part in parts {
         let (volume, path) = match part {
+            RestorePart::NewVolume { .. } => continue,
             RestorePart::Tree(PartPlace::Volume(name), _) => (name.as_str(), ""),
             RestorePart::Tree(PartPlace::Plain(path), _) | RestorePart::File { path, .. } => {
                 (OUTSIDE_NAME, path.as_str())
@@ -114,6 +125,7 @@ impl Volumes {
         let (mut copies, mut saved) = (Vec::new(), Vec::new());
         for part in parts {
             let (name, present) = match part {
+                RestorePart::NewVolume { name, .. } => (name.as_str(), None),
                 RestorePart::Tree(PartPlace::Volume(name), _) => {
                     (name.as_str(), reader.volume(name)?.map(|volume| volume.project))
                 }
@@ -132,7 +144,7 @@ impl Volumes {
                 saved.push(name);
             }
             copies.push(match part {
-                RestorePart::Tree(_, source) => Some(
+                RestorePart::Tree(_, source) | RestorePart::NewVolume { source, .. } => Some(
                     self.prepare_copy(&reader, tree_source(&reader, source)?, present)
                         .await?,
                 ),
@@ -203,21 +215,24 @@ impl Volumes {
                 if find(&reader, ROOT_INO, &options.path_for(name))?.is_some() {
                     (options.path, options.keep) = (String::new(), false);
                 }
-                let (parent, entry) = self.place_of(&options.path_for(name)).await?;
-                Ok(VolumeOp::Create {
-                    name: name.clone(),
-                    parent,
-                    entry,
-                    // A program may have changed the owner and the mode since the volume's creation.
-                    options: VolumeOptions {
-                        uid: None,
-                        gid: None,
-                        mode: None,
-                        ..options
-                    },
-                    labels,
-                    source: Some(TreeSource::Copy(copy)),
-                })
+                // A program may have changed the owner and the mode since the volume's creation.
+                let options = VolumeOptions {
+                    uid: None,
+                    gid: None,
+                    mode: None,
+                    ..options
+                };
+                self.creation(name, options, labels, copy).await
+            }
+            RestorePart::NewVolume {
+                name,
+                options,
+                labels,
+                ..
+            } => {
+                let new = NewVolume::parse(options).map_err(VolumeError::BadOption)?;
+                let options = new.resolve(&reader, &self.parts.mount)?;
+                self.creation(name, options, labels.clone(), copy).await
             }
             RestorePart::Tree(PartPlace::Plain(path), _) => {
                 let (parent, entry) = self.place_of(path).await?;
@@ -242,6 +257,24 @@ impl Volumes {
                 Ok(VolumeOp::RestoreFile { parent, entry, from })
             }
         }
+    }
+
+    async fn creation(
+        &self,
+        name: &str,
+        options: VolumeOptions,
+        labels: BTreeMap<String, String>,
+        copy: ProjectId,
+    ) -> Result<VolumeOp, VolumesError> {
+        let (parent, entry) = self.place_of(&options.path_for(name)).await?;
+        Ok(VolumeOp::Create {
+            name: name.into(),
+            parent,
+            entry,
+            options,
+            labels,
+            source: Some(TreeSource::Copy(copy)),
+        })
     }
 
     /// The directory and the name of a path. Creates the missing directories above it.

@@ -18,7 +18,7 @@ use crate::command::token::{SECRET_FILE_BYTES_MAX, read_secret};
 /// restic needs up to 60 MiB to check a key.
 const MEMORY_BYTES_MIN: u64 = 100 << 20;
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(super) struct AccessArgs {
     /// File that contains the key of the repository, or - for the standard input.
     #[arg(long, value_name = "FILE")]
@@ -100,6 +100,15 @@ impl AccessArgs {
 }
 
 impl SourceArgs {
+    /// The repository that the cluster saves to.
+    pub(super) fn own(store: StoreArg) -> Self {
+        Self {
+            store,
+            from: None,
+            access: AccessArgs::default(),
+        }
+    }
+
     /// Also prints the warnings about the backups of `volume`, or of all volumes.
     pub(super) fn open(
         &self,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use bramble_backup::client::{
-    BackupError, DownloadEvent, MountedTree, RestoreOptions, RestoreOutcome, RestoreSelection, StoredBackup,
-    VolumeRestorer,
+    BackupError, DownloadEvent, MountedTree, PlainParts, RestoreOptions, RestoreOutcome, RestoreSelection,
+    StoredBackup, VolumeRestorer,
 };
 use bramble_backup::shown_backup_name;
 use bramble_base::human::calendar::{parse_rfc3339, shown_time};
@@ -17,13 +17,14 @@ use bramble_volumes::{PartPlace, VolumeStatus};
 use clap::Args;
 use parking_lot::Mutex;
 use raftstore::clock::SystemClock;
-use raftstore::meta::OUTSIDE_NAME;
+use raftstore::meta::{OUTSIDE_NAME, is_volume_name};
 
 use super::LocalDaemon;
 use super::access::SourceArgs;
 use super::target::describe;
 use crate::cli::site::{Site, StayReason};
 use crate::cli::site_restore::{self, RestorePoint, SiteRestore};
+use crate::command::store_arg::StoreArg;
 use crate::command::{CommandResult, day, tree};
 
 #[derive(Debug, Args)]
@@ -207,11 +208,21 @@ impl RestoreArgs {
     ) -> CommandResult {
         let mut site = Site::empty(&self.source.store)?;
         for &(name, backup) in targets {
-            let volume = PartPlace::Volume(name.into());
             if name == OUTSIDE_NAME && backup.volume == name {
-                let paths = restorer.replaced_outside(backup)?;
-                site.places.extend(paths.into_iter().map(PartPlace::Plain));
-            } else if site.exists(&volume) && (self.replace || !site.has_files(&volume)) {
+                add_plain_parts(&mut site, restorer.planned_parts(backup)?);
+                continue;
+            }
+
+            let volume = PartPlace::Volume(name.into());
+            if !site.exists(&volume)
+                && name == backup.volume
+                && let Ok(Some(path)) = restorer.repository.volume_path(backup)
+            {
+                site.list.removed_paths.insert(name.into(), path);
+            }
+            if !self.replace && site.has_files(&volume) {
+                site.stays.push((name.into(), StayReason::Occupied));
+            } else if is_volume_name(name) {
                 site.places.push(volume);
             }
         }
@@ -219,7 +230,12 @@ impl RestoreArgs {
             return restore(restorer);
         }
 
-        let programs = SiteRestore::confirm(&site, point, self.yes)?;
+        let has_present_parts = site.places.iter().any(|place| site.exists(place));
+        if has_present_parts && targets.len() > 1 {
+            let remark = "The volumes go back one after the other, so a running site sees a mix meanwhile. --stack avoids that.";
+            site.remarks.push(remark.into());
+        }
+        let programs = SiteRestore::confirm(&site, point, self.yes || !has_present_parts)?;
         restore(&VolumeRestorer {
             before_swap: &|places| {
                 let checked = check_mounts(&self.source.store, places);
@@ -229,6 +245,44 @@ impl RestoreArgs {
         })?;
         programs.await_programs()
     }
+}
+
+fn add_plain_parts(site: &mut Site<'_>, parts: PlainParts) {
+    for (paths, reason) in [
+        (parts.newer, StayReason::Newer),
+        (parts.occupied, StayReason::Occupied),
+    ] {
+        for path in paths {
+            site.leave(&PartPlace::Plain(path), reason);
+        }
+    }
+    if !parts.removed.is_empty() {
+        let removed = parts.removed.iter().map(|path| site.shown_path(Path::new(path)));
+        let remark = format!(
+            "It deletes these, which the backup lacks: {}.",
+            human_list(removed)
+        );
+        site.remarks.push(remark);
+    }
+    site.places
+        .extend(parts.replaced.into_iter().map(PartPlace::Plain));
+}
+
+/// Brings back a volume that is missing or empty, from the backup with this id.
+pub(in crate::cli) fn restore_volume(store: &StoreArg, volume: &str, id: &str) -> CommandResult {
+    restore(&RestoreArgs {
+        source: SourceArgs::own(store.clone()),
+        names: vec![volume.into()],
+        all: false,
+        stack: None,
+        yes: true,
+        name: None,
+        replace: false,
+        partial: false,
+        no_space_check: false,
+        date: None,
+        id: Some(id.into()),
+    })
 }
 
 /// A download can take hours, and a sandbox can have started meanwhile.
@@ -279,12 +333,16 @@ fn choose_run<'c>(
         )
     })?;
 
-    for place in site.places.clone() {
-        if let PartPlace::Plain(path) = &place
-            && let Some(backup) = backups.iter().find(|backup| backup.volume == OUTSIDE_NAME)
-            && restorer.repository.find_path(backup, Path::new(path))?.is_none()
-        {
-            site.note_unsaved(place);
+    if let Some(backup) = backups.iter().find(|backup| backup.volume == OUTSIDE_NAME) {
+        for place in site.places.clone() {
+            if let PartPlace::Plain(path) = &place
+                && restorer.repository.find_path(backup, Path::new(path))?.is_none()
+            {
+                site.note_unsaved(place);
+            }
+        }
+        for (volume, path) in restorer.former_volumes(backup, &site.list.volumes) {
+            site.note_former_volume(&volume, &path);
         }
     }
     Ok(backups)
@@ -375,7 +433,7 @@ fn with_progress<T>(
                 }
                 meter.update(progress.done_bytes, progress.total_bytes);
             }
-            DownloadEvent::MayNotFit(warning) => println!("{name}: {warning}"),
+            DownloadEvent::Note(warning) => println!("{name}: {warning}"),
             DownloadEvent::Waiting(error) => {
                 meter.erase();
                 println!("{name}: waiting for the repository: {error}");

@@ -54,6 +54,8 @@ pub(super) enum Obstacle {
     Template(String),
     /// The chosen backup lacks it.
     Unsaved(PartPlace),
+    /// The chosen backup of the place lacks the directory of this volume, which has been removed since.
+    FormerVolume { place: PartPlace, volume: String },
     /// The place contains a path that no backup has.
     Ignored { place: PartPlace, path: PathBuf },
 }
@@ -64,6 +66,8 @@ pub(super) struct StackParts {
     /// The paths that the stack only reads, unless they lie in one of the `places`.
     pub(super) read_only: BTreeSet<PathBuf>,
     pub(super) obstacles: BTreeSet<Obstacle>,
+    /// The other stacks that can write a directory above one of the `places`, as a file manager does.
+    pub(super) writers_above: BTreeSet<String>,
 }
 
 /// As the stack's file names it.
@@ -88,6 +92,19 @@ fn is_made_from(task: &PathUser, service: &PathUser) -> bool {
             .is_some_and(|(start, end)| made.starts_with(start) && made.ends_with(end))
 }
 
+fn is_volume(mount: &DockerMount, tree: &dyn TreeFacts) -> bool {
+    mount.is_of_plugin() || !mount.is_local_volume() && tree.has_volume(&mount.name)
+}
+
+/// `top` is the mount point of the tree on the mount's machine.
+fn path_in_tree(mount: &DockerMount, top: &Path, tree: &dyn TreeFacts) -> Option<PathBuf> {
+    if is_volume(mount, tree) {
+        Some(tree.path_of(&PartPlace::Volume(mount.name.clone())))
+    } else {
+        tree.follow_links(mount.source.strip_prefix(top).ok()?)
+    }
+}
+
 /// The mounts of all machines, each with its path in the tree.
 pub(super) fn mounts_of(machines: &[(String, MachinePaths)], tree: &dyn TreeFacts) -> Vec<SiteMount> {
     let users = machines.iter().flat_map(|(_, machine)| &machine.users);
@@ -104,19 +121,11 @@ pub(super) fn mounts_of(machines: &[(String, MachinePaths)], tree: &dyn TreeFact
                 continue;
             }
 
-            let mount = &user.mount;
-            let is_volume = mount.is_of_plugin() || !mount.is_local_volume() && tree.has_volume(&mount.name);
-            let path = if is_volume {
-                Some(tree.path_of(&PartPlace::Volume(mount.name.clone())))
-            } else {
-                let inside = mount.source.strip_prefix(&machine.mount).ok();
-                inside.and_then(|path| tree.follow_links(path))
-            };
             mounts.push(SiteMount {
                 node: node.clone(),
                 user: user.clone(),
-                path,
-                is_volume,
+                path: path_in_tree(&user.mount, &machine.mount, tree),
+                is_volume: is_volume(&user.mount, tree),
             });
         }
     }
@@ -146,6 +155,29 @@ pub(super) fn recall_removed(stack: &str, machines: &mut [(String, MachinePaths)
         machine.users.extend(users);
     }
     true
+}
+
+/// The paths in the tree that the nodes remember as writable for the stack, and that none of its present `mounts` shows.
+pub(super) fn dropped_paths(
+    stack: &str,
+    machines: &[(String, MachinePaths)],
+    mounts: &[SiteMount],
+    tree: &dyn TreeFacts,
+) -> BTreeSet<PathBuf> {
+    let own = mounts
+        .iter()
+        .filter(|found| found.user.stack.as_deref() == Some(stack));
+    let shown = Vec::from_iter(own.filter_map(|found| found.path.as_ref()));
+
+    let mut dropped = BTreeSet::new();
+    for (_, machine) in machines {
+        let known = machine.stacks.iter().filter(|known| known.name == stack);
+        let remembered = known.flat_map(|known| known.mounts.iter().chain(&known.dropped));
+        let writable = remembered.filter(|mount| mount.is_writable);
+        dropped.extend(writable.filter_map(|mount| path_in_tree(mount, &machine.mount, tree)));
+    }
+    dropped.retain(|path| !shown.iter().any(|top| path.starts_with(top)));
+    dropped
 }
 
 /// Leaves out each plain path that another of the places contains.
@@ -222,10 +254,17 @@ pub(super) fn parts_of(stack: &str, mounts: &[SiteMount], tree: &dyn TreeFacts) 
     };
     parts.read_only.retain(|path| place_with(path).is_none());
     for found in others.iter().filter(|found| found.user.mount.is_writable) {
-        if let Some(stack) = found.user.stack.clone()
-            && let Some(place) = found.path.as_deref().and_then(place_with).cloned()
-        {
+        let (Some(stack), Some(path)) = (found.user.stack.clone(), &found.path) else {
+            continue;
+        };
+        if let Some(place) = place_with(path).cloned() {
             parts.obstacles.insert(Obstacle::Shared { place, stack });
+        } else if parts
+            .places
+            .iter()
+            .any(|place| tree.path_of(place).starts_with(path))
+        {
+            parts.writers_above.insert(stack);
         }
     }
     Ok(parts)

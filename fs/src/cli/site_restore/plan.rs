@@ -27,6 +27,7 @@ pub(super) struct RestorePlan<'a> {
     /// A restore outside of volumes waits for the nodes that do not answer.
     pub(super) has_plain_parts: bool,
     pub(super) stays: &'a [(String, StayReason)],
+    pub(super) remarks: &'a [String],
     pub(super) users: &'a SiteUsers,
     pub(super) now_s: i64,
 }
@@ -129,6 +130,21 @@ impl RestorePlan<'_> {
                 "the backups ignore it",
                 "the backups ignore them",
             ),
+            (
+                StayReason::Dropped,
+                "no container of the stack has it any more",
+                "no container of the stack has them any more",
+            ),
+            (
+                StayReason::Unremoved,
+                "the removal has left it alone",
+                "the removal has left them alone",
+            ),
+            (
+                StayReason::Occupied,
+                "it has files and --replace is missing",
+                "they have files and --replace is missing",
+            ),
         ] {
             let meant = self.stays.iter().filter(|(_, own)| *own == reason);
             match &Vec::from_iter(meant.map(|(name, _)| name))[..] {
@@ -152,7 +168,7 @@ impl RestorePlan<'_> {
         for (name, program) in &self.users.programs {
             if program.needs_update {
                 lines.push(format!(
-                    "Swarm never restarts {name}, so the command updates it. `docker service rollback` then no longer undoes the \
+                    "Swarm would not restart {name}, so the command updates it. `docker service rollback` then no longer undoes the \
                      update before that."
                 ));
             } else if let Some(attempts) = program.attempts_max {
@@ -168,6 +184,12 @@ impl RestorePlan<'_> {
             lines.push(format!(
                 "These lose their files and get no restart, because they are paused or meant to run once: {}.",
                 human_list(left)
+            ));
+        }
+        if !self.users.stopped.is_empty() {
+            lines.push(format!(
+                "These are stopped, and stay so: {}.",
+                human_list(self.users.stopped.keys())
             ));
         }
         lines.extend(other_program_lines(self.users));
@@ -200,6 +222,7 @@ impl fmt::Display for RestorePlan<'_> {
         let lines = [
             self.update_warnings(),
             self.file_lines(),
+            self.remarks.to_vec(),
             self.program_lines(),
             self.node_lines(),
         ];

@@ -15,10 +15,12 @@ use crate::command::all_nodes;
 
 #[derive(Debug, Default)]
 pub(super) struct SiteUsers {
-    /// The services and the containers that have a mount of the files. The restore waits for these.
+    /// The services and the containers that have a mount of the files, or restart for another reason. The restore waits for these.
     pub(super) programs: SitePrograms,
     /// All others that use the files, by the names that the plan shows.
     pub(super) others: BTreeMap<String, RestoreEffect>,
+    /// The containers of Compose that have a mount of the files and do not run, each with whether it has crashed.
+    pub(super) stopped: BTreeMap<String, bool>,
     /// When each service of the site has last got other containers.
     pub(super) service_updates_s: BTreeMap<String, i64>,
     /// When each container of the site's project of Compose was created.
@@ -39,15 +41,29 @@ impl SiteUsers {
         };
         let answers = all_nodes::path_users(site.store, request)?;
         let mounts = site.mounts_of(&answers.given);
-        let own = own_mounts(site, &mounts);
+        let restarts = |mount: &SiteMount| {
+            let machine = answers.given.iter().find(|(node, _)| *node == mount.node);
+            let forecast = machine.and_then(|(_, machine)| machine.forecast.as_ref());
+            mount.user.kind == PathUserKind::RunningContainer
+                && forecast.and_then(|forecast| forecast.programs.get(mount.user.short_name()))
+                    == Some(&RestoreEffect::Restart)
+        };
+        let own = with_dependents(&mounts, |mount| site.is_used_by(mount) || restarts(mount));
 
         let mut users = Self {
-            programs: programs_with(&own),
+            programs: programs_with(own.iter().copied()),
             silent_nodes: answers.missing,
             ..Self::default()
         };
         users.programs.retain(|_, program| !program.has_finished());
         users.note_updates(site, &mounts);
+        for SiteMount { node, user, .. } in &own {
+            if user.kind == PathUserKind::StoppedContainer && user.stack.is_some() && user.service.is_none() {
+                users
+                    .stopped
+                    .insert(format!("{} on {node}", user.name), user.has_crashed);
+            }
+        }
 
         let mut lost_mounts = BTreeSet::new();
         for (node, machine) in answers.given {
@@ -74,7 +90,7 @@ impl SiteUsers {
 
         if !lost_mounts.is_empty() {
             bail!(
-                "the kernel would drop these mounts, and with them what they hide or protect. Nothing was changed.{}\n\
+                "the kernel would drop these mounts, and so change what their programs may access. Nothing was changed.{}\n\
                  Stop these programs or remove the mounts, and repeat the command",
                 String::from_iter(lost_mounts)
             );
@@ -101,15 +117,15 @@ impl SiteUsers {
     }
 }
 
-/// The services and the containers that have a mount of the files now.
+/// All services and containers that have a mount now.
 pub(super) fn present_programs(site: &Site<'_>) -> Result<SitePrograms> {
     let answers = all_nodes::path_users(site.store, PathUsersRequest::default())?;
     let mounts = site.mounts_of(&answers.given);
-    Ok(programs_with(&own_mounts(site, &mounts)))
+    Ok(programs_with(mounts.iter()))
 }
 
-fn own_mounts<'m>(site: &Site<'_>, mounts: &'m [SiteMount]) -> Vec<&'m SiteMount> {
-    let (mut own, mut others): (Vec<_>, Vec<_>) = mounts.iter().partition(|mount| site.is_used_by(mount));
+fn with_dependents(mounts: &[SiteMount], is_own: impl Fn(&SiteMount) -> bool) -> Vec<&SiteMount> {
+    let (mut own, mut others): (Vec<_>, Vec<_>) = mounts.iter().partition(|mount| is_own(mount));
 
     // A container restarts after the one whose network it shares. The mount of a task's service can be a template.
     let mut next = 0;
@@ -126,6 +142,6 @@ fn own_mounts<'m>(site: &Site<'_>, mounts: &'m [SiteMount]) -> Vec<&'m SiteMount
     own
 }
 
-fn programs_with(mounts: &[&SiteMount]) -> SitePrograms {
-    programs_of(mounts.iter().map(|mount| (mount.node.as_str(), &mount.user)))
+fn programs_with<'m>(mounts: impl Iterator<Item = &'m SiteMount>) -> SitePrograms {
+    programs_of(mounts.map(|mount| (mount.node.as_str(), &mount.user)))
 }

@@ -37,6 +37,16 @@ pub(super) fn choose(site: &Site<'_>, wanted: Option<&WantedMoment>) -> Result<S
     if site.stack.is_none() {
         // The administrator expects each part that he has named.
         moments.iter_mut().for_each(|moment| moment.absent.clear());
+    } else if site.is_removed {
+        // A removed stack changes nothing, so its plain directories still fit the last state of its volumes.
+        for moment in moments.iter_mut().filter(|moment| moment.is_removal()) {
+            let is_left = |index: &usize| {
+                let place = &site.places[*index];
+                matches!(place, PartPlace::Plain(_)) && site.exists(place)
+            };
+            let left = Vec::from_iter(moment.lacking().filter(is_left));
+            moment.absent.extend(left);
+        }
     }
 
     let found = match wanted {

@@ -28,8 +28,8 @@ pub(super) struct VersionSource {
     pub(super) backup: Option<StoredBackup>,
     /// Absolute for a snapshot, and relative to the volume for a backup.
     pub(super) path: PathBuf,
-    /// A restore has replaced this version, so it is what its user did not want.
-    is_rejected: bool,
+    /// A restore has replaced this version, or it lacks a path that the backups ignore.
+    is_last_resort: bool,
 }
 
 impl SavedMoment for VersionSource {
@@ -42,7 +42,7 @@ impl SavedMoment for VersionSource {
     }
 
     fn is_last_resort(&self) -> bool {
-        self.is_rejected
+        self.is_last_resort
     }
 }
 
@@ -92,7 +92,7 @@ impl VersionSearch<'_> {
 
         let (newer, mut older): (Vec<_>, Vec<_>) = self
             .snapshots()
-            .partition(|source| !source.is_rejected && Some(source.saved_at_s) > last_backup_s);
+            .partition(|source| !source.is_last_resort && Some(source.saved_at_s) > last_backup_s);
         let ranked = |sources| wanted.ranked(newest_first(sources)).into_iter().map(Ok);
         let older = std::iter::once_with(move || {
             let failure = self.backups().map(|backups| older.extend(backups)).err();
@@ -100,6 +100,12 @@ impl VersionSearch<'_> {
         });
         let sources = ranked(newer).chain(older.flatten());
         sources.filter_map(|source| source.and_then(|source| self.look_into(source)).transpose())
+    }
+
+    /// The paths below the searched one that the backups ignore.
+    pub(super) fn ignored_inside(&self) -> impl Iterator<Item = &String> {
+        let ignored = self.overview.settings.ignored.iter();
+        ignored.filter(|path| Path::new(path).starts_with(self.path))
     }
 
     /// Whether a restore has replaced this version. The snapshot of the plain files also has all that the restore has left alone.
@@ -150,9 +156,9 @@ impl VersionSearch<'_> {
                     backup: None,
                     volume,
                     directory,
-                    is_rejected: false,
+                    is_last_resort: false,
                 };
-                source.is_rejected = self.is_rejected(&source);
+                source.is_last_resort = self.is_rejected(&source);
                 Some(source)
             })
     }
@@ -193,7 +199,7 @@ impl VersionSearch<'_> {
                 directory: directory.clone(),
                 backup: Some(backup),
                 path: path.to_owned(),
-                is_rejected: false,
+                is_last_resort: self.ignored_inside().next().is_some(),
             }));
         }
         Ok(sources)

@@ -543,3 +543,48 @@ fn a_shared_network_returns_after_the_end_of_a_mount() {
         (has_restarted && host.shell(&node.mount, look).trim() == "1").then_some(())
     });
 }
+
+#[test]
+fn a_container_restarts_whatever_has_happened_to_its_source() {
+    let cluster = docker_cluster("site_sources", 1);
+    let node = cluster.node(0);
+    let host = DockerHost::start(&cluster, 0);
+    admin(node, "volume create db", true);
+    sh(
+        &node.mount,
+        "mkdir html; echo good | tee conf html/page volumes/db/page",
+    );
+    let mounts = [
+        ("proxy", "conf:/data/page"),
+        ("web", "html:/data"),
+        ("db", "volumes/db:/data"),
+    ];
+    for (name, mount) in mounts {
+        compose_up(&host, node, "blog", name, &format!("-v $PWD/{mount}"));
+    }
+    switch_on(&cluster, node);
+    admin(node, "backup now", true);
+    admin(node, "volume snapshot --stack blog good", true);
+    let pages = || mounts.map(|(name, _)| host.docker(&["exec", name, "cat", "/data/page"]));
+
+    sh(&node.mount, "sed -i s/good/bad/ conf html/page; mv html broken");
+    admin(node, "volume restore --stack blog good --yes", true);
+    assert_eq!(pages(), ["good"; 3]);
+
+    sh(&node.mount, "rm -r conf html");
+    admin(node, "volume rm db --force", true);
+    let running = "Running with the restored files: db on node1, proxy on node1 and web on node1.";
+    expect(node, "backup restore --all", true, running);
+    assert_eq!(pages(), ["good"; 3]);
+
+    let labels = "--label com.docker.compose.project=blog --label com.docker.compose.oneoff=False";
+    let crash =
+        format!("! docker run --name worker {labels} --network none -v $PWD/html:/data {IMAGE} false");
+    host.shell(&node.mount, &crash);
+    expect(
+        node,
+        "volume restore --stack blog good --yes",
+        false,
+        "had crashed before",
+    );
+}

@@ -229,16 +229,17 @@ impl BackupCatalog {
     #[must_use]
     pub fn of_one_run(&self, volumes: &[&str], until_s: Option<i64>) -> Option<Vec<&StoredBackup>> {
         let firsts = WantedMoment::new(None, until_s).ranked(self.volumes.get(*volumes.first()?)?);
-        firsts.into_iter().find_map(|first| {
-            let is_twin = |other: &&StoredBackup| {
-                *other == first
-                    || first.run_tag > 0 && (other.run_tag, &other.cluster) == (first.run_tag, &first.cluster)
-            };
-            volumes
-                .iter()
-                .map(|name| self.volumes.get(*name)?.iter().find(is_twin))
-                .collect()
-        })
+        let mut runs = firsts.into_iter();
+        runs.find_map(|first| volumes.iter().map(|name| self.twin_of(first, name)).collect())
+    }
+
+    /// The backup of `volume` from the same run.
+    pub(super) fn twin_of(&self, backup: &StoredBackup, volume: &str) -> Option<&StoredBackup> {
+        let is_twin = |other: &&StoredBackup| {
+            *other == backup
+                || backup.run_tag > 0 && (other.run_tag, &other.cluster) == (backup.run_tag, &backup.cluster)
+        };
+        self.volumes.get(volume)?.iter().find(is_twin)
     }
 
     /// As [`BackupCatalog::newest`], among all volumes.

@@ -43,8 +43,8 @@ pub enum DownloadEvent<'a> {
     Progress(ByteProgress),
     /// The repository cannot be reached, and the restore waits for it.
     Waiting(&'a BackupError),
-    /// The backup may not fit. The text has whole sentences.
-    MayNotFit(&'a str),
+    /// What the administrator must know at once, in whole sentences.
+    Note(&'a str),
 }
 
 pub(super) struct BackupDownload<'a> {
@@ -139,7 +139,7 @@ impl BackupDownload<'_> {
             .room_guard()
             .and_then(|guard| guard.warning(self.missing_size().ok()?))
         {
-            (self.restorer.on_event)(DownloadEvent::MayNotFit(&warning));
+            (self.restorer.on_event)(DownloadEvent::Note(&warning));
         }
         let recorded = unless_vanished(fs::read(self.list()), &self.list())?;
         let mut missing = recorded.map_or(self.wanted.clone(), |lines| PathSet::from_lines(&lines));

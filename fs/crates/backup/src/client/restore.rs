@@ -1,6 +1,6 @@
 //! Brings volumes back from the repository.
 //!
-//! restic fills a volume of its own, and a clone of that gets the real name. So no program sees half a volume, and a restore
+//! restic fills a volume of its own, and the daemon restores the real one from a snapshot of that. So no program sees half a volume, and a restore
 //! that fails changes nothing.
 
 use std::collections::{BTreeSet, HashMap};
@@ -143,7 +143,6 @@ impl VolumeRestorer<'_> {
             )));
         }
 
-        let had_directory = existing.is_none() && is_present(&directory)?;
         let scratch = self.download(backup, &description, name, PathSet::everything(), &mut notes)?;
         if existing.is_none()
             && let Some(path) = volume.options.get("path")
@@ -163,10 +162,6 @@ impl VolumeRestorer<'_> {
         })?;
         notes.extend(undo_note);
         notes.extend(self.restore_options(&volume)?);
-        if had_directory {
-            // A directory that is no volume has no users.
-            notes.push("If a running container has a bind mount of this directory, restart it.".into());
-        }
         notes.extend(self.clean_up(&scratch));
         Ok(RestoreOutcome::Restored { directory, notes })
     }
@@ -408,7 +403,7 @@ impl VolumeRestorer<'_> {
         Ok(())
     }
 
-    /// Clones the volume `scratch`. The limits come later, because a volume can be over its limit.
+    /// Creates the volume from `scratch`. The limits come later, because a volume can be over its limit.
     fn publish(
         &self,
         scratch: &str,
@@ -422,13 +417,13 @@ impl VolumeRestorer<'_> {
         volume
             .options
             .retain(|option, _| option != "size" && option != "inodes");
-        self.daemon.volume(Action::Create(VolumeCreate {
+        let part = RestorePart::NewVolume {
             name: volume.name,
-            options: volume.options.into_iter().collect(),
-            labels: volume.labels.into_iter().collect(),
-            source_volume: scratch.to_owned(),
-            source_snapshot: String::new(),
-        }))?;
+            options: volume.options,
+            labels: volume.labels,
+            source: self.seal(scratch)?,
+        };
+        swap(self.daemon, &[part])?;
         // The options have the owner at the volume's creation. A program may have changed it since.
         self.tree.set_attributes(directory, &attributes)
     }

@@ -1,9 +1,6 @@
 //! Brings the files outside of volumes back to their paths.
 //!
 //! Each name at the top of the mount comes back as a whole, or not at all. A mix of old and new files would ruin a database.
-//!
-//! A missing path is renamed out of the download. The daemon replaces a present one, as for any other restore. It cannot replace
-//! a directory that contains a volume, a quota or a path that must stay. So the entries of such a directory go back one by one.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,12 +10,11 @@ use std::path::{Path, PathBuf};
 use bramble_base::human::calendar::shown_time;
 use bramble_base::human::printable;
 use bramble_base::mount::mount_table;
-use bramble_proto::VolumeSnapshot;
-use bramble_volumes::{PartPlace, RestorePart, RestoreSource, VolumeStatus};
-use raftstore::meta::COPIES_MAX;
+use bramble_volumes::{PartPlace, VolumeStatus};
+use raftstore::meta::VOLUMES_DIRECTORY;
 
 use super::catalog::StoredBackup;
-use super::daemon::{list_volumes, locate, remove_snapshot, swap, take_snapshots};
+use super::daemon::list_volumes;
 use super::download::{BackupDownload, remove_tree};
 use super::error::BackupError;
 use super::missing::PathSet;
@@ -29,8 +25,6 @@ use crate::settings::BackupSettings;
 
 /// No rename leaves a volume, so this download is in a plain directory.
 const SCRATCH_DIRECTORY: &str = ".bramble/restoring";
-/// The snapshot of the plain files from which the daemon takes the download.
-const SCRATCH_SNAPSHOT: &str = "bramble-restoring";
 /// Each is an argument of restic.
 const UNWANTED_MAX: usize = 256;
 
@@ -69,7 +63,7 @@ impl VolumeRestorer<'_> {
     pub(super) fn restore_outside(&self, backup: &StoredBackup) -> Result<RestoreOutcome, BackupError> {
         let mut notes = Vec::new();
         let description = self.describe(backup, &mut notes)?;
-        let (unwanted, unwanted_bytes) = self.occupied_names()?;
+        let (unwanted, unwanted_bytes) = self.occupied_names(backup)?;
         let scratch = self.mount.join(SCRATCH_DIRECTORY);
         self.tree.check_way(&scratch)?;
         // A download that has left out other names cannot go on.
@@ -115,17 +109,38 @@ impl VolumeRestorer<'_> {
         })
     }
 
-    fn skipped(&self) -> Result<PathSet, BackupError> {
-        Ok(PathSet(skipped_paths(
-            self.mount,
-            &list_volumes(self.daemon)?.volumes,
-            &self.repository.0.settings,
-        )?))
+    /// The absolute paths that a restore of `backup` leaves as they are.
+    pub(super) fn skipped(&self, backup: &StoredBackup) -> Result<PathSet, BackupError> {
+        let volumes = list_volumes(self.daemon)?.volumes;
+        let mut skipped = skipped_paths(self.mount, &volumes, &self.repository.0.settings)?;
+        if self.options.may_replace {
+            let former = self.former_volumes(backup, &volumes);
+            skipped.extend(former.into_iter().map(|(_, path)| self.mount.join(path)));
+        }
+        Ok(PathSet(skipped))
+    }
+
+    /// The names and paths of the volumes that the run of `backup` has saved, and that are not among the `present` ones. That
+    /// backup of the plain files lacks their directories, which may be plain ones now.
+    #[must_use]
+    pub fn former_volumes(&self, backup: &StoredBackup, present: &[VolumeStatus]) -> Vec<(String, String)> {
+        let mut former = Vec::new();
+        for name in self.catalog.volumes.keys() {
+            if name != OUTSIDE_NAME
+                && present.iter().all(|volume| volume.name != *name)
+                && let Some(twin) = self.catalog.twin_of(backup, name)
+                && let Ok(path) = self.repository.volume_path(twin)
+            {
+                let path = path.unwrap_or_else(|| format!("{VOLUMES_DIRECTORY}/{name}"));
+                former.push((name.clone(), path));
+            }
+        }
+        former
     }
 
     /// The names at the top of the mount that must stay as they are, and their size.
-    fn occupied_names(&self) -> Result<(PathSet, u64), BackupError> {
-        let (skipped, mut names, mut bytes) = (self.skipped()?, PathSet::default(), 0_u64);
+    fn occupied_names(&self, backup: &StoredBackup) -> Result<(PathSet, u64), BackupError> {
+        let (skipped, mut names, mut bytes) = (self.skipped(backup)?, PathSet::default(), 0_u64);
         for name in self.tree.names(self.mount)? {
             let path = self.mount.join(&name);
             if !self.options.may_replace && names.0.len() < UNWANTED_MAX && has_files(&path, &skipped.0)? {
@@ -136,55 +151,6 @@ impl VolumeRestorer<'_> {
         Ok((names, bytes))
     }
 
-    /// The present paths that a restore of this backup replaces, relative to the mount point.
-    pub fn replaced_outside(&self, backup: &StoredBackup) -> Result<Vec<String>, BackupError> {
-        let mut paths = self.present_parts(&self.skipped()?)?;
-        if paths.is_empty() {
-            return Ok(paths);
-        }
-
-        let directories = paths.iter().flat_map(|path| Path::new(path).ancestors().skip(1));
-        let saved = self.repository.entries_of(backup, &directories.collect())?;
-        paths.retain(|path| self.is_replaced(path, |path| saved.contains(path)));
-        Ok(paths)
-    }
-
-    /// The present paths that the daemon could replace, each as a whole.
-    fn present_parts(&self, skipped: &PathSet) -> Result<Vec<String>, BackupError> {
-        let mut open = Vec::new();
-        for name in self.tree.names(self.mount)? {
-            let path = self.mount.join(name);
-            if self.options.may_replace || !has_files(&path, &skipped.0)? {
-                open.push(path);
-            }
-        }
-
-        let mut parts = Vec::new();
-        while let Some(path) = open.pop() {
-            let Some(inside) = self.tree.relative(&path).to_str() else {
-                continue;
-            };
-            if skipped.0.contains(&path) {
-                continue;
-            }
-            if self.tree.is_directory(&path)?
-                && (skipped.has_within(&path) || locate(self.daemon, inside)?.is_none())
-            {
-                open.extend(self.tree.names(&path)?.into_iter().map(|name| path.join(name)));
-            } else {
-                parts.push(inside.to_owned());
-            }
-        }
-        parts.sort();
-        Ok(parts)
-    }
-
-    /// A path that the backup lacks is removed if the directory at the top goes back.
-    fn is_replaced(&self, path: &str, is_saved: impl Fn(&Path) -> bool) -> bool {
-        let top = path.split_once('/').map_or(path, |(top, _)| top);
-        is_saved(Path::new(if self.options.may_replace { top } else { path }))
-    }
-
     /// Brings the download to the top of the mount. Returns the names that have stayed as they were.
     fn place(
         &self,
@@ -192,7 +158,7 @@ impl VolumeRestorer<'_> {
         notes: &mut Vec<String>,
     ) -> Result<BTreeSet<PathBuf>, BackupError> {
         // restic may have taken hours, so the first look at the mount is out of date.
-        let skipped = self.skipped()?;
+        let skipped = self.skipped(download.backup)?;
         let top = download.top();
         let mut occupied = download.unwanted.0.clone();
         for name in self.tree.names(&top)? {
@@ -200,13 +166,12 @@ impl VolumeRestorer<'_> {
                 occupied.insert(name);
             }
         }
-        let mut paths = self.present_parts(&skipped)?;
-        paths.retain(|path| self.is_replaced(path, |path| top.join(path).symlink_metadata().is_ok()));
+        let paths = self.downloaded_parts(download, &skipped)?.replaced;
         (self.before_swap)(&Vec::from_iter(paths.iter().cloned().map(PartPlace::Plain)))?;
 
         fs::remove_file(download.list()).map_err(BackupError::at(&download.directory))?;
         let mut errors = Vec::new();
-        match self.replace_parts(download, &paths, notes) {
+        match self.replace_parts(download, &paths) {
             Err(error) => errors.push(error.to_string()),
             Ok(()) => {
                 for name in self
@@ -229,89 +194,6 @@ impl VolumeRestorer<'_> {
             top.display(),
             notes.join(" ")
         )))
-    }
-
-    /// Replaces the present `paths`, and takes their versions out of the download.
-    fn replace_parts(
-        &self,
-        download: &BackupDownload<'_>,
-        paths: &[String],
-        notes: &mut Vec<String>,
-    ) -> Result<(), BackupError> {
-        if paths.is_empty() {
-            return Ok(());
-        }
-
-        let empty = download.directory.with_extension("empty");
-        self.tree.make_directories(&empty)?;
-        let mut parts = Vec::new();
-        let mut emptied = Vec::new();
-        let mut copied = Vec::new();
-        for path in paths {
-            let saved = download.top().join(path);
-            let present = self.mount.join(path);
-            if self.tree.is_directory(&saved)? {
-                parts.push(self.tree_part(path, &saved));
-                copied.push(saved);
-            } else if is_present(&saved)?
-                && (!self.tree.is_directory(&present)? || self.tree.names(&present)?.is_empty())
-            {
-                let from = self.tree.relative(&saved).to_string_lossy().into();
-                let path = path.clone();
-                parts.push(RestorePart::File { path, from });
-            } else {
-                // That way, the snapshot for the undo has it, and its programs restart.
-                parts.push(self.tree_part(path, &empty));
-                emptied.push(present);
-            }
-        }
-
-        self.swap_from_snapshot(&parts, notes)?;
-        for directory in emptied {
-            self.tree.remove_if_empty(&directory);
-        }
-        copied.iter().try_for_each(|saved| remove_tree(saved))
-    }
-
-    fn tree_part(&self, path: &str, saved: &Path) -> RestorePart {
-        let source = RestoreSource {
-            volume: OUTSIDE_NAME.into(),
-            snapshot: SCRATCH_SNAPSHOT.into(),
-            path: self.tree.relative(saved).to_string_lossy().into(),
-        };
-        RestorePart::Tree(PartPlace::Plain(path.into()), source)
-    }
-
-    fn swap_from_snapshot(&self, parts: &[RestorePart], notes: &mut Vec<String>) -> Result<(), BackupError> {
-        // An interrupted restore can have left one.
-        let earlier = list_volumes(self.daemon)?.outside;
-        if earlier.iter().any(|snapshot| snapshot.name == SCRATCH_SNAPSHOT) {
-            remove_snapshot(self.daemon, OUTSIDE_NAME, SCRATCH_SNAPSHOT)?;
-        }
-        let request = VolumeSnapshot {
-            volumes: vec![OUTSIDE_NAME.into()],
-            name: SCRATCH_SNAPSHOT.into(),
-            ..VolumeSnapshot::default()
-        };
-        take_snapshots(self.daemon, request)?;
-
-        let mut has_undo = false;
-        let swapped = parts.chunks(COPIES_MAX).try_for_each(|parts| {
-            match swap(self.daemon, parts)? {
-                // The first one has the earlier files of all parts.
-                Some(undo) if has_undo => remove_snapshot(self.daemon, OUTSIDE_NAME, &undo)?,
-                Some(undo) => {
-                    has_undo = true;
-                    notes.push(format!(
-                        "The snapshot /@{undo} has the files that were replaced. `bramble volume restore PATH {undo}` brings them back."
-                    ));
-                }
-                None => {}
-            }
-            Ok(())
-        });
-        let removed = remove_snapshot(self.daemon, OUTSIDE_NAME, SCRATCH_SNAPSHOT);
-        swapped.and(removed)
     }
 
     fn move_in(

@@ -87,7 +87,7 @@ impl ResticRepository {
     pub(super) fn entries_of(
         &self,
         backup: &StoredBackup,
-        directories: &BTreeSet<&Path>,
+        directories: &BTreeSet<PathBuf>,
     ) -> Result<BTreeSet<PathBuf>, BackupError> {
         let absolute = Vec::from_iter(directories.iter().map(|path| Path::new("/").join(path)));
         let absolute = Vec::from_iter(absolute.iter().map(PathBuf::as_path));

@@ -29,7 +29,9 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
         Action::Restore(request) => {
             let parts: Vec<RestorePart> = serde_json::from_str(&request.json).ok()?;
             let sources = BTreeSet::from_iter(parts.iter().filter_map(|part| match part {
-                RestorePart::Tree(_, source) => Some(format!("{}@{}", source.volume, source.snapshot)),
+                RestorePart::Tree(_, source) | RestorePart::NewVolume { source, .. } => {
+                    Some(format!("{}@{}", source.volume, source.snapshot))
+                }
                 RestorePart::File { .. } => None,
             }));
             match sources.is_empty() {

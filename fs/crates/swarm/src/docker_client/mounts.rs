@@ -159,6 +159,7 @@ impl DockerSocket {
                 mounts.push(DockerMount::default());
             }
 
+            user.has_crashed = container.has_crashed();
             user.has_finished = container.has_finished() && !container.is_task();
             if (container.is_active() || user.has_finished) && !mounts.is_empty() {
                 let details = match self.inspect_container(&container.id).await {
@@ -188,7 +189,7 @@ impl DockerSocket {
         }
         if self.own().await?.swarm_id.is_some() {
             let services = self.services().await?;
-            let tasks = if services.iter().any(SwarmService::can_finish) {
+            let tasks = if services.iter().any(SwarmService::can_stay_down) {
                 self.tasks().await?
             } else {
                 Vec::new()
@@ -199,7 +200,7 @@ impl DockerSocket {
                     is_supervised: service.is_supervised() && !service.has_finished(&tasks),
                     updated_s: service.updated_s,
                     attempts_max: service.attempts_max,
-                    needs_update: service.never_restarts,
+                    needs_update: service.needs_update(&tasks),
                     ..plain(PathUserKind::Service, service.name.clone(), mount.clone())
                 }));
             }

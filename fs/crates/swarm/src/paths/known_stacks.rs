@@ -19,10 +19,13 @@ const STACKS_MAX: usize = 256;
 /// By the name of the stack.
 pub type StackMounts = BTreeMap<String, BTreeSet<DockerMount>>;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct KnownStack {
     pub name: String,
     pub mounts: BTreeSet<DockerMount>,
+    /// Those that it has lost at its last such change. Somebody may have removed only the container of its database.
+    pub dropped: BTreeSet<DockerMount>,
 }
 
 #[derive(Debug, Default)]
@@ -51,7 +54,9 @@ impl StackMemory {
         for stack in &mut self.known {
             if let Some(mounts) = seen.get(&stack.name)
                 && self.last_round.get(&stack.name) == Some(mounts)
+                && !stack.mounts.is_subset(mounts)
             {
+                stack.dropped = &stack.mounts - mounts;
                 stack.mounts.clone_from(mounts);
             }
         }
@@ -67,12 +72,10 @@ impl StackMemory {
                 continue;
             }
 
-            let mut mounts = mounts.clone();
-            if let Some(index) = index {
-                mounts.extend(self.known.remove(index).mounts);
-            }
-            let name = name.clone();
-            self.known.push(KnownStack { name, mounts });
+            let mut stack = index.map(|index| self.known.remove(index)).unwrap_or_default();
+            stack.name.clone_from(name);
+            stack.mounts.extend(mounts.iter().cloned());
+            self.known.push(stack);
         }
 
         while self.known.len() > STACKS_MAX
@@ -112,6 +115,7 @@ mod tests {
         assert_eq!(after_round(StackMounts::new()), "db html");
         assert_eq!(after_round(seen("blog", "db www")), "db html www");
         assert_eq!(after_round(seen("blog", "db www")), "db www");
+        assert_eq!(memory.known()[0].dropped, seen("blog", "html")["blog"]);
     }
 
     #[test]

@@ -125,6 +125,8 @@ pub struct PathUser {
     pub is_one_off: bool,
     /// It has ended with status 0, and nothing starts it again.
     pub has_finished: bool,
+    /// It has ended with an error, and nothing starts it again.
+    pub has_crashed: bool,
     /// The start of a container that runs or has finished, by the wall clock.
     pub started_ms: i64,
     /// Whether it runs, and has passed its health check if it has one.
@@ -137,7 +139,7 @@ pub struct PathUser {
     pub updated_s: Option<i64>,
     /// How often Swarm restarts a task of the service, if that has a limit.
     pub attempts_max: Option<u64>,
-    /// Swarm replaces no task of the service, so only an update restarts it.
+    /// Swarm replaces no task of the service, or no more, so only an update restarts it.
     pub needs_update: bool,
 }
 

@@ -87,12 +87,14 @@ fn plan_of(mounts: &str) -> String {
         stacks: vec![KnownStack {
             name: "site".into(),
             mounts: known.into_iter().map(|user| user.mount).collect(),
+            ..KnownStack::default()
         }],
         forecast: None,
     };
     let mut machines = [("pi".into(), machine)];
     recall_removed("site", &mut machines);
-    let parts = parts_of("site", &mounts_of(&machines, &Tree), &Tree).unwrap();
+    let mounts = mounts_of(&machines, &Tree);
+    let parts = parts_of("site", &mounts, &Tree).unwrap();
 
     let name = |place: &PartPlace| match place {
         PartPlace::Volume(name) => name.clone(),
@@ -105,13 +107,22 @@ fn plan_of(mounts: &str) -> String {
             .iter()
             .map(|path| format!("stays /c/{}", path.display())),
     );
+    let dropped = dropped_paths("site", &machines, &mounts, &Tree);
+    words.extend(
+        dropped
+            .iter()
+            .map(|path| format!("dropped /c/{}", path.display())),
+    );
+    words.extend(parts.writers_above.iter().map(|stack| format!("below {stack}")));
     words.extend(parts.obstacles.iter().map(|obstacle| match obstacle {
         Obstacle::Elsewhere(source) => format!("ELSEWHERE {source}"),
         Obstacle::Inside { whole, .. } => format!("INSIDE {}", name(whole)),
         Obstacle::Divided(path) => format!("DIVIDED /c/{}", path.display()),
         Obstacle::Shared { place, stack } => format!("SHARED {} with {stack}", name(place)),
         Obstacle::Template(source) => format!("TEMPLATE {source}"),
-        Obstacle::Ignored { .. } | Obstacle::Unsaved(_) => unreachable!("only a backup lacks paths"),
+        Obstacle::Ignored { .. } | Obstacle::Unsaved(_) | Obstacle::FormerVolume { .. } => {
+            unreachable!("only a backup lacks paths")
+        }
     }));
     words.join(", ")
 }
@@ -171,7 +182,7 @@ fn a_stack_goes_back_with_what_it_can_write() {
         (
             "a file manager of another stack above it",
             "/c/blog, files /c",
-            "/c/blog",
+            "/c/blog, below files",
         ),
         (
             "a volume for each replica, one of which is down",
@@ -188,7 +199,11 @@ fn a_stack_goes_back_with_what_it_can_write() {
             "known db:bramble, known /c/html, known /c/photos:ro, task /c/html",
             "db, /c/html, stays /c/photos",
         ),
-        ("a stack that was deployed again", "known db-old, db", "db"),
+        (
+            "a stack that has lost a container",
+            "known db, known html, html",
+            "html, dropped /c/volumes/db",
+        ),
         (
             "a cloud whose web server and proxy only read what others write",
             "db, html, html:ro, certs:bramble, /c/nc/nginx.conf:ro, /var/run/docker.sock:ro",

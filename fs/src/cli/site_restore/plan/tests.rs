@@ -35,6 +35,7 @@ fn a_plan_names_the_moment_what_stays_and_each_program() {
             ("cache".into(), StayReason::Newer),
         ],
         has_files: true,
+        remarks: &[],
         has_plain_parts: true,
         users: &SiteUsers {
             programs: programs_of([("pi", &service), ("pi", &cron), ("pi", &dump)].into_iter()),
@@ -47,6 +48,7 @@ fn a_plan_names_the_moment_what_stays_and_each_program() {
             service_updates_s: [("blog_db".into(), 3600), ("blog_web".into(), 10_500)].into(),
             container_creations_s: [("app".into(), 3601), ("proxy".into(), 0)].into(),
             silent_nodes: vec!["pi-3".into()],
+            stopped: [("worker on pi".into(), true)].into(),
             unknown_nodes: Vec::new(),
         },
         now_s: 10_800,
@@ -62,9 +64,10 @@ All later changes there are lost.
 /c/photos and /c/fonts stay as they are, because the stack only reads them.
 cache stays as it is, because it is newer than that moment.
 It restarts blog_cron and blog_web.
-Swarm never restarts blog_cron, so the command updates it. `docker service rollback` then no longer undoes the update before that.
+Swarm would not restart blog_cron, so the command updates it. `docker service rollback` then no longer undoes the update before that.
 That uses up one of the 3 in `max_attempts` of blog_web. After the last one, only `docker service update --force blog_web` starts it.
 These lose their files and get no restart, because they are paused or meant to run once: dump on pi.
+These are stopped, and stay so: worker on pi.
 It also restarts these, which use the files: smbd.service on pi.
 It kills these, which use the files, and nothing starts them again: sqlite3 (process 7) on pi.
 These keep the old files until you restart them: bash (process 6) on pi.

@@ -192,6 +192,17 @@ fn each_restore_does_what_its_plan_says() {
     assert_refused(&nodes, "volume restore /mnt/cluster/secret good", reason);
     assert_refused(&nodes, "backup restore / --replace", reason);
 
+    nodes[2].run(
+        "set -e; mount --mkdir --bind /mnt/cluster/gallery /srv/www
+         systemd-run --unit viewer --service-type exec -p ReadOnlyPaths=/srv/www sleep 100000",
+    );
+    assert_refused(
+        &nodes,
+        "volume restore /mnt/cluster/gallery good",
+        "viewer.service on pi-3",
+    );
+    nodes[2].run("systemctl stop viewer");
+
     // The machine's own look puts the name into the kernel's cache.
     nodes[1].run(
         "set -e; page=.snapshots/_outside/good/secret/page

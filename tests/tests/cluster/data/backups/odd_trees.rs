@@ -179,3 +179,45 @@ fn a_mount_above_a_volume_costs_a_warning_and_no_backup() {
     admin(node, "backup restore photos --as copy", true);
     assert_eq!(sh(&node.mount, "cat volumes/copy/a"), "1\n");
 }
+
+#[test]
+fn no_restore_of_a_directory_drops_a_part_in_silence() {
+    let web = SavedVolume::new("former-volume", "--ignore photos/thumbs");
+    let node = web.node();
+    sh(
+        &node.mount,
+        "mkdir -p shop/db photos/thumbs; echo 1 | tee shop/page shop/db/f photos/a photos/thumbs/a",
+    );
+    admin(node, "volume create db --path shop/db", true);
+    admin(node, "volume create cache --path shop/cache", true);
+    admin(node, "volume snapshot / good", true);
+    sh(&node.mount, "echo 1 >shop/cache/f; sleep 1");
+    web.save("first");
+    admin(node, "volume rm --with-snapshots db", true);
+    admin(node, "volume rm cache", true);
+    let [shop, photos, volume] =
+        ["shop", "photos", "volumes/web"].map(|path| node.path(path).display().to_string());
+
+    expect(
+        node,
+        &format!("backup restore {shop} --replace"),
+        false,
+        "contained the volume db",
+    );
+    admin(node, "backup restore / --replace", true);
+    assert_eq!(sh(&node.mount, "cat shop/db/f"), "1\n");
+
+    sh(&node.mount, "rm -r shop photos volumes/web/*");
+    expect(
+        node,
+        &format!("undelete {shop} --id good"),
+        true,
+        "was the volume cache",
+    );
+    admin(node, &format!("undelete {photos}"), true);
+    admin(node, &format!("undelete {volume}"), true);
+    assert_eq!(
+        sh(&node.mount, "cat photos/thumbs/a volumes/web/file"),
+        "1\nfirst"
+    );
+}

@@ -1,0 +1,217 @@
+//! Divides the files outside of volumes into the parts of a restore, and has the daemon replace them.
+//!
+//! Each name at the top of the mount is one part. But the daemon cannot replace a directory that contains a volume, a quota or a
+//! path that must stay. The entries of such a *divided* directory are parts themselves.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use bramble_proto::VolumeSnapshot;
+use bramble_volumes::{PartPlace, RestorePart, RestoreSource};
+use raftstore::meta::{COPIES_MAX, VOLUMES_DIRECTORY};
+
+use super::catalog::StoredBackup;
+use super::daemon::{list_volumes, locate, remove_snapshot, swap, take_snapshots};
+use super::download::{BackupDownload, DownloadEvent, remove_tree};
+use super::error::BackupError;
+use super::missing::PathSet;
+use super::restore::VolumeRestorer;
+use super::survey::{has_files, is_present};
+use crate::outside::OUTSIDE_NAME;
+
+/// The snapshot of the plain files from which the daemon takes the download.
+const SCRATCH_SNAPSHOT: &str = "bramble-restoring";
+
+/// What a restore of all plain files does. The paths are relative to the mount point.
+#[derive(Debug, Default)]
+pub struct PlainParts {
+    pub replaced: Vec<String>,
+    /// Those of the `replaced` paths that the backup lacks.
+    pub removed: Vec<String>,
+    /// The names at the top that the backup lacks. They stay.
+    pub newer: Vec<String>,
+    /// The names at the top that stay because they have files.
+    pub occupied: Vec<String>,
+}
+
+impl VolumeRestorer<'_> {
+    /// For the plan, before the download.
+    pub fn planned_parts(&self, backup: &StoredBackup) -> Result<PlainParts, BackupError> {
+        self.plain_parts(&self.skipped(backup)?, |directories| {
+            self.repository.entries_of(backup, directories)
+        })
+    }
+
+    pub(super) fn downloaded_parts(
+        &self,
+        download: &BackupDownload<'_>,
+        skipped: &PathSet,
+    ) -> Result<PlainParts, BackupError> {
+        self.plain_parts(skipped, |directories| {
+            let mut entries = BTreeSet::new();
+            for directory in directories {
+                let saved = download.top().join(directory);
+                if self.tree.is_directory(&saved)? {
+                    entries.extend(
+                        self.tree
+                            .names(&saved)?
+                            .into_iter()
+                            .map(|name| directory.join(name)),
+                    );
+                }
+            }
+            Ok(entries)
+        })
+    }
+
+    /// `list_saved` returns the entries that the backup has in some directories.
+    fn plain_parts(
+        &self,
+        skipped: &PathSet,
+        list_saved: impl FnOnce(&BTreeSet<PathBuf>) -> Result<BTreeSet<PathBuf>, BackupError>,
+    ) -> Result<PlainParts, BackupError> {
+        let mut parts = PlainParts::default();
+        let mut open = self.tree.names(self.mount)?;
+        let mut divided = BTreeSet::from([PathBuf::new()]);
+        let mut present = BTreeSet::new();
+        while let Some(inside) = open.pop() {
+            let path = self.mount.join(&inside);
+            let Some(text) = inside.to_str().filter(|_| !skipped.0.contains(&path)) else {
+                continue;
+            };
+            if !self.options.may_replace && !text.contains('/') && has_files(&path, &skipped.0)? {
+                parts.occupied.push(text.into());
+            } else if self.tree.is_directory(&path)?
+                && (skipped.has_within(&path) || locate(self.daemon, text)?.is_none())
+            {
+                open.extend(self.tree.names(&path)?.into_iter().map(|name| inside.join(name)));
+                divided.insert(inside);
+            } else {
+                present.insert(text.to_owned());
+            }
+        }
+
+        let saved = list_saved(&divided)?;
+        for path in present {
+            let top = path.split_once('/').map_or(&*path, |(top, _)| top);
+            if saved.contains(Path::new(&path)) {
+                parts.replaced.push(path);
+            } else if self.options.may_replace && saved.contains(Path::new(top)) {
+                // The directory at the top goes back as a whole.
+                parts.removed.push(path.clone());
+                parts.replaced.push(path);
+            } else if top == path {
+                parts.newer.push(path);
+            }
+        }
+        for path in saved {
+            if path.parent().is_some_and(|parent| divided.contains(parent))
+                && let Some(text) = path.to_str().filter(|text| *text != VOLUMES_DIRECTORY)
+                && !is_present(&self.mount.join(&path))?
+            {
+                parts.replaced.push(text.into());
+            }
+        }
+        parts.replaced.sort();
+        parts.occupied.sort();
+        Ok(parts)
+    }
+
+    /// Replaces the `paths`, and takes their versions out of the download.
+    pub(super) fn replace_parts(
+        &self,
+        download: &BackupDownload<'_>,
+        paths: &[String],
+    ) -> Result<(), BackupError> {
+        let empty = download.directory.with_extension("empty");
+        let mut parts = Vec::new();
+        let mut emptied = Vec::new();
+        let mut copied = Vec::new();
+        for path in paths {
+            let saved = download.top().join(path);
+            let is_directory = self.tree.is_directory(&saved)?;
+            if is_present(&saved)? && self.takes_rename(path, is_directory)? {
+                let from = self.tree.relative(&saved).to_string_lossy().into();
+                let path = path.clone();
+                parts.push(RestorePart::File { path, from });
+            } else if is_directory {
+                parts.push(self.tree_part(path, &saved));
+                copied.push(saved);
+            } else {
+                // That way, the snapshot for the undo has it, and its programs restart.
+                self.tree.make_directories(&empty)?;
+                parts.push(self.tree_part(path, &empty));
+                emptied.push(self.mount.join(path));
+            }
+        }
+
+        if copied.is_empty() && emptied.is_empty() {
+            return self.swap_all(&parts);
+        }
+        self.with_scratch_snapshot(|| self.swap_all(&parts))?;
+        for directory in emptied {
+            self.tree.remove_if_empty(&directory);
+        }
+        copied.iter().try_for_each(|saved| remove_tree(saved))
+    }
+
+    /// Unlike a copy, a rename keeps the hard links between parts. But it would drop a directory's quota.
+    fn takes_rename(&self, path: &str, is_directory: bool) -> Result<bool, BackupError> {
+        let present = self.mount.join(path);
+        if !self.tree.is_directory(&present)? {
+            return Ok(!is_directory || !is_present(&present)?);
+        }
+
+        // A path below a quota belongs to the directory of that quota.
+        let has_quota = locate(self.daemon, &format!("{path}/entry"))? == Some(PartPlace::Plain(path.into()));
+        Ok(!has_quota && self.tree.names(&present)?.is_empty())
+    }
+
+    fn tree_part(&self, path: &str, saved: &Path) -> RestorePart {
+        let source = RestoreSource {
+            volume: OUTSIDE_NAME.into(),
+            snapshot: SCRATCH_SNAPSHOT.into(),
+            path: self.tree.relative(saved).to_string_lossy().into(),
+        };
+        RestorePart::Tree(PartPlace::Plain(path.into()), source)
+    }
+
+    fn with_scratch_snapshot(
+        &self,
+        work: impl FnOnce() -> Result<(), BackupError>,
+    ) -> Result<(), BackupError> {
+        // An interrupted restore can have left one.
+        let earlier = list_volumes(self.daemon)?.outside;
+        if earlier.iter().any(|snapshot| snapshot.name == SCRATCH_SNAPSHOT) {
+            remove_snapshot(self.daemon, OUTSIDE_NAME, SCRATCH_SNAPSHOT)?;
+        }
+        let request = VolumeSnapshot {
+            volumes: vec![OUTSIDE_NAME.into()],
+            name: SCRATCH_SNAPSHOT.into(),
+            ..VolumeSnapshot::default()
+        };
+        take_snapshots(self.daemon, request)?;
+
+        let outcome = work();
+        let removed = remove_snapshot(self.daemon, OUTSIDE_NAME, SCRATCH_SNAPSHOT);
+        outcome.and(removed)
+    }
+
+    fn swap_all(&self, parts: &[RestorePart]) -> Result<(), BackupError> {
+        let mut has_undo = false;
+        for some in parts.chunks(COPIES_MAX) {
+            match swap(self.daemon, some)? {
+                // The first one has the earlier files of all parts.
+                Some(undo) if has_undo => remove_snapshot(self.daemon, OUTSIDE_NAME, &undo)?,
+                Some(undo) => {
+                    has_undo = true;
+                    (self.on_event)(DownloadEvent::Note(&format!(
+                        "The snapshot /@{undo} has the files that were replaced. `bramble volume restore PATH {undo}` brings them back."
+                    )));
+                }
+                None => {}
+            }
+        }
+        Ok(())
+    }
+}
