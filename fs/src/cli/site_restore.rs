@@ -35,7 +35,8 @@ use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, Explain as _, terminal, tree};
 use crate::import::path_copier::PathCopier;
 
-const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Each look makes Docker inspect all containers on all nodes, while it should start the site.
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// Fails if a restore of the site would take a mount from a program.
 pub(super) fn check_mounts(site: &Site<'_>) -> CommandResult {
