@@ -1,6 +1,7 @@
 //! Brings volumes, plain directories and single files back from snapshots: all of them in one log entry, or none.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bramble_posix::FsError;
 use bytes::Bytes;
@@ -19,6 +20,8 @@ use super::status::INSTALLATION_LABEL;
 
 /// A plain directory is a project only for the restore, and any node ends such a project after 10 seconds.
 const SWAP_ATTEMPTS_MAX: u32 = 3;
+/// A count of the space takes milliseconds, unless a device stalls.
+const COUNT_WAIT_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestorePart {
@@ -183,6 +186,9 @@ impl Volumes {
         for copy in copies.iter().flatten().filter_map(PreparedCopy::project) {
             self.lift_border(copy).await;
         }
+
+        // Until the next count, `df` would offer the room of the restored files as that of an expiring snapshot.
+        let _ = tokio::time::timeout(COUNT_WAIT_MAX, self.parts.cluster.count_space()).await;
 
         // Only the snapshot can tell that, because it also has what other nodes had not committed before.
         if let Some(name) = &undo_snapshot

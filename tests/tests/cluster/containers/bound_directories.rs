@@ -191,7 +191,6 @@ fn plain_directories_get_names_and_snapshots() {
     let node = cluster.node(0);
     sh(&node.mount, "mkdir -p html/many a b media/in media/out limited/x; head -c 1M /dev/zero >html/a.jpg; ln html/a.jpg html/b.jpg
          (cd html/many; touch $(seq 2000)); touch a/f media/in/f; ln a/f b; ln media/in/f media/out; sync .");
-    admin(node, "volume set --all --snapshots hourly:24,daily:7", true);
     expect(node, "df", true, "at least 1.0 MiB");
     let directories = || {
         serde_json::from_str::<Value>(&node.cli_ok(&["df", "--all", "--json"])).unwrap()["directories"]
@@ -226,6 +225,8 @@ fn plain_directories_get_names_and_snapshots() {
         "ln a/f b/g; ln media/in/f media/out/g; test $(df -k --output=size limited | tail -n 1) = 5120",
     );
 
+    // A volume that comes after the first round of a schedule waits for the next hour.
+    admin(node, "volume set --all --snapshots hourly:24,daily:7", true);
     wait_for("a snapshot", PATIENCE, || {
         fs::read_dir(node.path(".snapshots/html")).ok()?.next()
     })

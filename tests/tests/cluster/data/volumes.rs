@@ -235,7 +235,8 @@ fn a_snapshot_of_a_running_database_recovers() {
         let rows: u64 = count(&dir).trim().parse().unwrap();
         let open = fs::File::open(cluster.node(1).path(format!("volumes/{name}/db"))).unwrap();
         let said = refused(&cluster, 0, &["restore", &name, "s0"]);
-        assert!(said.contains("a program on node node2"), "{said}");
+        let holder = format!("(process {}) on node2", std::process::id());
+        assert!(said.contains(&holder), "{said}");
         drop(open);
         // The daemon learns of a close a moment later.
         wait_for_ok("the file to be closed", Duration::from_secs(60), || {
