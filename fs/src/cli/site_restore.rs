@@ -184,7 +184,6 @@ impl<'a> SiteRestore<'a> {
             );
         }
         self.before.programs = now.programs;
-        self.before.stopped = now.stopped;
         Ok(())
     }
 
@@ -194,32 +193,9 @@ impl<'a> SiteRestore<'a> {
             println!("The stack is removed. Deploy it again.");
         }
 
-        let mut problems = Vec::from_iter(self.watch_restarts()?);
-        let crashed = self
-            .before
-            .stopped
-            .iter()
-            .filter(|(_, has_crashed)| **has_crashed);
-        let crashed = Vec::from_iter(crashed.map(|(name, _)| name));
-        if !crashed.is_empty() {
-            problems.push(format!(
-                "these had crashed before, and stay down until `docker compose up -d`: {}",
-                human_list(crashed)
-            ));
-        }
-        ensure!(
-            problems.is_empty(),
-            "the files are restored, but {}",
-            problems.join(". And ")
-        );
-        Ok(())
-    }
-
-    /// Returns why the site does not run, if it does not.
-    fn watch_restarts(&self) -> Result<Option<String>> {
         let before = &self.before.programs;
         if before.is_empty() {
-            return Ok(None);
+            return Ok(());
         }
         self.update_services()?;
 
@@ -253,7 +229,10 @@ impl<'a> SiteRestore<'a> {
                 human_list(ended)
             );
         }
-        Ok(failure(before, lacking))
+        match failure(before, lacking) {
+            Some(why) => bail!("the files are restored, but {why}"),
+            None => Ok(()),
+        }
     }
 
     /// Restarts the services that Swarm would leave down. One node must do that for all.

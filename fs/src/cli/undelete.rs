@@ -249,6 +249,7 @@ impl UndeleteArgs {
         path: &str,
     ) -> CommandResult {
         if source.backup.is_some() && search.path == source.directory {
+            search.files.remove_bare_below(&search.mount.join(path))?;
             return restore_volume(&self.store, &source.volume, &source.id);
         }
 
@@ -256,6 +257,17 @@ impl UndeleteArgs {
         let whole = site
             .whole_part(Path::new(path))?
             .filter(|_| source.backup.is_none());
+        let volumes = site.list.volumes.iter().filter_map(|volume| volume.path.as_ref());
+        if let Some(inner) = volumes
+            .filter(|inner| *inner != path)
+            .find(|inner| Path::new(inner).starts_with(path))
+        {
+            bail!(
+                "{} is a volume, and nothing was changed. Name that, and the other paths in {}",
+                site.shown_path(Path::new(inner)),
+                site.shown_path(Path::new(path))
+            );
+        }
         site.places = vec![whole.clone().unwrap_or_else(|| PartPlace::Plain(path.into()))];
         site.remark_removed_volumes();
         if source.backup.is_some() {
@@ -296,6 +308,7 @@ impl UndeleteArgs {
                 let draft = search.files.draft(from, &target, meter("copy"))?;
                 let from = draft.path.strip_prefix(search.mount)?.to_string_lossy().into();
                 let path = path.into();
+                search.files.remove_bare_below(&target)?;
                 restore.swap(&[RestorePart::File { path, from }])
             })?;
         }

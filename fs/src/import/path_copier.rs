@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use bramble_base::human::progress::ProgressMeter;
 use bramble_base::tree::{OpenTree, path_of, stat_of};
 use parking_lot::Mutex;
-use rustix::fs::{OFlags, RenameFlags};
+use rustix::fs::{AtFlags, OFlags, RenameFlags};
 use rustix::io::Errno;
 
 use super::copier::FileCopier;
@@ -64,12 +64,42 @@ impl PathCopier {
         found.map_err(|error| ImportError::io("read", path, error))
     }
 
-    /// For a directory.
-    pub(crate) fn is_empty(&self, path: &Path) -> ImportResult<bool> {
-        let directory = subtree(&self.0, path)?;
-        let entries = std::fs::read_dir(path_of(&directory.root));
-        let mut entries = entries.map_err(|error| ImportError::io("read", path, error))?;
-        Ok(entries.next().is_none())
+    /// Returns a directory and those below it, the deepest first. `None` if there is anything else in them. Docker creates
+    /// such directories for the missing sources of bind mounts.
+    pub(crate) fn bare_directories(&self, top: &Path) -> ImportResult<Option<Vec<PathBuf>>> {
+        let mut found = vec![top.to_owned()];
+        let mut next = 0;
+        while let Some(path) = found.get(next).cloned() {
+            let failed = |error| ImportError::io("read", &path, error);
+            let directory = subtree(&self.0, &path)?;
+            for entry in std::fs::read_dir(path_of(&directory.root)).map_err(failed)? {
+                let entry = entry.map_err(failed)?;
+                if !entry.file_type().map_err(failed)?.is_dir() {
+                    return Ok(None);
+                }
+                found.push(path.join(entry.file_name()));
+            }
+            next += 1;
+        }
+        found.reverse();
+        Ok(Some(found))
+    }
+
+    /// Removes the directories below `top`, if there is nothing else.
+    pub(crate) fn remove_bare_below(&self, top: &Path) -> ImportResult<()> {
+        if self.metadata(top)?.is_none() {
+            return Ok(());
+        }
+        for path in self
+            .bare_directories(top)?
+            .iter()
+            .flatten()
+            .filter(|path| *path != top)
+        {
+            let removed = self.0.remove(relative(path), AtFlags::REMOVEDIR);
+            removed.map_err(|error| ImportError::io("remove", path, error))?;
+        }
+        Ok(())
     }
 
     /// Creates the missing directories above `to`. Each gets the attributes of the one as far above `from`.

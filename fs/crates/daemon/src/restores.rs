@@ -1,7 +1,7 @@
 //! Tells the programs' rescue which files a restore has replaced, and when to look for their users.
 
 use std::collections::VecDeque;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -128,6 +128,11 @@ impl FileFates for RestoreWatch {
             .into_iter()
             .filter_map(|ino| Some(restored.iter().find(|(top, _)| *top == ino)?.1))
             .max()
+    }
+
+    fn path_of_volume(&self, name: &str) -> Option<PathBuf> {
+        let volume = self.backend.reader().volume(name).ok()??;
+        Some(Path::new("/").join(volume.options.path_for(name)))
     }
 
     fn lies_in(&self, inode: u64, path: &Path) -> bool {

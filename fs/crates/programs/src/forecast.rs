@@ -18,7 +18,7 @@ use crate::containers::{LostContainer, MountLoss};
 use crate::copies::{MountCopy, copies_of, shown_directory};
 use crate::ending::is_protected;
 use crate::owner::Supervised;
-use crate::processes::{SeenProcess, distinct_views, held_files};
+use crate::processes::{ProcessKey, SeenProcess, distinct_views, held_files};
 use crate::record::RecordedMount;
 use crate::repair::restartable_service;
 use crate::replaced::{FileFate, FileFates};
@@ -84,6 +84,10 @@ impl FileFates for PlannedFates {
         self.present.restored_at(path)
     }
 
+    fn path_of_volume(&self, name: &str) -> Option<PathBuf> {
+        self.present.path_of_volume(name)
+    }
+
     fn lies_in(&self, inode: u64, path: &Path) -> bool {
         self.present.lies_in(inode, path)
     }
@@ -129,6 +133,32 @@ fn dropped_mounts(table: &str, device: u64, replaced: &ReplacedPaths) -> BTreeMa
         }
     }
     dropped
+}
+
+/// The mount tables with a bind mount of a replaced path that the machine lacks, as from a service's `BindPaths=`.
+fn views_with_own_copy(all: &[SeenProcess], device: u64, replaced: &ReplacedPaths) -> BTreeSet<ProcessKey> {
+    let mut machine_points = BTreeSet::new();
+    let mut found = BTreeSet::new();
+    for view in distinct_views(all.iter()) {
+        for copy in copies_of(&view.table, &[device]) {
+            if view.is_of_machine {
+                machine_points.insert(copy.entry.escaped_point);
+                continue;
+            }
+
+            // The kernel drops a mount that lies in the tree, so no pass finds it.
+            let is_dropped = copy
+                .parent
+                .is_some_and(|parent| parent.device == copy.entry.device);
+            if replaced.are_shown_by(&copy)
+                && !is_dropped
+                && !machine_points.contains(copy.entry.escaped_point)
+            {
+                found.insert(view.process);
+            }
+        }
+    }
+    found
 }
 
 /// The directories for which a sandbox has its own rule on one of the machine's `renewed` bind mounts. The kernel passes the new
@@ -199,7 +229,8 @@ impl RestoreForecaster {
 
         let all = sweep.scan().await;
         let mut forecast = RestoreForecast::default();
-        forecast.add_machine_programs(&sweep, &all).await;
+        let with_own_copy = views_with_own_copy(&all, device, &replaced);
+        forecast.add_machine_programs(&sweep, &all, &with_own_copy).await;
 
         let has_copy = |process: &SeenProcess| !copies_of(&process.view.table, &[device]).is_empty();
         let containers = sweep.containers(&all, has_copy).await;
@@ -212,9 +243,16 @@ impl RestoreForecaster {
 }
 
 impl RestoreForecast {
-    async fn add_machine_programs(&mut self, sweep: &Sweep<'_>, all: &[SeenProcess]) {
+    async fn add_machine_programs(
+        &mut self,
+        sweep: &Sweep<'_>,
+        all: &[SeenProcess],
+        with_own_copy: &BTreeSet<ProcessKey>,
+    ) {
         let is_stuck = |process: &&SeenProcess| {
-            process.hold.is_some() && !process.is_in_container() && !is_protected(process)
+            (process.hold.is_some() || with_own_copy.contains(&process.view.process))
+                && !process.is_in_container()
+                && !is_protected(process)
         };
         let mut stuck = Vec::from_iter(all.iter().filter(is_stuck));
         let whole = sweep.whole_services(stuck.iter().copied()).await;
@@ -263,13 +301,11 @@ impl RestoreForecast {
         replaced: &ReplacedPaths,
     ) {
         let views = distinct_views(all.iter());
-        let shown_in = |table| {
-            let mut copies = copies_of(table, &[device]);
-            copies.retain(|copy| replaced.are_shown_by(copy));
-            copies
-        };
         let machine = views.first().filter(|view| view.is_of_machine);
-        let renewed = machine.map(|view| shown_in(&view.table)).unwrap_or_default();
+        let mut renewed = machine
+            .map(|view| copies_of(&view.table, &[device]))
+            .unwrap_or_default();
+        renewed.retain(|copy| replaced.are_shown_by(copy));
 
         let mut of_machine = BTreeSet::new();
         for view in &views {
@@ -286,17 +322,6 @@ impl RestoreForecast {
                 (None, _) => first.describe(),
             };
             let restarts = self.programs.get(&program) == Some(&RestoreEffect::Restart);
-
-            // Such as that of a service's `BindPaths=`.
-            let is_own = |copy: &MountCopy<'_>| {
-                let mut points = renewed.iter().map(|original| original.entry.escaped_point);
-                !points.any(|point| copy.entry.escaped_point == point)
-            };
-            if !first.is_in_container() && shown_in(&view.table).iter().any(is_own) {
-                self.programs
-                    .entry(program.clone())
-                    .or_insert(RestoreEffect::Keep);
-            }
 
             let mut dropped = dropped_mounts(&view.table, device, replaced);
             dropped.extend(

@@ -5,16 +5,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bramble_base::mount::mount_table;
+use bramble_swarm::DockerMount;
 use raftstore::clock::Moment;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 
 use crate::containers::{LostContainer, MountLoss, containers_among};
 use crate::copies::{MountCopy, copies_of, shown_directory};
 use crate::ending::is_protected;
+use crate::owner::Supervised;
 use crate::processes::{MountView, ProcessKey, SeenProcess, distinct_views};
-use crate::record::RecordedMount;
+use crate::record::{Casualty, RecordedMount};
 use crate::repair::describe_copy;
 use crate::rescue::ProgramRescue;
+use crate::runtimes::{RuntimeKind, briefly};
 use crate::sweep::{Sweep, SweepMemory};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +35,9 @@ pub trait FileFates: Send + Sync + 'static {
 
     /// When this daemon has seen the last restore of `path`, or of a directory above it. The path begins at the tree's root.
     fn restored_at(&self, path: &Path) -> Option<Moment>;
+
+    /// The directory of a volume, from the tree's root.
+    fn path_of_volume(&self, name: &str) -> Option<PathBuf>;
 
     /// Whether the inode is `path`, or lies below it. False for a plain file below it, which knows no directory.
     fn lies_in(&self, inode: u64, path: &Path) -> bool;
@@ -104,7 +110,8 @@ pub struct ReplacedSearch {
     rescue: Arc<ProgramRescue>,
     fates: Arc<dyn FileFates>,
     memory: SweepMemory,
-    has_seen_restore: bool,
+    /// The start of the last pass that has followed a restore.
+    handled_until: Option<Moment>,
 }
 
 impl ReplacedSearch {
@@ -114,14 +121,15 @@ impl ReplacedSearch {
             rescue,
             fates,
             memory: SweepMemory::default(),
-            has_seen_restore: false,
+            handled_until: None,
         }
     }
 
     /// Calls `writers_ended` as soon as no program with an old file can write to a restored one. Returns the worst fate that
     /// any program has.
     pub async fn pass(&mut self, is_after_restore: bool, writers_ended: impl FnOnce()) -> FileFate {
-        self.has_seen_restore |= is_after_restore;
+        let began_at = self.rescue.settings.clock.monotonic();
+        let has_seen_restore = is_after_restore || self.handled_until.is_some();
         let (rescue, memory) = (&*self.rescue, &mut self.memory);
         let Some(mut mount) = rescue.device_on_mount_point().and_then(RecordedMount::of) else {
             writers_ended();
@@ -151,10 +159,13 @@ impl ReplacedSearch {
         stale.retain(|_, copies| !copies.is_empty());
 
         let mut names = BTreeMap::new();
+        let mut machine_points = BTreeSet::new();
         for machine in distinct_views(all.iter())
             .into_iter()
             .filter(|view| view.is_of_machine)
         {
+            let all_copies = copies_of(&machine.table, &[device]);
+            machine_points.extend(all_copies.iter().map(|copy| PathBuf::from(copy.entry.point())));
             let copies = stale.get(&machine.process).map_or(&[][..], Vec::as_slice);
             names.extend(copies.iter().map(|copy| (copy.name.clone(), copy.fate)));
             sweep.renew_machine_mounts(machine, copies, device, memory).await;
@@ -162,7 +173,7 @@ impl ReplacedSearch {
 
         // The inode of a mount does not tell: its file may have been renamed or removed before the restore.
         let mut losses = BTreeMap::new();
-        for container in containers_among(&all, |_| self.has_seen_restore) {
+        for container in containers_among(&all, |_| has_seen_restore) {
             let started_at = container.members[0].stat.key.started_at();
             let is_restored = |path: &Path| self.fates.restored_at(path) >= Some(started_at);
             if let Some(loss) = container.mount_loss((&rescue.settings.mount_point, device), is_restored) {
@@ -202,18 +213,61 @@ impl ReplacedSearch {
         writers_ended
             .into_iter()
             .for_each(|writers_ended| writers_ended());
-        let stuck = all
-            .iter()
-            .filter(|process| process.hold.is_some() && !process.is_in_container() && !is_protected(process));
+        // Such as that of a service's `BindPaths=`. The machine's own mounts have just been renewed.
+        let has_own_copy = |process: &SeenProcess| {
+            let mut copies = stale.get(&process.view.process).into_iter().flatten();
+            copies.any(|copy| copy.fate == FileFate::Replaced && !machine_points.contains(&copy.point))
+        };
+        let stuck = all.iter().filter(|process| {
+            (process.hold.is_some() || has_own_copy(process))
+                && !process.is_in_container()
+                && !is_protected(process)
+        });
         let others = sweep.restart_services(stuck.collect(), &all, memory).await;
         names.extend(others.into_iter().map(|name| (name, FileFate::Replaced)));
 
         memory.stopped_at.retain(|first, _| first.stat().is_some());
         if is_after_restore {
             rescue.has_ended_programs.notify_one();
+            rescue.start_crashed(&*self.fates, self.handled_until).await;
+            self.handled_until = Some(began_at);
         }
         *rescue.settings.shown.with_removed.lock() = BTreeSet::from_iter(names.keys().cloned());
         names.into_values().max().unwrap_or(FileFate::Present)
+    }
+}
+
+impl ProgramRescue {
+    /// Starts the containers of Compose that have crashed, and have a mount of what was restored after `since`. The files that
+    /// the restore has replaced are the likely cause.
+    async fn start_crashed(&self, fates: &dyn FileFates, since: Option<Moment>) -> Option<()> {
+        let docker = self.socket_of(RuntimeKind::Docker)?;
+        let containers = briefly(docker.list_containers()).await?.ok()?;
+        let is_restored = |mount: &DockerMount| {
+            let path = match mount.source.strip_prefix(&self.settings.mount_point) {
+                Ok(inside) => Some(Path::new("/").join(inside)),
+                Err(_) if mount.is_local_volume() => None,
+                Err(_) => fates.path_of_volume(&mount.name),
+            };
+            path.is_some_and(|path| fates.restored_at(&path) > since)
+        };
+
+        for container in containers.iter().filter(|container| container.has_crashed()) {
+            if container.usable_mounts().any(is_restored) {
+                tracing::warn!(
+                    program = container.name(),
+                    "starting a container that had crashed before a restore"
+                );
+                // If this start fails, the loop that starts programs tries again.
+                let casualty = Casualty {
+                    was_ended: true,
+                    ..Casualty::new(Supervised::Container(container.id.clone()), self.now_ms())
+                };
+                self.change_record(|record| _ = record.casualties.insert(container.name(), casualty));
+                self.begin_stop(&docker, &container.id, true);
+            }
+        }
+        Some(())
     }
 }
 

@@ -7,7 +7,7 @@ use bramble_base::human::calendar::parse_rfc3339;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::paths::path_users::{DRIVER, DockerMount, ONE_OFF_LABEL};
+use crate::paths::path_users::{DRIVER, DockerMount, ONE_OFF_LABEL, stack_in};
 use crate::paths::storage::is_of_system;
 use crate::services::list;
 
@@ -71,8 +71,13 @@ impl Container {
         self.status.starts_with("Exited (0)")
     }
 
-    /// Whether its last run has failed. `docker stop` leaves the status 0, 137 or 143.
-    pub(crate) fn has_crashed(&self) -> bool {
+    /// Whether it belongs to a project of Compose, and its last run has failed. `docker stop` leaves the status 0, 137 or 143.
+    #[must_use]
+    pub fn has_crashed(&self) -> bool {
+        if self.is_task() || stack_in(|name| self.label(name)).is_none() {
+            return false;
+        }
+
         let status = self
             .status
             .strip_prefix("Exited (")

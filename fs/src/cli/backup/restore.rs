@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Result, anyhow, bail, ensure};
 use bramble_backup::client::{
     BackupError, DownloadEvent, MountedTree, PlainParts, RestoreOptions, RestoreOutcome, RestoreSelection,
-    StoredBackup, VolumeRestorer,
+    StagedVolume, StoredBackup, VolumeRestorer,
 };
 use bramble_backup::shown_backup_name;
 use bramble_base::human::calendar::{parse_rfc3339, shown_time};
@@ -231,10 +231,6 @@ impl RestoreArgs {
         }
 
         let has_present_parts = site.places.iter().any(|place| site.exists(place));
-        if has_present_parts && targets.len() > 1 {
-            let remark = "The volumes go back one after the other, so a running site sees a mix meanwhile. --stack avoids that.";
-            site.remarks.push(remark.into());
-        }
         let programs = SiteRestore::confirm(&site, point, self.yes || !has_present_parts)?;
         restore(&VolumeRestorer {
             before_swap: &|places| {
@@ -287,6 +283,10 @@ pub(in crate::cli) fn restore_volume(store: &StoreArg, volume: &str, id: &str) -
 
 /// A download can take hours, and a sandbox can have started meanwhile.
 fn check_mounts(store: &Path, places: &[PartPlace]) -> CommandResult {
+    if places.is_empty() {
+        return Ok(());
+    }
+
     let mut site = Site::empty(store)?;
     site.places = places.into();
     site_restore::check_mounts(&site)
@@ -403,14 +403,73 @@ fn restore_one(
     let outcome = with_progress(restorer, backup, name, |restorer| {
         restorer.restore(backup, volume)
     })?;
+    Ok(show_outcome(name, outcome))
+}
+
+/// Returns whether the files are restored.
+fn show_outcome(name: &str, outcome: RestoreOutcome) -> bool {
     let RestoreOutcome::Restored { directory, notes } = outcome else {
-        return Ok(false);
+        return false;
     };
     println!("{name}: restored to {}", directory.display());
     for note in notes {
         println!("{name}: {note}");
     }
-    Ok(true)
+    true
+}
+
+/// Returns the volume if it must wait for the other downloads. A site that runs must not see a mix of old and new parts.
+fn restore_if_new(
+    restorer: &VolumeRestorer<'_>,
+    backup: &StoredBackup,
+) -> Result<Option<StagedVolume>, BackupError> {
+    let name = &backup.volume;
+    match with_progress(restorer, backup, name, |restorer| restorer.stage(backup, name))? {
+        None => println!("{name}: NOT restored, because the volume has files. --replace replaces them."),
+        Some(mut staged) if staged.is_new => {
+            restorer.swap_parts(std::slice::from_mut(&mut staged), &[])?;
+            show_outcome(name, restorer.finish(staged)?);
+        }
+        present => return Ok(present),
+    }
+    Ok(None)
+}
+
+/// Returns one sentence for each backup that is not restored.
+fn restore_backups(restorer: &VolumeRestorer<'_>, backups: &[&StoredBackup]) -> Vec<String> {
+    let mut errors = Vec::new();
+    let mut note_failure = |name: &str, error| errors.push(format!("{name} is not restored: {error}"));
+    let (plain, volumes): (Vec<&StoredBackup>, Vec<_>) =
+        backups.iter().partition(|backup| backup.volume == OUTSIDE_NAME);
+
+    let mut waiting = Vec::new();
+    for backup in volumes {
+        match restore_if_new(restorer, backup) {
+            Ok(staged) => waiting.extend(staged),
+            Err(error) => note_failure(&backup.volume, error),
+        }
+    }
+    for backup in plain {
+        let name = shown_backup_name(&backup.volume);
+        match with_progress(restorer, backup, name, |restorer| {
+            restorer.restore_outside(backup, &mut waiting)
+        }) {
+            Ok(outcome) => _ = show_outcome(name, outcome),
+            Err(error) => note_failure(name, error),
+        }
+    }
+
+    // One volume that cannot go back must not keep the others from it, so each then gets an attempt of its own.
+    let _ = restorer.swap_parts(&mut waiting, &[]);
+    for mut staged in waiting {
+        let name = staged.name().to_owned();
+        let swapped = restorer.swap_parts(std::slice::from_mut(&mut staged), &[]);
+        match swapped.and_then(|()| restorer.finish(staged)) {
+            Ok(outcome) => _ = show_outcome(&name, outcome),
+            Err(error) => note_failure(&name, error),
+        }
+    }
+    errors
 }
 
 fn with_progress<T>(
@@ -450,17 +509,7 @@ fn restore_all(restorer: &VolumeRestorer<'_>, selection: &RestoreSelection<'_>) 
     if selection.backups.is_empty() {
         bail!("the repository has no such backup: `bramble backup ls` lists the backups");
     }
-    let mut errors = Vec::new();
-    for backup in &selection.backups {
-        let name = shown_backup_name(&backup.volume);
-        match restore_one(restorer, backup, &backup.volume) {
-            Ok(true) => {}
-            Ok(false) => {
-                println!("{name}: NOT restored, because the volume has files. --replace replaces them.")
-            }
-            Err(error) => errors.push(format!("{name} is not restored: {error}")),
-        }
-    }
+    let mut errors = restore_backups(restorer, &selection.backups);
     for name in selection.unsaved.iter().map(|name| shown_backup_name(name)) {
         errors.push(format!(
             "{name} is not restored: the repository has no complete backup of it"

@@ -189,7 +189,7 @@ impl RestorePlan<'_> {
         if !self.users.stopped.is_empty() {
             lines.push(format!(
                 "These are stopped, and stay so: {}.",
-                human_list(self.users.stopped.keys())
+                human_list(&self.users.stopped)
             ));
         }
         lines.extend(other_program_lines(self.users));

@@ -62,7 +62,7 @@ pub(super) fn programs_of<'a>(users: impl Iterator<Item = (&'a str, &'a PathUser
                 program.attempts_max = user.attempts_max;
                 program.needs_update = user.needs_update;
             }
-            kind if kind == PathUserKind::RunningContainer || user.has_finished => {
+            kind if kind == PathUserKind::RunningContainer || user.has_finished || user.has_crashed => {
                 let name = user
                     .service
                     .clone()

@@ -19,8 +19,8 @@ pub(super) struct SiteUsers {
     pub(super) programs: SitePrograms,
     /// All others that use the files, by the names that the plan shows.
     pub(super) others: BTreeMap<String, RestoreEffect>,
-    /// The containers of Compose that have a mount of the files and do not run, each with whether it has crashed.
-    pub(super) stopped: BTreeMap<String, bool>,
+    /// The containers of Compose that have a mount of the files and that a person has stopped or that have finished.
+    pub(super) stopped: BTreeSet<String>,
     /// When each service of the site has last got other containers.
     pub(super) service_updates_s: BTreeMap<String, i64>,
     /// When each container of the site's project of Compose was created.
@@ -58,10 +58,9 @@ impl SiteUsers {
         users.programs.retain(|_, program| !program.has_finished());
         users.note_updates(site, &mounts);
         for SiteMount { node, user, .. } in &own {
-            if user.kind == PathUserKind::StoppedContainer && user.stack.is_some() && user.service.is_none() {
-                users
-                    .stopped
-                    .insert(format!("{} on {node}", user.name), user.has_crashed);
+            let is_of_compose = user.stack.is_some() && user.service.is_none();
+            if user.kind == PathUserKind::StoppedContainer && is_of_compose && !user.has_crashed {
+                users.stopped.insert(format!("{} on {node}", user.name));
             }
         }
 

@@ -222,7 +222,7 @@ pub(super) fn stamp_of(files: &PathCopier, path: &Path) -> Result<Option<Version
     };
     Ok(Some(VersionStamp {
         is_directory: file.is_dir(),
-        is_empty_directory: file.is_dir() && files.is_empty(path)?,
+        is_empty_directory: file.is_dir() && files.bare_directories(path)?.is_some(),
         size_bytes: if file.is_file() { file.len() } else { 0 },
         mtime: Timestamp {
             sec: file.mtime(),

@@ -578,13 +578,15 @@ fn a_container_restarts_whatever_has_happened_to_its_source() {
     assert_eq!(pages(), ["good"; 3]);
 
     let labels = "--label com.docker.compose.project=blog --label com.docker.compose.oneoff=False";
-    let crash =
-        format!("! docker run --name worker {labels} --network none -v $PWD/html:/data {IMAGE} false");
-    host.shell(&node.mount, &crash);
-    expect(
-        node,
-        "volume restore --stack blog good --yes",
-        false,
-        "had crashed before",
+    host.shell(
+        &node.mount,
+        &format!(
+            "echo bad >html/page
+             ! docker run --name worker {labels} --network none --stop-signal KILL --health-cmd true --health-interval 1s \
+                 -v $PWD/html:/data {IMAGE} sh -c 'grep good /data/page && exec sleep 1000'"
+        ),
     );
+    let running =
+        "Running with the restored files: db on node1, proxy on node1, web on node1 and worker on node1.";
+    expect(node, "volume restore --stack blog good --yes", true, running);
 }

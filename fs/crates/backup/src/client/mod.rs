@@ -20,6 +20,7 @@ mod selection;
 mod setup;
 mod single_path;
 mod survey;
+mod swaps;
 mod tar;
 #[cfg(test)]
 mod tests;
@@ -39,4 +40,5 @@ pub use self::restore_site::SiteDownload;
 pub use self::selection::RestoreSelection;
 pub use self::setup::{FoundBackups, RepositoryOrigin, own_disk_warning, prepare_repository};
 pub use self::single_path::VersionStamp;
+pub use self::swaps::StagedVolume;
 pub use self::worker::{remove_snapshots, work};

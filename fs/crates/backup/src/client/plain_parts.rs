@@ -8,15 +8,16 @@ use std::path::{Path, PathBuf};
 
 use bramble_proto::VolumeSnapshot;
 use bramble_volumes::{PartPlace, RestorePart, RestoreSource};
-use raftstore::meta::{COPIES_MAX, VOLUMES_DIRECTORY};
+use raftstore::meta::VOLUMES_DIRECTORY;
 
 use super::catalog::StoredBackup;
-use super::daemon::{list_volumes, locate, remove_snapshot, swap, take_snapshots};
-use super::download::{BackupDownload, DownloadEvent, remove_tree};
+use super::daemon::{list_volumes, locate, remove_snapshot, take_snapshots};
+use super::download::{BackupDownload, remove_tree};
 use super::error::BackupError;
 use super::missing::PathSet;
 use super::restore::VolumeRestorer;
 use super::survey::{has_files, is_present};
+use super::swaps::StagedVolume;
 use crate::outside::OUTSIDE_NAME;
 
 /// The snapshot of the plain files from which the daemon takes the download.
@@ -122,6 +123,7 @@ impl VolumeRestorer<'_> {
         &self,
         download: &BackupDownload<'_>,
         paths: &[String],
+        beside: &mut [StagedVolume],
     ) -> Result<(), BackupError> {
         let empty = download.directory.with_extension("empty");
         let mut parts = Vec::new();
@@ -146,9 +148,9 @@ impl VolumeRestorer<'_> {
         }
 
         if copied.is_empty() && emptied.is_empty() {
-            return self.swap_all(&parts);
+            return self.swap_parts(beside, &parts);
         }
-        self.with_scratch_snapshot(|| self.swap_all(&parts))?;
+        self.with_scratch_snapshot(|| self.swap_parts(beside, &parts))?;
         for directory in emptied {
             self.tree.remove_if_empty(&directory);
         }
@@ -195,23 +197,5 @@ impl VolumeRestorer<'_> {
         let outcome = work();
         let removed = remove_snapshot(self.daemon, OUTSIDE_NAME, SCRATCH_SNAPSHOT);
         outcome.and(removed)
-    }
-
-    fn swap_all(&self, parts: &[RestorePart]) -> Result<(), BackupError> {
-        let mut has_undo = false;
-        for some in parts.chunks(COPIES_MAX) {
-            match swap(self.daemon, some)? {
-                // The first one has the earlier files of all parts.
-                Some(undo) if has_undo => remove_snapshot(self.daemon, OUTSIDE_NAME, &undo)?,
-                Some(undo) => {
-                    has_undo = true;
-                    (self.on_event)(DownloadEvent::Note(&format!(
-                        "The snapshot /@{undo} has the files that were replaced. `bramble volume restore PATH {undo}` brings them back."
-                    )));
-                }
-                None => {}
-            }
-        }
-        Ok(())
     }
 }

@@ -14,15 +14,15 @@ use bramble_base::space::{is_automatic_name, is_scheduled_name};
 use bramble_proto::volume_request::Action;
 use bramble_proto::{VolumeCreate, VolumeRemove, VolumeSet, VolumeSnapshot};
 use bramble_volumes::{
-    CLAIM_LABEL, EXCLUSIVE_LABEL, INSTALLATION_LABEL, LABEL_OPTION_PREFIX, PartPlace, RestorePart,
-    RestoreSource, VolumeStatus, is_initial_schedule_record,
+    CLAIM_LABEL, EXCLUSIVE_LABEL, INSTALLATION_LABEL, LABEL_OPTION_PREFIX, PartPlace, RestoreSource,
+    VolumeStatus, is_initial_schedule_record,
 };
 use raftstore::meta::{
     VOLUME_NAME_BYTES_MAX, VOLUMES_DIRECTORY, VolumeError, is_volume_name, snapshots_entry,
 };
 
 use super::catalog::{BackupCatalog, StoredBackup};
-use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, swap, take_snapshots};
+use super::daemon::{BackupDaemon, list_volumes, remove_snapshot, take_snapshots};
 use super::description::BackupDescription;
 use super::download::{BackupDownload, DownloadEvent, DownloadFailure, remove_tree};
 use super::error::BackupError;
@@ -31,6 +31,7 @@ use super::mounted_tree::MountedTree;
 use super::repository::ResticRepository;
 use super::selection::RestoreSelection;
 use super::survey::{has_files, is_present, leads_down};
+use super::swaps::StagedVolume;
 use crate::calls::{BackupCall, RESTORING_LABEL, VolumeDefinition};
 use crate::outside::OUTSIDE_NAME;
 
@@ -99,8 +100,17 @@ impl VolumeRestorer<'_> {
     /// Makes the volume `name` from a backup.
     pub fn restore(&self, backup: &StoredBackup, name: &str) -> Result<RestoreOutcome, BackupError> {
         if name == OUTSIDE_NAME && backup.volume == name {
-            return self.restore_outside(backup);
+            return self.restore_outside(backup, &mut []);
         }
+        let Some(mut staged) = self.stage(backup, name)? else {
+            return Ok(RestoreOutcome::Exists);
+        };
+        self.swap_parts(std::slice::from_mut(&mut staged), &[])?;
+        self.finish(staged)
+    }
+
+    /// Downloads a backup for the volume `name`. `None` if that has files which must stay.
+    pub fn stage(&self, backup: &StoredBackup, name: &str) -> Result<Option<StagedVolume>, BackupError> {
         if !is_volume_name(name) {
             return Err(BackupError::Refused(
                 VolumeError::BadName(name.into()).to_string(),
@@ -111,7 +121,7 @@ impl VolumeRestorer<'_> {
             .as_ref()
             .is_some_and(|existing| !self.options.may_replace && !self.is_empty(existing))
         {
-            return Ok(RestoreOutcome::Exists);
+            return Ok(None);
         }
         let mut notes = Vec::new();
         let description = self.describe(backup, &mut notes)?;
@@ -149,21 +159,33 @@ impl VolumeRestorer<'_> {
         {
             self.restore_parents(Path::new(path), &description)?;
         }
-        // restic may have taken hours, so the first look at the volume is out of date.
-        let published = match self.find(name)? {
-            Some(existing) if !self.options.may_replace && !self.is_empty(&existing) => Err(
-                BackupError::Refused(format!("volume {name} has got files during the restore")),
-            ),
-            Some(existing) => self.replace_files(&scratch, &existing),
-            None => self.publish(&scratch, volume.clone(), &directory).map(|()| None),
-        };
-        let undo_note = published.map_err(|error| {
-            BackupError::Daemon(format!("{error}. The volume {scratch} has the restored files"))
-        })?;
-        notes.extend(undo_note);
-        notes.extend(self.restore_options(&volume)?);
-        notes.extend(self.clean_up(&scratch));
-        Ok(RestoreOutcome::Restored { directory, notes })
+        Ok(Some(StagedVolume {
+            attributes: self
+                .tree
+                .attributes(&self.mount.join(VOLUMES_DIRECTORY).join(&scratch))?,
+            source: self.seal(&scratch)?,
+            is_new: existing.is_none(),
+            is_swapped: false,
+            volume,
+            directory,
+            notes,
+        }))
+    }
+
+    /// Follows the swap: sets the volume's limits, and removes the download.
+    pub fn finish(&self, staged: StagedVolume) -> Result<RestoreOutcome, BackupError> {
+        if staged.is_new {
+            // The options have the owner at the volume's creation. A program may have changed it since.
+            self.tree.set_attributes(&staged.directory, &staged.attributes)?;
+        }
+
+        let mut notes = staged.notes;
+        notes.extend(self.restore_options(&staged.volume)?);
+        notes.extend(self.clean_up(&staged.source.volume));
+        Ok(RestoreOutcome::Restored {
+            directory: staged.directory,
+            notes,
+        })
     }
 
     /// Fills a volume of its own with the `wanted` paths of a backup. Returns the name of that volume.
@@ -222,21 +244,6 @@ impl VolumeRestorer<'_> {
         })
     }
 
-    /// Returns how to undo that, if the volume had files.
-    fn replace_files(&self, scratch: &str, volume: &VolumeStatus) -> Result<Option<String>, BackupError> {
-        let name = &volume.name;
-        let place = PartPlace::Volume(name.clone());
-        (self.before_swap)(std::slice::from_ref(&place))?;
-
-        let part = RestorePart::Tree(place, self.seal(scratch)?);
-        let Some(snapshot) = swap(self.daemon, &[part])? else {
-            return Ok(None);
-        };
-        Ok(Some(format!(
-            "The snapshot {name}@{snapshot} has the files that were replaced. `bramble volume restore {name}@{snapshot}` brings them back."
-        )))
-    }
-
     /// Returns a note if that fails.
     pub(super) fn clean_up(&self, scratch: &str) -> Option<String> {
         let error = self.remove_scratch(scratch, true).err()?;
@@ -245,14 +252,14 @@ impl VolumeRestorer<'_> {
         ))
     }
 
-    fn find(&self, name: &str) -> Result<Option<VolumeStatus>, BackupError> {
+    pub(super) fn find(&self, name: &str) -> Result<Option<VolumeStatus>, BackupError> {
         Ok(list_volumes(self.daemon)?
             .volumes
             .into_iter()
             .find(|volume| volume.name == name))
     }
 
-    fn is_empty(&self, volume: &VolumeStatus) -> bool {
+    pub(super) fn is_empty(&self, volume: &VolumeStatus) -> bool {
         volume
             .path
             .as_ref()
@@ -401,31 +408,6 @@ impl VolumeRestorer<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Creates the volume from `scratch`. The limits come later, because a volume can be over its limit.
-    fn publish(
-        &self,
-        scratch: &str,
-        mut volume: VolumeDefinition,
-        directory: &Path,
-    ) -> Result<(), BackupError> {
-        self.tree.remove_if_empty(directory);
-        let attributes = self
-            .tree
-            .attributes(&self.mount.join(VOLUMES_DIRECTORY).join(scratch))?;
-        volume
-            .options
-            .retain(|option, _| option != "size" && option != "inodes");
-        let part = RestorePart::NewVolume {
-            name: volume.name,
-            options: volume.options,
-            labels: volume.labels,
-            source: self.seal(scratch)?,
-        };
-        swap(self.daemon, &[part])?;
-        // The options have the owner at the volume's creation. A program may have changed it since.
-        self.tree.set_attributes(directory, &attributes)
     }
 
     /// Sets the saved limits, and the labels that the volume lacks. Returns warnings.

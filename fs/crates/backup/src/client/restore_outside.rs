@@ -20,6 +20,7 @@ use super::error::BackupError;
 use super::missing::PathSet;
 use super::restore::{RestoreOutcome, VolumeRestorer};
 use super::survey::{TreeSurvey, has_files, is_present, leads_down};
+use super::swaps::StagedVolume;
 use crate::outside::{OUTSIDE_NAME, OWN_DIRECTORIES};
 use crate::settings::BackupSettings;
 
@@ -60,7 +61,12 @@ fn skipped_paths(
 }
 
 impl VolumeRestorer<'_> {
-    pub(super) fn restore_outside(&self, backup: &StoredBackup) -> Result<RestoreOutcome, BackupError> {
+    /// The volumes `beside` go back in the same step.
+    pub fn restore_outside(
+        &self,
+        backup: &StoredBackup,
+        beside: &mut [StagedVolume],
+    ) -> Result<RestoreOutcome, BackupError> {
         let mut notes = Vec::new();
         let description = self.describe(backup, &mut notes)?;
         let (unwanted, unwanted_bytes) = self.occupied_names(backup)?;
@@ -82,7 +88,7 @@ impl VolumeRestorer<'_> {
             remove_tree(&scratch)?;
         }
         self.fetch(&download, &mut notes)?;
-        let occupied = self.place(&download, &mut notes)?;
+        let occupied = self.place(&download, beside, &mut notes)?;
         if !occupied.is_empty() {
             let names: Vec<_> = occupied.iter().map(printable).collect();
             notes.push(format!("NOT restored, because they have files: {}. --replace replaces them, and `bramble backup restore / --as NAME` \
@@ -155,6 +161,7 @@ impl VolumeRestorer<'_> {
     fn place(
         &self,
         download: &BackupDownload<'_>,
+        beside: &mut [StagedVolume],
         notes: &mut Vec<String>,
     ) -> Result<BTreeSet<PathBuf>, BackupError> {
         // restic may have taken hours, so the first look at the mount is out of date.
@@ -171,7 +178,7 @@ impl VolumeRestorer<'_> {
 
         fs::remove_file(download.list()).map_err(BackupError::at(&download.directory))?;
         let mut errors = Vec::new();
-        match self.replace_parts(download, &paths) {
+        match self.replace_parts(download, &paths, beside) {
             Err(error) => errors.push(error.to_string()),
             Ok(()) => {
                 for name in self

@@ -1,6 +1,7 @@
 //! Finds and fetches one path of a backup.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::io::BufRead as _;
 use std::path::{Path, PathBuf};
 
@@ -19,6 +20,7 @@ use super::restic::ResticObserver;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VersionStamp {
     pub is_directory: bool,
+    /// It has only directories below it, or nothing.
     pub is_empty_directory: bool,
     /// 0 unless it is a regular file.
     pub size_bytes: u64,
@@ -46,34 +48,45 @@ impl ResticRepository {
         let path = Path::new("/").join(saved_path(backup, path));
         let depth = path.iter().count();
         let mut stamp = None;
-        self.list(backup, &[&path], |node| {
+        let mut has_directories = false;
+        let mut has_files = false;
+        self.list(backup, &[path.as_os_str()], |node| {
             // JSON cannot show all names, so only the depth tells the path from its parents and its entries.
             let own_depth = Path::new(&node.path).iter().count();
+            let is_directory = node.r#type == "dir";
             if own_depth == depth {
                 stamp = Some(VersionStamp {
-                    is_directory: node.r#type == "dir",
-                    is_empty_directory: node.r#type == "dir",
+                    is_directory,
+                    is_empty_directory: false,
                     size_bytes: node.size,
                     mtime: parse_rfc3339(&node.mtime).unwrap_or_default(),
                 });
-            } else if own_depth > depth
-                && let Some(stamp) = &mut stamp
-            {
-                stamp.is_empty_directory = false;
+            } else if own_depth > depth {
+                has_directories |= is_directory;
+                has_files |= !is_directory;
             }
         })?;
-        Ok(stamp)
+
+        if has_directories && !has_files {
+            self.list(backup, &["--recursive".as_ref(), path.as_os_str()], |node| {
+                has_files |= !node.path.is_empty() && node.r#type != "dir";
+            })?;
+        }
+        Ok(stamp.map(|stamp| VersionStamp {
+            is_empty_directory: stamp.is_directory && !has_files,
+            ..stamp
+        }))
     }
 
-    /// Visits these absolute paths of restic's snapshot, and their entries. Without a path, it visits all.
+    /// Visits the absolute paths among the `arguments`, and their entries. Without a path, it visits all.
     fn list(
         &self,
         backup: &StoredBackup,
-        paths: &[&Path],
+        arguments: &[&OsStr],
         mut visit: impl FnMut(ListedNode),
     ) -> Result<(), BackupError> {
         let mut command = self.0.command(&["ls", "--json", "--no-lock", &backup.id]);
-        command.args(paths);
+        command.args(arguments);
         self.0.run(command, |output| {
             for line in output.lines() {
                 let line = line.map_err(BackupError::output)?;
@@ -90,7 +103,7 @@ impl ResticRepository {
         directories: &BTreeSet<PathBuf>,
     ) -> Result<BTreeSet<PathBuf>, BackupError> {
         let absolute = Vec::from_iter(directories.iter().map(|path| Path::new("/").join(path)));
-        let absolute = Vec::from_iter(absolute.iter().map(PathBuf::as_path));
+        let absolute = Vec::from_iter(absolute.iter().map(|path| path.as_os_str()));
         let mut entries = BTreeSet::new();
         self.list(backup, &absolute, |node| {
             entries.insert(node.path.trim_start_matches('/').into());

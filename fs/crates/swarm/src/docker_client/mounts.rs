@@ -161,7 +161,7 @@ impl DockerSocket {
 
             user.has_crashed = container.has_crashed();
             user.has_finished = container.has_finished() && !container.is_task();
-            if (container.is_active() || user.has_finished) && !mounts.is_empty() {
+            if (container.is_active() || user.has_finished || user.has_crashed) && !mounts.is_empty() {
                 let details = match self.inspect_container(&container.id).await {
                     // It has just been removed.
                     Err(DockerError::Refused(_)) => continue,

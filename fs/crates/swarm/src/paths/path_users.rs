@@ -125,7 +125,7 @@ pub struct PathUser {
     pub is_one_off: bool,
     /// It has ended with status 0, and nothing starts it again.
     pub has_finished: bool,
-    /// It has ended with an error, and nothing starts it again.
+    /// It belongs to a project of Compose, and has ended with an error. A restore starts it again.
     pub has_crashed: bool,
     /// The start of a container that runs or has finished, by the wall clock.
     pub started_ms: i64,

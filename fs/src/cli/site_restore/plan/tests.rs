@@ -48,7 +48,7 @@ fn a_plan_names_the_moment_what_stays_and_each_program() {
             service_updates_s: [("blog_db".into(), 3600), ("blog_web".into(), 10_500)].into(),
             container_creations_s: [("app".into(), 3601), ("proxy".into(), 0)].into(),
             silent_nodes: vec!["pi-3".into()],
-            stopped: [("worker on pi".into(), true)].into(),
+            stopped: ["worker on pi".into()].into(),
             unknown_nodes: Vec::new(),
         },
         now_s: 10_800,

@@ -57,6 +57,7 @@ service() {
     systemctl start $name
 }
 service indexer WorkingDirectory=/mnt/cluster/html
+service bound BindReadOnlyPaths=/mnt/cluster/html:/media
 service guarded InaccessiblePaths=/mnt/cluster/secret CapabilityBoundingSet=
 printf '%s\n' '[Service]' Type=oneshot InaccessiblePaths=/mnt/cluster/secret CapabilityBoundingSet= \
     'ExecStart=/bin/cat /mnt/cluster/.snapshots/_outside/good/secret/page' >/etc/systemd/system/reader.service"#;
@@ -159,7 +160,7 @@ fn each_restore_does_what_its_plan_says() {
     nodes[0].run("cd /mnt/cluster; mkdir -p html photos gallery vpn code/uploads secret; sync .");
     nodes[0].run(STACKS);
     nodes[1].run(OTHERS);
-    await_programs(&nodes, 11);
+    await_programs(&nodes, 12);
 
     write_pages(&nodes[0], "good");
     nodes[0].run(
@@ -174,10 +175,10 @@ fn each_restore_does_what_its_plan_says() {
         "backup restore --stack STACK",
     ] {
         nodes[2].run(&format!("systemctl reset-failed; {JOB}"));
-        await_programs(&nodes, 12);
+        await_programs(&nodes, 13);
         assert_eq!(
             restore(&nodes, &command.replace("STACK", "blog")),
-            "blog_cron blog_db blog_web export.service indexer.service shell"
+            "blog_cron blog_db blog_web bound.service export.service indexer.service shell"
         );
 
         assert_eq!(
@@ -213,6 +214,6 @@ fn each_restore_does_what_its_plan_says() {
     );
 
     nodes[0].run("docker stack rm gallery");
-    await_programs(&nodes, 10);
+    await_programs(&nodes, 11);
     assert_eq!(restore(&nodes, "volume restore --stack gallery good"), "blog_web");
 }

@@ -201,13 +201,13 @@ fn an_emptied_directory_gets_its_last_files_back() {
     admin(node, "backup now", true);
 
     for (text, source) in [("saved", "the backup"), ("later", "the snapshot later")] {
-        for_both("rm $dir/*");
+        for_both("rm $dir/*; mkdir -p $dir/made/by-docker");
         admin(node, &format!("volume snapshot / web after-{text}"), true);
         admin(node, "backup now", true);
         for path in ["@/themes", "@/volumes/web/themes"] {
-            undelete(node, path, true, &format!("back from {source}"));
+            undelete(node, path, true, source);
         }
-        assert_eq!(for_both("cat $dir/style"), format!("{text}\n").repeat(2));
+        assert_eq!(for_both("cat $dir/*"), format!("{text}\n").repeat(2));
 
         for_both("echo later >$dir/style");
         admin(node, &format!("volume snapshot / web later-{text}"), true);

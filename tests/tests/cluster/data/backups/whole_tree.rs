@@ -175,3 +175,22 @@ fn a_hidden_change_under_a_latin_1_name_is_saved() {
     expect(web.node(), "backup test", true, "proven");
     assert_eq!(sh(&web.dir, "grep -c -e --parent commands"), "1\n");
 }
+
+#[test]
+fn all_present_parts_go_back_in_one_step() {
+    let web = SavedVolume::new("one-step", "--keep all");
+    let node = web.node();
+    admin(node, "volume create db", true);
+    let pages = "html/page volumes/db/page volumes/web/page";
+    sh(&node.mount, &format!("mkdir html; echo good | tee {pages}"));
+    web.save("first");
+    sh(&node.mount, &format!("echo bad | tee {pages}"));
+
+    admin(node, "backup restore --all --replace", true);
+    assert_eq!(sh(&node.mount, &format!("cat {pages}")), "good\n".repeat(3));
+    let undos = sh(
+        &node.path(".snapshots"),
+        "basename -a */before-restore-* | uniq -c",
+    );
+    assert!(undos.trim().starts_with("3 "), "{undos}");
+}
