@@ -286,6 +286,7 @@ impl UndeleteArgs {
         let mut restore = SiteRestore::confirm(&site, &point, true)?;
 
         if whole.is_some() {
+            search.files.remove_bare_below(&search.mount.join(path))?;
             let source = RestoreSource {
                 volume: source.volume.clone(),
                 snapshot: source.id.clone(),

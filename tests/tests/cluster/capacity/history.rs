@@ -174,6 +174,15 @@ fn an_undo_goes_only_for_a_write_of_any_node_and_status_says_so() {
     let fill = |path: &str| format!("dd if=/dev/urandom of={path} bs=1M count={mib} conv=fsync status=none");
     admin(node, "volume create films", true);
     sh(&node.mount, &fill("volumes/films/first"));
+    // Otherwise the offer from before the write would pass for that of the removal.
+    wait_for_ok("the reports of the write", PATIENCE, || {
+        let offers_mib = [node, worker].map(|node| offered_bytes(node) / MIB);
+        if offers_mib.iter().all(|mib| *mib < empty_mib / 2) {
+            Ok(())
+        } else {
+            Err(offers_mib)
+        }
+    });
     expect(node, "volume rm films", true, "unless writes need the room");
     wait_for_offer(worker, empty_mib * 9 / 10);
     let has_undo = || sh(&node.mount, "ls .snapshots").contains("films");

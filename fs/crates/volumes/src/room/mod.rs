@@ -113,7 +113,9 @@ struct RoomTimes {
     held_at: Option<Instant>,
     /// When this node has last removed a snapshot, or has seen a removed one still hold bytes.
     freeing_at: Option<Instant>,
-    /// What expiring snapshots held on this device just before that.
+    /// When another node has last answered that a write may fit soon.
+    promised_at: Option<Instant>,
+    /// What expiring snapshots held on this device just before `freeing_at`.
     expiring_bytes_then: u64,
 }
 
@@ -223,6 +225,11 @@ impl Volumes {
         }
 
         self.give_way(|device| {
+            // The caller has an older report. The next one shows the bytes as garbage.
+            if device.expiring_bytes == 0 {
+                return None;
+            }
+
             // In a large cluster, this device has only a share of the chunks.
             let share = device.expiring_bytes as f64 / cluster.expiring_bytes.max(1) as f64;
             let bytes = ((lacking_bytes as f64 * share) as u64).max(1);
@@ -234,6 +241,17 @@ impl Volumes {
             })
         })
         .await
+    }
+
+    /// Only the node that has removed a snapshot knows that its room will follow. The next question can go to another one.
+    async fn ask_others(&self, lacking_bytes: u64) -> bool {
+        let may_fit = self.parts.device.ask_for_room(lacking_bytes).await;
+
+        let mut times = self.room.times.lock();
+        if may_fit {
+            times.promised_at = Some(Instant::now());
+        }
+        is_within(times.promised_at, REPORT_DELAY)
     }
 
     /// Returns whether the room will follow.
@@ -319,9 +337,7 @@ impl RoomMaker for Volumes {
         } else {
             self.room.times.lock().held_at = Some(Instant::now());
             match self.parts.device.space() {
-                Some(device) if device.expiring_bytes == 0 => {
-                    self.parts.device.ask_for_room(lacking_bytes).await
-                }
+                Some(device) if device.expiring_bytes == 0 => self.ask_others(lacking_bytes).await,
                 _ => self.make_room_here(lacking_bytes).await,
             }
         };

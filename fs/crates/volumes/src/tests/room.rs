@@ -18,6 +18,8 @@ pub(super) struct FakeDevice {
     space: Mutex<DeviceSpace>,
     spans: Mutex<BTreeMap<SnapshotSpan, u64>>,
     asked_others: Mutex<Vec<u64>>,
+    /// The next answer of the other nodes.
+    will_others_fit: Mutex<bool>,
 }
 
 #[async_trait]
@@ -34,7 +36,7 @@ impl ChunkDevice for FakeDevice {
 
     async fn ask_for_room(&self, lacking_bytes: u64) -> bool {
         self.asked_others.lock().push(lacking_bytes);
-        false
+        std::mem::take(&mut self.will_others_fit.lock())
     }
 }
 
@@ -261,4 +263,23 @@ async fn a_directory_that_has_become_a_volume_is_not_the_largest_writer() {
     assert_eq!(losses(), [loss]);
     bench.create("camera", &[("path", "camera")]).await.unwrap();
     assert_eq!(losses(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_outlasts_the_reports_from_before_another_nodes_removal() {
+    let bench = RoomBench::new(true).await;
+    bench.leave_free(0);
+    bench.device.space.lock().expiring_bytes = 0;
+    bench.device.spans.lock().clear();
+    assert!(
+        bench.volumes.make_room_here(MIB).await,
+        "the asking node has a report from before the last count"
+    );
+
+    // One node has removed a snapshot. The next one that is asked finds nothing left to remove.
+    *bench.device.will_others_fit.lock() = true;
+    assert!(bench.volumes.make_room(MIB).await);
+    assert!(bench.volumes.make_room(MIB).await);
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    assert!(!bench.volumes.make_room(MIB).await);
 }
