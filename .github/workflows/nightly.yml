@@ -61,7 +61,7 @@ jobs:
         if: matrix.command == 'full sites'
         run: echo BRAMBLE_TEST_FULL=0 >>"$GITHUB_ENV"
       - name: Install micromamba, which fetches the S3 server, Kubernetes and Traefik
-        if: contains(fromJSON('["release", "full backups", "full kubernetes", "full traefik"]'), matrix.command)
+        if: contains(fromJSON('["full backups", "full kubernetes", "full traefik"]'), matrix.command)
         uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -10,6 +10,41 @@ jobs:
   test:
     uses: ./.github/workflows/test.yml
 
+  gate:
+    runs-on: ubuntu-latest
+    # The tests mount filesystems and make network namespaces.
+    container:
+      image: rust:slim-bookworm
+      options: --privileged
+    timeout-minutes: 350
+    strategy:
+      fail-fast: false
+      matrix:
+        gate: [release, kubernetes]
+    steps:
+      - name: Install git, from which the previous release is built
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends ca-certificates git
+          git config --system safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0
+      - name: Install micromamba, which fetches Kubernetes
+        if: matrix.gate == 'kubernetes'
+        uses: mamba-org/setup-micromamba@v3
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: scripts/test ${{ matrix.gate }}
+      - if: always()
+        uses: actions/upload-artifact@v7
+        with:
+          name: gate ${{ matrix.gate }} ${{ github.run_attempt }}
+          path: |
+            target/test-logs
+            target/test-records
+
   dependencies:
     runs-on: ubuntu-latest
     steps:
@@ -69,7 +104,7 @@ jobs:
 
   # A separate job, so that the build scripts of dependencies cannot read the key.
   sign:
-    needs: [test, dependencies, build, arm64]
+    needs: [test, gate, dependencies, build, arm64]
     runs-on: ubuntu-latest
     permissions:
       contents: write

@@ -86,12 +86,12 @@ full_cluster() {
     build_cluster dev install_cluster_tools
     case $part in
         cluster)
-            select_cluster 'quick|all|night' "$filter"
+            select_cluster 'quick|all|release' "$filter"
             sed -i -E "/$MEMORY_TESTS/d" "$logs/selected"
             [ -s "$logs/selected" ] || die "'$filter' belongs to the part memory"
             ;;
         memory)
-            select_cluster 'quick|all|night' "$filter"
+            select_cluster 'quick|all|release' "$filter"
             sed -i -E "/$MEMORY_TESTS/!d" "$logs/selected"
             [ -s "$logs/selected" ] || die "'$filter' belongs to the part cluster"
             ;;

@@ -1,44 +1,216 @@
-# The gate of a release: one commit, one packaged program, and the small size of each test. Part of scripts/test.
+# The gate of a release: one packaged program, and the small size of each test. Part of scripts/test.
+#
+# Each step is a process of its own, so that a failed one does not end the others. The results are recorded under the sources
+# of the product. So the same command continues after an interruption, or after the repair of a test.
 # shellcheck shell=sh
 
-release() {
+# What CI never runs comes first.
+GATE_STEPS="slow upgrade manual simulation install arm64 cluster unit style"
+# No change of these voids a result.
+NO_PRODUCT='^(tests|docs|bench|\.ci|\.github|scripts/testing)/|^scripts/(test|test-arm64|repeat-late-tests) |\.md '
+
+release() { run_gate "$GATE_STEPS"; }
+kubernetes_gate() { run_gate kubernetes; }
+
+# open_gate STEPS: sets $record to the directory with the results for this product, and begins a run in it.
+open_gate() {
     need_mounts
     [ -z "$(git status --porcelain)" ] || die "a release is one commit: commit or remove your changes"
     # A test that cannot run must not open the gate.
     export CI=true
     unset BRAMBLE_TEST_FULL
-    check_format
-    check_lints
+
+    left_out=$NO_PRODUCT
+    [ "$1" = kubernetes ] || left_out="$left_out|^fs/kubernetes/"
+    product=$({
+        git ls-files --format='%(path) %(objectname)' | grep -v -E "$left_out"
+        [ -z "${BRAMBLE:-}" ] || cksum <"$BRAMBLE"
+    } | git hash-object --stdin | cut -c 1-12)
+    record=$CARGO_TARGET_DIR/test-records/gate-$product
+    mkdir -p "$record/failures"
+
+    # A new seed would hide the failure of the last one.
+    [ -e "$record/seed" ] || echo "$BRAMBLE_TEST_SEED" >"$record/seed"
+    use_seed "$(cat "$record/seed")"
+    note_outputs
+    echo run >>"$record/history"
+    say "recording in $record; delete that to begin again"
+
     # The linker keeps only one core busy, so the other builds run beside it.
     build_packaged &
     packaging=$!
     build_cluster dev install_cluster_tools
     wait "$packaging"
-    export BRAMBLE="${BRAMBLE:-$CARGO_TARGET_DIR/packaged/bramble}"
-    build_units
+    export BRAMBLE="${BRAMBLE:-$CARGO_TARGET_DIR/packaged/bramble}" BRAMBLE_TEST_RECORD="$record"
+}
+
+run_gate() {
+    open_gate "$1"
+    for part in $1; do
+        began=$(date +%s)
+        # Without this list, the report knows that the step has not got as far as its tests.
+        rm -f "$record/$part.names"
+        scripts/test release "$part" || true
+        note_outputs
+        echo "$(($(date +%s) - began))" >>"$record/$part.seconds"
+    done
+
+    say "the gate at $(git rev-parse --short HEAD), with BRAMBLE_TEST_SEED=$BRAMBLE_TEST_SEED"
+    report_gate "$1" >"$record/report"
+    cat "$record/report"
+    ! grep -q -E '^[a-z0-9]+ +(FAILED|not run) ' "$record/report" || die "the gate is closed. $record/failures has the outputs"
+}
+
+# states_of NAMES_FILE
+states_of() { awk -f scripts/testing/record.awk "$record/history" "$1"; }
+
+report_gate() {
+    printf '%-11s %-8s %6s %6s %8s\n' STEP RESULT PASSED OPEN MINUTES
+    for part in $1; do
+        minutes=$(awk '{ sum += $1 } END { printf "%.0f", sum / 60 }' "$record/$part.seconds")
+        touch "$record/$part.names"
+        states_of "$record/$part.names" | awk -v step="$part" -v minutes="$minutes" '
+            { count[$2]++ }
+            END {
+                result = count["failed"] ? "FAILED" : NR == 0 || count["due"] ? "not run" : "passed"
+                printf "%-11s %-8s %6d %6d %8d\n", step, result, count["passed"], NR - count["passed"], minutes
+            }'
+    done
+    for part in $1; do
+        states_of "$record/$part.names" | awk '$3 + $4 > 0 { printf "  %s: %s, after %d failures and %d missed times\n", $1, $2, $3, $4 }'
+    done
+}
+
+# Moves the results of the test programs that have ended, or were interrupted, into the history.
+note_outputs() {
+    for noted in "$record"/*.out; do
+        [ -e "$noted" ] || continue
+        # An interrupted program has not said why its tests have failed, so none of them counts as late.
+        scripts/repeat-late-tests "$noted" --verdicts >"$record/verdicts" 2>/dev/null || true
+        # Two crates can have a unit test of one name.
+        owner=$(basename "$noted" .out | sed -n 's/^.*\.unit-\(.*\)/\1::/p')
+        test_results <"$noted" | awk -v owner="$owner" -v verdicts="$record/verdicts" '
+            BEGIN { while ((getline <verdicts) > 0) if ($1 == "late") is_late[$2] = 1 }
+            { print owner $2, ($3 == "FAILED" && ($2 in is_late) ? "late" : $3) }' >>"$record/history"
+        ! grep -a -q 'FAILED <' "$noted" || cp "$noted" "$record/failures/$(date +%s).${noted##*/}"
+        rm "$noted"
+    done
+}
+
+# until_settled RUNNER: calls RUNNER while $logs/due has names from $record/$part.names. A further round is a second attempt, or
+# one of the passes that a failure has cost.
+until_settled() {
+    round=0
+    while states_of "$record/$part.names" | awk '$2 == "due" { print $1 }' >"$logs/due" && [ -s "$logs/due" ]; do
+        round=$((round + 1))
+        say "$part, round $round: $(wc -l <"$logs/due") of $(wc -l <"$record/$part.names") are due"
+        results_before=$(wc -l <"$record/history")
+        "$1"
+        note_outputs
+        [ "$(wc -l <"$record/history")" -gt "$results_before" ] || die "no test has given a result: see $logs"
+    done
+    ! states_of "$record/$part.names" | grep -E '^[^ ]+ failed ' || die "these have failed: $record/failures has their outputs"
+}
+
+# gate_cluster PREPARATION: runs those of the selected cluster tests that are due.
+gate_cluster() {
+    cp "$logs/selected" "$logs/candidates"
+    cut -d ' ' -f 2 "$logs/candidates" >"$record/$part.names"
+    if states_of "$record/$part.names" | grep -q -E '^[^ ]+ due '; then "$1"; fi
+    until_settled run_due_cluster_tests
+}
+
+run_due_cluster_tests() {
+    awk 'FILENAME == ARGV[1] { is_due[$1] = 1; next } $2 in is_due' "$logs/due" "$logs/candidates" >"$logs/selected"
+    # A repeated test has the machine to itself.
+    if [ "$round" = 1 ]; then run_cluster; else run_groups waiting programs mixed busy alone; fi
+    run_groups upgrade outages sites kubernetes
+}
+
+run_due_units() {
+    while IFS='|' read -r directory program; do
+        name=${program##*/}
+        name=${name%-*}
+        names=$(sed -n "s/^$name:://p" "$logs/due")
+        [ -n "$names" ] || continue
+        # shellcheck disable=SC2086 # a list of words
+        start_tests "unit-$name" "$directory" nice "$program" --exact $names
+        finish_tests || true
+    done <"$logs/unit-programs"
+}
+
+list_units() {
+    while IFS='|' read -r _ program; do
+        name=${program##*/}
+        "$program" --list --ignored >"$logs/unit-ignored"
+        "$program" --list | grep -v -x -F -f "$logs/unit-ignored" | sed -n "s/^\(.*\): test\$/${name%-*}::\1/p"
+    done <"$logs/unit-programs"
+}
+
+# gate_check NAME: for a step that passes or fails as a whole. It is the function check_$part.
+gate_check() {
+    echo "$1" >"$record/$part.names"
+    until_settled run_due_check
+}
+
+run_due_check() {
+    # In a condition, the shell would ignore each failure inside of the check.
+    set +e
+    (
+        set -e
+        "check_$part"
+    )
+    check_status=$?
+    set -e
+    echo "$(cat "$logs/due") $([ "$check_status" = 0 ] && echo ok || echo FAILED)" >>"$record/history"
+}
+
+check_simulation() { simulate --seeds 108 --all-faults; }
+check_arm64() { scripts/test-arm64 mixed; }
+
+check_style() {
+    style
     run_examples
-    run_units
-    simulate --seeds 108 --all-faults
-
     check_readme
-    select_cluster 'quick|all|night'
-    run_cluster with_tool "cargo clippy" check_clippy
+}
 
-    [ -n "${BRAMBLE_PREVIOUS:-}" ] || build_previous_release
-    select_cluster 'full upgrade'
-    run_groups upgrade
+prepare_upgrade() { [ -n "${BRAMBLE_PREVIOUS:-}" ] || build_previous_release; }
 
+prepare_manual() {
     install_sites
     install_systems trixie
-    select_cluster 'full outages' blackouts::on_debian_13
-    run_groups outages
+    [ -n "${BRAMBLE_PREVIOUS_PACKAGE:-}" ] || package_previous_release
+}
 
-    prepare_kubernetes
-    select_cluster 'full kubernetes'
-    sed -i /::figures::/d "$logs/selected"
-    run_groups kubernetes
-    judge_cluster
+gate_step() {
+    if [ -n "${BRAMBLE_TEST_RECORD:-}" ]; then
+        record=$BRAMBLE_TEST_RECORD
+        build_cluster dev true
+    else
+        open_gate "$part"
+    fi
 
-    check_install
-    scripts/test-arm64 mixed
+    case $part in
+        slow) select_cluster release; gate_cluster true ;;
+        upgrade) select_cluster 'full upgrade'; gate_cluster prepare_upgrade ;;
+        manual)
+            select_cluster 'full (outages|sites)' owner::
+            sed -i -E '/owner::(tutorial::|manual::|undo::|blackouts::on_debian_13)/!d' "$logs/selected"
+            gate_cluster prepare_manual
+            ;;
+        cluster) select_cluster 'quick|all'; gate_cluster true ;;
+        kubernetes)
+            select_cluster 'full kubernetes'
+            sed -i /::figures::/d "$logs/selected"
+            gate_cluster prepare_kubernetes
+            ;;
+        unit)
+            build_units
+            list_units >"$record/$part.names"
+            until_settled run_due_units
+            ;;
+        # It also reads the documents and the tests, so it holds for one commit.
+        style) gate_check "style@$(git rev-parse --short HEAD)" ;;
+        *) gate_check "$part" ;;
+    esac
 }

@@ -12,7 +12,7 @@ FILENAME == ARGV[1] && NF && !/^#/ {
     if (prefix in entries) refuse(prefix " is listed twice")
     $1 = ""
     entries[prefix] = $0
-    if (!/^ ((quick|all|night) (busy|mixed|programs|waiting|alone)|full (alerts|backups|guests|kubernetes|measurements|monitoring|sites|outages|spare-card|traefik|upgrade)|child)( |$)/)
+    if (!/^ ((quick|all|release) (busy|mixed|programs|waiting|alone)|full (alerts|backups|guests|kubernetes|measurements|monitoring|sites|outages|spare-card|traefik|upgrade)|child)( |$)/)
         refuse(prefix " has an unknown tier or group")
 }
 

@@ -38,7 +38,7 @@ build_units() {
         # whole workspace, so cargo does not compile them again.
         build_tests "$logs/unit-programs" test --no-run --lib -p "$crate" -p bramble-simulation
     else
-        build_tests "$logs/unit-programs" test --no-run --workspace --lib --test generated --test limits --test tables --test tiers
+        build_tests "$logs/unit-programs" test --no-run --workspace --lib --test generated --test limits --test record --test tables --test tiers
     fi
 }
 
@@ -48,7 +48,7 @@ build_tier_units() {
     crate='' unit_filter=''
     if [ "$1" = quick ]; then
         option=--exclude
-        set -- --workspace --test generated --test limits --test tables --test tiers
+        set -- --workspace --test generated --test limits --test record --test tables --test tiers
     else
         want_packages fio
         option=-p
