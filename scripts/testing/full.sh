@@ -215,8 +215,8 @@ build_previous_release() {
     previous=$CARGO_TARGET_DIR/previous/$commit
     mkdir -p "$previous"
     git archive "$commit" | tar -x -C "$previous"
-    (cd "$previous" && cargo build --locked --quiet --target-dir target -p bramble)
-    export "BRAMBLE_PREVIOUS=$previous/target/debug/bramble"
+    (cd "$previous" && cargo build --locked --quiet --target-dir target --profile "${previous_profile:-dev}" -p bramble)
+    export "BRAMBLE_PREVIOUS=$previous/target/${previous_profile:-debug}/bramble"
 }
 
 package_previous_release() {

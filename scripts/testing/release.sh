@@ -5,7 +5,7 @@
 # shellcheck shell=sh
 
 # What CI never runs comes first.
-GATE_STEPS="slow upgrade manual simulation install arm64 cluster unit style"
+GATE_STEPS="slow upgrade costs manual simulation install arm64 cluster unit style"
 # No change of these voids a result.
 NO_PRODUCT='^(tests|docs|bench|\.ci|\.github|scripts/testing)/|^scripts/(test|test-arm64|repeat-late-tests) |\.md '
 
@@ -168,6 +168,14 @@ run_due_check() {
 check_simulation() { simulate --seeds 108 --all-faults; }
 check_arm64() { scripts/test-arm64 mixed; }
 
+check_costs() {
+    want_packages apache2 file git libapache2-mod-php php-mysql sysbench wordpress wordpress-theme-twentytwentythree
+    prepare_upgrade
+    cargo build --locked --quiet --workspace --bin bramble-bench --test cluster
+    "$CARGO_TARGET_DIR/debug/bramble-bench" sites --row costs --device none --only bramble --bramble "$BRAMBLE" \
+        --baseline "$BRAMBLE_PREVIOUS" --changelog CHANGELOG.md >"$record/costs"
+}
+
 check_style() {
     style
     run_examples
@@ -189,6 +197,7 @@ gate_step() {
     else
         open_gate "$part"
     fi
+    previous_profile=packaged
 
     case $part in
         slow) select_cluster release; gate_cluster true ;;

@@ -37,8 +37,12 @@ impl Figures {
         percentile(counts.map(|row| row.2 as f64), 50)
     }
 
+    pub fn names(&self) -> BTreeSet<&str> {
+        self.rows.iter().map(|row| row.0.as_str()).collect()
+    }
+
     /// The median, if several runs have added the figure.
-    fn get(&self, name: &str) -> f64 {
+    pub fn get(&self, name: &str) -> f64 {
         percentile(self.rows.iter().filter(|row| row.0 == name).map(|row| row.1), 50)
     }
 }

@@ -8,6 +8,7 @@ mod device;
 mod figures;
 mod fio;
 mod fuse_requests;
+mod growth;
 mod host;
 
 mod link;

@@ -120,35 +120,60 @@ impl EverydayShell<'_> {
         })
     }
 
-    fn measure(&self, job: &EverydayJob, host: usize, figures: &mut Figures) -> Result<()> {
-        let lab = self.lab;
+    fn rest(&self) -> Result<()> {
         let end_of_rest = SystemClock.now() + REST_TIME;
-        lab.without_limits(|| lab.wait_for_quiet())?;
+        self.lab.without_limits(|| self.lab.wait_for_quiet())?;
         SystemClock.sleep(end_of_rest.saturating_sub(SystemClock.now()));
-        let name = format!("{}{}", job.name, ["", ", another host"][host]);
-        let script = format!("cd input\ntimed() {{ {}; }}", job.script);
-        lab.add_with_counts(figures, &name, host, || self.run(host, &script))
+        Ok(())
+    }
+
+    /// Returns the duration in milliseconds.
+    fn run_job(&self, job: &EverydayJob, host: usize) -> Result<f64> {
+        self.run(host, &format!("cd input\ntimed() {{ {}; }}", job.script))
     }
 }
 
-pub(super) fn measure(lab: &SiteLab, paths: &[PathBuf], figures: &mut Figures) -> Result<()> {
+/// Calls `measure` for each selected job.
+fn for_each_job(
+    lab: &SiteLab,
+    paths: &[PathBuf],
+    mut measure: impl FnMut(&EverydayShell, &EverydayJob) -> Result<()>,
+) -> Result<()> {
     let source = lab.hosts.janitor().dir().join("everyday");
     let shell = EverydayShell {
         lab,
         paths,
         source: &source,
     };
-    if !source.exists() {
-        shell.run(0, MAKE_SOURCE)?;
-    }
     for job in EVERYDAY_JOBS.iter().filter(|job| lab.is_selected(job.name)) {
-        for host in [0, 1] {
-            // An earlier job would leave its pages and leases behind.
-            if host == 0 || job.changes_input {
-                shell.renew(job.input)?;
-            }
-            shell.measure(job, host, figures)?;
+        if !source.exists() {
+            shell.run(0, MAKE_SOURCE)?;
         }
+        // An earlier job would leave its pages and leases behind.
+        shell.renew(job.input)?;
+        measure(&shell, job)?;
     }
     Ok(())
+}
+
+pub(super) fn measure(lab: &SiteLab, paths: &[PathBuf], figures: &mut Figures) -> Result<()> {
+    for_each_job(lab, paths, |shell, job| {
+        for (host, ending) in [(0, ""), (1, ", another host")] {
+            if host > 0 && job.changes_input {
+                shell.renew(job.input)?;
+            }
+            shell.rest()?;
+            let name = format!("{}{ending}", job.name);
+            lab.add_with_counts(figures, &name, host, || shell.run_job(job, host))?;
+        }
+        Ok(())
+    })
+}
+
+/// Only on the host that has never seen the files, which has no caches to wait for.
+pub(super) fn measure_costs(lab: &SiteLab, paths: &[PathBuf], figures: &mut Figures) -> Result<()> {
+    for_each_job(lab, paths, |shell, job| {
+        lab.wait_for_quiet()?;
+        lab.add_costs(figures, job.name, 1, || shell.run_job(job, 1).map(drop))
+    })
 }

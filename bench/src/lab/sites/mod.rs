@@ -6,6 +6,7 @@
 
 mod commands;
 mod copies;
+mod costs;
 mod empty_fuse;
 mod everyday;
 mod failovers;
@@ -52,7 +53,7 @@ const BEYOND_ANY_DEVICE: Limits = Limits {
 #[derive(Debug, clap::Args)]
 pub struct SitesOptions {
     /// Rows to measure. Default: those of replicas.
-    #[arg(long = "row", value_delimiter = ',', value_parser = Vec::from_iter(default_rows().chain(neighbours::BULK_ROWS.map(|(name, _)| name)).chain(single_rows().map(|(name, _)| name)).chain([pages::PAGES_ROW, everyday::EVERYDAY_ROW, commands::COMMANDS_ROW])))]
+    #[arg(long = "row", value_delimiter = ',', value_parser = Vec::from_iter(default_rows().chain(neighbours::BULK_ROWS.map(|(name, _)| name)).chain(single_rows().map(|(name, _)| name)).chain([pages::PAGES_ROW, everyday::EVERYDAY_ROW, commands::COMMANDS_ROW, costs::COSTS_ROW])))]
     rows: Vec<String>,
     /// Storage device that each host simulates.
     #[arg(long = "device", value_enum, default_value = "usb")]
@@ -71,6 +72,9 @@ pub struct SitesOptions {
     /// Path of a second bramble program, for the column `baseline`.
     #[arg(long, value_name = "PROGRAM")]
     baseline: Option<PathBuf>,
+    /// Fails if a count of the row `costs` has grown by a fifth against the baseline, unless the first section of this file names it.
+    #[arg(long, value_name = "FILE", requires = "baseline")]
+    changelog: Option<PathBuf>,
     /// Seconds of each row.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
@@ -80,7 +84,7 @@ pub struct SitesOptions {
     /// Copies of the files on which the row `everyday` works.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10))]
     copies: u32,
-    /// Runs only the jobs of the row `everyday` whose names contain one of these texts.
+    /// Runs only the jobs of the rows `everyday` and `costs` whose names contain one of these texts.
     #[arg(long = "job", value_delimiter = ',')]
     jobs: Vec<String>,
     /// Number of runs of each row. The table shows medians.
@@ -182,6 +186,10 @@ impl<'a> SiteLab<'a> {
 
     fn wait_for_quiet(&self) -> Result<()> {
         self.make_first_lead()?;
+        self.wait_for_devices()
+    }
+
+    fn wait_for_devices(&self) -> Result<()> {
         Meter::new(&self.hosts, &[], self.options.device_kind, &Progress::new(""))
             .wait_for_quiet(&[&self.hosts])
     }
@@ -266,6 +274,10 @@ impl<'a> SiteLab<'a> {
             let paths = self.make_directory(&format!("{row}{run}"))?;
             if row == everyday::EVERYDAY_ROW {
                 everyday::measure(self, &paths, figures)?;
+                continue;
+            }
+            if row == costs::COSTS_ROW {
+                costs::measure(self, &paths, figures)?;
                 continue;
             }
             let mut add = |name: &str, value| figures.add(&format!("{row}: {name}"), value);
@@ -371,11 +383,19 @@ pub fn run(options: &SitesOptions) -> Result<()> {
     if rows.is_empty() {
         rows = default_rows().collect();
     }
+    let changelog = options.changelog.as_deref().map(crate::files::read).transpose()?;
+    let all_programs = [
+        &super::web::SITE_PROGRAMS[..],
+        &everyday::EVERYDAY_PROGRAMS,
+        &super::mariadb::PROGRAMS,
+    ]
+    .concat();
     for row in &rows {
         super::check_tools(match *row {
             pages::PAGES_ROW => &super::web::SITE_PROGRAMS,
             everyday::EVERYDAY_ROW => &everyday::EVERYDAY_PROGRAMS,
             commands::COMMANDS_ROW => &["curl"],
+            costs::COSTS_ROW => &all_programs,
             _ => &[],
         })?;
     }
@@ -395,6 +415,11 @@ pub fn run(options: &SitesOptions) -> Result<()> {
         columns.push(figures);
     }
     print!("\n{}", side_by_side(&columns).text());
+    if let Some(changelog) = changelog
+        && let [new, .., old] = &columns[..]
+    {
+        failures.extend(super::growth::unexplained(new, old, &changelog));
+    }
     if failures.is_empty() {
         return Ok(());
     }

@@ -19,7 +19,7 @@ const TRANSACTIONS_PER_S: u64 = 5;
 const PAGE_BYTES: usize = 16 << 10;
 const TABLE_PAGES: usize = 16;
 
-fn measure(lab: &SiteLab, paths: &[PathBuf], add: &mut dyn FnMut(&str, f64)) -> Result<()> {
+pub(super) fn measure(lab: &SiteLab, paths: &[PathBuf], add: &mut dyn FnMut(&str, f64)) -> Result<()> {
     let (dir, bytes) = (&paths[0], random_bytes(TABLE_PAGES * PAGE_BYTES));
     let (redo, table) = (
         synced_file(&dir.join("redo"), &bytes)?,
