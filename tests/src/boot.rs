@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::process::{Child, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::failure::miss_time_limit;
 use crate::node::child_of;
 use crate::run::{reports_time_limit, try_run};
 use crate::{Cluster, assert_in_time};
@@ -142,12 +141,12 @@ impl RunningBootstrap<'_> {
             if self.begun.elapsed() > LIMIT {
                 let _ = self.child.kill();
                 let _ = self.child.wait();
-                miss_time_limit(format_args!(
+                panic!(
                     "bootstrap on {} does not end:\n{}{}",
                     node.name,
                     fs::read_to_string(&self.out).unwrap(),
                     node.log_tail()
-                ));
+                );
             }
             std::thread::sleep(Duration::from_millis(50));
         };

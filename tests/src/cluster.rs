@@ -13,7 +13,7 @@ use crate::janitor::Janitor;
 use crate::net::Network;
 use crate::node::Node;
 use crate::run::{bramble, run, try_run};
-use crate::{assert_success, wait_for};
+use crate::{assert_success, wait_for, wait_for_progress};
 
 /// How to build a cluster.
 #[derive(Debug, Clone)]
@@ -424,7 +424,7 @@ impl Cluster {
         let Some(first) = self.nodes.iter().find(|node| node.is_started()) else {
             return;
         };
-        wait_for(&format!("{wanted} voters"), Duration::from_secs(60), || {
+        wait_for_progress(&format!("{wanted} voters"), Duration::from_secs(60), || {
             (first.try_status()?.voters() >= wanted as u64).then_some(())
         });
     }
@@ -435,7 +435,7 @@ impl Cluster {
     /// If they do not agree within 30 s.
     #[must_use]
     pub fn leader(&self) -> usize {
-        wait_for("the nodes to agree on a leader", Duration::from_secs(30), || {
+        wait_for_progress("the nodes to agree on a leader", Duration::from_secs(30), || {
             let mut running = self.nodes.iter().filter(|node| node.is_started());
             let leader = running.next()?.try_status()?.leader()?;
             let agreed = running
@@ -457,7 +457,7 @@ impl Cluster {
     pub fn wait_caught_up(&self, index: usize) {
         let goal = self.nodes[index].status().applied_index();
         for node in self.nodes.iter().filter(|node| node.is_started()) {
-            wait_for(
+            wait_for_progress(
                 &format!("{} to apply entry {goal}", node.name),
                 Duration::from_secs(120),
                 || (node.try_status()?.applied_index() >= goal).then_some(()),

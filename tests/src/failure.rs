@@ -1,15 +1,22 @@
 //! Tells a missed time limit from all other failures.
 //!
 //! A busy machine can make a correct cluster late, so `scripts/repeat-late-tests` gives a late test a second attempt.
-//! That script finds the markers of this file in the test's output.
+//! A loss or a hang gets none. That script finds the markers of this file in the test's output.
 
 use std::fmt::{Debug, Display};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 const TIME_LIMIT: &str = "missed time limit:";
 const DEFECT: &str = "defect:";
 const TEARDOWN: &str = "the harness ends the daemons";
+
+/// A busy machine cannot explain a delay of this length.
+pub const HANG_TIME: Duration = Duration::from_secs(120);
+
+/// The time limits that the tests of this process have missed.
+static MISSED_LIMITS: AtomicU64 = AtomicU64::new(0);
 
 /// Like `assert!`, for a condition that a correct cluster can miss on a busy machine: a duration, a rate, or a fault
 /// that must arrive at a certain moment. Check the data first, because the test ends here.
@@ -27,6 +34,7 @@ macro_rules! assert_in_time {
 /// Always, as a missed time limit.
 #[track_caller]
 pub fn miss_time_limit(what: impl Display) -> ! {
+    MISSED_LIMITS.fetch_add(1, Ordering::Relaxed);
     panic!("{TIME_LIMIT} {what}");
 }
 
@@ -40,7 +48,8 @@ pub(crate) fn report_teardown() {
     eprintln!("{TEARDOWN}");
 }
 
-/// Calls `check` until it returns `Some`. `None` must mean "not yet": use [`wait_for_ok`] for errors and wrong bytes.
+/// Calls `check` until it returns `Some`. `None` must mean "not yet": use [`wait_for_ok`] for errors and wrong bytes,
+/// and [`wait_for_progress`] for what can hang.
 ///
 /// # Panics
 /// After `limit`, as a missed time limit.
@@ -50,6 +59,40 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut check: impl FnMut() -> Optio
         Ok(answer) => answer,
         Err(()) => miss_time_limit(format_args!("waited {limit:?} for {what}")),
     }
+}
+
+/// Like [`wait_for`], for what only a hang can prevent: the return of a call, a program's next step, a free lock, or
+/// the start and the end of a daemon.
+///
+/// # Panics
+/// As a missed time limit if it comes after `limit`. If it is still missing [`HANG_TIME`] later, the test gets no second
+/// attempt.
+#[track_caller]
+pub fn wait_for_progress<T>(what: &str, limit: Duration, check: impl FnMut() -> Option<T>) -> T {
+    wait_with_hang_time(what, limit, HANG_TIME, check)
+}
+
+/// [`wait_for_progress`] with another time than [`HANG_TIME`], for the tests of the harness.
+///
+/// # Panics
+/// As that function.
+#[track_caller]
+pub fn wait_with_hang_time<T>(
+    what: &str,
+    limit: Duration,
+    hang_time: Duration,
+    mut check: impl FnMut() -> Option<T>,
+) -> T {
+    let start = Instant::now();
+    let mut attempt = || check().ok_or(());
+    if let Ok(answer) = poll(limit, &mut attempt) {
+        return answer;
+    }
+
+    let has_come = poll(hang_time, attempt).is_ok();
+    let waited = start.elapsed();
+    assert!(has_come, "a hang: waited {waited:.0?} in vain for {what}");
+    miss_time_limit(format_args!("waited {waited:.1?} for {what}, and not {limit:?}"));
 }
 
 /// Repeats an `attempt` that may fail for a while. Choose a `limit` that is enough for a busy machine.
@@ -94,7 +137,7 @@ fn poll<T, E>(limit: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Res
     }
 }
 
-/// The time limit of a whole test. Dropping it cancels the limit.
+/// The time after which a whole test counts as hanging. Dropping it cancels the limit.
 pub(crate) struct Watchdog {
     _cancel: Sender<()>,
 }
@@ -102,9 +145,16 @@ pub(crate) struct Watchdog {
 impl Watchdog {
     pub(crate) fn start(limit: Duration, on_expiry: impl FnOnce() + Send + 'static) -> Self {
         let (cancel, cancelled) = channel();
+        let missed_before = MISSED_LIMITS.load(Ordering::Relaxed);
         std::thread::spawn(move || {
             if cancelled.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
-                eprintln!("{TIME_LIMIT} the test took more than {limit:?}");
+                // A test that ends early can leave a link cut, or a thread without its signal to stop. That hang is its own.
+                if MISSED_LIMITS.load(Ordering::Relaxed) == missed_before {
+                    report_defect(format_args!("a hang: the test took more than {limit:?}"));
+                } else {
+                    eprintln!("{TIME_LIMIT} the late test took more than {limit:?}");
+                }
+
                 report_teardown();
                 on_expiry();
             }

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::failure::miss_time_limit;
 use crate::net::in_netns;
 use crate::status::Status;
 use crate::{Cluster, Options, OwnCluster, assert_success, outcome, run, sh, wait_for};
@@ -142,7 +141,7 @@ impl Guest {
     #[must_use]
     pub fn try_run(&self, script: &str) -> Output {
         let output = self.exchange(script, &[]);
-        output.unwrap_or_else(|error| miss_time_limit(format_args!("`{script}` got no answer: {error}")))
+        output.unwrap_or_else(|error| panic!("`{script}` got no answer: {error}"))
     }
 
     /// Runs a script that must succeed. Returns its trimmed output.

@@ -52,7 +52,7 @@ pub mod watcher;
 pub mod wordpress;
 
 pub use cluster::{Cluster, Options, OwnCluster, SharedCluster};
-pub use failure::{wait_for, wait_for_ok, wait_for_value};
+pub use failure::{HANG_TIME, wait_for, wait_for_ok, wait_for_progress, wait_for_value};
 pub use meeting::Meeting;
 pub use node::Node;
 pub use run::{assert_success, bramble, built_program, outcome, run, sh, try_run};

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::Node;
+use crate::{Node, wait_for_progress};
 
 /// Length of a record, bytes.
 const RECORD_BYTES: usize = 64;
@@ -89,8 +89,9 @@ impl Worker {
     /// # Panics
     /// If that takes more than `limit`.
     pub fn wait_progress(&self, more: u64, limit: Duration) {
-        let (goal, start) = (self.acknowledged() + more, Instant::now());
-        crate::wait_for(
+        let goal = self.acknowledged() + more;
+        let start = Instant::now();
+        wait_for_progress(
             &format!("{more} more records in {}", self.rel.display()),
             limit,
             || {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::janitor::Janitor;
 use crate::run::{describe, run, try_run};
-use crate::{assert_in_time, assert_success, wait_for};
+use crate::{HANG_TIME, assert_in_time, assert_success, wait_for};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Halts the filesystem of `$disk`, which is mounted at `$at`. The ioctl is EXT4_IOC_SHUTDOWN, without a flush of the log.
@@ -388,9 +388,19 @@ impl BootedMachine<'_> {
         let _ = self.try_run("systemctl --no-block poweroff");
         let deadline = Instant::now() + PATIENCE * 2;
         while self.process.try_wait().unwrap().is_none() {
-            assert_in_time!(Instant::now() < deadline, "systemd does not end\n{}", self.log());
+            assert!(
+                Instant::now() < deadline + HANG_TIME,
+                "systemd does not end\n{}",
+                self.log()
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
+
+        assert_in_time!(
+            Instant::now() < deadline,
+            "systemd has ended late\n{}",
+            self.log()
+        );
     }
 }
 

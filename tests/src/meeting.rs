@@ -1,9 +1,8 @@
 //! A barrier for the threads of a test.
 
 use std::sync::{Condvar, Mutex, PoisonError};
-use std::time::Duration;
 
-use crate::assert_in_time;
+use crate::HANG_TIME;
 
 /// A barrier with a time limit, so that threads do not wait forever for one that has failed.
 pub struct Meeting {
@@ -27,7 +26,7 @@ impl Meeting {
     /// Waits until all threads have arrived.
     ///
     /// # Panics
-    /// If one does not come within a minute.
+    /// If one does not come within [`HANG_TIME`].
     pub fn wait(&self) {
         let mut arrived = self.arrived.lock().unwrap_or_else(PoisonError::into_inner);
         *arrived += 1;
@@ -35,8 +34,8 @@ impl Meeting {
         self.changed.notify_all();
         let waiting = self
             .changed
-            .wait_timeout_while(arrived, Duration::from_secs(60), |arrived| *arrived < goal);
-        assert_in_time!(
+            .wait_timeout_while(arrived, HANG_TIME, |arrived| *arrived < goal);
+        assert!(
             !waiting.is_ok_and(|(_, timeout)| timeout.timed_out()),
             "another thread has failed or hangs"
         );

@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 
 use crate::run::try_run;
 use crate::status::Status;
-use crate::{assert_success, wait_for};
+use crate::{assert_success, wait_for, wait_for_progress};
 
 /// A node of a [`Cluster`](crate::Cluster): its store, its mount, and its daemon while that runs.
 #[derive(Debug)]
@@ -298,7 +298,7 @@ impl Node {
     }
 
     fn wait_for_successor(&self, daemon: u32) -> u32 {
-        wait_for("another daemon", Duration::from_secs(30), || {
+        wait_for_progress("another daemon", Duration::from_secs(30), || {
             Some(self.pid()).filter(|pid| *pid != daemon)
         })
     }
@@ -368,7 +368,7 @@ impl Node {
             .unwrap_or_else(|| panic!("{} does not run", self.name));
         let _ = try_run("kill", ["-TERM", &child.id().to_string()]);
         let what = format!("{} to end after SIGTERM", self.name);
-        let status = wait_for(&what, Duration::from_secs(30), || child.try_wait().unwrap());
+        let status = wait_for_progress(&what, Duration::from_secs(30), || child.try_wait().unwrap());
         assert!(
             status.success(),
             "{} ended with {status}{}",
@@ -404,7 +404,7 @@ impl Node {
     /// # Panics
     /// If that takes more than a minute.
     pub fn wait_healthy(&self) {
-        wait_for(
+        wait_for_progress(
             &format!("{} to be healthy", self.name),
             Duration::from_secs(60),
             || self.is_healthy().then_some(()),

@@ -6,7 +6,8 @@ use std::process::{Command, Output, Stdio};
 
 use crate::assert_in_time;
 
-/// The exit status of timeout(1) when its limit has passed.
+/// The exit status of timeout(1) when its limit has passed. A guard against a hang uses `timeout -s KILL`, which has
+/// another status, and so gets no second attempt.
 const TIMED_OUT: i32 = 124;
 /// The words with which programs report their own time limits.
 const TIME_LIMIT_MESSAGES: [&str; 8] = [

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::machine::device_dir;
 use crate::node::{child_of, signal_process};
 use crate::run::{describe, run, sh};
-use crate::{Cluster, Node, assert_in_time, wait_for};
+use crate::{Cluster, Node, assert_in_time, wait_for, wait_for_progress};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const MOUNTED: &str = "the filesystem is mounted";
@@ -87,7 +87,7 @@ fn between_daemons(node: &Node, end: impl FnOnce(), meanwhile: impl FnOnce()) {
     });
     meanwhile();
     signal_process(node.started_pid(), "CONT");
-    wait_for("another daemon", PATIENCE, || {
+    wait_for_progress("another daemon", PATIENCE, || {
         (node.pid() != daemon).then_some(())
     });
 }
@@ -133,7 +133,7 @@ pub(super) fn start_rivals(cluster: &Cluster, node: &Node) {
             .env("NOTIFY_SOCKET", node.notify_socket());
         let mut rival = command.stderr(Stdio::piped()).spawn().unwrap();
         cluster.janitor().add_pid(rival.id());
-        wait_for("the second daemon to end", PATIENCE, || rival.try_wait().unwrap());
+        wait_for_progress("the second daemon to end", PATIENCE, || rival.try_wait().unwrap());
         let output = rival.wait_with_output().unwrap();
         let text = describe(&output);
         assert!(

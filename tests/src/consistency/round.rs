@@ -13,7 +13,7 @@ use super::faults::{Fault, FaultInjector};
 use super::history::{Call, now_us};
 use super::programs::{Job, Part, ProcessJob, VARIABLE};
 use crate::watcher::Watcher;
-use crate::{Cluster, wait_for};
+use crate::{Cluster, wait_for_progress};
 
 /// Longest wait for something that should happen sooner.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -120,7 +120,7 @@ impl Programs<'_> {
         }
         for (node, child) in children.iter_mut().enumerate() {
             let what = format!("the last calls of program {node} to return; {:?}", self.plan);
-            let status = wait_for(&what, PATIENCE, || child.try_wait().unwrap());
+            let status = wait_for_progress(&what, PATIENCE, || child.try_wait().unwrap());
             assert!(status.success(), "program {node}: {status}");
         }
     }
@@ -133,7 +133,7 @@ impl Programs<'_> {
     fn wait_calls(&self, node: usize, child: &mut Child, more: usize) {
         let goal = self.count(node) + more;
         let what = format!("{more} more calls on node {node}; {:?}", self.plan);
-        wait_for(&what, PATIENCE, || {
+        wait_for_progress(&what, PATIENCE, || {
             assert_eq!(child.try_wait().unwrap(), None, "program {node} has ended");
             (self.count(node) >= goal).then_some(())
         });

@@ -7,7 +7,7 @@ use bramble_tests::findings::follow;
 use bramble_tests::findings::wait_end;
 use bramble_tests::findings::wait_finding;
 use bramble_tests::janitor::Janitor;
-use bramble_tests::{Cluster, Options, bramble, outcome, sh, wait_for, wait_for_ok};
+use bramble_tests::{Cluster, Options, bramble, outcome, sh, wait_for_ok, wait_for_progress};
 
 use crate::data::backups::switch_on;
 use crate::deployment::store_move::START;
@@ -96,7 +96,7 @@ fn findings_about_nodes_go_with_their_commands() {
     let arguments: Vec<_> = finding["command"].as_str().unwrap().split(' ').skip(1).collect();
     wait_for_ok("the removal", PATIENCE, || outcome(&first.cli(&arguments)));
     wait_end(first, "node_leaving");
-    wait_for("its daemon to end", PATIENCE, || cluster.node(3).exited());
+    wait_for_progress("its daemon to end", PATIENCE, || cluster.node(3).exited());
     cluster.node(3).clear_exited();
 }
 

@@ -8,11 +8,13 @@ pub mod swarm;
 mod volume_commands;
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 use bramble_tests::database::{Database, MARIADB, POSTGRESQL, Product};
-use bramble_tests::{Cluster, Options, assert_in_time, assert_success, brief_or_full, wait_for};
+use bramble_tests::{
+    Cluster, Options, assert_in_time, assert_success, brief_or_full, wait_for, wait_for_progress,
+};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -66,12 +68,10 @@ impl DatabaseServer {
 fn longest_pause(transactions: &Receiver<(Instant, Duration)>) -> Duration {
     let (now, mut longest, mut more) = (Instant::now(), Duration::ZERO, 0);
     while more < 10 {
-        let next = transactions.recv_timeout(PATIENCE);
-        assert_in_time!(
-            next != Err(RecvTimeoutError::Timeout),
-            "a transaction takes more than {PATIENCE:?}"
-        );
-        let (start, took) = next.expect("the client has failed");
+        let (start, took) = wait_for_progress("a transaction", PATIENCE, || match transactions.try_recv() {
+            Err(TryRecvError::Empty) => None,
+            next => Some(next.expect("the client has failed")),
+        });
         longest = longest.max(took);
         more += u32::from(start > now);
     }

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use bramble_tests::run::{describe, try_sh};
-use bramble_tests::{Cluster, SharedCluster, brief_or_full, run, sh, wait_for};
+use bramble_tests::{Cluster, SharedCluster, brief_or_full, run, sh, wait_for, wait_for_progress};
 
 /// Creates files outside the cluster, with everything that rsync and tar must preserve.
 fn sample_tree(dir: &Path) {
@@ -236,7 +236,7 @@ impl MariaDb {
 
     fn stop(mut self) {
         self.query("shutdown");
-        wait_for("MariaDB to end", Duration::from_secs(60), || {
+        wait_for_progress("MariaDB to end", Duration::from_secs(60), || {
             self.process.try_wait().unwrap()
         });
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::background::BackgroundScript;
 use bramble_tests::sys::{RangeLock, try_lock_range};
-use bramble_tests::{Cluster, Meeting, Node, Options, assert_in_time, brief_or_full, run, sh, wait_for};
+use bramble_tests::{Cluster, Meeting, Node, Options, brief_or_full, run, sh, wait_for, wait_for_progress};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const INSERT: &str = "insert into t values (randomblob(900))";
@@ -57,17 +57,22 @@ impl Connection {
     }
 
     fn execute_when_free(&mut self, statement: &str) -> String {
-        wait_for("the database to be free", PATIENCE, || self.execute(statement))
+        wait_for_progress("the database to be free", PATIENCE, || self.execute(statement))
     }
 
     /// Repeats a statement for `time`, and until it has succeeded. Returns the number of successes.
     fn repeat(mut self, statement: &str, time: Duration) -> u64 {
         let (start, mut confirmed) = (Instant::now(), 0);
-        while start.elapsed() < time || confirmed == 0 {
-            assert_in_time!(start.elapsed() < time + PATIENCE, "the database stays in use");
+        while start.elapsed() < time {
             confirmed += u64::from(self.execute(statement).is_some());
             std::thread::sleep(Duration::from_millis(5));
         }
+
+        if confirmed == 0 {
+            self.execute_when_free(statement);
+            return 1;
+        }
+
         confirmed
     }
 }

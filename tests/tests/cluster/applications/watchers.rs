@@ -172,7 +172,7 @@ fn an_inner_mount_stays_when_another_directory_takes_the_name() {
             until grep -q /{number}/.*bad /proc/self/mountinfo; do sleep 0.1; done; sleep 1; ls {number}/uploads/kept");
         sh(
             &cluster.local_dir("inner_mount"),
-            &format!("timeout 60 unshare -m sh -ec '{script}'"),
+            &format!("timeout -s KILL 120 unshare -m sh -ec '{script}'"),
         );
     }
 }

@@ -311,10 +311,12 @@ fn the_others_get_the_files_of_a_follower_whose_journal_has_no_room() {
     );
     assert!(full.log_contains("no room for another journal segment"));
 
+    let began = Instant::now();
     sh(
         &leader.mount,
-        "timeout --kill-after=10 45 sh -c 'echo other >held && sync held'",
+        "timeout -s KILL 165 sh -c 'echo other >held && sync held'",
     );
+    let took = began.elapsed();
     assert!(full.log_contains("stops its heartbeats"));
 
     drop(stop);
@@ -328,6 +330,10 @@ fn the_others_get_the_files_of_a_follower_whose_journal_has_no_room() {
             &format!("cd {mount} && grep -qx other held && echo again >new && sync new"),
         )
     });
+    assert_in_time!(
+        took < Duration::from_secs(45),
+        "the other node's write took {took:?}"
+    );
 }
 
 #[test]

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster, make_swarm};
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Options, full, outcome, read_or_empty, sh, wait_for, wait_for_ok};
+use bramble_tests::{
+    Cluster, Options, full, outcome, read_or_empty, sh, wait_for, wait_for_ok, wait_for_progress,
+};
 use serde_json::Value;
 
 fn inspect(host: &DockerHost, volume: &str) -> Value {
@@ -366,7 +368,7 @@ fn containers_run_on_when_the_daemon_ends() {
     let written = || read_or_empty(&node.path("volumes/site/log"));
     let wait_for_more = || {
         let lines = written().lines().count();
-        wait_for("the container to write", Duration::from_secs(60), || {
+        wait_for_progress("the container to write", Duration::from_secs(60), || {
             assert_eq!(state(), before, "the container has ended");
             (written().lines().count() > lines + 5).then_some(())
         });

@@ -14,7 +14,9 @@ use std::time::{Duration, Instant};
 use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster, fetch, make_swarm};
 use bramble_tests::images::MARIADB;
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Seed, assert_in_time, brief_or_full, outcome, wait_for, wait_for_ok};
+use bramble_tests::{
+    Cluster, Seed, assert_in_time, brief_or_full, outcome, wait_for, wait_for_ok, wait_for_progress,
+};
 use rand::RngExt as _;
 use serde_json::Value;
 
@@ -79,7 +81,7 @@ impl Shop {
     }
 
     fn wait_orders(&self, number: usize) {
-        wait_for(&format!("{number} orders"), PATIENCE, || {
+        wait_for_progress(&format!("{number} orders"), PATIENCE, || {
             (self.orders() >= number).then_some(())
         });
     }
@@ -89,7 +91,7 @@ impl Shop {
         self.closed.store(true, Ordering::Relaxed);
         self.thread.join().unwrap();
         let confirmed = self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
-        let text = wait_for("the application to answer", PATIENCE, || {
+        let text = wait_for_progress("the application to answer", PATIENCE, || {
             fetch(&self.netns, &format!("{}/rows", self.url))
         });
         let rows: BTreeSet<u32> = text
@@ -258,7 +260,7 @@ fn services_come_up_on_another_node_with_their_data() {
     );
     assert_eq!(starts, "started\nstarted\n");
     assert_eq!(
-        wait_for("the rows", PATIENCE, || page(second, "rows")).trim_end(),
+        wait_for_progress("the rows", PATIENCE, || page(second, "rows")).trim_end(),
         written,
         "all rows that were acknowledged"
     );

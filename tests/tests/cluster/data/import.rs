@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bramble_tests::run::describe;
 use bramble_tests::sys::MappedFile;
-use bramble_tests::{Cluster, Node, Options, assert_in_time, run, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, assert_in_time, run, sh, wait_for_progress};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 /// After this time, an import trusts the times of a file.
@@ -531,7 +531,7 @@ fn bramble_takes_the_mount_point_of_the_old_filesystem() {
     run("umount", ["-l", text(&node.mount), text(&old)]);
     node.edit_json("config.json", |config| config["mount"] = text(&old).into());
     cluster.start(0);
-    wait_for("the new mount", PATIENCE, || {
+    wait_for_progress("the new mount", PATIENCE, || {
         node.cli(&["health"]).status.success().then_some(())
     });
     assert_eq!(

@@ -8,7 +8,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use bramble_tests::run::{describe, try_sh};
-use bramble_tests::{Cluster, SharedCluster, assert_in_time, outcome, sh, wait_for, wait_for_ok};
+use bramble_tests::{
+    Cluster, SharedCluster, assert_in_time, outcome, sh, wait_for, wait_for_ok, wait_for_progress,
+};
 use serde_json::Value;
 
 use bramble_tests::commands::{admin, expect};
@@ -208,7 +210,7 @@ fn a_snapshot_of_a_running_database_recovers() {
         let mut inserter = Inserter::start(&cluster.node(1).path(format!("volumes/{name}")), &notes, mode);
         for round in 0..3 {
             let before = inserter.rows();
-            wait_for("more rows", Duration::from_secs(60), || {
+            wait_for_progress("more rows", Duration::from_secs(60), || {
                 assert_eq!(inserter.process.try_wait().unwrap(), None, "an insert has failed");
                 (inserter.rows() >= before + 10).then_some(())
             });

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::janitor::Janitor;
 use bramble_tests::machine::{BootedMachine, Machine, START_TENANT};
-use bramble_tests::{assert_in_time, package, run};
+use bramble_tests::{package, run, wait_for_progress};
 
 /// Where the store's disk is mounted.
 const PLACE: &str = "/var/lib/bramble";
@@ -105,16 +105,18 @@ fn check_successors(machine: &BootedMachine<'_>) {
     ] {
         let (before, written) = (daemon(), lines());
         machine.run(how);
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while daemon() == before || daemon() == "0" || lines() < written + 20 {
-            assert_eq!(
-                machine.property("tenant.service", "ActiveState"),
-                "active",
-                "{how}"
-            );
-            assert_in_time!(Instant::now() < deadline, "{how}\n{}", machine.log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        wait_for_progress(
+            &format!("the tenant after `{how}`"),
+            Duration::from_secs(30),
+            || {
+                assert_eq!(
+                    machine.property("tenant.service", "ActiveState"),
+                    "active",
+                    "{how}"
+                );
+                (daemon() != before && daemon() != "0" && lines() >= written + 20).then_some(())
+            },
+        );
         machine.wait_state("bramble.service", "active");
         assert_eq!(
             machine.property("tenant.service", "ActiveState"),
@@ -127,7 +129,9 @@ fn check_successors(machine: &BootedMachine<'_>) {
         );
     }
     machine.run("systemctl stop tenant.service");
-    machine.run("timeout 10 flock /mnt/cluster/tenant true");
+    wait_for_progress("the tenant's lock", Duration::from_secs(10), || {
+        machine.try_run("flock -n /mnt/cluster/tenant true").then_some(())
+    });
     let written = lines();
     assert_eq!(
         machine.run(&format!("seq {written} | cmp - /mnt/cluster/tenant")),

@@ -6,7 +6,7 @@ use bramble_tests::load::Worker;
 use bramble_tests::notify::{Listener, WATCHDOG};
 use bramble_tests::run::try_run;
 use bramble_tests::sys::StoppedThreads;
-use bramble_tests::{Cluster, Options, Seed, assert_in_time, brief_or_full, wait_for};
+use bramble_tests::{Cluster, Options, Seed, assert_in_time, brief_or_full, wait_for, wait_for_progress};
 use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
@@ -36,7 +36,7 @@ fn wait_ready(cluster: &Cluster, listeners: &[Listener], nodes: &[usize]) -> Ins
                 cluster.node(*node).log_tail()
             );
         }
-        let first = wait_for(&format!("{name} to be ready"), PATIENCE, || {
+        let first = wait_for_progress(&format!("{name} to be ready"), PATIENCE, || {
             listeners[*node].ready_reports().first().cloned()
         });
         match &first.mount {

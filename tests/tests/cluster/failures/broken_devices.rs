@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::cluster::break_device;
 use bramble_tests::janitor::Janitor;
-use bramble_tests::{Cluster, Node, Options, assert_in_time, figure, run, sh, wait_for};
+use bramble_tests::{Cluster, Node, Options, assert_in_time, figure, run, sh, wait_for, wait_for_progress};
 
 use crate::deployment::membership::short_log;
 use crate::failures::successors::Tenant;
@@ -124,7 +124,7 @@ fn programs_keep_their_locks_while_a_temporary_node_catches_up() {
     let broken_at = Instant::now();
     let _image = cluster.break_device(victim);
     sh(&other.mount, "echo broken >>noticed; sync noticed");
-    wait_for("the temporary node to continue the session", 2 * PATIENCE, || {
+    wait_for_progress("the temporary node to continue the session", 2 * PATIENCE, || {
         assert!(wanted.try_lock().is_err(), "another node has got the lock");
         node.log_contains("session continued").then_some(())
     });
@@ -256,7 +256,7 @@ fn a_node_gives_its_mount_up_if_the_metadata_does_not_fit_into_memory() {
         &other.mount,
         "mkdir many; cd many; seq 1000000 1060000 | xargs touch; sync .",
     );
-    wait_for("the daemon to end", PATIENCE, || node.exited());
+    wait_for_progress("the daemon to end", PATIENCE, || node.exited());
     assert!(
         node.log_contains("does not fit into the memory"),
         "{}",
@@ -317,11 +317,11 @@ fn the_service_keeps_its_mount_when_its_disk_fails() {
     let daemon = || machine.property("bramble.service", "MainPID");
     let goes_on = |before: &str, shows_device: bool| {
         let written = lines();
-        wait_for("another daemon", PATIENCE, || {
+        wait_for_progress("another daemon", PATIENCE, || {
             let now = daemon();
             (now != "0" && now != before).then_some(())
         });
-        wait_for("the tenant to go on", PATIENCE, || {
+        wait_for_progress("the tenant to go on", PATIENCE, || {
             assert_eq!(machine.property("tenant.service", "ActiveState"), "active");
             (lines() > written + 50).then_some(())
         });
@@ -352,12 +352,15 @@ fn the_service_keeps_its_mount_when_its_disk_fails() {
     let _ = machine.try_run("umount -l /var/lib/bramble");
     assert!(!machine.try_run("mountpoint -q /var/lib/bramble"));
     // The next daemons must not wait for the disk.
+    let mut slowest = Duration::ZERO;
     for how in [
         "systemctl restart bramble.service",
         "systemctl kill --signal=KILL --kill-who=main bramble.service",
     ] {
         let before = daemon();
-        machine.run(&format!("timeout 30 {how}"));
+        let began = Instant::now();
+        machine.run(&format!("timeout -s KILL 150 {how}"));
+        slowest = slowest.max(began.elapsed());
         goes_on(&before, false);
     }
 
@@ -385,4 +388,8 @@ fn the_service_keeps_its_mount_when_its_disk_fails() {
         ""
     );
     machine.shut_down();
+    assert_in_time!(
+        slowest < Duration::from_secs(30),
+        "a restart without the disk took {slowest:?}"
+    );
 }

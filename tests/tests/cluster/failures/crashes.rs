@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bramble_tests::load::Worker;
 use bramble_tests::run::try_run;
-use bramble_tests::{Cluster, OwnCluster, Seed, assert_in_time, brief_or_full, wait_for, wait_for_ok};
+use bramble_tests::{
+    Cluster, OwnCluster, Seed, assert_in_time, brief_or_full, wait_for_ok, wait_for_progress,
+};
 use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 use rustix::fs::copy_file_range;
@@ -180,7 +182,7 @@ fn without_a_quorum_writes_wait_and_status_says_why() {
     std::thread::sleep(Duration::from_secs(2));
     assert!(!writer.is_finished(), "a write without a quorum must wait");
     cluster.start(back);
-    wait_for("the waiting write", PATIENCE, || {
+    wait_for_progress("the waiting write", PATIENCE, || {
         writer.is_finished().then_some(())
     });
     writer.join().unwrap().unwrap();

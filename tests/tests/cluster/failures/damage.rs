@@ -8,6 +8,7 @@ use bramble_tests::corrupt::{damage_bytes, files_below, flip_bits};
 use bramble_tests::load::Worker;
 use bramble_tests::{
     Cluster, Node, Options, OwnCluster, Seed, assert_in_time, figure, run, sh, try_run, wait_for,
+    wait_for_progress,
 };
 use rand::Rng as _;
 
@@ -246,7 +247,7 @@ fn hang_device(test: &str, leads: bool) {
     // The node may continue to write under its lease, but it cannot return the lease.
     let path = held(victim);
     let writer = std::thread::spawn(move || drop(fs::write(path, "what nobody will see")));
-    wait_for("the others' files to be made and synced", PATIENCE, || {
+    wait_for_progress("the others' files to be made and synced", PATIENCE, || {
         load.iter()
             .all(std::thread::JoinHandle::is_finished)
             .then_some(())
@@ -257,7 +258,7 @@ fn hang_device(test: &str, leads: bool) {
     }
     let path = held(one);
     let next = std::thread::spawn(move || fs::write(path, "by another node now").unwrap());
-    wait_for("what it holds to be given to another", PATIENCE, || {
+    wait_for_progress("what it holds to be given to another", PATIENCE, || {
         next.is_finished().then_some(())
     });
     next.join().unwrap();

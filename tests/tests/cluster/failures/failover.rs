@@ -13,7 +13,7 @@ use std::time::Duration;
 use bramble_tests::background::BackgroundScript;
 use bramble_tests::gluster::GlusterPool;
 use bramble_tests::run::try_sh;
-use bramble_tests::{Cluster, Options, assert_in_time, figure, sh, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, figure, sh, wait_for, wait_for_progress};
 
 use bramble_tests::devices::throttle;
 
@@ -91,7 +91,7 @@ impl<'a> FailoverSite<'a> {
     }
 
     fn wait_for_mark(&self, name: &str) {
-        wait_for(name, PATIENCE, || self.local.join(name).exists().then_some(()));
+        wait_for_progress(name, PATIENCE, || self.local.join(name).exists().then_some(()));
     }
 
     /// Runs `look` while the victim's cable is out.

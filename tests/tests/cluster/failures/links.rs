@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::load::Worker;
 use bramble_tests::sys::MappedFile;
-use bramble_tests::{Cluster, Options, assert_in_time, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, wait_for, wait_for_progress};
 
 use crate::failures::partial_faults::with_links;
 
@@ -69,7 +69,7 @@ fn a_cut_off_leader_answers_nothing_and_the_others_go_on() {
     );
 
     cluster.network().heal(leader);
-    wait_for("the read that waited", PATIENCE, || {
+    wait_for_progress("the read that waited", PATIENCE, || {
         reader.is_finished().then_some(())
     });
     assert_eq!(reader.join().unwrap().unwrap(), "new");

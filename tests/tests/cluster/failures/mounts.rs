@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
 use bramble_tests::run::{run, try_run};
-use bramble_tests::{Cluster, Options, sh, wait_for};
+use bramble_tests::{Cluster, Options, sh, wait_for, wait_for_progress};
 
 #[test]
 fn a_filesystem_that_someone_unmounts_is_mounted_again() {
@@ -16,7 +16,7 @@ fn a_filesystem_that_someone_unmounts_is_mounted_again() {
     for arguments in [vec![mount], vec!["-l", mount]] {
         let pid = node.pid();
         run("umount", arguments);
-        wait_for("the mount", Duration::from_secs(60), || {
+        wait_for_progress("the mount", Duration::from_secs(60), || {
             node.is_mounted().then_some(())
         });
         node.wait_healthy();

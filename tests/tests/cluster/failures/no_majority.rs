@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bramble_tests::background::BackgroundScript;
 use bramble_tests::node::signal_process;
 use bramble_tests::run::try_sh;
-use bramble_tests::{Cluster, Options, assert_in_time, figure, sh, wait_for};
+use bramble_tests::{Cluster, HANG_TIME, Options, assert_in_time, figure, sh, wait_for, wait_for_value};
 
 const REASON: &str = "Only 1 of 3 nodes answers, and 2 are needed.";
 
@@ -90,30 +90,42 @@ fn tools_answer_and_a_killed_program_with_a_mapping_ends() {
     // Leases stay valid for 4 s.
     std::thread::sleep(Duration::from_secs(6));
     mapper.kill().unwrap();
-    let run = |tool: &str| {
-        let script = format!("timeout -s KILL 8 {tool} {}", node.mount.display());
+    let killed_at = Instant::now();
+    let run = |tool: &str, limit: Duration| {
+        let script = format!(
+            "timeout -s KILL {} {tool} {}",
+            limit.as_secs(),
+            node.mount.display()
+        );
         let status = try_sh(Path::new("/"), &script).status;
         // If the kernel passes syncfs on, the answer is an error.
         status.success() || (tool == "sync -f" && status.code() == Some(1))
     };
-    let tools = ["df", "mountpoint", "ls -ld", "sync -f", "ls"];
-    let answers = std::thread::scope(|scope| {
-        let threads = tools.map(|tool| scope.spawn(move || run(tool)));
-        threads.map(|thread| thread.join().unwrap())
+    let tools = ["df", "mountpoint", "ls -ld", "sync -f"];
+    let answer_time_max = Duration::from_secs(8);
+    let (answers, took, has_listed) = std::thread::scope(|scope| {
+        let listing = scope.spawn(|| run("ls", answer_time_max));
+        let threads = tools.map(|tool| scope.spawn(move || run(tool, HANG_TIME)));
+        let answers = threads.map(|thread| thread.join().unwrap());
+        (answers, killed_at.elapsed(), listing.join().unwrap())
     });
-    let has_ended = mapper.try_wait().unwrap().is_some();
+    assert_eq!(answers, [true; 4], "which of {tools:?} have answered");
+    assert!(!has_listed, "a listing must wait for the majority");
+
+    let has_ended_in_time = mapper.try_wait().unwrap().is_some();
+    wait_for_value("the killed program to end", HANG_TIME, true, || {
+        mapper.try_wait().unwrap().is_some()
+    });
     cluster.network().heal_all();
     mapper.wait().unwrap();
-    assert!(!answers[4], "a listing must wait for the majority");
+
     // An outage of all links loses nothing.
     assert_eq!(
         std::fs::read(cluster.node(1).path("mapped")).unwrap()[..3],
         [1, 2, 0]
     );
-    assert_in_time!(
-        has_ended && answers[..4] == [true; 4],
-        "the program has ended: {has_ended}; {tools:?} have answered: {answers:?}"
-    );
+    assert_in_time!(has_ended_in_time, "the killed program has ended late");
+    assert_in_time!(took < answer_time_max, "{tools:?} took {took:?}");
 }
 
 /// Has 40 logs whose close waits, and locks every second one. SIGTERM lets it exit without a close of its own.

@@ -8,7 +8,8 @@ use bramble_tests::consistency::handovers::StalledStart;
 use bramble_tests::load::Worker;
 use bramble_tests::sys::{RangeLock, lock_range};
 use bramble_tests::{
-    Cluster, Node, Options, OwnCluster, assert_in_time, brief_or_full, full, sh, wait_for, wait_for_ok,
+    Cluster, Node, Options, OwnCluster, assert_in_time, brief_or_full, full, sh, wait_for_ok,
+    wait_for_progress,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -196,7 +197,7 @@ fn stall_start(cluster: &Cluster, victim: usize, wanted: &str, stall: Duration) 
             began.elapsed()
         })
     });
-    wait_for("the healthy node to write", 3 * WAIT_MAX, || {
+    wait_for_progress("the healthy node to write", 3 * WAIT_MAX, || {
         writer.is_finished().then_some(())
     });
     let took = writer.join().unwrap();

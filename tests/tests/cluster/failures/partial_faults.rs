@@ -17,6 +17,7 @@ use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster};
 use bramble_tests::sys::MappedFile;
 use bramble_tests::{
     Cluster, Options, assert_in_time, assert_success, brief_or_full, read_or_empty, sh, wait_for,
+    wait_for_progress,
 };
 
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -259,7 +260,7 @@ fn after_a_lost_session_containers_restart_and_status_names_other_programs() {
 
     let log_bytes = || fs::metadata(other.path("volumes/site/log")).unwrap().len();
     let old_bytes = log_bytes();
-    wait_for("the writer to go on", PATIENCE, || {
+    wait_for_progress("the writer to go on", PATIENCE, || {
         (log_bytes() > old_bytes).then_some(())
     });
     wait_for("both containers to restart", PATIENCE, || {

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Node, Options, run, sh, try_run, wait_for};
+use bramble_tests::{Cluster, Node, Options, run, sh, try_run, wait_for, wait_for_progress};
 
 use bramble_tests::findings::wait_for_summary;
 
@@ -57,7 +57,7 @@ fn a_cluster_goes_on_from_its_last_store() {
     fs::rename(&away, &cluster.node(1).store).unwrap();
     cluster.start(1);
     let old = cluster.node(1);
-    wait_for("the old node to end", PATIENCE, || old.exited());
+    wait_for_progress("the old node to end", PATIENCE, || old.exited());
     assert!(old.log_contains("removed from the cluster"), "{}", old.log_tail());
     old.clear_exited();
     let vip_check = |node: &Node| node.cli(&["health", "--vip", "--no-docker"]);

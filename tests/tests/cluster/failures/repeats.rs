@@ -7,7 +7,7 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use bramble_tests::failure::report_defect;
+use bramble_tests::failure::{report_defect, wait_with_hang_time};
 use bramble_tests::janitor::Janitor;
 use bramble_tests::logs::FORBIDDEN;
 use bramble_tests::machine::Machine;
@@ -45,11 +45,12 @@ fn after_logging(line: &str, rest: fn()) {
     rest();
 }
 
-fn hang_after_logging(line: &str) {
+fn hang_after_logging(line: &str, before_hang: fn()) {
     let janitor = Janitor::new(Duration::from_secs(1));
     let log = janitor.dir().join("log");
     janitor.add_log(&log);
     append(&log, line);
+    before_hang();
     wait_for("the janitor", Duration::from_secs(60), || {
         (!log.exists()).then_some(())
     });
@@ -73,7 +74,14 @@ fn subject() {
         "command timeout" => drop(sh(Path::new("."), "timeout 0.01 sleep 60")),
         "late thread" => thread::spawn(late).join().unwrap(),
         "late scoped thread" => thread::scope(|scope| drop(scope.spawn(late))),
-        "hang" => hang_after_logging("harmless"),
+        "late progress" => {
+            let mut answers = [None, Some(())].into_iter();
+            wait_with_hang_time("a call", Duration::ZERO, Duration::ZERO, || answers.next()?);
+        }
+        "late, then hang" => hang_after_logging("harmless", || drop(thread::spawn(late).join())),
+        "hang" => hang_after_logging("harmless", || ()),
+        "no progress" => wait_with_hang_time("a call", Duration::ZERO, Duration::ZERO, || None),
+        "command that hangs" => drop(sh(Path::new("."), "timeout -s KILL 0.01 sleep 60")),
         "errno" => errno(),
         "wrong bytes" => assert_eq!(fs::read("seeds").unwrap(), b"other"),
         "failed command" => drop(sh(Path::new("."), "echo 'missed time limit: only quoted'; false")),
@@ -95,7 +103,7 @@ fn subject() {
         "daemon panic, then late" => after_logging("thread 'tasks' panicked at main.rs:1:1:", late),
         "own cluster" => after_logging(FORBIDDEN[0], || ()),
         "own cluster, then late" => after_logging(FORBIDDEN[1], late),
-        "own cluster, then hang" => hang_after_logging(FORBIDDEN[0]),
+        "own cluster, then hang" => hang_after_logging(FORBIDDEN[0], || ()),
         "shared cluster" => append(&Cluster::shared("repeats").node(2).log, FORBIDDEN[1]),
         "machine" => {
             let janitor = Janitor::new(Duration::from_secs(400));
@@ -156,7 +164,8 @@ fn a_missed_time_limit_is_repeated_with_the_same_seed() {
         "command timeout",
         "late thread",
         "late scoped thread",
-        "hang",
+        "late progress",
+        "late, then hang",
     ] {
         let run = judge(case);
         assert!(run.passes && run.seeds == [&*run.seeds[0]; 2], "{case}: {run:?}");
@@ -174,6 +183,9 @@ fn a_test_gets_no_third_attempt_and_both_logs_stay() {
 #[test]
 fn no_other_failure_is_repeated() {
     for case in [
+        "hang",
+        "no progress",
+        "command that hangs",
         "errno",
         "wrong bytes",
         "failed command",

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, wait_for, wait_for_progress};
 
 /// Longest wait for something that should happen sooner.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -104,7 +104,7 @@ fn crash_while_replacing(cluster: &Cluster, round: usize, files: u64) -> bool {
                 assert!(!replacer.is_finished(), "a replacement has failed");
                 (replaced.load(Ordering::Relaxed) >= before + more).then_some(())
             };
-            wait_for("files to be replaced", PATIENCE, enough);
+            wait_for_progress("files to be replaced", PATIENCE, enough);
         };
         wait_for_more(5 * files);
         let snapshot = format!("during{round}");

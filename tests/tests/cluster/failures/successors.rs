@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bramble_tests::sys::{MappedFile, RangeLock, lock_range};
-use bramble_tests::{Cluster, Node, Options, assert_in_time, brief_or_full, wait_for};
+use bramble_tests::{Cluster, Node, Options, assert_in_time, brief_or_full, wait_for_progress};
 
 /// Programs may have to wait this long for the next daemon, on a busy machine.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
@@ -96,7 +96,7 @@ impl Tenant {
 
     pub(crate) fn wait_steps(&self, more: u64) {
         let goal = self.steps.load(Ordering::Acquire) + more;
-        wait_for(&format!("{} to continue", self.name), PATIENCE, || {
+        wait_for_progress(&format!("{} to continue", self.name), PATIENCE, || {
             assert!(!self.thread.is_finished(), "{} has failed", self.name);
             (self.steps.load(Ordering::Acquire) >= goal).then_some(())
         });

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bramble_tests::sys::{MappedFile, RangeLock, lock_range, try_lock_range};
-use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, sh, wait_for, wait_for_value};
+use bramble_tests::{Cluster, Options, assert_in_time, brief_or_full, sh, wait_for_progress, wait_for_value};
 use rustix::fs::{FlockOperation, flock};
 
 /// Adds one to the number in a file. Without a lock, concurrent increments would be lost.
@@ -101,7 +101,7 @@ fn read_locks_go_with_the_last_descriptor_of_a_file_opened_for_reading_only() {
     assert!(!try_write(), "a copy of the descriptor is still open");
     drop(copy);
     // The kernel does not wait for the daemon's reply to this close.
-    wait_for("the lock to be free", Duration::from_secs(10), || {
+    wait_for_progress("the lock to be free", Duration::from_secs(10), || {
         try_write().then_some(())
     });
 }

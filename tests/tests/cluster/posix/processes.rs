@@ -7,7 +7,7 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use bramble_tests::sys::{RangeLock, try_lock_range};
-use bramble_tests::{Cluster, Options, wait_for, wait_for_ok};
+use bramble_tests::{Cluster, Options, wait_for_ok, wait_for_progress};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -60,18 +60,18 @@ fn a_read_lock_ends_with_its_process_unless_it_belongs_to_the_open_file() {
     drop(reader(&file, libc::F_OFD_SETLK, 2));
     assert!(!is_free(0));
     drop(first);
-    wait_for("the lock of a dead process", PATIENCE, || {
+    wait_for_progress("the lock of a dead process", PATIENCE, || {
         is_free(0).then_some(())
     });
     here.crash();
     assert!(!is_free(1));
     drop(second);
-    wait_for("the next daemon to free a lock", PATIENCE, || {
+    wait_for_progress("the next daemon to free a lock", PATIENCE, || {
         is_free(1).then_some(())
     });
     assert!(!is_free(2), "this process still has the open file");
     drop(file);
-    wait_for("the lock of the open file", PATIENCE, || is_free(2).then_some(()));
+    wait_for_progress("the lock of the open file", PATIENCE, || is_free(2).then_some(()));
 }
 
 #[test]

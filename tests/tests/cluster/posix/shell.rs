@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::background::BackgroundScript;
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Options, Seed, assert_in_time, assert_success, brief_or_full, duration_or, sh};
+use bramble_tests::{Cluster, Options, Seed, assert_success, brief_or_full, duration_or, sh};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -96,8 +96,7 @@ impl ShellComparison<'_> {
 
     fn run(&mut self, dir: &Path, script: &str) -> String {
         let printed = self.run_within(LINE_TIME_MAX, dir, script);
-        assert_in_time!(printed.is_some(), "`{script}` does not end in {}", dir.display());
-        printed.unwrap()
+        printed.unwrap_or_else(|| panic!("`{script}` does not end in {}", dir.display()))
     }
 
     /// Runs a script in both directories, and compares what it prints.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::node::signal_process;
 use bramble_tests::sys::{MappedFile, RangeLock, lock_range};
-use bramble_tests::{Cluster, Options, assert_in_time};
+use bramble_tests::{Cluster, HANG_TIME, Options, assert_in_time, wait_for_value};
 use rustix::fs::{
     self as sys, CWD, FallocateFlags, FileType, FlockOperation, Mode, OFlags, SeekFrom, XattrFlags,
 };
@@ -194,9 +194,18 @@ fn calls_outlast_handled_signals_and_end_with_their_program() {
         .iter()
         .for_each(|(signal, shell)| signal_process(shell.id(), signal));
     send_alarms(&threads, KILL_TIME_MAX);
-    let ended = shells
-        .each_mut()
-        .map(|(_, shell)| shell.try_wait().unwrap().is_some());
+    let mut have_ended = || {
+        shells
+            .each_mut()
+            .map(|(_, shell)| shell.try_wait().unwrap().is_some())
+    };
+    let ended_in_time = have_ended();
+    wait_for_value(
+        "killed programs to end without a majority",
+        HANG_TIME,
+        [true; 3],
+        have_ended,
+    );
     stop.store(true, Ordering::Relaxed);
     signal_process(paused, "CONT");
     send_alarms(&threads, Duration::from_secs(60));
@@ -209,11 +218,11 @@ fn calls_outlast_handled_signals_and_end_with_their_program() {
         .filter(|(_, longest)| !longest.as_ref().is_ok_and(|time| *time > KILL_TIME_MAX))
         .collect();
     assert!(wrong.is_empty(), "these calls failed or did not wait: {wrong:?}");
-    assert_in_time!(
-        ended == [true; 3],
-        "killed programs must end without a majority: {ended:?}"
-    );
     assert!(HANDLED.load(Ordering::Relaxed) > CALLS.len() as u64);
+    assert_in_time!(
+        ended_in_time == [true; 3],
+        "killed programs have ended late: {ended_in_time:?}"
+    );
 }
 
 #[test]
@@ -223,11 +232,17 @@ fn a_handled_signal_ends_the_wait_for_a_lock_of_another_program() {
     lock_range(&held, RangeLock::Write, 0, 0, false).unwrap();
     handle_alarms();
     let waiter = thread::spawn(move || lock_range(&wanted, RangeLock::Write, 0, 0, true));
-    send_alarms(std::slice::from_ref(&waiter), Duration::from_secs(10));
-    assert_in_time!(waiter.is_finished(), "the signals have not ended the wait");
+    let began = Instant::now();
+    send_alarms(std::slice::from_ref(&waiter), HANG_TIME);
+    let took = began.elapsed();
+    assert!(waiter.is_finished(), "the signals have not ended the wait");
     drop(held);
     assert_eq!(
         waiter.join().unwrap().unwrap_err().raw_os_error(),
         Some(libc::EINTR)
+    );
+    assert_in_time!(
+        took < Duration::from_secs(10),
+        "the signals ended the wait after {took:?}"
     );
 }

@@ -78,7 +78,7 @@ fn asynchronous_writes_and_a_cached_reader_do_not_wait_for_each_other() {
     sh(
         &cluster.dir(0),
         "head -c 8M /dev/zero >file
-         timeout 100 fio --filename=file --size=8M --time_based --runtime=3 --name=reader --ioengine=mmap --rw=read \
+         timeout -s KILL 120 fio --filename=file --size=8M --time_based --runtime=3 --name=reader --ioengine=mmap --rw=read \
              --name=small --ioengine=libaio --direct=1 --iodepth=64 --rw=write --bs=16k \
              --name=large --ioengine=libaio --direct=1 --iodepth=32 --rw=write --bs=256k",
     );

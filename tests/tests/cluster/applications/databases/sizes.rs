@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use bramble_tests::database::MARIADB;
 use bramble_tests::{
-    Cluster, Node, Options, assert_in_time, brief_or_full, outcome, sh, wait_for, wait_for_ok, wait_for_value,
+    Cluster, Node, Options, assert_in_time, brief_or_full, outcome, sh, wait_for, wait_for_ok,
+    wait_for_progress, wait_for_value,
 };
 
 use super::{DatabaseServer, PATIENCE, longest_pause};
@@ -125,7 +126,7 @@ fn one_node_grows_to_eight_and_shrinks_to_two_and_a_witness() {
         wait_for_ok("the removal", 2 * PATIENCE, || {
             outcome(&first.cli(&["node", "rm", &leaving.name]))
         });
-        wait_for("its daemon to end", PATIENCE, || leaving.exited());
+        wait_for_progress("its daemon to end", PATIENCE, || leaving.exited());
         leaving.clear_exited();
         check(&cluster, size);
     }

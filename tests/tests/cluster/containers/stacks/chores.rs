@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster, make_swarm};
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Node, outcome, wait_for, wait_for_ok};
+use bramble_tests::{Cluster, Node, outcome, wait_for, wait_for_ok, wait_for_progress};
 
 use super::{PATIENCE, runs_on};
 use bramble_tests::commands::admin;
@@ -219,7 +219,7 @@ fn remove_machines(cluster: &Cluster, host: &DockerHost) {
     expect(first, "node rm node3", true, "docker swarm leave    # on node3");
     assert_eq!(runs_on(host, "web", None).as_deref(), Some("node2"));
     assert_eq!(availability(host, "node3"), "drain");
-    let exit = wait_for("the removed daemon to end", PATIENCE, || cluster.node(2).exited());
+    let exit = wait_for_progress("the removed daemon to end", PATIENCE, || cluster.node(2).exited());
     assert_eq!(exit.code(), Some(78));
     cluster.node(2).clear_exited();
     // A boot starts it once more, and Docker must not wait for it.
@@ -252,7 +252,7 @@ fn remove_machines(cluster: &Cluster, host: &DockerHost) {
         wait_finding(first, "service_down")["command"].as_str().unwrap(),
     );
     wait_status(first, &["--verbose"], "runs    node1");
-    wait_for("the second daemon to end", PATIENCE, || cluster.node(1).exited());
+    wait_for_progress("the second daemon to end", PATIENCE, || cluster.node(1).exited());
     cluster.node(1).clear_exited();
 
     // The cluster refuses to lose its last node, so that drain ends.

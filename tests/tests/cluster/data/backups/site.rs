@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bramble_tests::database::{Database, MARIADB, POSTGRESQL, Product};
-use bramble_tests::{Cluster, Options, brief_or_full, outcome, sh, wait_for, wait_for_ok};
+use bramble_tests::{Cluster, Options, brief_or_full, outcome, sh, wait_for_ok, wait_for_progress};
 
 use super::{PATIENCE, admin, listing, switch_on, write_tree};
 
@@ -80,7 +80,7 @@ fn a_removed_site_comes_back_from_a_snapshot_and_from_the_repository() {
         let saving = scope.spawn(|| {
             let after_more = || {
                 let old = rows();
-                wait_for("transactions", PATIENCE, || {
+                wait_for_progress("transactions", PATIENCE, || {
                     Some(rows()).filter(|new| (0..2).all(|i| new[i] > old[i] + 20))
                 })
             };

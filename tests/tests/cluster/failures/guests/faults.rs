@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bramble_tests::guest::{AMD64, Guest, PATIENCE};
-use bramble_tests::{assert_in_time, package, wait_for};
+use bramble_tests::{assert_in_time, package, wait_for, wait_for_progress};
 
 use super::plug_and_wait;
 
@@ -65,7 +65,7 @@ fn wait_commits(guest: &Guest) -> u64 {
         guest.run("wc -l </run/commits").parse().unwrap()
     };
     let goal = commits() + 30;
-    wait_for("more commits", PATIENCE, || {
+    wait_for_progress("more commits", PATIENCE, || {
         Some(commits()).filter(|count| *count >= goal)
     })
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bramble_tests::database::{Database, MARIADB};
 use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster, fetch, make_swarm};
 use bramble_tests::gluster::beside;
-use bramble_tests::{Cluster, assert_success, figure, sh, wait_for};
+use bramble_tests::{Cluster, assert_success, figure, sh, wait_for, wait_for_progress};
 
 use super::{PATIENCE, with_links};
 
@@ -126,7 +126,7 @@ fn five_services_go_on_after_a_pulled_cable() {
             )
         };
         let before = bytes();
-        wait_for(path, PATIENCE, || {
+        wait_for_progress(path, PATIENCE, || {
             work();
             (bytes() != before).then_some(())
         });

@@ -14,6 +14,7 @@ use bramble_tests::node::signal_process;
 use bramble_tests::run::describe;
 use bramble_tests::{
     Cluster, Node, Options, OwnCluster, assert_in_time, brief_or_full, full, run, sh, try_run, wait_for,
+    wait_for_progress,
 };
 
 use crate::failures::broken_devices::memory_dir;
@@ -144,7 +145,7 @@ fn two_deaths_in_a_row_repeat_no_append() {
     let goes_on = || {
         let len = || fs::metadata(node.path("log-0")).map_or(0, |file| file.len());
         let before = len();
-        wait_for("more lines", PATIENCE, || (len() > before + 50).then_some(()));
+        wait_for_progress("more lines", PATIENCE, || (len() > before + 50).then_some(()));
     };
     let moments = ["continuing what the last daemon did", "session continued"];
     for words in moments.iter().cycle().take(brief_or_full(1, 30)) {
@@ -208,7 +209,7 @@ fn a_daemon_that_waits_for_a_majority_has_not_failed_and_can_be_stopped() {
         "timeout 60 sh -c 'while [ path -ef last-path ]; do sleep 0.1; done'",
     );
     node.crash();
-    wait_for("the daemon to answer", PATIENCE, || node.try_status());
+    wait_for_progress("the daemon to answer", PATIENCE, || node.try_status());
     assert!(node.is_mounted());
     node.stop();
 }
@@ -232,7 +233,7 @@ fn programs_get_errors_if_each_daemon_is_killed_at_its_start() {
     }
     assert!(program.try_wait().unwrap().is_none());
     node.signal("KILL");
-    assert!(!wait_for("the parent to end", PATIENCE, || node.exited()).success());
+    assert!(!wait_for_progress("the parent to end", PATIENCE, || node.exited()).success());
     assert!(!program.wait().unwrap().success());
     assert!(!node.is_mounted());
     assert!(!memory.exists());
@@ -335,7 +336,7 @@ fn a_second_daemon_for_a_store_or_a_mount_point_does_no_harm() {
         child
     };
     let mut parents: Vec<_> = (0..4).map(start).collect();
-    wait_for("all but one to end", PATIENCE, || {
+    wait_for_progress("all but one to end", PATIENCE, || {
         parents.retain_mut(|parent| parent.try_wait().unwrap().is_none());
         (parents.len() == 1).then_some(())
     });
