@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 
 use crate::run::try_run;
 use crate::status::Status;
-use crate::{assert_success, wait_for, wait_for_progress};
+use crate::{HANG_TIME, assert_success, wait_for, wait_for_progress, wait_for_value};
 
 /// A node of a [`Cluster`](crate::Cluster): its store, its mount, and its daemon while that runs.
 #[derive(Debug)]
@@ -376,6 +376,24 @@ impl Node {
             self.log_tail()
         );
         assert!(!self.is_mounted(), "{} left its mount behind", self.name);
+    }
+
+    /// Waits for `time`, and then until this node has no uncommitted change. Causes no commit. Returns whether `time`
+    /// was enough.
+    ///
+    /// # Panics
+    /// If the commit hangs.
+    #[must_use]
+    pub fn commits_within(&self, time: Duration) -> bool {
+        let has_committed = || self.status().0.pointer("/pending/oldest_ms").unwrap().is_null();
+
+        std::thread::sleep(time);
+        if has_committed() {
+            return true;
+        }
+
+        wait_for_value("the commit", HANG_TIME, true, has_committed);
+        false
     }
 
     /// True while something is mounted at the mount point.

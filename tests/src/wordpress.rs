@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::gluster::beside;
 use crate::run::try_sh;
-use crate::{Cluster, sh, try_run, wait_for};
+use crate::{Cluster, sh, try_run, wait_for, wait_for_progress};
 use bramble_hosts::programs::{WORDPRESS_CONFIG, WORDPRESS_INSTALLER};
 
 const PATIENCE: Duration = Duration::from_secs(300);
@@ -123,7 +123,7 @@ impl<'a> Site<'a> {
     }
 
     pub fn wait_for_page(&self) {
-        wait_for("the front page", PATIENCE, || {
+        wait_for_progress("the front page", PATIENCE, || {
             get(self.cluster, "").contains("<title>Moved site").then_some(())
         });
     }

@@ -209,7 +209,7 @@ fn a_watcher_hardly_adds_commits_to_a_growing_log() {
     watcher.expect(&["MODIFY log"]);
     // Without a watcher, this time has up to three batches.
     let entries = append(12);
-    assert_in_time!(entries <= 6, "{entries} log entries");
+
     assert!(
         !watcher
             .expect(&["MODIFY log"])
@@ -218,6 +218,7 @@ fn a_watcher_hardly_adds_commits_to_a_growing_log() {
     drop(log);
     let closed = Instant::now();
     watcher.expect(&["CLOSE_WRITE log"]);
+    assert_in_time!(entries <= 6, "{entries} log entries");
     assert_in_time!(
         closed.elapsed() < Duration::from_secs(2),
         "{:?}",

@@ -110,6 +110,7 @@ fn truncating_a_file_of_very_many_extents_holds_nobody_up() {
     let began = Instant::now();
     file.set_len(1).unwrap();
     eprintln!("truncated in {:?}", began.elapsed());
+    let mut longest = Duration::ZERO;
     for (worker, node) in workers.iter_mut().zip(cluster.nodes()) {
         worker.wait_progress(5, Duration::from_secs(60));
         worker.stop();
@@ -119,14 +120,15 @@ fn truncating_a_file_of_very_many_extents_holds_nobody_up() {
             node.name
         );
         assert!(peak_mb < 150, "{} took {peak_mb} MB", node.name);
-        // The short version runs on busy machines.
         assert_eq!(fs::read(node.path("scattered")).unwrap(), b"x");
-        assert_in_time!(
-            !full() || gap < Duration::from_secs(1),
-            "an fsync on {} took {gap:?}",
-            node.name
-        );
+        longest = longest.max(gap);
     }
+
+    // The short version runs on busy machines.
+    assert_in_time!(
+        !full() || longest < Duration::from_secs(1),
+        "an fsync took {longest:?}"
+    );
 }
 
 #[test]

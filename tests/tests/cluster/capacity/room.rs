@@ -237,8 +237,8 @@ fn no_call_waits_long_beside_a_full_card_and_a_dead_node() {
     assert_in_time!(longest < Duration::from_secs(30), "{longest:?}");
     // Writes need no restart.
     cluster.start(2);
-    wait_for("room", PATIENCE, || {
-        film.write_all(&piece).and_then(|()| film.sync_all()).ok()
+    wait_for_ok("room", PATIENCE, || {
+        film.write_all(&piece).and_then(|()| film.sync_all())
     });
 }
 

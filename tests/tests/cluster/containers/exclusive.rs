@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bramble_tests::docker::{DockerHost, IMAGE};
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Options, outcome, sh, wait_for, wait_for_ok};
+use bramble_tests::{Cluster, Options, outcome, sh, wait_for, wait_for_ok, wait_for_value};
 
 use bramble_tests::findings::wait_finding;
 
@@ -45,7 +45,7 @@ fn a_second_node_gets_an_exclusive_volume_only_from_a_silent_or_a_finished_owner
         .trim()
         .to_owned()
     };
-    let await_turns = |expected: &str| wait_for(expected, PATIENCE, || (turns() == expected).then_some(()));
+    let await_turns = |expected: &str| wait_for_value(expected, PATIENCE, expected, turns);
     let assert_owner = |owner: usize| {
         let why = hosts[1 - owner].refused(&["start", "app"]);
         assert!(

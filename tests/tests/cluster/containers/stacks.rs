@@ -244,14 +244,14 @@ fn services_come_up_on_another_node_with_their_data() {
     let gone = cluster.node(first).name.clone();
     // Swarm still lists the dead tasks as running. The headline differs if the dead node has led.
     let said = describe(&cluster.node(others[0]).cli(&["status"]));
-    assert_in_time!(said.contains("unknown") && said.contains("shop_db"), "{said}");
+
     let second = wait_for("the service to run elsewhere", Duration::from_secs(120), || {
         runs_on(&hosts[others[0]], "web", Some(&gone))
     });
     let second = index_of(&second);
     assert_ne!(second, first);
     let before = shop.orders();
-    let starts = wait_for("the service to answer elsewhere", Duration::from_secs(60), || {
+    let starts = wait_for_progress("the service to answer elsewhere", Duration::from_secs(60), || {
         page(second, "starts")
     });
     eprintln!(
@@ -296,6 +296,7 @@ fn services_come_up_on_another_node_with_their_data() {
     ];
     let checked = database_host.docker(&[&["exec", &container], &client[..]].concat());
     assert!(checked.ends_with("status\tOK"), "{checked}");
+    assert_in_time!(said.contains("unknown") && said.contains("shop_db"), "{said}");
 
     // Without a quorum, Docker waits. It must not report that the volume does not exist.
     let third = 3 - first - second;
@@ -329,7 +330,7 @@ fn services_come_up_on_another_node_with_their_data() {
         let before = shop.orders();
         shop.wait_orders(before + 5);
         let mut shown = Instant::now();
-        let rows = wait_for("the service to answer after a blackout", PATIENCE, || {
+        let rows = wait_for_progress("the service to answer after a blackout", PATIENCE, || {
             if shown.elapsed() > PATIENCE / 3 {
                 // Only Swarm knows why it starts no task.
                 eprintln!(

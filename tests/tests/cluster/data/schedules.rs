@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use bramble_tests::run::describe;
-use bramble_tests::{Cluster, Options, sh, wait_for};
+use bramble_tests::{Cluster, Options, outcome, sh, wait_for, wait_for_ok};
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -33,11 +33,8 @@ fn each_leader_takes_and_removes_the_scheduled_snapshots() {
     volume(&["set", "--all", "--snapshots", "none"]);
     volume(&["snapshot", "web", "hourly-2020-01-01T0000Z"]);
     // The leader raises the feature level shortly after the last node has mounted.
-    wait_for("the feature level", LIMIT, || {
-        cli(&["create", "cache", "--snapshots", "off"])
-            .status
-            .success()
-            .then_some(())
+    wait_for_ok("the feature level", LIMIT, || {
+        outcome(&cli(&["create", "cache", "--snapshots", "off"]))
     });
     let said = volume(&["set", "web", "--snapshots", "Hourly: 24, 4 weekly"]);
     assert!(said.contains("snapshots: hourly:24,weekly:4\n"), "{said}");

@@ -381,8 +381,9 @@ fn the_restore_of_a_moved_volume_can_be_undone() {
     mover.signal("STOP");
     let created = node.cli(&["volume", "create", "web", "--path", "sites/old/inner/web"]);
     mover.signal("CONT");
-    assert_in_time!(created.status.success(), "{}", describe(&created));
     sh(&mover.mount, "sync .");
+    assert!(node.path("sites/new/inner").exists(), "the rename is lost");
+    assert_in_time!(created.status.success(), "{}", describe(&created));
     let root = node.path("sites/new/inner/web");
     assert_in_time!(root.exists(), "the rename had committed before the stop");
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use bramble_tests::load::Worker;
-use bramble_tests::{Cluster, Options, assert_in_time, sh, wait_for};
+use bramble_tests::{Cluster, Options, assert_in_time, outcome, sh, wait_for, wait_for_ok};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 const ONLY_COPY_BYTES: u64 = 250_000_000;
@@ -124,9 +124,8 @@ fn a_removed_node_is_replaced_by_a_new_one() {
         "{status}"
     );
     // The other nodes may still be copying recent data.
-    wait_for("node3 to be removed", PATIENCE, || {
-        let removed = cluster.node(0).cli(&["node", "rm", "node3"]);
-        removed.status.success().then_some(())
+    wait_for_ok("node3 to be removed", PATIENCE, || {
+        outcome(&cluster.node(0).cli(&["node", "rm", "node3"]))
     });
     // A node lists its own copy of the state, and a follower applies the removal after the leader.
     wait_for("node2 to list the remaining nodes", PATIENCE, || {
@@ -184,8 +183,9 @@ fn a_node_that_leaves_hands_its_chunks_over_first() {
     wait_for("each node to hold a part", PATIENCE, || {
         (0..4).all(|node| live_bytes(node) < BYTES).then_some(())
     });
-    let remove = || cluster.node(1).cli(&["node", "rm", "node1"]).status.success();
-    wait_for("node1 to be removed", PATIENCE, || remove().then_some(()));
+    wait_for_ok("node1 to be removed", PATIENCE, || {
+        outcome(&cluster.node(1).cli(&["node", "rm", "node1"]))
+    });
     for node in 1..4 {
         // The end of the file can be in the journal.
         assert!(
@@ -230,9 +230,8 @@ fn a_node_that_may_have_the_only_copies_is_not_removed() {
         text.contains("Start node1 again").then_some(())
     });
     cluster.node(0).signal("CONT");
-    wait_for("node1 to be removed", PATIENCE, || {
-        let removed = cluster.node(1).cli(&["node", "rm", "node1"]);
-        removed.status.success().then_some(())
+    wait_for_ok("node1 to be removed", PATIENCE, || {
+        outcome(&cluster.node(1).cli(&["node", "rm", "node1"]))
     });
     // The daemon ends by itself, once the other nodes have removed it without its vote.
     wait_for("node1 to end", PATIENCE, || {

@@ -156,8 +156,9 @@ fn a_removed_node_gets_no_new_key() {
         "is away",
     );
     // With two nodes left, one late heartbeat costs the majority for a moment.
-    let removal = wait_for("the removal", PATIENCE, || {
-        Some(node.cli(&["node", "rm", &lost.name, "--force"])).filter(|output| output.status.success())
+    let removal = wait_for_ok("the removal", PATIENCE, || {
+        let output = node.cli(&["node", "rm", &lost.name, "--force"]);
+        outcome(&output).map(|_| output)
     });
     assert!(describe(&removal).contains("bramble rekey"));
     admin(node, &format!("rekey --to {}/file", dir.display()), true);

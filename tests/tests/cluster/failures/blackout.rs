@@ -25,9 +25,10 @@ fn check(cluster: &Cluster, workers: &[Worker], nodes: &[usize]) {
     }
 }
 
-/// Waits until each of `nodes` has reported that it is ready, and checks that its mount answered at that
+/// Waits until each of `nodes` has reported that it is ready. Checks their data, and that their mounts answered at that
 /// moment. Returns the time of the last report.
-fn wait_ready(cluster: &Cluster, listeners: &[Listener], nodes: &[usize]) -> Instant {
+fn wait_ready(cluster: &Cluster, listeners: &[Listener], workers: &[Worker], nodes: &[usize]) -> Instant {
+    let mut slowest = Duration::ZERO;
     let ready = |node: &usize| {
         let name = &cluster.node(*node).name;
         if let Some(status) = cluster.node(*node).exited() {
@@ -40,15 +41,19 @@ fn wait_ready(cluster: &Cluster, listeners: &[Listener], nodes: &[usize]) -> Ins
             listeners[*node].ready_reports().first().cloned()
         });
         match &first.mount {
-            Ok(took) => assert_in_time!(
-                *took < ANSWER_MAX,
-                "{name} was ready, and answered after {took:?}"
-            ),
+            Ok(took) => slowest = slowest.max(*took),
             Err(why) => panic!("{name} said that it was ready, but: {why}"),
         }
         first.at
     };
-    nodes.iter().map(ready).max().expect("some nodes")
+    let last = nodes.iter().map(ready).max().expect("some nodes");
+
+    check(cluster, workers, nodes);
+    assert_in_time!(
+        slowest < ANSWER_MAX,
+        "a node was ready, and answered after {slowest:?}"
+    );
+    last
 }
 
 #[test]
@@ -91,12 +96,12 @@ fn after_a_blackout_the_tree_comes_back_by_itself() {
         let one_is_missing = round % 2 == 1;
         if one_is_missing {
             missing += 1;
-            let ready = wait_ready(&cluster, &listeners, &order[..2]) - two;
+            let ready = wait_ready(&cluster, &listeners, &workers, &order[..2]) - two;
             slowest = slowest.max(ready);
             eprintln!(
                 "round {round}: {order:?}, two of three were ready {ready:?} after the second was started"
             );
-            check(&cluster, &workers, &order[..2]);
+
             workers[first].wait_progress(1, PATIENCE);
             workers[second].wait_progress(1, PATIENCE);
             assert!(listeners[third].ready_reports().is_empty());
@@ -105,11 +110,10 @@ fn after_a_blackout_the_tree_comes_back_by_itself() {
         }
         cluster.start(third);
         let three = Instant::now();
-        let ready = wait_ready(&cluster, &listeners, &order).saturating_duration_since(three);
+        let ready = wait_ready(&cluster, &listeners, &workers, &order).saturating_duration_since(three);
         eprintln!(
             "round {round}: {order:?}, {acknowledged} records before, all were ready {ready:?} after the third was started"
         );
-        check(&cluster, &workers, &order);
     }
     assert!(missing > 0);
     eprintln!("two of three were ready within {slowest:?}");

@@ -311,5 +311,7 @@ fn a_synchronous_copy_survives_the_death_of_its_node() {
     writer.kill9();
     let read = |name| std::fs::read(reader.path(name)).unwrap();
     assert_eq!(read("O_DSYNC"), b"data");
-    assert_in_time!(read("plain").is_empty(), "the kill came after a commit");
+    let plain = read("plain");
+    assert!(plain.is_empty() || plain == b"data", "{plain:?}");
+    assert_in_time!(plain.is_empty(), "the kill came after a commit");
 }

@@ -5,6 +5,7 @@ mod closed_files;
 mod queue;
 mod wear;
 
+use std::cell::RefCell;
 use std::fs;
 use std::path::PathBuf;
 use std::thread::sleep;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use bramble_tests::background::BackgroundScript;
 use bramble_tests::gluster::GlusterPool;
 use bramble_tests::run::try_sh;
-use bramble_tests::{Cluster, Options, assert_in_time, figure, sh, wait_for, wait_for_progress};
+use bramble_tests::{Cluster, Options, assert_in_time, figure, outcome, sh, wait_for_ok, wait_for_progress};
 
 use bramble_tests::devices::throttle;
 
@@ -59,6 +60,9 @@ struct FailoverSite<'a> {
     survivor: PathBuf,
     /// A directory outside of it.
     local: PathBuf,
+    is_bramble: bool,
+    /// The uploads whose commit took more than a second.
+    late_commits: RefCell<Vec<String>>,
 }
 
 impl<'a> FailoverSite<'a> {
@@ -68,15 +72,17 @@ impl<'a> FailoverSite<'a> {
             victim,
             survivor,
             local: cluster.local_dir(name),
+            is_bramble: false,
+            late_commits: RefCell::default(),
         }
     }
 
     fn of_bramble(cluster: &'a Cluster) -> Self {
-        Self::new(
-            cluster,
-            "local",
-            [VICTIM, 0].map(|index| cluster.node(index).mount.clone()),
-        )
+        let mounts = [VICTIM, 0].map(|index| cluster.node(index).mount.clone());
+        Self {
+            is_bramble: true,
+            ..Self::new(cluster, "local", mounts)
+        }
     }
 
     /// Makes a directory. Returns its paths on the victim and on the survivor.
@@ -84,8 +90,8 @@ impl<'a> FailoverSite<'a> {
         sh(&self.survivor, &format!("mkdir {name}; sync ."));
         // GlusterFS connects again only some seconds after an earlier cut.
         let write = format!("cd {}/{name}; echo >back; sync back", self.victim.display());
-        wait_for("a write on the victim", PATIENCE, || {
-            try_sh(&self.local, &write).status.success().then_some(())
+        wait_for_ok("a write on the victim", PATIENCE, || {
+            outcome(&try_sh(&self.local, &write))
         });
         [&self.victim, &self.survivor].map(|mount| mount.join(name))
     }
@@ -130,6 +136,25 @@ impl<'a> FailoverSite<'a> {
         })
     }
 
+    /// Waits a second, and then until the victim has committed all its changes. Notes if that takes longer.
+    fn wait_a_second(&self, what: &str) {
+        let second = Duration::from_secs(1);
+        if !self.is_bramble {
+            sleep(second);
+        } else if !self.cluster.node(VICTIM).commits_within(second) {
+            self.late_commits.borrow_mut().push(what.to_owned());
+        }
+    }
+
+    /// This must follow the checks of the data.
+    fn check_commit_times(&self) {
+        let late = self.late_commits.borrow();
+        assert_in_time!(
+            late.is_empty(),
+            "{late:?} had no commit a second after their rows"
+        );
+    }
+
     /// The victim stores an upload, and the survivor syncs its row. The cable goes a second later. Returns whether the
     /// upload is lost.
     fn loses_upload(&self, name: &str, script: &str, bytes: usize) -> bool {
@@ -138,7 +163,7 @@ impl<'a> FailoverSite<'a> {
         sh(&self.local, &format!("head -c {bytes} /dev/urandom >photo"));
         sh(&here, &format!("photo={}; n=upload; {script}", photo.display()));
         sh(&self.survivor, "echo upload >>rows; sync rows");
-        sleep(Duration::from_secs(1));
+        self.wait_a_second(&format!("{name}, {bytes} bytes"));
         self.after_cut(|| fs::read(there.join("upload")).ok() != fs::read(&photo).ok())
     }
 
@@ -168,11 +193,11 @@ fn a_failover_keeps_moved_photos_uploads_and_positions() {
     let site = FailoverSite::of_bramble(&cluster);
     // The upload comes first, because a move uses the early commits up.
     let (name, script) = UPLOADS[2];
-    let loses_upload = site.loses_upload(name, script, 30_000);
+    assert!(!site.loses_upload(name, script, 30_000), "the upload is lost");
     let photos = site.photos_lost_in_a_move("removed", "rm old$n");
     let ahead = site.position_ahead_of_log();
     assert_eq!((photos, ahead), (0, 0), "lost photos, and the lead of a position");
-    assert_in_time!(!loses_upload, "an upload is lost a second after its row");
+    site.check_commit_times();
 }
 
 /// Prints the figures of one filesystem. Returns how many files it has lost, and how many new messages NATS has delivered.
@@ -204,10 +229,9 @@ fn count_losses(name: &str, site: &FailoverSite<'_>) -> (usize, usize) {
 #[ignore = "needs nats-server, and pulls a cable 18 times"]
 fn each_way_to_move_or_store_a_file_survives() {
     let cluster = on_usb_sticks("failover_ways");
-    assert_eq!(
-        count_losses("bramble", &FailoverSite::of_bramble(&cluster)),
-        (0, 5)
-    );
+    let site = FailoverSite::of_bramble(&cluster);
+    assert_eq!(count_losses("bramble", &site), (0, 5));
+    site.check_commit_times();
 }
 
 #[test]

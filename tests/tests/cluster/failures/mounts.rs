@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
 use bramble_tests::run::{run, try_run};
-use bramble_tests::{Cluster, Options, sh, wait_for, wait_for_progress};
+use bramble_tests::{Cluster, HANG_TIME, Options, sh, wait_for_ok, wait_for_progress};
 
 #[test]
 fn a_filesystem_that_someone_unmounts_is_mounted_again() {
@@ -46,9 +46,7 @@ fn a_forced_unmount_of_a_bind_mount_is_followed_by_a_new_mount() {
         Some(libc::ENOTCONN)
     );
     drop(reader);
-    let text = wait_for("the mount", Duration::from_secs(60), || {
-        fs::read(node.path("site/unsynced")).ok()
-    });
+    let text = wait_for_ok("the mount", HANG_TIME, || fs::read(node.path("site/unsynced")));
     assert_eq!(text, b"text");
     node.wait_healthy();
     let events = node.cli_ok(&["events"]);

@@ -206,8 +206,13 @@ fn stall_start(cluster: &Cluster, victim: usize, wanted: &str, stall: Duration) 
     stalled.end();
     cluster.wait_healthy();
     assert_eq!(fs::read_to_string(node.path(wanted)).unwrap(), "newer\n");
+    let has_session = session(node) == before;
+    if has_session {
+        assert_eq!(fs::read_to_string(other.path("unsynced")).unwrap(), "kept\n");
+    }
+
     assert_in_time!(took.iter().all(|time| *time < WAIT_MAX), "they took {took:?}");
-    session(node) == before
+    has_session
 }
 
 #[test]
@@ -226,10 +231,7 @@ fn a_start_that_stalls_does_not_stop_the_others() {
             "synced",
             Duration::from_secs(8)
         ));
-        assert_eq!(
-            fs::read_to_string(cluster.node(0).path("unsynced")).unwrap(),
-            "kept\n"
-        );
+
         assert!(!stall_start(
             &cluster,
             victim(&cluster),
@@ -275,11 +277,19 @@ fn writes_continue_soon_after_a_short_outage() {
 fn uploads_are_whole_if_their_node_dies_a_second_after_the_close() {
     let cluster = Cluster::own("uploads", Options::default());
     let (web, other) = (cluster.node(cluster.follower()), cluster.node(cluster.leader()));
+    let local = cluster.local_dir("originals");
+    sh(
+        &local,
+        "for n in $(seq 10); do head -c 30000 /dev/urandom >$n; done",
+    );
+    let originals = local.display();
     sh(
         &web.mount,
-        "mkdir photos; sync .; for n in $(seq 10); do head -c 30000 /dev/urandom >photos/$n; done; sleep 1",
+        &format!("mkdir photos; sync .; for n in $(seq 10); do cat {originals}/$n >photos/$n; done"),
     );
+
+    let is_in_time = web.commits_within(Duration::from_secs(1));
     web.kill9();
-    let whole = sh(&other.mount, "find photos -size 30000c").lines().count();
-    assert_in_time!(whole == 10, "{whole} of 10 uploads are whole");
+    sh(&other.mount, &format!("diff -r photos {originals}"));
+    assert_in_time!(is_in_time, "the uploads had no commit a second after their close");
 }

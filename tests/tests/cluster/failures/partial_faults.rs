@@ -17,7 +17,7 @@ use bramble_tests::docker::{DockerHost, IMAGE, docker_cluster};
 use bramble_tests::sys::MappedFile;
 use bramble_tests::{
     Cluster, Options, assert_in_time, assert_success, brief_or_full, read_or_empty, sh, wait_for,
-    wait_for_progress,
+    wait_for_ok, wait_for_progress,
 };
 
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -41,11 +41,10 @@ fn an_upload_is_whole_if_a_later_row_was_synced() {
     let victim = cluster.follower();
     let (node, survivor) = (cluster.node(victim), cluster.node((victim + 1) % 3));
     let (rows, upload) = (node.open("rows"), vec![7; 256 << 10]);
-    // A larger upload needs a second. Without the sync, its bytes would wait for five.
+    // The close of a larger upload waits for its commit.
     let large = vec![8; 3 << 20];
     fs::write(node.path("large"), &large).unwrap();
     rows.sync_all().unwrap();
-    sleep(Duration::from_secs(1));
     for number in 0..5 {
         fs::write(node.mount.join(number.to_string()), &upload).unwrap();
         rows.write_all_at(b"x", number).unwrap();
@@ -57,7 +56,7 @@ fn an_upload_is_whole_if_a_later_row_was_synced() {
         let found = fs::read(survivor.mount.join(number.to_string())).unwrap();
         assert!(found == upload, "upload {number} has {} bytes", found.len());
     }
-    assert_in_time!(
+    assert!(
         fs::read(survivor.path("large")).unwrap() == large,
         "the large upload is not whole"
     );
@@ -249,9 +248,7 @@ fn after_a_lost_session_containers_restart_and_status_names_other_programs() {
     host.signal("STOP");
     cluster.network().heal(victim);
     assert!(kept.write_all_at(b"z", 0).is_err(), "the session has survived");
-    wait_for("the new mount", PATIENCE, || {
-        fs::write(node.path("later"), "x").ok()
-    });
+    wait_for_ok("the new mount", PATIENCE, || fs::write(node.path("later"), "x"));
     assert!(
         other.path("later").exists(),
         "the bare mount point has taken a write"
@@ -350,7 +347,7 @@ fn a_node_without_its_device_mounts_again_after_a_lost_session() {
     node.signal("CONT");
     held.write_all_at(b"z", 0).unwrap_err();
     assert_eq!(
-        wait_for("the new mount", PATIENCE, || fs::read(node.path("lock")).ok()),
+        wait_for_ok("the new mount", PATIENCE, || fs::read(node.path("lock"))),
         b"y"
     );
 }
@@ -401,8 +398,10 @@ fn a_directory_becomes_plain_only_when_a_silent_node_is_back() {
     let seen = fs::read(other.path("plain/log")).unwrap();
     cluster.network().heal(victim);
     log.sync_all().expect("a background step has ended the mount");
-    wait_for("the border to fall", PATIENCE, || {
-        fs::hard_link(other.path("plain/file"), other.path("volumes/kept/link")).ok()
+    wait_for_ok("the border to fall", PATIENCE, || {
+        fs::hard_link(other.path("plain/file"), other.path("volumes/kept/link"))
     });
+    assert_eq!(fs::read(other.path("plain/log")).unwrap(), b"late");
+    assert!(seen.is_empty() || seen == b"late", "{seen:?}");
     assert_in_time!(seen.is_empty(), "the changes were committed before the cut");
 }

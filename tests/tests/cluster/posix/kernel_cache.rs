@@ -187,13 +187,14 @@ fn a_listing_brings_attributes_that_are_never_old() {
     std::thread::sleep(Duration::from_secs(3));
     let requests = requests_of(&cluster, 0, || assert_eq!(total_bytes(), 0));
     eprintln!("{requests} requests list {ENTRIES} files with their attributes");
-    // Kernels that ask for one page at a time need 80.
-    assert_in_time!(requests < ENTRIES / 4, "{requests} requests");
+
     fs::write(there.join("1999"), "four").unwrap();
     assert_eq!(seen(&here.join("1999")).unwrap().0, 4);
     fs::remove_file(there.join("1998")).unwrap();
     assert_eq!(seen(&here.join("1998")), None);
     assert_eq!(total_bytes(), 4);
+    // Kernels that ask for one page at a time need 80.
+    assert_in_time!(requests < ENTRIES / 4, "{requests} requests");
 }
 
 /// A filesystem on a directory of the tree, until this is dropped.
@@ -234,24 +235,29 @@ fn two_nodes_change_a_directory_that_both_kernels_know() {
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        std::thread::scope(|scope| {
-            for (node, dir) in dirs.iter().enumerate() {
-                scope.spawn(move || {
-                    for count in 0..20 {
-                        let began = Instant::now();
-                        fs::write(dir.join(format!("{round}-{node}-{count}")), b"").unwrap();
-                        let took = began.elapsed();
-                        assert_in_time!(took < CHANGE_TIME_MAX, "node {node} made a file in {took:?}");
-                    }
-                });
-            }
+        let make_files = |node: usize| {
+            let times = (0..20).map(|count| {
+                let began = Instant::now();
+                fs::write(dirs[node].join(format!("{round}-{node}-{count}")), b"").unwrap();
+                began.elapsed()
+            });
+            times.max().unwrap()
+        };
+        let longest = std::thread::scope(|scope| {
+            let threads = [0, 1].map(|node| scope.spawn(move || make_files(node)));
+            threads.map(|thread| thread.join().unwrap())
         });
+
         let count = |dir: &Path| fs::read_dir(dir).unwrap().count();
         assert_eq!(count(&dirs[0]), 3 + 40 * (round + 1));
         assert_eq!(count(&dirs[0]), count(&dirs[1]));
         assert!(
             mounted.0.join("inside").exists(),
             "the kernel unmounted a directory"
+        );
+        assert_in_time!(
+            longest.iter().all(|time| *time < CHANGE_TIME_MAX),
+            "the nodes made a file in {longest:?}"
         );
     }
 }

@@ -211,10 +211,11 @@ fn a_waiting_lock_can_be_interrupted() {
         ],
     );
     assert_eq!(output.status.code(), Some(124), "{output:?}");
-    assert_in_time!(start.elapsed() < Duration::from_secs(20), "the end of flock");
+    let took = start.elapsed();
     flock(&held, FlockOperation::Unlock).unwrap();
     let next = cluster.node(1).open("interrupt/file");
     flock(&next, FlockOperation::NonBlockingLockExclusive).expect("no lock is left of the interrupted one");
+    assert_in_time!(took < Duration::from_secs(20), "flock ended after {took:?}");
 }
 
 #[test]

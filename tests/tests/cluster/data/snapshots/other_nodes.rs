@@ -90,10 +90,9 @@ fn a_copy_names_a_silent_node_which_keeps_its_changes() {
     log.sync_all().expect("a copy has ended the mount");
     drop(log);
     assert_eq!(sh(&other.mount, "cat volumes/app/log"), "synced late");
-    assert_in_time!(
-        sh(&other.mount, "cat .snapshots/app/during/log") == "synced ",
-        "the changes were committed before the cut"
-    );
+    let saved = sh(&other.mount, "cat .snapshots/app/during/log");
+    assert!(matches!(&*saved, "synced " | "synced late"), "{saved:?}");
+    assert_in_time!(saved == "synced ", "the changes were committed before the cut");
 }
 
 #[test]

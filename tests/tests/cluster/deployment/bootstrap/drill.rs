@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use bramble_tests::docker::fetch;
-use bramble_tests::figure;
+use bramble_tests::{figure, wait_for, wait_for_ok};
 
 use super::*;
 
@@ -28,11 +28,16 @@ volumes:
 
 /// Waits until a host serves exactly `starts` from the service's volume. Returns the index of that host.
 fn wait_for_service(cluster: &Cluster, starts: &str) -> usize {
-    wait_for("the service to answer with its data", PATIENCE * 3, || {
-        cluster.nodes().iter().position(|node| {
-            let page = fetch(node.netns.as_deref().unwrap(), "http://127.0.0.1:8080/starts");
-            page.is_some_and(|page| page == starts)
-        })
+    let page =
+        |node: &bramble_tests::Node| fetch(node.netns.as_deref().unwrap(), "http://127.0.0.1:8080/starts");
+    wait_for_ok("the service to answer with its data", PATIENCE * 3, || {
+        let mut pages = Vec::new();
+        let host = cluster.nodes().iter().map(page).position(|page| {
+            let is_right = page.as_deref() == Some(starts);
+            pages.push(page);
+            is_right
+        });
+        host.ok_or(pages)
     })
 }
 

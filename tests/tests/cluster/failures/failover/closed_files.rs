@@ -2,11 +2,9 @@
 
 use std::fs;
 use std::path::Path;
-use std::thread::sleep;
-use std::time::Duration;
 
 use bramble_tests::background::BackgroundScript;
-use bramble_tests::{assert_in_time, sh, wait_for};
+use bramble_tests::{sh, wait_for};
 
 use super::{FailoverSite, PATIENCE, on_usb_sticks};
 
@@ -82,18 +80,25 @@ fn uploads_survive_beside_steady_sessions() {
          while :; do n=$((n + 1)); echo visit >$n; sleep 1; done",
         site.local.display()
     );
-    let _visitors = BackgroundScript::start(&cluster, &sessions, &visitors);
+    let visitors = BackgroundScript::start(&cluster, &sessions, &visitors);
     site.wait_for_mark("steady");
     // The uploads begin right after a commit, so that the regular one after 5 seconds cannot save them.
     let applied_index = || cluster.node(0).status().applied_index();
     let before = applied_index();
     wait_for("a commit", PATIENCE, || (applied_index() > before).then_some(()));
-    let uploads = format!(
-        "for n in $(seq 10); do sleep 0.1; cat {originals}/$n >{}/$n; echo $n >>rows; sync rows; done",
-        here.display()
-    );
-    sh(&database, &uploads);
-    sleep(Duration::from_secs(1));
-    let lost = lost_originals(&site, &[&there]);
-    assert_in_time!(lost.is_empty(), "a second after their rows, {lost:?} are lost");
+    let upload = |numbers: &str| {
+        let script = format!(
+            "for n in {numbers}; do sleep 0.1; cat {originals}/$n >{}/$n; echo $n >>rows; sync rows; done",
+            here.display()
+        );
+        sh(&database, &script);
+    };
+    upload("$(seq 9)");
+
+    // A later session could wait for 5 seconds, and so hide the end of the uploads' commit.
+    drop(visitors);
+    upload("10");
+    site.wait_a_second("the uploads");
+    assert_eq!(lost_originals(&site, &[&there]), [""; 0]);
+    site.check_commit_times();
 }

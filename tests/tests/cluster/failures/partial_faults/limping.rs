@@ -125,9 +125,10 @@ fn a_slow_leader_hands_over_and_holds_no_writer_up() {
             (writes[writes.len() - 1], lag_entries)
         })
     });
+    assert_eq!(fs::read(slow_node.path("page")).unwrap(), b"new");
     assert_in_time!(lag_entries > 50, "the link has kept up: {lag_entries}");
     assert_in_time!(longest < Duration::from_secs(5), "a write took {longest:?}");
-    assert_eq!(fs::read(slow_node.path("page")).unwrap(), b"new");
+
     wait_end(good, "node_slow");
 }
 
@@ -206,7 +207,7 @@ fn the_node_that_reaches_both_ends_of_a_cut_link_leads() {
     let table = cluster.node(pair[1]).open("table");
     table.sync_all().unwrap();
     set_pair(&cluster, pair, true);
-    let longest = syncs(&table, COMMIT_BYTES, COMMIT_INTERVAL)[0];
+    let longest = syncs(&table, COMMIT_BYTES, COMMIT_INTERVAL).pop().unwrap();
     assert_eq!(
         cluster.node(third).status().leader(),
         Some(cluster.node(third).name.clone())

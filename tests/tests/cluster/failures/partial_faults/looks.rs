@@ -50,6 +50,11 @@ fn look_beside_a_pulled_cable(cluster: &Cluster, victim: usize) {
     drop(log);
     assert_eq!(sh(&there, "ls; cat log"), "late\nlog\nrows\nsynced late");
     assert!(!node.log_contains("the session expired"));
+    let without_late = seen.trim_start_matches("late\n").trim_end_matches("late");
+    assert_eq!(
+        without_late, "log\nrows\nsynced ",
+        "a look has missed what was synced"
+    );
     assert_in_time!(
         seen == "log\nrows\nsynced ",
         "the changes were committed before the cut: {seen}"

@@ -177,15 +177,18 @@ fn a_signal_ends_the_node_at_once_while_another_namespace_has_the_mount() {
         node.stop();
         eprintln!("the node ended after {:?}", began.elapsed());
         assert!(!node.log_contains("cannot unmount"), "{}", node.log_tail());
-        assert_in_time!(!node.log_contains("timed out"), "the unmount");
+        let is_in_time = !node.log_contains("timed out");
         let inside = format!("/proc/{}/root{}", container.id(), node.mount.display());
         let error = || fs::read_dir(&inside).unwrap_err().kind();
-        // The kernel aborts a request that arrives while the last holder of the connection is still exiting.
-        assert!(matches!(
-            error(),
-            ErrorKind::NotConnected | ErrorKind::ConnectionAborted
-        ));
-        assert_eq!(error(), ErrorKind::NotConnected);
+        if is_in_time {
+            // The kernel aborts a request that arrives while the last holder of the connection is still exiting.
+            assert!(matches!(
+                error(),
+                ErrorKind::NotConnected | ErrorKind::ConnectionAborted
+            ));
+            assert_eq!(error(), ErrorKind::NotConnected);
+        }
+
         container.wait().unwrap();
         cluster.start(0);
         node.wait_healthy();
@@ -193,6 +196,7 @@ fn a_signal_ends_the_node_at_once_while_another_namespace_has_the_mount() {
             fs::read_to_string(node.path("unsynced")).unwrap(),
             is_continued.to_string()
         );
+        assert_in_time!(is_in_time, "the unmount");
     }
 }
 
