@@ -67,7 +67,7 @@ fn each_kind_of_change_has_its_event() {
     delays.sort();
     eprintln!("delays: {delays:.1?}");
     assert_in_time!(
-        delays[delays.len() * 3 / 4] < Duration::from_secs(2),
+        delays.iter().all(|delay| *delay < Duration::from_secs(2)),
         "{delays:?}"
     );
 }

@@ -134,6 +134,7 @@ fn truncating_a_file_of_very_many_extents_holds_nobody_up() {
 #[test]
 fn idle_nodes_write_nothing_and_hardly_compute() {
     let cluster = Cluster::own("idle", Options::default());
+    let started = Instant::now();
     sh(
         &cluster.node(0).mount,
         "for i in $(seq 200); do echo $i >file$i; done; dd if=/dev/zero of=large bs=1M count=8 status=none",
@@ -148,17 +149,14 @@ fn idle_nodes_write_nothing_and_hardly_compute() {
             .zip(before)
             .all(|(node, before)| node.io().write_bytes == before)
     };
+    // A node that has just started does some work only once, half a minute and a minute later.
+    std::thread::sleep(Duration::from_secs(65).saturating_sub(started.elapsed()));
     wait_for("the nodes to come to rest", Duration::from_secs(90), || {
         quiet(3).then_some(())
     });
     let seconds = brief_or_full(10, 120);
-    // A node that has just started does some work only once, half a minute and a minute later.
-    let mut cpu = Vec::new();
-    let is_quiet = (0..3).any(|_| {
-        cpu = cluster.nodes().iter().map(bramble_tests::Node::cpu).collect();
-        quiet(seconds)
-    });
-    assert!(is_quiet, "idle nodes write to the device");
+    let cpu = Vec::from_iter(cluster.nodes().iter().map(bramble_tests::Node::cpu));
+    assert!(quiet(seconds), "idle nodes write to the device");
     for (node, before) in cluster.nodes().iter().zip(cpu) {
         let used = node.cpu() - before;
         eprintln!(

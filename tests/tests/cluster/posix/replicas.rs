@@ -157,6 +157,14 @@ fn a_shared_directory_earns_the_kernels_cache_again() {
     thread::sleep(Duration::from_secs(2));
     requests_of_page();
     assert!(requests_of_page() >= 100);
-    let fewest = (0..20).map(|_| requests_of_page()).min();
-    assert_in_time!(fewest < Some(10), "{fewest:?} requests for a page");
+
+    // The lease earns the cache with 1,000 answers, and the page after them fills it.
+    for _ in 0..10 {
+        requests_of_page();
+    }
+
+    // The cached answers can expire once meanwhile, which costs the requests of one page.
+    let requests = Vec::from_iter((0..20).map(|_| requests_of_page()));
+
+    assert_in_time!(requests.iter().sum::<u64>() < 300, "{requests:?}");
 }

@@ -66,17 +66,14 @@ async fn counting_costs_at_most_2_percent_of_a_synced_write() {
         files.push(file_in(&vfs, root, &number.to_string()).await);
     }
     commit_all(&vfs).await;
-    let fastest = |call: &dyn Fn(u32)| {
-        let round = || {
-            let start = tokio::time::Instant::now();
-            (0..CALLS).for_each(call);
-            start.elapsed() / CALLS
-        };
-        round().min(round()).min(round())
+    let mean_time = |call: &dyn Fn(u32)| {
+        let start = tokio::time::Instant::now();
+        (0..CALLS).for_each(call);
+        start.elapsed() / CALLS
     };
-    let same = fastest(&|_| count(&vfs, files[0], 1));
-    let forgotten = fastest(&|call| count(&vfs, files[call as usize % files.len()], 1));
-    let created = fastest(&|call| {
+    let same = mean_time(&|_| count(&vfs, files[0], 1));
+    let forgotten = mean_time(&|call| count(&vfs, files[call as usize % files.len()], 1));
+    let created = mean_time(&|call| {
         count(&vfs, root, 1);
         vfs.load
             .trees

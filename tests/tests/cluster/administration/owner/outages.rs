@@ -207,14 +207,19 @@ fn the_example_site_is_back_in_seconds() {
             .into_iter()
             .filter(|(name, ..)| wanted.split(',').any(|part| name.ends_with(part))),
     );
+    let mut late = Vec::new();
     let medians = std::thread::scope(|scope| {
         let _author = blog.keep_publishing(scope);
         blog.settle("the first start", &nodes);
         let visitors = Visitors::arrive(&home);
-        Vec::from_iter(cases.iter().map(|&(name, fault, role, _)| {
+        Vec::from_iter(cases.iter().map(|&(name, fault, role, limit_s)| {
             let mut runs = Vec::from_iter((0..brief_or_full(1, 3)).map(|_| {
                 let seconds = measure(&blog, (&pis, &mut nodes), (fault, role), &visitors);
                 eprintln!("one run: {}", row(name, &seconds));
+                if seconds[0] >= limit_s {
+                    late.push((name, seconds[0]));
+                }
+
                 seconds
             }));
             runs.sort_by(|one, other| one[0].total_cmp(&other[0]));
@@ -225,7 +230,5 @@ fn the_example_site_is_back_in_seconds() {
     for ((name, ..), seconds) in cases.iter().zip(&medians) {
         eprintln!("{}", row(name, seconds));
     }
-    for ((name, .., limit_s), seconds) in cases.iter().zip(&medians) {
-        assert_in_time!(seconds[0] < *limit_s, "{name}: {:.1} s", seconds[0]);
-    }
+    assert_in_time!(late.is_empty(), "seconds without the site: {late:.1?}");
 }
