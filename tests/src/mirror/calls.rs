@@ -96,7 +96,8 @@ fn random_path(top: &Path, rng: &mut StdRng) -> PathBuf {
     }
 }
 
-/// The kernel refuses to move a directory that it still knows under another parent. SEMANTICS.md promises that a stat helps.
+/// Known defect: the rename of a directory that another node has just moved can fail with ESTALE, because the kernel still
+/// knows it under its old parent. SEMANTICS.md promises that a stat helps, so this repeats the rename once after a stat.
 fn move_between(one: &Path, other: &Path, flags: RenameFlags) -> io::Result<()> {
     rename_with(one, other, flags).or_else(|error| {
         if error.raw_os_error() == Some(libc::ESTALE) && [one, other].map(Path::is_dir).contains(&true) {

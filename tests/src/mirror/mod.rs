@@ -63,7 +63,8 @@ impl MirrorRun<'_> {
             .collect();
         let pins = ["pin-mount1", "pin-mount2", "pin-mount3", "pin-cwd1", "pin-cwd2"]
             .map(|name| directories.choose(rng).unwrap().join(name));
-        // A program's own lookup of an old name can drop a mount. So the watcher only collects its events for now.
+        // Known defect: a program's own lookup of an old name can drop a mount (docs/SEMANTICS.md). So the watcher only
+        // collects its events for now.
         self.watcher.ask(&MirrorRequest::PinAndPause(pins.into()));
         self.burst(rng, 2);
         self.check_pins("end1");

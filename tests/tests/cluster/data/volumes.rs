@@ -372,7 +372,8 @@ fn commands_say_what_is_wrong() {
 #[test]
 fn the_restore_of_a_moved_volume_can_be_undone() {
     let cluster = Cluster::own("volume_moved", bramble_tests::Options::default());
-    // The silent node keeps its session only if the other daemons are older than its absence, and a quarter more.
+    // Known defect: a silent node loses its session if another daemon is younger than the absence and a quarter more,
+    // because that daemon cannot tell which files were opened (docs/design/leases.md). So the daemons age first.
     std::thread::sleep(Duration::from_secs(8));
     let (mover, node) = (cluster.node(cluster.follower()), cluster.node(cluster.leader()));
     sh(&mover.mount, "mkdir -p sites/old/inner; sync .");

@@ -29,8 +29,8 @@ pub(crate) fn with_links(test: &str) -> OwnCluster {
     };
     let cluster = Cluster::own(test, options);
     cluster.wait_voters();
-    // A daemon that has started during an absence cannot tell which files were opened. The absence counts a
-    // quarter longer.
+    // Known defect: a silent node loses its session if another daemon is younger than the absence and a quarter more,
+    // because that daemon cannot tell which files were opened (docs/design/leases.md). So the daemons age first.
     sleep(Duration::from_secs(8));
     cluster
 }
