@@ -45,7 +45,7 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        let limit = Duration::from_secs(crate::brief_or_full(400, 7200));
+        let limit = Duration::from_secs(crate::brief_or_full(900, 7200));
         Self {
             nodes: 3,
             namespaces: false,

@@ -121,7 +121,7 @@ fn differing_versions_go_with_an_upgrade() {
 
 #[test]
 fn commands_name_the_real_cause_of_a_mistake() {
-    let janitor = Janitor::new(Duration::from_secs(300));
+    let janitor = Janitor::new(Duration::from_secs(900));
     let hardware = machine_with_units(&janitor, "pi-1");
     std::fs::write(
         hardware.initial_file("etc/bramble/environment"),

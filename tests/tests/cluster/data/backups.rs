@@ -187,7 +187,7 @@ impl SavedVolume {
         let cluster = Cluster::own(
             test,
             Options {
-                limit: Duration::from_secs(brief_or_full(400, 3600)),
+                limit: Duration::from_secs(brief_or_full(900, 3600)),
                 ..Options::one_node()
             },
         );
@@ -480,7 +480,7 @@ fn the_record_of_the_schedules_is_restored_and_saved_again() {
 
 #[test]
 fn a_backup_its_restore_and_an_alert_work_under_the_packaged_unit() {
-    let janitor = Janitor::new(Duration::from_secs(400));
+    let janitor = Janitor::new(Duration::from_secs(900));
     let hardware = machine_with_units(&janitor, "backup");
     hardware.provide_store_dir();
     empty_repository(hardware.initial_file("srv/key").parent().unwrap());

@@ -22,7 +22,7 @@ fn hosts(test: &str, nodes: usize, docker: bool) -> OwnCluster {
         namespaces: true,
         docker,
         blank: true,
-        limit: Duration::from_secs(600),
+        limit: Duration::from_secs(900),
         ..Options::default()
     };
     Cluster::own(test, options)

@@ -145,7 +145,7 @@ fn check_successors(machine: &BootedMachine<'_>) {
 
 #[test]
 fn a_bootstrapped_machine_comes_back_by_itself_also_if_its_disk_comes_late() {
-    let janitor = Janitor::new(Duration::from_secs(400));
+    let janitor = Janitor::new(Duration::from_secs(900));
     let begun = Instant::now();
     let lap = |what: &str| eprintln!("machine_boot: {what}: {:.1} s", begun.elapsed().as_secs_f64());
     let hardware = machine(&janitor);

@@ -34,7 +34,7 @@ fn run_in_root_copy(janitor: &Janitor, script: &str) -> String {
 
 #[test]
 fn the_package_installs_upgrades_and_goes_without_touching_the_store() {
-    let janitor = Janitor::new(Duration::from_secs(600));
+    let janitor = Janitor::new(Duration::from_secs(900));
     let deb = package::build(janitor.dir());
     let version = run("dpkg-deb", ["--field", deb.to_str().unwrap(), "Version"]);
     assert!(

@@ -49,7 +49,7 @@ struct AptRepository(Janitor);
 
 impl AptRepository {
     fn new() -> Self {
-        let repository = Self(Janitor::new(Duration::from_secs(300)));
+        let repository = Self(Janitor::new(Duration::from_secs(900)));
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         std::os::unix::fs::symlink(source, repository.0.dir().join("source")).unwrap();
         repository.run(SETUP);

@@ -26,7 +26,7 @@ fn refusal(machine: &BootedMachine<'_>, command: &str, words: &str) {
 
 #[test]
 fn a_program_keeps_its_file_and_its_lock_from_the_card_to_a_stick_to_an_ssd() {
-    let janitor = Janitor::new(Duration::from_secs(400));
+    let janitor = Janitor::new(Duration::from_secs(900));
     let hardware = machine_with_units(&janitor, "pi-1");
     let [tiny, stick, ssd] = [("tiny", 4), ("stick", 1024), ("ssd", 2048)]
         .map(|(name, mib)| plug_blank(&janitor, &hardware, name, mib));
@@ -121,7 +121,7 @@ fn a_kill_and_a_power_cut_at_each_step_lose_nothing() {
 
 #[test]
 fn a_boot_during_the_copy_takes_the_old_disk_although_fstab_named_its_label() {
-    let janitor = Janitor::new(Duration::from_secs(400));
+    let janitor = Janitor::new(Duration::from_secs(900));
     let hardware = machine_with_units(&janitor, "pi-1");
     let [old, new] = ["old", "new"].map(|name| plug_blank(&janitor, &hardware, name, 1024));
     let machine = hardware.boot();

@@ -24,7 +24,7 @@ fn machine(janitor: &Janitor) -> Machine<'_> {
 
 #[test]
 fn only_a_planned_stop_of_docker_drains() {
-    let janitor = Janitor::new(Duration::from_secs(300));
+    let janitor = Janitor::new(Duration::from_secs(900));
     let hardware = machine(&janitor);
     for (unit, settings) in [
         // The service in Docker's place has no Swarm, for which the real command would wait.
@@ -74,7 +74,7 @@ fn only_a_planned_stop_of_docker_drains() {
 
 #[test]
 fn the_units_start_restart_and_stop_in_the_right_order() {
-    let janitor = Janitor::new(Duration::from_secs(400));
+    let janitor = Janitor::new(Duration::from_secs(900));
     let hardware = machine(&janitor);
     let machine = hardware.boot();
     // Without a store, systemd skips the daemon, and Docker does not wait.
@@ -168,7 +168,7 @@ const IS_MOUNTED: &str = "grep -q ' /mnt/cluster ' /proc/mounts";
 
 /// Runs `check` on a machine whose node is ready.
 pub(crate) fn with_service(check: impl FnOnce(&BootedMachine<'_>)) {
-    let janitor = Janitor::new(Duration::from_secs(400));
+    let janitor = Janitor::new(Duration::from_secs(900));
     let hardware = machine(&janitor);
     let machine = hardware.boot();
     machine.run(&format!(

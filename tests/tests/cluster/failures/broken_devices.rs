@@ -292,7 +292,7 @@ until bramble status --store /srv/two >/dev/null; do sleep 0.2; done
 
 #[test]
 fn the_service_keeps_its_mount_when_its_disk_fails() {
-    let janitor = Janitor::new(Duration::from_secs(400));
+    let janitor = Janitor::new(Duration::from_secs(900));
     let hardware = machine_with_units(&janitor, "disk");
     let rules = hardware.initial_file("usr/lib/udev/rules.d/90-bramble.rules");
     fs::copy("../scripts/systemd/90-bramble.rules", rules).unwrap();

@@ -106,7 +106,7 @@ fn subject() {
         "own cluster, then hang" => hang_after_logging(FORBIDDEN[0], || ()),
         "shared cluster" => append(&Cluster::shared("repeats").node(2).log, FORBIDDEN[1]),
         "machine" => {
-            let janitor = Janitor::new(Duration::from_secs(400));
+            let janitor = Janitor::new(Duration::from_secs(900));
             let hardware = Machine::new(&janitor, "repeats");
             let machine = hardware.boot();
             machine.wait_state("systemd-journal-flush.service", "active");

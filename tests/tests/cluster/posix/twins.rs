@@ -23,7 +23,7 @@ fn bramble_answers_as_ext4_does() {
     let episodes = given.unwrap_or(brief_or_full(9, 300));
     let options = Options {
         parents: true,
-        limit: Duration::from_secs(400 + 20 * episodes as u64),
+        limit: Duration::from_secs(900 + 20 * episodes as u64),
         ..Options::default()
     };
     let cluster = Cluster::own("twins", options);

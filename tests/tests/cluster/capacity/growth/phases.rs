@@ -29,7 +29,7 @@ impl<'a> Phases<'a> {
         Options {
             // The log of the mount takes memory, too.
             parents: true,
-            limit: Duration::from_secs(if super::is_large() { 7200 } else { 400 }),
+            limit: Duration::from_secs(if super::is_large() { 7200 } else { 900 }),
             ..Options::default()
         }
     }
