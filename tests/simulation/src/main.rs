@@ -172,6 +172,10 @@ fn main() -> ExitCode {
     };
     prepare(seed, &options);
     os::enter(seed, options.real_threads);
+    assert!(
+        std::fs::read_link("/proc/self/ns/mnt").is_err(),
+        "the run would depend on the processes of this machine"
+    );
     let report = run::simulate(seed, &options);
     os::leave();
     if options.json {

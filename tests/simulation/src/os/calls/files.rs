@@ -70,6 +70,11 @@ replace! {
         text(path).filter(|path| !["", "/"].contains(path)).map(|_| Err(libc::ENOENT))
     }
 
+    // The number of a simulated thread can be that of a real process, whose namespaces a daemon would read.
+    fn readlink(path: *const c_char, target: *mut c_char, len: usize) -> isize {
+        Some(Err(libc::ENOENT))
+    }
+
     fn statfs64(path: *const c_char, found: *mut c_void) -> c_int {
         Some(Err(libc::ENOENT))
     }
