@@ -9,6 +9,7 @@ pub mod blocking;
 pub mod clock;
 pub mod compression;
 pub mod disk;
+pub mod invariants;
 pub mod journal;
 pub mod kv;
 pub mod latency;

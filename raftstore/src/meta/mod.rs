@@ -3,6 +3,7 @@
 //! [`MetaStore::apply`] runs [`Op`]s. Its result depends only on the state and the proposal. [`Reader`] reads
 //! the state. [`Event`]s tell the node what changed.
 
+mod accounts;
 mod applied;
 mod apply;
 mod batch;

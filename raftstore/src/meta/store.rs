@@ -9,9 +9,11 @@ use openraft::entry::RaftEntry;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
+use super::accounts::SpaceAccounts;
 use super::lock_index::CommittedLocks;
 use super::{AppliedState, Event, Observer, Reader, Txn, UnfitChanges, apply};
 use crate::disk::Disk;
+use crate::invariants::Checked;
 use crate::kv::{Batch, Engine, Generation, KeyRange, KvError, Read, Scan, StoreDir, StoreOptions};
 use crate::raft::{Answer, Entry, StoredMembership};
 use crate::snapshot::{LiveSnapshot, ReceivedSnapshot, SnapshotReceiver};
@@ -26,7 +28,7 @@ pub struct MetaStore {
     /// Each batch that may change locks must be written through this.
     locks: Arc<CommittedLocks>,
     /// Locked while the state changes, which may wait for the device.
-    writer: Mutex<()>,
+    writer: Mutex<Box<Checked<SpaceAccounts>>>,
     state: Mutex<AppliedState>,
     observers: RwLock<Vec<Arc<dyn Observer>>>,
     applied: watch::Sender<u64>,
@@ -116,12 +118,13 @@ impl MetaStore {
         // announced.
         engine.flush()?;
         let current = Arc::new(SharedGeneration(RwLock::new(generation.clone())));
+        let accounts = SpaceAccounts::new(current.clone());
         Ok(Self {
             dir: generation.dir().clone(),
             locks: Arc::new(CommittedLocks::new(current.clone())),
+            writer: Mutex::new(Box::new(Checked::new(accounts))),
             current,
             applied: watch::Sender::new(state.index()),
-            writer: Mutex::default(),
             state: Mutex::new(state),
             observers: RwLock::default(),
             unfit: Mutex::new(unfit),
@@ -260,7 +263,9 @@ impl MetaStore {
     /// Applies entries in log order and returns their answers. If the device becomes full, the result has
     /// only the answers of the entries that were applied. Blocks on the device.
     pub fn apply(&self, entries: &[Entry]) -> Result<Vec<Answer>, KvError> {
-        let _writer = self.writer.lock();
+        let mut writer = self.writer.lock();
+        let _change = writer.change();
+
         let mut answers = Vec::with_capacity(entries.len());
         while answers.len() < entries.len() {
             let done = answers.len();
@@ -356,7 +361,9 @@ impl MetaStore {
     /// other readers see the new one. If the device is full, the state does not change, and the call can be
     /// repeated once there is space. Blocks on the device.
     pub fn install(&self, received: &ReceivedSnapshot) -> Result<(), KvError> {
-        let _writer = self.writer.lock();
+        let mut writer = self.writer.lock();
+        let _change = writer.change();
+
         let (applied, new) = received.parts(&self.dir)?;
         let old = self.current.generation();
         let unfit = self.unfit_changes();

@@ -63,6 +63,9 @@ use crate::faults::Fault;
 use crate::run::RunStyle;
 use crate::scenarios::Scenario;
 
+/// The default of `--checked-parts`. The time for the checks grows with it.
+const CHECKED_PARTS: usize = 256;
+
 /// Simulates clusters of three to seven nodes, with faults. The same seed and options give the same run.
 #[derive(Debug, Parser)]
 #[command(name = "scripts/simulate")]
@@ -127,6 +130,10 @@ struct Options {
     /// Plays this sequence of failures before the first round, on a cluster that suits it
     #[arg(long, conflicts_with_all = ["nodes", "without_data"])]
     scenario: Option<Scenario>,
+    /// Checks the invariants of a structure after each change while it has at most so many parts, and less often
+    /// beyond. 0 checks nothing. The run stays the same
+    #[arg(long, value_name = "PARTS")]
+    checked_parts: Option<usize>,
 }
 
 impl Options {
@@ -149,6 +156,7 @@ impl Options {
         options.extend(self.without_data.map(|nodes| format!("--without-data={nodes}")));
         let scenario = self.scenario.and_then(|scenario| scenario.to_possible_value());
         options.extend(scenario.map(|value| format!("--scenario={}", value.get_name())));
+        options.extend(self.checked_parts.map(|parts| format!("--checked-parts={parts}")));
         options
     }
 }
@@ -203,6 +211,7 @@ fn prepare(seed: u64, options: &Options) {
         std::env::remove_var("NOTIFY_SOCKET");
         std::env::remove_var("WATCHDOG_USEC");
     }
+    raftstore::invariants::turn_on(options.checked_parts.unwrap_or(CHECKED_PARTS));
     trace::start(
         options.trace,
         if options.debug {

@@ -157,7 +157,7 @@ impl WriteBehindState {
         if open_bytes > self.options.closed_bytes_max {
             return Ok(false);
         }
-        self.pending.queue_closed(ino)?;
+        self.pending.change().queue_closed(ino)?;
         Ok(true)
     }
 

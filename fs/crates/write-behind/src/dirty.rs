@@ -46,6 +46,24 @@ impl Layer {
         self.bytes
     }
 
+    pub(super) fn range_count(&self) -> usize {
+        self.ranges.len()
+    }
+
+    /// Whether no two ranges overlap, and `bytes` is their sum.
+    pub(super) fn is_consistent(&self) -> bool {
+        let mut end = 0;
+        let mut bytes = 0;
+        for (offset, data) in self.ranges() {
+            if offset < end {
+                return false;
+            }
+            end = offset + data.len() as u64;
+            bytes += data.len();
+        }
+        bytes == self.bytes
+    }
+
     pub(super) fn write(&mut self, offset: u64, data: Bytes) {
         if data.is_empty() {
             return;

@@ -1,6 +1,8 @@
 //! Uncommitted bytes of one file. Writes go into the newest layer. Below it are *parts*, which are being stored, or have
 //! their place in the queue.
 
+mod invariants;
+
 use std::collections::VecDeque;
 use std::ops::RangeBounds;
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use raftstore::clock::Moment;
 use raftstore::compression::{PROBE_BYTES, looks_random};
 use raftstore::meta::{FileState, Ino, Piece, ProjectId};
 
+pub(super) use self::invariants::QueuedParts;
 use super::dirty::{Layer, runs};
 
 /// Longest run of bytes in one piece. It fits into a chunk.
@@ -148,6 +151,11 @@ impl Sizes {
 }
 
 /// Uncommitted bytes of one file.
+///
+/// # Invariants
+/// - The batched parts come first, then the other queued ones, then one that is being stored.
+/// - The parts are in the order of their changes, and no closed part follows an open one.
+/// - The file has uncommitted changes, no layer has a byte twice, and each total is its sum.
 pub(super) struct DirtyFile {
     /// The project whose quota the bytes use.
     project: ProjectId,

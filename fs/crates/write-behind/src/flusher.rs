@@ -217,7 +217,7 @@ impl WriteBehindShared {
         {
             let mut state = self.state();
             if state.session == Some(session) {
-                state.pending.end_store(&job, stored)?;
+                state.pending.change().end_store(&job, stored)?;
                 state.complete_flushes();
             }
         }
@@ -269,7 +269,7 @@ impl WriteBehindShared {
                 let now = self.now();
                 let mut state = self.state();
                 if state.session == Some(session) {
-                    state.pending.commit();
+                    state.pending.change().commit();
                     // Other nodes can see the new files now, so the leader must know who has their leases.
                     if let Some(claim) = state.leases.claim() {
                         state.send_to_leader(claim);

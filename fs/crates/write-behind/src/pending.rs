@@ -2,6 +2,7 @@
 //! their effect, and the written bytes of each file.
 
 mod batch;
+mod invariants;
 mod locks;
 mod usage;
 
@@ -10,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftstore::clock::Moment;
+use raftstore::invariants::Checked;
 use raftstore::kv::KvError;
 use raftstore::meta::{
     AttrChange, BatchItem, Event, Ino, Inode, Lock, LockOwner, MetaError, NO_PROJECT, Op, Overlay, ProjectId,
@@ -79,9 +81,16 @@ pub(super) enum Files {
 }
 
 /// Changes that are not committed yet.
+///
+/// # Invariants
+/// - The numbers in the queue rise, and none counts as committed.
+/// - The queue and its batch have one entry for each part that a file has given them.
+/// - The totals of the node and of each project are the sums of the queue and of the files.
+/// - The overlay has the record of each dirty file, and lists no committed change.
+/// - Each file keeps the invariants of a [`DirtyFile`].
 pub(super) struct Pending {
     log: Arc<MountLog>,
-    overlay: Overlay,
+    overlay: Checked<Overlay>,
     queue: VecDeque<Queued>,
     /// The names and values in `queue`. The overlay has only the last value of an attribute.
     value_bytes: usize,
@@ -106,7 +115,7 @@ impl Pending {
     pub(super) fn new(base: &Reader, log: Arc<MountLog>) -> Self {
         Self {
             log,
-            overlay: Overlay::new(base),
+            overlay: Checked::new(Overlay::new(base)),
             queue: VecDeque::new(),
             value_bytes: 0,
             dirty: BTreeMap::new(),
@@ -267,7 +276,7 @@ impl Pending {
 
     /// Applies a change in memory, to be committed later. `leases` are those that it needs. A refused
     /// change has no effect. The queue and the mount log get the result, never the request.
-    pub(super) fn change(
+    pub(super) fn apply(
         &mut self,
         proposal: &Proposal,
         leases: &[LeaseKey],
@@ -275,7 +284,7 @@ impl Pending {
     ) -> Result<Result<(Reply, Vec<Event>), MetaError>, KvError> {
         let number = self.number + 1;
         let earlier_locks = self.locks_of_owner(&proposal.op)?;
-        let (reply, events) = match self.overlay.apply(number, proposal)? {
+        let (reply, events) = match self.overlay.change().apply(number, proposal)? {
             Ok(done) => done,
             Err(error) => return Ok(Err(error)),
         };
@@ -486,31 +495,6 @@ impl Pending {
         self.projects.retain(|_, usage| *usage != PendingUsage::default());
         self.drop_overlay_rows(self.newest_before(0));
         self.log.batch_done();
-        self.check_queue();
-    }
-
-    /// Checks the totals and the order of the queue.
-    fn check_queue(&self) {
-        debug_assert_eq!(
-            self.sizes,
-            self.dirty
-                .values()
-                .map(DirtyFile::sizes)
-                .fold(Sizes::default(), Sizes::plus)
-        );
-        debug_assert!(
-            self.queue.iter().is_sorted_by(|a, b| a.number < b.number),
-            "changes would commit out of order"
-        );
-        debug_assert!(
-            self.committed <= self.newest_before(0),
-            "a queued change counts as committed"
-        );
-        debug_assert_eq!(
-            self.projects.values().map(|usage| usage.changes).sum::<usize>(),
-            self.changes(0).filter(|change| change.effect.is_some()).count(),
-            "the quotas count other changes than the queue has"
-        );
     }
 
     /// Drops the overlay's rows of all changes up to this number. Rows of files with uncommitted bytes stay.
@@ -522,6 +506,7 @@ impl Pending {
         }
         let dirty = &self.dirty;
         self.overlay
+            .change()
             .committed(self.committed, |ino| dirty.contains_key(&ino));
     }
 
@@ -535,7 +520,7 @@ impl Pending {
         self.sizes = Sizes::default();
         self.batched = 0;
         self.projects.clear();
-        self.overlay.clear();
+        self.overlay.change().clear();
         self.committed = self.number;
         inodes
     }

@@ -75,7 +75,10 @@ impl WriteBehindState {
                     .pending
                     .streamed_files(self.options.background_bytes.min(large_bytes / 2));
             }
-            let job = self.pending.store_files(files.into_iter(), large_bytes)?;
+            let job = self
+                .pending
+                .change()
+                .store_files(files.into_iter(), large_bytes)?;
             if let Some(job) = job {
                 self.note_storing(job.files.iter().map(|(ino, _)| *ino));
                 return Ok(FlushPlan::StoreFiles(session, job));
@@ -83,9 +86,10 @@ impl WriteBehindState {
         }
         if !running.committing && (selection.needs_batch || has_stored || self.begin_early_commit(now)) {
             for ino in selection.small {
-                self.pending.queue_bytes_of(ino)?;
+                self.pending.change().queue_bytes_of(ino)?;
             }
-            if let Some(batch) = self.pending.next_batch(self.options.batch_changes_max) {
+            let batch = self.pending.change().next_batch(self.options.batch_changes_max);
+            if let Some(batch) = batch {
                 let pending = &self.pending;
                 self.due.retain(|ino| pending.is_active(*ino));
                 self.flush_requests.mark_batched();

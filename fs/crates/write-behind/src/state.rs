@@ -14,6 +14,7 @@ use bramble_backend::mount_log::{EarlierLog, FenceCause, MountLog};
 use bramble_backend::{AnswerKind, BackendError, CacheStamp, CachedAnswer, Losses, ReadSet};
 use bytes::Bytes;
 use raftstore::clock::{Moment, Timestamp};
+use raftstore::invariants::Checked;
 use raftstore::kv::KvError;
 use raftstore::meta::{Event, Ino, MetaError, Op, Proposal, Reader, Refusal, RenameMode, Reply, SessionId};
 
@@ -96,7 +97,7 @@ pub(super) struct WriteBehindState {
     /// Leases may be used until this moment.
     pub(super) valid_until: Moment,
     pub(super) leases: LeaseCache,
-    pub(super) pending: Pending,
+    pub(super) pending: Checked<Pending>,
     reader: Reader,
     /// Reads the committed state alone.
     base: Reader,
@@ -132,7 +133,7 @@ pub(super) struct WriteBehindState {
 
 impl WriteBehindState {
     pub(super) fn new(base: &Reader, options: WriteBehindOptions, log: Arc<MountLog>) -> Self {
-        let pending = Pending::new(base, Arc::clone(&log));
+        let pending = Checked::new(Pending::new(base, Arc::clone(&log)));
         Self {
             budget: MemoryBudget::minimum(&options),
             queue_limit: QueueLimit::new(options.queued_max),
@@ -307,7 +308,7 @@ impl WriteBehindState {
         self.leases.clear();
         self.flush_requests.complete(&self.pending);
         let (queued, names) = (self.pending.queued(), self.pending.has_names());
-        let lost = self.pending.clear();
+        let lost = self.pending.change().clear();
         if let Some(&ino) = lost.first() {
             tracing::error!(
                 changes = queued,
@@ -336,7 +337,7 @@ impl WriteBehindState {
     /// Completes the flushes whose changes are committed. Returns their number.
     pub(super) fn complete_flushes(&mut self) -> usize {
         if self.flush_requests.iter().next().is_some() {
-            self.pending.drop_committed_rows();
+            self.pending.change().drop_committed_rows();
         }
         self.flush_requests.complete(&self.pending)
     }
@@ -660,7 +661,8 @@ impl WriteBehindState {
             op,
             payload: requested.payload.clone(),
         };
-        let (reply, events) = match self.pending.change(&proposal, keys, requested.now)? {
+        let answer = self.pending.change().apply(&proposal, keys, requested.now)?;
+        let (reply, events) = match answer {
             Ok(done) => done,
             Err(error) => return Ok(Attempt::Refused(error)),
         };
@@ -673,7 +675,7 @@ impl WriteBehindState {
             && offset + (proposal.payload.len() as u64) < inode.size
             && self.leases.is_synced(*ino)
         {
-            self.pending.note_pages(*ino);
+            self.pending.change().note_pages(*ino);
         }
         if let (Op::Create { .. }, Reply::Inode(inode)) = (&proposal.op, &reply) {
             self.reserved_inodes.start += 1;
@@ -717,7 +719,7 @@ impl WriteBehindState {
                 op: change.op.clone(),
                 payload: payload.map_err(BackendError::stopped)?,
             };
-            let refusal = match self.pending.change(&proposal, &change.leases, now)? {
+            let refusal = match self.pending.change().apply(&proposal, &change.leases, now)? {
                 Ok((Reply::Blocked(_), _)) => Some(Refusal::Busy.into()),
                 answer => answer.err(),
             };
@@ -739,7 +741,7 @@ impl WriteBehindState {
             if let Op::Write { ino, .. } | Op::SetAttr { ino, .. } = change.op
                 && self.pending.is_active(ino)
             {
-                self.pending.queue_closed(ino)?;
+                self.pending.change().queue_closed(ino)?;
                 self.queue_due = self.pending.number();
             }
         }
@@ -761,7 +763,7 @@ impl WriteBehindState {
         let unnamed = self.reader.inode(ino)?.is_none_or(|inode| inode.nlink == 0);
         let unreadable = unnamed && !is_open();
         if unreadable {
-            self.pending.forget_bytes(ino);
+            self.pending.change().forget_bytes(ino);
         }
         Ok(unreadable)
     }

@@ -101,6 +101,23 @@ impl LockIndex {
         }
     }
 
+    /// Finds a file whose locks lack the effect of one of the `rows` that the index has followed.
+    pub(super) fn stale_file<T>(
+        &self,
+        rows: &BTreeMap<Bytes, T>,
+        value_of: impl Fn(&T) -> Option<&Bytes>,
+    ) -> Option<Ino> {
+        for (ino, locks) in &self.files {
+            let mut followed = locks.clone();
+            let changed =
+                rows_of(rows, *ino).try_for_each(|(key, row)| change_row(&mut followed, key, value_of(row)));
+            if changed.is_err() || !followed.iter().eq(locks.iter()) {
+                return Some(*ino);
+            }
+        }
+        None
+    }
+
     fn insert(&mut self, ino: Ino, locks: FileLocks) {
         self.remove(ino);
         if self.weight_locks + weight_locks(&locks) > INDEXED_LOCKS_MAX {

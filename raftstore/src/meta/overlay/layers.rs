@@ -25,7 +25,7 @@ pub(super) struct Row {
 }
 
 impl Row {
-    fn bytes(&self, key: &Bytes) -> usize {
+    pub(super) fn bytes(&self, key: &Bytes) -> usize {
         ROW_OVERHEAD_BYTES + key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
@@ -37,7 +37,7 @@ pub(super) struct Changes {
     /// Estimate of their memory.
     pub(super) bytes: usize,
     /// The base's locks with the changes on top.
-    locks: Mutex<LockIndex>,
+    pub(super) locks: Mutex<LockIndex>,
 }
 
 impl Changes {

@@ -1,5 +1,6 @@
 //! Changes of this node that are not committed yet, on top of the committed state.
 
+mod invariants;
 mod layers;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,12 @@ use layers::{Changes, Layers, Row};
 /// [`super::MetaStore::apply`], so the log leads to the same state.
 ///
 /// One thread changes an overlay. Others can read through [`Overlay::reader`] at the same time.
+///
+/// # Invariants
+/// - Each row is listed under its last change, and each listed key has a row.
+/// - The estimate of the memory is the sum of the rows.
+/// - The entries by name and those by cookie are the same.
+/// - The index of locks shows each row of the files that it has.
 pub struct Overlay {
     layers: Arc<Layers>,
     /// The changed keys by the number of their change. A key that was changed under several numbers is listed
@@ -112,6 +119,18 @@ impl Overlay {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.layers.read().rows.is_empty()
+    }
+
+    /// Whether the overlay has a change of this inode's record.
+    #[must_use]
+    pub fn has_record(&self, ino: Ino) -> bool {
+        self.layers.read().rows.contains_key(&keys::inode(ino)[..])
+    }
+
+    /// The number of the first change that [`Overlay::committed`] has not covered.
+    #[must_use]
+    pub fn oldest_change(&self) -> Option<u64> {
+        self.touched.keys().next().copied()
     }
 
     /// Reads the committed state with the changes on top, including later ones. A long listing may or may not

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use crate::kv::{KvError, Read, prefix_range};
+use crate::meta::accounts::SpaceTally;
 use crate::meta::history;
 use crate::meta::keys::{self, Table};
 use crate::meta::tables::{self, NamedEntry};
 use crate::meta::volume_tables;
 use crate::meta::{
-    CHARGED_ROWS_LEVEL, ChunkId, Dirent, EXTENT_CHARGE_BYTES, FOREIGN_NAMES_LEVEL, FileKind, Ino, Inode,
-    Lock, NO_PROJECT, ProjectId, ProjectKind, RESERVATIONS_LEVEL, ROOT_INO, Reader, SessionId, Source,
-    Suspension, Usage, VolumeHold, name_charge_bytes, value,
+    ChunkId, FOREIGN_NAMES_LEVEL, FileKind, Ino, Inode, Lock, NO_PROJECT, ProjectId, ProjectKind, ROOT_INO,
+    Reader, SessionId, Source, Suspension, VolumeHold, value,
 };
 
 /// Checks the whole state. Returns a sentence for each inconsistency. Keeps all inodes in memory, so it is
@@ -45,42 +45,15 @@ pub fn broken_rules(reader: &Reader) -> Result<Vec<String>, KvError> {
     check.foreign_names()?;
     check.orphans()?;
     check.extents()?;
-    check.reservations()?;
     check.walks()?;
     check.xattrs()?;
     check.sessions()?;
     check.projects()?;
     check.volumes()?;
+    if let Err(error) = SpaceTally::read(kv)?.check() {
+        check.broken.push(error.to_string());
+    }
     Ok(check.broken)
-}
-
-/// The charges for names and extents that the use of each project must contain.
-pub(crate) fn row_charges(kv: &dyn Read) -> Result<BTreeMap<ProjectId, u64>, KvError> {
-    let mut charges = BTreeMap::new();
-    if tables::feature_level(kv)? < CHARGED_ROWS_LEVEL {
-        return Ok(charges);
-    }
-    let recounts = volume_tables::recounts(kv)?;
-    for table in [Table::EntryByName, Table::Extent] {
-        for pair in kv.scan(prefix_range(&keys::table(table)), false) {
-            let (key, coded) = pair?;
-            let project = tables::inode(kv, part(&key, 1))?.map_or(NO_PROJECT, |owner| owner.project);
-            if table == Table::EntryByName {
-                let entry: Dirent = value::decode("an entry", &coded)?;
-                if volume_tables::awaits_adoption(kv, project, part(&key, 1), entry.cookie)? {
-                    continue;
-                }
-            }
-            if project != NO_PROJECT && !volume_tables::awaits_recount(kv, &recounts, project, &key)? {
-                let bytes = match table {
-                    Table::Extent => EXTENT_CHARGE_BYTES,
-                    _ => name_charge_bytes(&key[9..]),
-                };
-                *charges.entry(project).or_default() += bytes as u64;
-            }
-        }
-    }
-    Ok(charges)
 }
 
 pub(super) fn rows<T: DeserializeOwned>(kv: &dyn Read, table: Table) -> Result<Vec<(Bytes, T)>, KvError> {
@@ -262,9 +235,8 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Checks extents, the totals of their bytes, and chunk references.
+    /// Checks extents and chunk references.
     fn extents(&mut self) -> Result<(), KvError> {
-        let mut allocated: BTreeMap<Ino, u64> = BTreeMap::new();
         let mut refs = super::check_history::chunk_refs(self.kv)?;
         let mut last = (0, 0);
         for (key, row) in rows::<tables::ExtentValue>(self.kv, Table::Extent)? {
@@ -277,8 +249,6 @@ impl Check<'_> {
                 format!("extents of {ino} overlap at {end}")
             });
             last = (ino, end);
-            let sum = allocated.entry(ino).or_default();
-            *sum = sum.saturating_add(row.len);
             let file = self
                 .inodes
                 .get(&ino)
@@ -293,19 +263,6 @@ impl Check<'_> {
                 });
             }
         }
-        let mut usage = Usage::default();
-        for (ino, inode) in self.inodes.clone() {
-            usage.inodes += 1;
-            usage.allocated_bytes = usage.allocated_bytes.saturating_add(inode.allocated_bytes);
-            let sum = allocated.get(&ino).copied().unwrap_or(0);
-            self.rule(inode.allocated_bytes == sum, || {
-                format!("inode {ino} has {sum} allocated bytes")
-            });
-        }
-        let stored = tables::usage(self.kv)?;
-        self.rule(stored == usage, || {
-            format!("the usage is {stored:?}, should be {usage:?}")
-        });
         let mut counted = BTreeMap::new();
         for (key, bytes) in rows::<u64>(self.kv, Table::ChunkRef)? {
             counted.insert(
@@ -322,42 +279,6 @@ impl Check<'_> {
         self.rule(counted == refs, || {
             format!("chunk references are {counted:?}, should be {refs:?}")
         });
-        Ok(())
-    }
-
-    fn reservations(&mut self) -> Result<(), KvError> {
-        let sweep = history::sweep(self.kv, history::RESERVATIONS_SWEEP)?;
-        let is_counting = tables::feature_level(self.kv)? >= RESERVATIONS_LEVEL;
-        let mut unwritten: BTreeMap<Ino, u64> = BTreeMap::new();
-        for (key, row) in rows::<tables::ExtentValue>(self.kv, Table::Extent)? {
-            if is_counting
-                && row.source == Source::Zero
-                && sweep.as_ref().is_none_or(|sweep| key < sweep.next_key)
-            {
-                *unwritten.entry(part(&key, 1)).or_default() += row.len;
-            }
-        }
-        let mut total = 0_u64;
-        for (key, bytes) in rows::<u64>(self.kv, Table::Reservation)? {
-            unwritten.entry(part(&key, 1)).or_default();
-            total = total.saturating_add(bytes);
-        }
-        self.rule(tables::reserved_bytes(self.kv)? == total, || {
-            format!("the reserved bytes should be {total}")
-        });
-        for (ino, bytes) in unwritten {
-            let project = self.inodes.get(&ino).map_or(NO_PROJECT, |inode| inode.project);
-            let reserved = tables::reserved_bytes_of(self.kv, ino)?;
-            let holds = match volume_tables::project(self.kv, project)?.map(|project| project.kind) {
-                Some(ProjectKind::Snapshot) => reserved == 0,
-                // It may have been a snapshot.
-                Some(ProjectKind::Removed | ProjectKind::Replaced) => reserved <= bytes,
-                _ => reserved == bytes,
-            };
-            self.rule(holds, || {
-                format!("inode {ino} reserves {reserved} for {bytes} unwritten bytes")
-            });
-        }
         Ok(())
     }
 
@@ -447,45 +368,18 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Checks that each project's use is the sum of its inodes, and that directories belong to the right
-    /// project.
+    /// Checks that directories belong to the right project.
     fn projects(&mut self) -> Result<(), KvError> {
-        let mut used: BTreeMap<ProjectId, Usage> = BTreeMap::new();
-        for inode in self.inodes.values().filter(|inode| inode.project != NO_PROJECT) {
-            let usage = used.entry(inode.project).or_default();
-            usage.inodes += 1;
-            usage.allocated_bytes = usage.allocated_bytes.saturating_add(inode.allocated_bytes);
-            if tables::is_charged(self.kv, inode.ino)? {
-                let bytes = inode.target.len() + tables::xattr_bytes(self.kv, inode.ino)?;
-                usage.allocated_bytes = usage.allocated_bytes.saturating_add(bytes as u64);
-            }
-        }
         let mut projects = volume_tables::projects(self.kv)?;
-        if !projects.is_empty() {
-            for (project, bytes) in row_charges(self.kv)? {
-                let usage = used.entry(project).or_default();
-                usage.allocated_bytes = usage.allocated_bytes.saturating_add(bytes);
-            }
-        }
-        let dissolving = dissolving(self.kv)?;
-        projects.retain(|project| !dissolving.contains(&project.id));
-        used.retain(|project, _| !dissolving.contains(project));
+        projects.retain(|project| project.kind != ProjectKind::Dissolving);
         let roots: BTreeMap<ProjectId, Ino> = projects
             .iter()
             .map(|project| (project.id, project.root))
             .collect();
         for project in projects {
-            let counted = match history::split_ino(project.root) {
-                Some(_) => project.usage,
-                None => used.remove(&project.id).unwrap_or_default(),
-            };
-            self.rule(project.usage == counted, || {
-                format!(
-                    "project {} uses {counted:?}, but says {:?}",
-                    project.id, project.usage
-                )
+            self.rule(project.usage.inodes > 0, || {
+                format!("project {} is empty", project.id)
             });
-            self.rule(counted.inodes > 0, || format!("project {} is empty", project.id));
             let root = self.find(project.root)?;
             let of_root = root
                 .as_ref()
@@ -495,7 +389,6 @@ impl Check<'_> {
                 format!("the directory of project {} is {of_root:?}", project.id)
             });
         }
-        self.rule(used.is_empty(), || format!("projects are missing: {used:?}"));
         let adoptions = volume_tables::adoptions(self.kv)?;
         for (ino, inode) in self.inodes.clone() {
             let above = self.inodes.get(&inode.parent).map(|parent| parent.project);

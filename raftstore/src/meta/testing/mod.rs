@@ -18,8 +18,6 @@ use crate::kv::KvError;
 use crate::raft::{Entry, LogId};
 
 pub use check::broken_rules;
-#[cfg(test)]
-pub(crate) use check::row_charges;
 
 /// A store in memory for a cluster of one node with one session. A counter replaces Raft's log.
 pub struct LocalMeta {

@@ -23,6 +23,7 @@ use super::{
 };
 
 mod bypass;
+mod invariants;
 mod ranges;
 
 pub use bypass::TakenLeases;
@@ -118,6 +119,16 @@ struct QueuedRequest {
 }
 
 /// All leases that one leader has granted or taken over.
+///
+/// # Invariants
+/// - No two sessions hold conflicting leases of one key.
+/// - A range is recalled while another session holds an exclusive lease in it.
+/// - Each session lists exactly the leases that it holds, and counts the recalled ones.
+/// - Each waiting request is listed by its session and by its keys, and no other one is.
+/// - Each entry has a holder or a waiting request.
+/// - No session has got a grant while a report is awaited.
+/// - After all reports, a request waits only for recalled leases and for earlier requests.
+/// - The record of a bypassed session has each range that another session holds.
 #[derive(Debug)]
 pub struct LeaseTable {
     entries: BTreeMap<LeaseKey, LeaseEntry>,
@@ -496,13 +507,6 @@ impl LeaseTable {
             to_check.extend(self.waiting(key));
             self.remove_if_unused(key);
         }
-        debug_assert!(
-            self.entries
-                .values()
-                .flat_map(|entry| &entry.holders)
-                .all(|holder| holder.session != session),
-            "a lease outlives its session"
-        );
         to_check
     }
 

@@ -57,13 +57,15 @@ impl ChunkStore {
     pub(crate) fn set_expiring(&self, id: ChunkId, lasting_bytes: u64, span: SnapshotSpan) {
         let mut index = self.shared.index();
         if let Some(at) = index.get(id) {
-            index.set_shadow(id, at.unused_blocks_beside(lasting_bytes), span);
+            index
+                .change()
+                .set_shadow(id, at.unused_blocks_beside(lasting_bytes), span);
         }
     }
 
     /// Records that no expiring snapshot holds a part of the chunk.
     pub(crate) fn clear_expiring(&self, id: ChunkId) {
-        self.shared.index().remove_shadow(id);
+        self.shared.index().change().remove_shadow(id);
     }
 
     /// The recorded bytes that outlast the expiring snapshots. `None` if these hold no part of the chunk.

@@ -85,7 +85,9 @@ impl ChunkStore {
     pub(crate) fn set_used_bytes(&self, id: ChunkId, used_bytes: u64) -> u64 {
         let mut index = self.shared.index();
         let Some(at) = index.get(id) else { return 0 };
-        index.set_unused_blocks(id, at.unused_blocks_beside(used_bytes));
+        index
+            .change()
+            .set_unused_blocks(id, at.unused_blocks_beside(used_bytes));
         let garbage_blocks = index.get(id).map_or(0, Location::garbage_blocks);
         at_block(garbage_blocks.saturating_sub(at.garbage_blocks()))
     }

@@ -1,5 +1,7 @@
 //! The in-memory index: where each chunk is.
 
+mod invariants;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
@@ -210,6 +212,14 @@ pub struct Pack {
 }
 
 /// The in-memory index.
+///
+/// # Invariants
+/// - Each chunk has blocks of its own among the records of a known pack.
+/// - Each pack counts its live chunks, and their live, garbage and expiring blocks.
+/// - Each total is the sum of the chunks or of their shadows.
+/// - A shadow has the size of its chunk, and more unused blocks.
+/// - The list of damaged chunks has exactly those that are marked as damaged.
+/// - Each pack without a live chunk is listed as empty.
 #[derive(Debug, Default)]
 pub struct Index {
     chunks: ChunkMap,
@@ -492,40 +502,7 @@ impl Index {
             Some(pack) => pack.live_blocks == 0,
             None => false,
         });
-        if cfg!(debug_assertions) && !dead.is_empty() {
-            self.check_counts();
-        }
         dead
-    }
-
-    /// Compares the running counts with the chunks.
-    fn check_counts(&self) {
-        let chunks = || self.chunks.after(None);
-        let mut counts = BTreeMap::<u32, [u32; 3]>::new();
-        for (id, at) in chunks() {
-            let [live, garbage, expiring] = counts.entry(at.pack).or_default();
-            *live += at.size().blocks();
-            *garbage += at.garbage_blocks();
-            *expiring += self.shadow(id).map_or(0, |shadow| shadow.blocks(at));
-        }
-        for (number, pack) in &self.packs {
-            let counted = counts.remove(number).unwrap_or_default();
-            debug_assert_eq!(
-                [pack.live_blocks, pack.inner_garbage_blocks, pack.expiring_blocks],
-                counted,
-                "pack {number} counts other blocks than its chunks have"
-            );
-            debug_assert!(
-                pack.live_blocks > 0 || self.empty.contains(number),
-                "the empty pack {number} would never be deleted"
-            );
-        }
-        debug_assert!(counts.is_empty(), "a chunk is in a deleted pack");
-        let damaged = chunks().filter(|(_, at)| at.is_damaged()).map(|(id, _)| id);
-        debug_assert!(
-            damaged.eq(self.damaged.iter().copied()),
-            "repair has another list of damaged chunks"
-        );
     }
 
     /// In tests, counts the chunks or packs that a search visits.

@@ -98,8 +98,10 @@ impl ChunkStore {
 
         let mut index = self.shared.index();
         match chunk.shadow {
-            Some(shadow) => index.set_shadow_measured(chunk.id, shadow, garbage_blocks),
-            None => index.set_measured(chunk.id, chunk.at, garbage_blocks),
+            Some(shadow) => index
+                .change()
+                .set_shadow_measured(chunk.id, shadow, garbage_blocks),
+            None => index.change().set_measured(chunk.id, chunk.at, garbage_blocks),
         }
     }
 

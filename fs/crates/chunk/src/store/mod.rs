@@ -41,6 +41,7 @@ use std::thread::JoinHandle;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::disk::{Disk, Space};
+use raftstore::invariants::Checked;
 use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
 use tokio::sync::{Semaphore, oneshot, watch};
 
@@ -119,7 +120,7 @@ struct StoreInner {
     options: StoreOptions,
     files: PackFiles,
     buffers: Buffers,
-    index: Mutex<Index>,
+    index: Mutex<Checked<Index>>,
     /// Locked before `index`.
     news: Mutex<garbage::GarbageNews>,
     garbage_note: Mutex<GarbageNote>,
@@ -149,7 +150,7 @@ impl StoreInner {
         }
     }
 
-    fn index(&self) -> MutexGuard<'_, Index> {
+    fn index(&self) -> MutexGuard<'_, Checked<Index>> {
         self.index.lock()
     }
 
@@ -223,7 +224,7 @@ impl ChunkStore {
             garbage_note: Mutex::new(GarbageNote::load(&files).unwrap_or_default()),
             files,
             buffers: Buffers::default(),
-            index: Mutex::new(recovered.index),
+            index: Mutex::new(Checked::new(recovered.index)),
             news: Mutex::default(),
             intake: Mutex::default(),
             preallocated_bytes: AtomicU64::new(0),
@@ -237,7 +238,7 @@ impl ChunkStore {
             compresses: AtomicBool::new(false),
             sync_priority: Mutex::default(),
         });
-        let dead = shared.index().take_dead_packs();
+        let dead = shared.index().change().take_dead_packs();
         shared.queue.remove_packs(dead);
         let writer = Writer::new(Arc::clone(&shared), recovered.active, recovered.next_pack);
         let thread = std::thread::Builder::new()
@@ -340,7 +341,7 @@ impl ChunkStore {
             // If compaction has moved the chunk and removed its pack, there is no damage.
             let now = self.shared.index().get(id).ok_or(ReadError::Missing(id))?;
             if now.same_record(location) {
-                let is_new = self.shared.index().mark_damaged(id, location);
+                let is_new = self.shared.index().change().mark_damaged(id, location);
                 if is_new {
                     tracing::warn!(chunk = %id, pack = { location.pack }, bad_blocks, "found damage in a chunk");
                     self.shared.bad_blocks.fetch_add(bad_blocks, Ordering::Relaxed);
@@ -432,10 +433,12 @@ impl ChunkStore {
     /// Drops a chunk. Returns whether there was one. Deletions are not recorded, so a crash may bring it
     /// back.
     pub fn remove(&self, id: ChunkId) -> bool {
-        let mut index = self.shared.index();
+        let mut locked = self.shared.index();
+        let mut index = locked.change();
         let was_here = index.remove(id);
         let dead = index.take_dead_packs();
         drop(index);
+        drop(locked);
         self.shared.queue.remove_packs(dead);
         was_here
     }

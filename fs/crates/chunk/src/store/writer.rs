@@ -462,7 +462,7 @@ impl Writer {
         }
         self.shared.count_written(BLOCK_BYTES as u64);
         self.reserve(file.as_ref());
-        self.shared.index().pack_mut(pack).blocks = 1;
+        self.shared.index().change().pack_mut(pack).blocks = 1;
         Ok(ActivePack {
             pack,
             file,
@@ -536,7 +536,8 @@ impl Writer {
     /// Makes a durable batch visible to readers.
     fn publish(&mut self, written: &[(ChunkId, Location, Purpose)]) {
         let mut news = self.shared.news.lock();
-        let mut index = self.shared.index();
+        let mut locked = self.shared.index();
+        let mut index = locked.change();
         for &(id, location, purpose) in written {
             // `seal` has synced all other packs.
             if let Some(active) = self.active.as_ref().filter(|active| active.pack == location.pack) {
@@ -568,6 +569,7 @@ impl Writer {
         }
         let dead = index.take_dead_packs();
         drop(index);
+        drop(locked);
         self.shared.queue.remove_packs(dead);
     }
 }

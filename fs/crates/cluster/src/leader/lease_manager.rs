@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use bramble_backend::lease::table::{LeaseOrder, LeaseTable, QueuePosition, TakenLeases};
 use bramble_backend::lease::{Lease, LeaseKey, ToLeader};
 use parking_lot::{Mutex, MutexGuard};
+use raftstore::invariants::Checked;
 use raftstore::kv::KvError;
 use raftstore::meta::{Event, Ino, MetaStore, NodeId, Observer, SessionId, Suspension};
 use tokio::sync::mpsc;
@@ -84,7 +85,7 @@ pub struct LeaseManager {
 #[derive(Default)]
 struct LeaseState {
     /// `None` while this node does not lead.
-    table: Option<LeaseTable>,
+    table: Option<Checked<LeaseTable>>,
     term: u64,
     /// The table of an earlier term. The next leader asks for its records of bypassed sessions.
     ended: Option<(u64, LeaseTable)>,
@@ -101,7 +102,7 @@ impl LeaseState {
     fn end_table(&mut self) {
         self.links.clear();
         if let Some(table) = self.table.take() {
-            self.ended = Some((self.term, table.without_leases()));
+            self.ended = Some((self.term, table.into_inner().without_leases()));
         }
     }
 
@@ -136,7 +137,7 @@ impl LeaseState {
             return Err(refusal());
         }
         // From here on, the readers wait for this node.
-        if sender.can_commit && table.reclaim(session, &looked_at) {
+        if sender.can_commit && table.change().reclaim(session, &looked_at) {
             return Ok(());
         }
         Err(WireError::NotNow(
@@ -183,7 +184,8 @@ impl LeaseManager {
         state.end_table();
         state.taken_from.clear();
         let sessions = self.meta.reader().sessions()?;
-        state.table = Some(LeaseTable::begin(sessions.into_iter().map(|session| session.id)));
+        let table = LeaseTable::begin(sessions.into_iter().map(|session| session.id));
+        state.table = Some(Checked::new(table));
         state.log_floor = self.meta.applied_index();
         state.term = term;
         Ok(())
@@ -207,7 +209,7 @@ impl LeaseManager {
     #[must_use]
     pub fn blocking(&self) -> Vec<BlockingSession> {
         let state = self.state();
-        let blocking = state.table.iter().flat_map(LeaseTable::blocking);
+        let blocking = state.table.iter().flat_map(|table| table.blocking());
         blocking
             .map(|(session, oldest_request)| BlockingSession {
                 session,
@@ -254,7 +256,7 @@ impl LeaseManager {
     pub(super) fn inherit(&self, session: SessionId, term: u64, earlier: TakenLeases) {
         let state = &mut *self.state();
         if let Some(table) = state.table.as_mut().filter(|_| state.term == term) {
-            table.inherit(session, earlier);
+            table.change().inherit(session, earlier);
         }
     }
 
@@ -272,7 +274,7 @@ impl LeaseManager {
     /// Called when a new silence of `session` begins.
     pub(super) fn forget_reclaimed(&self, session: SessionId) {
         if let Some(table) = &mut self.state().table {
-            table.forget_reclaimed(session);
+            table.change().forget_reclaimed(session);
         }
     }
 
@@ -284,7 +286,7 @@ impl LeaseManager {
         if let Some(table) = state.table.as_mut().filter(|_| state.term == term) {
             // Its node must report its leases again.
             state.links.remove(&session);
-            table.bypass(session);
+            table.change().bypass(session);
             self.dispatch(state);
         }
     }
@@ -328,7 +330,7 @@ impl LeaseManager {
             state.links.insert(hello.session, outgoing);
         }
         state.taken_from.remove(&hello.session);
-        table.hello(hello.session, hello.held);
+        table.change().hello(hello.session, hello.held);
         self.dispatch(state);
         Ok(HolderLink {
             session: hello.session,
@@ -361,13 +363,15 @@ impl LeaseManager {
         state.log_floor = state.log_floor.max(log_index);
         match message {
             ToLeader::Acquire { id, leases } => table
+                .change()
                 .acquire(link.session, id, &leases)
                 .map_err(|error| WireError::Malformed(error.to_string()))?,
             ToLeader::TryRange { id, range } => table
+                .change()
                 .try_range(link.session, id, range)
                 .map_err(|error| WireError::Malformed(error.to_string()))?,
-            ToLeader::Release { leases } => table.release(link.session, &leases, grants_seen),
-            ToLeader::Claim { inodes } => table.claim(link.session, &inodes),
+            ToLeader::Release { leases } => table.change().release(link.session, &leases, grants_seen),
+            ToLeader::Claim { inodes } => table.change().claim(link.session, &inodes),
         }
         self.dispatch(state);
         Ok(())
@@ -383,7 +387,7 @@ impl LeaseManager {
         }
         state.links.remove(&link.session);
         if let Some(table) = &mut state.table {
-            table.link_down(link.session);
+            table.change().link_down(link.session);
         }
         self.dispatch(state);
     }
@@ -395,7 +399,7 @@ impl LeaseManager {
         state.taken_from.remove(&session);
         let Some(table) = &mut state.table else { return };
         state.log_floor = state.log_floor.max(index);
-        table.session_over(session);
+        table.change().session_over(session);
         self.dispatch(state);
     }
 
@@ -404,7 +408,7 @@ impl LeaseManager {
         let Some(table) = &mut state.table else { return };
         let log_index = state.log_floor.max(self.meta.applied_index());
         loop {
-            let orders = table.take_orders();
+            let orders = table.change().take_orders();
             if orders.is_empty() {
                 return;
             }
@@ -428,7 +432,7 @@ impl LeaseManager {
                 };
                 if outgoing.orders.try_send(Ok(order)).is_err() {
                     state.links.remove(&session);
-                    table.link_down(session);
+                    table.change().link_down(session);
                 }
             }
         }

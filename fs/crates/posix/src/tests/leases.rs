@@ -15,6 +15,7 @@ use futures::FutureExt as _;
 use parking_lot::Mutex;
 use raftstore::clock::Moment;
 use raftstore::clock::{Clock, SystemClock, Timestamp};
+use raftstore::invariants::{self, Checked};
 use raftstore::meta::{AttrChange, Event, LockKind, MetaStore, Observer, Op, RenameMode, SessionId, Source};
 use raftstore::testing::ManualClock;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -27,7 +28,7 @@ type Linked = (Arc<dyn LeaseHolder>, GrantCount);
 
 /// A leader that can always be reached.
 pub(super) struct LocalLeader {
-    table: Mutex<LeaseTable>,
+    table: Mutex<Checked<LeaseTable>>,
     holders: Mutex<BTreeMap<SessionId, Linked>>,
     store: Arc<MetaStore>,
     /// Requests that have arrived, for inodes and for ranges.
@@ -37,8 +38,10 @@ pub(super) struct LocalLeader {
 
 impl LocalLeader {
     pub(super) fn new(store: Arc<MetaStore>) -> Arc<Self> {
+        // Each test with leases has a leader before it has nodes, so their queues and overlays are checked, too.
+        invariants::turn_on(64);
         let leader = Arc::new(Self {
-            table: Mutex::new(LeaseTable::begin([])),
+            table: Mutex::new(Checked::new(LeaseTable::begin([]))),
             holders: Mutex::default(),
             store: store.clone(),
             requests: AtomicUsize::new(0),
@@ -63,7 +66,8 @@ impl LocalLeader {
 
     /// Changes the table, and sends the resulting messages to the holders.
     fn with(&self, change: impl FnOnce(&mut LeaseTable)) {
-        let mut table = self.table.lock();
+        let mut locked = self.table.lock();
+        let mut table = locked.change();
         change(&mut table);
         for order in table.take_orders() {
             match order {

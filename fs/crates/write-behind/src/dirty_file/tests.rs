@@ -12,7 +12,7 @@ use super::*;
 
 const FILE_BYTES: u64 = 64;
 
-const STATE: FileState = FileState {
+pub(super) const STATE: FileState = FileState {
     size: FILE_BYTES,
     mode: 0,
     mtime: Timestamp { sec: 0, nsec: 0 },
@@ -21,7 +21,7 @@ const STATE: FileState = FileState {
     data_version: 0,
 };
 
-fn stamp(number: u64) -> ChangeStamp {
+pub(super) fn stamp(number: u64) -> ChangeStamp {
     let at = Moment::START;
     ChangeStamp { number, at }
 }

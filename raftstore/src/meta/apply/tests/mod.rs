@@ -1,5 +1,6 @@
 //! Tests of `apply`: one file for each group of operations, and random operations compared with a model.
 
+mod accounts;
 mod actions;
 mod adoption;
 mod attributes;

@@ -15,8 +15,8 @@ fn bytes(limit: u64) -> ProjectLimits {
 /// Inodes and bytes of a project, without the charges for names and extents.
 fn used(bench: &Bench, root: Ino) -> (u64, u64) {
     let Project { id, usage, .. } = bench.project(root);
-    let rows = testing::row_charges(bench.reader().kv()).unwrap();
-    (usage.inodes, usage.allocated_bytes - rows.get(&id).unwrap_or(&0))
+    let tally = crate::meta::accounts::SpaceTally::read(bench.reader().kv()).unwrap();
+    (usage.inodes, usage.allocated_bytes - tally.row_bytes_of(id))
 }
 
 fn write(bench: &Bench, ino: Ino, offset: u64, len: usize) -> Answer {

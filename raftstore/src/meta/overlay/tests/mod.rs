@@ -1,5 +1,6 @@
 //! Tests of the overlay: on its own, next to a store with the same operations, and with concurrent readers.
 
+mod invariants;
 mod layers;
 mod random;
 mod readers;

@@ -11,6 +11,7 @@ use rand::rngs::StdRng;
 
 use super::Overlay;
 use crate::clock::Timestamp;
+use crate::invariants::Invariants as _;
 use crate::meta::testing::{LocalMeta, broken_rules};
 use crate::meta::*;
 
@@ -345,6 +346,7 @@ impl Twin {
 
     /// Reads through the overlay must match the first store.
     pub(super) fn compare_visible(&self) {
+        self.overlay.check().unwrap();
         let (expected, shown) = (self.first.local.reader(), self.overlay.reader());
         for ino in self.inodes() {
             let inode = |reader: &Reader| {

@@ -37,6 +37,10 @@ impl TakenLeases {
         }
     }
 
+    pub(super) fn has_shared(&self, key: LeaseKey) -> bool {
+        is_full(&self.shared) || self.shared.contains(&key)
+    }
+
     fn may_have_changed(&self, held: &Lease) -> bool {
         is_full(&self.exclusive)
             || self.exclusive.contains(&held.key)
@@ -47,7 +51,7 @@ impl TakenLeases {
         let keys = [held.key, held.key.range()];
         held.mode == LeaseMode::Exclusive
             && !held.key.is_range()
-            && (is_full(&self.shared) || keys.iter().any(|key| self.shared.contains(key)))
+            && keys.iter().any(|key| self.has_shared(*key))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use raftstore::invariants::Invariants as _;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -410,7 +411,9 @@ impl Simulation {
         }
     }
 
+    /// Follows each change of the table.
     fn route(&mut self) {
+        self.table.check().unwrap();
         for order in self.table.take_orders() {
             let (LeaseOrder::Grant { session, .. }
             | LeaseOrder::Recall { session, .. }
@@ -561,13 +564,6 @@ impl Simulation {
                 alone || modes.iter().all(|mode| *mode == LeaseMode::Shared),
                 "{key} is held {modes:?}"
             );
-        }
-        for (session, state) in &self.table.sessions {
-            let recalled = state.by_age.values().filter(|key| {
-                let holders = &self.table.entries[*key].holders;
-                holders.iter().any(|h| h.session == *session && h.recalled)
-            });
-            assert_eq!(recalled.count(), state.recalled);
         }
     }
 

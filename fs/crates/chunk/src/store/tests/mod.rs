@@ -30,6 +30,7 @@ fn options() -> StoreOptions {
 }
 
 fn open(disk: &SimDisk) -> Result<Arc<ChunkStore>, ChunkStoreError> {
+    raftstore::invariants::turn_on(64);
     let store = ChunkStore::open(Arc::new(disk.clone()), Path::new(DIR), IDENTITY, options())?;
     store.start_compression();
     Ok(Arc::new(store))

@@ -402,6 +402,7 @@ impl Propose for TestProposer {
 
 impl ChunkNode {
     fn new(id: NodeId, net: &Arc<Net>, session: u64, options: &ReplicatorOptions) -> Self {
+        raftstore::invariants::turn_on(64);
         let disk = SimDisk::new();
         let identity = StoreIdentity::of_cluster("c");
         let store = ChunkStore::open(Arc::new(disk.clone()), Path::new(DIR), identity, store_options());

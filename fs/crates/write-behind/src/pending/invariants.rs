@@ -1,0 +1,112 @@
+//! Checks the invariants of [`Pending`].
+
+use std::collections::BTreeMap;
+
+use raftstore::invariants::{BrokenInvariant, Invariants, require};
+use raftstore::meta::{Ino, NO_PROJECT, ProjectId};
+
+use super::usage::PendingUsage;
+use super::{Pending, batch};
+use crate::dirty_file::{QueuedParts, Sizes};
+
+const ORDER: &str = "The numbers in the queue rise, and none counts as committed.";
+const ENTRIES: &str = "The queue and its batch have one entry for each part that a file has given them.";
+const TOTALS: &str = "The totals of the node and of each project are the sums of the queue and of the files.";
+const OVERLAY: &str = "The overlay has the record of each dirty file, and lists no committed change.";
+
+impl Invariants for Pending {
+    fn check(&self) -> Result<(), BrokenInvariant> {
+        for (ino, file) in &self.dirty {
+            file.check(*ino)?;
+        }
+
+        self.check_order()?;
+        self.check_entries()?;
+        self.check_totals()?;
+        self.check_overlay()
+    }
+
+    fn parts(&self) -> usize {
+        self.queue.len() + self.dirty.values().map(|file| file.ranges()).sum::<usize>()
+    }
+}
+
+impl Pending {
+    fn check_order(&self) -> Result<(), BrokenInvariant> {
+        let mut last = self.committed;
+        for queued in &self.queue {
+            require(queued.number > last, ORDER, (last, queued.number))?;
+            last = queued.number;
+        }
+        require(last <= self.number, ORDER, (last, self.number))
+    }
+
+    fn check_entries(&self) -> Result<(), BrokenInvariant> {
+        require(self.batched <= self.queue.len(), ENTRIES, self.batched)?;
+
+        let mut entries = BTreeMap::<Ino, QueuedParts>::new();
+        for (place, queued) in self.queue.iter().enumerate() {
+            if let Some(ino) = queued.file() {
+                let parts = entries.entry(ino).or_default();
+                parts.queued += 1;
+                parts.batched += usize::from(place < self.batched);
+            }
+        }
+
+        for (ino, file) in &self.dirty {
+            let found = entries.remove(ino).unwrap_or_default();
+            require(
+                found == file.queued_parts(),
+                ENTRIES,
+                (ino, found, file.queued_parts()),
+            )?;
+        }
+        require(entries.is_empty(), ENTRIES, &entries)
+    }
+
+    fn check_totals(&self) -> Result<(), BrokenInvariant> {
+        let mut projects = BTreeMap::<ProjectId, PendingUsage>::new();
+        let mut sizes = Sizes::default();
+        for file in self.dirty.values() {
+            sizes = sizes.plus(file.sizes());
+            if file.project() != NO_PROJECT {
+                let usage = projects.entry(file.project()).or_default();
+                usage.files = usage.files.plus(file.sizes());
+            }
+        }
+        require(self.sizes == sizes, TOTALS, (self.sizes, sizes))?;
+
+        let mut value_bytes = 0;
+        for change in self.changes(0) {
+            value_bytes += batch::value_bytes_of(&change.item.op);
+            if let Some((project, added)) = change.effect {
+                projects.entry(project).or_default().enqueue(added);
+            }
+        }
+        require(
+            self.value_bytes == value_bytes,
+            TOTALS,
+            (self.value_bytes, value_bytes),
+        )?;
+
+        // A project without changes keeps its entry until the next commit.
+        let counted = self
+            .projects
+            .iter()
+            .filter(|(_, usage)| **usage != PendingUsage::default());
+        require(counted.eq(&projects), TOTALS, (&self.projects, &projects))
+    }
+
+    fn check_overlay(&self) -> Result<(), BrokenInvariant> {
+        // Without the record, the file would show its committed size beside its new bytes.
+        let unshown = self.dirty.keys().find(|ino| !self.overlay.has_record(**ino));
+        require(unshown.is_none(), OVERLAY, unshown)?;
+
+        let oldest = self.overlay.oldest_change();
+        let is_uncommitted = oldest.is_none_or(|number| number > self.committed);
+        require(is_uncommitted, OVERLAY, (oldest, self.committed))
+    }
+}
+
+#[cfg(test)]
+mod tests;
