@@ -19,8 +19,6 @@ const WAIT_MAX: Duration = Duration::from_secs(7);
 /// SEMANTICS.md promises these times for an election, also for one that follows a time without a majority.
 const ELECTION_TIME: Duration = Duration::from_secs(3);
 const TIED_VOTE_TIME: Duration = Duration::from_secs(1);
-/// SEMANTICS.md adds this time after an outage of the links.
-const RESUME_TIME: Duration = Duration::from_secs(1);
 
 fn cluster_with_links(test: &str) -> OwnCluster {
     Cluster::own(
@@ -260,10 +258,10 @@ fn writes_continue_soon_after_a_short_outage() {
     let node = cluster.node(cluster.leader());
     let mut worker = Worker::start(&node.mount, "load");
     // Longer than Raft's lease of the leader, and shorter than the silence before an election.
-    // Known defect: many such outages still end with an election. So the limit has to allow for one.
     let outage = Duration::from_millis(1200);
     let term = || node.status().number("/raft/term");
     let mut late = Vec::new();
+    let mut elections = 0;
     worker.wait_progress(20, PATIENCE);
     for _ in 0..10 {
         let term_before = term();
@@ -280,7 +278,8 @@ fn writes_continue_soon_after_a_short_outage() {
         let votes = u32::try_from(term() - term_before).unwrap();
         eprintln!("all links were cut for {lasted:.2?}: writes waited {gap:.2?}, with {votes} votes");
         assert!(gap > outage / 2, "the links were not cut");
-        if gap > lasted + RESUME_TIME + ELECTION_TIME + TIED_VOTE_TIME * votes.saturating_sub(1) {
+        elections += u32::from(votes > 0);
+        if gap > lasted + ELECTION_TIME + TIED_VOTE_TIME * votes.saturating_sub(1) {
             late.push((gap, votes));
         }
     }
@@ -291,6 +290,11 @@ fn writes_continue_soon_after_a_short_outage() {
     assert_in_time!(
         late.is_empty(),
         "writes waited too long, with these numbers of votes: {late:?}"
+    );
+    // The followers wait only 0.7 seconds longer, which a busy machine can use up.
+    assert_in_time!(
+        elections <= 5,
+        "{elections} of ten outages ended with an election"
     );
 }
 

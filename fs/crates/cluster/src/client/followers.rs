@@ -44,7 +44,8 @@ impl Followers {
         let before = late.remove(&node).map_or(Duration::ZERO, |(sum, _)| sum);
         let is_prompt = round_trip <= HEARTBEAT_INTERVAL;
         if !is_prompt {
-            late.insert(node, (before + round_trip, Instant::now()));
+            // One late answer can be the end of an outage. Only a second one shows a slow link.
+            late.insert(node, (before + round_trip.min(STRAY_AFTER), Instant::now()));
         }
         is_prompt
     }
