@@ -32,6 +32,8 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 const RESTART_TIME: Duration = Duration::from_secs(60);
 /// A shorter wait was for a program that takes turns, and not for a service.
 const TURN_TIME_MAX: Duration = Duration::from_secs(1);
+/// The first process of a database begins its recovery within this time after it has marked its use.
+const RECOVERY_BEGUN_AFTER: Duration = Duration::from_secs(1);
 
 /// A library that shares memory through a file.
 struct MemoryLibrary {
@@ -39,6 +41,8 @@ struct MemoryLibrary {
     /// The ends of the file's name, each with the end that the name of the data file has in its place.
     suffixes: &'static [(&'static [u8], &'static [u8])],
     in_use_byte: u64,
+    /// The first process locks this byte while it builds the shared memory, and other processes then get an error.
+    recovery_byte: Option<u64>,
     /// Whether a file of this size can be in use.
     fits_size: fn(u64) -> bool,
     /// Whether other programs hardly lock this byte. A file then counts also if no search finds its name.
@@ -51,6 +55,7 @@ const LIBRARIES: [MemoryLibrary; 2] = [
         name: "SQLite",
         suffixes: &[(b"-shm", b"")],
         in_use_byte: 128,
+        recovery_byte: Some(122),
         fits_size: |_| true,
         has_rare_byte: true,
         advice: "Run all its programs on one node, or use `PRAGMA journal_mode=DELETE`",
@@ -59,6 +64,7 @@ const LIBRARIES: [MemoryLibrary; 2] = [
         name: "LMDB",
         suffixes: &[(b"lock.mdb", b"data.mdb"), (b"-lock", b"")],
         in_use_byte: 0,
+        recovery_byte: None,
         // The file is a table of cache lines. Plain lock files are empty, or have a process id.
         fits_size: |size| size > 0 && size.is_multiple_of(64),
         has_rare_byte: false,
@@ -99,6 +105,11 @@ impl MemoryLibrary {
         lock.owner.kind == LockKind::Posix
             && !lock.exclusive
             && (lock.start..=lock.end).contains(&self.in_use_byte)
+    }
+
+    fn marks_recovery(&self, lock: &Lock) -> bool {
+        self.recovery_byte
+            .is_some_and(|byte| (lock.start..=lock.end).contains(&byte))
     }
 }
 
@@ -243,16 +254,26 @@ impl Vfs {
         Ok(())
     }
 
-    /// Whether another node takes the free database within [`RESTART_TIME`]. A process of this node ends the wait at once,
-    /// because it shares the database.
+    /// Whether another node takes the free database within [`RESTART_TIME`]. A process of this node ends the wait, because it
+    /// shares the database. It must have finished its recovery: a reader without a busy timeout would fail beside that, and
+    /// `sqlite3 .dump` would write an empty dump.
     async fn is_taken_soon(&self, request: &LockRequest, library: &MemoryLibrary) -> Result<bool, FsError> {
         let end = Instant::now() + RESTART_TIME;
+        let mut used_since = None;
         // A question costs no commit while this node keeps the lease, and it also shows a lock that is not committed yet.
         while self.shared_memory_blocker(request).await?.is_none() {
             let locks = self.backend.reader().file_locks(request.ino)?;
             let is_own =
                 |lock: Lock| lock.owner.session == self.backend.session() && library.marks_use(&lock);
-            if Instant::now() >= end || locks.iter().any(is_own) {
+            let is_ready = if locks.iter().any(is_own) {
+                let since = *used_since.get_or_insert_with(Instant::now);
+                let is_recovering = locks.iter().any(|lock| library.marks_recovery(&lock));
+                since.elapsed() >= RECOVERY_BEGUN_AFTER && !is_recovering
+            } else {
+                used_since = None;
+                Instant::now() >= end
+            };
+            if is_ready {
                 return Ok(false);
             }
             tokio::time::sleep(WATCH_INTERVAL).await;

@@ -296,6 +296,17 @@ fn readers_wait_and_let_a_restarting_service_go_first() {
 
     // On their own node, the readers share the databases with the services.
     stop_services(services);
+    let index = std::fs::File::options()
+        .read(true)
+        .write(true)
+        .open(second.path("db-shm"))
+        .unwrap();
+    // These are SQLite's locks during a recovery. A reader would fail beside it.
+    assert!(try_lock_range(&index, RangeLock::Write, 120, 3));
+    assert!(try_lock_range(&index, RangeLock::Read, 128, 1));
+    assert_waiting(Duration::from_secs(2));
+    drop(index);
+    assert_waiting(Duration::from_secs(1));
     let _services = start_services(second);
     let [dump, opened] = readers.map(|mut reader| {
         let output = reader.output_within(PATIENCE).expect("a reader still waits");
