@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use bramble_tests::home::{Home, Pi};
 use bramble_tests::machine::BootedMachine;
-use bramble_tests::{brief_or_full, figure, wait_for};
+use bramble_tests::{brief_or_full, figure, wait_for, wait_for_value};
 
 use super::{Blog, PATIENCE, PAUSE, example, status};
 
@@ -34,9 +34,9 @@ fn break_and_restore(blog: &Blog<'_>, pis: &[Pi<'_>], nodes: &[BootedMachine<'_>
                 eprintln!("{said}");
                 figure::time("the command", began.elapsed());
             });
-            wait_for("the old page", PATIENCE, || {
+            wait_for_value("the old page", PATIENCE, true, || {
                 std::thread::sleep(PAUSE / 4);
-                (blog.answers() && blog.home.get("posts.php") == posts).then_some(())
+                blog.answers() && blog.home.get("posts.php") == posts
             });
             figure::time("until the old page answers", began.elapsed());
         });

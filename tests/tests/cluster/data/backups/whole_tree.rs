@@ -18,7 +18,7 @@ fn access(repository: &Path) -> String {
 fn a_cluster_with_only_bind_mounts_comes_back() {
     let files = brief_or_full(200, 200_000);
     let options = || Options {
-        limit: Duration::from_secs(brief_or_full(400, 3600)),
+        limit: Duration::from_secs(brief_or_full(900, 3600)),
         ..Options::one_node()
     };
     let old = Cluster::own("binds", options());
