@@ -279,6 +279,8 @@ async fn after_a_wait_a_reader_gets_a_database_that_has_been_free_for_a_minute()
         stop_service().await;
         assert!(timeout(2 * SECOND, &mut reader).await.is_err());
         other.lock(read_lock(ino, 2, byte, byte), false).await.unwrap();
+        // The service may be about to begin its recovery.
+        assert!(timeout(SECOND / 2, &mut reader).await.is_err());
         timeout(SECOND, reader).await.unwrap().unwrap();
     }
 }
