@@ -159,6 +159,8 @@ pub fn play(cluster: &Cluster, order: &[Arc<Node>], report: &mut Report) {
         left > 2,
         "invariant 17: a download has left a small site {left} snapshots"
     );
+
+    delete_below_a_named_snapshot(&recorder);
     order.iter().for_each(|node| node.device.free());
 }
 
@@ -233,4 +235,37 @@ fn rescue_beside_a_download(recorder: &Recorder<'_>) {
         "invariant 17: df has offered this room"
     );
     recorder.remove("", "download");
+}
+
+/// Newer scheduled snapshots show the same files, but their removal would free nothing.
+fn delete_below_a_named_snapshot(recorder: &Recorder<'_>) {
+    let node = recorder.node;
+    let write = |name: &str, bytes| {
+        let path = format!("volumes/camera/{name}");
+        must_work_within(STEP_TIME_MAX, "a recording", || {
+            write_synced(node, &path, 0, bytes)
+        });
+    };
+    let names: Vec<_> = (0..RECORDINGS / 2)
+        .map(|number| format!("kept-{number}"))
+        .collect();
+    for name in &names {
+        write(name, RECORDING_BYTES);
+    }
+    admin::volume(node, Action::Snapshot(admin::snapshot(&["camera"], "named"))).unwrap();
+
+    // A volume without changes gets no scheduled snapshot.
+    write("later", PAGE_BYTES);
+    sleep(6 * HOUR);
+    let before_bytes = free_bytes(node, "");
+
+    for name in &names {
+        recorder.remove("volumes/camera", name);
+    }
+    sleep(6 * HOUR);
+    let gained_bytes = free_bytes(node, "").saturating_sub(before_bytes);
+    assert!(
+        gained_bytes < names.len() as u64 * RECORDING_BYTES / 2,
+        "invariant 17: df offers {gained_bytes} bytes that a named snapshot holds"
+    );
 }

@@ -18,6 +18,7 @@ mod contents;
 mod damage;
 mod deaths;
 mod device;
+mod episodes;
 mod faults;
 mod fragments;
 mod heap;
@@ -102,7 +103,7 @@ struct Options {
     /// What each seed plays. Without it, the seeds take turns
     #[arg(long, conflicts_with_all = ["aging", "outages"])]
     style: Option<RunStyle>,
-    /// Rounds of faults for each seed. Without it, the style decides
+    /// Rounds of faults for each seed. Without it, the style decides. With 0, a storm plays only its episode
     #[arg(long)]
     rounds: Option<u32>,
     /// Begins each round with a fault whose name starts with this text, such as Crash. Crash+CutOff also chooses the

@@ -23,6 +23,7 @@ use crate::faults::{Fault, FaultKind};
 use crate::injector::{Injector, poll};
 use crate::node::Node;
 use crate::report::Report;
+use crate::shop::{self, ShopLoad};
 use crate::tree::{Tree, TreeWork};
 use crate::{administrator, judges, lease_rules, lockers, os, trace};
 
@@ -268,7 +269,8 @@ impl<'a> Round<'a> {
             let tree_programs = scope.spawn(|| tree_work.run());
             let administrator = self.load.has_administrator.then(|| {
                 scope.spawn(move || {
-                    crate::shop::work(cluster, dir, stop) + administrator::work(cluster, hosts, dir, stop)
+                    shop::work(cluster, dir, ShopLoad::Roaming, stop)
+                        + administrator::work(cluster, hosts, dir, stop)
                 })
             });
             let lockers = self

@@ -20,7 +20,7 @@ use crate::scenarios::Scenario;
 use crate::storm::{self, Storm};
 use crate::tree::{self, Tree};
 use crate::{
-    Options, aging, audit, judges, kernel, leftovers, limping, os, outage, progress, promises,
+    Options, aging, audit, episodes, judges, kernel, leftovers, limping, os, outage, progress, promises,
     refused_chunks, silent_node, trace,
 };
 
@@ -164,6 +164,10 @@ pub fn simulate(seed: u64, options: &Options) -> Report {
     }
     for round in 0..rounds {
         run.play(style, earlier_seeds * rounds + round);
+    }
+    if style == RunStyle::Storm && scenario.is_none() && options.rounds.is_none_or(|rounds| rounds == 0) {
+        episodes::play(&cluster, earlier_seeds, &mut run.report);
+        run.check(false);
     }
     run.finish()
 }

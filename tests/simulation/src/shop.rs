@@ -22,10 +22,29 @@ use crate::{admin, trace};
 
 const LATER_FILE: &str = "later";
 
+#[derive(Clone, Copy)]
+pub enum ShopLoad {
+    /// One upload at a time, with each of its files on any node.
+    Roaming,
+    /// Several uploads at once, with the web server on one node and the database on another. Both then have changes to commit
+    /// when the snapshot pauses them, and no row's fsync commits an upload.
+    Busy,
+}
+
+impl ShopLoad {
+    fn uploaders(self) -> usize {
+        match self {
+            Self::Roaming => 1,
+            Self::Busy => 6,
+        }
+    }
+}
+
 struct Shop<'a> {
     cluster: &'a Cluster,
     /// The name of its volume, and of its plain directory.
     name: String,
+    load: ShopLoad,
 }
 
 fn names_in(node: &Node, directory: &str) -> io::Result<BTreeSet<String>> {
@@ -41,11 +60,18 @@ impl Shop<'_> {
         &self.cluster.nodes[pick(0..self.cluster.nodes.len())]
     }
 
-    /// Creates a file in each part, each on any node. Only the second one is synced.
+    fn node_for(&self, part: usize) -> &Node {
+        match self.load {
+            ShopLoad::Roaming => self.any_node(),
+            ShopLoad::Busy => &self.cluster.nodes[part],
+        }
+    }
+
+    /// Creates a file in each part. Only the second one is synced.
     fn upload(&self, file: &str) -> io::Result<()> {
         let (flags, name) = (OFlags::CREATE | OFlags::WRONLY, &self.name);
-        drop(self.any_node().open(&format!("{name}/{file}"), flags)?);
-        self.any_node()
+        drop(self.node_for(0).open(&format!("{name}/{file}"), flags)?);
+        self.node_for(1)
             .open(&format!("volumes/{name}/{file}"), flags)?
             .sync()
     }
@@ -62,12 +88,15 @@ impl Shop<'_> {
             .ok()?;
         let is_taken = AtomicBool::new(false);
         let answer = scope(|scope| {
-            scope.spawn(|| {
-                let files = (0..).take_while(|_| !is_taken.load(Ordering::Relaxed));
-                files
-                    .map(|number: u32| self.upload(&number.to_string()))
-                    .find(Result::is_err)
-            });
+            let is_taken = &is_taken;
+            for uploader in 0..self.load.uploaders() {
+                scope.spawn(move || {
+                    let files = (0..).take_while(|_| !is_taken.load(Ordering::Relaxed));
+                    files
+                        .map(|number: u32| self.upload(&format!("{uploader}-{number}")))
+                        .find(Result::is_err)
+                });
+            }
             sleep(Duration::from_millis(pick(50..400)));
             let answer = admin::ask_volumes(
                 self.any_node(),
@@ -116,11 +145,12 @@ impl Shop<'_> {
 }
 
 /// Returns how many sites have come back.
-pub fn work(cluster: &Cluster, round: &str, stop: &AtomicBool) -> u64 {
+pub fn work(cluster: &Cluster, round: &str, load: ShopLoad, stop: &AtomicBool) -> u64 {
     let numbers = (0..2).take_while(|_| !stop.load(Ordering::Relaxed));
     let shops = numbers.map(|number| Shop {
         cluster,
         name: format!("shop{number}-{round}"),
+        load,
     });
     shops.filter_map(|shop| shop.snapshot_and_restore()).count() as u64
 }

@@ -91,7 +91,8 @@ impl Tenant {
         }
     }
 
-    fn cross_border(&mut self, site: &str, change: usize) -> io::Result<()> {
+    /// Moves a new file out of the site or into it, in turns.
+    pub fn cross_border(&mut self, site: &str, change: usize) -> io::Result<()> {
         let outside = format!("{}/{site}-{change}", self.name);
         let mut paths = [format!("{site}/{outside}"), outside];
         paths.rotate_left(change % 2);

@@ -1,0 +1,117 @@
+//! Invariant 3: a power cut right after a close loses only few bytes of closed files, and nothing of a large file.
+
+use std::io;
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::Duration;
+
+use bramble_tests::consistency::mount::OpenFile;
+use rustix::fs::OFlags;
+
+use crate::cluster::{Cluster, JOIN_TIME_MAX, must_work};
+use crate::contents::Contents;
+use crate::injector::{Injector, pick};
+use crate::node::Node;
+use crate::os;
+use crate::report::Report;
+use crate::tenant::read_file;
+
+/// A node may lose this many times [`Cluster::closed_bytes_max`]. The manual has the real limits: 1 MiB and 256 KiB.
+const LOST_FACTOR: usize = 4;
+/// A node commits the bytes of an open file within this time.
+const COMMIT_TIME: Duration = Duration::from_secs(10);
+
+fn any_node(cluster: &Cluster) -> &Arc<Node> {
+    &cluster.nodes[pick(0..cluster.nodes.len())]
+}
+
+fn power_on(cluster: &Cluster, node: &Arc<Node>) {
+    Injector::new(cluster, &[]).power_on(node);
+    cluster.wait_until_healthy(JOIN_TIME_MAX);
+    cluster.wait_until_sessions_work();
+}
+
+/// What is left of a file. A lost name leaves nothing.
+fn remains(reader: &Node, path: &str) -> Vec<u8> {
+    must_work("a read after a power cut", || {
+        match read_file(&reader.open_root()?, path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            read => read,
+        }
+    })
+}
+
+/// No file is large enough for its own close to wait. Only their sum is.
+pub fn cut_power_after_small_files(cluster: &Cluster, report: &mut Report) {
+    let node = any_node(cluster);
+    let bytes = Contents::Random.bytes(pick(0..u64::MAX), cluster.closed_bytes_max / 2);
+    let lost_files_max = 2 * LOST_FACTOR;
+    let files = lost_files_max + pick(1..=lost_files_max);
+    let paths: Vec<_> = (0..files).map(|number| format!("small-{number}")).collect();
+
+    must_work("a copy of small files", || {
+        for path in &paths {
+            let file = node.open(path, OFlags::CREATE | OFlags::WRONLY)?;
+            (&file as &dyn OpenFile).write_all(&bytes)?;
+            file.close_copy()?;
+        }
+
+        // Here, because `must_work` notices the end of its calls only after a while.
+        node.power_off();
+        Ok(())
+    });
+    power_on(cluster, node);
+
+    let reader = cluster.other_than(node);
+    let lost_files = paths.iter().filter(|path| remains(reader, path) != bytes).count();
+    assert!(
+        lost_files <= lost_files_max,
+        "invariant 3: a power cut has lost {lost_files} closed files of {} bytes",
+        bytes.len()
+    );
+    if lost_files > 0 {
+        report.count("closed files lost within their limit");
+    }
+}
+
+/// Only the end of the copy is uncommitted at its close. The next daemon may have taken the open file over meanwhile.
+pub fn cut_power_after_a_large_file(cluster: &Cluster, report: &mut Report) {
+    let node = any_node(cluster);
+    for (path, has_restart) in [("large", false), ("large-across-a-restart", true)] {
+        let bytes = Contents::Random.bytes(pick(0..u64::MAX), cluster.closed_bytes_max * 5 / 4);
+        let (beginning, end) = bytes.split_at(cluster.closed_bytes_max);
+        let file = must_work("the beginning of a copy", || {
+            let file = node.open(path, OFlags::CREATE | OFlags::WRONLY)?;
+            assert_eq!(file.write_at(beginning, 0)?, beginning.len());
+            Ok(file)
+        });
+
+        sleep(COMMIT_TIME);
+        if has_restart {
+            node.daemon().into_iter().for_each(os::kill);
+            sleep(COMMIT_TIME);
+            cluster.wait_until_healthy(JOIN_TIME_MAX);
+        }
+
+        // A slow restart ends the session. The program then gets an error, and has no promise.
+        let is_closed = must_work("the end of a copy", || {
+            let written = file.write_at(end, beginning.len() as u64);
+            let closed = written.and_then(|_| file.close_copy());
+            node.power_off();
+            Ok(closed.is_ok())
+        });
+        drop(file);
+        power_on(cluster, node);
+
+        if is_closed {
+            let found = remains(cluster.other_than(node), path);
+            assert!(
+                found == bytes,
+                "invariant 3: {path} has {} of {} bytes after its close",
+                found.len(),
+                bytes.len()
+            );
+            report.count("large files whole after a close and a power cut");
+        }
+    }
+}
