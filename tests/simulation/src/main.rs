@@ -27,6 +27,7 @@ mod injector;
 mod judges;
 mod kernel;
 mod late_leader;
+mod late_snapshot;
 mod lease_rules;
 mod leftovers;
 mod limits;

@@ -18,7 +18,7 @@ use rustix::fs::OFlags;
 use crate::cluster::Cluster;
 use crate::injector::pick;
 use crate::node::Node;
-use crate::{admin, trace};
+use crate::{admin, late_snapshot, trace};
 
 const LATER_FILE: &str = "later";
 
@@ -29,13 +29,22 @@ pub enum ShopLoad {
     /// Several uploads at once, with the web server on one node and the database on another. Both then have changes to commit
     /// when the snapshot pauses them, and no row's fsync commits an upload.
     Busy,
+    /// As `Busy`, with a [`late_snapshot`].
+    BusyBesideASilentNode,
 }
 
 impl ShopLoad {
     fn uploaders(self) -> usize {
         match self {
             Self::Roaming => 1,
-            Self::Busy => 6,
+            Self::Busy | Self::BusyBesideASilentNode => 6,
+        }
+    }
+
+    /// Without one, the seconds of a late snapshot would cost thousands of uploads.
+    fn pause(self) {
+        if matches!(self, Self::BusyBesideASilentNode) {
+            sleep(Duration::from_millis(pick(0..200)));
         }
     }
 }
@@ -63,12 +72,13 @@ impl Shop<'_> {
     fn node_for(&self, part: usize) -> &Node {
         match self.load {
             ShopLoad::Roaming => self.any_node(),
-            ShopLoad::Busy => &self.cluster.nodes[part],
+            ShopLoad::Busy | ShopLoad::BusyBesideASilentNode => &self.cluster.nodes[part],
         }
     }
 
     /// Creates a file in each part. Only the second one is synced.
     fn upload(&self, file: &str) -> io::Result<()> {
+        self.load.pause();
         let (flags, name) = (OFlags::CREATE | OFlags::WRONLY, &self.name);
         drop(self.node_for(0).open(&format!("{name}/{file}"), flags)?);
         self.node_for(1)
@@ -98,10 +108,11 @@ impl Shop<'_> {
                 });
             }
             sleep(Duration::from_millis(pick(50..400)));
-            let answer = admin::ask_volumes(
-                self.any_node(),
-                Action::Snapshot(admin::snapshot(&[name, OUTSIDE_NAME], name)),
-            );
+            let snapshot = Action::Snapshot(admin::snapshot(&[name, OUTSIDE_NAME], name));
+            let answer = match self.load {
+                ShopLoad::Roaming | ShopLoad::Busy => admin::ask_volumes(self.any_node(), snapshot),
+                ShopLoad::BusyBesideASilentNode => late_snapshot::take(self.cluster, name, snapshot),
+            };
             is_taken.store(true, Ordering::Relaxed);
             answer
         });

@@ -44,9 +44,9 @@ pub fn play(cluster: &Cluster, turn: usize, report: &mut Report) {
         Episode::CrossedMoves => moves::move_into_each_other(cluster, report),
         Episode::MovesAcrossANewBorder => moves::move_across_a_new_border(cluster, report),
         Episode::SnapshotsOfShops => {
-            for round in ["first", "second"] {
-                for _ in 0..shop::work(cluster, round, ShopLoad::Busy, &AtomicBool::new(false)) {
-                    report.count("restored shops without a fault");
+            for (round, load) in [("busy", ShopLoad::Busy), ("late", ShopLoad::BusyBesideASilentNode)] {
+                for _ in 0..shop::work(cluster, round, load, &AtomicBool::new(false)) {
+                    report.count("restored busy shops");
                 }
             }
         }
