@@ -12,7 +12,7 @@ use crate::trace;
 
 const ROUND_TRIPS_MS: [u64; 9] = [400, 480, 600, 800, 1000, 1500, 2000, 3000, 5000];
 const FAULT_TIME: Duration = Duration::from_secs(40);
-/// More than after a death: the leader needs one round trip to notice, and its last heartbeat needs half of one more.
+/// More than after a death: the leader needs two round trips to notice, and its last heartbeat needs half of one more.
 const WAIT_MAX: Duration = Duration::from_secs(8);
 
 /// Gives the leader this link to all other nodes. Returns their longest wait.

@@ -108,8 +108,11 @@ impl MemoryLibrary {
     }
 
     fn marks_recovery(&self, lock: &Lock) -> bool {
-        self.recovery_byte
-            .is_some_and(|byte| (lock.start..=lock.end).contains(&byte))
+        lock.owner.kind == LockKind::Posix
+            && lock.exclusive
+            && self
+                .recovery_byte
+                .is_some_and(|byte| (lock.start..=lock.end).contains(&byte))
     }
 }
 

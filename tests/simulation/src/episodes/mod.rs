@@ -44,7 +44,10 @@ pub fn play(cluster: &Cluster, turn: usize, report: &mut Report) {
         Episode::CrossedMoves => moves::move_into_each_other(cluster, report),
         Episode::MovesAcrossANewBorder => moves::move_across_a_new_border(cluster, report),
         Episode::SnapshotsOfShops => {
-            for (round, load) in [("busy", ShopLoad::Busy), ("late", ShopLoad::BusyBesideASilentNode)] {
+            for (round, load) in [
+                ("busy", ShopLoad::Busy),
+                ("late", ShopLoad::BusyBesideASilentNode),
+            ] {
                 for _ in 0..shop::work(cluster, round, load, &AtomicBool::new(false)) {
                     report.count("restored busy shops");
                 }
