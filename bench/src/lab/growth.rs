@@ -42,11 +42,17 @@ impl Cost {
     }
 }
 
-/// One line for each count of `new` that has grown, unless the first section of the changelog has its name as code.
+/// One line for each count of `new` that has grown, unless the first section of the changelog has its name as code. A
+/// comparison without a workload gives a line, too.
 pub fn unexplained(new: &Figures, old: &Figures, changelog: &str) -> Vec<String> {
     let section = changelog.split("\n## ").nth(1).unwrap_or_default();
     // A name can be wrapped.
     let section = Vec::from_iter(section.split_whitespace()).join(" ");
+
+    let of_a_workload = Cost::LogEntries.name_for("");
+    if !new.names().iter().any(|name| name.ends_with(&of_a_workload)) {
+        return vec!["no workload has run: check --row and --job".into()];
+    }
 
     let mut lines = Vec::new();
     for name in new.names() {
@@ -75,6 +81,11 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_comparison_of_nothing_fails() {
+        assert_eq!(unexplained(&Figures::new(""), &Figures::new(""), "").len(), 1);
+    }
+
+    #[test]
     fn a_fifth_more_fails_unless_it_is_noise_or_the_next_release_names_it() {
         let named =
             "# Changelog\n\n## 2\n\n`du: log\n  entries` grow, because\n\n## 1\n\n`du: KiB sent` grow";
@@ -89,6 +100,7 @@ mod tests {
         ] {
             let [new, old] = [now, before].map(|value| {
                 let mut figures = Figures::new("");
+                figures.add(&Cost::LogEntries.name_for("ls"), 1.0);
                 figures.add(&cost.name_for("du"), value);
                 figures
             });

@@ -73,14 +73,12 @@ impl SiteLab<'_> {
                 .map(|(after, before)| after.since(before)),
         );
         let sum = |count: fn(&HostUse) -> u64| used.iter().map(count).sum::<u64>() as f64;
-        let peak_bytes = after.iter().map(|host| host.memory_peak_bytes).max();
         for (cost, value) in [
             (Cost::KernelRequests, sum(|host| host.fuse_requests)),
             (Cost::LogEntries, (log_index()? - first_index) as f64),
             (Cost::DeviceWrites, sum(|host| host.write_requests)),
             (Cost::DeviceKib, sum(|host| host.written_bytes) / 1024.0),
             (Cost::NetworkKib, sum(|host| host.sent_bytes) / 1024.0),
-            (Cost::PeakMemoryKib, peak_bytes.unwrap_or(0) as f64 / 1024.0),
             (
                 Cost::ProcessorMs,
                 used.iter().map(|host| host.cpu_seconds * 1000.0).sum(),
@@ -112,7 +110,13 @@ pub(super) fn measure(lab: &SiteLab, paths: &[PathBuf], figures: &mut Figures) -
     if lab.is_selected("a web page") {
         measure_page(lab, figures)?;
     }
-    everyday::measure_costs(lab, paths, figures)
+    everyday::measure_costs(lab, paths, figures)?;
+
+    // Only once, because a process keeps its peak: one growth would fail all later workloads.
+    let peak_bytes = lab.hosts.used()?.iter().map(|host| host.memory_peak_bytes).max();
+    let peak_kib = peak_bytes.unwrap_or(0) / 1024;
+    figures.add(&Cost::PeakMemoryKib.name_for("all workloads"), peak_kib as f64);
+    Ok(())
 }
 
 /// The server ends before the counts are read, because they would have its memory and its processor time.

@@ -384,6 +384,9 @@ pub fn run(options: &SitesOptions) -> Result<()> {
         rows = default_rows().collect();
     }
     let changelog = options.changelog.as_deref().map(crate::files::read).transpose()?;
+    if changelog.is_some() && options.systems != [System::Bramble] {
+        return Err(Error::Usage("--changelog needs --only bramble".into()));
+    }
     let all_programs = [
         &super::web::SITE_PROGRAMS[..],
         &everyday::EVERYDAY_PROGRAMS,
@@ -416,7 +419,7 @@ pub fn run(options: &SitesOptions) -> Result<()> {
     }
     print!("\n{}", side_by_side(&columns).text());
     if let Some(changelog) = changelog
-        && let [new, .., old] = &columns[..]
+        && let [new, old] = &columns[..]
     {
         failures.extend(super::growth::unexplained(new, old, &changelog));
     }
