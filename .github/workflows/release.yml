@@ -36,7 +36,18 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      # A second attempt continues the record of the first. Otherwise one pass would make up for a failure.
+      - uses: actions/cache/restore@v5
+        with:
+          path: target/test-records
+          key: gate-${{ matrix.gate }}-${{ github.run_id }}-${{ github.run_attempt }}
+          restore-keys: gate-${{ matrix.gate }}-${{ github.run_id }}-
       - run: scripts/test ${{ matrix.gate }}
+      - if: always()
+        uses: actions/cache/save@v5
+        with:
+          path: target/test-records
+          key: gate-${{ matrix.gate }}-${{ github.run_id }}-${{ github.run_attempt }}
       - if: always()
         uses: actions/upload-artifact@v7
         with:

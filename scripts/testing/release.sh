@@ -7,15 +7,23 @@
 # What CI never runs comes first.
 GATE_STEPS="slow upgrade costs manual simulation install arm64 cluster unit style"
 # No change of these voids a result.
-NO_PRODUCT='^(tests|docs|bench|\.ci|\.github|scripts/testing)/|^scripts/(test|test-arm64|repeat-late-tests) |\.md '
+NO_PRODUCT='^(tests|docs|bench|\.ci|\.github|scripts/testing)/|^scripts/(test|test-arm64|repeat-late-tests|check-[a-z]+|plant-bugs|simulate) |\.md '
 
 release() { run_gate "$GATE_STEPS"; }
 kubernetes_gate() { run_gate kubernetes; }
 
+# Each step builds from the working tree, but its results count for the commit at which the gate began.
+need_same_sources() {
+    [ -z "$(git status --porcelain)" ] || die "a release is one commit: commit or remove your changes"
+    [ "$(git rev-parse HEAD)" = "$BRAMBLE_TEST_COMMIT" ] || die "the commit has changed while the gate ran: start it again"
+}
+
 # open_gate STEPS: sets $record to the directory with the results for this product, and begins a run in it.
 open_gate() {
     need_mounts
-    [ -z "$(git status --porcelain)" ] || die "a release is one commit: commit or remove your changes"
+    BRAMBLE_TEST_COMMIT=$(git rev-parse HEAD)
+    export BRAMBLE_TEST_COMMIT
+    need_same_sources
     # A test that cannot run must not open the gate.
     export CI=true
     unset BRAMBLE_TEST_FULL
@@ -53,6 +61,7 @@ run_gate() {
         scripts/test release "$part" || true
         note_outputs
         echo "$(($(date +%s) - began))" >>"$record/$part.seconds"
+        need_same_sources
     done
 
     say "the gate at $(git rev-parse --short HEAD), with BRAMBLE_TEST_SEED=$BRAMBLE_TEST_SEED"
@@ -147,9 +156,10 @@ list_units() {
     done <"$logs/unit-programs"
 }
 
-# gate_check NAME: for a step that passes or fails as a whole. It is the function check_$part.
+# gate_check NAME [PREPARATION]: for a step that passes or fails as a whole. It is the function check_$part.
 gate_check() {
     echo "$1" >"$record/$part.names"
+    if states_of "$record/$part.names" | grep -q -E '^[^ ]+ due '; then "${2:-true}"; fi
     until_settled run_due_check
 }
 
@@ -168,10 +178,13 @@ run_due_check() {
 check_simulation() { simulate --seeds 108 --all-faults; }
 check_arm64() { scripts/test-arm64 mixed; }
 
-check_costs() {
+prepare_costs() {
     want_packages apache2 file git libapache2-mod-php php-mysql sysbench wordpress wordpress-theme-twentytwentythree
     prepare_upgrade
     cargo build --locked --quiet --workspace --bin bramble-bench --test cluster
+}
+
+check_costs() {
     "$CARGO_TARGET_DIR/debug/bramble-bench" sites --row costs --device none --only bramble --bramble "$BRAMBLE" \
         --baseline "$BRAMBLE_PREVIOUS" --changelog CHANGELOG.md >"$record/costs"
 }
@@ -218,6 +231,8 @@ gate_step() {
             list_units >"$record/$part.names"
             until_settled run_due_units
             ;;
+        # A new reason in the changelog makes it another check, which owes no passes.
+        costs) gate_check "costs@$(awk '/^## / { section++ } section == 1' CHANGELOG.md | cksum | cut -d ' ' -f 1)" prepare_costs ;;
         # It also reads the documents and the tests, so it holds for one commit.
         style) gate_check "style@$(git rev-parse --short HEAD)" ;;
         *) gate_check "$part" ;;

@@ -69,6 +69,7 @@ build_tests() {
 # start_tests NAME DIRECTORY COMMAND...: starts a test program in the background. Its output goes to $logs/NAME.out.
 start_tests() {
     : >"$logs/$1.out"
+    printf '%s\n' "$@" >"$logs/$1.arguments"
     # With a link, the record of the full tier is complete even if this script is killed.
     [ -z "${record:-}" ] || ln -f "$logs/$1.out" "$record/$part.$run_start.$1.out"
     (
@@ -88,6 +89,10 @@ finish_tests() {
     wait "${job#*:}" || job_status=$?
     running=${running#* }
     wait $!
+    if [ "$job_status" != 0 ] && ! grep -a -q '^test result: FAILED' "$output"; then
+        awk -f scripts/testing/crashed.awk "$output" "${output%.out}.arguments" >"$logs/crashed"
+        cat "$logs/crashed" >>"$output"
+    fi
     return "$job_status"
 }
 

@@ -35,3 +35,27 @@ fn a_missed_time_gets_one_more_attempt_and_a_failure_costs_five_passes() {
         assert_eq!(state_after(results), Ok(format!("test {state}\n")), "{results}");
     }
 }
+
+/// The tests that count as failed if a program with the tests `a`, `b` and `c` crashes after `output`.
+fn blamed_after(output: &str) -> Result<String, String> {
+    let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let script = format!(
+        "printf '{output}' >output; printf '%s\\n' program --exact a b c --show-output >arguments
+         awk -f '{}/../scripts/testing/crashed.awk' output arguments | sed -n 's/^test \\(.*\\) ... FAILED <.*/\\1/p' | sort | xargs",
+        env!("CARGO_MANIFEST_DIR")
+    );
+    outcome(&try_sh(dir.path(), &script))
+}
+
+#[test]
+fn a_crash_counts_against_the_tests_that_may_have_caused_it() {
+    let passed = |name| format!("test {name} ... ok <0.1s>\\n");
+    for (output, blamed) in [
+        (passed("a") + "test b ... ", "b"),
+        (passed("b"), "a c"),
+        (String::new(), "a b c"),
+        (passed("a") + &passed("b") + &passed("c"), "a b c"),
+    ] {
+        assert_eq!(blamed_after(&output), Ok(format!("{blamed}\n")), "{output}");
+    }
+}
