@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bramble_base::mount::mount_table;
+use bramble_base::timing::LEASE_VALIDITY;
 use bramble_swarm::DockerMount;
 use raftstore::clock::Moment;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
@@ -139,9 +140,11 @@ impl ReplacedSearch {
         mount.may_have_successors = false;
         let (device, mut sweep) = (mount.device, Sweep::new(rescue, vec![mount]));
         sweep.fates = Some(Arc::clone(&self.fates));
-        if is_after_restore || memory.machine_repaired_at.is_none() {
-            memory.machine_repaired_at = Some(rescue.settings.clock.monotonic());
+        if is_after_restore {
+            // If the kernel could not forget the old names in time, a container can still get them until their TTL ends.
+            memory.machine_repaired_at = Some(began_at + LEASE_VALIDITY);
         }
+        memory.machine_repaired_at.get_or_insert(began_at);
         let all = sweep.kill_rivals().await;
         let views = BTreeMap::from_iter(
             all.iter()
@@ -287,7 +290,10 @@ impl Sweep<'_> {
         let ids = replaced.iter().map(|copy| copy.id.clone()).collect();
         match self.replace(machine, device, None, Some(ids)).await {
             // A container that has started meanwhile has the old directory.
-            Ok(()) => memory.machine_repaired_at = Some(self.rescue.settings.clock.monotonic()),
+            Ok(()) => {
+                let now = self.rescue.settings.clock.monotonic();
+                memory.machine_repaired_at = memory.machine_repaired_at.max(Some(now));
+            }
             Err(error) => memory.log_refusal("the machine", &error),
         }
         let is_new = |point: &str| {

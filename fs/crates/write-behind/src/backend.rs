@@ -15,12 +15,13 @@ use bramble_backend::{
 use bramble_base::task;
 use bytes::Bytes;
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::blocking;
 use raftstore::clock::{Clock, Moment};
 use raftstore::meta::{
-    ChunkId, Dirent, Event, Ino, MetaError, Observer, Op, ProjectId, Reader, Refusal, Reply, SessionId, Usage,
+    ChunkId, Dirent, Event, Ino, MetaError, Observer, Op, ProjectId, Reader, Refusal, Reply, SessionId,
+    Usage, VolumeOp,
 };
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -42,6 +43,15 @@ const TOLERATED_LAG_MAX: Duration = Duration::from_secs(4);
 const QUOTA_WAITS_MAX: u32 = 8;
 /// A waiting call tries again after this time, even if no change of the state has woken it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A swap waits this long for the kernel to forget. A program that changes the same directory holds the kernel up, and itself
+/// waits for the swap.
+const SWAP_FORGET_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Whether `op` is the one entry in which a command replaces or removes its parts.
+fn is_swap(op: &Op) -> bool {
+    let is_snapshot = |op: &VolumeOp| matches!(op, VolumeOp::Snapshot { .. });
+    matches!(op, Op::Volume(VolumeOp::Together(ops)) if !ops.iter().all(is_snapshot))
+}
 
 /// The lock of the state is seldom held for longer.
 const LOCK_TIME: Duration = Duration::from_millis(1);
@@ -286,6 +296,9 @@ impl WriteBehindShared {
     ) -> Result<Reply, BackendError> {
         let files = self.state().files_before_direct(&op, &gate.pinned.keys);
         self.flush(&files).await?;
+        if is_swap(&op) {
+            self.forget_before_swap(&gate.pinned.keys).await;
+        }
         self.state().note_renamed(&op, self.now());
         let answer = self.inner.submit_within(Some(session), op.clone(), payload).await;
         if let Err(error) = &answer
@@ -306,6 +319,18 @@ impl WriteBehindShared {
             }
         }
         answer
+    }
+
+    /// Containers restart as soon as a swap is applied, and a name in the kernel's cache would give them the old directory.
+    /// Other nodes forget when they return their leases. The caller's gate keeps new answers from this node's kernel.
+    async fn forget_before_swap(self: &Arc<Self>, keys: &[LeaseKey]) {
+        let until = self.state().leases.kernel_cached_until(keys);
+        let forgetting = keys.iter().map(|&key| {
+            let shared = Arc::clone(self);
+            // In a task, because a notification that has begun must be noted also after the timeout.
+            task::spawn(async move { shared.forget_kernel_answers(key, until).await })
+        });
+        let _ = tokio::time::timeout(SWAP_FORGET_WAIT_MAX, join_all(forgetting)).await;
     }
 
     async fn submit(

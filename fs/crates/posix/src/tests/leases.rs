@@ -16,7 +16,9 @@ use parking_lot::Mutex;
 use raftstore::clock::Moment;
 use raftstore::clock::{Clock, SystemClock, Timestamp};
 use raftstore::invariants::{self, Checked};
-use raftstore::meta::{AttrChange, Event, LockKind, MetaStore, Observer, Op, RenameMode, SessionId, Source};
+use raftstore::meta::{
+    AttrChange, Event, LockKind, MetaStore, Observer, Op, RenameMode, SessionId, Source, VolumeOp,
+};
 use raftstore::testing::ManualClock;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -683,6 +685,42 @@ async fn the_kernel_forgets_a_name_before_another_node_removes_it() {
         }
     }
     unlink.await.unwrap();
+}
+
+/// Containers restart as soon as the swap of a restore is applied. A cached name would give them the old directory.
+#[tokio::test(start_paused = true)]
+async fn the_kernel_forgets_a_name_before_its_own_node_swaps_it() {
+    let cluster = cluster();
+    let (leader, clock) = (LocalLeader::new(cluster.store()), ManualClock::at(0));
+    let applied = cluster.store().applied();
+    let options = WriteBehindOptions {
+        cache_ttl_max: Duration::from_secs(3600),
+        ..small_batches()
+    };
+    let (_, one) = node_with(&cluster, &leader, small_limits(), options, clock.clone(), applied);
+    let (kernel, mut notifications) = mpsc::channel(1);
+    one.set_notifier(Arc::new(SlowKernel(kernel)));
+    let name = Bytes::from_static(b"v");
+    projects::volume(&one, "v", 0, 0).await;
+    let old = one.lookup(ROOT_INO, &name).await.unwrap().ino;
+    clock.advance(24 * 3_600_000);
+    let lookup = one.answer_lookup(1, ROOT_INO, name.clone(), async { false });
+    assert!(lookup.await.unwrap().1.time > Duration::from_secs(1));
+    clock.advance(1000);
+
+    let swap = VolumeOp::Together(vec![volume_commands::removal()]);
+    let swap = tokio::spawn(async move { projects::submit(&one, swap).await });
+    let mut present = None;
+    while let Some((entry, _forgetting)) = notifications.recv().await {
+        if entry == KernelEntry::Name(ROOT_INO, name.clone()) {
+            present = cluster.reader().lookup(ROOT_INO, &name).unwrap();
+            break;
+        }
+    }
+    drop(notifications);
+
+    swap.await.unwrap().unwrap();
+    assert_eq!(present.map(|entry| entry.ino), Some(old));
 }
 
 #[tokio::test]
