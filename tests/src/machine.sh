@@ -85,7 +85,8 @@ UNIT
     cat >"$units/docker.service" <<UNIT
 [Service]
 ExecStart=/bin/sh -c 'grep -q " /mnt/cluster fuse.bramble " /proc/mounts && echo started >>/mnt/cluster/docker && sync /mnt/cluster/docker && exec sleep infinity'
-ExecStop=/bin/sh -c 'echo stopped >>/mnt/cluster/docker; sync /mnt/cluster/docker'
+# A stop can come before a start without the mount has failed. It must not write into the bare directory.
+ExecStop=/bin/sh -c 'grep -q " /mnt/cluster fuse.bramble " /proc/mounts || exit 0; echo stopped >>/mnt/cluster/docker; sync /mnt/cluster/docker'
 [Install]
 WantedBy=multi-user.target
 UNIT
