@@ -21,6 +21,7 @@ use raftstore::meta::{
 };
 use raftstore::testing::ManualClock;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
 
 use super::*;
 use crate::{LockRange, LockRequest};
@@ -687,40 +688,71 @@ async fn the_kernel_forgets_a_name_before_another_node_removes_it() {
     unlink.await.unwrap();
 }
 
-/// Containers restart as soon as the swap of a restore is applied. A cached name would give them the old directory.
-#[tokio::test(start_paused = true)]
-async fn the_kernel_forgets_a_name_before_its_own_node_swaps_it() {
-    let cluster = cluster();
-    let (leader, clock) = (LocalLeader::new(cluster.store()), ManualClock::at(0));
+type Notifications = mpsc::Receiver<(KernelEntry, oneshot::Sender<()>)>;
+
+/// Starts a swap that removes the volume `v`, on a node whose kernel has cached that name. Also returns the volume's root.
+async fn begin_swap(cluster: &Arc<LocalCluster>) -> (JoinHandle<()>, Notifications, Ino) {
+    let leader = LocalLeader::new(cluster.store());
+    let clock = ManualClock::at(0);
     let applied = cluster.store().applied();
     let options = WriteBehindOptions {
         cache_ttl_max: Duration::from_secs(3600),
         ..small_batches()
     };
-    let (_, one) = node_with(&cluster, &leader, small_limits(), options, clock.clone(), applied);
-    let (kernel, mut notifications) = mpsc::channel(1);
+    let (_, one) = node_with(cluster, &leader, small_limits(), options, clock.clone(), applied);
+    let (kernel, notifications) = mpsc::channel(1);
     one.set_notifier(Arc::new(SlowKernel(kernel)));
-    let name = Bytes::from_static(b"v");
+
     projects::volume(&one, "v", 0, 0).await;
-    let old = one.lookup(ROOT_INO, &name).await.unwrap().ino;
+    let old = one.lookup(ROOT_INO, b"v").await.unwrap().ino;
     clock.advance(24 * 3_600_000);
-    let lookup = one.answer_lookup(1, ROOT_INO, name.clone(), async { false });
+    let lookup = one.answer_lookup(1, ROOT_INO, Bytes::from_static(b"v"), async { false });
     assert!(lookup.await.unwrap().1.time > Duration::from_secs(1));
     clock.advance(1000);
 
     let swap = VolumeOp::Together(vec![volume_commands::removal()]);
-    let swap = tokio::spawn(async move { projects::submit(&one, swap).await });
+    let swap = tokio::spawn(async move {
+        projects::submit(&one, swap).await.unwrap();
+    });
+    (swap, notifications, old)
+}
+
+/// Containers restart as soon as the swap of a restore is applied. A cached name would give them the old directory.
+#[tokio::test(start_paused = true)]
+async fn the_kernel_forgets_a_name_before_its_own_node_swaps_it() {
+    let cluster = cluster();
+    let (swap, mut notifications, old) = begin_swap(&cluster).await;
+
     let mut present = None;
     while let Some((entry, _forgetting)) = notifications.recv().await {
-        if entry == KernelEntry::Name(ROOT_INO, name.clone()) {
-            present = cluster.reader().lookup(ROOT_INO, &name).unwrap();
+        if entry == KernelEntry::Name(ROOT_INO, Bytes::from_static(b"v")) {
+            present = cluster.reader().lookup(ROOT_INO, b"v").unwrap();
             break;
         }
     }
     drop(notifications);
 
-    swap.await.unwrap().unwrap();
+    swap.await.unwrap();
     assert_eq!(present.map(|entry| entry.ino), Some(old));
+}
+
+#[tokio::test]
+async fn a_swap_goes_on_after_a_second_if_the_kernel_does_not_forget() {
+    let cluster = cluster();
+    let began = tokio::time::Instant::now();
+    let (swap, mut notifications, _) = begin_swap(&cluster).await;
+
+    let held_up = notifications.recv().await.unwrap();
+    while cluster.reader().lookup(ROOT_INO, b"v").unwrap().is_some() {
+        assert!(began.elapsed() < Duration::from_secs(60), "the swap still waits");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert!(began.elapsed() >= Duration::from_secs(1));
+
+    drop(held_up);
+    tokio::spawn(async move { while notifications.recv().await.is_some() {} });
+    let ended = tokio::time::timeout(Duration::from_secs(60), swap).await;
+    ended.expect("the command does not end").unwrap();
 }
 
 #[tokio::test]
