@@ -91,7 +91,7 @@ pub fn wait_with_hang_time<T>(
 
     let has_come = poll(hang_time, attempt).is_ok();
     let waited = start.elapsed();
-    assert!(has_come, "a hang: waited {waited:.0?} in vain for {what}");
+    assert!(has_come, "a hang: the test has waited {waited:.0?} for {what}");
     miss_time_limit(format_args!("waited {waited:.1?} for {what}, and not {limit:?}"));
 }
 

@@ -92,7 +92,10 @@ impl SpaceTally {
         let mut tally = Self {
             inodes: BTreeMap::new(),
             rows: projects.len(),
-            projects: BTreeMap::from_iter(projects.into_iter().map(|project| (project.id, project))),
+            projects: projects
+                .into_iter()
+                .map(|project| (project.id, project))
+                .collect(),
             usage: tables::usage(kv)?,
             reserved_bytes: tables::reserved_bytes(kv)?,
             reservation_bytes: 0,

@@ -32,7 +32,7 @@ impl Invariants for Overlay {
 }
 
 impl Overlay {
-    /// A row that no list has would hide the committed state for ever.
+    /// The overlay finds the rows to drop through the lists of their changes. An unlisted row would hide the committed one for ever.
     fn check_lists(&self, changes: &Changes) -> Result<(), BrokenInvariant> {
         for (number, touched) in &self.touched {
             for key in touched {

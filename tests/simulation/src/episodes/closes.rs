@@ -31,7 +31,7 @@ fn power_on(cluster: &Cluster, node: &Arc<Node>) {
     cluster.wait_until_sessions_work();
 }
 
-/// What is left of a file. A lost name leaves nothing.
+/// Reads a file after a power cut. Returns no bytes if the file does not exist.
 fn remains(reader: &Node, path: &str) -> Vec<u8> {
     must_work("a read after a power cut", || {
         match read_file(&reader.open_root()?, path) {

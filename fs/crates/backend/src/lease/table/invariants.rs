@@ -119,7 +119,7 @@ impl LeaseTable {
         require(by_keys == wanted, REQUESTS, &self.entries)
     }
 
-    /// Nothing looks at a request again before a lease or another request in its way ends. So it could wait for ever.
+    /// The table retries a waiting request only when a conflicting lease or request ends. A request without one would wait for ever.
     fn check_progress(&self) -> Result<(), BrokenInvariant> {
         if !self.awaited.is_empty() {
             let granted = self.sessions.iter().find(|(_, session)| session.grants > 0);

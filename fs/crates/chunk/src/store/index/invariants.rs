@@ -16,7 +16,7 @@ const EMPTY: &str = "Each pack without a live chunk is listed as empty.";
 
 impl Invariants for Index {
     fn check(&self) -> Result<(), BrokenInvariant> {
-        let mut chunks = Vec::from_iter(self.chunks.after(None));
+        let mut chunks: Vec<_> = self.chunks.after(None).collect();
 
         let damaged = chunks.iter().filter(|(_, at)| at.is_damaged());
         require(
