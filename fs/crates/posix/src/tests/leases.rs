@@ -638,7 +638,10 @@ impl KernelNotifier for SlowKernel {
     fn forget(&self, entry: &KernelEntry) -> bool {
         let (forgetting, forgotten) = oneshot::channel();
         let is_told = self.0.blocking_send((entry.clone(), forgetting)).is_ok();
-        let _ = forgotten.blocking_recv();
+
+        // A message that is sent while the test drops its receiver stays in the channel, and its sender with it.
+        let test_has_left = std::pin::pin!(self.0.closed());
+        futures::executor::block_on(futures::future::select(forgotten, test_has_left));
         is_told
     }
 }
