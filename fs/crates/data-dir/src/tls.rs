@@ -77,7 +77,7 @@ pub struct Authority {
 
 impl Authority {
     pub fn create(cluster_id: &str) -> Result<Self, TlsError> {
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let mut params = valid_at_any_date(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -113,6 +113,11 @@ impl Authority {
     }
 }
 
+/// Names its curve, because rcgen's default is P-384, with which each connection costs several times the processor time.
+fn new_key() -> Result<KeyPair, TlsError> {
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
+}
+
 fn valid_at_any_date(names: Vec<String>) -> Result<CertificateParams, TlsError> {
     let mut params = CertificateParams::new(names)?;
     // A machine without a clock battery starts at this date.
@@ -128,7 +133,7 @@ pub struct KeyRequest {
 
 impl KeyRequest {
     pub fn create(name: &str) -> Result<Self, TlsError> {
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let mut params = CertificateParams::new(vec![SERVER_NAME.to_owned()])?;
         params.distinguished_name.push(DnType::CommonName, name);
         let request_pem = params.serialize_request(&key)?.pem()?;
@@ -577,6 +582,17 @@ mod tests {
         assert_eq!(agreed_cipher(true, true), TLS13_AES_256_GCM_SHA384);
         for (client, server) in [(false, true), (true, false), (false, false)] {
             assert_eq!(agreed_cipher(client, server), TLS13_CHACHA20_POLY1305_SHA256);
+        }
+    }
+
+    #[test]
+    fn new_keys_have_the_curve_of_the_format() {
+        let authority = Authority::create("test").unwrap();
+        let credentials = Credentials::issue(&authority, "pi-1", 1).unwrap();
+
+        for pem in [authority.key_pem, credentials.key_pem] {
+            let key = KeyPair::from_pem(&pem).unwrap();
+            assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
         }
     }
 
