@@ -204,6 +204,16 @@ unpack_backup_tools() {
     install_from_conda rclone "$tools/conda"
 }
 
+# unpack_release COMMIT DIRECTORY
+unpack_release() {
+    rm -rf "$2.new"
+    mkdir -p "$2.new/target"
+    # Two releases share most of their dependencies. The sources get a later time, so cargo compiles all of them again.
+    [ ! -d "$CARGO_TARGET_DIR/packaged" ] || cp -a "$CARGO_TARGET_DIR/packaged" "$2.new/target"
+    git archive "$1" | tar -x --touch -C "$2.new"
+    mv "$2.new" "$2"
+}
+
 # Builds the newest release in CHANGELOG.md that has another version, and exports its program. A heading names the commit,
 # or the release has a tag. Sets $previous to its sources.
 build_previous_release() {
@@ -213,9 +223,8 @@ build_previous_release() {
         die "git lacks the release '$release': run 'git fetch --unshallow --tags', or set BRAMBLE_PREVIOUS to its program"
     say "building the release $release"
     previous=$CARGO_TARGET_DIR/previous/$commit
-    mkdir -p "$previous"
-    git archive "$commit" | tar -x -C "$previous"
-    (cd "$previous" && cargo build --locked --quiet --target-dir target --profile "${previous_profile:-dev}" -p bramble)
+    [ -d "$previous" ] || unpack_release "$commit" "$previous"
+    (cd "$previous" && cargo build --locked --quiet --target-dir target --profile "${previous_profile:-dev}" --workspace --bin bramble)
     export "BRAMBLE_PREVIOUS=$previous/target/${previous_profile:-debug}/bramble"
 }
 
