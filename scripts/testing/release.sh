@@ -143,7 +143,7 @@ run_due_units() {
         names=$(sed -n "s/^$name:://p" "$logs/due")
         [ -n "$names" ] || continue
         # shellcheck disable=SC2086 # a list of words
-        start_tests "unit-$name" "$directory" nice "$program" --exact $names
+        start_units "$name" "$directory" "$program" --exact $names
         finish_tests || true
     done <"$logs/unit-programs"
 }

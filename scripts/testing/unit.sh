@@ -4,6 +4,10 @@
 # The quick tier tests the crates that keep the data. It leaves these to `rest`.
 LATER_CRATES="bramble bramble-backup bramble-bench bramble-daemon bramble-docker bramble-programs bramble-status bramble-swarm"
 
+# For all tests of one crate.
+UNIT_TIME_MAX=15m
+FULL_UNIT_TIME_MAX=5h
+
 # has_module DIRECTORY NAME
 has_module() { [ -e "$1/src/$2.rs" ] || [ -d "$1/src/$2" ]; }
 
@@ -63,6 +67,15 @@ run_examples() {
     cargo test --locked --workspace --doc --quiet >"$logs/examples.out" || { cat "$logs/examples.out"; die "an example has failed"; }
 }
 
+# start_units NAME DIRECTORY PROGRAM ARGUMENT...: a unit test has no time limit of its own, so one that hangs would hold up the
+# whole run. The program's output names that test.
+start_units() {
+    unit_name=$1 unit_directory=$2 unit_time_max=$UNIT_TIME_MAX
+    shift 2
+    [ "${BRAMBLE_TEST_FULL:-0}" = 0 ] || unit_time_max=$FULL_UNIT_TIME_MAX
+    start_tests "unit-$unit_name" "$unit_directory" timeout --verbose "$unit_time_max" nice "$@"
+}
+
 # run_units [OPTION]
 run_units() {
     failed_units=
@@ -72,7 +85,7 @@ run_units() {
         "$program" --list "$unit_filter" >"$logs/unit-names"
         grep -q ': test$' "$logs/unit-names" || continue
         say "unit tests of $name"
-        start_tests "unit-$name" "$directory" nice "$program" "$unit_filter" "$@"
+        start_units "$name" "$directory" "$program" "$unit_filter" "$@"
         finish_tests || failed_units="$failed_units $name"
     done <"$logs/unit-programs"
     [ -z "$failed_units" ] || die "unit tests have failed in$failed_units: see $logs"
