@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use bramble_tests::run::{describe, try_sh};
+use bramble_tests::run::{assert_success, describe, try_sh};
 use bramble_tests::{
     Cluster, SharedCluster, assert_in_time, outcome, sh, wait_for, wait_for_ok, wait_for_progress,
 };
@@ -384,7 +384,7 @@ fn the_restore_of_a_moved_volume_can_be_undone() {
     mover.signal("CONT");
     sh(&mover.mount, "sync .");
     assert!(node.path("sites/new/inner").exists(), "the rename is lost");
-    assert_in_time!(created.status.success(), "{}", describe(&created));
+    assert_success(&created, || "volume create");
     let root = node.path("sites/new/inner/web");
     assert_in_time!(root.exists(), "the rename had committed before the stop");
 
