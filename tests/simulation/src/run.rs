@@ -166,8 +166,10 @@ pub fn simulate(seed: u64, options: &Options) -> Report {
         run.play(style, earlier_seeds * rounds + round);
     }
     if style == RunStyle::Storm && scenario.is_none() && options.rounds.is_none_or(|rounds| rounds == 0) {
-        episodes::play(&cluster, earlier_seeds, &mut run.report);
-        run.check(false);
+        for &episode in episodes::dealt(earlier_seeds) {
+            let needs_repair = episodes::play(&cluster, episode, &mut run.report);
+            run.check(needs_repair);
+        }
     }
     run.finish()
 }

@@ -30,6 +30,7 @@ const FORBIDDEN: [(&str, &str); 2] = [
 ];
 const RAISED_LEVEL: &str = "raising the feature level: every node supports it level=";
 const LEADS: &str = "this node leads the cluster";
+const CHUNKS_REFUSED: &str = "too few devices take chunks";
 const SWAP_BEGINS: &str = "changing the membership step=Swap";
 /// A debug message with this target says that a node begins to move bytes.
 const CLEANER_TARGET: &str = "bramble_chunk::cleaner";
@@ -43,6 +44,7 @@ struct Trace {
     raised_level: u32,
     newest_leader: Option<HostId>,
     cleaning_host: Option<HostId>,
+    chunk_refusals: u64,
     crashes_at_swap: Option<ProcessId>,
 }
 
@@ -54,6 +56,7 @@ static TRACE: Mutex<Trace> = Mutex::new(Trace {
     raised_level: 0,
     newest_leader: None,
     cleaning_host: None,
+    chunk_refusals: 0,
     crashes_at_swap: None,
 });
 
@@ -115,6 +118,11 @@ pub fn newest_leader() -> Option<HostId> {
 /// A node whose cleaner has begun to move bytes since the last call.
 pub fn take_cleaning_host() -> Option<HostId> {
     TRACE.lock().cleaning_host.take()
+}
+
+/// How often a node has found too few devices for a chunk, and has given the bytes to the log.
+pub fn chunk_refusals() -> u64 {
+    TRACE.lock().chunk_refusals
 }
 
 /// `daemon` dies shortly after a leader has begun to move a vote.
@@ -208,6 +216,9 @@ impl Subscriber for DaemonLog {
         }
         if let Some(checksum) = checksum {
             compare_checksum(&checksum);
+        }
+        if text.starts_with(CHUNKS_REFUSED) {
+            TRACE.lock().chunk_refusals += 1;
         }
         if text.starts_with(LEADS) {
             TRACE.lock().newest_leader = os::current_host();

@@ -1,4 +1,5 @@
-//! Invariant 3: a power cut right after a close loses only few bytes of closed files, and nothing of a large file.
+//! Invariant 3: a power cut right after a close loses only few bytes of closed files, and nothing of a large file. A new name
+//! has the bytes of its file.
 
 use std::io;
 use std::sync::Arc;
@@ -6,24 +7,23 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use bramble_tests::consistency::mount::OpenFile;
-use rustix::fs::OFlags;
+use rustix::fs::{OFlags, RenameFlags};
 
+use super::any_node;
 use crate::cluster::{Cluster, JOIN_TIME_MAX, must_work};
 use crate::contents::Contents;
 use crate::injector::{Injector, pick};
 use crate::node::Node;
 use crate::os;
 use crate::report::Report;
-use crate::tenant::read_file;
+use crate::tenant::{create, read_file};
 
 /// A node may lose this many times [`Cluster::closed_bytes_max`]. The manual has the real limits: 1 MiB and 256 KiB.
 const LOST_FACTOR: usize = 4;
 /// A node commits the bytes of an open file within this time.
 const COMMIT_TIME: Duration = Duration::from_secs(10);
-
-fn any_node(cluster: &Cluster) -> &Arc<Node> {
-    &cluster.nodes[pick(0..cluster.nodes.len())]
-}
+/// A node has then committed a new name, but not yet the bytes of an open file for their own sake.
+const NAME_TIME: Duration = Duration::from_millis(1500);
 
 fn power_on(cluster: &Cluster, node: &Arc<Node>) {
     Injector::new(cluster, &[]).power_on(node);
@@ -113,5 +113,53 @@ pub fn cut_power_after_a_large_file(cluster: &Cluster, report: &mut Report) {
             );
             report.count("large files whole after a close and a power cut");
         }
+    }
+}
+
+/// Files that stay open get new names, and the power fails before their bytes would commit by themselves.
+pub fn cut_power_after_new_names(cluster: &Cluster, report: &mut Report) {
+    let node = any_node(cluster);
+    let line = b"a line";
+    // More than a batch carries for an open file.
+    let bytes = Contents::Random.bytes(pick(0..u64::MAX), 80 << 10);
+
+    let open_files = must_work("a rename and a link", || {
+        let root = node.open_root()?;
+        let open_with = |path, bytes: &[u8]| {
+            let file = create(&root, path)?;
+            file.write_all(bytes)?;
+            io::Result::Ok(file)
+        };
+
+        let renamed = open_with("before-rename", &bytes)?;
+        root.rename("before-rename", "renamed", RenameFlags::empty())?;
+        let linked = open_with("before-link", &bytes)?;
+        root.link("before-link", "linked")?;
+        let log = open_with("open-log", line)?;
+        root.make_dir("after-the-line")?;
+
+        sleep(NAME_TIME);
+        node.power_off();
+        Ok([renamed, linked, log])
+    });
+    drop(open_files);
+    power_on(cluster, node);
+
+    let reader = cluster.other_than(node);
+    let names = must_work("a listing after a power cut", || reader.open_root()?.list());
+    let exists = |wanted: &str| names.iter().any(|name| name == wanted);
+    for path in ["renamed", "linked"].into_iter().filter(|path| exists(path)) {
+        assert!(
+            remains(reader, path) == bytes,
+            "invariant 3: the name {path} has committed without its bytes"
+        );
+        report.count("new names of open files before a power cut");
+    }
+    if exists("after-the-line") && cluster.moment_bytes_max.is_some() {
+        assert_eq!(
+            remains(reader, "open-log"),
+            line,
+            "invariant 3: a mkdir has passed the few bytes of an open file"
+        );
     }
 }

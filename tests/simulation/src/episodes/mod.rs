@@ -1,37 +1,65 @@
-//! Short sequences that aim at one mechanism. Each storm ends with one of them.
+//! Short sequences that aim at one mechanism. Each storm ends with a few of them.
 //!
 //! The programs of a round pause between their calls, and its faults come at random times. So they hardly ever meet a window
 //! of a few milliseconds, such as that between a close and its commit. An episode makes its calls without pauses on a healthy
 //! cluster, and has its fault or its rival right in that window.
 
+mod cleaner;
 mod closes;
+mod devices;
 mod moves;
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use crate::cluster::{Cluster, JOIN_TIME_MAX};
+use crate::injector::pick;
+use crate::node::Node;
 use crate::report::Report;
 use crate::shop::{self, ShopLoad};
+use crate::store_files::StoreFile;
 use crate::trace;
 
 #[derive(Debug, Clone, Copy)]
-enum Episode {
+pub enum Episode {
     PowerCutsAfterCloses,
+    PowerCutAfterNewNames,
     CrossedMoves,
     MovesAcrossANewBorder,
     SnapshotsOfShops,
+    DamagedCopies(StoreFile),
+    RefusedSync,
+    DeadNode,
+    RestingCleaner,
 }
 
-const EPISODES: [Episode; 4] = [
-    Episode::PowerCutsAfterCloses,
-    Episode::CrossedMoves,
-    Episode::MovesAcrossANewBorder,
-    Episode::SnapshotsOfShops,
-];
+/// Storms take turns with these.
+const EPISODES: [&[Episode]; 4] = {
+    use Episode::*;
+    [
+        &[PowerCutsAfterCloses, DamagedCopies(StoreFile::Pack), DeadNode],
+        &[CrossedMoves, PowerCutAfterNewNames, RestingCleaner],
+        &[
+            MovesAcrossANewBorder,
+            RefusedSync,
+            DeadNode,
+            PowerCutAfterNewNames,
+        ],
+        &[SnapshotsOfShops, DamagedCopies(StoreFile::Journal)],
+    ]
+};
 
-/// Plays the episode whose turn it is.
-pub fn play(cluster: &Cluster, turn: usize, report: &mut Report) {
-    let episode = EPISODES[turn % EPISODES.len()];
+/// The episodes whose turn it is.
+pub fn dealt(turn: usize) -> &'static [Episode] {
+    EPISODES[turn % EPISODES.len()]
+}
+
+fn any_node(cluster: &Cluster) -> &Arc<Node> {
+    &cluster.nodes[pick(0..cluster.nodes.len())]
+}
+
+/// Returns whether the episode may have taken copies of chunks away.
+pub fn play(cluster: &Cluster, episode: Episode, report: &mut Report) -> bool {
     trace::line(None, format_args!("begins: {episode:?}"));
     cluster.wait_until_healthy(JOIN_TIME_MAX);
     cluster.wait_until_sessions_work();
@@ -41,6 +69,11 @@ pub fn play(cluster: &Cluster, turn: usize, report: &mut Report) {
             closes::cut_power_after_small_files(cluster, report);
             closes::cut_power_after_a_large_file(cluster, report);
         }
+        Episode::PowerCutAfterNewNames => closes::cut_power_after_new_names(cluster, report),
+        Episode::DamagedCopies(file) => devices::read_damaged_copies(cluster, file, report),
+        Episode::RefusedSync => devices::write_beside_a_refused_sync(cluster, report),
+        Episode::DeadNode => devices::write_beside_a_dead_node(cluster, report),
+        Episode::RestingCleaner => cleaner::overwrite_what_the_cleaner_moves(cluster, report),
         Episode::CrossedMoves => moves::move_into_each_other(cluster, report),
         Episode::MovesAcrossANewBorder => moves::move_across_a_new_border(cluster, report),
         Episode::SnapshotsOfShops => {
@@ -54,4 +87,6 @@ pub fn play(cluster: &Cluster, turn: usize, report: &mut Report) {
             }
         }
     }
+
+    matches!(episode, Episode::DamagedCopies(_))
 }
