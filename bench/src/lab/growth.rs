@@ -1,9 +1,14 @@
 //! Finds the costs that have grown since the last release. Pure functions.
 
+use std::collections::BTreeSet;
+use std::fmt;
+
 use super::figures::{Figures, figure};
 
 /// A count that has grown by this factor fails.
 const GROWTH_MAX: f64 = 1.2;
+/// Stands for the workload in the name of a count that covers the whole run.
+pub const ALL_WORKLOADS: &str = "all workloads";
 
 #[derive(Debug, Clone, Copy)]
 pub enum Cost {
@@ -42,19 +47,43 @@ impl Cost {
     }
 }
 
-/// One line for each count of `new` that has grown, unless the first section of the changelog has its name as code. A
-/// comparison without a workload gives a line, too.
-pub fn unexplained(new: &Figures, old: &Figures, changelog: &str) -> Vec<String> {
+/// A count that has grown.
+pub struct Growth {
+    name: String,
+    before: f64,
+    now: f64,
+}
+
+impl fmt::Display for Growth {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let before = figure(self.before);
+        let now = figure(self.now);
+        write!(out, "`{}` has grown from {before} to {now}", self.name)
+    }
+}
+
+/// The values of `--job` that measure these counts again. No value selects all workloads.
+pub fn jobs_of(grown: &[Growth]) -> Vec<String> {
+    let workloads = grown.iter().filter_map(|growth| growth.name.rsplit_once(": "));
+    let workloads = BTreeSet::from_iter(workloads.map(|(workload, _)| workload));
+    if workloads.contains(ALL_WORKLOADS) {
+        return Vec::new();
+    }
+    workloads.into_iter().map(String::from).collect()
+}
+
+pub fn has_workload(figures: &Figures) -> bool {
+    let ending = Cost::LogEntries.name_for("");
+    figures.names().iter().any(|name| name.ends_with(&ending))
+}
+
+/// The counts of `new` that have grown, except those that the first section of the changelog names as code.
+pub fn unexplained(new: &Figures, old: &Figures, changelog: &str) -> Vec<Growth> {
     let section = changelog.split("\n## ").nth(1).unwrap_or_default();
     // A name can be wrapped.
     let section = Vec::from_iter(section.split_whitespace()).join(" ");
 
-    let of_a_workload = Cost::LogEntries.name_for("");
-    if !new.names().iter().any(|name| name.ends_with(&of_a_workload)) {
-        return vec!["no workload has run: check --row and --job".into()];
-    }
-
-    let mut lines = Vec::new();
+    let mut grown = Vec::new();
     for name in new.names() {
         let noise = Cost::NOISES
             .iter()
@@ -66,14 +95,11 @@ pub fn unexplained(new: &Figures, old: &Figures, changelog: &str) -> Vec<String>
             && now > before + noise
             && !section.contains(&format!("`{name}`"))
         {
-            lines.push(format!(
-                "`{name}` has grown from {} to {}",
-                figure(before),
-                figure(now)
-            ));
+            let name = name.to_owned();
+            grown.push(Growth { name, before, now });
         }
     }
-    lines
+    grown
 }
 
 #[cfg(test)]
@@ -81,8 +107,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_comparison_of_nothing_fails() {
-        assert_eq!(unexplained(&Figures::new(""), &Figures::new(""), "").len(), 1);
+    fn a_run_without_log_entries_has_no_workload() {
+        let mut figures = Figures::new("");
+        assert!(!has_workload(&figures));
+        figures.add(&Cost::LogEntries.name_for("du"), 0.0);
+        assert!(has_workload(&figures));
+    }
+
+    #[test]
+    fn only_the_workloads_of_grown_counts_run_again() {
+        let growth = |cost: Cost, workload| Growth {
+            name: cost.name_for(workload),
+            before: 1.0,
+            now: 2.0,
+        };
+        let mut grown = vec![growth(Cost::LogEntries, "du"), growth(Cost::DeviceKib, "du")];
+        assert_eq!(jobs_of(&grown), ["du"]);
+
+        grown.push(growth(Cost::PeakMemoryKib, ALL_WORKLOADS));
+        assert!(jobs_of(&grown).is_empty());
     }
 
     #[test]

@@ -9,7 +9,7 @@ use super::{SiteLab, everyday, wear};
 use crate::clock::{Clock as _, SystemClock};
 use crate::lab::aged::in_parallel;
 use crate::lab::figures::Figures;
-use crate::lab::growth::Cost;
+use crate::lab::growth::{ALL_WORKLOADS, Cost};
 use crate::lab::mariadb::Database;
 use crate::lab::web::{INTERVAL, WARM_TIME, add_site, open_site, wait_for_site};
 use crate::report::HostUse;
@@ -113,9 +113,11 @@ pub(super) fn measure(lab: &SiteLab, paths: &[PathBuf], figures: &mut Figures) -
     everyday::measure_costs(lab, paths, figures)?;
 
     // Only once, because a process keeps its peak: one growth would fail all later workloads.
-    let peak_bytes = lab.hosts.used()?.iter().map(|host| host.memory_peak_bytes).max();
-    let peak_kib = peak_bytes.unwrap_or(0) / 1024;
-    figures.add(&Cost::PeakMemoryKib.name_for("all workloads"), peak_kib as f64);
+    if lab.options.jobs.is_empty() {
+        let peak_bytes = lab.hosts.used()?.iter().map(|host| host.memory_peak_bytes).max();
+        let peak_kib = peak_bytes.unwrap_or(0) / 1024;
+        figures.add(&Cost::PeakMemoryKib.name_for(ALL_WORKLOADS), peak_kib as f64);
+    }
     Ok(())
 }
 

@@ -173,7 +173,8 @@ pub(super) fn measure(lab: &SiteLab, paths: &[PathBuf], figures: &mut Figures) -
 /// Only on the host that has never seen the files, which has no caches to wait for.
 pub(super) fn measure_costs(lab: &SiteLab, paths: &[PathBuf], figures: &mut Figures) -> Result<()> {
     for_each_job(lab, paths, |shell, job| {
-        lab.wait_for_quiet()?;
+        // Host 1 returns the leases of its copy meanwhile. Otherwise, host 2 would ask for each file in some runs.
+        shell.rest()?;
         lab.add_costs(figures, job.name, 1, || shell.run_job(job, 1).map(drop))
     })
 }

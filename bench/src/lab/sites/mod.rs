@@ -32,6 +32,7 @@ use rand::{Rng as _, SeedableRng as _};
 use super::aged::{in_parallel, join};
 use super::device::{DeviceKind, Limits};
 use super::figures::{Figures, side_by_side};
+use super::growth;
 use super::host::{Hardware, Host, Hosts};
 use super::meter::Meter;
 use super::nodes::Nodes;
@@ -50,7 +51,7 @@ const BEYOND_ANY_DEVICE: Limits = Limits {
     read_bytes: 1 << 40,
 };
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub struct SitesOptions {
     /// Rows to measure. Default: those of replicas.
     #[arg(long = "row", value_delimiter = ',', value_parser = Vec::from_iter(default_rows().chain(neighbours::BULK_ROWS.map(|(name, _)| name)).chain(single_rows().map(|(name, _)| name)).chain([pages::PAGES_ROW, everyday::EVERYDAY_ROW, commands::COMMANDS_ROW, costs::COSTS_ROW])))]
@@ -93,6 +94,13 @@ pub struct SitesOptions {
     /// Directory for the files that hold the devices' data.
     #[arg(long, default_value = "/var/tmp")]
     images: PathBuf,
+}
+
+impl SitesOptions {
+    fn measured(&self) -> impl Iterator<Item = System> {
+        let baseline = self.baseline.as_ref().map(|_| System::Baseline);
+        self.systems.iter().copied().chain(baseline)
+    }
 }
 
 /// Measures a row in a directory, of which it gets the path on each host.
@@ -377,7 +385,50 @@ fn timed_ms(call: impl FnOnce() -> std::io::Result<()>) -> Result<f64> {
     Ok((SystemClock.now() - start).as_secs_f64() * 1000.0)
 }
 
-/// Measures one filesystem after the other. After a failed row, the others still run.
+/// Measures one filesystem after the other, each into its column. Returns the errors of rows; the other rows still run.
+fn measure_systems(options: &SitesOptions, rows: &[&str], columns: &mut [Figures]) -> Result<Vec<String>> {
+    let mut failures = Vec::new();
+    for (system, figures) in options.measured().zip(columns) {
+        let lab = SiteLab::start(system, options)?;
+        for row in rows {
+            if let Err(error) = lab.measure(row, figures) {
+                failures.push(format!("{}: {row}: {error}\n{}", system.name(), lab.hosts.logs()));
+            }
+        }
+    }
+    Ok(failures)
+}
+
+/// Returns a line for each count that has grown from the second column to the first.
+///
+/// Work in the background, such as a new segment of the journal, falls into any one workload. So a workload with a grown count
+/// runs twice more on new clusters, and the medians of the three runs decide.
+fn find_growth(options: &SitesOptions, columns: &mut [Figures], changelog: &str) -> Result<Vec<String>> {
+    if !growth::has_workload(&columns[0]) {
+        return Ok(vec!["no workload has run: check --row and --job".into()]);
+    }
+    let suspects = growth::unexplained(&columns[0], &columns[1], changelog);
+    if suspects.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    for suspect in &suspects {
+        eprintln!("{suspect}, so its workload runs twice more");
+    }
+    let again = SitesOptions {
+        jobs: growth::jobs_of(&suspects),
+        ..options.clone()
+    };
+    let mut failures = Vec::new();
+    for _ in 0..2 {
+        failures.extend(measure_systems(&again, &[costs::COSTS_ROW], columns)?);
+    }
+
+    let grown = growth::unexplained(&columns[0], &columns[1], changelog);
+    failures.extend(grown.iter().map(ToString::to_string));
+    Ok(failures)
+}
+
 pub fn run(options: &SitesOptions) -> Result<()> {
     let mut rows: Vec<&str> = options.rows.iter().map(String::as_str).collect();
     if rows.is_empty() {
@@ -402,27 +453,16 @@ pub fn run(options: &SitesOptions) -> Result<()> {
             _ => &[],
         })?;
     }
-    let (mut columns, mut failures) = (Vec::new(), Vec::new());
-    for system in options
-        .systems
-        .iter()
-        .copied()
-        .chain(options.baseline.as_ref().map(|_| System::Baseline))
-    {
-        let (lab, mut figures) = (SiteLab::start(system, options)?, Figures::new(system.name()));
-        for row in &rows {
-            if let Err(error) = lab.measure(row, &mut figures) {
-                failures.push(format!("{}: {row}: {error}\n{}", system.name(), lab.hosts.logs()));
-            }
-        }
-        columns.push(figures);
-    }
-    print!("\n{}", side_by_side(&columns).text());
+
+    let mut columns = Vec::from_iter(options.measured().map(|system| Figures::new(system.name())));
+    let mut failures = measure_systems(options, &rows, &mut columns)?;
     if let Some(changelog) = changelog
-        && let [new, old] = &columns[..]
+        && failures.is_empty()
     {
-        failures.extend(super::growth::unexplained(new, old, &changelog));
+        failures = find_growth(options, &mut columns, &changelog)?;
     }
+
+    print!("\n{}", side_by_side(&columns).text());
     if failures.is_empty() {
         return Ok(());
     }
