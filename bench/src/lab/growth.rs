@@ -29,7 +29,8 @@ impl Cost {
         (Self::LogEntries, 15.0),
         (Self::DeviceWrites, 100.0),
         (Self::DeviceKib, 4096.0),
-        (Self::NetworkKib, 512.0),
+        // Also idle nodes send bursts of about 400 KiB.
+        (Self::NetworkKib, 1536.0),
         (Self::PeakMemoryKib, 8192.0),
     ];
 
