@@ -45,11 +45,19 @@ open_gate() {
     say "recording in $record; delete that to begin again"
 
     # The linker keeps only one core busy, so the other builds run beside it.
-    build_packaged &
+    keep_packaged &
     packaging=$!
     build_cluster dev install_cluster_tools
     wait "$packaging"
-    export BRAMBLE="${BRAMBLE:-$CARGO_TARGET_DIR/packaged/bramble}" BRAMBLE_TEST_RECORD="$record"
+    export BRAMBLE="${BRAMBLE:-$record/bramble}" BRAMBLE_TEST_RECORD="$record"
+}
+
+# The program names its commit, so cargo would link it again after each repair of a test. All results belong to the first one.
+keep_packaged() {
+    if [ -n "${BRAMBLE:-}" ] || [ -e "$record/bramble" ]; then return; fi
+    build_packaged
+    cp "$CARGO_TARGET_DIR/packaged/bramble" "$record/bramble.new"
+    mv "$record/bramble.new" "$record/bramble"
 }
 
 run_gate() {
