@@ -33,7 +33,8 @@ const SCRIPTS: [(&str, &str); 6] = [
     ),
     (
         "a shell loop with a log",
-        "for line in $(seq 40); do date; sleep 0.5; done >>loop.log",
+        // A script that has run for a while has written much since it opened its log.
+        "{ seq 2000; for line in $(seq 60); do date; sleep 0.5; done; } >>loop.log",
     ),
     (
         "a session",
