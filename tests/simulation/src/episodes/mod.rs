@@ -1,4 +1,4 @@
-//! Short sequences that aim at one mechanism. Each storm ends with a few of them.
+//! Short sequences that aim at one mechanism. Each storm ends with half of them.
 //!
 //! The programs of a round pause between their calls, and its faults come at random times. So they hardly ever meet a window
 //! of a few milliseconds, such as that between a close and its commit. An episode makes its calls without pauses on a healthy
@@ -8,6 +8,7 @@ mod cleaner;
 mod closes;
 mod devices;
 mod moves;
+mod snapshot_room;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -31,21 +32,31 @@ pub enum Episode {
     RefusedSync,
     DeadNode,
     RestingCleaner,
+    NamedSnapshot,
+    RoomOfSnapshots,
 }
 
 /// Storms take turns with these.
-const EPISODES: [&[Episode]; 4] = {
+const EPISODES: [&[Episode]; 2] = {
     use Episode::*;
     [
-        &[PowerCutsAfterCloses, DamagedCopies(StoreFile::Pack), DeadNode],
-        &[CrossedMoves, PowerCutAfterNewNames, RestingCleaner],
         &[
             MovesAcrossANewBorder,
-            RefusedSync,
+            PowerCutsAfterCloses,
+            DamagedCopies(StoreFile::Pack),
             DeadNode,
-            PowerCutAfterNewNames,
+            NamedSnapshot,
+            RefusedSync,
+            RoomOfSnapshots,
         ],
-        &[SnapshotsOfShops, DamagedCopies(StoreFile::Journal)],
+        &[
+            CrossedMoves,
+            PowerCutAfterNewNames,
+            SnapshotsOfShops,
+            DeadNode,
+            RestingCleaner,
+            DamagedCopies(StoreFile::Journal),
+        ],
     ]
 };
 
@@ -74,6 +85,8 @@ pub fn play(cluster: &Cluster, episode: Episode, report: &mut Report) -> bool {
         Episode::RefusedSync => devices::write_beside_a_refused_sync(cluster, report),
         Episode::DeadNode => devices::write_beside_a_dead_node(cluster, report),
         Episode::RestingCleaner => cleaner::overwrite_what_the_cleaner_moves(cluster, report),
+        Episode::NamedSnapshot => snapshot_room::remove_a_volume_with_a_named_snapshot(cluster, report),
+        Episode::RoomOfSnapshots => snapshot_room::write_into_the_room_of_snapshots(cluster, report),
         Episode::CrossedMoves => moves::move_into_each_other(cluster, report),
         Episode::MovesAcrossANewBorder => moves::move_across_a_new_border(cluster, report),
         Episode::SnapshotsOfShops => {
