@@ -125,14 +125,12 @@ impl AgingDatabase<'_> {
             sleep(Duration::from_millis(pick(0..4000) >> pick(0..12)));
             stop.store(true, Ordering::Relaxed);
             let node = [host, pick(0..cluster.nodes.len())][pick(0..2)];
-            let fault = Fault {
-                kind: KINDS[pick(0..KINDS.len())],
+            let fault = Fault::of_node(
                 node,
-                other: node,
-                further: 0,
-                file: StoreFile::ALL[pick(0..2)],
-                lasts: Duration::from_millis(pick(0..15_000)),
-            };
+                KINDS[pick(0..KINDS.len())],
+                StoreFile::ALL[pick(0..2)],
+                Duration::from_millis(pick(0..15_000)),
+            );
             trace::line(None, format_args!("begins while node{host} cleans: {fault:?}"));
             Injector::new(cluster, &[]).play(fault)
         })

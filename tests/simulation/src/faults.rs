@@ -165,6 +165,18 @@ impl fmt::Display for FaultCase {
 }
 
 impl Fault {
+    /// A fault that involves no second node.
+    pub fn of_node(node: usize, kind: FaultKind, file: StoreFile, lasts: Duration) -> Self {
+        Self {
+            kind,
+            node,
+            other: node,
+            further: 0,
+            file,
+            lasts,
+        }
+    }
+
     pub fn random(rng: &mut StdRng, nodes: usize, leader: usize, kinds: &[FaultKind]) -> Self {
         let node = if rng.random_bool(0.3) {
             leader

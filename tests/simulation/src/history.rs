@@ -167,14 +167,12 @@ pub fn play(cluster: &Cluster, order: &[Arc<Node>], report: &mut Report) {
 /// Returns whether the day's fault has happened.
 fn record_a_day(cluster: &Cluster, recorder: &mut Recorder<'_>) -> bool {
     let node = pick(0..cluster.nodes.len());
-    let fault = Fault {
-        kind: KINDS[pick(0..KINDS.len())],
+    let fault = Fault::of_node(
         node,
-        other: node,
-        further: 0,
-        file: StoreFile::ALL[0],
-        lasts: Duration::from_millis(pick(0..15_000)),
-    };
+        KINDS[pick(0..KINDS.len())],
+        StoreFile::ALL[0],
+        Duration::from_millis(pick(0..15_000)),
+    );
     let has_happened = scope(|scope| {
         scope.spawn(|| (0..24).for_each(|_| recorder.record_for_an_hour()));
         sleep(HOUR * pick(10..20) + Duration::from_millis(pick(0..5000)));

@@ -28,17 +28,6 @@ fn any_home(cluster: &Cluster) -> &Node {
     homes[pick(0..homes.len())]
 }
 
-fn fault_of(node: &Node, kind: FaultKind, file: StoreFile) -> Fault {
-    Fault {
-        kind,
-        node: node.host,
-        other: node.host,
-        further: 0,
-        file,
-        lasts: Duration::ZERO,
-    }
-}
-
 struct SyncedFiles {
     paths: Vec<String>,
     bytes: u64,
@@ -85,7 +74,7 @@ pub fn read_damaged_copies(cluster: &Cluster, file: StoreFile, report: &mut Repo
         meanwhile: &|| files.verify(node),
         ..Injector::new(cluster, &[])
     };
-    if injector.play(fault_of(node, FaultKind::Damage, file)) {
+    if injector.play(Fault::of_node(node.host, FaultKind::Damage, file, Duration::ZERO)) {
         report.count("reads right after damage");
     }
     node.state().errors.clear();
@@ -95,7 +84,12 @@ pub fn read_damaged_copies(cluster: &Cluster, file: StoreFile, report: &mut Repo
 pub fn write_beside_a_refused_sync(cluster: &Cluster, report: &mut Report) {
     let node = any_home(cluster);
     let writer = cluster.other_than(node);
-    let fault = fault_of(node, FaultKind::Refusal(Trap::FailedSync), StoreFile::Pack);
+    let fault = Fault::of_node(
+        node.host,
+        FaultKind::Refusal(Trap::FailedSync),
+        StoreFile::Pack,
+        Duration::ZERO,
+    );
 
     let files = scope(|scope| {
         let writing = scope.spawn(|| SyncedFiles::write(writer, "refused", LARGE_BYTES));
