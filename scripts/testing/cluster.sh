@@ -30,9 +30,16 @@ build_cluster() {
     # Selects the whole workspace, because cargo compiles dependencies again for each different set of features.
     build_tests "$logs/cluster-program" build --profile "$1" --workspace --bin bramble --bin bramble-simulate --test cluster
     wait $!
-    cluster_program=$(cut -d '|' -f 2 "$logs/cluster-program")
+    use_cluster_program "$(cut -d '|' -f 2 "$logs/cluster-program")"
+}
+
+use_cluster_program() {
+    cluster_program=$1
     export BRAMBLE_TEST_TOOLS="$CARGO_TARGET_DIR/tools/bin"
 }
+
+# With the cluster tests in the selection, the dependencies keep their features, so cargo does not compile them again.
+build_bench() { cargo build --locked --quiet --workspace --bin bramble-bench --test cluster; }
 
 check_readme() {
     if can_mount; then

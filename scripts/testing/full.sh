@@ -65,7 +65,7 @@ run_part() {
             need_mounts
             want_packages mariadb-client-core mariadb-server-core sysbench
             build_cluster dev install_cluster_tools
-            cargo build --locked --quiet --workspace --bin bramble-bench --test cluster
+            build_bench
             "$CARGO_TARGET_DIR/debug/bramble-bench" aged --bramble "${BRAMBLE:-$CARGO_TARGET_DIR/debug/bramble}" \
                 --mariadb --device-size 4g --fill 70% --writers 4 --seconds $((${BRAMBLE_TEST_MINUTES:-30} * 60)) \
                 --seed "$BRAMBLE_TEST_SEED" --logs "$logs"
@@ -75,7 +75,7 @@ run_part() {
             # The long versions of the tests are too slow for an emulator.
             env -u BRAMBLE_TEST_FULL scripts/test-arm64
             ;;
-        install:) check_install ;;
+        install:) check_install --kubernetes ;;
         style:* | fuzz:* | simulation:* | aged:* | arm64:* | install:*) die "the part $part takes no filter" ;;
         *) full_cluster ;;
     esac
@@ -209,21 +209,28 @@ unpack_release() {
     rm -rf "$2.new"
     mkdir -p "$2.new/target"
     # Two releases share most of their dependencies. The sources get a later time, so cargo compiles all of them again.
-    [ ! -d "$CARGO_TARGET_DIR/packaged" ] || cp -a "$CARGO_TARGET_DIR/packaged" "$2.new/target"
+    if [ "${previous_profile:-}" = packaged ] && [ -d "$CARGO_TARGET_DIR/packaged" ]; then
+        cp -a "$CARGO_TARGET_DIR/packaged" "$2.new/target"
+    fi
     git archive "$1" | tar -x --touch -C "$2.new"
     mv "$2.new" "$2"
 }
 
-# Builds the newest release in CHANGELOG.md that has another version, and exports its program. A heading names the commit,
-# or the release has a tag. Sets $previous to its sources.
-build_previous_release() {
+# Sets $previous to the sources of the newest release in CHANGELOG.md that has another version. A heading names the commit,
+# or the release has a tag.
+find_previous_release() {
     release=$(changelog_releases | awk -v current="$(program_version)" \
         '$1 != current { print ($2 ~ /^\([0-9a-f]+\)$/ ? $2 : "v" $1) }' | head -n 1 | tr -d '()')
     commit=$(git rev-parse --quiet --verify "$release^{commit}") ||
         die "git lacks the release '$release': run 'git fetch --unshallow --tags', or set BRAMBLE_PREVIOUS to its program"
-    say "building the release $release"
     previous=$CARGO_TARGET_DIR/previous/$commit
     [ -d "$previous" ] || unpack_release "$commit" "$previous"
+}
+
+# Exports the program of the previous release.
+build_previous_release() {
+    find_previous_release
+    say "building the release $release"
     (cd "$previous" && cargo build --locked --quiet --target-dir target --profile "${previous_profile:-dev}" --workspace --bin bramble)
     export "BRAMBLE_PREVIOUS=$previous/target/${previous_profile:-debug}/bramble"
 }
@@ -235,7 +242,8 @@ package_previous_release() {
     export BRAMBLE_PREVIOUS_PACKAGE
 }
 
-# Makes a repository with a temporary key, and installs three nodes from it.
+# check_install [--kubernetes]: makes a repository with a temporary key, and installs three nodes from it. The option adds
+# the package for Kubernetes to the repository.
 check_install() (
     need_mounts
     want_packages gnupg
@@ -245,7 +253,7 @@ check_install() (
     trap 'exit 1' INT TERM
     gpg --batch --quiet --passphrase '' --quick-generate-key "Bramble test" ed25519 sign never
     scripts/package --out "$work/packages" "$(dpkg --print-architecture)"
-    scripts/package --kubernetes --out "$work/packages" "$(dpkg --print-architecture)"
+    [ $# = 0 ] || scripts/package --kubernetes --out "$work/packages" "$(dpkg --print-architecture)"
     scripts/release --url "file:$work/repository" --key "Bramble test" --out "$work/repository" "$work"/packages/*.deb
     scripts/check-install "$work/repository"
 )

@@ -2,14 +2,23 @@
 #
 # Each step is a process of its own, so that a failed one does not end the others. The results are recorded under the sources
 # of the product. So the same command continues after an interruption, or after the repair of a test.
+#
+# Tests with real clusters mostly wait for timers and slow devices. Builds and the simulation need only the processor, and have
+# no time limit. So the gate does that work ahead, beside the first steps, with the processor time that these leave.
 # shellcheck shell=sh
 
 # What CI never runs comes first.
-GATE_STEPS="slow upgrade costs manual simulation install arm64 cluster unit style"
+GATE_STEPS="slow install upgrade manual simulation arm64 costs cluster unit style"
+# The work ahead must have ended before this step. It and the later steps use its results, or measure.
+FIRST_STEP_ALONE=simulation
 # No change of these voids a result.
 NO_PRODUCT='^(tests|docs|bench|\.ci|\.github|scripts/testing)/|^scripts/(test|test-arm64|repeat-late-tests|check-[a-z]+|plant-bugs|simulate) |\.md '
 
-release() { run_gate "$GATE_STEPS"; }
+release() {
+    previous_profile=packaged
+    run_gate "$GATE_STEPS"
+}
+
 kubernetes_gate() { run_gate kubernetes; }
 
 # Each step builds from the working tree, but its results count for the commit at which the gate began.
@@ -27,6 +36,8 @@ open_gate() {
     # A test that cannot run must not open the gate.
     export CI=true
     unset BRAMBLE_TEST_FULL
+    # The gate builds each crate once. Without what only helps a second build, that takes a third less processor time.
+    export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 
     left_out=$NO_PRODUCT
     [ "$1" = kubernetes ] || left_out="$left_out|^fs/kubernetes/"
@@ -49,6 +60,8 @@ open_gate() {
     packaging=$!
     build_cluster dev install_cluster_tools
     wait "$packaging"
+    # The steps must not ask cargo for it, because the work ahead holds cargo's lock.
+    echo "$cluster_program" >"$record/cluster-program"
     export BRAMBLE="${BRAMBLE:-$record/bramble}" BRAMBLE_TEST_RECORD="$record"
 }
 
@@ -62,12 +75,16 @@ keep_packaged() {
 
 run_gate() {
     open_gate "$1"
+    echo "$(($(date +%s) - run_start))" >>"$record/builds.seconds"
+    [ "$1" = kubernetes ] || start_work_ahead
+
     for part in $1; do
         began=$(date +%s)
+        [ "$part" != "$FIRST_STEP_ALONE" ] || finish_work_ahead
         # Without this list, the report knows that the step has not got as far as its tests.
         rm -f "$record/$part.names"
         scripts/test release "$part" || true
-        note_outputs
+        note_outputs "$part"
         echo "$(($(date +%s) - began))" >>"$record/$part.seconds"
         need_same_sources
     done
@@ -78,13 +95,44 @@ run_gate() {
     ! grep -q -E '^[a-z0-9]+ +(FAILED|not run) ' "$record/report" || die "the gate is closed. $record/failures has the outputs"
 }
 
+start_work_ahead() {
+    # Two processes must not do these at once. If one fails, so does the step that needs it.
+    (find_previous_release) || true
+    (need_cross arm64) || true
+
+    say "building and simulating ahead; see $record/ahead.log"
+    # Linux shares the processor between sessions first. So this work gets its own session, with the lowest priority.
+    setsid sh -c '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec chrt --idle 0 scripts/test release ahead' \
+        >"$record/ahead.log" 2>&1 </dev/null &
+    ahead=$!
+    running="ahead:-$ahead"
+}
+
+finish_work_ahead() {
+    say "waiting for the work ahead"
+    wait "$ahead" || true
+    running=
+}
+
+# Each step builds what it needs in any case, so it is the step that reports a failure here.
+work_ahead() {
+    (build_previous_release) || true
+    scripts/test release simulation || true
+    scripts/test-arm64 build || true
+    build_bench || true
+    check_clippy || true
+}
+
 # states_of NAMES_FILE
 states_of() { awk -f scripts/testing/record.awk "$record/history" "$1"; }
 
+minutes_in() { awk '{ sum += $1 } END { printf "%.0f", sum / 60 }' "$@"; }
+
 report_gate() {
     printf '%-11s %-8s %6s %6s %8s\n' STEP RESULT PASSED OPEN MINUTES
+    printf '%-11s %31d\n' builds "$(minutes_in "$record/builds.seconds")"
     for part in $1; do
-        minutes=$(awk '{ sum += $1 } END { printf "%.0f", sum / 60 }' "$record/$part.seconds")
+        minutes=$(minutes_in "$record/$part.seconds")
         touch "$record/$part.names"
         states_of "$record/$part.names" | awk -v step="$part" -v minutes="$minutes" '
             { count[$2]++ }
@@ -93,14 +141,16 @@ report_gate() {
                 printf "%-11s %-8s %6d %6d %8d\n", step, result, count["passed"], NR - count["passed"], minutes
             }'
     done
+    printf '%-11s %31d\n' together "$(minutes_in "$record"/*.seconds)"
+
     for part in $1; do
         states_of "$record/$part.names" | awk '$3 + $4 > 0 { printf "  %s: %s, after %d failures and %d missed times\n", $1, $2, $3, $4 }'
     done
 }
 
-# Moves the results of the test programs that have ended, or were interrupted, into the history.
+# note_outputs [STEP]: moves the results of the test programs that have ended, or were interrupted, into the history.
 note_outputs() {
-    for noted in "$record"/*.out; do
+    for noted in "$record/${1:-}"*.out; do
         [ -e "$noted" ] || continue
         # An interrupted program has not said why its tests have failed, so none of them counts as late.
         scripts/repeat-late-tests "$noted" --verdicts >"$record/verdicts" 2>/dev/null || true
@@ -123,7 +173,7 @@ until_settled() {
         say "$part, round $round: $(wc -l <"$logs/due") of $(wc -l <"$record/$part.names") are due"
         results_before=$(wc -l <"$record/history")
         "$1"
-        note_outputs
+        note_outputs "$part"
         [ "$(wc -l <"$record/history")" -gt "$results_before" ] || die "no test has given a result: see $logs"
     done
     ! states_of "$record/$part.names" | grep -E '^[^ ]+ failed ' || die "these have failed: $record/failures has their outputs"
@@ -173,14 +223,21 @@ gate_check() {
 
 run_due_check() {
     # In a condition, the shell would ignore each failure inside of the check.
+    rm -f "$logs/passed"
     set +e
     (
         set -e
         "check_$part"
-    )
-    check_status=$?
+        touch "$logs/passed"
+    ) 2>&1 | tee "$logs/check"
     set -e
-    echo "$(cat "$logs/due") $([ "$check_status" = 0 ] && echo ok || echo FAILED)" >>"$record/history"
+
+    if [ -e "$logs/passed" ]; then
+        echo "$(cat "$logs/due") ok" >>"$record/history"
+    else
+        echo "$(cat "$logs/due") FAILED" >>"$record/history"
+        cp "$logs/check" "$record/failures/$(date +%s).$part"
+    fi
 }
 
 check_simulation() { simulate --seeds 108 --all-faults; }
@@ -189,7 +246,7 @@ check_arm64() { scripts/test-arm64 mixed; }
 prepare_costs() {
     want_packages apache2 file git libapache2-mod-php php-mysql sysbench wordpress wordpress-theme-twentytwentythree
     prepare_upgrade
-    cargo build --locked --quiet --workspace --bin bramble-bench --test cluster
+    build_bench
 }
 
 check_costs() {
@@ -212,15 +269,16 @@ prepare_manual() {
 }
 
 gate_step() {
+    previous_profile=packaged
     if [ -n "${BRAMBLE_TEST_RECORD:-}" ]; then
         record=$BRAMBLE_TEST_RECORD
-        build_cluster dev true
+        use_cluster_program "$(cat "$record/cluster-program")"
     else
         open_gate "$part"
     fi
-    previous_profile=packaged
 
     case $part in
+        ahead) work_ahead ;;
         slow) select_cluster release; gate_cluster true ;;
         upgrade) select_cluster 'full upgrade'; gate_cluster prepare_upgrade ;;
         manual)

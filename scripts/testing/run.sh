@@ -23,7 +23,7 @@ test_results() {
 end_run() {
     status=$?
     # Background programs ignore Ctrl-C. The janitors of the cluster tests clean up after them.
-    for job in $running; do kill "${job#*:}" 2>/dev/null || true; done
+    for job in $running; do kill -TERM "${job#*:}" 2>/dev/null || true; done
     wait
     slowest=$(cat "$logs"/*.out | test_results | LC_ALL=C sort -rn | sed 10q)
     if [ -n "$slowest" ]; then

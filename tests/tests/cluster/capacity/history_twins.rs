@@ -73,7 +73,9 @@ impl Twin<'_> {
             self.write(&format!("camera/{number}"), RECORDING_MIB).unwrap();
             std::thread::sleep(pause);
         }
-        recordings - oldest
+        let kept = recordings - oldest;
+        eprintln!("{kept} recordings are left; schedule: {}", self.has_schedule);
+        kept
     }
 
     /// Returns when a scheduled snapshot has the present files.
