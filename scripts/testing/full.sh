@@ -3,6 +3,7 @@
 
 # .github/workflows/nightly.yml has a job for each part.
 FULL_PARTS="style unit fuzz simulation cluster memory alerts measurements aged monitoring sites outages kubernetes traefik backups spare-card upgrade arm64 guests install"
+PACKAGED_BUILD="--locked --quiet --workspace --profile packaged --bin bramble"
 # The long versions of these tests need the packaged program, because the code of the profile `dev` takes more memory.
 MEMORY_TESTS=' capacity::(growth::|limits::a_node_with_many_files)'
 
@@ -101,7 +102,8 @@ full_cluster() {
     case $part in
         cluster) check_readme ;;
         memory)
-            build_packaged
+            # shellcheck disable=SC2086 # a list of words
+            [ -n "${BRAMBLE:-}" ] || cargo build $PACKAGED_BUILD
             export BRAMBLE="${BRAMBLE:-$CARGO_TARGET_DIR/packaged/bramble}"
             ;;
         guests) install_guests ;;
@@ -132,8 +134,6 @@ full_cluster() {
     run_groups busy mixed programs waiting alone "$part"
     judge_cluster
 }
-
-build_packaged() { [ -n "${BRAMBLE:-}" ] || cargo build --locked --quiet --workspace --profile packaged --bin bramble; }
 
 install_sites() {
     want_packages glusterfs-server lsyncd php-cli php-mysql samba smbclient syncthing
@@ -210,9 +210,9 @@ unpack_release() {
     mkdir -p "$2.new/target"
     # Two releases share most of their dependencies. The sources get a later time, so cargo compiles all of them again.
     if [ "${previous_profile:-}" = packaged ] && [ -d "$CARGO_TARGET_DIR/packaged" ]; then
-        cp -a "$CARGO_TARGET_DIR/packaged" "$2.new/target"
+        cp -a "$CARGO_TARGET_DIR/packaged" "$2.new/target" || die "cannot copy the build into $2.new"
     fi
-    git archive "$1" | tar -x --touch -C "$2.new"
+    git archive "$1" | tar -x --touch -C "$2.new" || die "cannot unpack the release into $2.new"
     mv "$2.new" "$2"
 }
 

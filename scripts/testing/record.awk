@@ -1,7 +1,7 @@
 # Says what each test or step of the gate still owes, from the results so far. Prints "NAME STATE FAILURES LATE".
 #
 #   awk -f record.awk HISTORY NAMES    HISTORY has the lines "NAME ok", "NAME late" and "NAME FAILED", the oldest first.
-#                                      A line "run" begins each run of the gate.
+#                                      A line "run" begins each run of the gate. "NAME stale" says that the test's input has changed.
 #
 # The STATE is `passed`, `due` or `failed`. A missed time gets one more attempt. Any other failure stands until the next run,
 # and only five passes in a row then make up for it.
@@ -22,6 +22,8 @@ FILENAME == ARGV[1] {
     if ($2 == "ok") {
         owed[$1]--
         is_late[$1] = 0
+    } else if ($2 == "stale") {
+        if (owed[$1] < 1) owed[$1] = 1
     } else if ($2 == "late" && !is_late[$1]) {
         lates[$1]++
         is_late[$1] = 1

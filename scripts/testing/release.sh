@@ -3,14 +3,18 @@
 # Each step is a process of its own, so that a failed one does not end the others. The results are recorded under the sources
 # of the product. So the same command continues after an interruption, or after the repair of a test.
 #
-# Tests with real clusters mostly wait for timers and slow devices. Builds and the simulation need only the processor, and have
-# no time limit. So the gate does that work ahead, beside the first steps, with the processor time that these leave.
+# Tests with real clusters mostly wait for timers and slow devices. Builds and the simulation need only the processor. So the
+# gate does that work ahead, beside the first steps, with the processor time that these leave.
 # shellcheck shell=sh
 
 # What CI never runs comes first.
 GATE_STEPS="slow install upgrade manual simulation arm64 costs cluster unit style"
 # The work ahead must have ended before this step. It and the later steps use its results, or measure.
 FIRST_STEP_ALONE=simulation
+# The tests of these steps read the documents, so a changed page makes them due again.
+DOCUMENT_STEPS="manual unit"
+# A check that takes longer hangs. The slowest one is the simulation, while it runs ahead.
+CHECK_TIME_MAX=2h
 # No change of these voids a result.
 NO_PRODUCT='^(tests|docs|bench|\.ci|\.github|scripts/testing)/|^scripts/(test|test-arm64|repeat-late-tests|check-[a-z]+|plant-bugs|simulate) |\.md '
 
@@ -22,9 +26,10 @@ release() {
 kubernetes_gate() { run_gate kubernetes; }
 
 # Each step builds from the working tree, but its results count for the commit at which the gate began.
+has_same_sources() { [ -z "$(git status --porcelain)" ] && [ "$(git rev-parse HEAD)" = "$BRAMBLE_TEST_COMMIT" ]; }
+
 need_same_sources() {
-    [ -z "$(git status --porcelain)" ] || die "a release is one commit: commit or remove your changes"
-    [ "$(git rev-parse HEAD)" = "$BRAMBLE_TEST_COMMIT" ] || die "the commit has changed while the gate ran: start it again"
+    has_same_sources || die "a release is one commit: commit or remove your changes, and start the gate again"
 }
 
 # open_gate STEPS: sets $record to the directory with the results for this product, and begins a run in it.
@@ -46,29 +51,51 @@ open_gate() {
         [ -z "${BRAMBLE:-}" ] || cksum <"$BRAMBLE"
     } | git hash-object --stdin | cut -c 1-12)
     record=$CARGO_TARGET_DIR/test-records/gate-$product
-    mkdir -p "$record/failures"
+    last_record=$CARGO_TARGET_DIR/test-records/last-$([ "$1" = kubernetes ] && echo kubernetes || echo release)
+    [ -d "$record" ] || begin_record
+    ln -s -f -n "${record##*/}" "$last_record"
 
-    # A new seed would hide the failure of the last one.
-    [ -e "$record/seed" ] || echo "$BRAMBLE_TEST_SEED" >"$record/seed"
+    # The work ahead inherits the lock, because it survives a gate that was killed.
+    exec 9>"$record/lock"
+    flock --nonblock 9 || die "another gate still uses $record: 'fuser $record/lock' names its processes"
+
     use_seed "$(cat "$record/seed")"
     note_outputs
     echo run >>"$record/history"
+    rm -f "$record/passed"
     say "recording in $record; delete that to begin again"
 
-    # The linker keeps only one core busy, so the other builds run beside it.
-    keep_packaged &
-    packaging=$!
-    build_cluster dev install_cluster_tools
-    wait "$packaging"
-    # The steps must not ask cargo for it, because the work ahead holds cargo's lock.
-    echo "$cluster_program" >"$record/cluster-program"
+    build_for_gate
     export BRAMBLE="${BRAMBLE:-$record/bramble}" BRAMBLE_TEST_RECORD="$record"
 }
 
+# The repair of the product must pass with the seed that has failed, and its failed tests still owe their passes.
+begin_record() {
+    mkdir -p "$record/failures"
+    if [ ! -e "$last_record/history" ] || [ -e "$last_record/passed" ]; then
+        echo "$BRAMBLE_TEST_SEED" >"$record/seed"
+        return
+    fi
+    cp "$last_record/seed" "$record/seed"
+    failures_in "$last_record/history" | awk '$1 ~ /::/ && $2 != "passed" && $3 > 0 { print $1, "FAILED" }' >"$record/history"
+}
+
 # The program names its commit, so cargo would link it again after each repair of a test. All results belong to the first one.
-keep_packaged() {
-    if [ -n "${BRAMBLE:-}" ] || [ -e "$record/bramble" ]; then return; fi
-    build_packaged
+build_for_gate() {
+    if [ -z "${BRAMBLE:-}" ] && [ ! -e "$record/bramble" ]; then
+        # The linker keeps only one core busy, so the other builds run beside it.
+        # shellcheck disable=SC2086 # a list of words
+        cargo build $PACKAGED_BUILD &
+        running=packaged:$!
+    fi
+    build_cluster dev install_cluster_tools
+    # The steps must not ask cargo for it, because the work ahead holds cargo's lock.
+    echo "$cluster_program" >"$record/cluster-program"
+    [ -n "$running" ] || return 0
+
+    wait "${running#*:}"
+    running=
+    need_same_sources
     cp "$CARGO_TARGET_DIR/packaged/bramble" "$record/bramble.new"
     mv "$record/bramble.new" "$record/bramble"
 }
@@ -83,21 +110,21 @@ run_gate() {
         [ "$part" != "$FIRST_STEP_ALONE" ] || finish_work_ahead
         # Without this list, the report knows that the step has not got as far as its tests.
         rm -f "$record/$part.names"
-        scripts/test release "$part" || true
+        scripts/test release "$part" 9>&- || true
         note_outputs "$part"
         echo "$(($(date +%s) - began))" >>"$record/$part.seconds"
-        need_same_sources
     done
 
     say "the gate at $(git rev-parse --short HEAD), with BRAMBLE_TEST_SEED=$BRAMBLE_TEST_SEED"
     report_gate "$1" >"$record/report"
     cat "$record/report"
     ! grep -q -E '^[a-z0-9]+ +(FAILED|not run) ' "$record/report" || die "the gate is closed. $record/failures has the outputs"
+    touch "$record/passed"
 }
 
 start_work_ahead() {
     # Two processes must not do these at once. If one fails, so does the step that needs it.
-    (find_previous_release) || true
+    [ -n "${BRAMBLE_PREVIOUS:-}" ] || (find_previous_release) || true
     (need_cross arm64) || true
 
     say "building and simulating ahead; see $record/ahead.log"
@@ -114,9 +141,9 @@ finish_work_ahead() {
     running=
 }
 
-# Each step builds what it needs in any case, so it is the step that reports a failure here.
+# Each step builds what it needs in any case, so it is the step that reports a failed build. The simulation records its own result.
 work_ahead() {
-    (build_previous_release) || true
+    (prepare_upgrade) || true
     scripts/test release simulation || true
     scripts/test-arm64 build || true
     build_bench || true
@@ -125,6 +152,11 @@ work_ahead() {
 
 # states_of NAMES_FILE
 states_of() { awk -f scripts/testing/record.awk "$record/history" "$1"; }
+
+# failures_in HISTORY: the states of all names that have ever failed or been late.
+failures_in() {
+    awk '$2 == "FAILED" || $2 == "late" { print $1 }' "$1" | sort -u | awk -f scripts/testing/record.awk "$1" -
+}
 
 minutes_in() { awk '{ sum += $1 } END { printf "%.0f", sum / 60 }' "$@"; }
 
@@ -143,13 +175,14 @@ report_gate() {
     done
     printf '%-11s %31d\n' together "$(minutes_in "$record"/*.seconds)"
 
-    for part in $1; do
-        states_of "$record/$part.names" | awk '$3 + $4 > 0 { printf "  %s: %s, after %d failures and %d missed times\n", $1, $2, $3, $4 }'
-    done
+    failures_in "$record/history" | awk '{ printf "  %s: %s, after %d failures and %d missed times\n", $1, $2, $3, $4 }'
 }
 
 # note_outputs [STEP]: moves the results of the test programs that have ended, or were interrupted, into the history.
 note_outputs() {
+    has_same_sources || rm -f "$record"/*.out
+    need_same_sources
+
     for noted in "$record/${1:-}"*.out; do
         [ -e "$noted" ] || continue
         # An interrupted program has not said why its tests have failed, so none of them counts as late.
@@ -162,6 +195,17 @@ note_outputs() {
         ! grep -a -q 'FAILED <' "$noted" || cp "$noted" "$record/failures/$(date +%s).${noted##*/}"
         rm "$noted"
     done
+}
+
+# Makes the step's tests due again if they read the documents, and those have changed.
+note_documents() {
+    case " $DOCUMENT_STEPS " in *" $part "*) ;; *) return 0 ;; esac
+
+    documents=$(git ls-files --format='%(objectname)' '*.md' | cksum)
+    if [ -e "$record/$part.documents" ] && [ "$(cat "$record/$part.documents")" != "$documents" ]; then
+        sed 's/$/ stale/' "$record/$part.names" >>"$record/history"
+    fi
+    echo "$documents" >"$record/$part.documents"
 }
 
 # until_settled RUNNER: calls RUNNER while $logs/due has names from $record/$part.names. A further round is a second attempt, or
@@ -183,13 +227,14 @@ until_settled() {
 gate_cluster() {
     cp "$logs/selected" "$logs/candidates"
     cut -d ' ' -f 2 "$logs/candidates" >"$record/$part.names"
+    note_documents
     if states_of "$record/$part.names" | grep -q -E '^[^ ]+ due '; then "$1"; fi
     until_settled run_due_cluster_tests
 }
 
 run_due_cluster_tests() {
     awk 'FILENAME == ARGV[1] { is_due[$1] = 1; next } $2 in is_due' "$logs/due" "$logs/candidates" >"$logs/selected"
-    # A repeated test has the machine to itself.
+    # A repeated test runs beside no other one.
     if [ "$round" = 1 ]; then run_cluster; else run_groups waiting programs mixed busy alone; fi
     run_groups upgrade outages sites kubernetes
 }
@@ -221,23 +266,22 @@ gate_check() {
     until_settled run_due_check
 }
 
+# The check is a process of its own, so that `timeout` can end it with its children. Its output goes to a file, because a daemon
+# that it leaves behind would keep a pipe open.
 run_due_check() {
-    # In a condition, the shell would ignore each failure inside of the check.
-    rm -f "$logs/passed"
-    set +e
-    (
-        set -e
-        "check_$part"
-        touch "$logs/passed"
-    ) 2>&1 | tee "$logs/check"
-    set -e
+    : >"$logs/check.out"
+    timeout --verbose --kill-after 1m "$CHECK_TIME_MAX" scripts/test release "check-$part" >>"$logs/check.out" 2>&1 </dev/null &
+    check=$!
+    running=check:$check
+    tail -n +1 -f -s 0.1 --pid "$check" "$logs/check.out" &
+    result=ok
+    wait "$check" || result=FAILED
+    running=
+    wait $!
 
-    if [ -e "$logs/passed" ]; then
-        echo "$(cat "$logs/due") ok" >>"$record/history"
-    else
-        echo "$(cat "$logs/due") FAILED" >>"$record/history"
-        cp "$logs/check" "$record/failures/$(date +%s).$part"
-    fi
+    need_same_sources
+    echo "$(cat "$logs/due") $result" >>"$record/history"
+    [ "$result" = ok ] || cp "$logs/check.out" "$record/failures/$(date +%s).$part"
 }
 
 check_simulation() { simulate --seeds 108 --all-faults; }
@@ -248,6 +292,10 @@ prepare_costs() {
     prepare_upgrade
     build_bench
 }
+
+# The changelog explains a count beside its name, such as `du: log entries`.
+# shellcheck disable=SC2016 # Markdown's quotes
+explained_counts() { awk '/^## / { section++ } section == 1' CHANGELOG.md | grep -o '`[^`]*`' | grep ': ' | sort; }
 
 check_costs() {
     "$CARGO_TARGET_DIR/debug/bramble-bench" sites --row costs --device none --only bramble --bramble "$BRAMBLE" \
@@ -279,11 +327,12 @@ gate_step() {
 
     case $part in
         ahead) work_ahead ;;
+        check-*) "check_${part#check-}" ;;
         slow) select_cluster release; gate_cluster true ;;
         upgrade) select_cluster 'full upgrade'; gate_cluster prepare_upgrade ;;
         manual)
             select_cluster 'full (outages|sites)' owner::
-            sed -i -E '/owner::(tutorial::|manual::|undo::|blackouts::on_debian_13)/!d' "$logs/selected"
+            sed -i -E '/owner::(tutorial::|manual::|recovery::|undo::|blackouts::on_debian_13)/!d' "$logs/selected"
             gate_cluster prepare_manual
             ;;
         cluster) select_cluster 'quick|all'; gate_cluster true ;;
@@ -295,10 +344,11 @@ gate_step() {
         unit)
             build_units
             list_units >"$record/$part.names"
+            note_documents
             until_settled run_due_units
             ;;
-        # A new reason in the changelog makes it another check, which owes no passes.
-        costs) gate_check "costs@$(awk '/^## / { section++ } section == 1' CHANGELOG.md | cksum | cut -d ' ' -f 1)" prepare_costs ;;
+        # With another explained count, it is another check, which owes no passes.
+        costs) gate_check "costs@$(explained_counts | cksum | cut -d ' ' -f 1)" prepare_costs ;;
         # It also reads the documents and the tests, so it holds for one commit.
         style) gate_check "style@$(git rev-parse --short HEAD)" ;;
         *) gate_check "$part" ;;

@@ -200,7 +200,7 @@ pub fn destroy_background(cluster: &Cluster, index: usize) {
     let daemon = child_of(pid.parse().unwrap()).expect("the daemon runs");
     let _ = crate::run("kill", ["-9", &pid]);
     for pid in [pid, daemon.to_string()] {
-        crate::wait_for("the daemon to be gone", Duration::from_secs(10), || {
+        crate::wait_for_progress("the daemon to be gone", Duration::from_secs(10), || {
             let state = fs::read_to_string(format!("/proc/{pid}/stat"));
             state.map_or(true, |state| state.contains(") Z ")).then_some(())
         });

@@ -11,8 +11,10 @@ use crate::faults::FaultCase;
 use crate::report::Report;
 use crate::{Options, rare_branches};
 
-/// Seconds of real time after which a run counts as hanging.
-const RUN_TIME_MAX_S: &str = "600";
+/// A run counts as hanging after this much processor time. A busy machine does not change that.
+const PROCESSOR_TIME_LIMIT: &str = "--cpu=600";
+/// For a run that hangs without using the processor.
+const REAL_TIME_MAX: &str = "30m";
 
 struct Search {
     seeds: RangeFrom<u64>,
@@ -35,8 +37,9 @@ pub fn stay_on(processor: usize) {
 /// Returns the report, or what the run has printed about its failure.
 fn run(seed: u64, options: &Options) -> Result<Report, String> {
     let mut command = Command::new("timeout");
+    // With `--foreground`, the run stays in this process group, so Ctrl-C ends it too.
     command
-        .args([RUN_TIME_MAX_S])
+        .args(["--foreground", REAL_TIME_MAX, "prlimit", PROCESSOR_TIME_LIMIT])
         .arg(std::env::current_exe().unwrap());
     let output = command
         .args([&seed.to_string(), "--json"])

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::machine::device_dir;
 use crate::node::{child_of, signal_process};
 use crate::run::{describe, run, sh};
-use crate::{Cluster, Node, assert_in_time, wait_for, wait_for_progress};
+use crate::{Cluster, Node, assert_in_time, wait_for_progress};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const MOUNTED: &str = "the filesystem is mounted";
@@ -81,7 +81,7 @@ fn between_daemons(node: &Node, end: impl FnOnce(), meanwhile: impl FnOnce()) {
     let daemon = node.pid();
     signal_process(node.started_pid(), "STOP");
     end();
-    wait_for("the daemon to end", PATIENCE, || {
+    wait_for_progress("the daemon to end", PATIENCE, || {
         let status = fs::read_to_string(format!("/proc/{daemon}/status")).unwrap();
         (status.contains("(zombie)") && status.contains("Threads:\t1\n")).then_some(())
     });

@@ -12,9 +12,7 @@ use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 use bramble_tests::database::{Database, MARIADB, POSTGRESQL, Product};
-use bramble_tests::{
-    Cluster, Options, assert_in_time, assert_success, brief_or_full, wait_for, wait_for_progress,
-};
+use bramble_tests::{Cluster, Options, assert_in_time, assert_success, brief_or_full, wait_for_progress};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -27,7 +25,7 @@ impl DatabaseServer {
     fn start(cluster: &Cluster, node: usize, product: &'static Product) -> Self {
         product.install(cluster, &cluster.node(node).path(product.name));
         let mut database = Database::start(cluster, product);
-        wait_for(product.name, PATIENCE, || {
+        wait_for_progress(product.name, PATIENCE, || {
             database.try_query("select 1").status.success().then_some(())
         });
         assert_success(&database.try_query("create table t (n int primary key)"), || {

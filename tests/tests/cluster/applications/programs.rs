@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use bramble_tests::run::{describe, try_sh};
-use bramble_tests::{Cluster, SharedCluster, brief_or_full, run, sh, wait_for, wait_for_progress};
+use bramble_tests::{Cluster, SharedCluster, brief_or_full, run, sh, wait_for_progress};
 
 /// Creates files outside the cluster, with everything that rsync and tar must preserve.
 fn sample_tree(dir: &Path) {
@@ -208,7 +208,7 @@ impl MariaDb {
             .spawn()
             .unwrap();
         let mut database = Self { process, socket };
-        wait_for("MariaDB to answer", Duration::from_secs(90), || {
+        wait_for_progress("MariaDB to answer", Duration::from_secs(90), || {
             let ended = database.process.try_wait().unwrap();
             let log = || fs::read_to_string(run_dir.join("log")).unwrap();
             assert!(ended.is_none(), "MariaDB ended: {ended:?}\n{}", log());

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bramble_tests::sys::{RangeLock, lock_range};
-use bramble_tests::{Cluster, Node, assert_in_time, brief_or_full, full, sh, wait_for};
+use bramble_tests::{Cluster, Node, assert_in_time, brief_or_full, full, sh, wait_for, wait_for_progress};
 use rustix::process::{Resource, getrlimit};
 
 use self::phases::Phases;
@@ -113,7 +113,7 @@ fn many_files_are_created_listed_and_removed() {
     let goal = node.status().applied_index();
     phases.measure("the node returns", || {
         cluster.start(2);
-        wait_for("the node to catch up", Duration::from_secs(300), || {
+        wait_for_progress("the node to catch up", Duration::from_secs(300), || {
             (away.is_healthy() && away.try_status()?.applied_index() >= goal).then_some(())
         });
     });

@@ -4,7 +4,9 @@ use std::fs;
 use std::time::Duration;
 
 use bramble_tests::load::Worker;
-use bramble_tests::{Cluster, Options, assert_in_time, outcome, sh, wait_for, wait_for_ok};
+use bramble_tests::{
+    Cluster, Options, assert_in_time, outcome, sh, wait_for, wait_for_ok, wait_for_progress,
+};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 const ONLY_COPY_BYTES: u64 = 250_000_000;
@@ -234,7 +236,7 @@ fn a_node_that_may_have_the_only_copies_is_not_removed() {
         outcome(&cluster.node(1).cli(&["node", "rm", "node1"]))
     });
     // The daemon ends by itself, once the other nodes have removed it without its vote.
-    wait_for("node1 to end", PATIENCE, || {
+    wait_for_progress("node1 to end", PATIENCE, || {
         let output = cluster.node(0).cli(&["status"]);
         String::from_utf8_lossy(&output.stderr)
             .contains("no daemon is running")

@@ -309,7 +309,7 @@ fn synced_writes_go_on_while_the_leaders_device_hangs() {
 
     let victim = cluster.node(victim);
     let frozen = FrozenDevice::new(victim.store.parent().unwrap());
-    wait_for("another node to lead", PATIENCE, || {
+    wait_for_progress("another node to lead", PATIENCE, || {
         // The leader hands over once megabytes wait for its journal. The workers' small records can take minutes for that.
         sh(
             &cluster.node(other).mount,

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use bramble_tests::background::BackgroundScript;
 use bramble_tests::node::signal_process;
 use bramble_tests::run::try_sh;
-use bramble_tests::{Cluster, HANG_TIME, Options, assert_in_time, figure, sh, wait_for, wait_for_value};
+use bramble_tests::{
+    Cluster, HANG_TIME, Options, assert_in_time, figure, sh, wait_for, wait_for_progress, wait_for_value,
+};
 
 const REASON: &str = "Only 1 of 3 nodes answers, and 2 are needed.";
 
@@ -166,7 +168,7 @@ fn a_process_with_many_open_files_ends_at_once() {
     // The leases outlast the cut, so the last lines stay uncommitted.
     cluster.network().cut_all();
     std::fs::create_dir(marks.join("last lines")).unwrap();
-    wait_for("the last lines", PATIENCE, || {
+    wait_for_progress("the last lines", PATIENCE, || {
         let has_written = |name| marks.join(format!("{name} has written")).exists();
         signals.into_iter().all(has_written).then_some(())
     });

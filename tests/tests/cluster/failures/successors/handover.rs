@@ -13,7 +13,7 @@ use bramble_tests::load::Worker;
 use bramble_tests::node::signal_process;
 use bramble_tests::run::describe;
 use bramble_tests::{
-    Cluster, Node, Options, OwnCluster, assert_in_time, brief_or_full, full, run, sh, try_run, wait_for,
+    Cluster, Node, Options, OwnCluster, assert_in_time, brief_or_full, full, run, sh, try_run,
     wait_for_progress,
 };
 
@@ -63,7 +63,7 @@ fn start_writer(node: &Node) -> Child {
 
 /// Waits until a process has ended, even if its parent is stopped.
 fn wait_ended(pid: u32) {
-    wait_for("the daemon to end", PATIENCE, || {
+    wait_for_progress("the daemon to end", PATIENCE, || {
         fs::read_link(format!("/proc/{pid}/exe")).err()
     });
 }
