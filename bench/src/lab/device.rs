@@ -17,6 +17,8 @@ pub enum DeviceKind {
     Usb,
     /// An SD card: 500 writes and 1500 reads per second, 15 MiB/s written and 40 MiB/s read.
     Sd,
+    /// An SSD on a Pi's USB port: 8,000 writes and 20,000 reads per second, 200 MiB/s written and 300 MiB/s read.
+    Ssd,
     /// No limits: as fast as this machine.
     None,
 }
@@ -34,6 +36,7 @@ impl DeviceKind {
         match self {
             Self::Usb => Some(limits(60, 1000, 10_u64, 25)),
             Self::Sd => Some(limits(500, 1500, 15_u64, 40)),
+            Self::Ssd => Some(limits(8000, 20_000, 200_u64, 300)),
             Self::None => None,
         }
     }

@@ -55,13 +55,18 @@ fn arguments(job: &Job, directories: &[PathBuf]) -> Vec<OsString> {
     arguments
 }
 
-fn report_of(job: &Job, printed: &str) -> Result<JobReport> {
+/// Reads what `fio --output-format=json` has printed.
+pub fn read_report(printed: &str) -> Result<Document> {
     // fio prints its notes before the report.
     let json = printed.find('{').map_or(printed, |start| &printed[start..]);
-    let document: Document = serde_json::from_str(json).map_err(|source| Error::Report {
+    serde_json::from_str(json).map_err(|source| Error::Report {
         path: "the output of fio".into(),
         source,
-    })?;
+    })
+}
+
+fn report_of(job: &Job, printed: &str) -> Result<JobReport> {
+    let document = read_report(printed)?;
     let missing = || Error::Usage(format!("fio's report lacks the job {}", job.name));
     Ok(JobReport {
         bramble_bench: Some(Extra {

@@ -249,7 +249,7 @@ fn check_tools(more: &[&str]) -> Result<()> {
         if !found {
             let packages = "iproute2 util-linux e2fsprogs findutils curl file fio git python3 rsync procps glusterfs-server sqlite3 \
                             mariadb-client-core mariadb-server-core sysbench apache2 libapache2-mod-php php-mysql \
-                            wordpress wordpress-theme-twentytwentythree systemd";
+                            wordpress wordpress-theme-twentytwentythree systemd dbench fsmark postgresql";
             return Err(Error::Usage(format!(
                 "{program} is missing: run 'apt-get install {packages}', or choose other rows (--job) \
                  or filesystems (--only)"

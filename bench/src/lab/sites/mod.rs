@@ -13,6 +13,7 @@ mod failovers;
 mod memory;
 mod neighbours;
 mod pages;
+mod public;
 mod readers;
 mod removals;
 mod replicas;
@@ -54,7 +55,7 @@ const BEYOND_ANY_DEVICE: Limits = Limits {
 #[derive(Debug, Clone, clap::Args)]
 pub struct SitesOptions {
     /// Rows to measure. Default: those of replicas.
-    #[arg(long = "row", value_delimiter = ',', value_parser = Vec::from_iter(default_rows().chain(neighbours::BULK_ROWS.map(|(name, _)| name)).chain(single_rows().map(|(name, _)| name)).chain([pages::PAGES_ROW, everyday::EVERYDAY_ROW, commands::COMMANDS_ROW, costs::COSTS_ROW])))]
+    #[arg(long = "row", value_delimiter = ',', value_parser = all_rows())]
     rows: Vec<String>,
     /// Storage device that each host simulates.
     #[arg(long = "device", value_enum, default_value = "usb")]
@@ -85,7 +86,7 @@ pub struct SitesOptions {
     /// Copies of the files on which the row `everyday` works.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10))]
     copies: u32,
-    /// Runs only the jobs of the rows `everyday` and `costs` whose names contain one of these texts.
+    /// Runs only the jobs of the rows `everyday`, `public` and `costs` whose names contain one of these texts.
     #[arg(long = "job", value_delimiter = ',')]
     jobs: Vec<String>,
     /// Number of runs of each row. The table shows medians.
@@ -124,6 +125,20 @@ fn single_rows() -> impl Iterator<Item = (&'static str, SingleRow)> {
 fn default_rows() -> impl Iterator<Item = &'static str> {
     let replicas = replicas::REPLICA_ROWS.into_iter().map(|(name, _)| name);
     replicas.chain([replicas::QUIET_ROW])
+}
+
+fn all_rows() -> Vec<&'static str> {
+    default_rows()
+        .chain(neighbours::BULK_ROWS.map(|(name, _)| name))
+        .chain(single_rows().map(|(name, _)| name))
+        .chain([
+            pages::PAGES_ROW,
+            everyday::EVERYDAY_ROW,
+            public::PUBLIC_ROW,
+            commands::COMMANDS_ROW,
+            costs::COSTS_ROW,
+        ])
+        .collect()
 }
 
 /// A running filesystem.
@@ -282,6 +297,10 @@ impl<'a> SiteLab<'a> {
             let paths = self.make_directory(&format!("{row}{run}"))?;
             if row == everyday::EVERYDAY_ROW {
                 everyday::measure(self, &paths, figures)?;
+                continue;
+            }
+            if row == public::PUBLIC_ROW {
+                public::measure(self, &paths, figures)?;
                 continue;
             }
             if row == costs::COSTS_ROW {
@@ -448,6 +467,7 @@ pub fn run(options: &SitesOptions) -> Result<()> {
         super::check_tools(match *row {
             pages::PAGES_ROW => &super::web::SITE_PROGRAMS,
             everyday::EVERYDAY_ROW => &everyday::EVERYDAY_PROGRAMS,
+            public::PUBLIC_ROW => &public::PUBLIC_PROGRAMS,
             commands::COMMANDS_ROW => &["curl"],
             costs::COSTS_ROW => &all_programs,
             _ => &[],
