@@ -244,16 +244,23 @@ fn no_call_waits_long_beside_a_full_card_and_a_dead_node() {
 
 #[test]
 fn photos_between_text_give_their_room_back() {
+    // With less free space, the cleaner begins at once. `df` counts its copies twice until they are committed, and the test
+    // would blame the restarts for that.
+    const CLEANING_BELOW_BYTES: u64 = 16 * MIB;
+
     let cluster = Cluster::own("photos", small_devices());
     cluster.nodes().iter().for_each(wait_for_compression);
     let node = cluster.node(0);
-    let deleted_bytes = (write_site(node, &node.mount, 20 * MIB) * PHOTO_BYTES) as u64;
+    let deleted_bytes = (write_site(node, &node.mount, 26 * MIB) * PHOTO_BYTES) as u64;
     // `df` counts the log's last files only after the merger, which waits for three idle seconds.
     wait_for("df to count the whole site", PATIENCE, || {
         let fall_bytes = fall_during(node, || std::thread::sleep(Duration::from_secs(6)));
         (fall_bytes < MIB / 4).then_some(())
     });
-    let (left_bytes, begun) = (offered_bytes(node), Instant::now());
+    let left_bytes = offered_bytes(node);
+    assert!(left_bytes > CLEANING_BELOW_BYTES, "{left_bytes}");
+
+    let begun = Instant::now();
     let usable_bytes = left_bytes + deleted_bytes * 9 / 10;
     sh(&node.mount, "rm *.jpg");
     wait_for_room(node, usable_bytes);
