@@ -1,8 +1,9 @@
 //! Runs the commands of RECOVERY.md under a running site.
 
 use bramble_tests::machine::BootedMachine;
+use bramble_tests::wait_for_ok;
 
-use super::{Blog, example, status, wait_finding};
+use super::{Blog, PATIENCE, example, status, wait_finding};
 use bramble_tests::home::page::ManualPage;
 use bramble_tests::home::{Home, Pi};
 
@@ -35,7 +36,15 @@ fn recover_alone<'a>(
     wait_finding(node, "swarm_down");
     // Docker refuses to choose between the machine's own address and the virtual one.
     example::find(nodes, "ip address | grep 10.77.0.100/");
-    assert!(status(node).contains("docker swarm init --force-new-cluster --advertise-addr 10.77.0.1`"));
+    // This unit waits for Swarm's leader. Meanwhile, `status` holds its advice back for five minutes, because the other
+    // managers may only be late. The test stops the unit in place of that wait.
+    node.run("systemctl stop bramble-drain");
+    wait_for_ok("the advice for a new Swarm", PATIENCE, || {
+        let text = status(node);
+        let has_advice = text.contains("docker swarm init --force-new-cluster --advertise-addr 10.77.0.1`");
+        has_advice.then_some(()).ok_or(text)
+    });
+    node.run("systemctl start --no-block bramble-drain");
     page.run("--force-new-cluster", nodes, &[]);
     example::find(nodes, "docker ps | grep blog_db");
     for pi in &pis[1..] {
