@@ -1,7 +1,8 @@
 //! Benchmarks that users of small machines publish, made by the real programs.
 //!
-//! We have chosen none of their parameters, except for sizes and durations. So they show what our own rows may miss. Each job runs on
-//! host 2, which follows the leader. Bramble has a snapshot of the job's files, as it has of nearly all files by default.
+//! Others have designed these workloads, so they show what our own rows may miss. We have chosen the sizes and the durations, the
+//! clients of pgbench, fs_mark and dbench, and PostgreSQL's buffers. Each job runs on host 2, which follows the leader. Bramble has a
+//! snapshot of the job's files, as it has of nearly all files by default.
 
 mod jobs;
 mod scores;
