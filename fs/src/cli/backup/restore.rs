@@ -252,6 +252,11 @@ fn add_plain_parts(site: &mut Site<'_>, parts: PlainParts) {
             site.leave(&PartPlace::Plain(path), reason);
         }
     }
+    if let Some(error) = parts.listing_error {
+        println!(
+            "WARNING: restic cannot list the files outside of volumes ({error}). The backup may lack some of the planned paths."
+        );
+    }
     if !parts.removed.is_empty() {
         let removed = parts.removed.iter().map(|path| site.shown_path(Path::new(path)));
         let remark = format!(
@@ -335,8 +340,9 @@ fn choose_run<'c>(
 
     if let Some(backup) = backups.iter().find(|backup| backup.volume == OUTSIDE_NAME) {
         for place in site.places.clone() {
+            // Damage in a neighbouring directory fails the search. The download then shows whether the path is there.
             if let PartPlace::Plain(path) = &place
-                && restorer.repository.find_path(backup, Path::new(path))?.is_none()
+                && let Ok(None) = restorer.repository.find_path(backup, Path::new(path))
             {
                 site.note_unsaved(place);
             }

@@ -33,6 +33,8 @@ pub struct PlainParts {
     pub newer: Vec<String>,
     /// The names at the top that stay because they have files.
     pub occupied: Vec<String>,
+    /// Why restic cannot list the backup. All present paths then count as `replaced`, unless they are `occupied`.
+    pub listing_error: Option<String>,
 }
 
 impl VolumeRestorer<'_> {
@@ -92,7 +94,14 @@ impl VolumeRestorer<'_> {
             }
         }
 
-        let saved = list_saved(&divided)?;
+        let saved = match list_saved(&divided) {
+            // One damaged directory fails the whole listing. The download still gets all others.
+            Err(BackupError::Restic(words)) => {
+                parts.listing_error = Some(words);
+                present.iter().map(PathBuf::from).collect()
+            }
+            saved => saved?,
+        };
         for path in present {
             let top = path.split_once('/').map_or(&*path, |(top, _)| top);
             if saved.contains(Path::new(&path)) {

@@ -201,15 +201,15 @@ impl VolumeRestorer<'_> {
         let scratch: String = scratch.chars().take(VOLUME_NAME_BYTES_MAX).collect();
         let source = self.mount.join(VOLUMES_DIRECTORY).join(&scratch);
         // No file of the backup has a name that contains the backup's own id. A download of other paths cannot go on.
-        let (directory, unwanted_bytes) = match wanted == PathSet::everything() {
-            true => (backup.id.clone(), 0),
-            false => (
-                format!("{}-{:08x}", backup.id, crc32fast::hash(&wanted.to_lines())),
-                backup
-                    .bytes
-                    .saturating_sub(self.repository.bytes_of(backup, &wanted)?),
-            ),
+        let (directory, wanted_bytes) = if wanted == PathSet::everything() {
+            (backup.id.clone(), backup.bytes)
+        } else {
+            let directory = format!("{}-{:08x}", backup.id, crc32fast::hash(&wanted.to_lines()));
+            // Damage in any directory fails the listing. The size is only an estimate, so the whole backup's will do.
+            let wanted_bytes = self.repository.bytes_of(backup, &wanted).unwrap_or(backup.bytes);
+            (directory, wanted_bytes)
         };
+        let unwanted_bytes = backup.bytes.saturating_sub(wanted_bytes);
         let download = BackupDownload {
             restorer: self,
             backup,

@@ -80,6 +80,37 @@ fn a_damaged_description_fails_the_trial_and_costs_no_file() {
 }
 
 #[test]
+fn a_backup_that_restic_cannot_list_costs_no_readable_file() {
+    let web = SavedVolume::new("unlisted", "--keep all");
+    let node = web.node();
+    sh(
+        &node.mount,
+        "mkdir html; echo page >html/page; echo row >volumes/web/row",
+    );
+    admin(node, "backup now", true);
+    let saved = checksums(&node.mount);
+
+    // One damaged directory has this effect.
+    web.set_hook_of("ls", "echo 'Fatal: decrypting blob failed' >&2; exit 1");
+    sh(
+        &node.mount,
+        "echo broken >html/page; echo broken >volumes/web/row",
+    );
+    expect(
+        node,
+        "backup restore --all --replace --yes",
+        true,
+        "restic cannot list",
+    );
+    assert_eq!(checksums(&node.mount), saved);
+
+    sh(&node.mount, "echo broken >html/page");
+    let command = format!("backup restore {} --replace --yes", node.path("html").display());
+    admin(node, &command, true);
+    assert_eq!(checksums(&node.mount), saved);
+}
+
+#[test]
 fn after_random_damage_bramble_restores_what_restic_restores() {
     let (web, mut seed) = (SavedVolume::new("random-damage", "--keep all"), Seed::new());
     let node = web.node();
