@@ -156,6 +156,14 @@ impl Node {
         self.cli(&[&["join", "--peer", peer, "--token", token], &place[..]].concat())
     }
 
+    /// Spares the node the measurement of its device at its first start.
+    pub fn save_device_speed(&self, sync_time: Duration, write_bytes_per_s: u64) {
+        let sync_ns = sync_time.as_nanos();
+        let text = format!("bramble-medium 1\nsync_ns {sync_ns}\nwrite_bytes_per_s {write_bytes_per_s}\n");
+        let crc = crc32fast::hash(text.as_bytes());
+        fs::write(self.store.join("medium"), format!("{text}crc32 {crc:08x}\n")).unwrap();
+    }
+
     /// Sets limits in this node's configuration.
     ///
     /// # Panics

@@ -293,6 +293,8 @@ fn programs_see_the_same_room_with_the_default_schedule_and_without() {
         device_mib: Some(DEVICE_MIB),
         // A day passes in 48 seconds.
         schedule_speed: 1800,
+        // With measurements of their own, one twin's database could write to the log, and the other's to chunks.
+        presumes_slow_syncs: true,
         limit: Duration::from_secs(brief_or_full(900, 7200)),
         ..small_devices()
     };

@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::io::Write as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use bramble_tests::cluster::second;
 use bramble_tests::{Cluster, Node, Options, Seed, assert_in_time, figure, sh, wait_for, wait_for_ok};
-use rand::Rng as _;
+use rand::{Rng as _, RngExt as _};
 
 use crate::capacity::compression::{offered_bytes, wait_for_compression};
 use crate::capacity::limits::succeeds;
@@ -421,6 +422,49 @@ fn the_journal_of_a_full_cluster_stops_growing() {
         assert!(device_free_mib(node) > 16, "{} MiB", device_free_mib(node));
     }
     restart_all_and_delete(&cluster);
+}
+
+#[test]
+fn a_journal_of_few_large_entries_returns_to_its_limit() {
+    const PAGE_BYTES: u64 = 16 << 10;
+    let options = Options {
+        nodes: 1,
+        device_mib: Some(512),
+        presumes_slow_syncs: true,
+        ..small_devices()
+    };
+    let cluster = Cluster::own("large_entries", options);
+    let node = cluster.node(0);
+    sh(&node.mount, "head -c 16M /dev/urandom >table; sync table");
+    let table = node.open("table");
+    let journal_mib = || -> u64 {
+        sh(&node.store, "du -sm journal | cut -f 1")
+            .trim()
+            .parse()
+            .unwrap()
+    };
+
+    // The first purge also takes the entries of the cluster's start.
+    let mut seed = Seed::new();
+    let mut page = [0; PAGE_BYTES as usize];
+    let mut largest_mib = 0;
+    for _ in 0..2 {
+        for _ in 0..50 {
+            for _ in 0..28 {
+                seed.fill_bytes(&mut page);
+                table
+                    .write_all_at(&page, seed.random_range(0..1024) * PAGE_BYTES)
+                    .unwrap();
+            }
+            table.sync_data().unwrap();
+        }
+        wait_for("a journal within its limit", Duration::from_secs(60), || {
+            let mib = journal_mib();
+            largest_mib = largest_mib.max(mib);
+            (mib < 20).then_some(())
+        });
+    }
+    assert!(largest_mib >= 20, "the journal has not outgrown its limit");
 }
 
 #[test]

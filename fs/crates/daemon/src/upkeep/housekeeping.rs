@@ -33,7 +33,7 @@ use super::leftovers::bytes_of;
 
 /// How often a node checks its journal.
 pub const INTERVAL: Duration = Duration::from_secs(2);
-/// Purging fewer entries is not worth a flush of the engine.
+/// Purging fewer entries is seldom worth a flush of the engine.
 const PURGE_ENTRIES_MIN: u64 = 64;
 
 /// Voters begin the flush for a purge this long after each other.
@@ -132,7 +132,7 @@ impl Housekeeping {
             .borrow_watched()
             .purged
             .map_or(0, |id| id.index);
-        if target >= purged + PURGE_ENTRIES_MIN {
+        if is_worth_purging(purged, target, &stats, &limits) {
             let reached = self.purge(target).await;
             self.checksums.log_is_cut();
             if is_far_over(&stats, &self.limits) {
@@ -230,6 +230,16 @@ pub fn purge_target(stats: &JournalStats, limits: &ResourceLimits) -> Option<u64
     (keep < entries).then(|| last.saturating_sub(keep))
 }
 
+/// Whether a purge of the entries after `purged` and up to `target` is worth a flush of the engine.
+fn is_worth_purging(purged: u64, target: u64, stats: &JournalStats, limits: &ResourceLimits) -> bool {
+    // A few large entries can fill several segments, which would stay until more entries follow.
+    let is_over = stats.total_bytes > limits.journal_bytes_max;
+    let frees_segment = stats
+        .oldest_segment_last_index
+        .is_some_and(|last| purged < last && last <= target);
+    target >= purged + PURGE_ENTRIES_MIN || (is_over && frees_segment)
+}
+
 /// The last entry that may be purged while another node receives a snapshot that ends at entry `held`. A log
 /// that has grown to twice its limit is purged all the same; the other node then needs another snapshot.
 fn transfer_limit(held: Option<u64>, stats: &JournalStats, limits: &ResourceLimits) -> u64 {
@@ -319,6 +329,22 @@ mod tests {
             idle_merge_target(&stats(1000, 1001, 1 << 30), &limits),
             Some(1001)
         );
+    }
+
+    #[test]
+    fn a_few_entries_are_purged_only_if_that_shrinks_a_journal_above_its_limit() {
+        let limits = ResourceLimits::default();
+        let is_worth = |target, bytes| {
+            let stats = JournalStats {
+                oldest_segment_last_index: Some(110),
+                ..stats(101, 200, bytes)
+            };
+            is_worth_purging(100, target, &stats, &limits)
+        };
+        assert!(is_worth(100 + PURGE_ENTRIES_MIN, 0));
+        assert!(!is_worth(110, limits.journal_bytes_max));
+        assert!(is_worth(110, limits.journal_bytes_max + 1));
+        assert!(!is_worth(109, limits.journal_bytes_max + 1));
     }
 
     #[test]
