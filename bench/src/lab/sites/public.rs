@@ -69,6 +69,19 @@ impl PublicLab<'_> {
             "mkdir -p '{directory}' {JOB_DIRECTORY}; mount --bind '{directory}' {JOB_DIRECTORY}"
         ))?;
 
+        // The next job needs the same mount point and the same name for its snapshot, also after a failure.
+        let measured = self.run_job(job, figures);
+        let cleaned = self.lab.without_limits(|| {
+            self.sh("stop_postgres")?;
+            self.host
+                .sh(&format!("umount {JOB_DIRECTORY}; rm -r '{directory}'"))?;
+            self.bramble(&["volume", "rm", "/@public"])?;
+            self.lab.sync_all(1)
+        });
+        measured.and(cleaned)
+    }
+
+    fn run_job(&self, job: &PublicJob, figures: &mut Figures) -> Result<()> {
         self.lab.without_limits(|| {
             self.sh(job.prepare)?;
             self.lab.sync_all(1)?;
@@ -92,14 +105,7 @@ impl PublicLab<'_> {
             let name = format!("{}: daemons, µs for one", job.name);
             figures.add(&name, daemons_seconds * 1e6 / score.operations);
         }
-
-        self.lab.without_limits(|| {
-            self.sh("stop_postgres")?;
-            self.bramble(&["volume", "rm", "/@public"])?;
-            self.host
-                .sh(&format!("umount {JOB_DIRECTORY}; rm -r '{directory}'"))?;
-            self.lab.sync_all(1)
-        })
+        Ok(())
     }
 }
 
