@@ -135,6 +135,11 @@ pub trait DiskFile: Send + Sync + 'static {
     fn is_cached(&self, _bytes: Range<u64>) -> bool {
         false
     }
+    /// As [`DiskFile::read_exact_at`], but only from the kernel's cache, so it never waits for the device. Returns whether it has
+    /// filled `buf`. Each error counts as a miss, because the ordinary read that follows reports it.
+    fn read_cached_at(&self, _buf: &mut [u8], _offset: u64) -> bool {
+        false
+    }
     /// Begins to read exactly these bytes into the kernel's cache. A read of them then causes no read-ahead. This is a
     /// hint.
     fn prefetch(&self, _bytes: Range<u64>) {}

@@ -1,7 +1,7 @@
 //! The machine's filesystem.
 
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
@@ -9,7 +9,8 @@ use std::os::unix::fs::{FileExt, MetadataExt as _, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use rustix::fs::{Advice, FallocateFlags};
+use rustix::fs::{Advice, FallocateFlags, OFlags};
+use rustix::io::ReadWriteFlags;
 
 use super::{Disk, DiskFile, Open, Space};
 
@@ -42,6 +43,8 @@ impl Disk for RealDisk {
             reason = "this is the disk that is injected elsewhere"
         )]
         let file = options.open(path)?;
+        // A new access time would make a read from memory wait for the filesystem's journal. Only the owner may turn it off.
+        let _ = rustix::fs::fcntl_setfl(&file, OFlags::NOATIME);
         Ok(Arc::new(RealFile(file)))
     }
 
@@ -198,32 +201,27 @@ impl DiskFile for RealFile {
         }
     }
 
-    // A read with RWF_NOWAIT would start the device's read, and cachestat(2) needs Linux 6.5.
     fn is_cached(&self, bytes: Range<u64>) -> bool {
-        let page_bytes = rustix::param::page_size();
-        let start = bytes.start - bytes.start % page_bytes as u64;
-        let (Ok(offset), Ok(len)) = (start.try_into(), usize::try_from(bytes.end.saturating_sub(start)))
-        else {
+        // For cachestat(2), the length 0 means the rest of the file.
+        if bytes.is_empty() {
             return true;
-        };
-        let (mut pages, file) = (vec![1_u8; len.div_ceil(page_bytes)], self.0.as_raw_fd());
-        #[expect(unsafe_code, reason = "mincore has no safe wrapper")]
-        // SAFETY: the mapping is new, and nothing accesses it. `pages` has a byte for each of its pages.
-        unsafe {
-            let mapping = libc::mmap(
-                std::ptr::null_mut(),
-                len,
-                libc::PROT_NONE,
-                libc::MAP_SHARED,
-                file,
-                offset,
-            );
-            if mapping != libc::MAP_FAILED {
-                libc::mincore(mapping, len, pages.as_mut_ptr());
-                libc::munmap(mapping, len);
-            }
         }
-        pages.iter().all(|page| page & 1 == 1)
+
+        let page_bytes = rustix::param::page_size() as u64;
+        let pages = bytes.end.div_ceil(page_bytes) - bytes.start / page_bytes;
+        cached_pages(&self.0, bytes).is_none_or(|cached| cached == pages)
+    }
+
+    fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> bool {
+        // On a miss, RWF_NOWAIT would start the device's read, although another node may deliver the bytes.
+        let len = buf.len();
+        if !self.is_cached(offset..offset.saturating_add(len as u64)) {
+            return false;
+        }
+
+        // The pages can still be on their way from the device, or leave the cache now.
+        let buffers = &mut [IoSliceMut::new(buf)];
+        rustix::io::preadv2(&self.0, buffers, offset, ReadWriteFlags::NOWAIT) == Ok(len)
     }
 
     fn prefetch(&self, bytes: Range<u64>) {
@@ -232,4 +230,26 @@ impl DiskFile for RealFile {
             let _ = rustix::fs::fadvise(&self.0, offset, len, Advice::WillNeed);
         }
     }
+}
+
+/// How many of the pages with these bytes are in the page cache. `None` if the kernel refuses to tell.
+fn cached_pages(file: &File, bytes: Range<u64>) -> Option<u64> {
+    /// The same on all architectures. libc lacks it for most of them.
+    const SYS_CACHESTAT: libc::c_long = 451;
+
+    // `struct cachestat_range` has an offset and a length. `struct cachestat` has five counts, and begins with that of cached pages.
+    let range = [bytes.start, bytes.end - bytes.start];
+    let mut counts = [0_u64; 5];
+    #[expect(unsafe_code, reason = "cachestat has no safe wrapper")]
+    // SAFETY: the kernel reads `range` and writes `counts`, which have the layouts of its two structures.
+    let result = unsafe {
+        libc::syscall(
+            SYS_CACHESTAT,
+            file.as_raw_fd(),
+            &raw const range,
+            &raw mut counts,
+            0,
+        )
+    };
+    (result == 0).then_some(counts[0])
 }

@@ -232,6 +232,24 @@ fn a_real_file_knows_which_bytes_are_cached() {
 }
 
 #[test]
+fn a_read_of_cached_bytes_never_uses_the_device() {
+    // The directory for temporary files may be in memory.
+    let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+    let file = RealDisk.open(&dir.path().join("f"), Open::New).unwrap();
+    file.write_all_at(&vec![7; 8 << 20], 0).unwrap();
+    file.sync_data().unwrap();
+
+    let mut bytes = [0; 10_000];
+    assert!(file.read_cached_at(&mut bytes, 5000));
+    assert_eq!(bytes, [7; 10_000]);
+    assert!(!file.read_cached_at(&mut bytes, (8 << 20) - 100), "the file ends");
+
+    file.drop_cached(0, 0);
+    assert!(!file.read_cached_at(&mut bytes, 5000));
+    assert!(!file.is_cached(5000..5001), "the miss has started a read");
+}
+
+#[test]
 fn a_real_file_drops_cached_bytes_that_share_a_page_or_a_folio() {
     // The directory for temporary files may be in memory.
     let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();

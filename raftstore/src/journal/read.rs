@@ -85,16 +85,10 @@ impl Journal {
             let Some(info) = core.log.payload_info(index) else {
                 return Ok(None);
             };
-            let cached = if core.log.info(index).is_some() {
-                core.cache.get(index)
-            } else {
-                None
-            };
-            match cached.map(|entry| &entry.payload) {
-                Some(EntryPayload::Normal(proposal)) => return Ok(Some(proposal.payload.clone())),
-                Some(_) => return Ok(Some(Bytes::new())),
-                None => core.stored(index, info),
+            if let Some(payload) = core.cached_payload(index) {
+                return Ok(Some(payload));
             }
+            core.stored(index, info)
         };
         let Some(Found::Stored {
             index,
@@ -110,6 +104,14 @@ impl Journal {
         result.map(Some)
     }
 
+    /// As [`Journal::payload`], but only if the entry is still in memory. Does not block.
+    #[must_use]
+    pub fn cached_payload(&self, index: u64) -> Option<Bytes> {
+        let core = self.shared.lock();
+        core.log.payload_info(index)?;
+        core.cached_payload(index)
+    }
+
     /// Whether the journal has the payload of this entry. Does not read from the device.
     #[must_use]
     pub fn has_payload(&self, index: u64) -> bool {
@@ -118,6 +120,14 @@ impl Journal {
 }
 
 impl Core {
+    fn cached_payload(&self, index: u64) -> Option<Bytes> {
+        self.log.info(index)?;
+        match &self.cache.get(index)?.payload {
+            EntryPayload::Normal(proposal) => Some(proposal.payload.clone()),
+            _ => Some(Bytes::new()),
+        }
+    }
+
     /// Where an entry's record is, if it is on the device.
     pub(super) fn stored(&self, index: u64, info: &EntryInfo) -> Option<Found> {
         let RecordLocation::At { generation, offset } = info.location else {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,8 @@ use crate::store_files::StoreFile;
 pub const CAPACITIES_BYTES: [u64; 4] = [1 << 30, 2 << 30, 2 << 30, 4 << 30];
 /// The write rate of a cheap stick whose cache is full.
 const THROTTLED_BYTES_PER_S: u64 = 1 << 20;
+/// A read of a chunk needs two hits, so about half of them come from the page cache.
+const CACHED_SHARE: f64 = 0.7;
 /// How often a call looks whether its device still hangs.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -317,6 +320,15 @@ impl DiskFile for DeviceFile {
         self.device.plugged()?;
         os::note_io(buf.len());
         self.file.read_exact_at(buf, offset)
+    }
+
+    /// Any page can leave the cache at any time, also between two calls for one read.
+    fn is_cached(&self, _bytes: Range<u64>) -> bool {
+        os::random(|rng| rng.random_bool(CACHED_SHARE))
+    }
+
+    fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> bool {
+        self.is_cached(offset..offset + buf.len() as u64) && self.read_exact_at(buf, offset).is_ok()
     }
 
     fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {

@@ -52,20 +52,34 @@ impl ChunkReplicator {
     ) -> Result<Bytes, BackendError> {
         // The journal reads a whole payload for any part of it. So each further device would repeat that work.
         let is_balanced = id.payload_index().is_none() && len > 0;
+        let is_scan = is_balanced && urgency == Urgency::Now && self.scans.note(id, offset, len);
+
+        // Read-ahead fetches many pieces in one task, so it leaves their decoding to other threads.
+        if urgency == Urgency::Now
+            && let Some(bytes) = self.read_memory(id, offset, len)
+        {
+            if is_balanced {
+                self.balancer.count_cache_hit(len);
+            }
+            return Ok(bytes);
+        }
+
         let is_here = is_balanced && self.store.is_good(id);
         let is_local_best = is_here && urgency == Urgency::Now && !self.balancer.is_local_slow();
         let _foreground = self.foreground();
-        if is_balanced && !is_local_best {
+        if is_balanced && !is_local_best && !is_scan {
             // The box keeps the future of all other reads small.
             let attempt = Box::pin(self.try_fastest(id, offset, len, urgency, is_here));
             if let Some(bytes) = attempt.await? {
                 return Ok(bytes);
             }
         }
+
         let queued = is_here.then(|| self.balancer.enqueue(self.node, len, urgency));
+        let busy_before = self.local_reads.busy_time();
         let read = self.read(id, offset, len).await;
         if let Some(queued) = queued {
-            queued.finish(read.is_ok());
+            queued.finish_local(read.is_ok(), self.local_reads.busy_time() - busy_before);
         }
         read
     }
@@ -80,14 +94,18 @@ impl ChunkReplicator {
         is_here: bool,
     ) -> Result<Option<Bytes>, BackendError> {
         let patience = self.hedge_after(self.node, len);
-        let is_scan = urgency == Urgency::Now && self.scans.note(id, offset, len);
-        if is_scan || self.local_reads.is_hanging(patience) {
+        if self.local_reads.is_hanging(patience) {
             return Ok(None);
         }
-        if is_here && let Ok(Some(bytes)) = timeout(patience, self.read_cached(id, offset, len)).await {
+
+        if is_here
+            && self.store.is_cached(id, offset, len)
+            && let Ok(Some(bytes)) = timeout(patience, self.read_cached(id, offset, len)).await
+        {
             self.balancer.count_cache_hit(len);
             return Ok(Some(bytes));
         }
+
         let Some(among) = self.candidates(id, is_here)? else {
             return Ok(None);
         };
@@ -96,10 +114,15 @@ impl ChunkReplicator {
         let Ok(queued) = timeout(self.options.read_hedge_after, choice).await else {
             return Ok(None);
         };
-        let bytes = if queued.node == self.node {
+        if queued.node == self.node {
+            let busy_before = self.local_reads.busy_time();
             let read = timeout(patience, self.read_local_exactly(id, offset, len));
-            read.await.ok().and_then(Result::ok)
-        } else if queued.node == among.nearest {
+            let bytes = read.await.ok().and_then(Result::ok);
+            queued.finish_local(bytes.is_some(), self.local_reads.busy_time() - busy_before);
+            return Ok(bytes);
+        }
+
+        let bytes = if queued.node == among.nearest {
             Some(self.read(id, offset, len).await?)
         } else {
             self.ask_once(queued.node, id, offset, len).await

@@ -273,6 +273,7 @@ impl Balancer {
             work_bytes: work_bytes(len),
             urgency,
             is_success: None,
+            device_time: Duration::MAX,
         }
     }
 }
@@ -285,11 +286,20 @@ pub(super) struct QueuedRead<'a> {
     urgency: Urgency,
     /// `None` if the read was cancelled.
     is_success: Option<bool>,
+    /// The local device has worked at most this long for the read.
+    device_time: Duration,
 }
 
 impl QueuedRead<'_> {
     pub(super) fn finish(mut self, is_success: bool) {
         self.is_success = Some(is_success);
+    }
+
+    /// As [`QueuedRead::finish`], if the local device was busy for `device_time` meanwhile. The rest of the time went to this node's
+    /// processor, and a read from another node would take even more of that.
+    pub(super) fn finish_local(mut self, is_success: bool, device_time: Duration) {
+        self.device_time = device_time;
+        self.finish(is_success);
     }
 }
 
@@ -305,7 +315,7 @@ impl Drop for QueuedRead<'_> {
             Some(true) => {
                 queue.record(self.work_bytes, time);
                 if self.node == self.balancer.node {
-                    state.local.record(self.work_bytes, time);
+                    state.local.record(self.work_bytes, time.min(self.device_time));
                 }
             }
             Some(false) if now >= queue.paused_until => {

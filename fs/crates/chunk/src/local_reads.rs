@@ -1,5 +1,5 @@
 //! Reads of this node's device. Their number is limited, and each is tracked until it ends, to detect a
-//! device that hangs.
+//! device that hangs. They also measure the device's own time, without the waits for a thread before and after.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,18 +19,51 @@ pub(super) struct LocalReads {
 struct RunningReads {
     last_number: u64,
     started: BTreeMap<u64, Instant>,
+    /// The reads that have got their thread.
+    busy_reads: usize,
+    /// Since when there have been such reads.
+    busy_since: Option<Instant>,
+    /// The time with such reads before that.
+    earlier_busy_time: Duration,
+}
+
+impl RunningReads {
+    fn busy_time(&self) -> Duration {
+        let present_time = self.busy_since.map(|since| since.elapsed());
+        self.earlier_busy_time + present_time.unwrap_or_default()
+    }
+
+    fn set_busy_reads(&mut self, reads: usize) {
+        self.earlier_busy_time = self.busy_time();
+        self.busy_since = (reads > 0).then(Instant::now);
+        self.busy_reads = reads;
+    }
 }
 
 /// Removes its read from [`RunningReads`] when it is dropped.
 struct RunningRead {
     number: u64,
+    is_busy: bool,
     running: Arc<Mutex<RunningReads>>,
+}
+
+impl RunningRead {
+    fn mark_busy(&mut self) {
+        let mut running = self.running.lock();
+        let reads = running.busy_reads + 1;
+        running.set_busy_reads(reads);
+        self.is_busy = true;
+    }
 }
 
 impl Drop for RunningRead {
     fn drop(&mut self) {
         let mut running = self.running.lock();
         running.started.remove(&self.number);
+        if self.is_busy {
+            let reads = running.busy_reads - 1;
+            running.set_busy_reads(reads);
+        }
     }
 }
 
@@ -50,8 +83,9 @@ impl LocalReads {
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
-        let running_read = self.running_read();
+        let mut running_read = self.running_read();
         let done = tokio::task::spawn_blocking(move || {
+            running_read.mark_busy();
             let _until_it_ends = (permit, running_read);
             read()
         });
@@ -65,8 +99,14 @@ impl LocalReads {
         running.started.insert(number, Instant::now());
         RunningRead {
             number,
+            is_busy: false,
             running: Arc::clone(&self.running),
         }
+    }
+
+    /// The total time in which at least one read was at work.
+    pub(super) fn busy_time(&self) -> Duration {
+        self.running.lock().busy_time()
     }
 
     /// Whether the device hangs: a read has been running for at least `time`.

@@ -19,6 +19,11 @@ pub trait PayloadSource: Send + Sync + 'static {
     /// [`PayloadError`]. The caller then uses another node's copy.
     fn payload(&self, log_index: u64) -> Result<Option<Bytes>, PayloadError>;
 
+    /// As [`PayloadSource::payload`], but only from memory. Does not block.
+    fn cached_payload(&self, _log_index: u64) -> Option<Bytes> {
+        None
+    }
+
     /// Whether the journal holds the payload. Implementations need not read its bytes.
     fn has_payload(&self, log_index: u64) -> Result<bool, PayloadError> {
         Ok(self.payload(log_index)?.is_some())

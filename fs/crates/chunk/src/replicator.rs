@@ -34,6 +34,10 @@ const REPAIR_REQUESTS_MAX: usize = 1024;
 /// Reads of the page cache need only a processor.
 const CACHE_READS_MAX: usize = 4;
 
+/// The calling thread copies and verifies this many bytes in less time than it takes to wake another one. A larger read would delay
+/// the other requests or tasks of that thread.
+const MEMORY_READ_BYTES_MAX: u32 = 64 << 10;
+
 #[derive(Clone)]
 pub struct ReplicatorParts {
     /// This node.
@@ -230,6 +234,20 @@ impl ChunkReplicator {
     /// The queue of damaged chunks, for the repair loop. `None` if it was taken before.
     pub(super) fn take_repair_requests(&self) -> Option<mpsc::Receiver<ChunkId>> {
         self.repair_receiver.lock().take()
+    }
+
+    /// Answers a small read on the calling thread, if its bytes are in this node's memory.
+    pub(super) fn read_memory(&self, id: ChunkId, offset: u32, len: u32) -> Option<Bytes> {
+        if !(1..=MEMORY_READ_BYTES_MAX).contains(&len) {
+            return None;
+        }
+
+        if let Some(log_index) = id.payload_index()
+            && let Some(payload) = self.payloads.cached_payload(log_index)
+        {
+            return slice(&payload, offset, len);
+        }
+        self.store.read_cached(id, offset, len)
     }
 
     /// Reads this node's chunk store on a blocking thread.

@@ -106,7 +106,10 @@ impl ChunkReplicator {
                 return Ok(bytes);
             }
         }
-        let read = if len == 0 || self.scans.note(id, offset, len) {
+        let is_scan = len == 0 || self.scans.note(id, offset, len);
+        let read = if let Some(bytes) = self.read_memory(id, offset, len) {
+            Ok(bytes)
+        } else if is_scan {
             self.read_local(id, offset, len).await
         } else {
             self.read_local_exactly(id, offset, len).await

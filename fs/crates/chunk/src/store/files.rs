@@ -12,8 +12,8 @@ use super::format::{BLOCK_BYTES, pack_name};
 
 /// File name prefix of damaged packs that were moved aside. The number of the pack follows.
 const SET_ASIDE: &str = "damaged-";
-/// Packs kept open for reading.
-const OPEN_FILES_MAX: usize = 32;
+/// Packs kept open for reading. Only these can answer from the page cache without a second thread.
+const OPEN_FILES_MAX: usize = 128;
 
 pub(super) struct PackFiles {
     disk: Arc<dyn Disk>,
@@ -36,18 +36,22 @@ impl PackFiles {
 
     /// Opens an existing pack.
     pub(super) fn get(&self, pack: u32) -> io::Result<Arc<dyn DiskFile>> {
-        let known = {
-            let mut open = self.open.lock();
-            open.iter()
-                .position(|(number, _)| *number == pack)
-                .and_then(|at| open.remove(at))
-        };
-        let file = match known {
-            Some((_, file)) => file,
-            None => self.disk.open(&self.path(pack), Open::Existing)?,
-        };
+        if let Some(file) = self.get_open(pack) {
+            return Ok(file);
+        }
+
+        let file = self.disk.open(&self.path(pack), Open::Existing)?;
         self.remember(pack, Arc::clone(&file));
         Ok(file)
+    }
+
+    /// Returns a pack only if it is open already, because an open can wait for the device.
+    pub(super) fn get_open(&self, pack: u32) -> Option<Arc<dyn DiskFile>> {
+        let mut open = self.open.lock();
+        let position = open.iter().rposition(|(number, _)| *number == pack)?;
+        let (_, file) = open.remove(position)?;
+        open.push_back((pack, Arc::clone(&file)));
+        Some(file)
     }
 
     /// Creates a pack, and makes its name durable.

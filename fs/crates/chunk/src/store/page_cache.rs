@@ -9,6 +9,7 @@ use raftstore::meta::ChunkId;
 
 use super::files::at_block;
 use super::index::Location;
+use super::record_read::OpenRecord;
 use super::{ChunkStore, ReadError};
 
 /// A part of a chunk, and its place in a pack.
@@ -23,19 +24,23 @@ struct PackedPart {
 }
 
 impl ChunkStore {
-    /// As [`ChunkStore::read`], but only if the bytes are in the page cache, and good.
+    /// As [`ChunkStore::read`], but only if the bytes are in the page cache, and good. Does not wait for the device.
     pub(crate) fn read_cached(&self, id: ChunkId, offset: u32, len: u32) -> Option<Bytes> {
-        let part = self.packed_part(id, offset, len)?;
-        let body = match part.body.clone() {
-            Some(body) => body,
-            None => part
-                .file
-                .is_cached(part.header.clone())
-                .then(|| self.frames_of(&part))??,
-        };
-        part.file
-            .is_cached(body)
-            .then(|| self.read(id, offset, len).ok())?
+        let (record, wanted) = self.cached_record(id, offset, len)?;
+        record.read(wanted).ok()
+    }
+
+    /// Whether a read of these bytes would not need the device. Does not wait for it.
+    pub(crate) fn is_cached(&self, id: ChunkId, offset: u32, len: u32) -> bool {
+        self.cached_record(id, offset, len)
+            .is_some_and(|(record, wanted)| record.is_cached(wanted))
+    }
+
+    fn cached_record(&self, id: ChunkId, offset: u32, len: u32) -> Option<(OpenRecord<'_>, Range<u32>)> {
+        let location = self.shared.index().get(id)?;
+        let end = offset.checked_add(len).filter(|end| *end <= location.len())?;
+        let record = self.shared.open_cached_record(id, location)?;
+        Some((record, offset..end))
     }
 
     /// As [`ChunkStore::read`], without the kernel's read-ahead. That would waste the device's time on bytes that

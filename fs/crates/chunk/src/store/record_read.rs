@@ -18,10 +18,30 @@ pub(super) struct BadBlocks(pub(super) u64);
 
 const ONE_BAD_BLOCK: BadBlocks = BadBlocks(1);
 
+/// Where the bytes of a record may come from.
+#[derive(Clone, Copy)]
+enum ReadSource {
+    /// The page cache, or else the device.
+    Device,
+    /// A miss looks like damage, so such a read proves none.
+    PageCache,
+}
+
+impl ReadSource {
+    fn read(self, file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> Result<(), BadBlocks> {
+        let is_filled = match self {
+            Self::Device => file.read_exact_at(buf, offset).is_ok(),
+            Self::PageCache => file.read_cached_at(buf, offset),
+        };
+        if is_filled { Ok(()) } else { Err(ONE_BAD_BLOCK) }
+    }
+}
+
 /// A record whose header is intact.
 pub(super) struct OpenRecord<'a> {
     store: &'a StoreInner,
     file: Arc<dyn DiskFile>,
+    source: ReadSource,
     header: RecordHeader,
     /// Offset of the body in the pack.
     body_at: u64,
@@ -30,9 +50,25 @@ pub(super) struct OpenRecord<'a> {
 impl StoreInner {
     pub(super) fn open_record(&self, id: ChunkId, location: Location) -> Result<OpenRecord<'_>, BadBlocks> {
         let file = self.files.get(location.pack).map_err(|_| ONE_BAD_BLOCK)?;
-        let mut block = vec![0; BLOCK_BYTES];
-        file.read_exact_at(&mut block, at_block(location.block()))
-            .map_err(|_| ONE_BAD_BLOCK)?;
+        self.read_header(id, location, file, ReadSource::Device)
+    }
+
+    /// Opens a record for reads that never wait for the device. `None` if its header is not in the page cache, or is damaged.
+    pub(super) fn open_cached_record(&self, id: ChunkId, location: Location) -> Option<OpenRecord<'_>> {
+        let file = self.files.get_open(location.pack)?;
+        self.read_header(id, location, file, ReadSource::PageCache).ok()
+    }
+
+    fn read_header(
+        &self,
+        id: ChunkId,
+        location: Location,
+        file: Arc<dyn DiskFile>,
+        source: ReadSource,
+    ) -> Result<OpenRecord<'_>, BadBlocks> {
+        let mut block = [0; BLOCK_BYTES];
+        source.read(&*file, &mut block, at_block(location.block()))?;
+
         let position = RecordPosition {
             identity: self.identity,
             pack: location.pack,
@@ -44,6 +80,7 @@ impl StoreInner {
         Ok(OpenRecord {
             store: self,
             file,
+            source,
             header,
             body_at: at_block(location.block() + 1),
         })
@@ -63,6 +100,11 @@ impl OpenRecord<'_> {
             None => wanted,
         };
         self.body_at + u64::from(stored.start)..self.body_at + u64::from(stored.end)
+    }
+
+    /// Whether the page cache has these bytes of the chunk.
+    pub(super) fn is_cached(&self, wanted: Range<u32>) -> bool {
+        self.file.is_cached(self.pack_range(wanted))
     }
 
     /// `wanted` must be within the chunk.
@@ -86,9 +128,8 @@ impl OpenRecord<'_> {
         let first = wanted.start / unit;
         let blocks = first * unit..wanted.end.next_multiple_of(unit).min(self.header.len);
         let mut bytes = self.store.buffers.take(blocks.len());
-        self.file
-            .read_exact_at(bytes.as_mut(), self.body_at + u64::from(blocks.start))
-            .map_err(|_| ONE_BAD_BLOCK)?;
+        let offset = self.body_at + u64::from(blocks.start);
+        self.source.read(&*self.file, bytes.as_mut(), offset)?;
         match self.header.bad_blocks(first as usize, bytes.as_ref()) {
             0 => Ok(part_from(blocks.start, bytes.freeze(), wanted)),
             bad => Err(BadBlocks(bad)),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bramble_backend::BackendError;
 use bytes::Bytes;
+use futures::FutureExt as _;
 use raftstore::disk::RealDisk;
 use raftstore::meta::{ChunkId, Ino, NodeId};
 
@@ -105,10 +106,12 @@ async fn a_chunk_that_nodes_with_a_newer_state_have_dropped_is_gone_and_not_lost
     }
 }
 
-#[tokio::test]
-async fn the_page_cache_of_a_slow_device_wins() {
-    let (cluster, _, id) = with_a_chunk().await;
-    let (dir, simulated) = (tempfile::tempdir().expect("dir"), &cluster.node(1).replicator);
+/// Node 1 of `cluster` once more, with a real page cache that has the chunk.
+async fn with_real_store(cluster: &ChunkCluster, id: ChunkId) -> (Arc<ChunkReplicator>, tempfile::TempDir) {
+    // The directory for temporary files may be in memory.
+    let program = std::env::current_exe().expect("path");
+    let dir = tempfile::tempdir_in(program.parent().expect("parent")).expect("dir");
+    let simulated = &cluster.node(1).replicator;
     let store = ChunkStore::open(
         Arc::new(RealDisk),
         dir.path(),
@@ -124,6 +127,45 @@ async fn the_page_cache_of_a_slow_device_wins() {
     };
     let real = ChunkReplicator::new(parts, replicator_options());
     real.store().put(id, bytes(1, 5000)).await.expect("put");
+    (real, dir)
+}
+
+#[tokio::test]
+async fn a_read_from_memory_needs_no_other_thread() {
+    let (cluster, _, id) = with_a_chunk().await;
+    let (real, _dir) = with_real_store(&cluster, id).await;
+    let read = || real.read_for_program(id, 1000, 4000, async { Ok(()) });
+    let expected = bytes(1, 5000).slice(1000..);
+    assert_eq!(read().now_or_never().expect("at once").expect("read"), expected);
+    assert_eq!(real.local_reads.busy_time(), Duration::ZERO);
+
+    // This leaves nothing in the page cache.
+    real.store().read_device(id).expect("read");
+    assert_eq!(real.read_memory(id, 1000, 4000), None);
+    assert!(real.store().is_good(id), "a miss is no damage");
+    assert_eq!(read().await.expect("read"), expected);
+}
+
+#[tokio::test]
+async fn waits_for_the_processor_do_not_make_a_device_slow() {
+    let (cluster, _, _) = with_a_chunk().await;
+    let replicator = &cluster.node(1).replicator;
+    let is_slow_with = async |device_time| {
+        for _ in 0..1000 {
+            let queued = replicator.balancer.enqueue(1, 4096, Urgency::Now);
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            queued.finish_local(true, device_time);
+        }
+        replicator.balancer.is_local_slow()
+    };
+    assert!(!is_slow_with(Duration::from_micros(100)).await);
+    assert!(is_slow_with(Duration::from_micros(900)).await);
+}
+
+#[tokio::test]
+async fn the_page_cache_of_a_slow_device_wins() {
+    let (cluster, _, id) = with_a_chunk().await;
+    let (real, _dir) = with_real_store(&cluster, id).await;
     make_slow(&real).await;
     let cached = real.store().read(id, 0, 0).expect("read");
     assert_eq!(real.read_ahead(id, 0, 5000).await.expect("read"), cached);

@@ -19,6 +19,10 @@ impl PayloadSource for JournalPayloads {
         }
     }
 
+    fn cached_payload(&self, log_index: u64) -> Option<Bytes> {
+        self.0.cached_payload(log_index)
+    }
+
     fn has_payload(&self, log_index: u64) -> Result<bool, PayloadError> {
         Ok(self.0.has_payload(log_index))
     }
