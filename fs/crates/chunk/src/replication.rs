@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::replicator::ChunkReplicator;
-use super::store::{ChunkOrigin, ChunkStoreError};
+use super::store::{ChunkCaching, ChunkOrigin, ChunkStoreError};
 use super::targets::CopyTargets;
 use super::transport::TransportError;
 
@@ -243,9 +243,15 @@ impl<'a> Replication<'a> {
 
     fn start_local(&mut self, is_home: bool) {
         let node = self.replicator.node;
+        // The cleaner moves old bytes, which no program has asked for.
+        let caching = if self.origin == ChunkOrigin::Cleaner {
+            ChunkCaching::WithinBudget
+        } else {
+            ChunkCaching::Keep
+        };
         let stored = self
             .replicator
-            .store_new(self.id, self.data.clone(), is_home, self.origin);
+            .store_new(self.id, self.data.clone(), is_home, self.origin, caching);
         self.copies.spawn_boxed(async move {
             let result = match stored.await {
                 Ok(()) => Ok(vec![node]),

@@ -21,7 +21,7 @@ use super::payload::PayloadSource;
 use super::promises::Promises;
 use super::scans::Scans;
 use super::silent::SilentNodes;
-use super::store::{ChunkOrigin, ChunkStore, ChunkStoreError, ReadError};
+use super::store::{ChunkCaching, ChunkOrigin, ChunkStore, ChunkStoreError, ReadError};
 use super::transport::ChunkTransport;
 use super::view::StateView;
 
@@ -206,10 +206,11 @@ impl ChunkReplicator {
         data: Bytes,
         is_home: bool,
         origin: ChunkOrigin,
+        caching: ChunkCaching,
     ) -> impl Future<Output = Result<(), ChunkStoreError>> + use<> {
         let (store, foreign) = (Arc::clone(&self.store), Arc::clone(&self.foreign));
         async move {
-            store.put_from(origin, id, data).await?;
+            store.put_from(origin, caching, id, data).await?;
             if !is_home {
                 foreign.add();
             }

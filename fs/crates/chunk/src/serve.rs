@@ -9,7 +9,7 @@ use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, NodeId};
 use tokio::task::JoinSet;
 
 use super::replicator::ChunkReplicator;
-use super::store::{ChunkOrigin, ChunkStoreError, ReadError};
+use super::store::{ChunkCaching, ChunkOrigin, ChunkStoreError, ReadError};
 use super::transport::{ChunkTransport, TransportError};
 
 /// Nodes that stored the chunk: this one, or those of the chain.
@@ -53,7 +53,8 @@ impl ChunkReplicator {
             let rest = enough.saturating_sub(1).max(1) as u32;
             copies.spawn_boxed(pass_on(transport, id, data.clone(), chain, rest, origin));
         }
-        let (node, stored) = (self.node, self.store_new(id, data, is_home, origin));
+        let node = self.node;
+        let stored = self.store_new(id, data, is_home, origin, ChunkCaching::WithinBudget);
         copies.spawn_boxed(async move {
             match stored.await {
                 Ok(()) => Ok(vec![node]),

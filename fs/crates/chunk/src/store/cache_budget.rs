@@ -1,7 +1,8 @@
 //! Limits how much newly written data stays in the kernel's page cache.
 //!
-//! Programs often read a small upload at once, but seldom a large copy. A large copy would displace other files from
-//! the cache on all nodes, and the kernel would have to find a new page for each block.
+//! A program often reads what it has written, so its node leaves such chunks to the kernel, as a local filesystem does. Other nodes
+//! often read a small upload at once, but seldom a large copy. That would displace other files from the cache on all nodes, and the
+//! kernel would have to find a new page for each block. So all other chunks share a budget.
 
 use std::time::Duration;
 
@@ -11,6 +12,14 @@ use tokio::time::Instant;
 const BURST_BYTES_MAX: u64 = 16 << 20;
 /// The time after which another whole burst may stay.
 const REFILL_TIME: Duration = Duration::from_secs(16);
+
+/// Whether a new chunk stays in the page cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChunkCaching {
+    /// Until the kernel needs the memory.
+    Keep,
+    WithinBudget,
+}
 
 #[derive(Default)]
 pub(super) struct CacheBudget {

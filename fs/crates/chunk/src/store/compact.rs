@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use raftstore::meta::ChunkId;
 
+use super::cache_budget::ChunkCaching;
 use super::error::{ChunkStoreError, ReadError};
 use super::garbage::GARBAGE_PARTS_MAX;
 use super::index::Pack;
@@ -135,7 +136,7 @@ impl ChunkStore {
             Ok(Err(ReadError::Missing(_) | ReadError::Range { .. })) => return Err(MoveError::Gone),
             Err(_) => return Err(MoveError::Store(ChunkStoreError::Closed)),
         };
-        self.write(id, data, Purpose::Move(location))
+        self.write(id, data, Purpose::Move(location), ChunkCaching::WithinBudget)
             .await
             .map_err(MoveError::Store)
     }

@@ -46,6 +46,7 @@ use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use buffers::Buffers;
+pub use cache_budget::ChunkCaching;
 pub use error::{ChunkStoreError, ReadError};
 use expiring::ExpiringNote;
 use files::{PackFiles, at_block};
@@ -265,19 +266,21 @@ impl ChunkStore {
     /// # Errors
     /// [`ChunkStoreError::NoSpace`], [`ChunkStoreError::Poisoned`], [`ChunkStoreError::BadLength`].
     pub async fn put(&self, id: ChunkId, data: Bytes) -> Result<(), ChunkStoreError> {
-        self.put_from(ChunkOrigin::Program, id, data).await
+        self.put_from(ChunkOrigin::Program, ChunkCaching::WithinBudget, id, data)
+            .await
     }
 
     /// As [`ChunkStore::put`], for a chunk of any origin.
     pub async fn put_from(
         &self,
         origin: ChunkOrigin,
+        caching: ChunkCaching,
         id: ChunkId,
         data: Bytes,
     ) -> Result<(), ChunkStoreError> {
         let len = data.len();
         if !self.is_good(id) {
-            self.write(id, data, Purpose::Store(origin)).await?;
+            self.write(id, data, Purpose::Store(origin), caching).await?;
         }
         tracing::trace!(promise = "chunk stored", id.session, id.seq, len);
         Ok(())
@@ -286,12 +289,19 @@ impl ChunkStore {
     /// As [`ChunkStore::put`], for a chunk that other nodes have already.
     pub async fn put_repaired(&self, id: ChunkId, data: Bytes) -> Result<(), ChunkStoreError> {
         let len = data.len();
-        self.write(id, data, Purpose::Repair).await?;
+        self.write(id, data, Purpose::Repair, ChunkCaching::WithinBudget)
+            .await?;
         tracing::trace!(promise = "chunk stored", id.session, id.seq, len);
         Ok(())
     }
 
-    async fn write(&self, id: ChunkId, data: Bytes, purpose: Purpose) -> Result<(), ChunkStoreError> {
+    async fn write(
+        &self,
+        id: ChunkId,
+        data: Bytes,
+        purpose: Purpose,
+        caching: ChunkCaching,
+    ) -> Result<(), ChunkStoreError> {
         if data.is_empty() || data.len() > CHUNK_BYTES_MAX as usize {
             return Err(ChunkStoreError::BadLength(data.len()));
         }
@@ -308,6 +318,7 @@ impl ChunkStore {
             id,
             data,
             purpose,
+            caching,
             done,
             room,
         })?;

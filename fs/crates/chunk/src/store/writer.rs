@@ -13,7 +13,7 @@ use raftstore::meta::ChunkId;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-use super::cache_budget::CacheBudget;
+use super::cache_budget::{CacheBudget, ChunkCaching};
 use super::error::{ChunkStoreError, is_full};
 use super::files::at_block;
 use super::format::{
@@ -58,6 +58,7 @@ pub(super) struct Job {
     pub(super) id: ChunkId,
     pub(super) data: Bytes,
     pub(super) purpose: Purpose,
+    pub(super) caching: ChunkCaching,
     pub(super) done: oneshot::Sender<Result<(), ChunkStoreError>>,
     /// Its share of `pending_bytes_max`.
     pub(super) room: OwnedSemaphorePermit,
@@ -178,6 +179,8 @@ pub(super) struct Writer {
 #[derive(Default)]
 struct Batch {
     written: Vec<(ChunkId, Location, Purpose)>,
+    /// The written records that stay in the page cache only within its budget.
+    budgeted: Vec<Location>,
     bytes: usize,
     answers: Vec<(Job, JobOutcome)>,
     /// For each chunk, the index in `answers` of its first job. Later jobs get the same answer.
@@ -264,7 +267,7 @@ impl Writer {
             let _ = done.send(result);
         }
         let now = Instant::now();
-        for (_, location, _) in batch.written {
+        for location in batch.budgeted {
             if !self
                 .cache_budget
                 .take(at_block(location.size().blocks() - 1), now)
@@ -372,6 +375,9 @@ impl Writer {
             Ok(location) => {
                 tracing::trace!(chunk = %job.id, origin = ?job.purpose.origin(), len = job.data.len(), blocks, "wrote a chunk");
                 batch.written.push((job.id, location, job.purpose));
+                if job.caching == ChunkCaching::WithinBudget {
+                    batch.budgeted.push(location);
+                }
                 batch.bytes += job.data.len();
                 self.note_preallocation();
                 if job.purpose.origin() == Some(ChunkOrigin::Program) {

@@ -110,7 +110,12 @@ async fn a_move_shrinks_old_chunks_and_never_expands_any() {
     let move_first = async |store: &Arc<ChunkStore>| {
         let from = store.shared.index().get(id(0)).unwrap();
         store
-            .write(id(0), data.clone(), Purpose::Move(from))
+            .write(
+                id(0),
+                data.clone(),
+                Purpose::Move(from),
+                ChunkCaching::WithinBudget,
+            )
             .await
             .unwrap();
         assert_eq!(store.read(id(0), 0, 0), Ok(data.clone()));
@@ -129,7 +134,12 @@ async fn a_move_shrinks_old_chunks_and_never_expands_any() {
     let store = reopen();
     store.put(id(1), data.clone()).await.unwrap();
     store
-        .put_from(ChunkOrigin::Cleaner, id(2), data.clone())
+        .put_from(
+            ChunkOrigin::Cleaner,
+            ChunkCaching::WithinBudget,
+            id(2),
+            data.clone(),
+        )
         .await
         .unwrap();
     store.put_repaired(id(3), data.clone()).await.unwrap();

@@ -173,7 +173,7 @@ async fn deleting_one_of_three_interleaved_files_makes_room_on_a_full_device() {
 }
 
 #[tokio::test]
-async fn only_the_start_of_a_large_write_stays_in_the_page_cache() {
+async fn only_the_start_of_another_nodes_large_write_stays_in_the_page_cache() {
     let disk = SimDisk::new();
     let options = StoreOptions {
         pack_bytes: 8 << 20,
@@ -181,6 +181,10 @@ async fn only_the_start_of_a_large_write_stays_in_the_page_cache() {
     };
     let store = ChunkStore::open(Arc::new(disk.clone()), Path::new(DIR), IDENTITY, options).expect("open");
     let chunk = Bytes::from(vec![7; 1 << 20]);
+    for seq in 100..164 {
+        let own = store.put_from(ChunkOrigin::Program, ChunkCaching::Keep, id(seq), chunk.clone());
+        own.await.expect("put");
+    }
     for seq in 0..64 {
         assert!(seq > 16 || disk.counters().cache_drops == 0);
         store.put(id(seq), chunk.clone()).await.expect("put");
