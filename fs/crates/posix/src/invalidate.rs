@@ -106,6 +106,11 @@ impl Invalidations {
         inner.cached.contains_key(&ino) || inner.due(ino).is_some()
     }
 
+    /// Whether the kernel still has to drop pages of this inode.
+    pub(super) fn is_due(&self, ino: Ino) -> bool {
+        self.lock().due(ino).is_some()
+    }
+
     /// Queues an inode if the kernel has pages of it. Does not block.
     pub fn push(&self, ino: Ino) {
         self.push_range(ino, WHOLE_FILE);

@@ -49,6 +49,7 @@ mod vfs;
 mod volume_lock;
 pub mod watches;
 mod write;
+mod written_attributes;
 mod xattr;
 
 pub use dir::DirEntry;

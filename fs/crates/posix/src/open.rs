@@ -219,6 +219,7 @@ impl Vfs {
             self.open.close(ino);
             self.mapped_pages
                 .forget_unless(ino, || self.locks.is_written(ino));
+            self.unmark_unless_written(ino);
         }
     }
 

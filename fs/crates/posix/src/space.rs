@@ -52,8 +52,13 @@ impl Vfs {
             offset,
             len,
         };
-        let inode = self.submit_in_for_inode(session, op).await?;
-        self.drop_privileges(&inode, caller).await
+        let change = async {
+            let inode = self.submit_in_for_inode(session, op).await?;
+            self.drop_privileges(&inode, caller).await
+        };
+        let changed = change.await;
+        self.expire_attributes(ino);
+        changed
     }
 
     /// The bytes of a range that are neither allocated nor written.

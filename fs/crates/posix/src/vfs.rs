@@ -34,6 +34,7 @@ use super::read_ahead::ReadAhead;
 use super::removals::Removals;
 use super::shared_memory::MemoryFiles;
 use super::watches::ReplayState;
+use super::written_attributes::AttributeMarks;
 use super::{FsError, Invalidations, OpenFlags, OpenInodes};
 
 /// Requests of the kernel for which no thread waits: read-ahead, asynchronous I/O, write-back of mapped pages.
@@ -133,7 +134,8 @@ pub struct Vfs {
     pub(super) locks: Arc<LockTable>,
     pub(super) directory_locks: DirectoryLocks,
     invalidations: Arc<Invalidations>,
-    notifier: OnceLock<Arc<dyn KernelNotifier>>,
+    pub(super) notifier: OnceLock<Arc<dyn KernelNotifier>>,
+    pub(super) attribute_marks: AttributeMarks,
     pub(super) mapped_pages: MappedPages,
     /// One permit for each write that waits until the kernel has dropped its pages.
     pub(super) page_waits: Semaphore,
@@ -169,6 +171,7 @@ impl Vfs {
             invalidations: Arc::new(Invalidations::new(limits.cached_inodes_max)),
             directory_locks: DirectoryLocks::default(),
             notifier: OnceLock::new(),
+            attribute_marks: AttributeMarks::default(),
             mapped_pages: MappedPages::default(),
             page_waits: Semaphore::new(usize::from(BACKGROUND_REQUESTS_MAX) - 1),
             read_ahead: ReadAhead::default(),
@@ -220,6 +223,8 @@ impl Vfs {
             self.locks.opened(*ino, *handle, open);
             // The mount log lacks this count, so the next close waits.
             self.locks.update_written_bytes(*ino, |_| u64::MAX);
+            // The last daemon may have let the kernel cache the attributes.
+            self.mark_if_written(*ino);
             if *handle < FIRST_REQUEST_HANDLE {
                 self.next_handle.fetch_max(*handle + 1, Ordering::Relaxed);
             }
@@ -384,11 +389,7 @@ impl Vfs {
     /// Returns how long the kernel may cache an answer that was read since `stamp`.
     #[must_use]
     pub fn cache_permit(&self, answer: CachedAnswer, stamp: CacheStamp) -> CachePermit {
-        // An asynchronous write bypasses the page cache. It makes the kernel drop attributes when it begins, not
-        // when it ends. If the kernel cached attributes that it requested in between, other programs would not
-        // see the write.
-        let mut attributes = answer.read_set().attributes.iter();
-        if attributes.any(|ino| self.locks.is_written(*ino)) || self.replay.needs_lookup(&answer) {
+        if self.replay.needs_lookup(&answer) {
             return CachePermit::none();
         }
         self.backend.cache_permit(answer, stamp)

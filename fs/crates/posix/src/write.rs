@@ -17,10 +17,13 @@ impl Vfs {
     /// As [`Vfs::write`]. Drops `turn` once the bytes are applied, so that the wait for the kernel delays no other write.
     pub async fn write_holding(&self, request: WriteRequest, turn: impl Send) -> Result<Written, FsError> {
         let session = self.call_session();
-        if request.from_mapping {
-            return self.write_back(session, request).await;
-        }
         let ino = request.ino;
+        if request.from_mapping {
+            let written = self.write_back(session, request).await;
+            self.expire_attributes(ino);
+            return written;
+        }
+
         let range = request.offset..request.offset.saturating_add(request.data.len() as u64);
         let guard = self.mapped_pages.begin_write(ino, range.clone());
         if let Some(stale) = guard.stale_range.clone() {
@@ -31,6 +34,7 @@ impl Vfs {
         drop(turn);
         // Until now, a reader could fetch the old bytes, because `fuse_direct_io` locks no page.
         self.invalidations().push_range(ino, range);
+        self.expire_attributes(ino);
         // The drop waits for locked pages, so asynchronous writes must leave room for the read of one (`flush_bg_queue`).
         // Without this wait, `fuse_cache_read_iter` still gets the new bytes: it first asks for the attributes, and that
         // answer waits for the drop.

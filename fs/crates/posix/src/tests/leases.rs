@@ -581,28 +581,6 @@ async fn a_lease_goes_whose_file_lost_its_bytes_before_they_were_pushed() {
     assert_eq!(seen.expect("the lease is given back").unwrap().nlink, 0);
 }
 
-#[tokio::test]
-async fn the_kernel_asks_for_attributes_of_a_file_that_is_being_written() {
-    let (_, _, one, _) = leased_pair();
-    let (written, writer) = opened(&one, "written").await;
-    let (quiet, reader) = opened(&one, "quiet").await;
-    one.release(quiet, reader).await.unwrap();
-    let may_keep = async |ino| {
-        let stamp = one.stamp();
-        one.getattr(ino).await.unwrap();
-        !one.cache_permit(CachedAnswer::attributes(ino), stamp)
-            .time
-            .is_zero()
-    };
-    // The longer no other node wants a lease, the longer the kernel may cache.
-    while !may_keep(quiet).await {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    assert!(!may_keep(written).await);
-    one.release(written, writer).await.unwrap();
-    assert!(may_keep(written).await);
-}
-
 /// The kernel's TTL begins when the program that asked runs again. In a container with a CPU limit, that can
 /// be 100 ms after the reply.
 #[tokio::test]

@@ -27,6 +27,7 @@ mod shared_memory;
 mod successors;
 mod volume_commands;
 mod watches;
+mod written_attributes;
 mod xattrs;
 
 use std::sync::Arc;

@@ -1,0 +1,87 @@
+//! Lets the kernel cache the attributes of a file that is open for writing on this node.
+//!
+//! **Problem.** A database asks for the size of its files before each query, so these answers must be cached. But the kernel does not
+//! drop them reliably. For an asynchronous write, it does so when the write begins, and not when it ends. After an `fallocate` or the
+//! write-back of a mapped page, it still stores an older answer that was on its way.
+//!
+//! **Method.** The node marks a file when it gives such an answer. The next change tells the kernel to drop the attributes, after it is
+//! applied and before it replies. That notification never waits, and makes the kernel discard the answers that are on their way. Changes
+//! of a file without a mark cost nothing.
+//!
+//! **Invariants.**
+//!
+//! - An answer first sets the mark, and then checks that it is still current. So either the answer sees a change, or the change sees the
+//!   mark.
+//! - A mark stays until its notification has ended, so that a second change cannot reply before that.
+
+use std::collections::HashMap;
+
+use bramble_backend::KernelEntry;
+use parking_lot::Mutex;
+use raftstore::meta::{Ino, Inode};
+
+use super::Vfs;
+
+/// For each marked file, the number of its last cached answer. Only files that are open for writing have a mark.
+#[derive(Debug, Default)]
+pub(super) struct AttributeMarks(Mutex<MarkTable>);
+
+#[derive(Debug, Default)]
+struct MarkTable {
+    by_inode: HashMap<Ino, u64>,
+    last_number: u64,
+}
+
+impl Vfs {
+    /// Marks a file if it is open for writing. Returns whether it is.
+    pub(super) fn mark_if_written(&self, ino: Ino) -> bool {
+        let mut marks = self.attribute_marks.0.lock();
+        if !self.locks.is_written(ino) {
+            return false;
+        }
+
+        marks.last_number += 1;
+        let number = marks.last_number;
+        marks.by_inode.insert(ino, number);
+        true
+    }
+
+    /// Call this after a handle was closed.
+    pub(super) fn unmark_unless_written(&self, ino: Ino) {
+        let mut marks = self.attribute_marks.0.lock();
+        if marks.by_inode.contains_key(&ino) && !self.locks.is_written(ino) {
+            marks.by_inode.remove(&ino);
+        }
+    }
+
+    /// Whether this node's writers allow the kernel to cache the attributes of `inode`.
+    pub(super) fn do_writers_allow_caching(&self, inode: &Inode) -> bool {
+        if !self.mark_if_written(inode.ino) {
+            return true;
+        }
+
+        // A mapping fills a file without a request, and tar takes a file without blocks for one hole.
+        let may_fill_unnoticed = inode.allocated_bytes == 0 && inode.size > 0;
+        // A read of cached pages must ask for the attributes, because that answer waits until the old pages are dropped.
+        let has_old_pages = self.invalidations().is_due(inode.ino);
+        let current = self.backend.reader().inode(inode.ino);
+        let is_current = current.is_ok_and(|current| current.as_ref() == Some(inode));
+        is_current && !may_fill_unnoticed && !has_old_pages && self.notifier.get().is_some()
+    }
+
+    /// Call this after a change of the file's contents, and before the reply.
+    pub(super) fn expire_attributes(&self, ino: Ino) {
+        let Some(number) = self.attribute_marks.0.lock().by_inode.get(&ino).copied() else {
+            return;
+        };
+        if let Some(notifier) = self.notifier.get() {
+            // This fails only if the kernel has no such inode.
+            notifier.forget(&KernelEntry::Attributes(ino));
+        }
+
+        let mut marks = self.attribute_marks.0.lock();
+        if marks.by_inode.get(&ino) == Some(&number) {
+            marks.by_inode.remove(&ino);
+        }
+    }
+}
