@@ -158,21 +158,12 @@ pub(super) fn is_execution(flags: i32) -> bool {
     flags & 0x20 != 0
 }
 
-/// How the kernel opens a directory.
-pub(super) fn directory_flags(cache: OpenCache) -> FopenFlags {
-    match cache {
-        OpenCache::Keep => FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE,
-        OpenCache::Renew => FopenFlags::FOPEN_CACHE_DIR,
-        OpenCache::Bypass => FopenFlags::empty(),
-    }
-}
-
 /// As [`fopen_flags`]. Also makes the kernel drop the file's pages at the open, unless it may keep them.
 pub(super) fn file_flags(flags: i32, file: &OpenedFile) -> FopenFlags {
     let flags = fopen_flags(flags);
     match file.cache {
         OpenCache::Keep => flags,
-        OpenCache::Renew | OpenCache::Bypass => flags - FopenFlags::FOPEN_KEEP_CACHE,
+        OpenCache::Renew => flags - FopenFlags::FOPEN_KEEP_CACHE,
     }
 }
 

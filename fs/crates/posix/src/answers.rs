@@ -6,6 +6,7 @@ use bramble_backend::{CachePermit, CacheStamp, CachedAnswer, KernelCache as _, K
 use bytes::Bytes;
 use raftstore::meta::{FileKind, Ino, Inode, Refusal};
 
+use super::listings::ListedAttributes;
 use super::path_walks::{AnsweredLookup, LookupOutcome};
 use super::vfs::FoundName;
 use super::watches::parked_directory;
@@ -81,6 +82,7 @@ impl Vfs {
             return Err(Refusal::Stale.into());
         }
         note(LookupOutcome::Found(inode.ino));
+        self.listings.note_lookup(parent);
         let inode = self.for_kernel(inode).await;
         let permit = self.permit_for(&inode, CachedAnswer::name(parent, name, inode.ino), stamp);
         Ok((Some(inode), permit))
@@ -105,9 +107,8 @@ impl Vfs {
     ) -> Result<Vec<(DirEntry, Option<(Inode, CachePermit)>)>, FsError> {
         let mut stamp = self.stamp();
         let mut entries = self.read_dir(ino, handle, cookie, entries_max).await?;
-        // For the first page, the kernel always asks for attributes, and a plain listing must not take leases from
-        // nodes that write the files. For later pages it asks only if the program calls stat.
-        if cookie != 0 {
+        let wanted = self.listings.next_page(ino, handle, entries.len());
+        if wanted == ListedAttributes::All {
             let inodes: Vec<Ino> = entries.iter().map(|entry| entry.ino).collect();
             if !self.backend.is_fresh(ReadSet::attributes(&inodes)) {
                 self.refresh(ReadSet::attributes(&inodes)).await?;
@@ -120,7 +121,7 @@ impl Vfs {
         let reader = self.backend.reader();
         let mut inodes = Vec::with_capacity(entries.len());
         for entry in &entries {
-            let is_wanted = !matches!(&entry.name[..], b"." | b"..");
+            let is_wanted = wanted != ListedAttributes::None && !matches!(&entry.name[..], b"." | b"..");
             if is_wanted
                 && self.backend.is_fresh(ReadSet::attributes(&[entry.ino]))
                 && let Some(inode) = reader.inode(entry.ino)?
@@ -148,12 +149,7 @@ impl Vfs {
     /// changes made stale. Otherwise, a program could see a new mtime and old contents.
     pub async fn for_kernel(&self, mut inode: Inode) -> Inode {
         let ino = inode.ino;
-        if inode.kind == FileKind::Directory {
-            if self.listings.take_outdated(&inode) && self.locks.handles_of(ino) > 0 {
-                self.invalidations().mark_cached(ino);
-                self.invalidations().push(ino);
-            }
-        } else if inode.allocated_bytes == 0 && self.may_have_changed_pages(ino) {
+        if inode.allocated_bytes == 0 && self.may_have_changed_pages(ino) {
             // tar takes a file without blocks for one hole. With a block, it asks lseek.
             inode.allocated_bytes = inode.size.min(1);
         }

@@ -56,7 +56,8 @@ impl Vfs {
         })
     }
 
-    pub async fn open_dir(&self, ino: Ino) -> Result<OpenedFile, FsError> {
+    /// Returns the handle.
+    pub async fn open_dir(&self, ino: Ino) -> Result<u64, FsError> {
         let _earlier = self.close_unanswered();
         let opening = self.open.begin_open(ino);
         let inode = self.still_there(&opening, ino).await?;
@@ -66,10 +67,7 @@ impl Vfs {
         opening.succeed();
         let handle = self.new_handle(ino, OpenFlags::default());
         self.directory_locks.opened(ino, handle);
-        let cache = self
-            .listings
-            .opened(&inode, handle, |ino| self.locks.handles_of(ino));
-        Ok(OpenedFile { handle, inode, cache })
+        Ok(handle)
     }
 
     /// Creates a regular file and opens it. Without `flags.exclusive`, opens the file that has the name
@@ -225,7 +223,7 @@ impl Vfs {
 
     /// Returns the inode. ESTALE if it has no name and this node did not keep it: it may be freed at any moment.
     async fn still_there(&self, opening: &Opening, ino: Ino) -> Result<Inode, FsError> {
-        // The kernel never caches the root's listing, so its entries are fresh in any case.
+        // Each page of a listing waits for a lease, so the root's entries are fresh in any case.
         self.refresh_or_keep_root(ReadSet::whole(&[ino])).await?;
         let inode = present(&self.backend.reader(), ino)?;
         if inode.nlink == 0 && !opening.was_open && !self.is_kept_for_kernel(ino) {

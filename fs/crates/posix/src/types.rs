@@ -57,14 +57,12 @@ pub struct OpenedFile {
     pub cache: OpenCache,
 }
 
-/// What the kernel does with its pages of a file or directory when a program opens it.
+/// What the kernel does with its pages of a file when a program opens it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenCache {
     Keep,
     /// The kernel drops the pages, and caches new ones.
     Renew,
-    /// The kernel drops the pages, and asks for each listing through this handle.
-    Bypass,
 }
 
 #[derive(Debug, Clone)]

@@ -206,7 +206,6 @@ impl Vfs {
             self.open.record_ino(*ino);
             self.open.begin_open(*ino).succeed();
             if !open.writes && directory(&self.backend.reader(), *ino).is_ok() {
-                self.listings.take_over(*ino);
                 self.directory_locks.opened(*ino, *handle);
             }
             let open = OpenHandle {

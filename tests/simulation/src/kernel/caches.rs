@@ -24,8 +24,6 @@ pub struct CachedInode {
     version: u64,
     /// The whole file.
     pub pages: Option<Vec<u8>>,
-    /// The whole directory.
-    pub listing: Option<Vec<String>>,
     /// Reads into the page cache that wait for the daemon.
     pub page_reads: u32,
     pub open_files: u32,
@@ -54,7 +52,7 @@ impl CachedInode {
     }
 
     pub fn drop_pages(&mut self) {
-        (self.pages, self.listing) = (None, None);
+        self.pages = None;
     }
 
     /// Fails while a page is locked.
@@ -165,8 +163,7 @@ impl Caches {
 
     /// A call on this host has changed the directory.
     pub fn directory_changed(&mut self, dir: u64) {
-        let inode = self.inode(dir);
-        (inode.valid_until, inode.listing) = (Duration::ZERO, None);
+        self.inode(dir).valid_until = Duration::ZERO;
     }
 
     pub fn expire_name(&mut self, dir: u64, name: &str) {

@@ -11,7 +11,7 @@ use bramble_tests::sys::RangeLock;
 use rustix::fs::{AtFlags, OFlags, RenameFlags};
 
 use super::Kernel;
-use super::protocol::{CACHE_DIR, DIRECT_IO, Fields, KEEP_CACHE, NO_FLUSH, Opcode, Request};
+use super::protocol::{DIRECT_IO, Fields, KEEP_CACHE, NO_FLUSH, Opcode, Request};
 use crate::os::{self, Errno};
 
 /// All programs of a host are threads of one process, so they are one owner of locks.
@@ -201,37 +201,24 @@ impl KernelFile {
 
     /// The caller has locked the directory.
     fn names(&self) -> Result<Vec<String>, Errno> {
-        let (kernel, is_cached) = (&self.kernel, self.open_flags & CACHE_DIR != 0);
-        if is_cached {
-            kernel.attributes(self.ino)?;
-            if let Some(names) = &kernel.caches.lock().inode(self.ino).listing {
-                return Ok(names.clone());
-            }
-        }
-        let (mut names, mut cookie) = (Vec::new(), 0);
-        let began_at = kernel.caches.lock().inode(self.ino).valid_until;
+        let kernel = &self.kernel;
+        let mut names = Vec::new();
+        let mut cookie = 0;
         loop {
-            let (has_entries, version) = (cookie == 0, kernel.caches.lock().version);
-            let opcode = if has_entries {
-                Opcode::ReadDirPlus
-            } else {
-                Opcode::ReadDir
-            };
-            let reply = kernel
-                .connection
-                .call(self.transfer(opcode, cookie, PAGE_BYTES, 0))?;
-            let (mut fields, mut caches) = (Fields(&reply), kernel.caches.lock());
-            while let Some(listed) = fields.listed_name(has_entries) {
-                if let Some(entry) = listed.entry.filter(|entry| entry.ino != 0) {
-                    caches.set_name(self.ino, &listed.name, &entry, version, kernel.now());
+            let version = kernel.caches.lock().version;
+            let request = self.transfer(Opcode::ReadDirPlus, cookie, PAGE_BYTES, 0);
+            let reply = kernel.connection.call(request)?;
+
+            let mut fields = Fields(&reply);
+            let mut caches = kernel.caches.lock();
+            while let Some(listed) = fields.listed_name() {
+                if listed.entry.ino != 0 {
+                    caches.set_name(self.ino, &listed.name, &listed.entry, version, kernel.now());
                 }
                 cookie = listed.cookie;
                 names.push(listed.name);
             }
             if reply.is_empty() {
-                let inode = caches.inode(self.ino);
-                // Linux caches page by page, so an invalidation meanwhile leaves no complete listing.
-                inode.listing = (is_cached && inode.valid_until == began_at).then(|| names.clone());
                 return Ok(names);
             }
         }

@@ -10,7 +10,6 @@ pub const CAPABILITIES: u64 = 1 << 35 | 1 << 36;
 /// Flags in the reply to an open.
 pub const DIRECT_IO: u32 = 1;
 pub const KEEP_CACHE: u32 = 1 << 1;
-pub const CACHE_DIR: u32 = 1 << 3;
 pub const NO_FLUSH: u32 = 1 << 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +35,6 @@ pub enum Opcode {
     RemoveXattr = 24,
     Flush = 25,
     OpenDir = 27,
-    ReadDir = 28,
     ReleaseDir = 29,
     SyncDir = 30,
     SetLock = 32,
@@ -128,7 +126,7 @@ pub struct ListedName {
     pub name: String,
     /// Where the listing continues.
     pub cookie: u64,
-    pub entry: Option<EntryReply>,
+    pub entry: EntryReply,
 }
 
 impl<'a> Fields<'a> {
@@ -176,11 +174,11 @@ impl<'a> Fields<'a> {
     }
 
     /// The next name of a listing.
-    pub fn listed_name(&mut self, has_entry: bool) -> Option<ListedName> {
+    pub fn listed_name(&mut self) -> Option<ListedName> {
         if self.0.is_empty() {
             return None;
         }
-        let entry = has_entry.then(|| self.entry_reply());
+        let entry = self.entry_reply();
         let (_ino, cookie, len, _kind) = (self.u64(), self.u64(), self.u32() as usize, self.u32());
         let name = self.name(len);
         self.take(len.next_multiple_of(8) - len);

@@ -516,7 +516,7 @@ fn the_last_upload_of_an_idle_node_gives_its_space_back() {
 #[test]
 fn a_listing_ends_although_its_program_creates_each_file_again() {
     let cluster = Cluster::shared("endless");
-    // The kernel caches only the smaller listing.
+    // The larger listing takes several requests.
     for count in [40, 300] {
         let dir = cluster.dir(0).join(count.to_string());
         sh(

@@ -6,7 +6,7 @@ use fuser::{InitFlags, KernelConfig};
 const WRITE_BYTES_MAX: u32 = 1 << 20;
 
 /// Features that the kernel should use if it supports them.
-const CAPABILITIES: [InitFlags; 20] = [
+const CAPABILITIES: [InitFlags; 19] = [
     InitFlags::FUSE_ASYNC_READ,
     InitFlags::FUSE_POSIX_LOCKS,
     InitFlags::FUSE_FLOCK_LOCKS,
@@ -15,8 +15,8 @@ const CAPABILITIES: [InitFlags; 20] = [
     InitFlags::FUSE_BIG_WRITES,
     InitFlags::FUSE_DONT_MASK,
     InitFlags::FUSE_AUTO_INVAL_DATA,
+    // With FUSE_READDIRPLUS_AUTO, `du` would get attributes only with the first page of a directory.
     InitFlags::FUSE_DO_READDIRPLUS,
-    InitFlags::FUSE_READDIRPLUS_AUTO,
     InitFlags::FUSE_ASYNC_DIO,
     InitFlags::FUSE_PARALLEL_DIROPS,
     InitFlags::FUSE_POSIX_ACL,

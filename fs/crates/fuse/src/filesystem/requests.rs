@@ -11,8 +11,8 @@ use bramble_backend::mount_log;
 use bramble_posix::{Caller, FsError, LockRequest, PID_FILE_NAME, Seek, Vfs, WriteRequest, claims_pid_file};
 use bytes::Bytes;
 use fuser::{
-    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem, INodeNo,
-    IoctlFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, PollEvents, PollNotifier,
+    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags,
+    INodeNo, IoctlFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, PollEvents, PollNotifier,
     RenameFlags, ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
     ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx,
     ReplyWrite, ReplyXattr, Request, RequestId, SecurityContext, SetAttr, StatxMask, Whence, WriteFlags,
@@ -530,7 +530,7 @@ impl Filesystem for BrambleFilesystem {
             req,
             reply,
             |vfs| async move { vfs.open_dir(ino.0).await },
-            |reply, dir| reply.opened(FileHandle(dir.handle), convert::directory_flags(dir.cache)),
+            |reply, handle| reply.opened(FileHandle(handle), FopenFlags::empty()),
         );
     }
 

@@ -2,9 +2,9 @@
 
 use std::future::ready;
 
+use bramble_backend::ReadSet;
 use raftstore::meta::RenameMode;
 
-use super::super::OpenCache;
 use super::*;
 
 const THREAD: u32 = 7;
@@ -60,23 +60,30 @@ async fn other_calls_and_hard_links_are_not_refused() {
 }
 
 #[tokio::test]
-async fn a_listing_is_kept_only_while_nothing_has_changed() {
-    let (_cluster, one, other) = two_nodes();
-    // The kernel never keeps the root's listing, because a setting can hide one of its names.
+async fn a_listing_asks_for_leases_only_after_a_lookup() {
+    let (_, _, one, other) = leases::leased_pair();
     let dir = directory(&one, "d").await;
-    let linked = file(&one, "f").await;
+    let mut files = Vec::new();
+    for name in ["a", "b", "c", "d", "e", "f"] {
+        let made = one
+            .make(dir, name.as_bytes(), new(FileKind::Regular, 0o644))
+            .await;
+        files.push(made.unwrap().ino);
+    }
     commit_all(&one).await;
-    let list = async || {
-        let opened = one.open_dir(dir).await.unwrap();
-        one.read_dir(dir, 0, 0, 10).await.unwrap();
-        one.release_dir(dir, opened.handle);
-        opened.cache
-    };
-    assert_eq!([list().await, list().await], [OpenCache::Renew, OpenCache::Keep]);
-    let slow = one.open_dir(dir).await.unwrap();
-    other.link(linked, dir, b"f").await.unwrap();
-    // The thread of the open handle may still store old entries.
-    assert_eq!([list().await, list().await], [OpenCache::Bypass; 2]);
-    one.release_dir(dir, slow.handle);
-    assert_eq!([list().await, list().await], [OpenCache::Renew, OpenCache::Keep]);
+    write(&one, files[5], 0, b"unsynced").await;
+
+    let is_leased = || other.backend.is_fresh(ReadSet::attributes(&files[5..]));
+    let handle = other.open_dir(dir).await.unwrap();
+    let first_page = other.answer_listing(dir, handle, 0, 4).await.unwrap();
+    let cookie = first_page[3].0.cookie;
+    drop(first_page);
+    let list_rest = async || other.answer_listing(dir, handle, cookie, 10).await.unwrap().len();
+    assert_eq!(list_rest().await, 4);
+    assert!(!is_leased());
+
+    let lookup = other.answer_lookup(THREAD, dir, "a".into(), ready(false));
+    drop(lookup.await.unwrap());
+    assert_eq!(list_rest().await, 4);
+    assert!(is_leased());
 }

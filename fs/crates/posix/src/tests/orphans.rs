@@ -49,14 +49,13 @@ async fn an_open_file_survives_its_unlinking_by_another_node() {
 async fn a_removed_directory_can_still_be_listed_by_who_has_it_open() {
     let (cluster, one, other) = two_nodes();
     let dir = directory(&one, "d").await;
-    let opened = one.open_dir(dir).await.unwrap();
+    let handle = one.open_dir(dir).await.unwrap();
     other.rmdir(ROOT_INO, b"d").await.unwrap();
     assert!(reap(&cluster, &[&one, &other]).is_empty());
     assert!(one.read_dir(dir, 0, 0, 10).await.unwrap().is_empty());
     let kind = new(FileKind::Regular, 0o644);
     refused(one.make(dir, b"f", kind).await, libc::ENOENT);
-    assert_eq!(opened.inode.ino, dir);
-    one.release_dir(dir, opened.handle);
+    one.release_dir(dir, handle);
     assert_eq!(reap(&cluster, &[&one, &other]), [dir]);
 }
 
