@@ -145,6 +145,24 @@ fn a_first_walk_through_the_files_of_another_node_is_cached() {
 }
 
 #[test]
+fn a_later_walk_renews_the_names_by_the_directory() {
+    const FILES: u64 = 2000;
+    let cluster = Cluster::shared("walked_again");
+    let fill = format!(
+        "for dir in $(seq 20); do mkdir $dir; (cd $dir; touch $(seq 50)); done
+         mkdir large; (cd large; touch $(seq {})); du -s",
+        FILES / 2
+    );
+    sh(&cluster.dir(0), &fill);
+
+    // No name stays in the kernel's cache for this long.
+    std::thread::sleep(Duration::from_secs(5));
+    let requests = requests_of(&cluster, 0, || drop(sh(&cluster.dir(0), "du -s")));
+    eprintln!("{requests} requests walk through {FILES} files again");
+    assert_in_time!(requests < FILES / 5, "{requests} requests");
+}
+
+#[test]
 fn nodes_that_take_turns_in_new_directories_do_not_wait_for_the_kernel() {
     let cluster = Cluster::shared("turns");
     let mut times = Vec::from_iter((0..21).map(|job| {

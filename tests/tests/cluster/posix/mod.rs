@@ -17,3 +17,4 @@ mod suites;
 pub(crate) mod twins;
 mod whole_trees;
 mod whole_writes;
+mod written_files;
