@@ -177,7 +177,7 @@ impl Vfs {
                 self.clock.monotonic() >= *self.uncached_until.lock()
             }
             // The kernel does not notice when a write clears setuid or setgid.
-            _ => inode.mode & 0o6000 == 0 && self.do_writers_allow_caching(inode),
+            _ => inode.mode & 0o6000 == 0 && self.do_writers_allow_caching(inode, answer.kind()),
         };
         if may_cache {
             self.cache_permit(answer, stamp)

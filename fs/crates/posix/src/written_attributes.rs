@@ -16,7 +16,7 @@
 
 use std::collections::HashMap;
 
-use bramble_backend::KernelEntry;
+use bramble_backend::{AnswerKind, KernelEntry};
 use parking_lot::Mutex;
 use raftstore::meta::{Ino, Inode};
 
@@ -54,8 +54,12 @@ impl Vfs {
         }
     }
 
-    /// Whether this node's writers allow the kernel to cache the attributes of `inode`.
-    pub(super) fn do_writers_allow_caching(&self, inode: &Inode) -> bool {
+    /// Whether this node's writers allow the kernel to cache an answer with the attributes of `inode`.
+    pub(super) fn do_writers_allow_caching(&self, inode: &Inode, kind: AnswerKind) -> bool {
+        // The recall of a cached name waits for programs that change its directory, which a writer often does.
+        if kind != AnswerKind::Attributes {
+            return !self.locks.is_written(inode.ino);
+        }
         if !self.mark_if_written(inode.ino) {
             return true;
         }

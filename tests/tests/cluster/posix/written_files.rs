@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::io::{Seek as _, SeekFrom};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -91,17 +90,17 @@ fn write_with_io_uring(file: &File, offset: u64, meanwhile: &dyn Fn()) {
     assert_eq!(results, [BLOCK_BYTES as i32; QUEUED_WRITES]);
 }
 
-/// Size, blocks and mtime.
-fn attributes(path: &Path, flags: AtFlags) -> (u64, u64, i64, u32) {
-    let found = rustix::fs::statx(rustix::fs::CWD, path, flags, StatxFlags::BASIC_STATS).unwrap();
+/// Size and mtime. The count of blocks is an estimate until the commit, which can come between two calls.
+fn attributes(file: &File, flags: AtFlags) -> (u64, i64, u32) {
+    let found = rustix::fs::statx(file, "", flags | AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS).unwrap();
     let mtime = found.stx_mtime;
-    (found.stx_size, found.stx_blocks, mtime.tv_sec, mtime.tv_nsec)
+    (found.stx_size, mtime.tv_sec, mtime.tv_nsec)
 }
 
 #[track_caller]
-fn assert_current(path: &Path, after: &str) {
-    let cached = attributes(path, AtFlags::empty());
-    let current = attributes(path, AtFlags::STATX_FORCE_SYNC);
+fn assert_current(file: &File, after: &str) {
+    let cached = attributes(file, AtFlags::empty());
+    let current = attributes(file, AtFlags::STATX_FORCE_SYNC);
     assert_eq!(cached, current, "after {after}");
 }
 
@@ -129,28 +128,29 @@ fn the_kernel_caches_the_attributes_and_none_is_stale() {
     wait_for_cached_size(&cluster, &file);
 
     let change_file = || {
-        let look = || drop(fs::metadata(&path).unwrap());
+        let look = || _ = file.metadata().unwrap();
         let writers: [(&str, QueuedWriter); 2] =
             [("libaio", write_with_libaio), ("io_uring", write_with_io_uring)];
         for round in 0..brief_or_full(20, 2000) {
             for (name, write) in writers {
                 let size = file.metadata().unwrap().len();
                 write(&file, if round % 4 == 0 { size } else { 0 }, &look);
-                assert_current(&path, name);
+                assert_current(&file, name);
             }
 
             let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             rustix::fs::fallocate(&file, punch, 0, BLOCK_BYTES as u64).unwrap();
-            assert_current(&path, "fallocate");
+            assert_current(&file, "fallocate");
             rustix::fs::copy_file_range(&file, Some(&mut 8192), &file, Some(&mut 0), BLOCK_BYTES).unwrap();
-            assert_current(&path, "a copy");
+            assert_current(&file, "a copy");
         }
     };
+    let reader = File::open(&path).unwrap();
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_over.load(Ordering::Relaxed) {
-                fs::metadata(&path).unwrap();
+                reader.metadata().unwrap();
                 std::thread::yield_now();
             }
         });

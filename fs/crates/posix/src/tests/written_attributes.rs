@@ -82,10 +82,11 @@ async fn an_answer_that_a_write_has_overtaken_is_not_cached() {
     let (ino, _) = opened(&one, "table").await;
     write(&one, ino, 0, b"first").await;
     let before = one.getattr(ino).await.unwrap();
-    assert!(one.do_writers_allow_caching(&before));
+    assert!(one.do_writers_allow_caching(&before, AnswerKind::Attributes));
+    assert!(!one.do_writers_allow_caching(&before, AnswerKind::Name));
 
     write(&one, ino, 0, b"other").await;
-    assert!(!one.do_writers_allow_caching(&before));
+    assert!(!one.do_writers_allow_caching(&before, AnswerKind::Attributes));
 }
 
 #[tokio::test]
