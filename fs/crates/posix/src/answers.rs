@@ -82,7 +82,7 @@ impl Vfs {
             return Err(Refusal::Stale.into());
         }
         note(LookupOutcome::Found(inode.ino));
-        self.listings.note_lookup(parent);
+        self.listings.note_lookup(thread, parent);
         let inode = self.for_kernel(inode).await;
         let permit = self.permit_for(&inode, CachedAnswer::name(parent, name, inode.ino), stamp);
         Ok((Some(inode), permit))
@@ -100,6 +100,7 @@ impl Vfs {
     /// As [`Vfs::read_dir`], with those attributes that the kernel may cache. It has no use for others.
     pub async fn answer_listing(
         &self,
+        thread: u32,
         ino: Ino,
         handle: u64,
         cookie: u64,
@@ -107,7 +108,7 @@ impl Vfs {
     ) -> Result<Vec<(DirEntry, Option<(Inode, CachePermit)>)>, FsError> {
         let mut stamp = self.stamp();
         let mut entries = self.read_dir(ino, handle, cookie, entries_max).await?;
-        let wanted = self.listings.next_page(ino, handle, entries.len());
+        let wanted = self.listings.next_page(thread, ino, handle, entries.len());
         if wanted == ListedAttributes::All {
             let inodes: Vec<Ino> = entries.iter().map(|entry| entry.ino).collect();
             if !self.backend.is_fresh(ReadSet::attributes(&inodes)) {

@@ -4,7 +4,7 @@
 //! directory, and not one by one.
 //!
 //! Attributes need a lease, and a plain `ls` must take none from a node that writes the files. So a listing brings only those for which
-//! this node has a lease already. It asks for more leases once a lookup in the directory shows that its program wants attributes.
+//! this node has a lease already. It asks for more leases once its thread has looked a name in the directory up.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,9 @@ struct Listing {
     end: u64,
     /// The entries that the kernel has received.
     entries: usize,
-    /// A name in the directory was looked up since the first page.
+    /// The thread that has asked for the last page.
+    thread: Option<u32>,
+    /// That thread has looked a name in the directory up.
     has_lookups: bool,
 }
 
@@ -49,19 +51,27 @@ impl Listings {
         let listing = listings.entry(key).or_insert(Listing {
             end: directory.next_cookie,
             entries: 0,
+            thread: None,
             has_lookups: false,
         });
         listing.end
     }
 
-    /// The kernel receives a page with this many entries.
-    pub(super) fn next_page(&self, directory: Ino, handle: u64, entries: usize) -> ListedAttributes {
+    /// A thread receives a page with this many entries.
+    pub(super) fn next_page(
+        &self,
+        thread: u32,
+        directory: Ino,
+        handle: u64,
+        entries: usize,
+    ) -> ListedAttributes {
         let mut listings = self.0.lock();
         let Some(listing) = listings.get_mut(&(directory, handle)) else {
             return ListedAttributes::None;
         };
         let earlier_entries = listing.entries;
         listing.entries += entries;
+        listing.thread = Some(thread);
 
         if listing.has_lookups {
             ListedAttributes::All
@@ -72,9 +82,9 @@ impl Listings {
         }
     }
 
-    pub(super) fn note_lookup(&self, directory: Ino) {
+    pub(super) fn note_lookup(&self, thread: u32, directory: Ino) {
         for (_, listing) in self.0.lock().range_mut((directory, 0)..=(directory, u64::MAX)) {
-            listing.has_lookups = true;
+            listing.has_lookups |= listing.thread == Some(thread);
         }
     }
 
@@ -87,20 +97,24 @@ impl Listings {
 mod tests {
     use super::*;
 
+    const THREAD: u32 = 7;
+
     #[test]
     fn a_long_listing_brings_attributes_only_after_a_lookup() {
         let listings = Listings::default();
         let listing = Listing {
             end: 0,
             entries: UNASKED_ATTRIBUTES_MAX - 1,
+            thread: None,
             has_lookups: false,
         };
         listings.0.lock().insert((5, 1), listing);
-        assert_eq!(listings.next_page(5, 1, 1), ListedAttributes::Leased);
+        assert_eq!(listings.next_page(THREAD, 5, 1, 1), ListedAttributes::Leased);
 
-        listings.note_lookup(6);
-        assert_eq!(listings.next_page(5, 1, 1), ListedAttributes::None);
-        listings.note_lookup(5);
-        assert_eq!(listings.next_page(5, 1, 1), ListedAttributes::All);
+        listings.note_lookup(THREAD, 6);
+        listings.note_lookup(THREAD + 1, 5);
+        assert_eq!(listings.next_page(THREAD, 5, 1, 1), ListedAttributes::None);
+        listings.note_lookup(THREAD, 5);
+        assert_eq!(listings.next_page(THREAD, 5, 1, 1), ListedAttributes::All);
     }
 }

@@ -49,12 +49,13 @@ impl BrambleFilesystem {
         cookie: u64,
         reply: ReplyDirectoryPlus,
     ) {
+        let thread = req.pid();
         let entries_max = DIR_ENTRIES_MAX.min(reply.remaining_capacity() / PLUS_ENTRY_BYTES_MIN);
         self.serve(
             CallKind::Lookup.on(ino),
             req,
             reply,
-            |vfs| async move { vfs.answer_listing(ino.0, fh.0, cookie, entries_max).await },
+            |vfs| async move { vfs.answer_listing(thread, ino.0, fh.0, cookie, entries_max).await },
             move |mut reply, entries| {
                 for (entry, cached) in &entries {
                     let name = OsStr::from_bytes(&entry.name);

@@ -75,10 +75,16 @@ async fn a_listing_asks_for_leases_only_after_a_lookup() {
 
     let is_leased = || other.backend.is_fresh(ReadSet::attributes(&files[5..]));
     let handle = other.open_dir(dir).await.unwrap();
-    let first_page = other.answer_listing(dir, handle, 0, 4).await.unwrap();
+    let first_page = other.answer_listing(THREAD, dir, handle, 0, 4).await.unwrap();
     let cookie = first_page[3].0.cookie;
     drop(first_page);
-    let list_rest = async || other.answer_listing(dir, handle, cookie, 10).await.unwrap().len();
+    let list_rest = async || {
+        other
+            .answer_listing(THREAD, dir, handle, cookie, 10)
+            .await
+            .unwrap()
+            .len()
+    };
     assert_eq!(list_rest().await, 4);
     assert!(!is_leased());
 

@@ -189,7 +189,7 @@ async fn a_cookie_leads_back_to_the_same_place() {
         assert_eq!(rest, all[place + 1..]);
     }
     assert_eq!(listing(&one, dir, 1).await, listing(&one, dir, 100).await);
-    let plus = one.answer_listing(dir, 0, 0, 100).await.unwrap();
+    let plus = one.answer_listing(1, dir, 0, 0, 100).await.unwrap();
     assert!(plus.iter().map(|(entry, _)| entry).eq(&all));
 }
 
