@@ -254,7 +254,8 @@ fn add_plain_parts(site: &mut Site<'_>, parts: PlainParts) {
     }
     if let Some(error) = parts.listing_error {
         println!(
-            "WARNING: restic cannot list the files outside of volumes ({error}). The backup may lack some of the planned paths."
+            "WARNING: restic cannot list the files outside of volumes ({error}). So the plan names all \
+             present paths. Inside of the directories that come back, it deletes those that the backup lacks."
         );
     }
     if !parts.removed.is_empty() {

@@ -119,6 +119,12 @@ impl BackupDownload<'_> {
         self.directory.join("missing")
     }
 
+    /// The paths that have not come back yet. `None` before the first attempt.
+    pub(super) fn recorded_missing(&self) -> Result<Option<PathSet>, BackupError> {
+        let recorded = unless_vanished(fs::read(self.list()), &self.list())?;
+        Ok(recorded.map(|lines| PathSet::from_lines(&lines)))
+    }
+
     fn files(&self) -> PathBuf {
         self.directory.join("files")
     }
@@ -141,8 +147,7 @@ impl BackupDownload<'_> {
         {
             (self.restorer.on_event)(DownloadEvent::Note(&warning));
         }
-        let recorded = unless_vanished(fs::read(self.list()), &self.list())?;
-        let mut missing = recorded.map_or(self.wanted.clone(), |lines| PathSet::from_lines(&lines));
+        let mut missing = self.recorded_missing()?.unwrap_or_else(|| self.wanted.clone());
         self.record(&missing)?;
         let mut attempts = 0;
         while !missing.0.is_empty() {

@@ -50,7 +50,7 @@ impl VolumeRestorer<'_> {
         download: &BackupDownload<'_>,
         skipped: &PathSet,
     ) -> Result<PlainParts, BackupError> {
-        self.plain_parts(skipped, |directories| {
+        let mut parts = self.plain_parts(skipped, |directories| {
             let mut entries = BTreeSet::new();
             for directory in directories {
                 let saved = download.top().join(directory);
@@ -64,7 +64,12 @@ impl VolumeRestorer<'_> {
                 }
             }
             Ok(entries)
-        })
+        })?;
+
+        // The download also lacks what restic cannot read. That is no evidence that the backup lacks it.
+        let unreadable = download.recorded_missing()?.unwrap_or_default();
+        parts.replaced.retain(|path| !unreadable.covers(Path::new(path)));
+        Ok(parts)
     }
 
     /// `list_saved` returns the entries that the backup has in some directories.

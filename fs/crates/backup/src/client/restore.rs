@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use bramble_base::human::human_bytes;
+use bramble_base::human::{human_bytes, printable};
 use bramble_base::space::{is_automatic_name, is_scheduled_name};
 use bramble_proto::volume_request::Action;
 use bramble_proto::{VolumeCreate, VolumeRemove, VolumeSet, VolumeSnapshot};
@@ -224,6 +224,15 @@ impl VolumeRestorer<'_> {
             self.create_scratch(&scratch, &source)?;
         }
         self.fetch(&download, notes)?;
+        let missing = download.recorded_missing()?.unwrap_or_default();
+        if let Some(part) = download.wanted.0.iter().find(|part| missing.covers(part)) {
+            return Err(BackupError::Refused(format!(
+                "{} did not come back at all, so nothing was changed. Take an older backup with --date.\nTo give up, run `{}`",
+                printable(part),
+                download.cleanup
+            )));
+        }
+
         fs::remove_file(download.list()).map_err(BackupError::at(&source))?;
         self.move_up(&download, &source)?;
         Ok(scratch)

@@ -111,6 +111,44 @@ fn a_backup_that_restic_cannot_list_costs_no_readable_file() {
 }
 
 #[test]
+fn an_unreadable_directory_of_a_backup_deletes_no_present_file() {
+    let web = SavedVolume::new("unreadable", "--keep all");
+    let node = web.node();
+    // The volume makes each entry of `sites/shop` a part of its own.
+    sh(
+        &node.mount,
+        "mkdir -p sites/shop conf; echo a >sites/shop/compose.yml; echo b >sites/notes; echo c >conf/key",
+    );
+    admin(node, "volume create db --path sites/shop/db", true);
+    admin(node, "backup now", true);
+    let saved = checksums(&node.mount);
+    sh(&node.mount, "echo broken >sites/notes");
+
+    web.set_hook_of(
+        "restore",
+        r#"$real "$@"; target=$(printf '%s\n' "$@" | sed -n '/^--target$/ { n; p }')
+           for damaged in sites/shop conf; do
+               rm -rf $target/$damaged; echo "ignoring error for /$damaged: decrypting blob failed" >&2
+           done
+           echo 'Fatal: There were 2 errors' >&2; exit 1"#,
+    );
+    expect(
+        node,
+        "backup restore / --replace --yes --partial",
+        true,
+        "did not come back",
+    );
+    assert_eq!(checksums(&node.mount), saved);
+
+    let command = format!(
+        "backup restore {} --replace --yes --partial",
+        node.path("conf").display()
+    );
+    expect(node, &command, false, "conf did not come back at all");
+    assert_eq!(checksums(&node.mount), saved);
+}
+
+#[test]
 fn after_random_damage_bramble_restores_what_restic_restores() {
     let (web, mut seed) = (SavedVolume::new("random-damage", "--keep all"), Seed::new());
     let node = web.node();
