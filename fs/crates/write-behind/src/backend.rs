@@ -482,18 +482,18 @@ impl WriteBehindShared {
         let files = match what {
             SyncWhat::Everything => Files::All,
             SyncWhat::Inode(ino) => {
-                let needs_flush = {
+                let files = {
                     let mut state = self.state();
                     state.leases.note_synced(ino);
                     if state.pending.sizes_of(ino).written_bytes > 0 {
                         state.pause_bulk(self.now());
                     }
-                    state.pending.needs_flush(ino)
+                    state.pending.needs_flush(ino).then(|| state.files_for_sync(ino))
                 };
-                if !needs_flush {
+                let Some(files) = files else {
                     return self.inner.sync(what).await;
-                }
-                Files::These(BTreeSet::from([ino]))
+                };
+                files
             }
         };
         self.begin_flush(FlushCause::Sync, &files)?.await?;

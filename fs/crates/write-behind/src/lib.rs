@@ -38,6 +38,7 @@ mod refusals;
 mod required_leases;
 mod schedule;
 mod state;
+mod sync_series;
 mod tree_walk;
 
 pub use self::backend::LeasedBackend;

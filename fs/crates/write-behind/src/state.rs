@@ -30,6 +30,7 @@ use super::preallocation;
 use super::queue_limit::QueueLimit;
 use super::refusals;
 use super::required_leases::{self, Route};
+use super::sync_series::SyncSeries;
 
 /// If this node holds too many leases, it releases this share of them (one in 32) at once.
 const EVICTED_SHARE: usize = 32;
@@ -123,6 +124,7 @@ pub(super) struct WriteBehindState {
     /// If set, all calls fail with this error.
     failed: Option<BackendError>,
     pub(super) flush_requests: FlushRequests,
+    pub(super) sync_series: SyncSeries,
     /// Files that the flusher must commit although nobody waits for them.
     pub(super) due: BTreeSet<Ino>,
     /// Queued changes up to this number must be committed, too.
@@ -161,6 +163,7 @@ impl WriteBehindState {
             may_kernel_cache: true,
             failed: None,
             flush_requests: FlushRequests::default(),
+            sync_series: SyncSeries::default(),
             due: BTreeSet::new(),
             queue_due: 0,
             is_writer_waiting: false,
@@ -661,6 +664,7 @@ impl WriteBehindState {
             op,
             payload: requested.payload.clone(),
         };
+        self.sync_series.end();
         let answer = self.pending.change().apply(&proposal, keys, requested.now)?;
         let (reply, events) = match answer {
             Ok(done) => done,

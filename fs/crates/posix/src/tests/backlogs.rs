@@ -63,6 +63,43 @@ async fn many_tiny_files_are_committed_although_they_take_little_memory() {
     tokio::time::timeout(PATIENCE, flushed).await.unwrap();
 }
 
+#[tokio::test]
+async fn the_third_sync_of_a_series_takes_the_other_synced_files() {
+    let cluster = cluster();
+    let leader = LocalLeader::new(cluster.store());
+    let options = WriteBehindOptions {
+        age_max: Duration::MAX,
+        ..WriteBehindOptions::default()
+    };
+    let (_, vfs) = leased_node(&cluster, &leader, PosixLimits::for_write_behind(), options);
+    let mut files = Vec::new();
+    for number in 0..8 {
+        files.push(opened(&vfs, &number.to_string()).await.0);
+    }
+    let tables = &files[..7];
+    let never_synced = files[7];
+    for table in tables {
+        write(&vfs, *table, 0, b"old").await;
+        vfs.sync(*table, None).await.unwrap();
+    }
+
+    for file in &files {
+        write(&vfs, *file, 0, b"new page").await;
+    }
+    let sync = async |numbers: &[usize]| {
+        for number in numbers {
+            vfs.sync(tables[*number], None).await.unwrap();
+        }
+        Vec::from_iter(files.iter().map(|file| committed(&cluster, *file).0))
+    };
+    assert_eq!(sync(&[0, 1]).await, [8, 8, 3, 3, 3, 3, 3, 0]);
+
+    // A write ends the series.
+    write(&vfs, never_synced, 0, b"line").await;
+    assert_eq!(sync(&[2, 3]).await, [8, 8, 8, 8, 3, 3, 3, 0]);
+    assert_eq!(sync(&[4]).await, [8, 8, 8, 8, 8, 8, 8, 0]);
+}
+
 /// The mount log keeps each write until the commit, also a replaced one.
 #[tokio::test(start_paused = true)]
 async fn replaced_bytes_commit_at_half_of_their_limit_and_then_make_the_writer_wait() {
