@@ -145,6 +145,7 @@ fn an_unreadable_directory_of_a_backup_deletes_no_present_file() {
         node.path("conf").display()
     );
     expect(node, &command, false, "conf did not come back at all");
+    admin(node, "volume rm --with-snapshots restoring-_outside", true);
     assert_eq!(checksums(&node.mount), saved);
 }
 
