@@ -41,9 +41,9 @@ pub struct Options {
     pub log: Option<&'static str>,
     /// The snapshot schedules run so many times as fast as real time. With 1, a new cluster takes no snapshot for half an hour.
     pub schedule_speed: u16,
-    /// The nodes take their devices for fast ones with slow syncs, whatever they would measure. So the log carries syncs of up to
-    /// 512 KiB, as on USB sticks.
-    pub presumes_slow_syncs: bool,
+    /// The nodes do not measure their devices, and presume 100 MiB/s and this time for a sync. That decides up to which size the log
+    /// carries the bytes of a sync: 200 KiB for each millisecond, and at most 512 KiB.
+    pub presumed_sync_time: Option<Duration>,
 }
 
 impl Default for Options {
@@ -61,7 +61,7 @@ impl Default for Options {
             blank: false,
             log: None,
             schedule_speed: 1,
-            presumes_slow_syncs: false,
+            presumed_sync_time: None,
         }
     }
 }
@@ -224,8 +224,8 @@ impl Cluster {
             }
         }
         node.set_limits(&self.options.limits);
-        if self.options.presumes_slow_syncs {
-            node.save_device_speed(Duration::from_millis(10), 100 << 20);
+        if let Some(time) = self.options.presumed_sync_time {
+            node.save_device_speed(time, 100 << 20);
         }
         self.nodes.push(node);
         self.start(self.nodes.len() - 1);

@@ -293,8 +293,9 @@ fn programs_see_the_same_room_with_the_default_schedule_and_without() {
         device_mib: Some(DEVICE_MIB),
         // A day passes in 48 seconds.
         schedule_speed: 1800,
-        // With measurements of their own, one twin's database could write to the log, and the other's to chunks.
-        presumes_slow_syncs: true,
+        // Both databases must write to chunks. `df` counts bytes in the log only once the merger has moved them, which it does after
+        // 3 idle seconds. A schedule at this speed leaves none.
+        presumed_sync_time: Some(Duration::from_millis(1)),
         limit: Duration::from_secs(brief_or_full(900, 7200)),
         ..small_devices()
     };

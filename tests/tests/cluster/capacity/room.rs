@@ -430,7 +430,7 @@ fn a_journal_of_few_large_entries_returns_to_its_limit() {
     let options = Options {
         nodes: 1,
         device_mib: Some(512),
-        presumes_slow_syncs: true,
+        presumed_sync_time: Some(Duration::from_millis(10)),
         ..small_devices()
     };
     let cluster = Cluster::own("large_entries", options);
