@@ -51,6 +51,7 @@ async fn a_write_that_runs_out_of_room_half_way_leaves_no_trace() {
             id(capacity),
             body(capacity, 30_000),
             Purpose::Move(Location::new(9, 9, RecordSize::of_body(9, None))),
+            ChunkCaching::WithinBudget,
         );
         match job.await {
             Ok(()) => assert!(
