@@ -159,6 +159,7 @@ fn a_later_walk_renews_the_names_by_the_directory() {
     std::thread::sleep(Duration::from_secs(5));
     let requests = requests_of(&cluster, 0, || drop(sh(&cluster.dir(0), "du -s")));
     eprintln!("{requests} requests walk through {FILES} files again");
+    // If `du` waits for a core between a listing and its calls of stat, the listed names expire.
     assert_in_time!(requests < FILES / 5, "{requests} requests");
 }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bramble_tests::devices::with_devices;
-use bramble_tests::{Cluster, Seed, assert_in_time, brief_or_full, wait_for};
+use bramble_tests::{Cluster, Seed, brief_or_full, wait_for};
 use io_uring::{IoUring, opcode, types};
 use rand::Rng as _;
 use rustix::fs::{AtFlags, FallocateFlags, StatxFlags};
@@ -182,8 +182,7 @@ fn a_node_reads_from_memory_what_it_has_written() {
     assert!(fs::read(cluster.node(2).path("video")).unwrap() == written);
     let other_bytes = device_bytes() - before - own_bytes;
 
-    // A busy machine can evict any page.
-    assert_in_time!(own_bytes < 1 << 20, "{own_bytes} bytes came from devices");
+    assert!(own_bytes < 1 << 20, "{own_bytes} bytes came from devices");
     assert!(
         other_bytes > 0,
         "a large file has filled the cache of another node"
