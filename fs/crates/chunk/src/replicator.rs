@@ -36,7 +36,7 @@ const CACHE_READS_MAX: usize = 4;
 
 /// The calling thread copies and verifies this many bytes in less time than it takes to wake another one. A larger read would delay
 /// the other requests or tasks of that thread.
-const MEMORY_READ_BYTES_MAX: u32 = 64 << 10;
+pub(super) const MEMORY_READ_BYTES_MAX: u32 = 64 << 10;
 
 #[derive(Clone)]
 pub struct ReplicatorParts {

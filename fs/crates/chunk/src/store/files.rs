@@ -13,7 +13,7 @@ use super::format::{BLOCK_BYTES, pack_name};
 /// File name prefix of damaged packs that were moved aside. The number of the pack follows.
 const SET_ASIDE: &str = "damaged-";
 /// Packs kept open for reading. Only these can answer from the page cache without a second thread.
-const OPEN_FILES_MAX: usize = 128;
+pub(super) const OPEN_FILES_MAX: usize = 128;
 
 pub(super) struct PackFiles {
     disk: Arc<dyn Disk>,

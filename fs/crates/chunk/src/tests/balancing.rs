@@ -11,6 +11,7 @@ use raftstore::meta::{ChunkId, Ino, NodeId};
 
 use super::support::*;
 use crate::balancer::Urgency;
+use crate::replicator::MEMORY_READ_BYTES_MAX;
 use crate::store::{ChunkStore, StoreIdentity, StoreOptions};
 use crate::{ChunkReplicator, ReplicatorParts};
 
@@ -144,6 +145,24 @@ async fn a_read_from_memory_needs_no_other_thread() {
     assert_eq!(real.read_memory(id, 1000, 4000), None);
     assert!(real.store().is_good(id), "a miss is no damage");
     assert_eq!(read().await.expect("read"), expected);
+}
+
+#[tokio::test]
+async fn a_larger_read_from_memory_goes_to_another_thread() {
+    let (cluster, _, small) = with_a_chunk().await;
+    let (real, _dir) = with_real_store(&cluster, small).await;
+    let id = ChunkId {
+        seq: small.seq + 1,
+        ..small
+    };
+    let len = MEMORY_READ_BYTES_MAX + 1;
+    let data = bytes(2, len as usize);
+    real.store().put(id, data.clone()).await.expect("put");
+
+    assert_eq!(real.read_memory(id, 1, len - 1), Some(data.slice(1..)));
+    assert_eq!(real.read_memory(id, 0, len), None);
+    let read = real.read_for_program(id, 0, len, async { Ok(()) });
+    assert_eq!(read.await.expect("read"), data);
 }
 
 #[tokio::test]

@@ -90,7 +90,8 @@ async fn the_third_sync_of_a_series_takes_the_other_synced_files() {
         for number in numbers {
             vfs.sync(tables[*number], None).await.unwrap();
         }
-        Vec::from_iter(files.iter().map(|file| committed(&cluster, *file).0))
+        let sizes = files.iter().map(|file| committed(&cluster, *file).0);
+        sizes.collect::<Vec<_>>()
     };
     assert_eq!(sync(&[0, 1]).await, [8, 8, 3, 3, 3, 3, 3, 0]);
 

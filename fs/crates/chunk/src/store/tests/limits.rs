@@ -193,3 +193,24 @@ async fn only_the_start_of_another_nodes_large_write_stays_in_the_page_cache() {
     assert!(disk.counters().cache_drops > 0);
     assert_eq!(store.read(id(63), 0, 0), Ok(chunk));
 }
+
+#[tokio::test]
+async fn one_pack_too_many_closes_the_oldest_until_its_next_read() {
+    let store = open(&SimDisk::new()).expect("open");
+    let is_open = |seq| {
+        let location = store.shared.index().get(id(seq)).expect("stored");
+        store.shared.files.get_open(location.pack).is_some()
+    };
+
+    // Each of these chunks needs a pack of its own.
+    let last = files::OPEN_FILES_MAX as u64;
+    for seq in 0..=last {
+        store.put(id(seq), body(seq, 40_000)).await.expect("put");
+    }
+    assert!(!is_open(0));
+    assert!((1..=last).all(is_open));
+
+    assert_eq!(store.read(id(0), 0, 0), Ok(body(0, 40_000)));
+    assert!(is_open(0));
+    assert!(!is_open(1));
+}
