@@ -99,11 +99,11 @@ pub struct KeepAliveResponse {
     pub alive: bool,
     /// The leader's reports about all nodes, for `status` and statfs.
     #[prost(message, repeated, tag = "2")]
-    pub nodes: ::prost::alloc::vec::Vec<NodeReport>,
+    pub nodes: ::prost::alloc::vec::Vec<MemberState>,
 }
 /// What the leader knows about a node.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NodeReport {
+pub struct MemberState {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
     #[prost(uint64, tag = "2")]
@@ -436,7 +436,7 @@ pub struct VitalsRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VitalsResponse {
-    /// The field `vitals` of this node in `bramble status --json`.
+    /// The node report: the field `vitals` of this node in `bramble status --json`.
     #[prost(string, tag = "1")]
     pub json: ::prost::alloc::string::String,
 }
@@ -4090,7 +4090,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("bramble.v1.Cluster", "StartNewProgram"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the callee's warnings, counters and wear. Programs below feature level 5 do not support this call.
+        /// Returns the callee's node report: warnings, counters and wear. Programs below feature level 5 do not support this call.
         pub async fn vitals(
             &mut self,
             request: impl tonic::IntoRequest<super::VitalsRequest>,
@@ -4295,7 +4295,7 @@ pub mod cluster_server {
             tonic::Response<super::StartNewProgramResponse>,
             tonic::Status,
         >;
-        /// Returns the callee's warnings, counters and wear. Programs below feature level 5 do not support this call.
+        /// Returns the callee's node report: warnings, counters and wear. Programs below feature level 5 do not support this call.
         async fn vitals(
             &self,
             request: tonic::Request<super::VitalsRequest>,

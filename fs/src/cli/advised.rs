@@ -91,7 +91,7 @@ fn troubled(changes: &str) -> Status {
         chunks_complete: true,
         capacity_bytes: 1 << 36,
         available_bytes: 1 << 35,
-        vitals: serde_json::from_value(json!({ "mounted": true, "host": {} })).unwrap(),
+        report: serde_json::from_value(json!({ "mounted": true, "host": {} })).unwrap(),
         ..MemberStatus::default()
     }));
     let mut status = json!(status);

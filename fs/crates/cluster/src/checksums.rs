@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bramble_data_dir::files;
 use bramble_data_dir::layout::Layout;
-use bramble_proto::NodeReport;
+use bramble_proto::MemberState;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::meta::{MetaStore, NodeId, Op};
 use raftstore::state_machine::{Checkpoints, StateSum};
@@ -209,7 +209,7 @@ impl std::fmt::Display for Difference {
 
 /// Compares this node with others of its version, at the newest log entry for which this node and another one
 /// have a checksum. Returns `None` if there is no such entry.
-fn compare(node: NodeId, sums: &VecDeque<StateSum>, reports: &[NodeReport]) -> Option<Option<Difference>> {
+fn compare(node: NodeId, sums: &VecDeque<StateSum>, reports: &[MemberState]) -> Option<Option<Difference>> {
     let others = reports.iter().filter(|report| report.node_id != node);
     let reported: Vec<(NodeId, StateSum)> = others
         .filter(|report| report.version == env!("CARGO_PKG_VERSION"))
@@ -247,8 +247,8 @@ mod tests {
 
     use super::*;
 
-    fn report(node_id: NodeId, state_log_index: u64, state_sum: u64) -> NodeReport {
-        NodeReport {
+    fn report(node_id: NodeId, state_log_index: u64, state_sum: u64) -> MemberState {
+        MemberState {
             node_id,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             stats: Some(NodeStats {
@@ -256,7 +256,7 @@ mod tests {
                 state_sum,
                 ..NodeStats::default()
             }),
-            ..NodeReport::default()
+            ..MemberState::default()
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bramble_base::timing::SESSION_TIMEOUT;
 use bramble_chunk::store::DeviceRoom;
-use bramble_proto::{NodeReport, NodeStats};
+use bramble_proto::{MemberState, NodeStats};
 use raftstore::clock::Moment;
 use raftstore::meta::NodeId;
 
@@ -19,7 +19,7 @@ const DOWN_AFTER_MS: u64 = 6000;
 #[derive(Debug, Clone, Default)]
 pub struct ClusterView {
     /// One report for each member.
-    pub nodes: Vec<NodeReport>,
+    pub nodes: Vec<MemberState>,
     pub pace: PaceVerdict,
     /// When they arrived; `None` before the first answer.
     pub at: Option<Moment>,
@@ -31,7 +31,7 @@ pub struct ClusterView {
 
 impl ClusterView {
     /// The view after new reports.
-    pub(super) fn updated(&self, nodes: Vec<NodeReport>, now: Moment) -> Self {
+    pub(super) fn updated(&self, nodes: Vec<MemberState>, now: Moment) -> Self {
         let (mut unheard_since, mut earlier_stats) = (BTreeMap::new(), BTreeMap::new());
         // After an outage, the other nodes need their time to reach the leader again.
         let is_recent = self.at.is_some_and(|at| now < at + SESSION_TIMEOUT);
@@ -57,11 +57,11 @@ impl ClusterView {
         }
     }
 
-    pub(super) fn report_of(&self, node: NodeId) -> Option<&NodeReport> {
+    pub(super) fn report_of(&self, node: NodeId) -> Option<&MemberState> {
         self.nodes.iter().find(|report| report.node_id == node)
     }
 
-    fn stats_of(&self, node: &NodeReport) -> Option<NodeStats> {
+    fn stats_of(&self, node: &MemberState) -> Option<NodeStats> {
         node.stats
             .or_else(|| self.earlier_stats.get(&node.node_id).copied())
     }
@@ -85,20 +85,20 @@ impl ClusterView {
 
     /// Whether the node was sending keep-alives when the leader sent the report.
     #[must_use]
-    pub fn is_heard(&self, node: &NodeReport) -> bool {
+    pub fn is_heard(&self, node: &MemberState) -> bool {
         self.silence(node)
             .is_some_and(|silence| silence < SESSION_TIMEOUT)
     }
 
     /// The reports of the nodes that are not down.
-    pub fn live_nodes(&self) -> impl Iterator<Item = &NodeReport> {
-        let is_live = |node: &&NodeReport| node.silent_ms.is_some_and(|ms| ms < DOWN_AFTER_MS);
+    pub fn live_nodes(&self) -> impl Iterator<Item = &MemberState> {
+        let is_live = |node: &&MemberState| node.silent_ms.is_some_and(|ms| ms < DOWN_AFTER_MS);
         self.nodes.iter().filter(is_live)
     }
 
     /// For how long the leader had not heard from the node when it sent the report.
     #[must_use]
-    pub fn silence(&self, node: &NodeReport) -> Option<Duration> {
+    pub fn silence(&self, node: &MemberState) -> Option<Duration> {
         let unheard = || {
             let (at, since) = (self.at?, *self.unheard_since.get(&node.node_id)?);
             (at >= since).then(|| at.since(since))
@@ -116,10 +116,10 @@ mod tests {
     #[test]
     fn a_node_without_a_report_is_unknown_until_it_has_been_silent() {
         let after = |seconds, silent_ms, stats| {
-            let report = NodeReport {
+            let report = MemberState {
                 silent_ms,
                 stats,
-                ..NodeReport::default()
+                ..MemberState::default()
             };
             let view = (0..=seconds).fold(ClusterView::default(), |view, second| {
                 view.updated(vec![report.clone()], at_s(second))

@@ -7,7 +7,7 @@ use super::document::{ClusterStatus, CopiesStatus, MemberStatus};
 
 impl MemberStatus {
     fn copies_report(&self) -> Option<CopiesReport> {
-        self.vitals.as_ref()?.copies
+        self.report.as_ref()?.copies
     }
 
     pub(super) fn lacks_room(&self) -> bool {
@@ -106,13 +106,13 @@ impl ClusterStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{switch_off, three, vitals_of};
+    use crate::testing::{report_of, switch_off, three};
     use crate::{Status, Urgency};
 
     /// Five voters and three learners. The learners are the homes of one group.
     fn eight(away: &[usize], report_of_second: CopiesReport) -> Status {
         let mut status = three();
-        vitals_of(&mut status, 1).copies = Some(CopiesReport::default());
+        report_of(&mut status, 1).copies = Some(CopiesReport::default());
         let node = |id| MemberStatus {
             id,
             name: format!("pi-{id}"),
@@ -120,7 +120,7 @@ mod tests {
             ..status.cluster.nodes[1].clone()
         };
         status.cluster.nodes = (1..=8).map(node).collect();
-        vitals_of(&mut status, 1).copies = Some(report_of_second);
+        report_of(&mut status, 1).copies = Some(report_of_second);
         away.iter().for_each(|id| switch_off(&mut status, id - 1));
         apply_reports(&mut status.cluster.nodes);
         let table = [vec![1, 2, 3], vec![3, 4, 5], vec![6, 7, 8]];

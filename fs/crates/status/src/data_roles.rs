@@ -13,7 +13,7 @@ impl MemberStatus {
 
     /// Seconds until its device takes no more chunks, at the present rate.
     pub(super) fn chunks_full_in_s(&self) -> Option<u64> {
-        self.vitals.as_ref()?.chunks_full_in_s
+        self.report.as_ref()?.chunks_full_in_s
     }
 
     pub(super) fn witness_command(&self) -> String {
@@ -65,13 +65,13 @@ mod tests {
 
     use super::*;
     use crate::copies::apply_reports;
-    use crate::testing::{switch_off, three, vitals_of};
+    use crate::testing::{report_of, switch_off, three};
     use crate::{CopiesStatus, Status, Urgency};
 
     /// A letter for each node: `d` keeps data, `w` does not. A capital votes. All nodes with data are homes.
     fn cluster(letters: &str, change: impl FnOnce(&mut Status)) -> Status {
         let mut status = three();
-        vitals_of(&mut status, 1).copies = Some(CopiesReport::default());
+        report_of(&mut status, 1).copies = Some(CopiesReport::default());
         let node = |(letter, id): (char, u64)| MemberStatus {
             id,
             name: format!("pi-{id}"),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     fn report(status: &mut Status, index: usize) -> &mut CopiesReport {
-        vitals_of(status, index).copies.as_mut().unwrap()
+        report_of(status, index).copies.as_mut().unwrap()
     }
 
     #[track_caller]
@@ -143,7 +143,7 @@ mod tests {
         {
             let status = cluster("DDW", |status| {
                 switch_off(status, 1);
-                vitals_of(status, 2).chunks_full_in_s = Some(left_s);
+                report_of(status, 2).chunks_full_in_s = Some(left_s);
             });
             assert_shows(&status, Urgency::Look, 0, words);
             assert_eq!(status.headline().contains("The device of pi-3"), has_alert);

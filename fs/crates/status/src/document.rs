@@ -282,12 +282,12 @@ pub struct MemberStatus {
     #[serde(default)]
     pub lacks_device: bool,
     /// `null` if the node cannot be reached.
-    #[serde(default)]
-    pub vitals: Option<NodeVitals>,
-    /// Only while the vitals are missing, and if this daemon has had them before.
+    #[serde(default, rename = "vitals")]
+    pub report: Option<NodeReport>,
+    /// Only while the node report is missing, and if this daemon has had one before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_seen: Option<crate::LastSeen>,
-    /// Unlike the vitals, also known while the node lacks its device: low voltage may be the reason.
+    /// Unlike the node report, also known while the node lacks its device: low voltage may be the reason.
     #[serde(default)]
     pub machine: Option<MachineFacts>,
 }
@@ -311,7 +311,7 @@ pub struct MachineFacts {
 /// What a node reports about itself on request.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct NodeVitals {
+pub struct NodeReport {
     /// The commit of its program.
     pub commit: String,
     pub mounted: bool,

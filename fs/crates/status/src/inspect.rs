@@ -25,7 +25,7 @@ use bramble_cluster::session::{SessionKeeper, SessionState};
 use bramble_data_dir::config::Config;
 use bramble_data_dir::layout::Layout;
 use bramble_fuse::request_times;
-use bramble_proto::{NodeReport, StatusDetails};
+use bramble_proto::{MemberState, StatusDetails};
 use bramble_volumes::SnapshotShortage;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -44,7 +44,7 @@ use super::copies;
 use super::device_space::full_devices;
 use super::document::{
     ChunksStatus, ClusterStatus, CopiesStatus, DeviceStatus, JournalStatus, LeasesStatus, Leftover,
-    MeasuredStatus, MemberStatus, MemoryStatus, MetadataStatus, NodeStatus, NodeTimes, NodeVitals,
+    MeasuredStatus, MemberStatus, MemoryStatus, MetadataStatus, NodeReport, NodeStatus, NodeTimes,
     PendingStatus, RaftStatus, Status, VolumeUse, WebStatus,
 };
 use super::events::EventRecorder;
@@ -73,7 +73,7 @@ pub trait DaemonState: Send + Sync + 'static {
     fn leftovers(&self) -> Vec<Leftover>;
     /// For [`Status::warnings`].
     fn warnings(&self) -> Vec<NodeWarning>;
-    /// For [`NodeVitals::database_programs`].
+    /// For [`NodeReport::database_programs`].
     fn database_programs(&self) -> BTreeMap<u32, String>;
 
     /// For [`Status::volume_warnings`].
@@ -161,30 +161,30 @@ impl Inspector {
 
     pub async fn status_with(&self, details: StatusDetails) -> Status {
         let parts = &self.parts;
-        let own_vitals = async {
+        let own_report = async {
             if details.docker {
                 parts.daemon.host().refresh().await;
             }
-            self.vitals_with(StatusDetails {
+            self.node_report_with(StatusDetails {
                 docker: false,
                 ..details
             })
             .await
         };
-        let (quorum, vitals, (mut probed, other_authority)) = tokio::join!(
+        let (quorum, report, (mut probed, other_authority)) = tokio::join!(
             self.quorum(),
-            own_vitals,
+            own_report,
             probe_others(parts.id, &parts.directory, &parts.peers, details)
         );
-        let node = self.node(vitals.mounted);
+        let node = self.node(report.mounted);
         let events = parts
             .events
             .collect(details.events, probed.values_mut().flatten());
         probed.insert(
             parts.id,
-            Some(NodeVitals {
+            Some(NodeReport {
                 events: None,
-                ..vitals
+                ..report
             }),
         );
         let mut warning_kinds = WarningKinds::default();
@@ -245,25 +245,25 @@ impl Inspector {
     }
 
     /// Other nodes wait only briefly for the answer, so no detail may wait for the device or for Docker.
-    pub async fn vitals_with(&self, details: StatusDetails) -> NodeVitals {
+    pub async fn node_report_with(&self, details: StatusDetails) -> NodeReport {
         if details.docker {
             self.parts.daemon.host().request_reading();
         }
         if details.space {
             self.parts.space.refresh().await;
         }
-        let mut vitals = self.vitals();
+        let mut report = self.node_report();
         if details.load {
             let now = self.parts.clock.monotonic();
-            vitals.load = Some(self.parts.load.report(now, details.programs));
+            report.load = Some(self.parts.load.report(now, details.programs));
         }
-        vitals.events = details.events.then(|| self.parts.events.for_others());
-        vitals.deleted_files = details.space.then(|| self.parts.space.deleted_files()).flatten();
-        vitals
+        report.events = details.events.then(|| self.parts.events.for_others());
+        report.deleted_files = details.space.then(|| self.parts.space.deleted_files()).flatten();
+        report
     }
 
     /// Also adds a reading to the history of the device.
-    pub fn vitals(&self) -> NodeVitals {
+    pub fn node_report(&self) -> NodeReport {
         let parts = &self.parts;
         let (times, wear) = parts.wear.record(|| DaemonCounters {
             now_s: parts.clock.monotonic().since_start().as_secs(),
@@ -287,7 +287,7 @@ impl Inspector {
         warnings.extend(
             super::findings::scrub_warning(&parts.maintenance.scrub_progress()).map(NodeWarning::from),
         );
-        NodeVitals {
+        NodeReport {
             commit: commit(),
             mounted: parts.daemon.is_mounted() && covering_mount.is_none(),
             covering_mount,
@@ -393,7 +393,7 @@ impl Inspector {
             let status = member_status(*id, member, report, newest, age_ms);
             let knows_placement = report.is_some_and(|report| report.applied_index >= placed_at);
             let has_device = temporary(&member.name).is_none();
-            let mut vitals = probed.remove(id).flatten();
+            let mut node_report = probed.remove(id).flatten();
             let limp = view.pace.limping.get(id);
             let cut_from = members.iter().filter(|(other, _)| view.pace.is_cut(*id, **other));
             MemberStatus {
@@ -404,8 +404,8 @@ impl Inspector {
                 // Its temporary node answers at its address.
                 reachable: reachable.contains(id) && has_device,
                 lacks_device: !has_device,
-                machine: vitals.as_mut().and_then(|vitals| vitals.machine.take()),
-                vitals: vitals.filter(|_| has_device),
+                machine: node_report.as_mut().and_then(|report| report.machine.take()),
+                report: node_report.filter(|_| has_device),
                 leaving: records.iter().any(|node| node.id == *id && node.leaving),
                 chunks_complete: status.chunks_complete
                     && knows_placement
@@ -648,7 +648,7 @@ fn millis(time: Duration) -> u64 {
 fn member_status(
     id: NodeId,
     member: &Member,
-    report: Option<&NodeReport>,
+    report: Option<&MemberState>,
     newest: u64,
     age_ms: Option<u128>,
 ) -> MemberStatus {

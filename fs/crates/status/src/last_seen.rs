@@ -23,8 +23,8 @@ impl SampleMemory {
     pub(crate) fn update(&mut self, nodes: &mut [MemberStatus], now_s: u64) {
         self.0.retain(|id, _| nodes.iter().any(|node| node.id == *id));
         for node in nodes {
-            if let Some(vitals) = &node.vitals {
-                self.0.insert(node.id, (now_s, vitals.wear.samples.clone()));
+            if let Some(report) = &node.report {
+                self.0.insert(node.id, (now_s, report.wear.samples.clone()));
             } else if let Some((at_s, samples)) = self.0.get(&node.id) {
                 node.last_seen = Some(LastSeen {
                     age_s: now_s.saturating_sub(*at_s),
@@ -38,13 +38,13 @@ impl SampleMemory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{switch_off, three, vitals_of};
+    use crate::testing::{report_of, switch_off, three};
 
     #[test]
     fn samples_stay_until_their_node_is_removed() {
         let (mut memory, mut status) = (SampleMemory::default(), three());
         let samples = vec![DeviceSample::default()];
-        vitals_of(&mut status, 2).wear.samples.clone_from(&samples);
+        report_of(&mut status, 2).wear.samples.clone_from(&samples);
         memory.update(&mut status.cluster.nodes, 100);
         switch_off(&mut status, 2);
         memory.update(&mut status.cluster.nodes, 160);

@@ -118,13 +118,13 @@ impl Status {
     #[must_use]
     pub fn state(&self) -> Option<String> {
         let cluster = &self.cluster;
-        let mut vitals = cluster.nodes.iter().filter_map(|node| node.vitals.as_ref());
-        let is_stuck = vitals.clone().any(|vitals| vitals.stuck_s.is_some());
+        let mut report = cluster.nodes.iter().filter_map(|node| node.report.as_ref());
+        let is_stuck = report.clone().any(|report| report.stuck_s.is_some());
         if cluster.waiting_for.is_some() || !self.node.mounted || is_stuck {
             return None;
         }
         let has_damage = self.chunks.damaged > 0
-            || vitals.any(|vitals| vitals.files_damaged > 0 || vitals.chunks_damaged > 0);
+            || report.any(|report| report.files_damaged > 0 || report.chunks_damaged > 0);
         let has_warning = !self.warnings.is_empty() || !self.volume_warnings.is_empty();
         let files = if cluster.has_unreachable_data() {
             "The other files are"

@@ -10,13 +10,13 @@ use bramble_proto::{StatusDetails, VitalsRequest};
 use futures::future::join_all;
 use raftstore::meta::NodeId;
 
-use super::document::NodeVitals;
+use super::document::NodeReport;
 
 /// A node that does not answer within this time is shown as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// The nodes that answer now. `None` stands for vitals that cannot be read.
-pub(super) type ProbedNodes = BTreeMap<NodeId, Option<NodeVitals>>;
+/// The nodes that answer now. `None` stands for a node report that cannot be read.
+pub(super) type ProbedNodes = BTreeMap<NodeId, Option<NodeReport>>;
 
 /// Also returns the names of the nodes that have another authority.
 pub(super) async fn probe_others(
@@ -34,7 +34,7 @@ pub(super) async fn probe_others(
     let (mut probed, mut other_authority) = (ProbedNodes::new(), Vec::new());
     for (id, name, answer) in join_all(probes).await {
         match answer {
-            Ok(vitals) => drop(probed.insert(id, vitals)),
+            Ok(report) => drop(probed.insert(id, report)),
             Err(error) if error.is_other_authority() => other_authority.push(name.clone()),
             Err(_) => {}
         }
@@ -42,7 +42,7 @@ pub(super) async fn probe_others(
     (probed, other_authority)
 }
 
-async fn probe(peers: &Peers, listen: &str, details: StatusDetails) -> Result<Option<NodeVitals>, WireError> {
+async fn probe(peers: &Peers, listen: &str, details: StatusDetails) -> Result<Option<NodeReport>, WireError> {
     let details = Some(details);
     let answer = peers
         .call(listen, PROBE_TIMEOUT, VitalsRequest { details })

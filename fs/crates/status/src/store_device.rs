@@ -60,7 +60,7 @@ impl ClusterStatus {
         let devices = self
             .nodes
             .iter()
-            .filter_map(|node| node.vitals.as_ref()?.store_device.as_ref());
+            .filter_map(|node| node.report.as_ref()?.store_device.as_ref());
         devices.map(StoreDevice::disk_option).max().unwrap_or_default()
     }
 }
@@ -68,7 +68,7 @@ impl ClusterStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{three, vitals_of};
+    use crate::testing::{report_of, three};
 
     #[test]
     fn a_store_on_the_card_is_told_from_one_on_a_disk() {
@@ -84,7 +84,7 @@ mod tests {
             ),
             (1, "/var/lib/bramble/store", "pi-2: on /dev/sda\n", " --disk DISK"),
         ] {
-            vitals_of(&mut status, index).store_device = StoreDevice::in_table(table, store.as_ref());
+            report_of(&mut status, index).store_device = StoreDevice::in_table(table, store.as_ref());
             assert!(status.to_text().contains(text), "{}", status.to_text());
             assert_eq!(status.cluster.disk_option(), option);
         }

@@ -2,7 +2,7 @@
 
 use bramble_swarm::{FilesPlace, ServiceFiles, SwarmNode};
 
-use super::document::{ClusterStatus, MemberStatus, NodeStatus, NodeVitals, Status};
+use super::document::{ClusterStatus, MemberStatus, NodeReport, NodeStatus, Status};
 use super::host::{AddressReport, DockerReport, HostReport, ServiceReport, SwarmView};
 
 /// Three nodes without failure, seen from the first.
@@ -17,9 +17,9 @@ pub fn three() -> Status {
         capacity_bytes: 58 << 30,
         available_bytes: (42 - id) << 30,
         listen: format!("192.0.2.{id}:7400"),
-        vitals: Some(NodeVitals {
+        report: Some(NodeReport {
             mounted: true,
-            ..NodeVitals::default()
+            ..NodeReport::default()
         }),
         ..MemberStatus::default()
     };
@@ -42,13 +42,13 @@ pub fn three() -> Status {
     status
 }
 
-pub fn vitals_of(status: &mut Status, index: usize) -> &mut NodeVitals {
-    status.cluster.nodes[index].vitals.as_mut().unwrap()
+pub fn report_of(status: &mut Status, index: usize) -> &mut NodeReport {
+    status.cluster.nodes[index].report.as_mut().unwrap()
 }
 
 pub fn switch_off(status: &mut Status, index: usize) {
     let node = &mut status.cluster.nodes[index];
-    (node.reachable, node.vitals) = (false, None);
+    (node.reachable, node.report) = (false, None);
 }
 
 /// Makes all nodes managers of a Swarm with the service `db` on pi-2. The first has the virtual address and the newest view.
@@ -82,7 +82,7 @@ pub fn add_sites(status: &mut Status) {
         setbacks: Vec::new(),
     };
     for node in &mut status.cluster.nodes {
-        node.vitals.get_or_insert_default().host = Some(HostReport {
+        node.report.get_or_insert_default().host = Some(HostReport {
             age_ms: node.id,
             docker: Some(DockerReport {
                 swarm_node_id: Some(machine(node).id),

@@ -90,7 +90,7 @@ mod tests {
                 id,
                 name: id.to_string(),
                 reachable: state != 'o',
-                vitals: serde_json::from_value(json!({ "host": host })).unwrap(),
+                report: serde_json::from_value(json!({ "host": host })).unwrap(),
                 ..MemberStatus::default()
             }
         }));

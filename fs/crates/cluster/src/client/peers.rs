@@ -39,7 +39,7 @@ pub enum Lane {
     Urgent,
     /// Snapshots.
     Bulk,
-    /// Measurements of the link, which must not wait behind other messages. Also the vitals of a node: they exceed one packet,
+    /// Measurements of the link, which must not wait behind other messages. Also a node report: it exceeds one packet,
     /// so with a wrong MTU they would block the keep-alives.
     Probes,
     /// Chunks of this node. The runtime for chunks serves both ends of the connection.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bramble_base::timing::{CONFIRMATION_WAIT_MAX, HEARTBEAT_WAIT_MAX};
 use bramble_data_dir::config::SEGMENT_BYTES_MIN;
-use bramble_proto::{KeepAliveRequest, KeepAliveResponse, NodeReport};
+use bramble_proto::{KeepAliveRequest, KeepAliveResponse, MemberState};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
@@ -227,7 +227,7 @@ impl Leadership {
     }
 
     /// What the last keep-alive of each member has said.
-    pub(super) fn reports(&self) -> Vec<NodeReport> {
+    pub(super) fn reports(&self) -> Vec<MemberState> {
         self.liveness.report(self.directory.members().keys().copied())
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_base::timing::{REQUESTS_REPEATED_WITHIN, SILENT_AFTER, SUSPECT_AFTER};
-use bramble_proto::{KeepAliveRequest, NodePace, NodeReport, NodeStats};
+use bramble_proto::{KeepAliveRequest, MemberState, NodePace, NodeStats};
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::clock::{Clock, Moment};
 use raftstore::meta::{NodeId, SessionId};
@@ -337,15 +337,15 @@ impl Liveness {
 
     /// Returns the reports for `status` and statfs on every node.
     #[must_use]
-    pub fn report(&self, members: impl Iterator<Item = NodeId>) -> Vec<NodeReport> {
+    pub fn report(&self, members: impl Iterator<Item = NodeId>) -> Vec<MemberState> {
         let now = self.clock.monotonic();
         let state = self.state();
         let report = |node: NodeId| match state.nodes.get(&node) {
-            None => NodeReport {
+            None => MemberState {
                 node_id: node,
-                ..NodeReport::default()
+                ..MemberState::default()
             },
-            Some(last) => NodeReport {
+            Some(last) => MemberState {
                 node_id: node,
                 applied_index: last.applied_index,
                 version: last.version.clone(),

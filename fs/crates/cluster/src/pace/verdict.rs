@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bramble_base::timing::SILENT_AFTER;
-use bramble_proto::{LinkReport, NodePace, NodeReport};
+use bramble_proto::{LinkReport, MemberState, NodePace};
 use raftstore::meta::NodeId;
 
 use super::link::is_fast;
@@ -80,8 +80,8 @@ impl HeardNodes<'_> {
 }
 
 impl PaceVerdict {
-    pub(crate) fn of(reports: &[NodeReport]) -> Self {
-        let is_heard = |report: &&NodeReport| {
+    pub(crate) fn of(reports: &[MemberState]) -> Self {
+        let is_heard = |report: &&MemberState| {
             report
                 .silent_ms
                 .is_some_and(|ms| Duration::from_millis(ms) < SILENT_AFTER)
@@ -135,14 +135,14 @@ mod tests {
                 is_certain: true,
                 is_steady: false,
             };
-            NodeReport {
+            MemberState {
                 node_id: node,
                 silent_ms: Some(if node == silent { 20_000 } else { 0 }),
                 pace: Some(NodePace {
                     links: (1..=3).filter(|peer| *peer != node).map(link).collect(),
                     ..NodePace::default()
                 }),
-                ..NodeReport::default()
+                ..MemberState::default()
             }
         };
         PaceVerdict::of(&[1, 2, 3].map(report))
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn a_node_whose_lag_is_over_still_limps() {
         let verdict = PaceVerdict::of(&[(1, false, 0), (2, true, 0), (3, true, 2000)].map(
-            |(node_id, lags, lag_ms)| NodeReport {
+            |(node_id, lags, lag_ms)| MemberState {
                 node_id,
                 silent_ms: Some(0),
                 pace: Some(NodePace {
@@ -172,7 +172,7 @@ mod tests {
                     lag_ms,
                     links: Vec::new(),
                 }),
-                ..NodeReport::default()
+                ..MemberState::default()
             },
         ));
         assert_eq!(Vec::from_iter(verdict.limping.into_keys()), [2, 3]);

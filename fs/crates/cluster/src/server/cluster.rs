@@ -46,8 +46,8 @@ use crate::raft::{self, Raft};
 /// A call that was forwarded to the leader fails after this time.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the vitals of this node as JSON.
-pub type VitalsSource = Box<dyn Fn(StatusDetails) -> BoxFuture<'static, String> + Send + Sync>;
+/// Returns this node's report as JSON.
+pub type NodeReportSource = Box<dyn Fn(StatusDetails) -> BoxFuture<'static, String> + Send + Sync>;
 
 pub struct ClusterService {
     raft: Raft,
@@ -62,7 +62,7 @@ pub struct ClusterService {
     docker: Box<dyn LocalDocker>,
     journals: Arc<KnownJournals>,
     program: Arc<dyn RunningProgram>,
-    vitals: VitalsSource,
+    node_report: NodeReportSource,
     /// Held while a node takes a name or a role. Two callers must not both replace the same node.
     naming: tokio::sync::Mutex<()>,
 }
@@ -76,7 +76,7 @@ impl ClusterService {
         docker: Box<dyn LocalDocker>,
         journals: Arc<KnownJournals>,
         program: Arc<dyn RunningProgram>,
-        vitals: VitalsSource,
+        node_report: NodeReportSource,
     ) -> Self {
         Self {
             auth: MemberAuth::new(Arc::clone(&parts.directory)),
@@ -91,7 +91,7 @@ impl ClusterService {
             docker,
             journals,
             program,
-            vitals,
+            node_report,
             naming: tokio::sync::Mutex::default(),
         }
     }
@@ -347,7 +347,7 @@ impl Cluster for ClusterService {
     async fn vitals(&self, request: Request<VitalsRequest>) -> Result<Response<VitalsResponse>, Status> {
         self.auth.caller(&request)?;
         Ok(Response::new(VitalsResponse {
-            json: (self.vitals)(request.into_inner().details.unwrap_or_default()).await,
+            json: (self.node_report)(request.into_inner().details.unwrap_or_default()).await,
         }))
     }
 

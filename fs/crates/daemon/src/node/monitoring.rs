@@ -263,7 +263,7 @@ impl Monitoring {
                 if skips_left > 0 && inspector.is_learner_with_quorum() {
                     skips_left -= 1;
                     // Records a reading of the device.
-                    inspector.vitals();
+                    inspector.node_report();
                     continue;
                 }
                 let status = inspector.status().await;
@@ -280,7 +280,7 @@ impl Monitoring {
 
     /// Saves a last reading before the daemon ends. Blocks.
     pub(crate) fn finish(&self) {
-        self.inspector.vitals();
+        self.inspector.node_report();
         self.wear.save();
     }
 }

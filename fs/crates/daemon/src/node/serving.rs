@@ -82,7 +82,7 @@ pub(crate) fn serve(
             Box::new(move |details| {
                 let inspector = Arc::clone(&inspector);
                 Box::pin(async move {
-                    serde_json::to_string(&inspector.vitals_with(details).await).unwrap_or_default()
+                    serde_json::to_string(&inspector.node_report_with(details).await).unwrap_or_default()
                 })
             }),
         ),

@@ -38,7 +38,7 @@ pub(super) fn is_left_to_others(status: &Status, began_s_ago: u64) -> bool {
         .nodes
         .iter()
         .filter(|node| node.id != status.node.id);
-    let mut reports = others.filter_map(|node| Some((node.id, node.vitals.as_ref()?.majority)));
+    let mut reports = others.filter_map(|node| Some((node.id, node.report.as_ref()?.majority)));
     reports.any(|(id, report)| {
         let has_noticed = report.alerted_s_ago.is_some_and(|ago_s| ago_s < began_s_ago);
         report.kept_s > began_s_ago || (has_noticed && id < status.node.id)

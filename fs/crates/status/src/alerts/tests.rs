@@ -21,7 +21,7 @@ use super::*;
 use crate::FindingKind;
 use crate::document::{Status, Urgency, VolumeUse};
 use crate::host::ServiceReport;
-use crate::testing::{add_sites, switch_off, three, vitals_of};
+use crate::testing::{add_sites, report_of, switch_off, three};
 
 /// The clock, the cluster's records, and the receiver of all messages.
 #[derive(Default)]
@@ -162,8 +162,8 @@ impl Lab {
         let mut status = status.clone();
         status.alerts = self.nodes[0].0.status();
         for ((state, _), node) in self.nodes.iter().zip(&mut status.cluster.nodes) {
-            if let Some(vitals) = &mut node.vitals {
-                vitals.majority = state.majority_report(self.clock.monotonic().since_start().as_secs());
+            if let Some(report) = &mut node.report {
+                report.majority = state.majority_report(self.clock.monotonic().since_start().as_secs());
             }
         }
         status
@@ -272,7 +272,7 @@ async fn short_outages_a_blackout_and_planned_work_are_silent() {
 async fn a_node_that_crashes_before_each_mount_counts_as_away() {
     let mut lab = Lab::new().await;
     let (mut starting, mut titles) = (three(), String::new());
-    vitals_of(&mut starting, 2).mounted = false;
+    report_of(&mut starting, 2).mounted = false;
     for _ in 0..20 {
         titles += &lab.pass(3, &third_away("pi-1")).await;
         titles += &lab.pass(1, &starting).await;
@@ -299,7 +299,7 @@ async fn a_node_without_a_majority_says_so_once() {
 async fn a_worn_device_does_not_recover_during_a_reboot() {
     let mut lab = Lab::new().await;
     let mut worn = three();
-    vitals_of(&mut worn, 2).wear.life_used_percent = Some(90);
+    report_of(&mut worn, 2).wear.life_used_percent = Some(90);
     assert!(lab.pass(1, &worn).await.contains("90 % of its life"));
     assert_eq!(lab.pass(5, &third_away("pi-1")).await, "");
     assert_eq!(lab.pass(5, &worn).await, "");
@@ -397,7 +397,7 @@ async fn damage_is_reported_only_if_its_repair_fails() {
     let mut status = three();
     status.chunks.scrub.pass.bad = 2;
     assert_eq!(lab.pass(60, &status).await, "");
-    vitals_of(&mut status, 1).chunks_damaged = 2;
+    report_of(&mut status, 1).chunks_damaged = 2;
     assert_eq!(lab.pass(10, &status).await, "");
     assert!(
         lab.pass(1, &status)
@@ -496,7 +496,7 @@ async fn an_alert_that_is_off_stays_silent() {
 #[tokio::test]
 async fn an_acknowledgement_outlasts_a_reboot_but_no_new_damage() {
     let (mut lab, mut status) = (Lab::new().await, three());
-    let wear = &mut vitals_of(&mut status, 2).wear;
+    let wear = &mut report_of(&mut status, 2).wear;
     (wear.repair_days, wear.repaired_s_ago) = (2, Some(0));
     let title = "LOOK: pi-3 has repaired damage again";
     assert_eq!(lab.pass(1, &status).await, title);
@@ -510,7 +510,7 @@ async fn an_acknowledgement_outlasts_a_reboot_but_no_new_damage() {
         text.starts_with("OK:") && text.contains("Acknowledged: pi-3 has repaired"),
         "{text}"
     );
-    vitals_of(&mut status, 2).wear.chunks_repaired += 1;
+    report_of(&mut status, 2).wear.chunks_repaired += 1;
     assert_eq!(lab.completed(&status).urgency(), Urgency::Look);
     assert_eq!(lab.pass(5, &status).await, title);
 }
@@ -520,7 +520,7 @@ async fn an_acknowledgement_covers_one_occurrence_of_one_warning() {
     let mut lab = Lab::new().await;
     let [one, both] = [&["a"][..], &["a", "b"]].map(|warnings| {
         let mut status = three();
-        vitals_of(&mut status, 2).warnings = warnings.iter().map(ToString::to_string).collect();
+        report_of(&mut status, 2).warnings = warnings.iter().map(ToString::to_string).collect();
         status
     });
     for (status, undo, left) in [(&one, false, 1), (&one, true, 2), (&both, false, 0)] {
@@ -562,7 +562,7 @@ fn the_manual_and_the_templates_have_each_alert() {
 fn with_service(change: impl Fn(&mut Vec<ServiceReport>)) -> Status {
     let mut status = three();
     add_sites(&mut status);
-    let host = vitals_of(&mut status, 0).host.as_mut().unwrap();
+    let host = report_of(&mut status, 0).host.as_mut().unwrap();
     change(&mut host.docker.as_mut().unwrap().swarm.as_mut().unwrap().services);
     status
 }
@@ -588,14 +588,14 @@ async fn a_start_sends_nothing_and_a_job_stays_acknowledged_between_its_runs() {
 #[tokio::test]
 async fn a_fence_sends_an_alert_and_leaves_the_status_alone() {
     let (mut lab, mut status) = (Lab::new().await, three());
-    vitals_of(&mut status, 1).fenced_s_ago = Some(5);
+    report_of(&mut status, 1).fenced_s_ago = Some(5);
     assert_eq!(status.urgency(), Urgency::Ok);
     let titles = lab.pass(3, &status).await;
     assert!(
         titles.starts_with("LOOK: pi-2 has lost its session") && !titles.contains('|'),
         "{titles}"
     );
-    vitals_of(&mut status, 1).fenced_s_ago = Some(600);
+    report_of(&mut status, 1).fenced_s_ago = Some(600);
     let titles = lab.pass(3, &status).await;
     assert!(titles.starts_with("OVER: pi-2 has kept its mount"), "{titles}");
 }

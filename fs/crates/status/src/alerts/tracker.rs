@@ -306,7 +306,7 @@ fn can_tell(status: &Status, (name, subject): &AlertCause) -> bool {
         && status.cluster.quorum
         && node.is_none_or(|node| {
             // A new leader reports no capacity until it has heard from the node.
-            node.capacity_bytes > 0 && node.vitals.as_ref().is_some_and(|vitals| vitals.mounted)
+            node.capacity_bytes > 0 && node.report.as_ref().is_some_and(|report| report.mounted)
         })
 }
 

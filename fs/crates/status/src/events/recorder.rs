@@ -18,7 +18,7 @@ use super::event::{EventKind, NodeEvent};
 use super::report::sentence;
 use super::set::{EventSet, bounded_line};
 use super::start::{DaemonSetup, DaemonStart, RunState, unplanned};
-use crate::document::NodeVitals;
+use crate::document::NodeReport;
 
 /// Many events in a row must not wear the device.
 const SAVE_PAUSE: Duration = Duration::from_secs(5);
@@ -231,18 +231,18 @@ impl EventRecorder {
         }
     }
 
-    /// If the events were asked for, takes them out of the vitals of the other nodes, and returns all. Otherwise only
+    /// If the events were asked for, takes them out of the reports of the other nodes, and returns all. Otherwise only
     /// notes whether these nodes have news.
     pub(crate) fn collect<'a>(
         &self,
         were_asked: bool,
-        others: impl Iterator<Item = &'a mut NodeVitals>,
+        others: impl Iterator<Item = &'a mut NodeReport>,
     ) -> Option<Vec<NodeEvent>> {
         let state = &mut *self.state.lock();
         let (mut digests, mut contacts) = (BTreeSet::new(), Vec::new());
-        for vitals in others {
-            digests.extend(vitals.presence.as_ref().map(|presence| presence.events_digest));
-            if let Some(NodeEvents { events, contact }) = vitals.events.take() {
+        for report in others {
+            digests.extend(report.presence.as_ref().map(|presence| presence.events_digest));
+            if let Some(NodeEvents { events, contact }) = report.events.take() {
                 self.merge(state, events);
                 contacts.push(contact);
             }

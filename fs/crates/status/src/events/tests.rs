@@ -12,8 +12,8 @@ use raftstore::testing::ManualClock;
 
 use super::set::OF_KIND_MAX;
 use super::*;
-use crate::document::{NodeVitals, Status};
-use crate::testing::{switch_off, three, vitals_of};
+use crate::document::{NodeReport, Status};
+use crate::testing::{report_of, switch_off, three};
 
 struct RackNode {
     layout: Layout,
@@ -124,11 +124,11 @@ impl Rack {
                 switch_off(&mut status, index);
                 continue;
             }
-            vitals_of(&mut status, index).presence = Some(self.daemon(index).presence());
+            report_of(&mut status, index).presence = Some(self.daemon(index).presence());
             let events = (index != own).then(|| self.daemon(index).for_others());
-            others.push(NodeVitals {
+            others.push(NodeReport {
                 events,
-                ..NodeVitals::default()
+                ..NodeReport::default()
             });
         }
         status.events = self.daemon(own).collect(true, others.iter_mut());

@@ -27,7 +27,7 @@ pub(super) fn full(status: &Status, node: &MemberStatus) -> Option<Finding> {
     let fills_soon =
         is_standing_in && !lacks_space && node.chunks_full_in_s().is_some_and(|left_s| left_s < DAY_S);
     let percent = used_percent(node).unwrap_or(0);
-    let forecast = node.vitals.as_ref().and_then(|vitals| vitals.wear.full_in_days);
+    let forecast = node.report.as_ref().and_then(|report| report.wear.full_in_days);
     let forecast = match forecast {
         _ if fills_soon => ". It will be full within a day".to_owned(),
         Some(0 | 1) => ". It will be full within two days".to_owned(),
@@ -102,7 +102,7 @@ fn deletion_advice(node: &MemberStatus, snapshots: &[SnapshotUse]) -> String {
 }
 
 pub(super) fn in_memory(node: &MemberStatus) -> Option<Finding> {
-    node.vitals.as_ref()?.store_in_memory.then(|| {
+    node.report.as_ref()?.store_in_memory.then(|| {
         let text = format!(
             "The store of {} lies in memory, so a power cut loses its synced data",
             node.name
@@ -126,7 +126,7 @@ pub(super) fn slower_than_others(status: &Status, node: &MemberStatus) -> Option
 /// Signs that a device will fail.
 pub(super) fn aging(node: &MemberStatus) -> Vec<Finding> {
     let (name, mut findings) = (&node.name, Vec::new());
-    let Some(wear) = node.vitals.as_ref().map(|vitals| &vitals.wear) else {
+    let Some(wear) = node.report.as_ref().map(|report| &report.wear) else {
         return findings;
     };
     let mut add = |kind, text: String, command: &str, (extent, margin)| {

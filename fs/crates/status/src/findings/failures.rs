@@ -13,7 +13,7 @@ const FILESYSTEM_ERROR_REPORTED_S: u64 = 30 * DAY_S;
 
 /// The losses of power that all nodes had, and that no running node has seen.
 fn blackout_count(status: &Status) -> usize {
-    let unseen = |node: &MemberStatus| Some(node.vitals.as_ref()?.presence.as_ref()?.unseen_power_losses);
+    let unseen = |node: &MemberStatus| Some(node.report.as_ref()?.presence.as_ref()?.unseen_power_losses);
     let counts: Vec<_> = status.cluster.nodes.iter().filter_map(unseen).collect();
     counts
         .iter()
@@ -37,7 +37,7 @@ pub(super) fn blackouts(status: &Status) -> Option<Finding> {
 pub(super) fn unstable(status: &Status, node: &MemberStatus) -> Option<Finding> {
     let (name, mut absences) = (
         &node.name,
-        node.vitals.as_ref()?.presence.as_ref()?.absences.clone(),
+        node.report.as_ref()?.presence.as_ref()?.absences.clone(),
     );
     // A blackout says nothing about this node.
     let power_losses = absences.extract_if(.., |kind| *kind == EventKind::PowerLoss);
@@ -60,7 +60,7 @@ pub(super) fn unstable(status: &Status, node: &MemberStatus) -> Option<Finding> 
 
 pub(super) fn fenced(node: &MemberStatus) -> Option<Finding> {
     let name = &node.name;
-    (node.vitals.as_ref()?.fenced_s_ago? < FENCE_REPORTED_S).then(|| {
+    (node.report.as_ref()?.fenced_s_ago? < FENCE_REPORTED_S).then(|| {
         let text = format!(
             "{name} has lost its session, and has mounted the filesystem again. Its unsynced changes are lost"
         );
@@ -71,7 +71,7 @@ pub(super) fn fenced(node: &MemberStatus) -> Option<Finding> {
 }
 
 pub(super) fn filesystem_errors(node: &MemberStatus) -> Option<Finding> {
-    let (name, wear) = (&node.name, &node.vitals.as_ref()?.wear);
+    let (name, wear) = (&node.name, &node.report.as_ref()?.wear);
     let ago_s = wear
         .filesystem_error_s_ago
         .filter(|ago_s| *ago_s < FILESYSTEM_ERROR_REPORTED_S)?;

@@ -135,7 +135,7 @@ fn is_below_floor(status: &Status) -> bool {
 
 /// This is urgent on any node, because programs there write to the wrong files.
 fn covered(node: &MemberStatus) -> Option<Finding> {
-    let (name, point) = (&node.name, node.vitals.as_ref()?.covering_mount.as_ref()?);
+    let (name, point) = (&node.name, node.report.as_ref()?.covering_mount.as_ref()?);
     let command = format!("umount --lazy '{}'", point.replace('\'', r"'\''"));
     let text = format!("Another mount hides the filesystem on {name}, so programs there use other files");
     let advice = format!(
@@ -168,33 +168,33 @@ fn stuck(name: &str, stuck_s: u64) -> Finding {
 /// The problems that a node has reported.
 pub(super) fn reported(status: &Status, node: &MemberStatus) -> Vec<Finding> {
     let (name, mut findings) = (&node.name, Vec::new());
-    let Some(vitals) = &node.vitals else {
+    let Some(report) = &node.report else {
         return findings;
     };
-    if vitals.files_damaged > 0 {
+    if report.files_damaged > 0 {
         let text = format!("{name} has found damaged files of which no node has a good copy");
         let advice = "Restore them from a backup. `bramble status` says how to find them";
         findings.push(
             Finding::new(FindingKind::FilesDamaged, name, text)
-                .extent(vitals.files_damaged, 0)
+                .extent(report.files_damaged, 0)
                 .advise(advice),
         );
     }
     findings.extend(covered(node));
-    findings.extend(vitals.stuck_s.map(|stuck_s| stuck(name, stuck_s)));
-    // The status has the rest about this node itself, even if its daemon is too old for vitals.
+    findings.extend(report.stuck_s.map(|stuck_s| stuck(name, stuck_s)));
+    // The status has the rest about this node itself, even if its daemon is too old for node reports.
     if node.id == status.node.id {
         return findings;
     }
-    if !vitals.mounted && vitals.covering_mount.is_none() {
+    if !report.mounted && report.covering_mount.is_none() {
         findings.push(not_mounted(name, name));
     }
-    findings.extend(unrepaired(name, name, vitals.chunks_damaged));
+    findings.extend(unrepaired(name, name, report.chunks_damaged));
     findings.extend(
-        vitals
+        report
             .warnings
             .iter()
-            .map(|text| warning(status, name, vitals.warning_kinds.of(text), text)),
+            .map(|text| warning(status, name, report.warning_kinds.of(text), text)),
     );
     findings
 }
@@ -218,7 +218,7 @@ pub(super) fn own_warnings(status: &Status) -> impl Iterator<Item = Finding> {
 fn with_programs(status: &Status, text: &str) -> String {
     let mut text = text.to_owned();
     for node in &status.cluster.nodes {
-        for (pid, program) in node.vitals.iter().flat_map(|vitals| &vitals.database_programs) {
+        for (pid, program) in node.report.iter().flat_map(|report| &report.database_programs) {
             let process = bramble_posix::remote_process_words(*pid, &node.name);
             text = text.replace(&format!("{process} "), &format!("{program} on {} ", node.name));
         }

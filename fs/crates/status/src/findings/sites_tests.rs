@@ -6,7 +6,7 @@ use super::Acknowledgement;
 use crate::Status;
 use crate::events::EventKind;
 use crate::host::{AddressReport, DockerReport, HostReport, ServiceReport, SwarmView};
-use crate::testing::{add_sites, switch_off, three, vitals_of};
+use crate::testing::{add_sites, report_of, switch_off, three};
 
 fn sites() -> Status {
     let mut status = three();
@@ -15,7 +15,7 @@ fn sites() -> Status {
 }
 
 fn host(status: &mut Status, index: usize) -> &mut HostReport {
-    vitals_of(status, index).host.as_mut().unwrap()
+    report_of(status, index).host.as_mut().unwrap()
 }
 
 fn docker(status: &mut Status, index: usize) -> &mut DockerReport {
@@ -73,7 +73,7 @@ fn a_cluster_hears_only_of_the_parts_that_it_has() {
 #[test]
 fn a_starting_node_may_have_the_address() {
     let mut status = sites();
-    (0..2).for_each(|index| vitals_of(&mut status, index).host = None);
+    (0..2).for_each(|index| report_of(&mut status, index).host = None);
     check(&status, "", "");
 }
 
@@ -210,7 +210,7 @@ fn the_address_needs_one_holder_and_a_successor() {
 fn blackouts_are_one_finding_and_blame_no_node() {
     let mut status = three();
     let mut lose_power = |index, times, unseen| {
-        let presence = vitals_of(&mut status, index).presence.get_or_insert_default();
+        let presence = report_of(&mut status, index).presence.get_or_insert_default();
         (presence.absences, presence.unseen_power_losses) = (vec![EventKind::PowerLoss; times], unseen);
         status.clone()
     };
@@ -310,7 +310,7 @@ fn a_task_needs_the_mount_on_its_machine() {
             .to_text()
             .contains("db        runs    pi-2      on Bramble (/mnt/cluster/db)\n")
     );
-    vitals_of(&mut status, 1).mounted = false;
+    report_of(&mut status, 1).mounted = false;
     check(&status, "ACT service_down(db), LOOK not_mounted(pi-2)", "");
     status.cluster.nodes.remove(1);
     assert!(
@@ -363,7 +363,7 @@ fn an_outdated_view_of_swarm_proves_nothing() {
     for index in 0..3 {
         check(&status, "", "");
         host(&mut status, index).waiting_ms = 6000;
-        vitals_of(&mut status, index).known_services = vec!["db".into()];
+        report_of(&mut status, index).known_services = vec!["db".into()];
     }
     check(&status, "LOOK service_unknown()", "Swarm's services");
     assert!(

@@ -3,7 +3,7 @@
 use bramble_base::human::DAY_S;
 
 use crate::document::{SnapshotUse, Status, TargetStatus, VolumeUse, WearStatus};
-use crate::testing::{three, vitals_of};
+use crate::testing::{report_of, three};
 
 fn names(status: &Status) -> Vec<&'static str> {
     status
@@ -15,7 +15,7 @@ fn names(status: &Status) -> Vec<&'static str> {
 
 fn with_wear(change: impl FnOnce(&mut WearStatus)) -> String {
     let mut status = three();
-    change(&mut vitals_of(&mut status, 1).wear);
+    change(&mut report_of(&mut status, 1).wear);
     names(&status).join(" ")
 }
 
@@ -23,7 +23,7 @@ fn with_wear(change: impl FnOnce(&mut WearStatus)) -> String {
 fn a_stuck_change_on_any_node_is_urgent() {
     for index in 0..3 {
         let mut status = three();
-        vitals_of(&mut status, index).stuck_s = Some(60);
+        report_of(&mut status, index).stuck_s = Some(60);
         assert_eq!(names(&status), ["changes_stuck"]);
         let headline = status.headline();
         assert!(
@@ -160,7 +160,7 @@ fn the_command_for_a_volume_doubles_the_nearer_limit() {
 #[test]
 fn a_full_device_names_the_largest_snapshots() {
     let mut status = three();
-    vitals_of(&mut status, 1).wear.full_in_days = Some(3);
+    report_of(&mut status, 1).wear.full_in_days = Some(3);
     let (name, saved_bytes) = ("web@old".into(), 2 << 30);
     status.largest_snapshots.push(SnapshotUse { name, saved_bytes });
     let found = format!("{:?}", status.findings());
@@ -177,13 +177,13 @@ fn a_warning_has_the_kind_that_its_node_gives_it() {
     status.volume_warnings = status
         .warning_kinds
         .note(warning(super::FindingKind::VolumeShadowed));
-    let vitals = vitals_of(&mut status, 1);
-    vitals.warnings = vitals
+    let report = report_of(&mut status, 1);
+    report.warnings = report
         .warning_kinds
         .note(warning(super::FindingKind::ContainersCutOff));
-    let vitals = vitals_of(&mut status, 2);
-    vitals.warnings.push("new".into());
-    vitals.warning_kinds = serde_json::from_str(r#"{"new": "of_a_later_release"}"#).unwrap();
+    let report = report_of(&mut status, 2);
+    report.warnings.push("new".into());
+    report.warning_kinds = serde_json::from_str(r#"{"new": "of_a_later_release"}"#).unwrap();
     assert_eq!(
         names(&status),
         ["containers_cut_off", "node_warning", "volume_shadowed"]
@@ -194,7 +194,7 @@ fn a_warning_has_the_kind_that_its_node_gives_it() {
 fn quoted_errors_are_not_public() {
     let mut status = three();
     status.warnings.push("/secret".into());
-    vitals_of(&mut status, 2).warnings.push("/secret".into());
+    report_of(&mut status, 2).warnings.push("/secret".into());
     status.alerts.targets.push(TargetStatus {
         label: "address 1".into(),
         error: Some("/secret".into()),

@@ -15,7 +15,7 @@ const STARTING_S_MAX: u64 = 300;
 
 impl MemberStatus {
     pub(crate) fn host(&self) -> Option<&HostReport> {
-        self.vitals.as_ref()?.host.as_ref()
+        self.report.as_ref()?.host.as_ref()
     }
 
     #[must_use]
@@ -73,7 +73,7 @@ impl MemberStatus {
 
     fn may_take_address(&self) -> bool {
         let is_ready = self.address().is_some_and(|address| address.runs_keepalived)
-            && self.vitals.as_ref().is_some_and(|vitals| vitals.mounted)
+            && self.report.as_ref().is_some_and(|report| report.mounted)
             && self.docker().is_none_or(|docker| docker.error.is_none())
             && !self.stops_docker();
         !self.draining && (is_ready || self.is_host_unknown())
@@ -151,7 +151,7 @@ impl ClusterStatus {
             return parts;
         }
         let count = |is_so: fn(&MemberStatus) -> bool| self.nodes.iter().filter(|node| is_so(node)).count();
-        if count(|node| node.reachable && node.vitals.as_ref().is_none_or(|vitals| vitals.mounted))
+        if count(|node| node.reachable && node.report.as_ref().is_none_or(|report| report.mounted))
             <= failures
         {
             parts.push("the mount".into());

@@ -26,7 +26,7 @@ pub enum ServiceVerdict {
 impl MemberStatus {
     /// A temporary node continues the mount of a node without its device.
     pub(crate) fn has_mount(&self) -> bool {
-        self.lacks_device || self.vitals.as_ref().is_some_and(|vitals| vitals.mounted)
+        self.lacks_device || self.report.as_ref().is_some_and(|report| report.mounted)
     }
 
     /// Whether the machine answers, and its Docker is not known to have stopped.
@@ -46,7 +46,7 @@ impl ClusterStatus {
             return ServiceVerdict::Runs;
         }
         let lacks_mount = match node {
-            Some(node) => node.vitals.as_ref().is_some_and(|vitals| !vitals.mounted),
+            Some(node) => node.report.as_ref().is_some_and(|report| !report.mounted),
             // A silent node may be this machine under another name.
             None => self.nodes.iter().all(|node| {
                 node.is_in_no_swarm()
@@ -93,8 +93,8 @@ impl ClusterStatus {
                 selected.map(|service| &service.name).collect()
             }
             None if verdict == ServiceVerdict::Unknown => {
-                let vitals = self.nodes.iter().filter_map(|node| node.vitals.as_ref());
-                vitals.flat_map(|vitals| &vitals.known_services).collect()
+                let report = self.nodes.iter().filter_map(|node| node.report.as_ref());
+                report.flat_map(|report| &report.known_services).collect()
             }
             None => BTreeSet::new(),
         };

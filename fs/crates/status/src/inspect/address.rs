@@ -1,6 +1,6 @@
 //! Whether this node may have the virtual address.
 
-use bramble_proto::NodeReport;
+use bramble_proto::MemberState;
 
 use super::Inspector;
 
@@ -22,7 +22,7 @@ impl Inspector {
     /// Whether this node lags, and most nodes do not limp. If all refused the address, no site would answer.
     fn has_better_peers(&self) -> bool {
         let view = self.parts.session.view().borrow().clone();
-        let is_better = |node: &&NodeReport| {
+        let is_better = |node: &&MemberState| {
             view.is_heard(node)
                 && !view.pace.limping.contains_key(&node.node_id)
                 && node.stats.is_some_and(|stats| !stats.draining)

@@ -58,7 +58,7 @@ impl Inspector {
         is_so
     }
 
-    /// See [`crate::NodeVitals::stuck_s`].
+    /// See [`crate::NodeReport::stuck_s`].
     pub(super) fn stuck_s(&self) -> Option<u64> {
         let age = self.parts.daemon.leases().oldest?;
         let time = self

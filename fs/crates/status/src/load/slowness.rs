@@ -41,7 +41,7 @@ impl MemberStatus {
     /// The present time of a sync.
     #[must_use]
     pub fn sync_us(&self) -> Option<u64> {
-        self.vitals.as_ref()?.sync_us
+        self.report.as_ref()?.sync_us
     }
 
     /// The mean of the last seconds, if the device had enough work for one.
@@ -55,7 +55,7 @@ impl MemberStatus {
 
     /// The fastest sample of the last hour with syncs, so that a burst starts no finding, and a quiet night ends none.
     fn hour_sync_us(&self) -> Option<u64> {
-        let samples = self.vitals.as_ref()?.wear.samples.iter().rev();
+        let samples = self.report.as_ref()?.wear.samples.iter().rev();
         let (mut covered_s, mut fastest_us) = (0_u64, u64::MAX);
         for sample in samples.filter(|sample| sample.syncs >= COMPARED_SYNCS_MIN) {
             fastest_us = fastest_us.min(sample.sync_mean_us()?);
@@ -69,7 +69,7 @@ impl MemberStatus {
 
     /// A witness has less work, and often a cheaper device.
     fn is_comparable(&self) -> bool {
-        !self.without_data && self.vitals.as_ref().is_some_and(|vitals| !vitals.store_in_memory)
+        !self.without_data && self.report.as_ref().is_some_and(|report| !report.store_in_memory)
     }
 }
 

@@ -6,7 +6,7 @@ use raftstore::testing::at_s;
 
 use super::*;
 use crate::document::{DeviceSample, Status};
-use crate::testing::{switch_off, three, vitals_of};
+use crate::testing::{report_of, switch_off, three};
 
 const MIB: u64 = 1 << 20;
 
@@ -43,9 +43,9 @@ fn under_load(calls: &[CountedCalls]) -> Status {
         for second in 0..20 {
             recorder.record(at(second), calls.to_vec());
             recorder.name_containers([("f".repeat(64), "shop.1".into())].into());
-            vitals_of(&mut status, index).load = Some(recorder.report(at(second).at, true));
+            report_of(&mut status, index).load = Some(recorder.report(at(second).at, true));
         }
-        vitals_of(&mut status, index).sync_us = Some(6000);
+        report_of(&mut status, index).sync_us = Some(6000);
     }
     status
 }
@@ -54,7 +54,7 @@ fn under_load(calls: &[CountedCalls]) -> Status {
 fn root_sees_directories_and_programs_and_the_page_does_not() {
     let mut status = under_load(&[synced("web", 5), synced("/shop", 95)]);
     switch_off(&mut status, 2);
-    vitals_of(&mut status, 0).load = None;
+    report_of(&mut status, 0).load = None;
     let text = "\
 /shop causes 95 % of the syncs, 95 a second: db?[2J (shop.1) on pi-2.
 Programs wait 9.0 ms for a sync.
@@ -92,7 +92,7 @@ fn the_first_sentence_names_the_worst_cause() {
         (50, 9_000_000, 60 * MIB, "Another program writes 6.0 MiB/s"),
         (0, 0, 0, "no device is busy"),
     ] {
-        vitals_of(&mut status, 2).load.as_mut().unwrap().device = DeviceCounts {
+        report_of(&mut status, 2).load.as_mut().unwrap().device = DeviceCounts {
             syncs,
             sync_us,
             busy_us: sync_us,
@@ -101,7 +101,7 @@ fn the_first_sentence_names_the_worst_cause() {
         };
         says(&status, text);
     }
-    vitals_of(&mut status, 2).sync_us = Some(12_000_000);
+    report_of(&mut status, 2).sync_us = Some(12_000_000);
     says(&status, "pi-3 is 2000 times slower");
     switch_off(&mut status, 2);
     says(&status, "on the nodes that report");
@@ -127,7 +127,7 @@ fn many_volumes_fit_the_limits_and_the_busiest_stays() {
         let wrapped = screen.lines().filter(|line| line.len() > 60).count();
         assert!(screen.starts_with(&view.answer[0]) && screen.lines().count() + wrapped < height);
     }
-    let totals = vitals_of(&mut status, 1).load.take().unwrap().totals;
+    let totals = report_of(&mut status, 1).load.take().unwrap().totals;
     assert_eq!(
         (totals.len(), totals[0].counts.syncs),
         (VOLUME_TOTALS_MAX, 12_000)
@@ -174,7 +174,7 @@ fn the_bytes_of_a_day_forget_an_old_import() {
     for hour in 0..60 {
         let reading = at(hour * HOUR_S);
         recorder.record(reading, vec![synced("web", if hour == 0 { 9999 } else { 256 })]);
-        vitals_of(&mut status, 0).load = Some(recorder.report(reading.at, false));
+        report_of(&mut status, 0).load = Some(recorder.report(reading.at, false));
         assert_eq!(status.written_bytes_per_day().is_empty(), hour == 0);
     }
     assert!(status.written_bytes_per_day()[0].1.abs_diff(24 * MIB) <= 1);
@@ -203,8 +203,8 @@ fn a_device_that_is_far_slower_for_an_hour_is_a_finding() {
             ..DeviceSample::default()
         };
         for (index, times) in [&[first; 2], &[second; 2], third].into_iter().enumerate() {
-            vitals_of(&mut status, index).wear.samples = times.iter().map(sample).collect();
-            vitals_of(&mut status, index).sync_us = Some(times[0]);
+            report_of(&mut status, index).wear.samples = times.iter().map(sample).collect();
+            report_of(&mut status, index).sync_us = Some(times[0]);
         }
         let text = status.summary();
         let start = if is_slow {

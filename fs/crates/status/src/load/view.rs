@@ -61,7 +61,7 @@ impl DeviceLoad {
 
 impl MemberStatus {
     pub(super) fn load(&self) -> Option<&NodeLoad> {
-        self.vitals.as_ref()?.load.as_ref()
+        self.report.as_ref()?.load.as_ref()
     }
 
     fn measured_load(&self) -> Option<&NodeLoad> {

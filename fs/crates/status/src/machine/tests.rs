@@ -4,7 +4,7 @@ use raftstore::testing::ManualClock;
 
 use super::*;
 use crate::document::Urgency;
-use crate::testing::{three, vitals_of};
+use crate::testing::{report_of, three};
 
 fn write(machine: &MachineReader, file: &str, text: &str) {
     let path = machine.root.join(file);
@@ -85,7 +85,7 @@ async fn a_drop_of_two_seconds_is_recorded_also_by_a_late_sensor() {
 #[test]
 fn the_details_name_a_device_that_gets_no_flush() {
     let mut status = three();
-    vitals_of(&mut status, 1).wear.has_write_cache = Some(false);
+    report_of(&mut status, 1).wear.has_write_cache = Some(false);
     assert!(
         status
             .to_text()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Well below the time for which other nodes wait for the vitals.
+/// Well below the time for which other nodes wait for the node report.
 const REFRESH_WAIT_MAX: Duration = Duration::from_millis(200);
 const INTERVAL_MIN: Duration = Duration::from_secs(15);
 

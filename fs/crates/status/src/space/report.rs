@@ -56,7 +56,7 @@ pub struct FilesRow {
 
 impl MemberStatus {
     pub(crate) fn device_parts(&self) -> Option<DeviceParts> {
-        self.vitals.as_ref()?.space
+        self.report.as_ref()?.space
     }
 }
 
@@ -152,9 +152,9 @@ fn files_rows(files: &FilesUse, nodes: &[MemberStatus]) -> Vec<FilesRow> {
         let (mut deleted, mut open_on) = (BTreeMap::new(), BTreeSet::new());
         for node in nodes {
             let open = node
-                .vitals
+                .report
                 .iter()
-                .flat_map(|vitals| vitals.deleted_files.iter().flatten());
+                .flat_map(|report| report.deleted_files.iter().flatten());
             for file in open.filter(|file| file.volume.as_ref() == volume) {
                 deleted.insert(file.inode, file.bytes);
                 open_on.insert(node.name.clone());

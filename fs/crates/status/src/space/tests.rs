@@ -7,12 +7,12 @@ use tokio::time::{Instant, sleep};
 use super::growth::{FileSizes, GrowthHistory};
 use super::reading::{Reading, ReadingPace};
 use super::*;
-use crate::testing::{switch_off, three, vitals_of};
+use crate::testing::{report_of, switch_off, three};
 use crate::{CopiesStatus, Status};
 
 /// Takes the GiB of files, snapshots, the rest of the store, and other programs.
 fn fill(status: &mut Status, index: usize, gib: [u64; 4]) {
-    vitals_of(status, index).space = Some(DeviceParts {
+    report_of(status, index).space = Some(DeviceParts {
         capacity_bytes: 58 << 30,
         files_bytes: gib[0] << 30,
         snapshots_bytes: Some(gib[1] << 30),
@@ -57,7 +57,7 @@ fn cluster() -> Status {
 fn the_screen_begins_with_the_answer() {
     let mut status = cluster();
     for index in 0..2 {
-        vitals_of(&mut status, index).deleted_files = Some(vec![DeletedFile {
+        report_of(&mut status, index).deleted_files = Some(vec![DeletedFile {
             inode: 9,
             volume: Some("web".into()),
             bytes: 500 << 20,
@@ -208,7 +208,7 @@ fn a_note_says_what_compression_saves() {
     let notes = |saved_mib: [u64; 3]| {
         let mut status = cluster();
         for (index, mib) in saved_mib.into_iter().enumerate() {
-            vitals_of(&mut status, index).space.as_mut().unwrap().saved_bytes = mib << 20;
+            report_of(&mut status, index).space.as_mut().unwrap().saved_bytes = mib << 20;
         }
         status.space_report().notes
     };

@@ -146,16 +146,16 @@ impl Status {
         let _ = writeln!(text, "page      {}", self.web.line());
         for node in &self.cluster.nodes {
             if let Some(device) = node
-                .vitals
+                .report
                 .as_ref()
-                .and_then(|vitals| vitals.store_device.as_ref())
+                .and_then(|report| report.store_device.as_ref())
             {
                 let _ = writeln!(text, "store     {}: on {device}", node.name);
             }
         }
         for node in &self.cluster.nodes {
-            if let Some(vitals) = &node.vitals {
-                let _ = writeln!(text, "wear      {}: {}", node.name, vitals.wear.line());
+            if let Some(report) = &node.report {
+                let _ = writeln!(text, "wear      {}: {}", node.name, report.wear.line());
             }
         }
         text.push_str(&self.machine_lines());
@@ -197,9 +197,9 @@ impl Status {
         let mut text = String::new();
         for node in &self.cluster.nodes {
             let has_cache = node
-                .vitals
+                .report
                 .as_ref()
-                .and_then(|vitals| vitals.wear.has_write_cache);
+                .and_then(|report| report.wear.has_write_cache);
             let cache = has_cache.map(|has_cache| match has_cache {
                 true => "the device reports a write cache, which fsync flushes",
                 false => "the device reports no write cache. If it hides one, a power cut can lose synced data: see HARDWARE.md",
@@ -274,9 +274,9 @@ impl Status {
         let mut text = here.clone();
         for node in self.cluster.nodes.iter().filter(|node| !node.version.is_empty()) {
             let there = node
-                .vitals
+                .report
                 .as_ref()
-                .map(|vitals| version_text(&node.version, &vitals.commit));
+                .map(|report| version_text(&node.version, &report.commit));
             if let Some(there) = there.filter(|there| *there != here) {
                 let _ = write!(text, "; {} runs {there}", node.name);
             }
@@ -430,7 +430,7 @@ mod tests {
         let programs = [("0.2.0", "aaaaaaa"), ("0.2.0", "bbbbbbb"), ("0.1.0", "ccccccc")];
         for (node, (version, commit)) in status.cluster.nodes.iter_mut().zip(programs) {
             node.version = version.into();
-            node.vitals.as_mut().unwrap().commit = commit.into();
+            node.report.as_mut().unwrap().commit = commit.into();
         }
         let line = "\nversion   0.2.0 (aaaaaaa); pi-2 runs 0.2.0 (bbbbbbb); pi-3 runs 0.1.0 (ccccccc)\n";
         assert!(status.to_text().contains(line));

@@ -62,7 +62,7 @@ impl Status {
 fn summary_row(node: &MemberStatus) -> [String; 5] {
     let [name, state, device] = node_row(node);
     let sync = node.sync_us().map(human_millis).unwrap_or_default();
-    let presence = node.vitals.as_ref().and_then(|vitals| vitals.presence.as_ref());
+    let presence = node.report.as_ref().and_then(|report| report.presence.as_ref());
     let uptime = presence.map(|presence| format!("up for {}", human_time(presence.up_s)));
     [name, state, device, sync, uptime.unwrap_or_default()]
 }

@@ -9,7 +9,7 @@ use raftstore::disk::{Disk as _, SimDisk, Space};
 
 use super::history::{DaemonCounters, DeviceHistory, SAMPLE_S};
 use super::recorder::WearRecorder;
-use crate::testing::{three, vitals_of};
+use crate::testing::{report_of, three};
 
 const GIB: u64 = 1 << 30;
 
@@ -36,7 +36,7 @@ impl Life {
         now.times.syncs.sum_us += 100 * sync_ms * 1000;
         self.history.advance(&before, now, None);
         let mut status = three();
-        vitals_of(&mut status, 1).wear = self.history.status(now.space.available_bytes);
+        report_of(&mut status, 1).wear = self.history.status(now.space.available_bytes);
         status
             .findings()
             .into_iter()

@@ -44,7 +44,7 @@ pub(super) struct ChartLine<'a> {
 
 impl<'a> ChartLine<'a> {
     pub(super) fn of(index: usize, node: &'a MemberStatus) -> Option<Self> {
-        let present = node.vitals.as_ref().map(|vitals| (0, &vitals.wear.samples));
+        let present = node.report.as_ref().map(|report| (0, &report.wear.samples));
         let (age_s, samples) = present.or(node.last_seen.as_ref().map(|seen| (seen.age_s, &seen.samples)))?;
         Some(Self {
             name: &node.name,

@@ -4,8 +4,8 @@ use serde_json::json;
 
 use crate::load::{CallCounts, DeviceCounts, LoadRow, NodeLoad, VOLUME_TOTALS_MAX, VolumeTotal};
 use crate::space::{DeviceParts, FilesUse};
-use crate::testing::{switch_off, three, vitals_of};
-use crate::{AlertEvent, DeviceSample, LastSeen, NodeVitals, Status, Urgency, VolumeUse};
+use crate::testing::{report_of, switch_off, three};
+use crate::{AlertEvent, DeviceSample, LastSeen, NodeReport, Status, Urgency, VolumeUse};
 
 /// Monday, 28 December 2026, 14:20 UTC.
 const NOW_S: i64 = 1_798_467_600;
@@ -15,10 +15,10 @@ pub(super) fn example(volumes: &[&str]) -> Status {
     (status.version, status.at_s) = (env!("CARGO_PKG_VERSION").into(), NOW_S);
     add_volumes(&mut status, volumes);
     for node in 0..3 {
-        let vitals = vitals_of(&mut status, node);
-        add_device(vitals, node as u64);
-        vitals.load = Some(load(volumes, node));
-        vitals.presence.get_or_insert_default();
+        let report = report_of(&mut status, node);
+        add_device(report, node as u64);
+        report.load = Some(load(volumes, node));
+        report.presence.get_or_insert_default();
     }
     add_events(&mut status);
     status
@@ -26,7 +26,7 @@ pub(super) fn example(volumes: &[&str]) -> Status {
 
 /// The node has not answered for `age_s`.
 pub(super) fn lose(status: &mut Status, index: usize, age_s: u64) {
-    let mut samples = vitals_of(status, index).wear.samples.clone();
+    let mut samples = report_of(status, index).wear.samples.clone();
     samples.truncate(48 - (age_s / 1800 % 48) as usize);
     switch_off(status, index);
     let node = &mut status.cluster.nodes[index];
@@ -37,7 +37,7 @@ pub(super) fn grow(status: &mut Status, nodes: u64) {
     for id in 4..=nodes {
         let mut node = status.cluster.nodes[1].clone();
         (node.id, node.name) = (id, format!("raspberrypi-{id}"));
-        add_device(node.vitals.as_mut().unwrap(), id);
+        add_device(node.report.as_mut().unwrap(), id);
         status.cluster.nodes.push(node);
     }
 }
@@ -74,8 +74,8 @@ fn add_volumes(status: &mut Status, names: &[&str]) {
     (status.files, status.cluster.free_bytes) = (Some(files), Some(38 << 30));
 }
 
-fn add_device(vitals: &mut NodeVitals, node: u64) {
-    let wear = &mut vitals.wear;
+fn add_device(report: &mut NodeReport, node: u64) {
+    let wear = &mut report.wear;
     (wear.written_bytes, wear.written_bytes_per_day) = ((3100 - 150 * node) << 30, Some(37 << 30));
     wear.running_s = 36_000_000;
     let sample = |n: u64| {
@@ -91,7 +91,7 @@ fn add_device(vitals: &mut NodeVitals, node: u64) {
         }
     };
     wear.samples = (0..48).map(sample).collect();
-    vitals.space = Some(DeviceParts {
+    report.space = Some(DeviceParts {
         capacity_bytes: 58 << 30,
         files_bytes: 11 << 30,
         snapshots_bytes: Some(2 << 30),

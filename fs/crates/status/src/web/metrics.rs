@@ -8,7 +8,7 @@ use bramble_base::human::DAY_S;
 use raftstore::latency::{BUCKET_BOUNDS_US, Latencies};
 
 use crate::load::{CallCounts, DeviceCounts, VOLUME_TOTALS_MAX};
-use crate::{MemberStatus, NodeVitals, Status, VolumeUse};
+use crate::{MemberStatus, NodeReport, Status, VolumeUse};
 
 /// Name, help text, and value. An unknown value has no sample, because 0 would look like a measurement.
 type Metric<T, V = u64> = (&'static str, &'static str, fn(&T) -> Option<V>);
@@ -95,7 +95,7 @@ const OF_MEMBER: &[Metric<MemberStatus>] = &[
     }),
 ];
 
-const OF_VITALS: &[Metric<NodeVitals>] = &[
+const OF_NODE_REPORT: &[Metric<NodeReport>] = &[
     ("node_uptime_seconds", "Time since the daemon started.", |node| {
         Some(node.presence.as_ref()?.up_s)
     }),
@@ -118,7 +118,7 @@ const OF_VITALS: &[Metric<NodeVitals>] = &[
     }),
 ];
 
-const OF_AGING: &[Metric<NodeVitals, f64>] = &[
+const OF_AGING: &[Metric<NodeReport, f64>] = &[
     (
         "device_sync_new_seconds",
         "Sync time in the first week.",
@@ -279,17 +279,17 @@ fn nodes(out: &mut Exposition, nodes: &[MemberStatus]) {
     }
     out.table(OF_MEMBER, &nodes);
 
-    let vitals = nodes
+    let report = nodes
         .into_iter()
-        .filter_map(|(name, node)| Some((name, node.vitals.as_ref()?)));
-    let vitals: Vec<_> = vitals.collect();
-    out.table(OF_VITALS, &vitals);
-    out.table(OF_AGING, &vitals);
-    load(out, &vitals);
-    space(out, &vitals);
+        .filter_map(|(name, node)| Some((name, node.report.as_ref()?)));
+    let report: Vec<_> = report.collect();
+    out.table(OF_NODE_REPORT, &report);
+    out.table(OF_AGING, &report);
+    load(out, &report);
+    space(out, &report);
     out.family("device_sync_seconds", "histogram", "Time of the journal's syncs.");
     let mut requests = Vec::new();
-    for (name, node) in &vitals {
+    for (name, node) in &report {
         out.histogram(name, &node.times.syncs);
         for (call, times) in &node.times.requests {
             requests.push((format!("{name},{}", labels(&[("call", call)])), times));
@@ -305,7 +305,7 @@ fn nodes(out: &mut Exposition, nodes: &[MemberStatus]) {
     }
 }
 
-fn load(out: &mut Exposition, nodes: &[(String, &NodeVitals)]) {
+fn load(out: &mut Exposition, nodes: &[(String, &NodeReport)]) {
     let (mut devices, mut volumes) = (Vec::new(), Vec::new());
     for (name, node) in nodes {
         let Some(load) = &node.load else { continue };
@@ -323,7 +323,7 @@ fn load(out: &mut Exposition, nodes: &[(String, &NodeVitals)]) {
     out.table(OF_VOLUME_LOAD, &volumes);
 }
 
-fn space(out: &mut Exposition, nodes: &[(String, &NodeVitals)]) {
+fn space(out: &mut Exposition, nodes: &[(String, &NodeReport)]) {
     out.family("device_used_bytes", "gauge", "Space on the device, by its owner.");
     for (name, node) in nodes {
         let Some(parts) = node.space else { continue };

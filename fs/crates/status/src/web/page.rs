@@ -203,8 +203,8 @@ impl<'a> StatusPage<'a> {
             "<div class='card {}'><span class='tag right'>{}</span><h3>{} <small>{}</small></h3><p>{}</p>",
             &[&word, &state, &name, &node.listen, &detail],
         );
-        if let Some(vitals) = &node.vitals {
-            self.html.add("<p><small>{}</small></p>", &[&vitals.wear.line()]);
+        if let Some(report) = &node.report {
+            self.html.add("<p><small>{}</small></p>", &[&report.wear.line()]);
         }
         self.html.markup("</div>");
     }

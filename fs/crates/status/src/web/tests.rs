@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::example::{example, fill_volumes, grow};
 use super::*;
 use crate::findings::FindingKind;
-use crate::testing::{switch_off, three, vitals_of};
+use crate::testing::{report_of, switch_off, three};
 use crate::{Status, TargetStatus};
 
 const MARKUP: &str = "<script>alert('&\"')</script>";
@@ -26,13 +26,13 @@ fn names_are_escaped() {
 #[test]
 fn paths_and_errors_stay_private() {
     let mut status = example(&["web"]);
-    let row = &mut vitals_of(&mut status, 0).load.as_mut().unwrap().rows[0];
+    let row = &mut report_of(&mut status, 0).load.as_mut().unwrap().rows[0];
     (row.volume, row.program, row.container) =
         ("/secret".into(), Some("secret".into()), Some("secret".into()));
     status.node.store = "/secret".into();
     status.warnings = vec!["/secret".into()];
-    vitals_of(&mut status, 1).warnings = vec!["/secret".into()];
-    vitals_of(&mut status, 1).covering_mount = Some("/secret".into());
+    report_of(&mut status, 1).warnings = vec!["/secret".into()];
+    report_of(&mut status, 1).covering_mount = Some("/secret".into());
     status.alerts.targets.push(TargetStatus {
         label: "ntfy".into(),
         error: Some("secret".into()),
@@ -50,9 +50,9 @@ fn metrics_have_one_sample_for_each_known_value() {
     let mut status = three();
     switch_off(&mut status, 2);
     status.warnings = vec!["one".into(), "two".into()];
-    let vitals = vitals_of(&mut status, 0);
-    vitals.times.syncs.buckets = [1, 2, 0, 0, 0, 0, 0, 0, 0, 4];
-    (vitals.times.syncs.sum_us, vitals.wear.full_in_days) = (1_500_000, Some(2));
+    let report = report_of(&mut status, 0);
+    report.times.syncs.buckets = [1, 2, 0, 0, 0, 0, 0, 0, 0, 4];
+    (report.times.syncs.sum_us, report.wear.full_in_days) = (1_500_000, Some(2));
     let metrics = metrics::render(&status);
     for line in [
         "urgency 1",
@@ -110,12 +110,12 @@ fn complete(status: &mut Status) {
         status.backups.outside_backup = Some(backup.clone());
         status.backups.volumes.push(backup);
     }
-    for vitals in status.cluster.nodes.iter_mut().flat_map(|node| &mut node.vitals) {
-        let wear = &mut vitals.wear;
+    for report in status.cluster.nodes.iter_mut().flat_map(|node| &mut node.report) {
+        let wear = &mut report.wear;
         [wear.filesystem_errors, wear.full_in_days, wear.life_used_percent] = [Some(1); 3];
         [wear.sync_new_us, wear.sync_day_us] = [Some(1); 2];
-        vitals.times.requests = bramble_fuse::request_times();
-        vitals
+        report.times.requests = bramble_fuse::request_times();
+        report
             .load
             .as_mut()
             .unwrap()
@@ -163,7 +163,7 @@ fn a_witness_that_stands_in_has_a_forecast() {
     let mut status = three();
     status.cluster.nodes[2].without_data = true;
     status.cluster.copies.get_or_insert_default().synced = 2;
-    vitals_of(&mut status, 2).chunks_full_in_s = Some(600);
+    report_of(&mut status, 2).chunks_full_in_s = Some(600);
     let forecast = r#"witness_full_in_seconds{node="pi-3"} 600"#;
     let metrics = metrics::render(&status);
     assert!(metrics.contains(r#"node_keeps_data{node="pi-3"} 0"#) && !metrics.contains(forecast));

@@ -1,7 +1,7 @@
 use bramble_base::human::{DAY_S, HOUR_S};
 
 use super::*;
-use crate::testing::{add_sites, three, vitals_of};
+use crate::testing::{add_sites, report_of, three};
 use crate::web::axis::TimeAxis;
 use crate::web::example::{example, fill_volumes, grow, lose};
 
@@ -101,7 +101,7 @@ fn a_dead_node_keeps_its_address_and_its_charts() {
 fn a_pause_leaves_a_gap_even_with_a_wrong_clock() {
     let positions = |ends_s: [Option<i64>; 2]| {
         let mut status = example(&[]);
-        let samples = &mut vitals_of(&mut status, 0).wear.samples;
+        let samples = &mut report_of(&mut status, 0).wear.samples;
         samples.truncate(2);
         [samples[0].end_s, samples[1].end_s] = ends_s;
         let line = ChartLine::of(0, &status.cluster.nodes[0]).unwrap();
