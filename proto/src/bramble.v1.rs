@@ -87,7 +87,7 @@ pub struct KeepAliveRequest {
     pub wanted_sessions: ::prost::alloc::vec::Vec<u64>,
     /// Absent while the daemon starts.
     #[prost(message, optional, tag = "9")]
-    pub pace: ::core::option::Option<NodePace>,
+    pub progress: ::core::option::Option<NodeProgress>,
     /// The caller's leases stay valid for seconds, so the answer may wait for the leader's next heartbeat.
     #[prost(bool, tag = "30")]
     pub can_wait: bool,
@@ -116,11 +116,11 @@ pub struct MemberState {
     #[prost(uint64, optional, tag = "5")]
     pub silent_ms: ::core::option::Option<u64>,
     #[prost(message, optional, tag = "6")]
-    pub pace: ::core::option::Option<NodePace>,
+    pub progress: ::core::option::Option<NodeProgress>,
 }
 /// How well a node keeps up.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NodePace {
+pub struct NodeProgress {
     /// Age of the oldest log index that the node knows of and has not applied.
     #[prost(uint64, tag = "1")]
     pub lag_ms: u64,

@@ -189,11 +189,11 @@ mod tests {
             (s.chunks.count, s.chunks.pending) = (7, 5);
         });
         assert_eq!(here, "copying: 58 % done, 5 chunks left");
-        let paced = busy(|s| {
+        let with_rate = busy(|s| {
             (s.chunks.count, s.chunks.pending) = (7, 5);
             (s.chunks.repair_bytes_per_s, s.chunks.repair_left_s) = (3 << 20, Some(121));
         });
-        assert_eq!(paced, "copying: 58 % done, 3.0 MiB/s, about 2 minutes left");
+        assert_eq!(with_rate, "copying: 58 % done, 3.0 MiB/s, about 2 minutes left");
         let there = busy(|s| {
             s.cluster.nodes[0].chunks_complete = false;
             s.cluster.nodes[0].chunks_missing = 4;

@@ -20,7 +20,7 @@ use crate::scenarios::Scenario;
 use crate::storm::{self, Storm};
 use crate::tree::{self, Tree};
 use crate::{
-    Options, aging, audit, episodes, judges, kernel, leftovers, limping, os, outage, progress, promises,
+    Options, aging, audit, episodes, fail_slow, judges, kernel, leftovers, os, outage, progress, promises,
     refused_chunks, silent_node, trace,
 };
 
@@ -37,8 +37,9 @@ pub enum RunStyle {
     Outage,
     /// A database works on a silent node
     Silence,
-    /// A database works beside a limping node
-    Limping,
+    /// A database works beside a fail-slow node
+    #[value(name = "limping")]
+    FailSlow,
     /// A database overwrites its pages on nearly full devices
     Aging,
     /// Each scenario in turn
@@ -49,7 +50,8 @@ pub enum RunStyle {
 const LONG_STYLES: [RunStyle; 12] = {
     use RunStyle::*;
     [
-        Silence, Limping, Aging, Limping, Outage, Scenario, Silence, Limping, Outage, Scenario, Outage, Heavy,
+        Silence, FailSlow, Aging, FailSlow, Outage, Scenario, Silence, FailSlow, Outage, Scenario, Outage,
+        Heavy,
     ]
 };
 
@@ -89,7 +91,7 @@ impl RunStyle {
             Self::Storm => 6,
             Self::Silence => silent_node::RIVALS.len() as u32,
             Self::Outage => 2,
-            Self::Heavy | Self::Limping | Self::Aging | Self::Scenario => 1,
+            Self::Heavy | Self::FailSlow | Self::Aging | Self::Scenario => 1,
         }
     }
 }
@@ -114,8 +116,8 @@ pub fn simulate(seed: u64, options: &Options) -> Report {
     };
     let scenario = options.scenario.or(dealt.filter(fits));
     let (nodes, without_data) = scenario.map(Scenario::nodes).unzip();
-    // This also selects the newest feature level. Older programs promise less to silent and limping nodes.
-    let newest = matches!(style, RunStyle::Silence | RunStyle::Limping).then(|| rng.random_range(0..5) / 3);
+    // This also selects the newest feature level. Older programs promise less to silent and fail-slow nodes.
+    let newest = matches!(style, RunStyle::Silence | RunStyle::FailSlow).then(|| rng.random_range(0..5) / 3);
     let limits = (style == RunStyle::Storm && scenario.is_none()).then(|| SmallLimits::random(&mut rng));
     trace::line(None, format_args!("the style is {style:?}"));
     let without_data = without_data.or(options.without_data).or(newest);
@@ -206,9 +208,9 @@ impl Run<'_> {
                 );
                 cluster.wait_until_sessions_work();
             }
-            RunStyle::Limping => {
-                let (fault, dir) = self.prepare_database(&limping::KINDS, turn);
-                limping::play(cluster, fault, &dir, turn % 4 == 3, &mut self.report);
+            RunStyle::FailSlow => {
+                let (fault, dir) = self.prepare_database(&fail_slow::KINDS, turn);
+                fail_slow::play(cluster, fault, &dir, turn % 4 == 3, &mut self.report);
             }
         }
         self.check(style == RunStyle::Outage);

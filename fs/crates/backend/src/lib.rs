@@ -225,7 +225,7 @@ pub trait Backend: Propose {
 
     /// Delays a write of `bytes` while writers would outrun the cleaner. Call it before the write is acknowledged, so
     /// that a later sync need not wait. `overwrites` says that the write begins before the end of its file.
-    async fn pace(&self, _bytes: u64, _overwrites: bool) {}
+    async fn limit_write_rate(&self, _bytes: u64, _overwrites: bool) {}
 
     /// Space for file data in the cluster, for statfs. Garbage counts as available.
     async fn space(&self) -> Result<ClusterSpace, BackendError>;

@@ -28,7 +28,7 @@ pub struct ClusterSpace {
     /// Exclusive locks stop last, because programs take them in order to remove files.
     pub takes_locks: bool,
     /// The rate to which each node slows its overwrites, until the cleaner has made room.
-    pub paced_bytes_per_s: Option<u64>,
+    pub overwrite_limit_bytes_per_s: Option<u64>,
 }
 
 impl ClusterSpace {
@@ -48,7 +48,7 @@ impl ClusterSpace {
             takes_overwrites: false,
             takes_changes: true,
             takes_locks: true,
-            paced_bytes_per_s: None,
+            overwrite_limit_bytes_per_s: None,
         }
     }
 

@@ -63,7 +63,7 @@ pub(super) struct Replication<'a> {
     expected: BTreeMap<NodeId, ExpectedCopies>,
     /// The time of the first copy on another node. Only slower ones are late: under load all copies take long, and
     /// stand-ins would add to that load.
-    pace: Option<Duration>,
+    copy_time: Option<Duration>,
     /// The time of this node's own copy.
     own_time: Option<Duration>,
     /// Dropping this cancels the copies.
@@ -91,7 +91,7 @@ impl<'a> Replication<'a> {
             tried: BTreeSet::new(),
             skipped: BTreeSet::new(),
             expected: BTreeMap::new(),
-            pace: None,
+            copy_time: None,
             own_time: None,
             copies: JoinSet::new(),
         }
@@ -281,7 +281,7 @@ impl<'a> Replication<'a> {
     fn next_late(&self) -> Option<(Instant, NodeId)> {
         // The first node of the chain may be the late one. The own copy alone is no measure, because it crosses no link.
         let usual = || Some(self.own_time?.max(*self.replicator.copy_time.lock()));
-        let patience = self.pace.or_else(usual)? + self.replicator.options.stand_in_after;
+        let patience = self.copy_time.or_else(usual)? + self.replicator.options.stand_in_after;
         self.expected
             .iter()
             .map(|(node, expected)| (expected.since + patience, *node))
@@ -296,8 +296,8 @@ impl<'a> Replication<'a> {
             Ok(nodes) => {
                 if node == self.replicator.node {
                     self.own_time = Some(self.begun.elapsed());
-                } else if self.pace.is_none() {
-                    self.set_pace(
+                } else if self.copy_time.is_none() {
+                    self.set_copy_time(
                         expected
                             .as_ref()
                             .map_or(self.begun, |expected| expected.since)
@@ -333,8 +333,8 @@ impl<'a> Replication<'a> {
         }
     }
 
-    fn set_pace(&mut self, time: Duration) {
-        self.pace = Some(time);
+    fn set_copy_time(&mut self, time: Duration) {
+        self.copy_time = Some(time);
         let mut usual = self.replicator.copy_time.lock();
         *usual = time
             .max(*usual * 7 / 8)

@@ -42,6 +42,6 @@ pub trait ChunkTransport: Send + Sync + 'static {
     async fn get(&self, from: NodeId, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, TransportError>;
     /// Which of `ids` the node has.
     async fn has(&self, on: NodeId, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, TransportError>;
-    /// `nodes` without the other nodes that are known to be unreachable or to limp, nearest first.
+    /// `nodes` without the other nodes that are known to be unreachable or fail-slow, nearest first.
     fn nearest(&self, nodes: &[NodeId]) -> Vec<NodeId>;
 }

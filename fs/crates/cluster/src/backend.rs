@@ -25,10 +25,10 @@ use super::client::leader_client::LeaderClient;
 use super::client::wire::WireError;
 use super::coalesce::Coalescer;
 use super::open_record::OpenRecord;
-use super::pacer::WritePacer;
 use super::proposer::Proposer;
 use super::session::{SessionKeeper, SessionState};
 use super::space::SpaceModel;
+use super::write_limiter::WriteRateLimiter;
 
 /// A chunk waits for the cleaner for at most this time.
 const CLEANER_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -46,8 +46,8 @@ pub struct NodeBackend {
     cluster: ClusterParts,
     opens: Arc<OpenRecord>,
     maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
-    write_pacer: WritePacer,
-    overwrite_pacer: WritePacer,
+    write_limiter: WriteRateLimiter,
+    overwrite_limiter: WriteRateLimiter,
     reads: Coalescer<Result<u64, WireError>>,
 }
 
@@ -81,8 +81,8 @@ impl NodeBackend {
             cluster: parts.cluster,
             opens: parts.opens,
             maintenance: parts.maintenance,
-            write_pacer: WritePacer::default(),
-            overwrite_pacer: WritePacer::default(),
+            write_limiter: WriteRateLimiter::default(),
+            overwrite_limiter: WriteRateLimiter::default(),
             reads,
         }
     }
@@ -299,17 +299,17 @@ impl Backend for NodeBackend {
         self.opens.note(ino);
     }
 
-    async fn pace(&self, bytes: u64, overwrites: bool) {
+    async fn limit_write_rate(&self, bytes: u64, overwrites: bool) {
         let rate = |on_device: fn(&DeviceRoom) -> Option<u64>| {
             let room = StoredSize(on_device(&self.space_model().ok()?.deciding()?)?);
             Some(self.chunks.store().expected_to_fill(room).0)
         };
         let write = self
-            .write_pacer
+            .write_limiter
             .admit(bytes, || rate(DeviceRoom::write_bytes_per_s_max));
         if overwrites {
             let rate = || rate(DeviceRoom::overwrite_bytes_per_s_max);
-            tokio::join!(write, self.overwrite_pacer.admit(bytes, rate));
+            tokio::join!(write, self.overwrite_limiter.admit(bytes, rate));
         } else {
             write.await;
         }

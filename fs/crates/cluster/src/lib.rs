@@ -5,6 +5,7 @@ pub mod checksums;
 pub mod client;
 mod coalesce;
 pub mod early_keep_alive;
+pub mod fail_slow;
 pub mod floor;
 pub mod forecast;
 pub mod former_members;
@@ -15,8 +16,6 @@ pub mod journal_check;
 pub mod leader;
 pub mod lease_client;
 pub mod open_record;
-pub mod pace;
-mod pacer;
 pub mod proposer;
 pub mod raft;
 mod sequence;
@@ -27,6 +26,7 @@ mod silent_peers;
 pub mod space;
 pub mod system_changes;
 mod view;
+mod write_limiter;
 
 use std::sync::Arc;
 

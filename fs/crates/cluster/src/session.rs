@@ -23,10 +23,10 @@ use super::ClusterParts;
 use super::client::leader_client::LeaderClient;
 use super::client::wire::WireError;
 use super::early_keep_alive::leases_to_report;
+use super::fail_slow::FailSlowDetector;
 use super::floor;
 use super::leader::leadership::{Decided, system_proposal};
 use super::lease_client::{LeaseHolderSlot, report_leases};
-use super::pace::PaceMeter;
 use super::sequence::SequenceNumbers;
 use super::view::ClusterView;
 
@@ -91,7 +91,7 @@ pub struct SessionKeeper {
     validity: watch::Sender<Option<Validity>>,
     /// Until when an earlier daemon could use its leases.
     inherited_validity: Moment,
-    pace: Arc<PaceMeter>,
+    fail_slow: Arc<FailSlowDetector>,
     holder: OnceLock<Arc<LeaseHolderSlot>>,
     /// At the last keep-alive, another node waited for a lease, and this node was far behind the log.
     is_late: AtomicBool,
@@ -120,7 +120,7 @@ impl SessionKeeper {
         listen: String,
         leader: Arc<LeaderClient>,
         stats: Arc<dyn StatsSource>,
-        pace: Arc<PaceMeter>,
+        fail_slow: Arc<FailSlowDetector>,
         earlier: Option<EarlierSession>,
     ) -> Self {
         let latest = parts.clock.monotonic() + LEASE_VALIDITY;
@@ -133,7 +133,7 @@ impl SessionKeeper {
             inherited_validity: earlier
                 .as_ref()
                 .map_or(latest, |earlier| earlier.leases.valid_until(latest)),
-            pace,
+            fail_slow,
             holder: OnceLock::new(),
             is_late: AtomicBool::new(false),
             stats,
@@ -221,8 +221,8 @@ impl SessionKeeper {
     /// Whether other nodes may wait for leases that this node cannot return in time.
     fn holds_others_up(&self) -> bool {
         let oldest_recall = || self.holder.get()?.status().oldest_recall;
-        let is_late =
-            self.pace.is_far_behind(self.meta.applied_index()) && oldest_recall() >= Some(LAGGING_RECALL_MAX);
+        let is_late = self.fail_slow.is_far_behind(self.meta.applied_index())
+            && oldest_recall() >= Some(LAGGING_RECALL_MAX);
         if !self.is_late.swap(is_late, Ordering::Relaxed) && is_late {
             tracing::warn!(
                 "this node stops its heartbeats, so that other nodes get its files: it is far behind the log"
@@ -492,7 +492,7 @@ impl SessionKeeper {
             applied_index: self.meta.applied_index(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             stats: (!is_starting).then(|| self.stats.stats()),
-            pace: (!is_starting).then(|| self.pace.report(self.meta.applied_index())),
+            progress: (!is_starting).then(|| self.fail_slow.report(self.meta.applied_index())),
             listen: self.listen.clone(),
             feature_level: if reports_level {
                 self.stats.feature_level()
@@ -516,7 +516,7 @@ impl SessionKeeper {
             Ok(response) => {
                 tracing::trace!(rule = "keep-alive answered", is_alive = response.alive);
                 let view = self.view.borrow().updated(response.nodes, self.clock.monotonic());
-                self.pace.note_view(&view);
+                self.fail_slow.note_view(&view);
                 self.view.send_replace(Arc::new(view));
                 if response.alive && !is_starting {
                     self.validity.send_replace(Some((session, sent + LEASE_VALIDITY)));

@@ -100,7 +100,7 @@ impl SpaceModel {
             takes_overwrites: do_enough(|room| room.takes_overwrites),
             takes_changes: do_enough(|room| room.takes_changes),
             takes_locks: do_enough(|room| room.takes_locks),
-            paced_bytes_per_s: self.deciding().and_then(|room| room.overwrite_bytes_per_s_max()),
+            overwrite_limit_bytes_per_s: self.deciding().and_then(|room| room.overwrite_bytes_per_s_max()),
         }
     }
 

@@ -9,7 +9,7 @@ use bramble_proto::{MemberState, NodeStats};
 use raftstore::clock::Moment;
 use raftstore::meta::NodeId;
 
-use super::pace::PaceVerdict;
+use super::fail_slow::FailSlowVerdict;
 use super::space::DeviceReport;
 
 /// A node counts as down if the leader has not heard from it for this time.
@@ -20,7 +20,7 @@ const DOWN_AFTER_MS: u64 = 6000;
 pub struct ClusterView {
     /// One report for each member.
     pub nodes: Vec<MemberState>,
-    pub pace: PaceVerdict,
+    pub fail_slow: FailSlowVerdict,
     /// When they arrived; `None` before the first answer.
     pub at: Option<Moment>,
     /// Since when the reports say that the leader has never heard from a node.
@@ -49,7 +49,7 @@ impl ClusterView {
             }
         }
         Self {
-            pace: PaceVerdict::of(&nodes),
+            fail_slow: FailSlowVerdict::of(&nodes),
             nodes,
             at: Some(now),
             unheard_since,

@@ -89,7 +89,7 @@ pub(super) struct SpaceAccount {
     /// The growth of small files since the cluster is full, less what programs have removed since.
     borrowed_bytes: u64,
     /// When the borrowed writes so far would end at [`BORROWED_BYTES_PER_S`].
-    paced_until: Moment,
+    limited_until: Moment,
     /// What statfs offered at the last refusal, unless room has appeared since. Further calls do not wait for reports.
     refused_at_bytes: Option<u64>,
     /// When a program of this node has last copied bytes out of a snapshot.
@@ -145,8 +145,8 @@ impl SpaceAccount {
     /// How long a borrowed write of `len` bytes must wait. After a pause, the whole allowance passes at once.
     fn borrowing_delay(&mut self, len: u64, now: Moment) -> Duration {
         let time_of = |bytes: u64| Duration::from_micros(bytes * 1_000_000 / BORROWED_BYTES_PER_S);
-        self.paced_until = self.paced_until.max(now) + time_of(len);
-        self.paced_until.since(now + time_of(BORROWED_BYTES_MAX))
+        self.limited_until = self.limited_until.max(now) + time_of(len);
+        self.limited_until.since(now + time_of(BORROWED_BYTES_MAX))
     }
 }
 
@@ -261,8 +261,8 @@ impl Vfs {
     }
 
     /// The rate to which this node slows overwrites now.
-    pub async fn paced_bytes_per_s(&self) -> Result<Option<u64>, FsError> {
-        Ok(self.backend.space().await?.paced_bytes_per_s)
+    pub async fn overwrite_limit_bytes_per_s(&self) -> Result<Option<u64>, FsError> {
+        Ok(self.backend.space().await?.overwrite_limit_bytes_per_s)
     }
 
     /// ENOSPC unless a new name or attribute of `len` bytes fits. The rest of the devices is a

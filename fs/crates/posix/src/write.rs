@@ -82,7 +82,7 @@ impl Vfs {
         }
         self.check_write_space(request.ino, request.offset, len).await?;
         let overwrites = !request.append && self.size(request.ino).is_ok_and(|size| request.offset < size);
-        self.backend.pace(len, overwrites).await;
+        self.backend.limit_write_rate(len, overwrites).await;
         if let Some(inode) = self.backend.reader().inode(request.ino)? {
             self.drop_capability(&inode).await?;
         }

@@ -185,8 +185,8 @@ pub struct ClusterStatus {
     #[serde(default)]
     pub free_bytes: Option<u64>,
     /// The rate to which each node slows overwrites, until the cleaner has made room. Mostly `null`.
-    #[serde(default)]
-    pub paced_bytes_per_s: Option<u64>,
+    #[serde(default, rename = "paced_bytes_per_s")]
+    pub overwrite_limit_bytes_per_s: Option<u64>,
     /// Bytes that files have allocated and not written. `free_bytes` does not include them.
     #[serde(default)]
     pub reserved_bytes: u64,

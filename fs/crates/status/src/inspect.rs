@@ -394,11 +394,13 @@ impl Inspector {
             let knows_placement = report.is_some_and(|report| report.applied_index >= placed_at);
             let has_device = temporary(&member.name).is_none();
             let mut node_report = probed.remove(id).flatten();
-            let limp = view.pace.limping.get(id);
-            let cut_from = members.iter().filter(|(other, _)| view.pace.is_cut(*id, **other));
+            let slow = view.fail_slow.slow_nodes.get(id);
+            let cut_from = members
+                .iter()
+                .filter(|(other, _)| view.fail_slow.is_cut(*id, **other));
             MemberStatus {
-                is_slow: limp.is_some(),
-                slow_link_bits_per_s: limp.and_then(|limp| limp.link_bits_per_s),
+                is_slow: slow.is_some(),
+                slow_link_bits_per_s: slow.and_then(|slow| slow.link_bits_per_s),
                 cut_from: cut_from.map(|(_, other)| other.name.clone()).collect(),
                 role: role.to_owned(),
                 // Its temporary node answers at its address.
@@ -442,7 +444,7 @@ impl Inspector {
             leader: leader.map(|leader| leader.name.clone()),
             quorum: waiting_for.is_none(),
             free_bytes: parts.space.free_bytes().filter(|_| waiting_for.is_none()),
-            paced_bytes_per_s: parts.space.paced_bytes_per_s(),
+            overwrite_limit_bytes_per_s: parts.space.overwrite_limit_bytes_per_s(),
             reserved_bytes: reader.claimed_bytes().unwrap_or(0),
             waiting_for,
             full_devices: full_devices(&nodes),
@@ -565,8 +567,8 @@ impl Inspector {
             repaired: chunks.repaired_chunks,
             remote_reads: chunks.remote_reads,
             pending: repair.pending(),
-            repair_bytes_per_s: repair.pace().map_or(0, |(bytes_per_s, _)| bytes_per_s),
-            repair_left_s: repair.pace().map(|(_, left)| left.as_secs()),
+            repair_bytes_per_s: repair.rate().map_or(0, |(bytes_per_s, _)| bytes_per_s),
+            repair_left_s: repair.rate().map(|(_, left)| left.as_secs()),
             scrub: self.parts.maintenance.scrub_progress(),
         }
     }
@@ -660,7 +662,7 @@ fn member_status(
         name: member.name.clone(),
         listen: member.listen.clone(),
         lag_entries: heard.map(|report| newest.saturating_sub(report.applied_index)),
-        lag_ms: heard.and_then(|report| Some(report.pace.as_ref()?.lag_ms)),
+        lag_ms: heard.and_then(|report| Some(report.progress.as_ref()?.lag_ms)),
         silent_ms: heard
             .and_then(|report| report.silent_ms)
             .map(|silent| silent.saturating_add(since)),

@@ -23,8 +23,8 @@ pub enum FaultTolerance {
 
 impl ClusterStatus {
     /// Says that the nodes slow writers down, while they do.
-    pub(crate) fn pacing(&self) -> Option<String> {
-        let rate = human_bytes(self.paced_bytes_per_s?);
+    pub(crate) fn rate_limit_text(&self) -> Option<String> {
+        let rate = human_bytes(self.overwrite_limit_bytes_per_s?);
         Some(format!(
             "Until garbage is freed, each node slows overwrites to {rate}/s."
         ))
@@ -56,12 +56,12 @@ impl ClusterStatus {
             });
         }
         // A commit needs a majority that keeps up, and whose nodes reach each other.
-        let is_impaired =
+        let is_slow_or_cut =
             |node: &&MemberStatus| node.is_slow || node.cut_from.iter().any(|other| *other < node.name);
-        let impaired: Vec<_> = reachable.iter().copied().filter(is_impaired).collect();
-        let may_fail = may_fail.saturating_sub(impaired.len());
+        let slow_or_cut: Vec<_> = reachable.iter().copied().filter(is_slow_or_cut).collect();
+        let may_fail = may_fail.saturating_sub(slow_or_cut.len());
         if may_fail == 0 {
-            return FaultTolerance::None(format!("{} is slow, or has a bad link", names(&impaired)));
+            return FaultTolerance::None(format!("{} is slow, or has a bad link", names(&slow_or_cut)));
         }
         // The node that fails may have the only copy of a chunk that another node has yet to copy.
         let copying: Vec<_> = self
@@ -155,11 +155,11 @@ impl Status {
             FaultTolerance::None(_) if away => "NO other node may fail now.".to_owned(),
             FaultTolerance::None(_) => "NO node may fail now.".to_owned(),
         };
-        let pacing = cluster
-            .pacing()
+        let rate_limit = cluster
+            .rate_limit_text()
             .map(|text| format!(" {text}"))
             .unwrap_or_default();
-        Some(format!("{files} {usable}. {tolerance}{pacing}"))
+        Some(format!("{files} {usable}. {tolerance}{rate_limit}"))
     }
 }
 
@@ -231,12 +231,12 @@ mod tests {
     }
 
     #[test]
-    fn names_the_pacing() {
+    fn names_the_rate_limit() {
         let mut status = Status {
             cluster: cluster(3),
             ..Status::default()
         };
-        (status.node.mounted, status.cluster.paced_bytes_per_s) = (true, Some(256 << 10));
+        (status.node.mounted, status.cluster.overwrite_limit_bytes_per_s) = (true, Some(256 << 10));
         let state = status.state().unwrap();
         assert!(state.ends_with("slows overwrites to 256 KiB/s."), "{state}");
     }

@@ -748,8 +748,8 @@ impl Backend for LeasedBackend {
         self.shared.inner.announce_open(ino, writes).await;
     }
 
-    async fn pace(&self, bytes: u64, overwrites: bool) {
-        self.shared.inner.pace(bytes, overwrites).await;
+    async fn limit_write_rate(&self, bytes: u64, overwrites: bool) {
+        self.shared.inner.limit_write_rate(bytes, overwrites).await;
     }
 
     async fn space(&self) -> Result<ClusterSpace, BackendError> {

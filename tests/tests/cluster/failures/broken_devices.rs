@@ -120,7 +120,7 @@ fn programs_keep_their_locks_while_a_temporary_node_catches_up() {
     held.lock().unwrap();
     let wanted = other.open("rows");
     // Known defect: at 1 Mbit/s the probes time out, and each change of the leader begins the snapshot again
-    // (docs/design/limping.md). So this link is faster.
+    // (docs/design/fail-slow.md). So this link is faster.
     cluster.network().slow_down(victim, "5mbit");
     let broken_at = Instant::now();
     let _image = cluster.break_device(victim);

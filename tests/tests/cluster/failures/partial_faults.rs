@@ -1,7 +1,7 @@
 //! Faults between a node that is well and one that is dead.
 
 mod compared;
-mod limping;
+mod fail_slow;
 mod looks;
 mod services;
 

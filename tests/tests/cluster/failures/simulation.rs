@@ -27,8 +27,8 @@ fn simulate_rounds(seed: u64, rounds: u32, options: &[&str]) -> (String, String)
 #[test]
 fn one_seed_gives_one_run_to_the_last_message() {
     let seed = Seed::new().value;
-    let pace = brief_or_full(&["--style=storm"], &["--style=heavy"]).as_slice();
-    let simulate = |seed, options: &[&str]| simulate(seed, &[pace, options].concat());
+    let style = brief_or_full(&["--style=storm"], &["--style=heavy"]).as_slice();
+    let simulate = |seed, options: &[&str]| simulate(seed, &[style, options].concat());
     let (trace, report) = simulate(seed, &["--trace"]);
     assert!(
         trace.contains("begins: Fault") && report.contains("digest"),

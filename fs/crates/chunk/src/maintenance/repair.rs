@@ -77,7 +77,7 @@ impl RepairProgress {
     /// Bytes per second so far, and how long the rest takes at this rate; `None` if that is not known yet, or
     /// nothing is missing.
     #[must_use]
-    pub fn pace(&self) -> Option<(u64, Duration)> {
+    pub fn rate(&self) -> Option<(u64, Duration)> {
         let seconds = self.since?.elapsed().as_secs_f64();
         if seconds <= 0.0 || self.fetched == 0 || self.pending() == 0 {
             return None;

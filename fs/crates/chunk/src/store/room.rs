@@ -12,13 +12,13 @@ const PACK_BYTES_MIN: u64 = 4 << 20;
 /// A device is short of room when it has this many bytes of garbage for each spare byte.
 const SHORT_GARBAGE_FACTOR: f64 = 2.0;
 /// Here the cleaner reaches its full speed, and writers begin to slow down.
-const PACED_GARBAGE_FACTOR: f64 = 3.0;
+const RATE_LIMIT_GARBAGE_FACTOR: f64 = 3.0;
 /// A device is also short of room when programs can write fewer packs than this.
 const SHORT_PACKS: u64 = 4;
 const EXHAUSTED_PACKS: u64 = 2;
 /// Slowed writers would need this time to use up the spare bytes. Reports of other nodes are seconds old.
-const PACING_HORIZON_S: f64 = 30.0;
-const PACED_BYTES_PER_S_MIN: u64 = 256 << 10;
+const RATE_LIMIT_HORIZON_S: f64 = 30.0;
+const RATE_LIMIT_BYTES_PER_S_MIN: u64 = 256 << 10;
 /// No writer waits for less garbage than this.
 const AWAITED_BYTES_MIN: u64 = 1 << 20;
 
@@ -184,7 +184,7 @@ impl DeviceRoom {
             return 1.0;
         }
         let factor = self.garbage_bytes as f64 / self.slack_bytes.max(1) as f64;
-        ((factor - SHORT_GARBAGE_FACTOR) / (PACED_GARBAGE_FACTOR - SHORT_GARBAGE_FACTOR)).clamp(0.0, 1.0)
+        ((factor - SHORT_GARBAGE_FACTOR) / (RATE_LIMIT_GARBAGE_FACTOR - SHORT_GARBAGE_FACTOR)).clamp(0.0, 1.0)
     }
 
     #[must_use]
@@ -219,9 +219,9 @@ impl DeviceRoom {
 
     fn rate_for(&self, spare_bytes: u64) -> Option<u64> {
         let spare = spare_bytes as f64;
-        let lag = 1.0 - spare * PACED_GARBAGE_FACTOR / self.garbage_bytes as f64;
+        let lag = 1.0 - spare * RATE_LIMIT_GARBAGE_FACTOR / self.garbage_bytes as f64;
         (self.is_worth_waiting() && lag > 0.0)
-            .then(|| ((spare / PACING_HORIZON_S / lag) as u64).max(PACED_BYTES_PER_S_MIN))
+            .then(|| ((spare / RATE_LIMIT_HORIZON_S / lag) as u64).max(RATE_LIMIT_BYTES_PER_S_MIN))
     }
 }
 
@@ -300,7 +300,7 @@ mod tests {
                 last = rate;
             }
         }
-        assert_eq!(last, PACED_BYTES_PER_S_MIN);
+        assert_eq!(last, RATE_LIMIT_BYTES_PER_S_MIN);
     }
 
     #[test]
@@ -315,7 +315,7 @@ mod tests {
                 .overwrite_bytes_per_s_max()
         };
         for garbage_gib in 11..60 {
-            assert_eq!(rate(20, garbage_gib, true), Some(PACED_BYTES_PER_S_MIN));
+            assert_eq!(rate(20, garbage_gib, true), Some(RATE_LIMIT_BYTES_PER_S_MIN));
             assert_eq!(rate(20, garbage_gib, false), None);
         }
         assert_eq!(rate(10, 5, true), None, "live data has taken that room");

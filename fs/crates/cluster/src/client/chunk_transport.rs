@@ -19,7 +19,7 @@ use super::directory::Directory;
 use super::peers::{Lane, MESSAGE_BYTES_MAX, Peers};
 use super::wire::WireError;
 use crate::ClusterParts;
-use crate::pace::PaceMeter;
+use crate::fail_slow::FailSlowDetector;
 
 /// A node that takes longer to store or send a chunk counts as unreachable.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,20 +32,20 @@ pub struct GrpcChunkTransport {
     peers: Arc<Peers>,
     directory: Arc<Directory>,
     clock: Arc<dyn Clock>,
-    pace: Arc<PaceMeter>,
+    fail_slow: Arc<FailSlowDetector>,
     /// When each unreachable node was last called.
     unreachable: Mutex<HashMap<NodeId, Moment>>,
 }
 
 impl GrpcChunkTransport {
     #[must_use]
-    pub fn new(parts: ClusterParts, pace: Arc<PaceMeter>) -> Self {
+    pub fn new(parts: ClusterParts, fail_slow: Arc<FailSlowDetector>) -> Self {
         Self {
             id: parts.id,
             peers: parts.peers,
             directory: parts.directory,
             clock: parts.clock,
-            pace,
+            fail_slow,
             unreachable: Mutex::default(),
         }
     }
@@ -133,7 +133,7 @@ impl ChunkTransport for GrpcChunkTransport {
             frees_journal: origin == ChunkOrigin::Journal,
         };
         let response = self.call(to, Some(id), client.put(request)).await?;
-        self.pace.note_traffic(to, bytes);
+        self.fail_slow.note_traffic(to, bytes);
         Ok(response.durable)
     }
 
@@ -151,7 +151,7 @@ impl ChunkTransport for GrpcChunkTransport {
                 "the data was damaged in transit".into(),
             ));
         }
-        self.pace.note_traffic(from, response.data.len());
+        self.fail_slow.note_traffic(from, response.data.len());
         Ok(response.data)
     }
 
@@ -173,7 +173,7 @@ impl ChunkTransport for GrpcChunkTransport {
                 .is_none_or(|at| now.since(*at) >= UNREACHABLE_FOR)
         };
         let mut near: Vec<NodeId> = nodes.iter().copied().filter(reachable).collect();
-        near.retain(|node| *node == self.id || !self.pace.limps(*node));
+        near.retain(|node| *node == self.id || !self.fail_slow.is_slow(*node));
         // This node comes first; all others are equally near.
         near.sort_by_key(|node| *node != self.id);
         near

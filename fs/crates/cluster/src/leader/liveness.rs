@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_base::timing::{REQUESTS_REPEATED_WITHIN, SILENT_AFTER, SUSPECT_AFTER};
-use bramble_proto::{KeepAliveRequest, MemberState, NodePace, NodeStats};
+use bramble_proto::{KeepAliveRequest, MemberState, NodeProgress, NodeStats};
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::clock::{Clock, Moment};
 use raftstore::meta::{NodeId, SessionId};
@@ -31,7 +31,7 @@ pub struct LastKeepAlive {
     pub version: String,
     /// Memory and device, as last reported. The capacity is 0 if the node has reported nothing.
     pub stats: NodeStats,
-    pub pace: Option<NodePace>,
+    pub progress: Option<NodeProgress>,
     /// The address on which it listens.
     pub listen: String,
     /// The highest feature level that its program supports. 0 until that program has mounted the filesystem.
@@ -139,7 +139,7 @@ impl Liveness {
                 chunks_complete: false,
                 ..before.map(|last| last.stats).unwrap_or_default()
             }),
-            pace: request.pace.clone(),
+            progress: request.progress.clone(),
             listen: if is_taken {
                 String::new()
             } else {
@@ -350,7 +350,7 @@ impl Liveness {
                 applied_index: last.applied_index,
                 version: last.version.clone(),
                 stats: Some(last.stats).filter(|stats| !last.is_starting || stats.capacity_bytes > 0),
-                pace: last.pace.clone(),
+                progress: last.progress.clone(),
                 silent_ms: u64::try_from(now.since(last.at).as_millis()).ok(),
             },
         };

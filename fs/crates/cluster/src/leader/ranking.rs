@@ -16,7 +16,7 @@ pub(super) struct LeaderRank {
     /// Its device hangs or is full.
     pub(super) is_failing: bool,
     pub(super) is_draining: bool,
-    pub(super) limps: bool,
+    pub(super) is_slow: bool,
     pub(super) cut_links: usize,
     /// Its device is usually the slowest.
     pub(super) is_without_data: bool,
@@ -37,7 +37,7 @@ impl LeaderRank {
         (self < leader).then_some(
             if (self.is_failing, self.is_draining) != (leader.is_failing, leader.is_draining) {
                 Advantage::Urgent
-            } else if (self.limps, self.cut_links) != (leader.limps, leader.cut_links) {
+            } else if (self.is_slow, self.cut_links) != (leader.is_slow, leader.cut_links) {
                 Advantage::Measured
             } else {
                 Advantage::Role
@@ -98,7 +98,10 @@ mod tests {
             is_without_data: true,
             ..good
         };
-        let limping = LeaderRank { limps: true, ..good };
+        let slow = LeaderRank {
+            is_slow: true,
+            ..good
+        };
         let draining = LeaderRank {
             is_draining: true,
             ..good
@@ -109,11 +112,11 @@ mod tests {
         };
         for (candidate, leader, advantage) in [
             (good, witness, Some(Advantage::Role)),
-            (witness, limping, Some(Advantage::Measured)),
-            (limping, draining, Some(Advantage::Urgent)),
+            (witness, slow, Some(Advantage::Measured)),
+            (slow, draining, Some(Advantage::Urgent)),
             (draining, failing, Some(Advantage::Urgent)),
-            (limping, witness, None),
-            (limping, limping, None),
+            (slow, witness, None),
+            (slow, slow, None),
             (draining, draining, None),
         ] {
             assert_eq!(

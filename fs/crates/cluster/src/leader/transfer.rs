@@ -11,7 +11,7 @@ use raftstore::meta::NodeId;
 
 use super::ranking::{Advantage, HandOverBrake, LeaderRank};
 use super::reconcile::membership_view;
-use crate::pace::PaceVerdict;
+use crate::fail_slow::FailSlowVerdict;
 use crate::{ClusterParts, raft};
 
 /// What only this node knows about its fitness as the leader.
@@ -83,11 +83,11 @@ impl LeadershipTransfer {
             leadership,
             ..
         } = &self.parts;
-        let (liveness, pace) = (leadership.liveness(), PaceVerdict::of(&leadership.reports()));
+        let (liveness, fail_slow) = (leadership.liveness(), FailSlowVerdict::of(&leadership.reports()));
         let without_data = roles::nodes_without_data(&meta.reader()).unwrap_or_default();
         let rank = |node| LeaderRank {
-            limps: pace.limping.contains_key(&node),
-            cut_links: pace.cut_links(node),
+            is_slow: fail_slow.slow_nodes.contains_key(&node),
+            cut_links: fail_slow.cut_links(node),
             is_without_data: without_data.contains(&node),
             ..LeaderRank::default()
         };

@@ -175,7 +175,7 @@ proptest! {
                 *device = sized(room.capacity_bytes >> 20, room.free_bytes() >> 20, 0);
             }
         }
-        prop_assert_eq!(model.space(), ClusterSpace { paced_bytes_per_s: None, ..before });
+        prop_assert_eq!(model.space(), ClusterSpace { overwrite_limit_bytes_per_s: None, ..before });
     }
 
     #[test]

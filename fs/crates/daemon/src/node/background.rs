@@ -56,7 +56,7 @@ pub(crate) fn start(
     tasks.spawn_boxed(Reaper::new(shared.cluster(), Arc::clone(open_files) as Arc<dyn OpenFiles>).run());
     tasks.spawn_boxed(SessionWatch::new(shared.cluster()).run());
     let cluster = shared.cluster();
-    tasks.spawn_boxed(Arc::clone(&shared.pace).run(cluster.directory, cluster.peers));
+    tasks.spawn_boxed(Arc::clone(&shared.fail_slow).run(cluster.directory, cluster.peers));
     let limits = store.config.limits.clone();
     let housekeeping = Housekeeping {
         raft: shared.raft.clone(),

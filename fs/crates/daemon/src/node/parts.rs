@@ -20,9 +20,9 @@ use bramble_cluster::client::leader_client::LeaderClient;
 use bramble_cluster::client::peers::Peers;
 use bramble_cluster::client::raft_network::Network;
 use bramble_cluster::client::transfers::Transfers;
+use bramble_cluster::fail_slow::{FailSlowDetector, InterfaceCounter};
 use bramble_cluster::leader::leadership::Leadership;
 use bramble_cluster::open_record::OpenRecord;
-use bramble_cluster::pace::{InterfaceCounter, PaceMeter};
 use bramble_cluster::proposer::Proposer;
 use bramble_cluster::raft::{self, Raft};
 use bramble_cluster::session::SessionKeeper;
@@ -62,7 +62,7 @@ pub(crate) struct NodeParts {
     pub(crate) journal: Arc<Journal>,
     pub(crate) leader: Arc<LeaderClient>,
     pub(crate) session: Arc<SessionKeeper>,
-    pub(crate) pace: Arc<PaceMeter>,
+    pub(crate) fail_slow: Arc<FailSlowDetector>,
     pub(crate) opens: Arc<OpenRecord>,
     pub(crate) chunks: Arc<ChunkReplicator>,
     pub(crate) device: Option<DeviceSpeed>,
@@ -145,7 +145,7 @@ pub(crate) fn build(
         Arc::clone(&clock),
     ));
     let checksums = Arc::<MetaChecksums>::default();
-    let pace = Arc::new(PaceMeter::new(
+    let fail_slow = Arc::new(FailSlowDetector::new(
         id,
         Arc::clone(&clock),
         interface_counter(store, environment),
@@ -177,13 +177,13 @@ pub(crate) fn build(
             checksums: Arc::clone(&checksums),
             weight: Default::default(),
         }),
-        Arc::clone(&pace),
+        Arc::clone(&fail_slow),
         environment
             .earlier
             .as_ref()
             .and_then(|earlier| earlier.session.clone()),
     ));
-    let transport = GrpcChunkTransport::new(cluster.clone(), Arc::clone(&pace));
+    let transport = GrpcChunkTransport::new(cluster.clone(), Arc::clone(&fail_slow));
     let chunks = ChunkReplicator::new(
         ReplicatorParts {
             node: id,
@@ -199,7 +199,7 @@ pub(crate) fn build(
         journal: Arc::clone(&storage.journal),
         leader,
         session,
-        pace,
+        fail_slow,
         opens: Arc::new(OpenRecord::new(Arc::clone(&clock))),
         chunks,
         device,

@@ -5,6 +5,7 @@ mod address;
 mod backups;
 mod cluster;
 mod devices;
+pub(crate) mod fail_slow;
 mod failures;
 mod finding;
 #[cfg(test)]
@@ -12,7 +13,6 @@ mod generated;
 mod kinds;
 mod machines;
 mod nodes;
-pub(crate) mod pace;
 mod services;
 #[cfg(test)]
 mod sites_tests;
@@ -60,7 +60,7 @@ impl Status {
         }
         findings.extend(self.machine_findings());
         if has_quorum {
-            findings.extend(pace::all(self));
+            findings.extend(fail_slow::all(self));
             findings.extend(swarm::all(&self.cluster));
             findings.extend(services::all(&self.cluster));
             findings.extend(address::all(&self.cluster));

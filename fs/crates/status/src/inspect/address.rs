@@ -19,18 +19,18 @@ impl Inspector {
         }
     }
 
-    /// Whether this node lags, and most nodes do not limp. If all refused the address, no site would answer.
+    /// Whether this node lags, and most nodes are not fail-slow. If all refused the address, no site would answer.
     fn has_better_peers(&self) -> bool {
         let view = self.parts.session.view().borrow().clone();
         let is_better = |node: &&MemberState| {
             view.is_heard(node)
-                && !view.pace.limping.contains_key(&node.node_id)
+                && !view.fail_slow.slow_nodes.contains_key(&node.node_id)
                 && node.stats.is_some_and(|stats| !stats.draining)
         };
         // A slow probe alone is no reason: a move of the address would break each download.
         let own = view.nodes.iter().find(|node| node.node_id == self.parts.id);
-        own.and_then(|own| own.pace.as_ref())
-            .is_some_and(|pace| pace.lags)
+        own.and_then(|own| own.progress.as_ref())
+            .is_some_and(|progress| progress.lags)
             && view.nodes.iter().filter(is_better).count() > view.nodes.len() / 2
     }
 }

@@ -10,7 +10,7 @@ use super::counts::{CALL_EFFORT, READ_BYTE_EFFORT, SYNC_EFFORT};
 use super::text::{human_rate, shortened};
 use super::view::{BUSY_PERCENT_MIN, LoadView, VolumeLoad};
 use crate::document::Status;
-use crate::findings::pace;
+use crate::findings::fail_slow;
 
 /// Less work than one sync a second slows nobody.
 const NOTABLE_EFFORT_PER_S: f64 = SYNC_EFFORT;
@@ -38,8 +38,8 @@ pub(super) fn answer(status: &Status, view: &LoadView) -> Vec<String> {
     let no_quorum = "Programs wait, because the cluster has no majority. `bramble status` says what to do.";
     let causes = [
         (!status.cluster.quorum).then(|| no_quorum.to_owned()),
-        pace::all(status).next().map(|finding| finding.text),
-        status.cluster.pacing(),
+        fail_slow::all(status).next().map(|finding| finding.text),
+        status.cluster.rate_limit_text(),
         other_program(view),
         slow_device(status, view),
         view.contention.as_ref().map(fight),

@@ -20,16 +20,16 @@ use tokio::task::{JoinError, spawn_blocking};
 use super::files::{self, DeletedFile, FilesUse};
 use super::growth::GrowthHistory;
 use super::parts::DeviceParts;
-use super::reading::{Reading, ReadingPace};
+use super::reading::{Reading, ReadingSchedule};
 use crate::outlook::WRITE_BYTES_MAX;
 use crate::wear::WearRecorder;
 
-const STORE_PACE: ReadingPace = ReadingPace {
+const STORE_SCHEDULE: ReadingSchedule = ReadingSchedule {
     first_after: Duration::ZERO,
     interval: Duration::from_secs(600),
     pause_factor: 20,
 };
-const SNAPSHOTS_PACE: ReadingPace = ReadingPace {
+const SNAPSHOTS_SCHEDULE: ReadingSchedule = ReadingSchedule {
     // The chunk store counts its garbage first.
     first_after: Duration::from_secs(300),
     interval: Duration::from_secs(3600),
@@ -89,9 +89,9 @@ impl SpaceMeter {
     pub async fn keep_measured(self: Arc<Self>) {
         tokio::join!(
             self.store
-                .keep_measured(STORE_PACE, || self.on_thread(Self::read_store)),
+                .keep_measured(STORE_SCHEDULE, || self.on_thread(Self::read_store)),
             self.snapshots_bytes
-                .keep_measured(SNAPSHOTS_PACE, || self.count_snapshots()),
+                .keep_measured(SNAPSHOTS_SCHEDULE, || self.count_snapshots()),
             self.keep_history()
         );
     }
@@ -158,8 +158,8 @@ impl SpaceMeter {
         matches!(measured, Some(Ok(bytes)) if bytes < WRITE_BYTES_MAX)
     }
 
-    pub(crate) fn paced_bytes_per_s(&self) -> Option<u64> {
-        tokio::task::unconstrained(self.vfs()?.paced_bytes_per_s())
+    pub(crate) fn overwrite_limit_bytes_per_s(&self) -> Option<u64> {
+        tokio::task::unconstrained(self.vfs()?.overwrite_limit_bytes_per_s())
             .now_or_never()?
             .ok()?
     }
@@ -225,7 +225,7 @@ impl SpaceMeter {
             if let Err(error) = self.on_thread(Self::add_sample).await {
                 tracing::warn!(%error, "cannot save the sizes of the volumes");
             }
-            tokio::time::sleep(STORE_PACE.interval).await;
+            tokio::time::sleep(STORE_SCHEDULE.interval).await;
         }
     }
 

@@ -16,7 +16,7 @@ pub(super) struct Reading<T> {
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct ReadingPace {
+pub(super) struct ReadingSchedule {
     pub(super) first_after: Duration,
     pub(super) interval: Duration,
     /// A measurement is followed by a pause of this many times its duration, however many requests arrive.
@@ -45,18 +45,18 @@ impl<T> Reading<T> {
 
     pub(super) async fn keep_measured<E: Display, F: Future<Output = Result<T, E>>>(
         &self,
-        pace: ReadingPace,
+        schedule: ReadingSchedule,
         measure: impl Fn() -> F,
     ) {
-        let (started, mut delay) = (Instant::now(), pace.first_after);
+        let (started, mut delay) = (Instant::now(), schedule.first_after);
         loop {
             let _ = timeout(delay, self.wanted.notified()).await;
             let begun = Instant::now();
             let log = |error: E| tracing::debug!(%error, "cannot measure the use of the device");
             self.value.send_replace(measure().await.map_err(log).ok());
-            sleep((begun.elapsed() * pace.pause_factor).min(pace.interval)).await;
+            sleep((begun.elapsed() * schedule.pause_factor).min(schedule.interval)).await;
             // A new node still creates files of its store, which an old reading would give to other programs.
-            delay = started.elapsed().clamp(INTERVAL_MIN, pace.interval);
+            delay = started.elapsed().clamp(INTERVAL_MIN, schedule.interval);
         }
     }
 }

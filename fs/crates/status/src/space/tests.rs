@@ -5,7 +5,7 @@ use bramble_base::human::{DAY_S, HOUR_S};
 use tokio::time::{Instant, sleep};
 
 use super::growth::{FileSizes, GrowthHistory};
-use super::reading::{Reading, ReadingPace};
+use super::reading::{Reading, ReadingSchedule};
 use super::*;
 use crate::testing::{report_of, switch_off, three};
 use crate::{CopiesStatus, Status};
@@ -159,7 +159,7 @@ fn the_history_covers_a_week_with_one_sample_a_day() {
 #[tokio::test(start_paused = true)]
 async fn requests_neither_wait_for_a_slow_device_nor_keep_it_busy() {
     let (reading, count) = (Reading::new(), std::cell::Cell::new(0));
-    let pace = ReadingPace {
+    let schedule = ReadingSchedule {
         first_after: Duration::ZERO,
         interval: Duration::from_secs(600),
         pause_factor: 20,
@@ -177,7 +177,7 @@ async fn requests_neither_wait_for_a_slow_device_nor_keep_it_busy() {
         }
     };
     tokio::select! {
-        () = reading.keep_measured(pace, measure) => {}
+        () = reading.keep_measured(schedule, measure) => {}
         () = ask => {}
     }
     assert_eq!(reading.get(|count| *count), Some(3));
@@ -190,7 +190,7 @@ async fn a_new_node_measures_more_often() {
         Instant::now(),
         std::cell::RefCell::new(Vec::new()),
     );
-    let pace = ReadingPace {
+    let schedule = ReadingSchedule {
         first_after: Duration::ZERO,
         interval: Duration::from_secs(100),
         pause_factor: 20,
@@ -199,7 +199,7 @@ async fn a_new_node_measures_more_often() {
         times_s.borrow_mut().push(started.elapsed().as_secs());
         Ok::<_, Infallible>(())
     };
-    let _ = tokio::time::timeout(Duration::from_secs(350), reading.keep_measured(pace, measure)).await;
+    let _ = tokio::time::timeout(Duration::from_secs(350), reading.keep_measured(schedule, measure)).await;
     assert_eq!(times_s.into_inner(), [0, 15, 30, 60, 120, 220, 320]);
 }
 

@@ -40,8 +40,8 @@ fn a_wordpress_moves_from_glusterfs_and_back() {
     let (mut posts, stopped_at) = std::thread::scope(|scope| {
         let author = scope.spawn(|| {
             let numbers = (1..5000).take_while(|_| !is_stopped.load(Ordering::Relaxed));
-            let paced = numbers.inspect(|_| std::thread::sleep(Duration::from_millis(500)));
-            paced
+            let slowly = numbers.inspect(|_| std::thread::sleep(Duration::from_millis(500)));
+            slowly
                 .filter(|number| publish(running, *number))
                 .collect::<Vec<_>>()
         });

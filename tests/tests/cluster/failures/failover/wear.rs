@@ -33,7 +33,7 @@ fn a_crawler_and_a_slow_reader_cause_few_commits() {
     sh(&writer.mount, "head -c 80M /dev/urandom >log; sync log");
     let _programs = [
         (writer, "exec 3>>log; while :; do echo line >&3; sleep 0.01; done"),
-        // About the pace of gzip on a Raspberry Pi.
+        // About the speed of gzip on a Raspberry Pi.
         (
             reader,
             "exec <log; while :; do dd bs=128k count=1 of=/dev/null status=none; sleep 0.03; done",

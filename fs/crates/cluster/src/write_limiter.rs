@@ -11,12 +11,12 @@ const RATE_AGE_MAX: Duration = Duration::from_millis(200);
 const TURN_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
-pub(super) struct WritePacer {
+pub(super) struct WriteRateLimiter {
     /// The lock is fair, so writers get their turns in order.
-    state: Mutex<Option<PacerState>>,
+    state: Mutex<Option<LimiterState>>,
 }
 
-struct PacerState {
+struct LimiterState {
     bytes_per_s: Option<u64>,
     rate_at: Instant,
     /// Bytes that have passed ahead of the rate.
@@ -24,7 +24,7 @@ struct PacerState {
     debt_at: Instant,
 }
 
-impl WritePacer {
+impl WriteRateLimiter {
     /// Waits until this writer's share of the rate has paid for `bytes`. `bytes_per_s` returns `None` if there is no
     /// limit.
     pub(super) async fn admit(&self, mut bytes: u64, bytes_per_s: impl Fn() -> Option<u64>) {
@@ -38,7 +38,7 @@ impl WritePacer {
         let mut state = self.state.lock().await;
         loop {
             let now = Instant::now();
-            let state = state.get_or_insert_with(|| PacerState {
+            let state = state.get_or_insert_with(|| LimiterState {
                 bytes_per_s: bytes_per_s(),
                 rate_at: now,
                 debt_bytes: 0.0,
@@ -69,19 +69,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn writers_share_the_rate_and_go_on_when_the_limit_ends() {
-        let (pacer, begun) = (WritePacer::default(), Instant::now());
+        let (limiter, begun) = (WriteRateLimiter::default(), Instant::now());
         let rate = || (begun.elapsed().as_secs() < 20).then_some(1000);
-        futures::future::join_all((0..22).map(|_| pacer.admit(500, rate))).await;
+        futures::future::join_all((0..22).map(|_| limiter.admit(500, rate))).await;
         assert_eq!(begun.elapsed().as_secs(), 10);
-        futures::future::join_all((0..8).map(|_| pacer.admit(1 << 20, rate))).await;
+        futures::future::join_all((0..8).map(|_| limiter.admit(1 << 20, rate))).await;
         assert_eq!(begun.elapsed().as_secs(), 20);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_small_write_does_not_wait_for_a_large_one() {
-        let (pacer, begun, rate) = (WritePacer::default(), Instant::now(), || Some(256 << 10));
+        let (limiter, begun, rate) = (WriteRateLimiter::default(), Instant::now(), || Some(256 << 10));
         let finish = async |bytes| {
-            pacer.admit(bytes, rate).await;
+            limiter.admit(bytes, rate).await;
             begun.elapsed()
         };
         let (large, small) = tokio::join!(finish(1 << 20), finish(16 << 10));

@@ -1,10 +1,10 @@
-//! Finds limping nodes and cut links in the leader's reports. All nodes get these reports, so they agree.
+//! Finds fail-slow nodes and cut links in the leader's reports. All nodes get these reports, so they agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bramble_base::timing::SILENT_AFTER;
-use bramble_proto::{LinkReport, MemberState, NodePace};
+use bramble_proto::{LinkReport, MemberState, NodeProgress};
 use raftstore::meta::NodeId;
 
 use super::link::is_fast;
@@ -15,14 +15,14 @@ const SLOWER_FACTOR_MIN: u64 = 5;
 
 /// A node that sends keep-alives, but lags or has a slow link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limp {
+pub struct SlowNode {
     /// The best rate of its links, if all are slow. 0 if large packets do not pass.
     pub link_bits_per_s: Option<u64>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PaceVerdict {
-    pub limping: BTreeMap<NodeId, Limp>,
+pub struct FailSlowVerdict {
+    pub slow_nodes: BTreeMap<NodeId, SlowNode>,
     /// Two nodes that do not reach each other, although a third one reaches both. The lower id comes first.
     cut_pairs: BTreeSet<(NodeId, NodeId)>,
 }
@@ -39,7 +39,7 @@ fn bits_per_s(link: &LinkReport) -> u64 {
 }
 
 /// The reports of the nodes that the leader hears.
-struct HeardNodes<'a>(BTreeMap<NodeId, &'a NodePace>);
+struct HeardNodes<'a>(BTreeMap<NodeId, &'a NodeProgress>);
 
 impl HeardNodes<'_> {
     fn link(&self, from: NodeId, to: NodeId) -> Option<&LinkReport> {
@@ -48,7 +48,7 @@ impl HeardNodes<'_> {
 
     /// The best rate of the node's links, if both ends call each of them slow.
     fn slow_bits_per_s(&self, node: NodeId) -> Option<u64> {
-        let all = self.0.values().flat_map(|pace| &pace.links);
+        let all = self.0.values().flat_map(|progress| &progress.links);
         let best_us = all
             .filter(|link| self.0.contains_key(&link.peer))
             .filter_map(|link| link.probe_us)
@@ -79,26 +79,27 @@ impl HeardNodes<'_> {
     }
 }
 
-impl PaceVerdict {
+impl FailSlowVerdict {
     pub(crate) fn of(reports: &[MemberState]) -> Self {
         let is_heard = |report: &&MemberState| {
             report
                 .silent_ms
                 .is_some_and(|ms| Duration::from_millis(ms) < SILENT_AFTER)
         };
-        let paces = reports
+        let progress_of_nodes = reports
             .iter()
             .filter(is_heard)
-            .filter_map(|report| Some((report.node_id, report.pace.as_ref()?)));
-        let (heard, mut verdict) = (HeardNodes(paces.collect()), Self::default());
-        for (&node, pace) in &heard.0 {
+            .filter_map(|report| Some((report.node_id, report.progress.as_ref()?)));
+        let (heard, mut verdict) = (HeardNodes(progress_of_nodes.collect()), Self::default());
+        for (&node, progress) in &heard.0 {
             // With a wrong MTU, old connections carry keep-alives, and the handshake of each probe fails.
-            let is_blocked = pace.lags && !pace.links.is_empty() && !pace.links.iter().any(carries_data);
+            let is_blocked =
+                progress.lags && !progress.links.is_empty() && !progress.links.iter().any(carries_data);
             let link_bits_per_s = heard.slow_bits_per_s(node).or(is_blocked.then_some(0));
-            if pace.lags || link_bits_per_s.is_some() {
-                verdict.limping.insert(node, Limp { link_bits_per_s });
+            if progress.lags || link_bits_per_s.is_some() {
+                verdict.slow_nodes.insert(node, SlowNode { link_bits_per_s });
             }
-            let cut = pace.links.iter().filter(|link| heard.is_cut(node, link));
+            let cut = progress.links.iter().filter(|link| heard.is_cut(node, link));
             verdict
                 .cut_pairs
                 .extend(cut.map(|link| (node.min(link.peer), node.max(link.peer))));
@@ -127,7 +128,7 @@ mod tests {
     use super::*;
 
     /// Takes the probe times of the pairs 1-2, 1-3 and 2-3. 0 means no answer.
-    fn judge(probes_ms: [u64; 3], silent: NodeId) -> PaceVerdict {
+    fn judge(probes_ms: [u64; 3], silent: NodeId) -> FailSlowVerdict {
         let report = |node: NodeId| {
             let link = |peer: NodeId| LinkReport {
                 peer,
@@ -138,36 +139,36 @@ mod tests {
             MemberState {
                 node_id: node,
                 silent_ms: Some(if node == silent { 20_000 } else { 0 }),
-                pace: Some(NodePace {
+                progress: Some(NodeProgress {
                     links: (1..=3).filter(|peer| *peer != node).map(link).collect(),
-                    ..NodePace::default()
+                    ..NodeProgress::default()
                 }),
                 ..MemberState::default()
             }
         };
-        PaceVerdict::of(&[1, 2, 3].map(report))
+        FailSlowVerdict::of(&[1, 2, 3].map(report))
     }
 
     #[test]
-    fn a_node_limps_if_only_its_links_are_slow() {
-        let limping = |probes_ms| {
-            let limping = judge(probes_ms, 0).limping.into_iter();
-            Vec::from_iter(limping.map(|(node, limp)| (node, limp.link_bits_per_s.unwrap() / 1_000_000)))
+    fn a_node_is_fail_slow_if_only_its_links_are_slow() {
+        let slow_nodes = |probes_ms| {
+            let slow_nodes = judge(probes_ms, 0).slow_nodes.into_iter();
+            Vec::from_iter(slow_nodes.map(|(node, slow)| (node, slow.link_bits_per_s.unwrap() / 1_000_000)))
         };
-        assert_eq!(limping([2, 110, 120]), [(3, 9)]);
-        assert_eq!(limping([1500, 1500, 2]), [(1, 0)]);
+        assert_eq!(slow_nodes([2, 110, 120]), [(3, 9)]);
+        assert_eq!(slow_nodes([1500, 1500, 2]), [(1, 0)]);
         for calm in [[1, 12, 12], [110, 110, 220], [2, 2, 110], [2, 0, 0]] {
-            assert_eq!(judge(calm, 0), PaceVerdict::default(), "{calm:?}");
+            assert_eq!(judge(calm, 0), FailSlowVerdict::default(), "{calm:?}");
         }
     }
 
     #[test]
-    fn a_node_whose_lag_is_over_still_limps() {
-        let verdict = PaceVerdict::of(&[(1, false, 0), (2, true, 0), (3, true, 2000)].map(
+    fn a_node_whose_lag_is_over_is_still_fail_slow() {
+        let verdict = FailSlowVerdict::of(&[(1, false, 0), (2, true, 0), (3, true, 2000)].map(
             |(node_id, lags, lag_ms)| MemberState {
                 node_id,
                 silent_ms: Some(0),
-                pace: Some(NodePace {
+                progress: Some(NodeProgress {
                     lags,
                     lag_ms,
                     links: Vec::new(),
@@ -175,14 +176,14 @@ mod tests {
                 ..MemberState::default()
             },
         ));
-        assert_eq!(Vec::from_iter(verdict.limping.into_keys()), [2, 3]);
+        assert_eq!(Vec::from_iter(verdict.slow_nodes.into_keys()), [2, 3]);
     }
 
     #[test]
     fn a_pair_stays_cut_while_the_third_node_is_busy() {
-        let pace = |links: [Option<LinkReport>; 2]| NodePace {
+        let progress = |links: [Option<LinkReport>; 2]| NodeProgress {
             links: links.into_iter().flatten().collect(),
-            ..NodePace::default()
+            ..NodeProgress::default()
         };
         let (mut cut, mut whole) = (LinkMeter::default(), LinkMeter::default());
         for second in 0..60 {
@@ -194,8 +195,8 @@ mod tests {
                 _ => ProbeOutcome::Took(Duration::from_millis(2)),
             };
             whole.note(outcome, now);
-            let one = pace([cut.report(2), whole.report(3)]);
-            let third = pace([whole.report(1), whole.report(2)]);
+            let one = progress([cut.report(2), whole.report(3)]);
+            let third = progress([whole.report(1), whole.report(2)]);
             let is_cut = HeardNodes(BTreeMap::from([(1, &one), (3, &third)])).is_cut(1, &one.links[0]);
             assert_eq!(is_cut, matches!(second, 10..40 | 51..), "after {second} s");
         }
@@ -204,7 +205,7 @@ mod tests {
     #[test]
     fn a_dead_node_is_no_cut_pair() {
         assert_eq!(judge([0, 2, 2], 2).cut_pairs, BTreeSet::from([(1, 2)]));
-        assert_eq!(judge([0, 2, 0], 2), PaceVerdict::default());
-        assert_eq!(judge([0, 110, 0], 2), PaceVerdict::default());
+        assert_eq!(judge([0, 2, 0], 2), FailSlowVerdict::default());
+        assert_eq!(judge([0, 110, 0], 2), FailSlowVerdict::default());
     }
 }

@@ -223,13 +223,13 @@ fn the_node_that_reaches_both_ends_of_a_cut_link_leads() {
 
 #[test]
 #[ignore = "takes ten minutes, and needs GlusterFS"]
-fn limping_nodes_beside_glusterfs() {
+fn fail_slow_nodes_beside_glusterfs() {
     let options = Options {
         namespaces: true,
         device_mib: Some(4096),
         ..Options::default()
     };
-    let cluster = Cluster::own("limping", options);
+    let cluster = Cluster::own("fail_slow", options);
     cluster.wait_voters();
     let mut pool = GlusterPool::start(&cluster);
     pool.create("peer", "replica 3");

@@ -1,6 +1,6 @@
-//! Invariant 15: one limping node costs the others no more than a dead one, and `status` names it.
+//! Invariant 15: one fail-slow node costs the others no more than a dead one, and `status` names it.
 //!
-//! A busy database writes more than a slow link carries. A program beside it replaces a file that the limping node reads. The
+//! A busy database writes more than a slow link carries. A program beside it replaces a file that the fail-slow node reads. The
 //! same programs then run while that node is cut off.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,7 +39,7 @@ const REPLACE_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest wait for a dead node, and a commit on a stick.
 const WAIT_MAX: Duration = Duration::from_millis(8500);
 const COMMITS_PERCENT_MIN: u64 = 80;
-const LEADER_CHANGES: &str = "leader changes for a limping node";
+const LEADER_CHANGES: &str = "leader changes for a fail-slow node";
 
 /// What the programs on the good node saw after [`REACTION_TIME`].
 #[derive(Debug, Default)]
@@ -51,10 +51,11 @@ struct Service {
     leader_changes: u64,
 }
 
-fn pace_findings(status: &Status) -> Vec<String> {
+fn fail_slow_findings(status: &Status) -> Vec<String> {
     let findings = status.0["findings"].as_array().unwrap().iter();
-    let of_pace = findings.filter(|finding| finding["name"] == "node_slow" || finding["name"] == "link_down");
-    of_pace
+    let of_slow_nodes =
+        findings.filter(|finding| finding["name"] == "node_slow" || finding["name"] == "link_down");
+    of_slow_nodes
         .map(|finding| finding["text"].as_str().unwrap().to_owned())
         .collect()
 }
@@ -62,7 +63,8 @@ fn pace_findings(status: &Status) -> Vec<String> {
 fn wait_until_calm(cluster: &Cluster) {
     cluster.wait_until_healthy(JOIN_TIME_MAX);
     wait_until(2 * JOIN_TIME_MAX, || {
-        let findings = pace_findings(&admin::status(&cluster.nodes[0]).map_err(|error| error.to_string())?);
+        let findings =
+            fail_slow_findings(&admin::status(&cluster.nodes[0]).map_err(|error| error.to_string())?);
         findings.into_iter().next().map_or(Ok(()), Err)
     });
 }
@@ -94,7 +96,7 @@ pub fn play(cluster: &Cluster, fault: Fault, top: &str, is_busy: bool, report: &
         .find(|good| ![node, other].contains(&good.host))
         .unwrap();
     let commit_interval = COMMIT_INTERVAL * if is_busy { 1 } else { 10 };
-    let limping = serve(cluster, fault, good, top, commit_interval);
+    let beside_slow = serve(cluster, fault, good, top, commit_interval);
     let dead = serve(
         cluster,
         Fault {
@@ -106,37 +108,37 @@ pub fn play(cluster: &Cluster, fault: Fault, top: &str, is_busy: bool, report: &
         commit_interval,
     );
     let context = format!(
-        "invariant 15: during {fault:?}, {} saw {limping:?}, and beside a dead node {dead:?}",
+        "invariant 15: during {fault:?}, {} saw {beside_slow:?}, and beside a dead node {dead:?}",
         good.name()
     );
     trace::line(None, format_args!("{context}"));
-    assert!(limping.longest_wait <= WAIT_MAX, "{context}");
+    assert!(beside_slow.longest_wait <= WAIT_MAX, "{context}");
     assert!(dead.findings.is_empty(), "{context}");
     // A little loss or delay is no fault that the nodes can measure, and a slow device may keep up.
     if !matches!(fault.kind, FaultKind::BadLink | FaultKind::SlowDevice) {
         let name = cluster.nodes[node].name();
         assert!(
-            matches!(&limping.findings[..], [text] if text.contains(&name)),
+            matches!(&beside_slow.findings[..], [text] if text.contains(&name)),
             "{context}"
         );
-        assert!(limping.leader_changes <= 2, "{context}");
+        assert!(beside_slow.leader_changes <= 2, "{context}");
     }
-    if !limping.findings.is_empty() {
+    if !beside_slow.findings.is_empty() {
         assert!(
-            limping.commits * 100 >= dead.commits * COMMITS_PERCENT_MIN,
+            beside_slow.commits * 100 >= dead.commits * COMMITS_PERCENT_MIN,
             "{context}"
         );
     }
-    let kind = format!("limping node, {:?}", fault.kind);
-    report.note_wait(kind.clone(), limping.longest_wait);
+    let kind = format!("fail-slow node, {:?}", fault.kind);
+    report.note_wait(kind.clone(), beside_slow.longest_wait);
     *report.faults.entry(kind).or_default() += 1;
-    if limping.leader_changes > 0 {
-        *report.situations.entry(LEADER_CHANGES.into()).or_default() += limping.leader_changes;
+    if beside_slow.leader_changes > 0 {
+        *report.situations.entry(LEADER_CHANGES.into()).or_default() += beside_slow.leader_changes;
     }
 }
 
 fn serve(cluster: &Cluster, fault: Fault, good: &Node, top: &str, commit_interval: Duration) -> Service {
-    let (table_path, page_path) = (format!("{top}/limping-table"), format!("{top}/limping-page"));
+    let (table_path, page_path) = (format!("{top}/slow-table"), format!("{top}/slow-page"));
     progress::forget_losses(good);
     let [table, page] = [&table_path, &page_path]
         .map(|path| must_work("an open", || good.open(path, OFlags::CREATE | OFlags::WRONLY)));
@@ -159,7 +161,7 @@ fn serve(cluster: &Cluster, fault: Fault, good: &Node, top: &str, commit_interva
     };
     let measure = || {
         is_measuring.store(true, Ordering::Relaxed);
-        let findings = pace_findings(&admin::status(good).unwrap());
+        let findings = fail_slow_findings(&admin::status(good).unwrap());
         sleep(MEASURED_TIME);
         stop.store(true, Ordering::Relaxed);
         let leader = admin::status(good).unwrap().leader();
@@ -204,7 +206,7 @@ fn serve(cluster: &Cluster, fault: Fault, good: &Node, top: &str, commit_interva
         assert!(injector.play(fault), "{fault:?} has met nothing");
         join_within(
             RECOVERY_TIME_MAX + JOIN_TIME_MAX,
-            "the calls beside a limping node",
+            "the calls beside a fail-slow node",
             vec![database, replacer, reader],
         );
     });

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bramble_base::task;
-use bramble_proto::{LinkProbe, NodePace};
+use bramble_proto::{LinkProbe, NodeProgress};
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use raftstore::meta::NodeId;
 
 use self::lag::LagMeter;
 use self::link::{LinkMeter, ProbeOutcome};
-pub use self::verdict::{Limp, PaceVerdict};
+pub use self::verdict::{FailSlowVerdict, SlowNode};
 use super::client::directory::Directory;
 use super::client::peers::{Lane, Peers};
 use super::view::ClusterView;
@@ -35,22 +35,22 @@ const DOUBTFUL_SILENCE: Duration = Duration::from_millis(2500);
 /// Returns the bytes that this node's network interface has sent and received, if they are known.
 pub type InterfaceCounter = Box<dyn Fn() -> Option<u64> + Send + Sync>;
 
-pub struct PaceMeter {
+pub struct FailSlowDetector {
     id: NodeId,
     clock: Arc<dyn Clock>,
     interface_bytes: InterfaceCounter,
-    state: Mutex<PaceState>,
+    state: Mutex<DetectorState>,
 }
 
 #[derive(Default)]
-struct PaceState {
+struct DetectorState {
     lag: LagMeter,
     links: BTreeMap<NodeId, LinkMeter>,
     /// From the leader's last answer.
-    limping: Vec<NodeId>,
+    slow_nodes: Vec<NodeId>,
 }
 
-impl PaceMeter {
+impl FailSlowDetector {
     #[must_use]
     pub fn new(id: NodeId, clock: Arc<dyn Clock>, interface_bytes: InterfaceCounter) -> Self {
         let state = Mutex::default();
@@ -63,11 +63,11 @@ impl PaceMeter {
     }
 
     /// For the next keep-alive.
-    pub(super) fn report(&self, applied_index: u64) -> NodePace {
+    pub(super) fn report(&self, applied_index: u64) -> NodeProgress {
         let (state, now) = (&mut *self.state.lock(), self.clock.monotonic());
         let lag = state.lag.update(applied_index, now);
         let links = state.links.iter().filter_map(|(peer, link)| link.report(*peer));
-        NodePace {
+        NodeProgress {
             lag_ms: lag.as_millis() as u64,
             lags: state.lag.lags(),
             links: links.collect(),
@@ -85,10 +85,10 @@ impl PaceMeter {
 
     pub(super) fn note_view(&self, view: &ClusterView) {
         let (state, now) = (&mut *self.state.lock(), self.clock.monotonic());
-        state.limping = view.pace.limping.keys().copied().collect();
+        state.slow_nodes = view.fail_slow.slow_nodes.keys().copied().collect();
         for node in &view.nodes {
             state.lag.note_index(node.applied_index, now);
-            let mut links = node.pace.iter().flat_map(|pace| &pace.links);
+            let mut links = node.progress.iter().flat_map(|progress| &progress.links);
             let is_doubtful = view.silence(node) >= Some(DOUBTFUL_SILENCE)
                 || links.any(|link| link.peer == self.id && !link::is_fast(link));
             if let Some(link) = state.links.get_mut(&node.node_id).filter(|_| is_doubtful) {
@@ -97,8 +97,8 @@ impl PaceMeter {
         }
     }
 
-    pub(super) fn limps(&self, node: NodeId) -> bool {
-        self.state.lock().limping.contains(&node)
+    pub(super) fn is_slow(&self, node: NodeId) -> bool {
+        self.state.lock().slow_nodes.contains(&node)
     }
 
     /// Counts bytes of chunks that the link to `peer` has carried.
