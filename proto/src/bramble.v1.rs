@@ -1161,9 +1161,9 @@ pub struct NodeStats {
     /// Whether the device has no space for the missing chunks.
     #[prost(bool, tag = "8")]
     pub full: bool,
-    /// Chunks that the node keeps until all their homes have them.
+    /// Chunks that the node keeps until all their replicas have them.
     #[prost(uint64, tag = "9")]
-    pub chunks_foreign: u64,
+    pub handoff_copies: u64,
     /// The node's weight for the placement: the size of its device less what other programs use. 0 if unknown.
     #[prost(uint64, tag = "10")]
     pub weight_bytes: u64,
@@ -3964,7 +3964,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("bramble.v1.Cluster", "Forecast"));
             self.inner.unary(req, path, codec).await
         }
-        /// Decides whether a node is a home of chunks. Refused below feature level 10.
+        /// Decides whether a node can be a replica of chunks. Refused below feature level 10.
         pub async fn set_node_data(
             &mut self,
             request: impl tonic::IntoRequest<super::SetNodeDataRequest>,
@@ -4254,7 +4254,7 @@ pub mod cluster_server {
             tonic::Response<super::ForecastResponse>,
             tonic::Status,
         >;
-        /// Decides whether a node is a home of chunks. Refused below feature level 10.
+        /// Decides whether a node can be a replica of chunks. Refused below feature level 10.
         async fn set_node_data(
             &self,
             request: tonic::Request<super::SetNodeDataRequest>,

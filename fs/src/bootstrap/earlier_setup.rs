@@ -31,7 +31,7 @@ pub(super) fn check(mount: &Path, docker: &Path, keepalived: Option<&Path>) -> C
         );
     }
     match keepalived {
-        Some(file) if vip::is_foreign(file)? => Err(anyhow!(
+        Some(file) if vip::is_hand_written(file)? => Err(anyhow!(
             "{0} was not written by `bramble vip`: move it away, or omit --vip. Nothing was changed",
             file.display()
         )),

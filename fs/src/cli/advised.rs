@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::args::Cli;
 
 /// The commands of other programs. The cluster tests run those that change something.
-const FOREIGN_COMMANDS: [&str; 17] = [
+const OTHER_TOOLS_COMMANDS: [&str; 17] = [
     "docker node demote ",
     "docker node promote ",
     "docker node update --availability active ",
@@ -111,7 +111,9 @@ fn troubled(changes: &str) -> Status {
 fn check(command: &str, is_complete: bool) {
     if !command.starts_with("bramble ") {
         assert!(
-            FOREIGN_COMMANDS.iter().any(|known| command.starts_with(known)),
+            OTHER_TOOLS_COMMANDS
+                .iter()
+                .any(|known| command.starts_with(known)),
             "{command}"
         );
         assert!(

@@ -119,7 +119,7 @@ impl<'a> Planner<'a, '_> {
         for (path, found) in self.target {
             let wanted = self.source.get(path);
             let Some(state) = self.copies.get(path) else {
-                self.check_foreign(path, found, &removals)?;
+                self.check_not_imported(path, found, &removals)?;
                 continue;
             };
             // A copy that is not complete can be in any state.
@@ -135,7 +135,7 @@ impl<'a> Planner<'a, '_> {
     }
 
     /// Checks a name of the target that the import did not make.
-    fn check_foreign(
+    fn check_not_imported(
         &self,
         path: &'a Path,
         found: &FileStamp,

@@ -146,7 +146,7 @@ fn remove(args: &VipArgs) -> CommandResult {
     let layout = Layout::new(Arc::new(RealDisk), &args.store);
     Identity::load(&layout)?;
     let config = args.output.clone().unwrap_or_else(|| KEEPALIVED_CONFIG.into());
-    let own_config = (!is_foreign(&config)?).then_some(config);
+    let own_config = (!is_hand_written(&config)?).then_some(config);
     for path in own_config
         .into_iter()
         .chain([layout.vip()])
@@ -412,15 +412,15 @@ fn interface_of(ip: IpAddr) -> Result<(String, Vec<IpAddr>)> {
 }
 
 /// Whether another program or an administrator has written this configuration.
-pub(crate) fn is_foreign(path: &Path) -> Result<bool> {
+pub(crate) fn is_hand_written(path: &Path) -> Result<bool> {
     match files::read_text(&RealDisk, path) {
-        Ok(text) => Ok(is_foreign_text(&text)),
+        Ok(text) => Ok(is_hand_written_text(&text)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(anyhow!("cannot read {}: {error}", path.display())),
     }
 }
 
-fn is_foreign_text(text: &str) -> bool {
+fn is_hand_written_text(text: &str) -> bool {
     !text.starts_with(MARK) && !text.trim().is_empty()
 }
 
@@ -433,7 +433,7 @@ fn write_configuration(disk: &dyn Disk, path: &Path, new_text: &str) -> Result<b
             println!("{name} is up to date");
             return Ok(false);
         }
-        Ok(old) if is_foreign_text(&old) => {
+        Ok(old) if is_hand_written_text(&old) => {
             bail!(
                 "{name} was not written by `bramble vip`, and is left as it is: move it away, or add the \
                  output of `bramble vip` to it yourself"
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_configuration_is_left_alone() {
+    fn a_hand_written_configuration_is_left_alone() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keepalived.conf");
         let ours = format!("{MARK} one");

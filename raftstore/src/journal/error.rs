@@ -37,7 +37,7 @@ pub enum JournalError {
     },
     /// The journal belongs to another store.
     #[error("the journal belongs to {found}, not to {expected}: check the store's path")]
-    Foreign {
+    OtherStore {
         /// The journal's owner.
         found: StoreIdentity,
         /// The expected owner.

@@ -41,7 +41,7 @@ impl Journal {
     ///
     /// # Errors
     /// [`JournalError::Damaged`] if acknowledged records may be lost. [`JournalError::NewerVersion`] if a
-    /// later release wrote the journal. [`JournalError::Foreign`] if it belongs to another store.
+    /// later release wrote the journal. [`JournalError::OtherStore`] if it belongs to another store.
     /// [`JournalError::Io`] if the device fails. The journal's contents are unchanged in all these cases.
     pub fn open(
         disk: Arc<dyn Disk>,

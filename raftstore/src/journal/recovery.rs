@@ -254,7 +254,7 @@ impl SegmentHeader {
         }
         if self.identity != files.identity {
             let (found, expected) = (self.identity.clone(), files.identity.clone());
-            return Err(JournalError::Foreign { found, expected });
+            return Err(JournalError::OtherStore { found, expected });
         }
         let sound = self.slot == slot && self.capacity_bytes == len && self.version > 0;
         Ok((sound && super::options::is_segment_size(len)).then_some(()))

@@ -48,7 +48,7 @@ pub(crate) enum Table {
     SavedKey = 0x51,
     History = 0x52,
     SnapshotTree = 0x53,
-    ForeignFiles = 0x54,
+    CrossProjectFiles = 0x54,
     Sweep = 0x55,
     TreeCopy = 0x56,
     CopyWork = 0x57,
@@ -157,8 +157,8 @@ pub(crate) fn of_project(table: Table, id: ProjectId) -> Vec<u8> {
 }
 
 /// An entry of `project` whose file belongs to another project.
-pub(crate) fn foreign_name(project: ProjectId, directory: Ino, cookie: u64) -> Vec<u8> {
-    Key(of_project(Table::ForeignFiles, project))
+pub(crate) fn cross_project_name(project: ProjectId, directory: Ino, cookie: u64) -> Vec<u8> {
+    Key(of_project(Table::CrossProjectFiles, project))
         .u64(directory)
         .u64(cookie)
         .0

@@ -69,7 +69,7 @@ pub(super) const RESERVATIONS_LEVEL: u32 = 8;
 pub(super) const SURVIVING_FILES_LEVEL: u32 = 7;
 
 /// From this feature level on, the state lists each name that a project has for a file of another project.
-pub(super) const FOREIGN_NAMES_LEVEL: u32 = 7;
+pub(super) const CROSS_PROJECT_NAMES_LEVEL: u32 = 7;
 
 /// From this feature level on, a snapshot copies nothing, and nodes may propose the operations from
 /// [`super::VolumeOp::BeginCopy`] on.

@@ -381,7 +381,7 @@ fn leave_half_a_flush(root: &Path, rng: &mut StdRng) {
     for name in ["gen-1/tables/999999", "gen-1/v999999"] {
         let mut bytes = vec![0; rng.random_range(0..20_000)];
         rng.fill(&mut bytes[..]);
-        #[expect(clippy::disallowed_methods, reason = "the test stands in for the engine")]
+        #[expect(clippy::disallowed_methods, reason = "the test acts as the engine")]
         std::fs::write(root.join(name), bytes).unwrap();
     }
 }

@@ -110,7 +110,7 @@ impl Outage<'_> {
             1 if !shrinks => Claim::Reservation,
             2 if !shrinks => Claim::Schedule,
             3 => return Some(Task::RemoveAll),
-            // Chunks that move to new homes would take the little room.
+            // Chunks that move to new replicas would take the little room.
             _ => return (!self.changes_members()).then_some(Task::Overwrite),
         };
         let belonging = Belonging::make(claim, cluster.nodes.choose(rng).unwrap());
@@ -134,12 +134,12 @@ impl Outage<'_> {
             return;
         }
         let node = &others[pick(0..others.len())];
-        // A node without data stands in for a home that is away, but not for a full one.
-        let homes = cluster
+        // A node without data takes handoff copies for a replica that is away, but not for a full one.
+        let replicas = cluster
             .nodes
             .iter()
             .filter(|node| node.keeps_data() && !fault.fills(node.host));
-        if homes.count() < cluster.synced_copies_min() {
+        if replicas.count() < cluster.synced_copies_min() {
             return;
         }
         progress::check_writes(node);

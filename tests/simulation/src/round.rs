@@ -421,15 +421,15 @@ impl<'a> Round<'a> {
                 && (!other.hands_over() || is_slow(other.node))
         };
         let full = (0..self.hosts.len()).filter(|node| fault.fills(*node)).count();
-        // A node without data stands in for a home that is away, but not for a full one.
-        let homes_with_space = self
+        // A node without data takes handoff copies for a replica that is away, but not for a full one.
+        let replicas_with_space = self
             .cluster
             .nodes
             .iter()
             .filter(|node| node.keeps_data() && !fault.fills(node.host));
         let copies = self.cluster.synced_copies_min();
         let lacks_space = full >= copies
-            || homes_with_space.count() < copies
+            || replicas_with_space.count() < copies
             || (full > 0 && self.faults.iter().any(takes_space));
         let is_slow_takeover = fault.node == node.host && is_slow(node.host);
         fault.endangers(node.host) || is_slow_takeover || lacks_space

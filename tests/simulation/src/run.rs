@@ -142,7 +142,7 @@ pub fn simulate(seed: u64, options: &Options) -> Report {
         rng,
         report: Report::default(),
     };
-    let (homes, witnesses): (Vec<_>, Vec<_>) = cluster.nodes.iter().partition(|node| node.keeps_data());
+    let (replicas, witnesses): (Vec<_>, Vec<_>) = cluster.nodes.iter().partition(|node| node.keeps_data());
     if matches!(style, RunStyle::Outage | RunStyle::Aging | RunStyle::Scenario) {
         // This fills the tree, whose files must survive all that follows.
         let turn = run.rng.random_range(0..usize::MAX);
@@ -150,7 +150,7 @@ pub fn simulate(seed: u64, options: &Options) -> Report {
     }
     if let Some(scenario) = scenario {
         // A scenario needs the roles that it has asked for, and the storm may have changed one.
-        for (nodes, keeps_data) in [(homes, true), (witnesses, false)] {
+        for (nodes, keeps_data) in [(replicas, true), (witnesses, false)] {
             for node in nodes.into_iter().filter(|node| node.keeps_data() != keeps_data) {
                 cluster.set_keeps_data(node, keeps_data);
             }

@@ -39,7 +39,8 @@ pub enum Scenario {
     /// Of seven nodes, three voters die in turn, and writes go on
     ThreeDeadVoters,
     /// Beside a witness, a blank device replaces that of a node with data. Then the other one dies
-    ReplacedHome,
+    #[value(name = "replaced-home")]
+    ReplacedReplica,
     /// Round trips to the leader take 0.4 to 5 seconds
     LateLeader,
     /// A daemon starts on a device without a free byte. Later, the device has room again
@@ -66,7 +67,7 @@ impl Scenario {
             | Self::History => (3, 0),
             Self::SilentVoter => (4, 0),
             Self::ThreeDeadVoters => (7, 0),
-            Self::LoneWitness | Self::ReplacedHome => (3, 1),
+            Self::LoneWitness | Self::ReplacedReplica => (3, 1),
         }
     }
 
@@ -92,7 +93,7 @@ impl Scenario {
             Self::SilentVoter => run.silent_voter(report),
             Self::ThreeDeadVoters => run.three_dead_voters(report),
             Self::LoneWitness => run.lone_witness(),
-            Self::ReplacedHome => run.replaced_home(),
+            Self::ReplacedReplica => run.replaced_replica(),
             Self::FullStart => start_on_full_device(&run.order[0], cluster),
             Self::RefusedStart => refuse_starts(&run.order[0], cluster),
             Self::CardStalls => card_stalls::play(cluster, report),
@@ -249,7 +250,7 @@ impl ScenarioRun<'_> {
     fn finish(self) {
         self.start_all();
         if (self.cluster.nodes.len(), self.cluster.data_nodes()) == (3, 2) {
-            wait_until_without_chunks(&self.homes_and_witness()[2]);
+            wait_until_without_chunks(&self.replicas_and_witness()[2]);
         }
         let reader = self.order.last().unwrap();
         for file in &self.files {
@@ -309,15 +310,15 @@ impl ScenarioRun<'_> {
         self.kill_voter();
     }
 
-    fn homes_and_witness(&self) -> [Arc<Node>; 3] {
+    fn replicas_and_witness(&self) -> [Arc<Node>; 3] {
         let mut nodes = [0, 1, 2].map(|at| self.order[at].clone());
         nodes.sort_by_key(|node| !node.keeps_data());
         nodes
     }
 
     /// Writes, kills A, and writes on B and the witness. Returns these three nodes.
-    fn let_witness_stand_in(&mut self) -> [Arc<Node>; 3] {
-        let [a, b, witness] = self.homes_and_witness();
+    fn hand_off_to_witness(&mut self) -> [Arc<Node>; 3] {
+        let [a, b, witness] = self.replicas_and_witness();
         self.write(&b);
         self.kill(&a);
         self.write(&b);
@@ -330,7 +331,7 @@ impl ScenarioRun<'_> {
     }
 
     fn lone_witness(&mut self) {
-        let [a, b, witness] = self.let_witness_stand_in();
+        let [a, b, witness] = self.hand_off_to_witness();
         self.write(&b);
         self.kill(&b);
         sleep(Duration::from_millis(pick(0..20_000)));
@@ -346,15 +347,15 @@ impl ScenarioRun<'_> {
         self.write(&a);
     }
 
-    fn replaced_home(&mut self) {
-        let [a, b, _] = self.let_witness_stand_in();
+    fn replaced_replica(&mut self) {
+        let [a, b, _] = self.hand_off_to_witness();
         let cluster = self.cluster;
         scope(|scope| {
             let joining = scope.spawn(|| {
                 Injector::new(cluster, &[]).join_blank(&a);
                 cluster.wait_until_healthy(JOIN_TIME_MAX);
             });
-            // For a while, B is the only home. These writes must get a second copy all the same.
+            // For a while, B is the only replica. These writes must get a second copy all the same.
             while !joining.is_finished() {
                 self.write(&b);
                 sleep(Duration::from_millis(pick(0..1000)));

@@ -52,7 +52,7 @@ impl ClusterSpace {
         }
     }
 
-    /// What programs can write while all snapshots stay. Reservations outlast an absence, so they do not count against the room of a stand-in.
+    /// What programs can write while all snapshots stay. Reservations outlast an absence, so they do not count against the room of a handoff node.
     #[must_use]
     pub fn free_bytes(&self, reserved_bytes: u64) -> u64 {
         self.available_bytes

@@ -73,13 +73,13 @@ pub struct ByteProgress {
 
 /// The lock of another restic, which hinders checks and deletions.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ForeignLock {
+pub struct OtherResticLock {
     /// restic's words. They name the process and its machine.
     pub holder: String,
     runs: u32,
 }
 
-impl ForeignLock {
+impl OtherResticLock {
     pub(super) fn warning(&self) -> Option<String> {
         (self.runs >= LOCKED_RUNS_REPORTED).then(|| format!(
 "The last {} runs could not check the repository or delete backups: {}. End that restic. If it has ended, \
@@ -147,7 +147,7 @@ pub struct BackupResults {
     pub warnings: Vec<String>,
     /// The nodes whose unsynced changes the newest run can lack.
     pub missed_nodes: Vec<MissedNode>,
-    pub lock: Option<ForeignLock>,
+    pub lock: Option<OtherResticLock>,
     /// The ids of the last snapshots that failed saves have left.
     pub failed_snapshots: Vec<String>,
     pub volumes: BTreeMap<String, VolumeResult>,
@@ -297,7 +297,7 @@ impl BackupResults {
             RunEvent::Progress(progress) => run.progress = Some(progress),
             RunEvent::Locked(holder) => {
                 let runs = self.lock.as_ref().map_or(0, |lock| lock.runs).saturating_add(1);
-                self.lock = Some(ForeignLock {
+                self.lock = Some(OtherResticLock {
                     holder: shortened(&holder),
                     runs,
                 });

@@ -62,7 +62,7 @@ pub fn human_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]], gap: &str) 
     text
 }
 
-/// Makes a name or a foreign text safe for a terminal. Any user can put escape codes and line ends into a name.
+/// Makes a name or an untrusted text safe for a terminal. Any user can put escape codes and line ends into a name.
 #[must_use]
 pub fn printable(text: impl AsRef<OsStr>) -> String {
     text.as_ref().to_string_lossy().replace(char::is_control, "?")

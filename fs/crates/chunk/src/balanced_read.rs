@@ -140,7 +140,7 @@ impl ChunkReplicator {
 
     /// `None` if this node must restore its copy, or reaches no node that has one.
     fn candidates(&self, id: ChunkId, is_here: bool) -> Result<Option<Candidates>, KvError> {
-        let mut others = self.transport.nearest(&self.homes(id)?);
+        let mut others = self.transport.nearest(&self.replicas(id)?);
         let nearest = match others.first() {
             _ if is_here => self.node,
             Some(&first) if !others.contains(&self.node) => first,

@@ -10,7 +10,7 @@ mod balanced_read;
 mod balancer;
 mod cleaner;
 mod floor;
-mod foreign;
+mod handoff;
 mod ids;
 mod local_reads;
 mod maintenance;

@@ -126,7 +126,7 @@ impl Merger {
     ) -> Result<MovedData, RelocationError> {
         let terms = MoveTerms {
             origin,
-            needs_all_homes: false,
+            needs_all_replicas: false,
             cost_factor: 1.0,
         };
         let mut lost = BTreeSet::new();

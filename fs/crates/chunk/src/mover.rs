@@ -50,7 +50,7 @@ impl Survivor {
 #[derive(Clone, Copy)]
 pub(super) struct MoveTerms {
     pub(super) origin: ChunkOrigin,
-    pub(super) needs_all_homes: bool,
+    pub(super) needs_all_replicas: bool,
     /// The rate limit counts each byte this many times.
     pub(super) cost_factor: f64,
 }
@@ -133,8 +133,8 @@ impl Merger {
         budget: &Budget,
         terms: MoveTerms,
     ) -> Result<MovedData, RelocationError> {
-        if terms.needs_all_homes && !self.replicator.silent.list().is_empty() {
-            // A stand-in would get a chunk that no file may use.
+        if terms.needs_all_replicas && !self.replicator.silent.list().is_empty() {
+            // A handoff node would get a chunk that no file may use.
             return Err(RelocationError::MissingCopy);
         }
         let bytes: usize = survivors.iter().map(|survivor| survivor.range.len()).sum();
@@ -146,14 +146,14 @@ impl Merger {
         let (data, extents) = self.read(survivors, bytes, &mut lost).await?;
         let bytes = data.len() as u64;
         if bytes > 0 {
-            let (guard, is_on_all_homes) = self
+            let (guard, is_on_all_replicas) = self
                 .replicator
                 .replicate(&(self.namer)(), data, terms.origin)
                 .await?;
             // The journal takes more of data that shrinks, and the merger must keep up with it.
             let real_cost = cost_of(self.replicator.store.weighted_size(guard.id, DecodedSize(bytes)));
             budget.give_back(StoredSize(cost.0 - real_cost.0)).await;
-            if !is_on_all_homes && terms.needs_all_homes {
+            if !is_on_all_replicas && terms.needs_all_replicas {
                 // The old chunks have more copies, so they stay.
                 return Err(RelocationError::MissingCopy);
             }

@@ -17,8 +17,8 @@ pub struct ReplicatorOptions {
     /// If the chunk is not durable after this time, the nodes that have not answered get the chunk directly
     /// instead of through the chain.
     pub put_hedge_after: Duration,
-    /// Another node stands in for a node that is this much slower than the others.
-    pub stand_in_after: Duration,
+    /// Another node takes a handoff copy for a node that is this much slower than the others.
+    pub handoff_after: Duration,
     /// First wait before a write or read is tried again; doubles up to `backoff_max`.
     pub backoff_min: Duration,
     /// Longest wait before a write or read is tried again.
@@ -41,7 +41,7 @@ impl Default for ReplicatorOptions {
             local_reads_max: 16,
             put_timeout: Duration::from_secs(30),
             put_hedge_after: Duration::from_secs(3),
-            stand_in_after: Duration::from_millis(250),
+            handoff_after: Duration::from_millis(250),
             backoff_min: Duration::from_millis(50),
             backoff_max: Duration::from_secs(2),
             read_hedge_after: Duration::from_secs(1),

@@ -55,7 +55,7 @@ impl ChunkReplicator {
             Err(ReadError::Missing(_)) => {}
         }
         // Only a live chunk is restored: garbage must not come back.
-        if self.is_home(id)? && self.view.is_live(id)? {
+        if self.is_replica(id)? && self.view.is_live(id)? {
             self.read_and_restore(id, offset, len).await
         } else {
             self.read_elsewhere(id, offset, len).await
@@ -175,17 +175,17 @@ impl ChunkReplicator {
     /// All other nodes, in the order in which to ask them: those that should store the chunk, then the rest,
     /// each nearest first. Nodes that are known to be unreachable come last.
     fn sources(&self, id: ChunkId) -> Result<Vec<NodeId>, KvError> {
-        let homes = if id.payload_index().is_some() {
+        let replicas = if id.payload_index().is_some() {
             Vec::new()
         } else {
-            self.homes(id)?
+            self.replicas(id)?
         };
         let all = self.view.nodes()?;
         let mut ordered = Vec::with_capacity(all.len());
         let groups = [
-            self.transport.nearest(&homes),
+            self.transport.nearest(&replicas),
             self.transport.nearest(&all),
-            homes,
+            replicas,
             all,
         ];
         for node in groups.into_iter().flatten() {

@@ -20,8 +20,8 @@ use super::store::{ChunkCaching, ChunkOrigin, ChunkStoreError};
 use super::targets::CopyTargets;
 use super::transport::TransportError;
 
-/// Beside a full device, a chunk waits this long for a silent home, which may only restart.
-const SILENT_HOME_WAIT: Duration = Duration::from_secs(20);
+/// Beside a full device, a chunk waits this long for a silent replica, which may only restart.
+const SILENT_REPLICA_WAIT: Duration = Duration::from_secs(20);
 
 /// Result of one request: the node that was asked, and the nodes that now have the chunk.
 type Copied = (NodeId, Result<Vec<NodeId>, CopyError>);
@@ -62,7 +62,7 @@ pub(super) struct Replication<'a> {
     skipped: BTreeSet<NodeId>,
     expected: BTreeMap<NodeId, ExpectedCopies>,
     /// The time of the first copy on another node. Only slower ones are late: under load all copies take long, and
-    /// stand-ins would add to that load.
+    /// handoff nodes would add to that load.
     copy_time: Option<Duration>,
     /// The time of this node's own copy.
     own_time: Option<Duration>,
@@ -99,7 +99,7 @@ impl<'a> Replication<'a> {
 
     /// Whether each node has got a request of its own. A chain does not show which of its nodes is silent.
     fn has_asked_directly(&self) -> bool {
-        // The cleaner needs the answer of each home.
+        // The cleaner needs the answer of each replica.
         self.attempts > 1 || self.origin == ChunkOrigin::Cleaner
     }
 
@@ -132,7 +132,7 @@ impl<'a> Replication<'a> {
             }
         }
         assert!(
-            self.durable.len() > targets.homes.len() / 2,
+            self.durable.len() > targets.replicas.len() / 2,
             "chunk {} has too few copies",
             self.id
         );
@@ -160,7 +160,7 @@ impl<'a> Replication<'a> {
     }
 
     fn begin(&mut self, targets: &CopyTargets) {
-        if !targets.homes.contains(&self.replicator.node) {
+        if !targets.replicas.contains(&self.replicator.node) {
             self.replicator
                 .has_unwatched_chunks
                 .store(true, Ordering::Relaxed);
@@ -186,7 +186,7 @@ impl<'a> Replication<'a> {
     }
 
     fn check_room(&mut self, targets: &CopyTargets) -> Result<(), BackendError> {
-        let waits_for_silent = self.begun.elapsed() < SILENT_HOME_WAIT;
+        let waits_for_silent = self.begun.elapsed() < SILENT_REPLICA_WAIT;
         let may_store =
             |node| !self.unable.contains(&node) && (waits_for_silent || !targets.silent.contains(&node));
         let is_able = |node: &&NodeId| self.durable.contains(node) || may_store(**node);
@@ -235,13 +235,13 @@ impl<'a> Replication<'a> {
             self.expected.insert(to, ExpectedCopies { since, nodes });
         }
         if to == self.replicator.node {
-            self.start_local(targets.homes.contains(&to));
+            self.start_local(targets.replicas.contains(&to));
         } else {
             self.start_remote(to, rest.to_vec(), enough as u32);
         }
     }
 
-    fn start_local(&mut self, is_home: bool) {
+    fn start_local(&mut self, is_replica: bool) {
         let node = self.replicator.node;
         // The cleaner moves old bytes, which no program has asked for.
         let caching = if self.origin == ChunkOrigin::Cleaner {
@@ -251,7 +251,7 @@ impl<'a> Replication<'a> {
         };
         let stored = self
             .replicator
-            .store_new(self.id, self.data.clone(), is_home, self.origin, caching);
+            .store_new(self.id, self.data.clone(), is_replica, self.origin, caching);
         self.copies.spawn_boxed(async move {
             let result = match stored.await {
                 Ok(()) => Ok(vec![node]),
@@ -281,7 +281,7 @@ impl<'a> Replication<'a> {
     fn next_late(&self) -> Option<(Instant, NodeId)> {
         // The first node of the chain may be the late one. The own copy alone is no measure, because it crosses no link.
         let usual = || Some(self.own_time?.max(*self.replicator.copy_time.lock()));
-        let patience = self.copy_time.or_else(usual)? + self.replicator.options.stand_in_after;
+        let patience = self.copy_time.or_else(usual)? + self.replicator.options.handoff_after;
         self.expected
             .iter()
             .map(|(node, expected)| (expected.since + patience, *node))

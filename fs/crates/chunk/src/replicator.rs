@@ -14,7 +14,7 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 
 use super::arriving::Arriving;
 use super::balancer::Balancer;
-use super::foreign::ForeignChunks;
+use super::handoff::HandoffCopies;
 use super::local_reads::LocalReads;
 use super::options::ReplicatorOptions;
 use super::payload::PayloadSource;
@@ -94,7 +94,7 @@ pub struct ChunkReplicator {
     pub(super) silent: SilentNodes,
     /// About the longest time that recent chunks have needed for their first copy on another node.
     pub(super) copy_time: Mutex<Duration>,
-    pub(super) foreign: Arc<ForeignChunks>,
+    pub(super) handoff: Arc<HandoffCopies>,
     pub(super) promises: Promises,
     /// Notified when a chunk without references is not below the floor of its session.
     pub(super) floor_needed: Notify,
@@ -130,7 +130,7 @@ impl ChunkReplicator {
             arriving: Arriving::default(),
             silent: SilentNodes::default(),
             copy_time: Mutex::default(),
-            foreign: Arc::default(),
+            handoff: Arc::default(),
             promises: Promises::new(options.promise_time),
             floor_needed: Notify::new(),
             has_unwatched_chunks: AtomicBool::new(false),
@@ -182,37 +182,37 @@ impl ChunkReplicator {
     }
 
     /// Nodes that should store the chunk.
-    pub(super) fn homes(&self, id: ChunkId) -> Result<Vec<NodeId>, KvError> {
+    pub(super) fn replicas(&self, id: ChunkId) -> Result<Vec<NodeId>, KvError> {
         self.view.group_nodes(id.placement_group())
     }
 
     /// Whether this node should store the chunk. Every node should have every payload.
-    pub(super) fn is_home(&self, id: ChunkId) -> Result<bool, KvError> {
-        Ok(id.payload_index().is_some() || self.homes(id)?.contains(&self.node))
+    pub(super) fn is_replica(&self, id: ChunkId) -> Result<bool, KvError> {
+        Ok(id.payload_index().is_some() || self.replicas(id)?.contains(&self.node))
     }
 
-    /// As [`ChunkReplicator::homes`], for many chunks.
-    pub(super) fn group_homes(&self) -> GroupHomes<'_> {
-        GroupHomes {
+    /// As [`ChunkReplicator::replicas`], for many chunks.
+    pub(super) fn group_replicas(&self) -> GroupReplicas<'_> {
+        GroupReplicas {
             replicator: self,
             groups: BTreeMap::new(),
         }
     }
 
-    /// Writes this node's copy of a new chunk, as a home or as a stand-in.
+    /// Writes this node's copy of a new chunk, as a replica or as a handoff node.
     pub(super) fn store_new(
         &self,
         id: ChunkId,
         data: Bytes,
-        is_home: bool,
+        is_replica: bool,
         origin: ChunkOrigin,
         caching: ChunkCaching,
     ) -> impl Future<Output = Result<(), ChunkStoreError>> + use<> {
-        let (store, foreign) = (Arc::clone(&self.store), Arc::clone(&self.foreign));
+        let (store, handoff) = (Arc::clone(&self.store), Arc::clone(&self.handoff));
         async move {
             store.put_from(origin, caching, id, data).await?;
-            if !is_home {
-                foreign.add();
+            if !is_replica {
+                handoff.add();
             }
             Ok(())
         }
@@ -308,21 +308,21 @@ impl ChunkReplicator {
 
 /// Remembers the nodes of placement groups, so that a walk reads the metadata once for each group, not for
 /// each chunk.
-pub(super) struct GroupHomes<'a> {
+pub(super) struct GroupReplicas<'a> {
     replicator: &'a ChunkReplicator,
     groups: BTreeMap<u32, Vec<NodeId>>,
 }
 
-impl GroupHomes<'_> {
-    /// As [`ChunkReplicator::homes`].
+impl GroupReplicas<'_> {
+    /// As [`ChunkReplicator::replicas`].
     pub(super) fn of(&mut self, id: ChunkId) -> Result<&[NodeId], KvError> {
         Ok(match self.groups.entry(id.placement_group()) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(unknown) => unknown.insert(self.replicator.homes(id)?),
+            Entry::Vacant(unknown) => unknown.insert(self.replicator.replicas(id)?),
         })
     }
 
-    /// As [`ChunkReplicator::is_home`].
+    /// As [`ChunkReplicator::is_replica`].
     pub(super) fn is_here(&mut self, id: ChunkId) -> Result<bool, KvError> {
         let node = self.replicator.node;
         Ok(id.payload_index().is_some() || self.of(id)?.contains(&node))

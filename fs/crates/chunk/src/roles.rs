@@ -1,4 +1,4 @@
-//! Nodes without data. They keep the metadata and the journal, but are the home of no chunk.
+//! Nodes without data. They keep the metadata and the journal, but are in no replica set.
 //!
 //! The setting goes by name, because a rejoin or a spare card changes a node's id.
 

@@ -18,7 +18,7 @@ type StoredNodes = Result<Vec<NodeId>, TransportError>;
 impl ChunkReplicator {
     /// Stores a chunk here, and at the same time passes it on along `chain`. A node that fails is skipped.
     /// Returns the nodes that have the chunk on their device, as soon as there are `enough` (0: all), or all
-    /// have been tried. If a node is late, the answer names fewer, so that the writer can ask a stand-in.
+    /// have been tried. If a node is late, the answer names fewer, so that the writer can ask a handoff node.
     ///
     /// # Errors
     /// If no node could store the chunk.
@@ -35,10 +35,10 @@ impl ChunkReplicator {
             return Err(TransportError::Failed(self.node, error.to_string()));
         }
         let failed = |error: KvError| TransportError::Failed(self.node, error.to_string());
-        let is_home = self.is_home(id).map_err(failed)?;
+        let is_replica = self.is_replica(id).map_err(failed)?;
         // The writer may not know yet that this node leaves.
-        if !is_home && self.view.transient_nodes().map_err(failed)?.contains(&self.node) {
-            let why = "a temporary or leaving node does not stand in";
+        if !is_replica && self.view.transient_nodes().map_err(failed)?.contains(&self.node) {
+            let why = "a temporary or leaving node takes no handoff copies";
             return Err(TransportError::Failed(self.node, why.into()));
         }
         let len = data.len();
@@ -54,7 +54,7 @@ impl ChunkReplicator {
             copies.spawn_boxed(pass_on(transport, id, data.clone(), chain, rest, origin));
         }
         let node = self.node;
-        let stored = self.store_new(id, data, is_home, origin, ChunkCaching::WithinBudget);
+        let stored = self.store_new(id, data, is_replica, origin, ChunkCaching::WithinBudget);
         copies.spawn_boxed(async move {
             match stored.await {
                 Ok(()) => Ok(vec![node]),
@@ -66,7 +66,7 @@ impl ChunkReplicator {
         let mut failure = TransportError::Failed(node, "shutting down".into());
         while durable.len() < enough {
             // Each missing copy adds to the time, so that a node further down the chain gives up first.
-            let patience = self.options.stand_in_after * (enough - durable.len()) as u32;
+            let patience = self.options.handoff_after * (enough - durable.len()) as u32;
             let copy = tokio::select! {
                 copy = copies.join_next() => copy,
                 () = tokio::time::sleep(patience), if !durable.is_empty() => None,

@@ -23,7 +23,7 @@ pub trait StateView: Send + Sync + 'static {
     /// first nodes of the cluster.
     fn group_nodes(&self, group: u32) -> Result<Vec<NodeId>, KvError>;
     fn nodes(&self) -> Result<Vec<NodeId>, KvError>;
-    /// Nodes that may not stand in: a temporary node has its store in memory, and a leaving one will soon be gone.
+    /// Nodes that may not take handoff copies: a temporary node has its store in memory, and a leaving one will soon be gone.
     fn transient_nodes(&self) -> Result<Vec<NodeId>, KvError>;
     fn nodes_without_data(&self) -> Result<BTreeSet<NodeId>, KvError>;
     /// Number of voters. While the voters change, the larger group counts.

@@ -37,7 +37,7 @@ impl ChunkReplicator {
         Ok(self.replicate(namer, data, ChunkOrigin::Program).await?.0)
     }
 
-    /// As [`ChunkReplicator::write`], without a limit of memory. Also returns whether all homes have the chunk.
+    /// As [`ChunkReplicator::write`], without a limit of memory. Also returns whether all replicas have the chunk.
     pub(super) async fn replicate(
         &self,
         namer: &Arc<ChunkNamer>,
@@ -55,7 +55,7 @@ impl ChunkReplicator {
             let targets = self.copy_targets(guard.id)?;
             let attempt = replication.attempt(&targets).await;
             if attempt.inspect_err(|_| self.store.forget_intake(guard.id))? {
-                return Ok((guard, replication.is_on_all(&targets.homes)));
+                return Ok((guard, replication.is_on_all(&targets.replicas)));
             }
             if replication.is_idle() {
                 tokio::time::sleep(backoff).await;
@@ -70,7 +70,7 @@ impl ChunkReplicator {
         let silent = self.silent.list();
         for _ in 0..NAMES_TRIED_MAX {
             let guard = namer.name();
-            if silent.is_empty() || is_reachable(&self.homes(guard.id)?, &silent) {
+            if silent.is_empty() || is_reachable(&self.replicas(guard.id)?, &silent) {
                 return Ok(Some(guard));
             }
         }

@@ -103,7 +103,7 @@ impl NodeBackend {
         } else {
             Vec::new()
         };
-        let groups = |node| table.iter().filter(|homes| homes.contains(&node)).count() as u64;
+        let groups = |node| table.iter().filter(|replicas| replicas.contains(&node)).count() as u64;
         let is_estimated = Cell::new(self.has_new_garbage());
         let own_stats = reported
             .report_of(self.cluster.id)
@@ -138,14 +138,14 @@ impl NodeBackend {
             .nodes()?
             .into_iter()
             .filter(|node| !node.leaving && !node.is_temporary());
-        let (without_data, homes) = staying
+        let (without_data, replicas) = staying
             .map(|node| (node.id, device(node.id)))
             .partition(|(node, _)| witnesses.contains(node));
-        let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas as usize);
+        let copies_max = reader.cluster()?.map_or(1, |cluster| cluster.replicas as usize);
         Ok(SpaceModel {
-            homes,
+            replicas,
             without_data,
-            copies: self.chunks.durable_copies(replicas)?..=replicas,
+            copies: self.chunks.durable_copies(copies_max)?..=copies_max,
             is_estimated: is_estimated.get(),
         })
     }

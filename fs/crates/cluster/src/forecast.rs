@@ -57,7 +57,10 @@ impl ClusterPlan {
                 .last_keep_alive(node.id)
                 .map(|last| last.stats)
                 .filter(|stats| stats.capacity_bytes > 0);
-            let groups = table.iter().filter(|homes| homes.contains(&node.id)).count() as u64;
+            let groups = table
+                .iter()
+                .filter(|replicas| replicas.contains(&node.id))
+                .count() as u64;
             if let Some(stats) = stats.filter(|_| groups > 0 && liveness.may_be_live(node.id))
                 && let Some(pack_bytes) = stats.pack_bytes
             {

@@ -36,7 +36,7 @@ impl DeviceReport {
 #[derive(Debug, Clone)]
 pub struct SpaceModel {
     /// The nodes with data.
-    pub(super) homes: Vec<(NodeId, DeviceReport)>,
+    pub(super) replicas: Vec<(NodeId, DeviceReport)>,
     pub(super) without_data: Vec<(NodeId, DeviceReport)>,
     /// From the copies that fsync needs to those that a chunk should have.
     pub(super) copies: RangeInclusive<usize>,
@@ -45,10 +45,10 @@ pub struct SpaceModel {
 }
 
 impl SpaceModel {
-    /// The devices that take new chunks. A node without data stands in for a needed home that is away. It does not for a
+    /// The devices that take new chunks. A node without data takes handoff copies for a needed replica that is away. It does not for a
     /// full one, which could never take its chunks back.
     fn takers(&self) -> Vec<(NodeId, DeviceReport)> {
-        let [mut takers, mut others] = [&self.homes, &self.without_data].map(|nodes| {
+        let [mut takers, mut others] = [&self.replicas, &self.without_data].map(|nodes| {
             Vec::from_iter(
                 nodes
                     .iter()
@@ -75,9 +75,16 @@ impl SpaceModel {
             fitting_bytes(sizes.collect(), &self.copies)
         };
         let takers = self.takers();
-        // The size in `df` is that of the homes, however small a stand-in is.
-        let homes = takers.iter().filter(|taker| self.homes.contains(taker)).count();
-        let sized = if homes == 0 { &takers } else { &takers[..homes] };
+        // The size in `df` is that of the replicas, however small a handoff node is.
+        let replicas = takers
+            .iter()
+            .filter(|taker| self.replicas.contains(taker))
+            .count();
+        let sized = if replicas == 0 {
+            &takers
+        } else {
+            &takers[..replicas]
+        };
         let needed = takers.len().min(*self.copies.start());
         let do_enough = |takes: fn(DeviceRoom) -> bool| {
             let taking = takers
@@ -86,13 +93,13 @@ impl SpaceModel {
             taking.count() >= needed
         };
         let available_bytes = fitting(&takers, DeviceRoom::free_bytes);
-        let lasting_bytes = fitting(&self.homes, DeviceRoom::free_bytes);
+        let lasting_bytes = fitting(&self.replicas, DeviceRoom::free_bytes);
         ClusterSpace {
             capacity_bytes: fitting(sized, |room| room.capacity_bytes),
             available_bytes,
             lasting_bytes,
             expiring_bytes: fitting(&takers, DeviceRoom::offered_bytes) - available_bytes,
-            lasting_expiring_bytes: fitting(&self.homes, DeviceRoom::offered_bytes) - lasting_bytes,
+            lasting_expiring_bytes: fitting(&self.replicas, DeviceRoom::offered_bytes) - lasting_bytes,
             uncommitted_bytes: 0,
             is_presumed: self.ranked().len() < needed,
             is_estimated: self.is_estimated,
@@ -124,11 +131,11 @@ impl SpaceModel {
     #[must_use]
     pub fn cleaning_need(&self, node: NodeId, leader: NodeId, is_resting: bool) -> Option<CleaningNeed> {
         let mut cleaners = self.ranked();
-        let has_stand_in = cleaners
+        let has_handoff_node = cleaners
             .iter()
-            .any(|(node, _)| !self.homes.iter().any(|(home, _)| home == node));
-        if has_stand_in {
-            // A home that cleans moves old data to the stand-in. That gains room only while the home is the fuller one.
+            .any(|(node, _)| !self.replicas.iter().any(|(replica, _)| replica == node));
+        if has_handoff_node {
+            // A replica that cleans moves old data to the handoff node. That gains room only while the replica is the fuller one.
             cleaners.drain(..cleaners.len() - 1);
         }
         let urges = |rank: usize, room: &DeviceRoom| {
@@ -141,10 +148,10 @@ impl SpaceModel {
             .enumerate()
             .filter(|(rank, (_, room))| urges(*rank, room));
         let short = Vec::from_iter(short.map(|(_, (_, room))| *room));
-        // A silent or full home has the old chunks, but would not get the new ones.
-        let loses_copies = has_stand_in
+        // A silent or full replica has the old chunks, but would not get the new ones.
+        let loses_copies = has_handoff_node
             || self
-                .homes
+                .replicas
                 .iter()
                 .any(|(_, device)| device.room().is_none_or(|room| room.spare_bytes == 0));
         if short.is_empty() && loses_copies {

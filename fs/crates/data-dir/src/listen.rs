@@ -15,7 +15,7 @@ pub enum ListenError {
     )]
     AddressInUse(NodeAddress),
     #[error("{0} is not an address of this machine: give one of those that `ip addr` lists in --listen")]
-    AddressForeign(NodeAddress),
+    AddressNotLocal(NodeAddress),
     #[error("cannot listen on {0}: {1}")]
     Other(NodeAddress, io::Error),
 }
@@ -34,7 +34,7 @@ pub fn listen_error(listen: &NodeAddress, error: io::Error) -> ListenError {
     let listen = listen.clone();
     match error.kind() {
         io::ErrorKind::AddrInUse => ListenError::AddressInUse(listen),
-        io::ErrorKind::AddrNotAvailable => ListenError::AddressForeign(listen),
+        io::ErrorKind::AddrNotAvailable => ListenError::AddressNotLocal(listen),
         _ => ListenError::Other(listen, error),
     }
 }

@@ -289,7 +289,7 @@ impl Vfs {
         let mut is_logged = false;
         while self.shared_memory_blocker(request).await?.is_some() {
             let question_at = Instant::now() + QUESTION_PAUSE_MIN.max(begun.elapsed() / QUESTION_SHARE);
-            while let Some(held) = self.foreign_use(request.ino, waiter.library)?
+            while let Some(held) = self.remote_use(request.ino, waiter.library)?
                 && Instant::now() < question_at
                 && !self.backend.end_if_silent(held.owner.session).await?
             {
@@ -324,7 +324,7 @@ impl Vfs {
         self.backend.refresh_shared_locks(ino).await?;
         let inode = inode()?;
         let Some(held) = self
-            .foreign_use(ino, library)?
+            .remote_use(ino, library)?
             .filter(|_| (library.fits_size)(inode.size))
         else {
             return Ok(None);
@@ -351,7 +351,7 @@ impl Vfs {
         // `status` has another warning for metadata that cannot be read.
         let warning = |((ino, _), waiter): ((Ino, u64), MemoryWaiter)| {
             let program = describe(waiter.pid).unwrap_or_else(|| "a program".to_owned());
-            let Some(held) = self.foreign_use(ino, waiter.library).ok()? else {
+            let Some(held) = self.remote_use(ino, waiter.library).ok()? else {
                 return waiter.gives_way.then(|| {
                     format!(
                         "{program} only reads the {} database {}, and waits until that has been free for a minute. \
@@ -397,7 +397,7 @@ impl Vfs {
         users
     }
 
-    fn foreign_use(&self, ino: Ino, library: &MemoryLibrary) -> Result<Option<Lock>, FsError> {
+    fn remote_use(&self, ino: Ino, library: &MemoryLibrary) -> Result<Option<Lock>, FsError> {
         let (locks, session) = (self.backend.reader().file_locks(ino)?, self.backend.session());
         Ok(locks
             .iter()

@@ -34,18 +34,18 @@ pub(super) fn apply_reports(nodes: &mut [MemberStatus]) {
 }
 
 impl CopiesStatus {
-    /// `table` has the homes of each placement group.
+    /// `table` has the replicas of each placement group.
     pub(super) fn count(table: &[Vec<NodeId>], nodes: &[MemberStatus], synced: usize) -> Option<Self> {
-        let reachable = |homes: &Vec<NodeId>| {
+        let reachable = |replicas: &Vec<NodeId>| {
             nodes
                 .iter()
-                .filter(|node| node.reachable && homes.contains(&node.id))
+                .filter(|node| node.reachable && replicas.contains(&node.id))
                 .count()
         };
-        let placed = table.iter().filter(|homes| !homes.is_empty());
+        let placed = table.iter().filter(|replicas| !replicas.is_empty());
         Some(Self {
             synced,
-            reachable_homes_min: placed.map(reachable).min()?,
+            reachable_replicas_min: placed.map(reachable).min()?,
         })
     }
 }
@@ -58,7 +58,7 @@ impl ClusterStatus {
     /// The fewest reachable copies of any synced chunk, if no reachable node lacks older chunks.
     pub(super) fn reachable_copies_min(&self) -> Option<usize> {
         let copies = self.copies.as_ref()?;
-        // Until all its homes have a new chunk, each absent node can have one of the copies that fsync has counted.
+        // Until all its replicas have a new chunk, each absent node can have one of the copies that fsync has counted.
         let may_await =
             |node: &MemberStatus| node.reachable && (node.awaits_chunks || node.copies_report().is_none());
         let absent = if self.nodes.iter().any(may_await) {
@@ -68,7 +68,7 @@ impl ClusterStatus {
         };
         Some(
             copies
-                .reachable_homes_min
+                .reachable_replicas_min
                 .min(copies.synced.saturating_sub(absent)),
         )
     }
@@ -82,16 +82,16 @@ impl ClusterStatus {
     /// Whether some data is only on nodes that are away.
     pub(super) fn has_unreachable_data(&self) -> bool {
         let Some(copies) = &self.copies else { return false };
-        // After an hour, the groups of absent nodes get other homes. Those then find no copy to fetch.
+        // After an hour, the groups of absent nodes get other replicas. Those then find no copy to fetch.
         let lacks_source = self
             .nodes
             .iter()
             .filter_map(MemberStatus::copies_report)
             .any(|report| report.lacks_source);
         let absent = self.count_nodes(|node| !node.reachable);
-        // Beside a witness, the only reachable home can be a new one.
-        let lacks_home = copies.reachable_homes_min <= usize::from(lacks_source);
-        (lacks_home && absent > 0) || (lacks_source && absent >= copies.synced)
+        // Beside a witness, the only reachable replica can be a new one.
+        let lacks_replica = copies.reachable_replicas_min <= usize::from(lacks_source);
+        (lacks_replica && absent > 0) || (lacks_source && absent >= copies.synced)
     }
 
     /// Whether enough devices have room for the log and for chunks.
@@ -109,7 +109,7 @@ mod tests {
     use crate::testing::{report_of, switch_off, three};
     use crate::{Status, Urgency};
 
-    /// Five voters and three learners. The learners are the homes of one group.
+    /// Five voters and three learners. The learners are the replicas of one group.
     fn eight(away: &[usize], report_of_second: CopiesReport) -> Status {
         let mut status = three();
         report_of(&mut status, 1).copies = Some(CopiesReport::default());
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn new_homes_do_not_hide_unreachable_data() {
+    fn new_replicas_do_not_hide_unreachable_data() {
         let report = CopiesReport {
             lacks_chunks: true,
             lacks_source: true,

@@ -45,7 +45,7 @@ impl ClusterStatus {
     }
 
     /// Whether `node` has no data of its own, but must take new chunks.
-    pub(super) fn is_standing_in(&self, node: &MemberStatus) -> bool {
+    pub(super) fn is_handoff_node(&self, node: &MemberStatus) -> bool {
         self.quorum && node.without_data && node.reachable && !node.leaving && self.copies_for_witnesses() > 0
     }
 
@@ -68,7 +68,7 @@ mod tests {
     use crate::testing::{report_of, switch_off, three};
     use crate::{CopiesStatus, Status, Urgency};
 
-    /// A letter for each node: `d` keeps data, `w` does not. A capital votes. All nodes with data are homes.
+    /// A letter for each node: `d` keeps data, `w` does not. A capital votes. All nodes with data are replicas.
     fn cluster(letters: &str, change: impl FnOnce(&mut Status)) -> Status {
         let mut status = three();
         report_of(&mut status, 1).copies = Some(CopiesReport::default());
@@ -82,8 +82,8 @@ mod tests {
         status.cluster.nodes = letters.chars().zip(1..).map(node).collect();
         change(&mut status);
         apply_reports(&mut status.cluster.nodes);
-        let homes: Vec<_> = status.cluster.data_nodes().map(|node| node.id).collect();
-        status.cluster.copies = CopiesStatus::count(&[homes], &status.cluster.nodes, 2);
+        let replicas: Vec<_> = status.cluster.data_nodes().map(|node| node.id).collect();
+        status.cluster.copies = CopiesStatus::count(&[replicas], &status.cluster.nodes, 2);
         status
     }
 
@@ -107,7 +107,7 @@ mod tests {
         for (letters, away, urgency, may_fail, words) in [
             ("DDW", &[][..], Urgency::Ok, 1, "up, witness"),
             ("DDDw", &[], Urgency::Ok, 1, "up, worker"),
-            ("DDW", &[1], Urgency::Look, 0, "pi-3 stands in"),
+            ("DDW", &[1], Urgency::Look, 0, "pi-3 is a handoff node"),
             ("DDW", &[2], Urgency::Look, 0, "available and writable"),
             ("DDDw", &[3], Urgency::Look, 1, "One more node"),
             ("DDdW", &[2], Urgency::Look, 1, "One more node"),
@@ -135,8 +135,8 @@ mod tests {
 
     #[test]
     fn a_witness_replaces_an_absent_device_while_it_has_room() {
-        let full_home = cluster("DDW", |status| status.cluster.free_bytes = Some(0));
-        assert!(full_home.headline().contains("no space for new data"));
+        let full_replica = cluster("DDW", |status| status.cluster.free_bytes = Some(0));
+        assert!(full_replica.headline().contains("no space for new data"));
         let full_witness = cluster("DDW", |status| report(status, 2).lacks_room = true);
         assert_shows(&full_witness, Urgency::Act, 0, "pi-3 keeps no data");
         for (left_s, words, has_alert) in [(10_800, "about 3 hours", true), (864_000, "about 10 days", false)]

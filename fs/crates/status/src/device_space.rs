@@ -51,7 +51,7 @@ pub fn full_devices(nodes: &[MemberStatus]) -> Vec<String> {
     full.sort_by_key(|(percent, ..)| std::cmp::Reverse(*percent));
     let line = |(percent, node, (_, urgency, advice)): (u64, &MemberStatus, &(u64, &str, &str))| {
         let advice = if node.without_data && !advice.is_empty() {
-            ". It needs room for the journal, and to stand in for other nodes"
+            ". It needs room for the journal, and for handoff copies"
         } else {
             *advice
         };

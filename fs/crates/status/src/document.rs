@@ -215,8 +215,9 @@ pub struct ClusterStatus {
 pub struct CopiesStatus {
     /// Devices that have new data when fsync returns.
     pub synced: usize,
-    /// Reachable homes of the placement group that has the fewest.
-    pub reachable_homes_min: usize,
+    /// Reachable replicas of the placement group that has the fewest.
+    #[serde(rename = "reachable_homes_min")]
+    pub reachable_replicas_min: usize,
 }
 
 /// A node of the cluster.
@@ -260,9 +261,9 @@ pub struct MemberStatus {
     /// Whether copies of chunks that were written just now may still be on their way to it.
     #[serde(default)]
     pub awaits_chunks: bool,
-    /// Chunks that it keeps until all their homes have them.
-    #[serde(default)]
-    pub chunks_foreign: u64,
+    /// Chunks that it keeps until all their replicas have them.
+    #[serde(default, rename = "chunks_foreign")]
+    pub handoff_copies: u64,
     /// Whether its device has no space for the missing chunks.
     #[serde(default)]
     pub full: bool,

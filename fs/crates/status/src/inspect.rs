@@ -676,7 +676,7 @@ fn member_status(
         capacity_bytes: stats.capacity_bytes,
         chunks_complete: stats.chunks_complete,
         chunks_missing: stats.chunks_missing,
-        chunks_foreign: stats.chunks_foreign,
+        handoff_copies: stats.handoff_copies,
         draining: stats.draining,
         lacks_space: stats.lacks_space,
         full: stats.full,

@@ -82,7 +82,7 @@ impl ClusterStatus {
                 FaultTolerance::None("some data has no second copy on the reachable nodes".into())
             }
             (_, Some(0)) if self.nodes.iter().any(MemberStatus::is_full_without_data) => {
-                FaultTolerance::None("the witness has no space to stand in".into())
+                FaultTolerance::None("the witness has no space for handoff copies".into())
             }
             (_, Some(0)) if !full.is_empty() => {
                 FaultTolerance::None(format!("{} has no space for new data", names(&full)))

@@ -99,7 +99,7 @@ pub enum ClaimRefusal {
     )]
     InUse { volume: String, node: String },
     #[error("Bramble clones only a claim of the same namespace. For a snapshot, use `bramble volume clone`")]
-    ForeignSource,
+    SourceInOtherNamespace,
     #[error("the claim {0} has no volume of Bramble")]
     MissingSource(String),
     #[error("a clone must request at least as much storage as the claim {source_claim} has: {}", size_text(*size_bytes))]
@@ -415,7 +415,7 @@ impl StorageState {
                 .as_ref()
                 .is_some_and(|other| Some(other) != claim.metadata.namespace.as_ref())
         {
-            return Err(ClaimRefusal::ForeignSource);
+            return Err(ClaimRefusal::SourceInOtherNamespace);
         }
         let mut neighbours = self
             .claims

@@ -290,7 +290,7 @@ fn another_stores_journal_is_refused() {
     .unwrap();
     assert_eq!(
         error,
-        JournalError::Foreign {
+        JournalError::OtherStore {
             found: identity(),
             expected: other
         }

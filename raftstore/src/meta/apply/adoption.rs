@@ -159,7 +159,7 @@ pub(super) fn proceed(step: &mut Step<'_, '_>, project: ProjectId, rows_max: u32
             cookie = item.entry.cookie;
             step.charge_row(project, &keys::entry_by_name(directory, &item.name), 1)?;
             if step.adopt(project, item.entry.ino)? != project {
-                step.note_foreign_name(project, directory, item.entry)?;
+                step.note_cross_project_name(project, directory, item.entry)?;
             }
         }
         position = key.to_vec();

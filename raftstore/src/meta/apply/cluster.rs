@@ -140,10 +140,10 @@ pub(super) fn set_feature_level(step: &mut Step<'_, '_>, level: u32) -> Result<R
         volume_directories::keep_adopted(step)?;
     }
     if old < SAVED_ROWS_LEVEL && level >= SAVED_ROWS_LEVEL {
-        super::foreign_names::begin_search(step)?;
+        super::cross_project_names::begin_search(step)?;
     }
-    if old < FOREIGN_NAMES_LEVEL && level >= FOREIGN_NAMES_LEVEL {
-        super::foreign_names::replace_marks(step)?;
+    if old < CROSS_PROJECT_NAMES_LEVEL && level >= CROSS_PROJECT_NAMES_LEVEL {
+        super::cross_project_names::replace_marks(step)?;
     }
     if old < SURVIVING_FILES_LEVEL && level >= SURVIVING_FILES_LEVEL {
         super::prune::lift_limits(step)?;
@@ -155,7 +155,7 @@ pub(super) fn set_feature_level(step: &mut Step<'_, '_>, level: u32) -> Result<R
         step.begin_upgrade_sweep(RESERVATIONS_SWEEP, SweepKind::Reservations)?;
     }
     if old < UNDO_LEVEL && level >= UNDO_LEVEL {
-        super::foreign_names::begin_marking(step)?;
+        super::cross_project_names::begin_marking(step)?;
     }
     if level > old {
         let key = keys::counter(Counter::FeatureLevel);

@@ -56,7 +56,7 @@ pub(super) fn dissolve(step: &mut Step<'_, '_>, id: ProjectId) -> Result<Reply, 
         Some(_) => {
             // The sweep of the inodes has taken the place of the sweep after the copy that the project may have been.
             let is_copy_swept = step.context.level < UNDO_LEVEL || delete_rows(step, Table::CopyWork, id)?;
-            if is_copy_swept && delete_rows(step, Table::ForeignFiles, id)? {
+            if is_copy_swept && delete_rows(step, Table::CrossProjectFiles, id)? {
                 super::projects::delete_record(step.txn, id)?;
                 return Ok(Reply::Done);
             }

@@ -77,7 +77,7 @@ impl Step<'_, '_> {
     fn put_entry(&mut self, parent: Ino, name: &Bytes, entry: Dirent) -> Result<(), Fail> {
         self.put_entry_rows(parent, name, entry)?;
         self.adopt_if_needed(parent, entry.ino)?;
-        if let Some(key) = self.foreign_name_key(parent, entry)? {
+        if let Some(key) = self.cross_project_name_key(parent, entry)? {
             self.txn.put(key.into(), value::encode(&())?);
         }
         self.report_entry(parent, name, entry, false);
@@ -108,7 +108,7 @@ impl Step<'_, '_> {
         old: Dirent,
         new: Dirent,
     ) -> Result<(), Fail> {
-        if let Some(key) = self.foreign_name_key(parent, old)? {
+        if let Some(key) = self.cross_project_name_key(parent, old)? {
             self.txn.delete(key.into());
         }
         self.put_entry(
@@ -122,7 +122,7 @@ impl Step<'_, '_> {
     }
 
     pub(super) fn remove_entry(&mut self, parent: Ino, name: &Bytes, entry: Dirent) -> Result<(), Fail> {
-        if let Some(key) = self.foreign_name_key(parent, entry)? {
+        if let Some(key) = self.cross_project_name_key(parent, entry)? {
             self.txn.delete(key.into());
         }
         self.txn.delete(keys::entry_by_name(parent, name).into());

@@ -105,7 +105,7 @@ impl Projects {
 
 pub(super) fn delete_record(txn: &mut Txn<'_>, id: ProjectId) -> Result<(), KvError> {
     txn.delete(keys::project(id).into());
-    for table in [keys::Table::ForeignFiles, keys::Table::LastOutside] {
+    for table in [keys::Table::CrossProjectFiles, keys::Table::LastOutside] {
         let key = keys::of_project(table, id);
         if txn.get(&key)?.is_some() {
             txn.delete(key.into());

@@ -12,7 +12,7 @@ use super::step::{Fail, Step, unfit};
 /// The prefix of the rows that a sweep reads.
 fn prefix_of(id: ProjectId, kind: SweepKind) -> Vec<u8> {
     match kind {
-        SweepKind::ForeignFiles | SweepKind::ForeignNames => keys::table(Table::EntryByName),
+        SweepKind::CrossProjectFiles | SweepKind::CrossProjectNames => keys::table(Table::EntryByName),
         SweepKind::Snapshot { .. } => keys::saved_key(id, b""),
         SweepKind::Copy => keys::of_project(Table::CopyWork, id),
         SweepKind::Reservations => keys::table(Table::Extent),
@@ -86,7 +86,9 @@ pub(super) fn sweep(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fai
         }
         step.spend(1);
         match kind {
-            SweepKind::ForeignFiles | SweepKind::ForeignNames => step.check_for_foreign_name(pair)?,
+            SweepKind::CrossProjectFiles | SweepKind::CrossProjectNames => {
+                step.check_for_cross_project_name(pair)?
+            }
             SweepKind::Snapshot { .. } => step.pass_on(keys::row_of_saved_key(key), id, heir)?,
             SweepKind::Copy => step.txn.delete(key.clone()),
             SweepKind::Reservations => step.count_old_reservation(pair)?,
@@ -100,7 +102,7 @@ pub(super) fn sweep(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fai
         }
     }
     match kind {
-        SweepKind::ForeignFiles | SweepKind::ForeignNames => step.end_foreign_search()?,
+        SweepKind::CrossProjectFiles | SweepKind::CrossProjectNames => step.end_cross_project_search()?,
         SweepKind::Snapshot { source } => {
             points.retain(|point| point.snapshot != id);
             step.put_history(source, &points)?;

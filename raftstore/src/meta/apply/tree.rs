@@ -321,7 +321,7 @@ pub(super) fn assign_to_project(step: &mut Step<'_, '_>, root: Ino, project: Pro
                     step.txn
                         .put(keys::inode(ino).into(), value::encode_inode(&given)?);
                 } else if inode.project != project {
-                    step.note_foreign_name(project, directory, item.entry)?;
+                    step.note_cross_project_name(project, directory, item.entry)?;
                 }
             }
             if complete {

@@ -192,13 +192,13 @@ pub(super) struct Sweep {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum SweepKind {
     /// Finds the projects that have names for files of other projects. Stored under [`NO_PROJECT`].
-    ForeignFiles,
+    CrossProjectFiles,
     /// Moves or deletes the saved rows of a removed snapshot of the project `source`.
     Snapshot { source: ProjectId },
     /// Deletes the working rows of a [`TreeCopy`] that has ended.
     Copy,
-    /// As `ForeignFiles`, but the projects are known. So the snapshots of all others need no copies meanwhile.
-    ForeignNames,
+    /// As `CrossProjectFiles`, but the projects are known. So the snapshots of all others need no copies meanwhile.
+    CrossProjectNames,
     /// Counts the reservations of earlier feature levels. Stored under [`RESERVATIONS_SWEEP`].
     Reservations,
     /// Deletes the saved rows of earlier feature levels that no snapshot needs. Stored under [`NEEDLESS_ROWS_SWEEP`].
@@ -237,13 +237,13 @@ pub(super) fn is_available(kv: &dyn Read, project: ProjectId) -> Result<bool, Kv
     let next = tables::counter(kv, keys::Counter::NextProject)?.unwrap_or(1);
     Ok(tables::feature_level(kv)? >= SAVED_ROWS_LEVEL
         && next + 1 < u64::from(OUTSIDE_NUMBERS.start)
-        && !is_searching_foreign_files(kv)?
-        && !has_rows(kv, &keys::of_project(Table::ForeignFiles, project))?)
+        && !is_searching_cross_project_files(kv)?
+        && !has_rows(kv, &keys::of_project(Table::CrossProjectFiles, project))?)
 }
 
 /// Whether any project may still have an unknown name for a file of another one.
-pub(super) fn is_searching_foreign_files(kv: &dyn Read) -> Result<bool, KvError> {
-    Ok(sweep(kv, NO_PROJECT)?.is_some_and(|sweep| sweep.kind == SweepKind::ForeignFiles))
+pub(super) fn is_searching_cross_project_files(kv: &dyn Read) -> Result<bool, KvError> {
+    Ok(sweep(kv, NO_PROJECT)?.is_some_and(|sweep| sweep.kind == SweepKind::CrossProjectFiles))
 }
 
 pub(super) fn has_rows(kv: &dyn Read, prefix: &[u8]) -> Result<bool, KvError> {

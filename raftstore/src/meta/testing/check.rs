@@ -12,8 +12,8 @@ use crate::meta::keys::{self, Table};
 use crate::meta::tables::{self, NamedEntry};
 use crate::meta::volume_tables;
 use crate::meta::{
-    ChunkId, FOREIGN_NAMES_LEVEL, FileKind, Ino, Inode, Lock, NO_PROJECT, ProjectId, ProjectKind, ROOT_INO,
-    Reader, SessionId, Source, Suspension, VolumeHold, value,
+    CROSS_PROJECT_NAMES_LEVEL, ChunkId, FileKind, Ino, Inode, Lock, NO_PROJECT, ProjectId, ProjectKind,
+    ROOT_INO, Reader, SessionId, Source, Suspension, VolumeHold, value,
 };
 
 /// Checks the whole state. Returns a sentence for each inconsistency. Keeps all inodes in memory, so it is
@@ -42,7 +42,7 @@ pub fn broken_rules(reader: &Reader) -> Result<Vec<String>, KvError> {
         inodes.for_each(|inode| inode.project = NO_PROJECT);
     }
     check.entries()?;
-    check.foreign_names()?;
+    check.cross_project_names()?;
     check.orphans()?;
     check.extents()?;
     check.walks()?;
@@ -100,12 +100,12 @@ impl Check<'_> {
         }
     }
 
-    fn foreign_names(&mut self) -> Result<(), KvError> {
+    fn cross_project_names(&mut self) -> Result<(), KvError> {
         let is_searching = self
             .kv
             .get(&keys::of_project(Table::Sweep, NO_PROJECT))?
             .is_some();
-        if is_searching || tables::feature_level(self.kv)? < FOREIGN_NAMES_LEVEL {
+        if is_searching || tables::feature_level(self.kv)? < CROSS_PROJECT_NAMES_LEVEL {
             return Ok(());
         }
         let project_of = |ino| self.inodes.get(&ino).map_or(NO_PROJECT, |inode| inode.project);
@@ -114,7 +114,7 @@ impl Check<'_> {
             let project = project_of(part(&key, 1));
             if project != NO_PROJECT && entry.kind != FileKind::Directory && project_of(entry.ino) != project
             {
-                let listed = keys::foreign_name(project, part(&key, 1), part(&key, 9));
+                let listed = keys::cross_project_name(project, part(&key, 1), part(&key, 9));
                 let is_unread =
                     volume_tables::awaits_adoption(self.kv, project, part(&key, 1), part(&key, 9))?;
                 if !is_unread || self.kv.get(&listed)?.is_some() {
@@ -122,12 +122,12 @@ impl Check<'_> {
                 }
             }
         }
-        let mut listed = rows::<()>(self.kv, Table::ForeignFiles)?;
+        let mut listed = rows::<()>(self.kv, Table::CrossProjectFiles)?;
         for project in dissolving(self.kv)? {
-            listed.retain(|(key, ())| !key.starts_with(&keys::of_project(Table::ForeignFiles, project)));
+            listed.retain(|(key, ())| !key.starts_with(&keys::of_project(Table::CrossProjectFiles, project)));
         }
         self.rule(listed.iter().map(|(key, ())| key).eq(&expected), || {
-            "the list of foreign names differs from the entries".into()
+            "the list of cross-project names differs from the entries".into()
         });
         Ok(())
     }

@@ -23,9 +23,9 @@ const LARGE_BYTES: u64 = 256 << 10;
 /// With more nodes than copies, one node has only some of the chunks.
 const FILES: usize = 4;
 
-fn any_home(cluster: &Cluster) -> &Node {
-    let homes = Vec::from_iter(cluster.nodes.iter().filter(|node| node.keeps_data()));
-    homes[pick(0..homes.len())]
+fn any_replica(cluster: &Cluster) -> &Node {
+    let replicas = Vec::from_iter(cluster.nodes.iter().filter(|node| node.keeps_data()));
+    replicas[pick(0..replicas.len())]
 }
 
 struct SyncedFiles {
@@ -60,7 +60,7 @@ impl SyncedFiles {
 
 /// A node reads files from its own packs or its own journal, after bits have flipped there.
 pub fn read_damaged_copies(cluster: &Cluster, file: StoreFile, report: &mut Report) {
-    let node = any_home(cluster);
+    let node = any_replica(cluster);
     let bytes = if file == StoreFile::Pack {
         LARGE_BYTES
     } else {
@@ -82,7 +82,7 @@ pub fn read_damaged_copies(cluster: &Cluster, file: StoreFile, report: &mut Repo
 
 /// A device refuses the sync of a pack, while further chunks arrive.
 pub fn write_beside_a_refused_sync(cluster: &Cluster, report: &mut Report) {
-    let node = any_home(cluster);
+    let node = any_replica(cluster);
     let writer = cluster.other_than(node);
     let fault = Fault::of_node(
         node.host,

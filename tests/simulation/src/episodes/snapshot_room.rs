@@ -88,7 +88,7 @@ pub fn write_into_the_room_of_snapshots(cluster: &Cluster, report: &mut Report) 
 
     let node = any_node(cluster);
     let count_snapshots = || VOLUMES.iter().filter(|name| has_snapshot(node, name)).count();
-    let homes = || cluster.nodes.iter().filter(|node| node.keeps_data());
+    let replicas = || cluster.nodes.iter().filter(|node| node.keeps_data());
     for name in VOLUMES {
         create_volume(node, name, 20);
         must_work_within(JOIN_TIME_MAX, "the empty files of a volume", || {
@@ -100,7 +100,7 @@ pub fn write_into_the_room_of_snapshots(cluster: &Cluster, report: &mut Report) 
     // In steps, because the share of each device in a byte of `df` depends on the cluster.
     let mut spare_bytes = SPARE_BYTES;
     loop {
-        homes().for_each(|node| node.device.leave_spare(spare_bytes));
+        replicas().for_each(|node| node.device.leave_spare(spare_bytes));
         sleep(REPORT_TIME);
         let offered_bytes = free_bytes(node, "");
         if offered_bytes < 2 * MIB || spare_bytes == 0 {
@@ -136,5 +136,5 @@ pub fn write_into_the_room_of_snapshots(cluster: &Cluster, report: &mut Report) 
     if gone == 1 {
         report.count("snapshots that gave way to several nodes");
     }
-    homes().for_each(|node| node.device.free());
+    replicas().for_each(|node| node.device.free());
 }

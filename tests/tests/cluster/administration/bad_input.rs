@@ -132,16 +132,16 @@ fn a_store_that_belongs_to_another_cluster() {
             ..Options::default()
         },
     );
-    let foreign = other.node(0);
-    foreign.stop();
-    let before = contents(&foreign.store);
+    let stranger = other.node(0);
+    stranger.stop();
+    let before = contents(&stranger.store);
     let token = cluster.node(0).token(&[]);
     assert_refused(
-        &foreign.join(&cluster.node(0).listen, &token),
-        &[foreign.store.to_str().unwrap()],
+        &stranger.join(&cluster.node(0).listen, &token),
+        &[stranger.store.to_str().unwrap()],
     );
-    assert_refused(&foreign.init(), &[foreign.store.to_str().unwrap()]);
-    assert_eq!(contents(&foreign.store), before);
+    assert_refused(&stranger.init(), &[stranger.store.to_str().unwrap()]);
+    assert_eq!(contents(&stranger.store), before);
     // A directory with other files in it must not become a store.
     let joiner = cluster.prepare();
     fs::create_dir_all(&joiner.store).unwrap();

@@ -32,8 +32,8 @@ fn write_synced(node: &Node, files: Range<u8>) {
 }
 
 #[test]
-fn other_nodes_stand_in_for_two_full_devices() {
-    let cluster = Cluster::own("stand_ins", with_devices(5, 512));
+fn other_nodes_take_the_copies_of_two_full_devices() {
+    let cluster = Cluster::own("handoff", with_devices(5, 512));
     let [first, second, third, full @ ..] = cluster.nodes() else {
         panic!("five nodes")
     };
@@ -164,24 +164,28 @@ fn a_removal_that_would_fill_the_other_devices_is_refused() {
 #[test]
 fn a_full_witness_refuses_data_that_would_have_one_copy() {
     let cluster = Cluster::own("full_witness", with_devices(3, 512));
-    let [home, away, witness] = cluster.nodes() else {
+    let [replica, away, witness] = cluster.nodes() else {
         panic!("three nodes")
     };
-    let _ = home.cli_ok(&["node", "set", &witness.name, "--data", "none"]);
+    let _ = replica.cli_ok(&["node", "set", &witness.name, "--data", "none"]);
     for change in [
         &["node", "rm", "node2"][..],
         &["node", "set", "node2", "--data", "none"],
     ] {
-        assert!(outcome(&home.cli(change)).unwrap_err().contains("must keep data"));
+        assert!(
+            outcome(&replica.cli(change))
+                .unwrap_err()
+                .contains("must keep data")
+        );
     }
     leave_free(witness, 90);
     wait_for("the groups to leave the witness", PATIENCE, || {
-        let space = rustix::fs::statvfs(&home.mount).unwrap();
+        let space = rustix::fs::statvfs(&replica.mount).unwrap();
         (space.f_bavail * space.f_frsize > 200 << 20).then_some(())
     });
     away.stop();
     let write = |number: u8| {
-        let mut file = File::create(home.path(number.to_string()))?;
+        let mut file = File::create(replica.path(number.to_string()))?;
         file.write_all(&contents(number)).and_then(|()| file.sync_all())
     };
     let (written, error) = (0..200)
@@ -189,7 +193,7 @@ fn a_full_witness_refuses_data_that_would_have_one_copy() {
         .unwrap();
     assert_eq!(error.raw_os_error(), Some(libc::ENOSPC));
     assert!(written > 0);
-    home.kill9();
+    replica.kill9();
     cluster.start(1);
     away.wait_healthy();
     for file in 0..written {

@@ -24,11 +24,11 @@ fn recipe() -> [String; 3] {
     let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/SHARE.md")).unwrap();
     let page = page.replace("192.168.1.100", ADDRESS);
     // The machines have Samba's files already, and no terminal.
-    let stand_ins = format!(
+    let fakes = format!(
         "apt() {{ systemctl enable --now smbd; }}
         smbpasswd() {{ yes {PASSWORD} | command smbpasswd -s \"$@\"; }}"
     );
-    let script = |block: &str| format!("{stand_ins}\n{}", block.split_once("```").unwrap().0);
+    let script = |block: &str| format!("{fakes}\n{}", block.split_once("```").unwrap().0);
     let scripts: Vec<_> = page.split("```sh\n").skip(1).map(script).collect();
     scripts.try_into().unwrap()
 }

@@ -375,7 +375,7 @@ fn a_volume_comes_back_and_no_files_are_lost_silently() {
     assert_eq!(
         kept.as_array().unwrap().len(),
         5,
-        "files and description of two volumes, and the foreign snapshot"
+        "files and description of two volumes, and the snapshot of another restic"
     );
     restic(&repository, KEY, "check --read-data");
     admin(node, "backup off", true);

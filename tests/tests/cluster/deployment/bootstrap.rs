@@ -499,8 +499,8 @@ fn bad_input_changes_nothing() {
             ..Options::default()
         },
     );
-    let foreign = other.node(0).token(&[]);
-    try_second(&["--peer", &peer, "--token", &foreign])
+    let other_token = other.node(0).token(&[]);
+    try_second(&["--peer", &peer, "--token", &other_token])
         .refused(&["another cluster than the token", "left alone"]);
     assert_eq!(fs::read(second.store.join("identity")).unwrap(), identity);
     try_second(&[]).ok();

@@ -298,15 +298,15 @@ fn a_blank_machine_replaces_a_dead_node_with_nothing_typed() {
     first.run("echo kept >/mnt/cluster/file; sync /mnt/cluster/file");
     let card = site.flash(&first, "card");
     eprintln!("{}", first.run(&format!("bramble card {card} --wait 20s")));
-    let (stick, foreign) = (site.image("stick"), site.image("foreign"));
+    let (stick, used_stick) = (site.image("stick"), site.image("foreign"));
     sh(
         site.janitor.dir(),
         "mkfs.ext4 -q stick.img; mkfs.ext4 -q -d packages foreign.img",
     );
-    let foreign_sum = run("cksum", [&foreign]);
+    let used_stick_sum = run("cksum", [&used_stick]);
 
     let spare_hardware = site.with_card("spare", &card);
-    spare_hardware.plug(&foreign);
+    spare_hardware.plug(&used_stick);
     let spare = spare_hardware.boot();
     wait_log(&spare, "plug in a disk.* holds a filesystem");
     drop(spare);
@@ -326,7 +326,7 @@ fn a_blank_machine_replaces_a_dead_node_with_nothing_typed() {
     site.connect(&spare, 9);
     check_replaced(&spare, &second);
     assert_eq!(spare.run("cat /run/early-mounts"), "");
-    assert_eq!(run("cksum", [&foreign]), foreign_sum);
+    assert_eq!(run("cksum", [&used_stick]), used_stick_sum);
 
     // Only the card of the new node dies. The next machine continues its store, at another address.
     let card = site.flash(&spare, "next-card");

@@ -112,7 +112,7 @@ fn a_witness_and_an_older_store_have_all_files_together() {
         sh(&node.mount, &script);
     };
     let _ = last.cli_ok(&["node", "set", &witness.name, "--data", "none"]);
-    wait_for("the witness to be the home of no group", PATIENCE, || {
+    wait_for("the witness to be in no replica set", PATIENCE, || {
         let before = last.status().applied_index();
         std::thread::sleep(Duration::from_secs(2));
         let status = last.status();
@@ -131,7 +131,7 @@ fn a_witness_and_an_older_store_have_all_files_together() {
     older.stop();
     write(last, "new");
     wait_for_summary(last, "NO other node may fail");
-    wait_for_summary(last, "node3 stands in");
+    wait_for_summary(last, "node3 is a handoff node");
     wait_for_summary(last, "its space lasts about");
     println!("{}", last.status_text());
     last.kill9();

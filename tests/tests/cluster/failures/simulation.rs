@@ -62,13 +62,13 @@ fn play_scenario(name: &str, proof: &str) {
 }
 
 #[test]
-fn a_witness_carries_new_data_from_one_home_to_the_other() {
+fn a_witness_carries_new_data_from_one_replica_to_the_other() {
     play_scenario("lone-witness", "LoneWitness");
 }
 
 #[test]
-fn a_home_beside_a_witness_is_replaced_under_writes() {
-    play_scenario("replaced-home", "ReplacedHome");
+fn a_replica_beside_a_witness_is_replaced_under_writes() {
+    play_scenario("replaced-home", "ReplacedReplica");
 }
 
 #[test]

@@ -49,7 +49,7 @@ impl ResticSnapshot {
         tags.find_map(|tag| tag.strip_prefix(name)?.strip_prefix(':'))
     }
 
-    fn has_foreign_tag(&self) -> bool {
+    fn has_other_tag(&self) -> bool {
         let is_own = |tag: &String| {
             tag.split_once(':')
                 .is_some_and(|(name, _)| OWN_TAGS.contains(&name))
@@ -101,7 +101,7 @@ impl StoredBackup {
             sequence: time_ms.max(number("sequence")),
             run_tag: number("sequence"),
             is_manual: description.tag("run") == Some("manual"),
-            is_pinned: files.has_foreign_tag() || description.has_foreign_tag(),
+            is_pinned: files.has_other_tag() || description.has_other_tag(),
         }
     }
 

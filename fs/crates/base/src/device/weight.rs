@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftstore::clock::Moment;
 
-/// Stand-ins bridge a shorter lack of space.
+/// Handoff nodes bridge a shorter lack of space.
 const CHANGE_AFTER: Duration = Duration::from_secs(30);
 /// The lowest weight is about this fraction of the size. Below it, each file of another program would be a step.
 const LOWEST_PART: u64 = 100;

@@ -143,7 +143,7 @@ impl<'a> Cleaner<'a> {
             let rate_parts = if now.is_resting { 1.0 } else { BUSY_RATE_PARTS };
             Some(MoveTerms {
                 origin: ChunkOrigin::Cleaner,
-                needs_all_homes: now.can_wait(),
+                needs_all_replicas: now.can_wait(),
                 cost_factor: rate_parts * (1.0 - now.urgency),
             })
         };

@@ -79,7 +79,7 @@ fn groups_to_clean(replicator: &ChunkReplicator, earlier: &[NodeId]) -> Result<B
             .view
             .group_nodes(group)?
             .iter()
-            .any(|home| earlier.contains(home))
+            .any(|replica| earlier.contains(replica))
         {
             groups.insert(group);
         }

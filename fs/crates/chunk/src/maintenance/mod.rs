@@ -267,10 +267,10 @@ impl ChunkMaintenance {
         self.maintainer.is_survey_urgent.store(true, Ordering::Relaxed);
     }
 
-    /// Chunks that this node keeps until all their homes have them.
+    /// Chunks that this node keeps until all their replicas have them.
     #[must_use]
-    pub fn foreign_chunks(&self) -> u64 {
-        self.maintainer.replicator.foreign.count()
+    pub fn handoff_copies(&self) -> u64 {
+        self.maintainer.replicator.handoff.count()
     }
 
     /// When a chunk has last lost a part of its bytes. The counts of garbage show that a little later.

@@ -15,7 +15,7 @@ use crate::view::Fate;
 
 /// Chunks that a walk checks together.
 const PAGE_CHUNKS: usize = 512;
-/// A walk that must be repeated pauses for this many times its own duration. A home can be away for days.
+/// A walk that must be repeated pauses for this many times its own duration. A replica can be away for days.
 const WALK_PAUSE_FACTOR: u32 = 10;
 
 /// Replaces `dead_grace` on a device that is short of room. A late reader then reads the extents again.
@@ -29,8 +29,8 @@ pub(crate) struct Garbage {
     /// This node should not store these, and all nodes that should have them.
     pub(crate) surplus: Vec<ChunkId>,
     /// Live chunks that this node should not store, the surplus ones included.
-    foreign: u64,
-    /// Only another walk finds the end of some chunk: a copy of a payload, or a foreign one without a reference yet.
+    handoff: u64,
+    /// Only another walk finds the end of some chunk: a copy of a payload, or a handoff copy without a reference yet.
     needs_walk: bool,
 }
 
@@ -45,7 +45,7 @@ impl Maintainer {
                 .next_due()
                 .map(|due| due.min(checked_at + ROOM_CHECK_INTERVAL));
             tokio::select! {
-                () = self.replicator.foreign.arrival.notified() => walk_at = walk_at.min(Instant::now() + pause),
+                () = self.replicator.handoff.arrival.notified() => walk_at = walk_at.min(Instant::now() + pause),
                 changed = self.watcher.dead() => {
                     let fits = dead.add(changed.chunks, self.options.dead_grace);
                     if changed.walk || !fits {
@@ -80,10 +80,10 @@ impl Maintainer {
     }
 
     /// Checks all chunks on this node. Drops surplus copies at once, and dead ones after another
-    /// `dead_grace`. Returns false if foreign chunks or payloads remain, `dead` is full, or the metadata could not be read.
+    /// `dead_grace`. Returns false if handoff copies or payloads remain, `dead` is full, or the metadata could not be read.
     async fn reclaim_walk(self: &Arc<Self>, dead: &mut DelayedChunks) -> bool {
         let (mut after, mut kept, mut needs_walk) = (None, 0, false);
-        self.replicator.foreign.walk_begins();
+        self.replicator.handoff.walk_begins();
         loop {
             let (garbage, next) = match self.garbage(after).await {
                 Ok(found) => found,
@@ -92,7 +92,7 @@ impl Maintainer {
                     return false;
                 }
             };
-            kept += garbage.foreign;
+            kept += garbage.handoff;
             for id in garbage.surplus {
                 kept -= u64::from(self.replicator.drop_surplus(id));
             }
@@ -102,7 +102,7 @@ impl Maintainer {
             }
             after = next;
             if after.is_none() {
-                self.replicator.foreign.walk_ends(kept);
+                self.replicator.handoff.walk_ends(kept);
                 return kept == 0 && !needs_walk;
             }
         }
@@ -125,22 +125,22 @@ impl Maintainer {
         self: &Arc<Self>,
         after: Option<ChunkId>,
     ) -> Result<(Garbage, Option<ChunkId>), KvError> {
-        let (mut garbage, foreign, last) = self
+        let (mut garbage, handoff, last) = self
             .blocking(move |maintainer| maintainer.unwanted(after))
             .await?;
-        for (homes, chunks) in foreign {
-            garbage.foreign += chunks.len() as u64;
-            // While a cluster grows, a group can have fewer homes than fsync promises copies.
-            if homes.len() < self.replicator.durable_copies(homes.len())? {
+        for (replicas, chunks) in handoff {
+            garbage.handoff += chunks.len() as u64;
+            // While a cluster grows, a group can have fewer replicas than fsync promises copies.
+            if replicas.len() < self.replicator.durable_copies(replicas.len())? {
                 continue;
             }
-            let are_others = !homes.is_empty() && !homes.contains(&self.replicator.node);
+            let are_others = !replicas.is_empty() && !replicas.contains(&self.replicator.node);
             assert!(
                 are_others,
-                "copies on the nodes {homes:?} do not replace this node's"
+                "copies on the nodes {replicas:?} do not replace this node's"
             );
             let asked = Instant::now();
-            let surplus = self.on_all(&homes, chunks).await;
+            let surplus = self.on_all(&replicas, chunks).await;
             if asked.elapsed() < self.replicator.promises.reliable_for() {
                 garbage.surplus.extend(surplus);
             }
@@ -158,9 +158,9 @@ impl Maintainer {
         let page = self.replicator.store.chunks(after, PAGE_CHUNKS);
         let last = page.last().map(|(id, _)| *id);
         let mut garbage = Garbage::default();
-        let mut foreign: BTreeMap<Vec<NodeId>, Vec<ChunkId>> = BTreeMap::new();
+        let mut handoff: BTreeMap<Vec<NodeId>, Vec<ChunkId>> = BTreeMap::new();
         let live = self.live_after(after, last)?;
-        let mut homes = self.replicator.group_homes();
+        let mut replicas = self.replicator.group_replicas();
         for (id, _) in page {
             let fate = match live.binary_search(&id) {
                 Ok(_) => Fate::Live,
@@ -171,18 +171,18 @@ impl Maintainer {
                     self.replicator.store.set_used_bytes(id, 0);
                     garbage.dead.push(id);
                 }
-                Fate::Live if !homes.is_here(id)? => {
-                    foreign.entry(homes.of(id)?.to_vec()).or_default().push(id);
+                Fate::Live if !replicas.is_here(id)? => {
+                    handoff.entry(replicas.of(id)?.to_vec()).or_default().push(id);
                 }
                 Fate::Undecided => {
                     // If it has arrived before this daemon started, nothing else would check it for an hour.
                     self.watcher.recount(id);
-                    garbage.needs_walk |= !homes.is_here(id)?;
+                    garbage.needs_walk |= !replicas.is_here(id)?;
                 }
                 Fate::Live => garbage.needs_walk |= id.payload_index().is_some(),
             }
         }
-        Ok((garbage, foreign, last))
+        Ok((garbage, handoff, last))
     }
 
     /// Live chunks after `after`, in order. Most chunks of a node are live, and one list is much cheaper than
@@ -196,21 +196,21 @@ impl Maintainer {
         }
     }
 
-    /// Returns those of `chunks` that all `homes` have.
-    async fn on_all(&self, homes: &[NodeId], mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
+    /// Returns those of `chunks` that all `replicas` have.
+    async fn on_all(&self, replicas: &[NodeId], mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
         let transport = &self.replicator.transport;
         // Each question to a dead node would wait for its timeout.
-        if transport.nearest(homes).len() < homes.len() {
+        if transport.nearest(replicas).len() < replicas.len() {
             return Vec::new();
         }
-        for home in homes {
-            match transport.has(*home, chunks.clone()).await {
+        for replica in replicas {
+            match transport.has(*replica, chunks.clone()).await {
                 Ok(present) => {
                     let present = BTreeSet::from_iter(present);
                     chunks.retain(|id| present.contains(id));
                 }
                 Err(error) => {
-                    tracing::debug!(node = home, %error, "cannot ask a node for its copies");
+                    tracing::debug!(node = replica, %error, "cannot ask a node for its copies");
                     return Vec::new();
                 }
             }

@@ -179,12 +179,12 @@ impl Maintainer {
         if chunks.is_empty() {
             return true;
         }
-        let at_home = self.blocking(move |maintainer| {
+        let for_this_node = self.blocking(move |maintainer| {
             // Keep the chunk if the metadata cannot be read. It is checked again before it is fetched.
-            chunks.retain(|id| maintainer.replicator.is_home(*id).unwrap_or(true));
+            chunks.retain(|id| maintainer.replicator.is_replica(*id).unwrap_or(true));
             Ok(chunks)
         });
-        let chunks = at_home.await.unwrap_or_default();
+        let chunks = for_this_node.await.unwrap_or_default();
         self.awaited().add(chunks, self.options.missing_grace)
     }
 
@@ -278,9 +278,9 @@ impl Maintainer {
             WalkPosition::Chunks(Some(*last))
         });
         let mut missing = Vec::new();
-        let mut homes = self.replicator.group_homes();
+        let mut replicas = self.replicator.group_replicas();
         for id in page {
-            if !self.replicator.store.is_good(id) && homes.is_here(id)? {
+            if !self.replicator.store.is_good(id) && replicas.is_here(id)? {
                 missing.push(id);
             }
         }
@@ -397,7 +397,7 @@ impl Maintainer {
     /// Whether this node should store the chunk, and has no good copy.
     fn is_wanted(&self, id: ChunkId) -> Result<bool, KvError> {
         Ok(!self.replicator.store.is_good(id)
-            && self.replicator.is_home(id)?
+            && self.replicator.is_replica(id)?
             && self.replicator.view.is_live(id)?)
     }
 

@@ -26,7 +26,7 @@ impl Buffers {
         let whole = CHUNK_BYTES_MAX as usize;
         if !(LARGE_BYTES_MIN..=whole).contains(&len) {
             let bytes = vec![0; len];
-            return Buffer { bytes, home: None };
+            return Buffer { bytes, pool: None };
         }
         let kept = self.kept().pop();
         // With full capacity, the buffer can serve any later read.
@@ -34,7 +34,7 @@ impl Buffers {
         bytes.resize(len, 0);
         Buffer {
             bytes,
-            home: Some(self.clone()),
+            pool: Some(self.clone()),
         }
     }
 }
@@ -43,7 +43,7 @@ impl Buffers {
 #[derive(Debug)]
 pub(super) struct Buffer {
     bytes: Vec<u8>,
-    home: Option<Buffers>,
+    pool: Option<Buffers>,
 }
 
 impl Buffer {
@@ -64,8 +64,8 @@ impl AsRef<[u8]> for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        if let Some(home) = self.home.take() {
-            let mut kept = home.kept();
+        if let Some(pool) = self.pool.take() {
+            let mut kept = pool.kept();
             if kept.len() < KEPT_MAX {
                 kept.push(std::mem::take(&mut self.bytes));
             }

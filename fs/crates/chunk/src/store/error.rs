@@ -27,7 +27,7 @@ pub enum ChunkStoreError {
     },
     /// The packs were written by another cluster.
     #[error("pack {0} belongs to another cluster's store: point --store at this node's own directory")]
-    Foreign(String),
+    OtherCluster(String),
     /// Not a length that a chunk may have.
     #[error("a chunk cannot have {0} bytes (1 to {CHUNK_BYTES_MAX} are allowed)")]
     BadLength(usize),

@@ -206,7 +206,7 @@ impl ChunkStore {
     /// directories.
     ///
     /// # Errors
-    /// [`ChunkStoreError::NewerFormat`], [`ChunkStoreError::Foreign`], or [`ChunkStoreError::Io`] if the
+    /// [`ChunkStoreError::NewerFormat`], [`ChunkStoreError::OtherCluster`], or [`ChunkStoreError::Io`] if the
     /// device cannot be read.
     pub fn open(
         disk: Arc<dyn Disk>,

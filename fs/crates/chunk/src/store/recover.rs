@@ -210,7 +210,7 @@ fn scan_pack(
             }));
         }
         PackHeader::Good { identity: found, .. } if found != identity => {
-            return Err(ScanError::Store(ChunkStoreError::Foreign(pack_name(pack))));
+            return Err(ScanError::Store(ChunkStoreError::OtherCluster(pack_name(pack))));
         }
         PackHeader::Good { .. } => false,
         PackHeader::Damaged => true,

@@ -91,7 +91,7 @@ async fn a_slow_node_restores_its_missing_copy() {
 
 #[tokio::test]
 async fn a_chunk_that_nodes_with_a_newer_state_have_dropped_is_gone_and_not_lost() {
-    // Node 3 is a home of the chunk, and node 4 is not.
+    // Node 3 is a replica of the chunk, and node 4 is not.
     for reader in [3, 4] {
         let (cluster, ino, id) = with_a_chunk().await;
         assert!((1..=3).all(|node| cluster.node(node).replicator.store().remove(id)));

@@ -2,12 +2,12 @@
 
 mod balancing;
 mod cleaning;
+mod handoff;
 mod merging;
 mod model;
 mod rates;
 mod reading;
 mod reclaiming;
 mod repairing;
-mod standing_in;
 mod support;
 mod writing;

@@ -102,7 +102,7 @@ async fn scrubbing_finds_and_repairs_damage_in_chunks_and_journal() {
 }
 
 #[tokio::test]
-async fn placement_moves_chunks_and_the_old_home_lets_go_last() {
+async fn placement_moves_chunks_and_the_old_replica_lets_go_last() {
     let cluster = ChunkCluster::new(4);
     let ino = cluster.create(1, "f");
     let mut ids = Vec::new();

@@ -38,7 +38,7 @@ impl Removals {
     /// # Errors
     /// [`WireError::Refused`] while they are copying.
     pub(super) async fn give_away(&self, node: &NodeInfo) -> Result<(), WireError> {
-        self.check_foreign_chunks(node)?;
+        self.check_handoff_copies(node)?;
         if !self.can_give_away(node)? {
             return self.others_have_all(node).await;
         }
@@ -59,23 +59,23 @@ impl Removals {
         done.unwrap_or_else(|_| Err(WireError::Refused(still_leaving(&node.name))))
     }
 
-    /// Refuses while `node` may stand in for a home that is away. Live homes report their missing chunks themselves,
+    /// Refuses while `node` may keep handoff copies for a replica that is away. Live replicas report their missing chunks themselves,
     /// and the removal waits for those.
-    fn check_foreign_chunks(&self, node: &NodeInfo) -> Result<(), WireError> {
+    fn check_handoff_copies(&self, node: &NodeInfo) -> Result<(), WireError> {
         let liveness = self.leadership.liveness();
-        let foreign = liveness
+        let copies = liveness
             .last_keep_alive(node.id)
-            .map_or(0, |last| last.stats.chunks_foreign);
-        // A leaving node has passed this check, and all its chunks have become foreign since.
-        if foreign == 0 || node.leaving || !liveness.is_live(node.id) {
+            .map_or(0, |last| last.stats.handoff_copies);
+        // A leaving node has passed this check, and all its chunks have become handoff copies since.
+        if copies == 0 || node.leaving || !liveness.is_live(node.id) {
             return Ok(());
         }
-        for home in self.meta.reader().nodes()? {
-            if !liveness.is_live(home.id) && self.holds_groups(home.id)? {
-                let (node, home) = (&node.name, &home.name);
+        for replica in self.meta.reader().nodes()? {
+            if !liveness.is_live(replica.id) && self.holds_groups(replica.id)? {
+                let (node, replica) = (&node.name, &replica.name);
                 return Err(WireError::Refused(format!(
-                    "node {node} was not removed: it keeps {foreign} chunks for other nodes, and {home} is away. Start \
-                     {home} again, or remove it first with `bramble node rm {home}`"
+                    "node {node} was not removed: it keeps {copies} chunks for other nodes, and {replica} is away. Start \
+                     {replica} again, or remove it first with `bramble node rm {replica}`"
                 )));
             }
         }

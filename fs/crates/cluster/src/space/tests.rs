@@ -23,15 +23,15 @@ fn device(spare_mib: u64, garbage_mib: u64) -> DeviceReport {
     sized(2000, spare_mib, garbage_mib)
 }
 
-/// The homes have the ids from 1 on, and the others from 11 on.
-fn model(homes: &[DeviceReport], others: &[DeviceReport]) -> SpaceModel {
-    let needed = if homes.len() >= 4 && homes.len() + others.len() >= 5 {
+/// The replicas have the ids from 1 on, and the others from 11 on.
+fn model(replicas: &[DeviceReport], others: &[DeviceReport]) -> SpaceModel {
+    let needed = if replicas.len() >= 4 && replicas.len() + others.len() >= 5 {
         3
     } else {
         2
     };
     SpaceModel {
-        homes: (1..).zip(homes.iter().copied()).collect(),
+        replicas: (1..).zip(replicas.iter().copied()).collect(),
         without_data: (11..).zip(others.iter().copied()).collect(),
         copies: needed..=3,
         is_estimated: false,
@@ -62,9 +62,9 @@ fn there_is_space_while_enough_devices_have_room() {
         (&[10, 10, 10, 900, 900], 30),
         (&[0, 0, 0, 900, 900], 0),
     ] {
-        let homes = Vec::from_iter(free_mib.iter().map(|mib| device(mib / 2, mib / 2)));
+        let replicas = Vec::from_iter(free_mib.iter().map(|mib| device(mib / 2, mib / 2)));
         assert_eq!(
-            model(&homes, &[]).space().available_bytes >> 20,
+            model(&replicas, &[]).space().available_bytes >> 20,
             expected,
             "{free_mib:?}"
         );
@@ -74,7 +74,7 @@ fn there_is_space_while_enough_devices_have_room() {
 #[test]
 fn an_absent_device_has_no_room_and_an_unknown_one_is_not_full() {
     let (full, half, empty) = (device(0, 0), device(500, 0), device(1000, 0));
-    for (homes, expected) in [
+    for (replicas, expected) in [
         ([Absent, half, empty], 500),
         ([Absent, full, empty], 0),
         ([Unknown, full, half], 500),
@@ -82,9 +82,9 @@ fn an_absent_device_has_no_room_and_an_unknown_one_is_not_full() {
         ([Unknown, full, full], 0),
     ] {
         assert_eq!(
-            model(&homes, &[]).space().available_bytes >> 20,
+            model(&replicas, &[]).space().available_bytes >> 20,
             expected,
-            "{homes:?}"
+            "{replicas:?}"
         );
     }
 }
@@ -100,8 +100,8 @@ fn a_small_witness_limits_only_the_writes_of_an_absence() {
 }
 
 /// The shortage for which the cleaner works, and whether writers slow down.
-fn judge(homes: [DeviceReport; 3]) -> (Option<Shortage>, bool) {
-    let model = model(&homes, &[]);
+fn judge(replicas: [DeviceReport; 3]) -> (Option<Shortage>, bool) {
+    let model = model(&replicas, &[]);
     let rate = model.deciding().and_then(|device| device.write_bytes_per_s_max());
     (
         model.cleaning_need(2, 2, false).map(|need| need.shortage),
@@ -145,7 +145,7 @@ fn any_model() -> impl Strategy<Value = SpaceModel> {
         prop::collection::vec(any_device(), 1..8),
         prop::collection::vec(any_device(), 0..3),
     )
-        .prop_map(|(homes, others)| model(&homes, &others))
+        .prop_map(|(replicas, others)| model(&replicas, &others))
 }
 
 proptest! {
@@ -162,15 +162,15 @@ proptest! {
 
     #[test]
     fn an_absence_cancels_no_reservation(mut model in any_model(), at in 0..840_usize) {
-        let (before, at) = (model.space(), at % model.homes.len());
-        model.homes[at].1 = Absent;
+        let (before, at) = (model.space(), at % model.replicas.len());
+        model.replicas[at].1 = Absent;
         prop_assert!(model.space().lasting_bytes >= before.lasting_bytes);
     }
 
     #[test]
     fn cleaning_does_not_change_the_space(mut model in any_model()) {
         let before = model.space();
-        for (_, device) in model.homes.iter_mut().chain(&mut model.without_data) {
+        for (_, device) in model.replicas.iter_mut().chain(&mut model.without_data) {
             if let Known(room) = *device {
                 *device = sized(room.capacity_bytes >> 20, room.free_bytes() >> 20, 0);
             }

@@ -82,10 +82,10 @@ impl StatsSource for ProcessStats {
             state_log_index: sum.map_or(0, |sum| sum.log_index),
             state_sum: sum.map_or(0, |sum| sum.sum),
             lacks_space: self.stall.lacks_space(),
-            chunks_foreign: self
+            handoff_copies: self
                 .maintenance
                 .get()
-                .map_or(0, |maintenance| maintenance.foreign_chunks()),
+                .map_or(0, |maintenance| maintenance.handoff_copies()),
             weight_bytes: self
                 .weight
                 .lock()

@@ -306,11 +306,11 @@ async fn tokens_and_names_are_checked() {
         ..good.clone()
     };
     assert!(refused(&config, &wrong).await.contains("token"));
-    let foreign = JoinToken {
+    let other_token = JoinToken {
         ca_fingerprint: [1; 32],
         ..good.clone()
     };
-    assert!(refused(&config, &foreign).await.contains("another cluster"));
+    assert!(refused(&config, &other_token).await.contains("another cluster"));
     let same_name = Config {
         name: "n0".into(),
         ..config.clone()

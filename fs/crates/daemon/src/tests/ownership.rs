@@ -43,8 +43,8 @@ async fn a_member_cannot_act_for_another() {
         )
         .unwrap()
     };
-    let foreign = propose(session, Op::ReserveInodes { count: 1 }).await;
-    assert_eq!(foreign, Err(MetaError::SessionExpired(session)));
+    let answer = propose(session, Op::ReserveInodes { count: 1 }).await;
+    assert_eq!(answer, Err(MetaError::SessionExpired(session)));
     for node in &nodes {
         let connection = peers.open_frames(&node.listen, FrameProtocol::Propose).await;
         let (input, mut output) = tokio::io::split(connection.unwrap());

@@ -1,4 +1,4 @@
-//! The announcer and the lives of orphans, with a stand-in for the kernel.
+//! The announcer and the lives of orphans, with a fake kernel.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -23,9 +23,9 @@ pub(super) fn full(status: &Status, node: &MemberStatus) -> Option<Finding> {
     // If a snapshot that stays for its reader keeps repair waiting, the finding about that snapshot has the remedy.
     let is_full = node.full && !status.snapshot_shortage.is_refusing;
     let lacks_space = is_full || node.lacks_space || node.is_full_without_data();
-    let is_standing_in = status.cluster.is_standing_in(node);
+    let is_handoff_node = status.cluster.is_handoff_node(node);
     let fills_soon =
-        is_standing_in && !lacks_space && node.chunks_full_in_s().is_some_and(|left_s| left_s < DAY_S);
+        is_handoff_node && !lacks_space && node.chunks_full_in_s().is_some_and(|left_s| left_s < DAY_S);
     let percent = used_percent(node).unwrap_or(0);
     let forecast = node.report.as_ref().and_then(|report| report.wear.full_in_days);
     let forecast = match forecast {
@@ -43,7 +43,7 @@ pub(super) fn full(status: &Status, node: &MemberStatus) -> Option<Finding> {
         .run("bramble df")
         .urgent_if(lacks_space || percent >= URGENTLY_FULL_PERCENT);
     let deletion = deletion_advice(node, &status.largest_snapshots);
-    Some(if is_standing_in {
+    Some(if is_handoff_node {
         finding.advise("Large writes need room there until a node with data is back. Delete what other programs keep on that device")
     } else if node
         .device_parts()
@@ -52,13 +52,13 @@ pub(super) fn full(status: &Status, node: &MemberStatus) -> Option<Finding> {
         finding.advise(format!(
             "Delete what other programs keep on that device. `docker system df` on {name} shows Docker's part"
         ))
-    } else if node.without_data && node.chunks_foreign > 0 {
+    } else if node.without_data && node.handoff_copies > 0 {
         finding.advise(format!(
             "{name} drops its chunks once the nodes with data have them. These must run, and have room"
         ))
     } else if node.without_data {
         finding.advise(format!(
-            "{name} keeps no data, but needs room for the journal and to stand in. Delete what other programs keep on that device"
+            "{name} keeps no data, but needs room for the journal and for handoff copies. Delete what other programs keep on that device"
         ))
     } else if status
         .cluster

@@ -233,7 +233,7 @@ finding_kinds! {
     NodeWarning "node_warning" of Node;
     ServiceStarting "service_starting" of Cluster;
     ServiceUnknown "service_unknown" of Cluster;
-    WitnessStandingIn "witness_standing_in" of Node;
+    WitnessHandoff "witness_standing_in" of Node;
     TooFewNodes "too_few_nodes" of Cluster;
     VersionDiffers "version_differs" of Node;
 }

@@ -69,7 +69,7 @@ impl Status {
                 self.cluster
                     .nodes
                     .iter()
-                    .filter_map(|node| nodes::standing_in(self, node)),
+                    .filter_map(|node| nodes::handoff_node(self, node)),
             );
         }
         findings.extend(failures::blackouts(self));

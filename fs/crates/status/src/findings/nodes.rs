@@ -60,8 +60,8 @@ pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
     )
 }
 
-pub(super) fn standing_in(status: &Status, node: &MemberStatus) -> Option<Finding> {
-    status.cluster.is_standing_in(node).then(|| {
+pub(super) fn handoff_node(status: &Status, node: &MemberStatus) -> Option<Finding> {
+    status.cluster.is_handoff_node(node).then(|| {
         let space = match node.chunks_full_in_s() {
             _ if node.is_full_without_data() => "It has no space left".to_owned(),
             Some(left_s) => format!(
@@ -73,8 +73,11 @@ pub(super) fn standing_in(status: &Status, node: &MemberStatus) -> Option<Findin
                 human_bytes(node.available_bytes)
             ),
         };
-        let text = format!("{} stands in, and keeps a copy of new data. {space}", node.name);
-        Finding::new(FindingKind::WitnessStandingIn, &node.name, text)
+        let text = format!(
+            "{} is a handoff node, and keeps a copy of new data. {space}",
+            node.name
+        );
+        Finding::new(FindingKind::WitnessHandoff, &node.name, text)
             .advise("It has no older data, so start or add a node with data soon")
     })
 }

@@ -15,7 +15,7 @@ use raftstore::disk::RealDisk;
 use crate::document::MachineFacts;
 use crate::{FindingKind, NodeWarning};
 
-/// Names a directory that stands in for `/`, so that a test can imitate a machine.
+/// Names a directory that is used as `/`, so that a test can imitate a machine.
 const ROOT_VARIABLE: &str = "BRAMBLE_MACHINE_ROOT";
 /// The kernel shows even the shortest drop for two seconds, and then forgets it.
 const VOLTAGE_INTERVAL: Duration = Duration::from_secs(1);

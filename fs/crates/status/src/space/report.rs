@@ -121,8 +121,8 @@ impl Status {
         let nodes: [_; 3] = Vec::from_iter(self.cluster.data_nodes()).try_into().ok()?;
         let room = |node: &MemberStatus| Some((node.device_parts()?.available_bytes(), node.name.clone()));
         let (bytes, name) = nodes.into_iter().filter_map(room).min()?;
-        let is_home_of_all = self.cluster.copies.as_ref()?.reachable_homes_min == nodes.len();
-        (is_home_of_all && bytes < self.cluster.free_bytes?)
+        let is_replica_of_all = self.cluster.copies.as_ref()?.reachable_replicas_min == nodes.len();
+        (is_replica_of_all && bytes < self.cluster.free_bytes?)
             .then(|| format!("{name} fills up before the cluster does. New data then has no copy there."))
     }
 }

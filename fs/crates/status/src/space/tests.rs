@@ -42,7 +42,7 @@ fn cluster() -> Status {
     (status.cluster.data_bytes, status.cluster.free_bytes) = (11 << 30, Some(35 << 30));
     status.cluster.copies = Some(CopiesStatus {
         synced: 2,
-        reachable_homes_min: 3,
+        reachable_replicas_min: 3,
     });
     status.files = Some(FilesUse {
         now: sizes(&[("db", 7), ("web", 3)]),

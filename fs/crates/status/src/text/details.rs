@@ -103,11 +103,11 @@ impl Status {
         if self.chunks.pending > 0 {
             let _ = writeln!(text, "copying   {}", self.chunks.progress());
         }
-        for node in cluster.nodes.iter().filter(|node| node.chunks_foreign > 0) {
+        for node in cluster.nodes.iter().filter(|node| node.handoff_copies > 0) {
             let _ = writeln!(
                 text,
-                "stand-in  {} keeps {} chunks for others",
-                node.name, node.chunks_foreign
+                "handoff   {} keeps {} chunks for others",
+                node.name, node.handoff_copies
             );
         }
         let _ = writeln!(text, "device    {}", self.device.line());

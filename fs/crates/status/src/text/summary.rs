@@ -98,8 +98,8 @@ pub(crate) fn node_row(node: &MemberStatus) -> [String; 3] {
             let _ = write!(state, ", {word}");
         }
     }
-    if node.chunks_foreign > 0 {
-        let _ = write!(state, ", keeps {} chunks for others", node.chunks_foreign);
+    if node.handoff_copies > 0 {
+        let _ = write!(state, ", keeps {} chunks for others", node.handoff_copies);
     }
     let used = used_percent(node).map_or_else(String::new, |percent| {
         format!("{percent:>2} % of {} used", human_bytes(node.capacity_bytes))

@@ -85,7 +85,7 @@ const OF_MEMBER: &[Metric<MemberStatus>] = &[
     (
         "chunks_foreign",
         "Chunks that the node keeps for other nodes.",
-        |node| reported(node, node.chunks_foreign),
+        |node| reported(node, node.handoff_copies),
     ),
     ("device_capacity_bytes", "Size of the device.", |node| {
         reported(node, node.capacity_bytes)
@@ -215,12 +215,12 @@ pub(super) fn render(status: &Status) -> String {
     out.family(
         "witness_full_in_seconds",
         "gauge",
-        "Forecast for a node without data that stands in.",
+        "Forecast for a node without data that takes handoff copies.",
     );
     for node in &status.cluster.nodes {
         if let Some(left_s) = node
             .chunks_full_in_s()
-            .filter(|_| status.cluster.is_standing_in(node))
+            .filter(|_| status.cluster.is_handoff_node(node))
         {
             out.sample("", &labels(&[("node", &node.name)]), left_s);
         }

@@ -159,7 +159,7 @@ fn the_last_rule_covers_exactly_the_findings_without_a_rule() {
 }
 
 #[test]
-fn a_witness_that_stands_in_has_a_forecast() {
+fn a_witness_with_handoff_copies_has_a_forecast() {
     let mut status = three();
     status.cluster.nodes[2].without_data = true;
     status.cluster.copies.get_or_insert_default().synced = 2;

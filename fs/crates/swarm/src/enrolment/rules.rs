@@ -138,7 +138,7 @@ fn two_swarms(views: &[NodeSwarmReport]) -> String {
     )
 }
 
-fn foreign(wanted: &str) -> EnrollStep {
+fn refuse_other_swarm(wanted: &str) -> EnrollStep {
     EnrollStep::Refuse(format!(
         "this machine is in a Swarm that is not the cluster's ({wanted}): if nothing of it is needed any more, run `docker \
          swarm leave --force` here, then repeat this command"
@@ -175,13 +175,13 @@ fn step_inside(
         return EnrollStep::Wait("this machine is in a Swarm, and none of its managers can be asked".into());
     };
     if own.swarm_id.as_deref().is_some_and(|id| id != wanted) {
-        return foreign(wanted);
+        return refuse_other_swarm(wanted);
     }
     let Some((via, report)) = managers_of(views, wanted).next() else {
         return no_manager(views, wanted);
     };
     if !report.nodes.iter().any(|node| node.id == own.node_id) {
-        return foreign(wanted);
+        return refuse_other_swarm(wanted);
     }
     if !is_recorded {
         return EnrollStep::Record(wanted.to_owned());

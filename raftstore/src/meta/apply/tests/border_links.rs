@@ -78,7 +78,7 @@ fn a_file_that_outlives_a_restored_directory_can_get_more_links() {
 }
 
 #[test]
-fn snapshots_copy_nothing_once_the_last_foreign_name_is_gone() {
+fn snapshots_copy_nothing_once_the_last_cross_project_name_is_gone() {
     for level in [5, 6, FEATURE_LEVEL] {
         let bench = Bench::at_level(level);
         let file = bench.mkfile(bench.mkdir(ROOT_INO, "first"), "file");
@@ -111,7 +111,7 @@ fn snapshots_copy_nothing_once_the_last_foreign_name_is_gone() {
 
 #[test]
 fn an_upgrade_removes_the_mark_of_a_link_that_is_gone() {
-    let bench = Bench::at_level(FOREIGN_NAMES_LEVEL - 1);
+    let bench = Bench::at_level(CROSS_PROJECT_NAMES_LEVEL - 1);
     let file = bench.mkfile(bench.mkdir(ROOT_INO, "first"), "file");
     bench.link(file, bench.mkdir(ROOT_INO, "second"), "link").unwrap();
     let [_, second] = ["first", "second"].map(|name| bench.mkvolume(name, ProjectLimits::default()));

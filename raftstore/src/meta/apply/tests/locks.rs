@@ -208,14 +208,14 @@ fn refuses_what_makes_no_sense() {
         lock(&bench, ROOT_INO, posix(&bench, 1, true, (9, 8))),
         refused(Refusal::Invalid)
     );
-    let mut foreign = posix(&bench, 1, true, (0, 9));
-    foreign.owner.session = SessionId(foreign.owner.session.0 + 1);
+    let mut of_other_session = posix(&bench, 1, true, (0, 9));
+    of_other_session.owner.session = SessionId(of_other_session.owner.session.0 + 1);
     assert!(matches!(
-        lock(&bench, ROOT_INO, foreign),
+        lock(&bench, ROOT_INO, of_other_session),
         Err(MetaError::Malformed(_))
     ));
     assert!(matches!(
-        unlock(&bench, ROOT_INO, foreign),
+        unlock(&bench, ROOT_INO, of_other_session),
         Err(MetaError::Malformed(_))
     ));
 }

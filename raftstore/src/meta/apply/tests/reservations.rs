@@ -26,8 +26,8 @@ fn each_unwritten_byte_counts_once_and_not_in_snapshots() {
         let bench = Bench::new();
         let root = bench.mkdir(ROOT_INO, "v");
         if takes_copies {
-            let foreign = bench.mkfile(bench.mkdir(ROOT_INO, "other"), "f");
-            bench.link(foreign, root, "link").unwrap();
+            let of_other_project = bench.mkfile(bench.mkdir(ROOT_INO, "other"), "f");
+            bench.link(of_other_project, root, "link").unwrap();
             bench.mkvolume("other", ProjectLimits::default());
         }
         let volume = bench.mkvolume("v", ProjectLimits::default());

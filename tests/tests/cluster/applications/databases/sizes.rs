@@ -25,7 +25,7 @@ fn read_all(node: &Node) {
 
 #[test]
 #[ignore = "takes minutes"]
-fn a_witness_has_the_new_data_while_both_homes_fail_in_turn() {
+fn a_witness_has_the_new_data_while_both_replicas_fail_in_turn() {
     let cluster = Cluster::own("witness", Options::default());
     let witness = cluster.node(2);
     let _ = witness.cli_ok(&["node", "set", &witness.name, "--data", "none"]);
@@ -138,6 +138,6 @@ fn one_node_grows_to_eight_and_shrinks_to_two_and_a_witness() {
     wait_for_value("the witness to drop its chunks", 2 * PATIENCE, 0, || {
         cluster.node(2).status().chunks_count()
     });
-    // These kill the witness, and the other home.
+    // These kill the witness, and the other replica.
     (0..3).for_each(|_| check(&cluster, 3));
 }

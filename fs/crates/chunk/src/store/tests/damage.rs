@@ -171,7 +171,7 @@ async fn another_clusters_store_and_a_later_format_are_refused() {
         StoreIdentity::of_cluster("another"),
         options(),
     );
-    assert!(matches!(other.err(), Some(ChunkStoreError::Foreign(_))));
+    assert!(matches!(other.err(), Some(ChunkStoreError::OtherCluster(_))));
 
     let later = disk.fork();
     let mut header = encode_pack_header(&IDENTITY, 1);

@@ -1,4 +1,4 @@
-//! Five voters. Nodes 1 to 3 are the homes of all chunks.
+//! Five voters. Nodes 1 to 3 are the replicas of all chunks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +17,9 @@ const DOWN: Fault = Fault {
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// A write gets no second attempt in time.
-fn five_with(stand_in_after: Duration) -> Arc<ChunkCluster> {
+fn five_with(handoff_after: Duration) -> Arc<ChunkCluster> {
     let options = ReplicatorOptions {
-        stand_in_after,
+        handoff_after,
         put_hedge_after: HOUR,
         put_timeout: HOUR,
         ..replicator_options()
@@ -40,7 +40,7 @@ async fn write_on(cluster: &ChunkCluster, writer: NodeId) -> Result<Vec<NodeId>,
 }
 
 #[tokio::test]
-async fn healthy_homes_need_no_stand_in() {
+async fn healthy_replicas_need_no_handoff_node() {
     let cluster = five_with(HOUR);
     assert_eq!(write_on(&cluster, 5).await.unwrap(), [1, 2, 3]);
     assert_eq!(cluster.net.count("put"), 3);
@@ -69,7 +69,7 @@ async fn any_three_nodes_with_room_are_enough_and_two_are_not() {
 
 #[tokio::test]
 #[expect(clippy::await_holding_lock, reason = "the device hangs during the write")]
-async fn another_node_stands_in_for_a_late_device() {
+async fn another_node_takes_the_copy_of_a_late_device() {
     for (writer, late) in [1, 4]
         .into_iter()
         .flat_map(|writer| (1..=3).map(move |late| (writer, late)))
@@ -85,7 +85,7 @@ async fn another_node_stands_in_for_a_late_device() {
 }
 
 #[tokio::test]
-async fn temporary_and_leaving_nodes_do_not_stand_in() {
+async fn temporary_and_leaving_nodes_take_no_handoff_copies() {
     let cluster = five_with(HOUR);
     let mut records = cluster.node(1).meta.reader().nodes().unwrap();
     records[3].leaving = true;
@@ -109,7 +109,7 @@ async fn temporary_and_leaving_nodes_do_not_stand_in() {
 }
 
 #[tokio::test]
-async fn a_stand_in_keeps_its_copy_until_all_homes_have_the_chunk() {
+async fn a_handoff_node_keeps_its_copy_until_all_replicas_have_the_chunk() {
     let cluster = five_with(HOUR);
     let (node, ino) = (cluster.node(4), cluster.create(1, "f"));
     let maintenance = ChunkMaintenance::start(
@@ -120,21 +120,24 @@ async fn a_stand_in_keeps_its_copy_until_all_homes_have_the_chunk() {
     cluster.net.set(2, DOWN);
     cluster.net.set(3, DOWN);
     let id = cluster.write(1, ino, 0, &bytes(1, 1000)).await.unwrap();
-    for home in [2, 3] {
-        cluster.net.set(home, Fault::default());
+    for replica in [2, 3] {
+        cluster.net.set(replica, Fault::default());
         let asked = cluster.net.count("has");
-        eventually("it asks the homes again", || cluster.net.count("has") > asked + 6).await;
-        assert!(node.has(id) && maintenance.foreign_chunks() == 1);
-        cluster.node(home).maintainer.repair_walk().await.unwrap();
+        eventually("it asks the replicas again", || {
+            cluster.net.count("has") > asked + 6
+        })
+        .await;
+        assert!(node.has(id) && maintenance.handoff_copies() == 1);
+        cluster.node(replica).maintainer.repair_walk().await.unwrap();
     }
     eventually("it drops its copy", || {
-        !node.has(id) && maintenance.foreign_chunks() == 0
+        !node.has(id) && maintenance.handoff_copies() == 0
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_home_reports_a_missing_copy_at_once_and_a_missing_source_after_its_search() {
+async fn a_replica_reports_a_missing_copy_at_once_and_a_missing_source_after_its_search() {
     let cluster = five_with(HOUR);
     let (node, ino) = (cluster.node(3), cluster.create(1, "f"));
     let maintenance = ChunkMaintenance::start(

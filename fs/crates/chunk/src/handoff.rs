@@ -1,22 +1,22 @@
-//! Counts foreign chunks: those that this node keeps although it is not one of their homes.
+//! Counts handoff copies: the chunks that this node keeps although it is not in their replica set.
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 #[derive(Default)]
-pub(super) struct ForeignChunks {
-    counts: Mutex<ForeignCounts>,
-    /// Notified when this node has stood in for a home.
+pub(super) struct HandoffCopies {
+    counts: Mutex<HandoffCounts>,
+    /// Notified when this node has taken a handoff copy.
     pub(super) arrival: Notify,
 }
 
 #[derive(Default)]
-struct ForeignCounts {
+struct HandoffCounts {
     before_walk: u64,
     since_walk_began: u64,
 }
 
-impl ForeignChunks {
+impl HandoffCopies {
     /// A chunk that arrives during a walk can count twice until the next one.
     pub(super) fn count(&self) -> u64 {
         let counts = self.counts.lock();
