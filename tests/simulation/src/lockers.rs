@@ -158,7 +158,7 @@ pub fn check(turns: &[LockTurn], report: &mut Report) {
     let overlap =
         |one: &Range<Duration>, other: &Range<Duration>| one.start <= other.end && other.start <= one.end;
     for turn in turns {
-        let mut rivals = turns.iter().filter(|other| {
+        let mut contenders = turns.iter().filter(|other| {
             other.owner != turn.owner
                 && !other.is_refused
                 && other.file == turn.file
@@ -167,13 +167,13 @@ pub fn check(turns: &[LockTurn], report: &mut Report) {
         });
         if turn.is_refused {
             assert!(
-                rivals.any(|other| overlap(&other.claimed, &turn.claimed)),
+                contenders.any(|other| overlap(&other.claimed, &turn.claimed)),
                 "node{} has refused a free lock: {turn:?}",
                 turn.node
             );
             report.count("lock refused");
         } else if let Some(held) = &turn.held {
-            let rival = rivals.find(|other| {
+            let contender = contenders.find(|other| {
                 let is_kept = |byte| ![turn.freed_byte, other.freed_byte].contains(&Some(byte));
                 turn.common_bytes(other).any(is_kept)
                     && other
@@ -182,8 +182,8 @@ pub fn check(turns: &[LockTurn], report: &mut Report) {
                         .is_some_and(|other| other.start < held.end && held.start < other.end)
             });
             assert!(
-                rival.is_none(),
-                "two programs have held a lock: {turn:?} and {rival:?}"
+                contender.is_none(),
+                "two programs have held a lock: {turn:?} and {contender:?}"
             );
             report.count("lock held");
         }

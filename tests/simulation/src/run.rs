@@ -89,7 +89,7 @@ impl RunStyle {
     fn rounds(self) -> u32 {
         match self {
             Self::Storm => 6,
-            Self::Silence => silent_node::RIVALS.len() as u32,
+            Self::Silence => silent_node::CONTENDERS.len() as u32,
             Self::Outage => 2,
             Self::Heavy | Self::FailSlow | Self::Aging | Self::Scenario => 1,
         }

@@ -239,7 +239,7 @@ impl<'a> FaultInjector<'a> {
             Fault::Restart(node) => drop(self.cluster.node(node).restart()),
             Fault::SlowManager(node) => handovers::restart_slowly(self.cluster.node(node)),
             Fault::RefusedWrite(node) => handovers::refuse_write(self.cluster.node(node)),
-            Fault::TwoDaemons(node) => handovers::start_rivals(self.cluster, self.cluster.node(node)),
+            Fault::TwoDaemons(node) => handovers::start_second_daemons(self.cluster, self.cluster.node(node)),
             Fault::KillAll => self.kill(&[0, 1, 2]),
             Fault::Stop(node) => self.cluster.node(node).signal("STOP"),
             Fault::CutOff(node) => {

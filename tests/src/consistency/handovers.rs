@@ -124,25 +124,27 @@ pub(super) fn refuse_write(node: &Node) {
 }
 
 /// Starts a second daemon for the store: beside the first, and between the first and its successor.
-pub(super) fn start_rivals(cluster: &Cluster, node: &Node) {
-    let start_rival = || {
+pub(super) fn start_second_daemons(cluster: &Cluster, node: &Node) {
+    let start_second = || {
         let mut command = node.command(&["run", "--docker-plugin", "off", "--store"]);
         // As under systemd, so that it has no parent process.
         command
             .arg(&node.store)
             .env("NOTIFY_SOCKET", node.notify_socket());
-        let mut rival = command.stderr(Stdio::piped()).spawn().unwrap();
-        cluster.janitor().add_pid(rival.id());
-        wait_for_progress("the second daemon to end", PATIENCE, || rival.try_wait().unwrap());
-        let output = rival.wait_with_output().unwrap();
+        let mut second = command.stderr(Stdio::piped()).spawn().unwrap();
+        cluster.janitor().add_pid(second.id());
+        wait_for_progress("the second daemon to end", PATIENCE, || {
+            second.try_wait().unwrap()
+        });
+        let output = second.wait_with_output().unwrap();
         let text = describe(&output);
         assert!(
             !output.status.success() && text.contains("another bramble daemon"),
             "{text}"
         );
     };
-    start_rival();
-    between_daemons(node, || node.signal("KILL"), start_rival);
+    start_second();
+    between_daemons(node, || node.signal("KILL"), start_second);
 }
 
 /// A daemon that cannot finish its start, because its device takes no writes.

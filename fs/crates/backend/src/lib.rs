@@ -173,12 +173,12 @@ pub trait Backend: Propose {
     async fn count_space(&self) {}
 
     /// Call this before a program opens a file. It waits while a node that has the file open for writing has just returned
-    /// from silence. An open that `writes` counts as in [`Backend::note_rival_use`].
+    /// from silence. An open that `writes` counts as in [`Backend::note_conflicting_use`].
     async fn announce_open(&self, _ino: Ino, _writes: bool) {}
 
     /// A program does more with the file than look at it, but may need no exclusive lease for that. A silent node then loses
     /// its session if it has the file open for writing, or has uncommitted changes or locks of it.
-    fn note_rival_use(&self, _ino: Ino) {}
+    fn note_conflicting_use(&self, _ino: Ino) {}
 
     /// Like [`Propose::submit`], but only under this session, if one is given. A change that relies on the
     /// session's locks must not happen under another session.

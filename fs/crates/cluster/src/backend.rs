@@ -295,7 +295,7 @@ impl Backend for NodeBackend {
         self.opens.announce(ino, writes, &self.cluster).await;
     }
 
-    fn note_rival_use(&self, ino: Ino) {
+    fn note_conflicting_use(&self, ino: Ino) {
         self.opens.note(ino);
     }
 

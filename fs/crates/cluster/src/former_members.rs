@@ -56,20 +56,20 @@ impl FormerMembers {
             let (members, mut found) = (directory.members(), BTreeSet::new());
             for (id, Member { name, listen }) in &self.0 {
                 let has_joined = members.values().any(|member| member.listen == *listen);
-                let check = tokio::time::timeout(ANSWER_TIMEOUT, is_rival(&peers, *id, listen));
+                let check = tokio::time::timeout(ANSWER_TIMEOUT, runs_split_cluster(&peers, *id, listen));
                 if !has_joined && check.await == Ok(true) {
                     found.insert(format!("{name} ({listen})"));
                 }
             }
             // Old nodes may run for a moment, until they learn of their removal.
-            let rivals: Vec<String> = found.intersection(&before).cloned().collect();
-            if !rivals.is_empty() && rivals != directory.rivals() {
+            let split_nodes: Vec<String> = found.intersection(&before).cloned().collect();
+            if !split_nodes.is_empty() && split_nodes != directory.split_nodes() {
                 tracing::error!(
-                    ?rivals,
+                    ?split_nodes,
                     "former members run a second cluster; `bramble status` says what to do"
                 );
             }
-            directory.set_rivals(rivals);
+            directory.set_split_nodes(split_nodes);
             before = found;
             task::next_round(ASK_INTERVAL).await;
         }
@@ -77,7 +77,7 @@ impl FormerMembers {
 }
 
 /// Whether node `id` leads a majority of the old cluster, or has removed this node, as a recovery does.
-async fn is_rival(peers: &Peers, id: NodeId, listen: &str) -> bool {
+async fn runs_split_cluster(peers: &Peers, id: NodeId, listen: &str) -> bool {
     match peers.call(listen, ANSWER_TIMEOUT, MembersRequest {}).await {
         Ok(known) if known.leader == id => peers
             .call(listen, ANSWER_TIMEOUT, ReadIndexRequest {})

@@ -45,7 +45,7 @@ impl OpenRecord {
         Self { clock, state }
     }
 
-    /// See [`bramble_backend::Backend::note_rival_use`].
+    /// See [`bramble_backend::Backend::note_conflicting_use`].
     pub(super) fn note(&self, ino: Ino) {
         let (state, now) = (&mut *self.state.lock(), self.clock.monotonic());
         let [newer, older] = &mut state.generations;

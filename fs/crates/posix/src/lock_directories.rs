@@ -157,7 +157,7 @@ impl Vfs {
         let mut earlier = self.directory_locks.conflicts.lock().clone();
         let mut conflicts = BTreeMap::new();
         for lock in held {
-            let Some(other_node) = self.rival_node(*lock)? else {
+            let Some(other_node) = self.conflicting_node(*lock)? else {
                 continue;
             };
             let (path, rounds) = match earlier.remove(&lock.ino) {
@@ -187,12 +187,12 @@ impl Vfs {
         Ok(())
     }
 
-    fn rival_node(&self, own: DirectoryLock) -> Result<Option<String>, FsError> {
+    fn conflicting_node(&self, own: DirectoryLock) -> Result<Option<String>, FsError> {
         let (marks, session) = (self.backend.reader().file_locks(own.ino)?, self.backend.session());
-        let rival = marks.iter().map(|mark| mark.owner).find(|owner| {
+        let other = marks.iter().map(|mark| mark.owner).find(|owner| {
             owner.session != session
                 && (own.exclusive || DirectoryLock::of_mark(own.ino, owner.token).exclusive)
         });
-        Ok(rival.and_then(|owner| self.node_name_of(owner)))
+        Ok(other.and_then(|owner| self.node_name_of(owner)))
     }
 }

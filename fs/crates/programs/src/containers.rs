@@ -18,7 +18,7 @@ use crate::sweep::{Sweep, SweepMemory};
 /// A task ends if Swarm has not confirmed it after this time.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A task that writes ends in any case, unless Swarm wants it as a job.
-const RIVAL_QUESTION_TIMEOUT: Duration = Duration::from_millis(300);
+const STALE_WRITER_QUESTION_TIMEOUT: Duration = Duration::from_millis(300);
 /// Kubernetes's default. The kubelet offers no way to stop one container.
 const POD_GRACE: Duration = Duration::from_secs(30);
 
@@ -60,7 +60,7 @@ enum Danger {
     /// A program can write without an open file, as Redis does at its stop.
     WritableCopy,
     /// It has a writable or a locked file open.
-    Rival,
+    StaleWriter,
 }
 
 /// For a container that cannot work without a restart. It keeps its dead copy until its end, so it has time for the
@@ -69,7 +69,7 @@ fn ending(supervisor: Supervisor, danger: Danger, saves_elsewhere: bool) -> Endi
     use TaskVerdict::Wanted;
     match supervisor {
         Supervisor::Swarm(Wanted(TaskRestart::Never)) | Supervisor::Nobody => Ending::Spare,
-        Supervisor::Swarm(_) | Supervisor::Kubelet if danger == Danger::Rival => Ending::Kill,
+        Supervisor::Swarm(_) | Supervisor::Kubelet if danger == Danger::StaleWriter => Ending::Kill,
         // After a stop, its status would be 0, and Swarm would leave it down.
         Supervisor::Swarm(Wanted(TaskRestart::OnFailure)) if saves_elsewhere => Ending::Spare,
         Supervisor::Swarm(Wanted(TaskRestart::OnFailure)) => Ending::Kill,
@@ -77,7 +77,7 @@ fn ending(supervisor: Supervisor, danger: Danger, saves_elsewhere: bool) -> Endi
             Ending::Stop
         }
         _ if saves_elsewhere => Ending::Stop,
-        Supervisor::Runtime if danger == Danger::Rival => Ending::Kill,
+        Supervisor::Runtime if danger == Danger::StaleWriter => Ending::Kill,
         Supervisor::Swarm(_) | Supervisor::Kubelet if danger == Danger::WritableCopy => Ending::Kill,
         _ => Ending::Stop,
     }
@@ -168,8 +168,8 @@ impl LostContainer<'_> {
             .is_some_and(|bundle| bundle.runtime == runtime)
     }
 
-    pub(crate) fn is_rival(&self) -> bool {
-        self.members.iter().any(|member| member.is_rival)
+    pub(crate) fn is_stale_writer(&self) -> bool {
+        self.members.iter().any(|member| member.is_stale_writer)
     }
 
     fn pod(&self) -> Option<&String> {
@@ -257,8 +257,9 @@ impl Sweep<'_> {
             return Supervisor::Nobody;
         };
         match details.task_id() {
-            Some(task) if container.is_rival() => {
-                let answer = tokio::time::timeout(RIVAL_QUESTION_TIMEOUT, socket.judge_task(task)).await;
+            Some(task) if container.is_stale_writer() => {
+                let answer =
+                    tokio::time::timeout(STALE_WRITER_QUESTION_TIMEOUT, socket.judge_task(task)).await;
                 Supervisor::Swarm(answer.ok().and_then(Result::ok).unwrap_or(TaskVerdict::Unwanted))
             }
             Some(task) => Supervisor::Swarm(match briefly(socket.judge_task(task)).await {
@@ -315,14 +316,14 @@ impl Sweep<'_> {
                 self.rescue.earlier_access(&process.view),
             );
             // The end of a mount removes only such copies.
-            let has_lost_copy =
-                process.is_rival && earlier.map_or(copies.is_empty(), |earlier| earlier.follows_machine);
+            let has_lost_copy = process.is_stale_writer
+                && earlier.map_or(copies.is_empty(), |earlier| earlier.follows_machine);
             has_lost_copy || copies.iter().any(MountCopy::follows_machine)
         };
         let containers = self.containers(all, follows).await;
         let supervisors = join_all(containers.iter().map(|container| self.supervisor(container))).await;
         for (container, supervisor) in containers.iter().zip(supervisors) {
-            if container.is_rival()
+            if container.is_stale_writer()
                 || self.is_unconfirmed(container, supervisor, |copy| copy.follows_machine())
             {
                 self.note_container_end(container, supervisor, "killing");
@@ -348,15 +349,17 @@ impl Sweep<'_> {
             process.hold.is_some() || views.iter().any(|view| view.process == process.view.process)
         };
         let containers = Some(self.containers(all, is_lost).await).filter(|lost| !lost.is_empty())?;
-        // The questions about the others can take seconds while Swarm has no leader, so the rivals do not wait for them. They
-        // still begin at once, because the end of the rivals keeps Docker busy.
-        let (rivals, others): (Vec<_>, Vec<_>) =
-            containers.iter().partition(|container| container.is_rival());
+        // The questions about the others can take seconds while Swarm has no leader, so the stale writers do not wait for them. They
+        // still begin at once, because the end of the stale writers keeps Docker busy.
+        let (stale_writers, others): (Vec<_>, Vec<_>) = containers
+            .iter()
+            .partition(|container| container.is_stale_writer());
         let ask = async |container| (container, self.supervisor(container).await);
         let (mut lost, others) = tokio::join!(
             async {
-                let rivals = join_all(Vec::from_iter(rivals.into_iter().map(ask))).await;
-                self.repair_group(rivals, &is_bare, new_device, memory).await
+                let stale_writers = join_all(Vec::from_iter(stale_writers.into_iter().map(ask))).await;
+                self.repair_group(stale_writers, &is_bare, new_device, memory)
+                    .await
             },
             join_all(Vec::from_iter(others.into_iter().map(ask)))
         );
@@ -448,7 +451,7 @@ impl Sweep<'_> {
         is_confined: bool,
     ) -> RestoreEffect {
         let supervisor = self.supervisor_after_restore(container).await;
-        let is_killed = container.is_rival() && !is_confined;
+        let is_killed = container.is_stale_writer() && !is_confined;
         let is_paused = container.details().is_some_and(ContainerDetails::is_paused);
         let is_spared = ending_after_restore(supervisor, Danger::None, false) == Ending::Spare;
         match (is_killed, is_spared) {
@@ -466,7 +469,7 @@ impl Sweep<'_> {
         memory: &mut SweepMemory,
     ) {
         let supervisor = self.supervisor_after_restore(container).await;
-        if container.is_rival() && !is_confined {
+        if container.is_stale_writer() && !is_confined {
             self.note_container_end(container, supervisor, "killing");
             self.kill(&container.members).await;
             // Each other supervisor starts it again by itself.
@@ -493,8 +496,8 @@ impl Sweep<'_> {
         let stopped_at = memory.stopped_at.get(&first).copied();
         let is_overdue =
             supervisor == Supervisor::Kubelet && stopped_at.is_some_and(|at| now >= at + POD_GRACE);
-        let danger = if container.is_rival() || is_overdue {
-            Danger::Rival
+        let danger = if container.is_stale_writer() || is_overdue {
+            Danger::StaleWriter
         } else if self.has_writable_copy(container, |_| true) {
             Danger::WritableCopy
         } else {
@@ -548,7 +551,7 @@ mod tests {
     #[test]
     fn only_a_container_that_could_write_is_killed() {
         let wanted = |restart| Swarm(TaskVerdict::Wanted(restart));
-        let dangers = [Danger::Rival, Danger::WritableCopy, Danger::None];
+        let dangers = [Danger::StaleWriter, Danger::WritableCopy, Danger::None];
         for (supervisor, only_on_tree, saving_elsewhere) in [
             (Runtime, [Kill, Stop, Stop], [Stop, Stop, Stop]),
             (Systemd, [Stop, Stop, Stop], [Stop, Stop, Stop]),
@@ -583,7 +586,7 @@ mod tests {
     #[test]
     fn a_restore_spares_no_container_that_can_run_again() {
         let on_failure = Swarm(TaskVerdict::Wanted(TaskRestart::OnFailure));
-        for danger in [Danger::Rival, Danger::WritableCopy, Danger::None] {
+        for danger in [Danger::StaleWriter, Danger::WritableCopy, Danger::None] {
             for saves_elsewhere in [false, true] {
                 assert_eq!(ending_after_restore(on_failure, danger, saves_elsewhere), Kill);
                 assert_eq!(

@@ -47,14 +47,14 @@ pub(crate) fn hosts_others(service: &Supervised, all: &[SeenProcess]) -> bool {
 
 /// A program that must end at once.
 #[derive(Debug)]
-pub(crate) struct Rival<'p> {
+pub(crate) struct StaleWriter<'p> {
     /// `None` unless the program is a whole service.
     pub(crate) service: Option<&'p Supervised>,
     /// The first one has started the others.
     pub(crate) processes: Vec<&'p SeenProcess>,
 }
 
-impl Rival<'_> {
+impl StaleWriter<'_> {
     pub(crate) fn name(&self) -> String {
         match self.service {
             Some(unit) => unit.key().to_owned(),
@@ -64,13 +64,16 @@ impl Rival<'_> {
 }
 
 /// `all` has the oldest process first.
-pub(crate) fn rivals<'p>(all: &'p [SeenProcess], whole_services: &BTreeSet<&Supervised>) -> Vec<Rival<'p>> {
-    let mut rivals = Vec::<Rival<'_>>::new();
+pub(crate) fn stale_writers<'p>(
+    all: &'p [SeenProcess],
+    whole_services: &BTreeSet<&Supervised>,
+) -> Vec<StaleWriter<'p>> {
+    let mut stale_writers = Vec::<StaleWriter<'_>>::new();
     for process in all
         .iter()
-        .filter(|process| process.is_rival && !process.is_in_container() && !is_protected(process))
+        .filter(|process| process.is_stale_writer && !process.is_in_container() && !is_protected(process))
     {
-        let mut chosen = rivals.iter().flat_map(|rival| &rival.processes);
+        let mut chosen = stale_writers.iter().flat_map(|writer| &writer.processes);
         if chosen.any(|known| known.stat.key == process.stat.key) {
             continue;
         }
@@ -82,9 +85,9 @@ pub(crate) fn rivals<'p>(all: &'p [SeenProcess], whole_services: &BTreeSet<&Supe
             Some(_) => all.iter().filter(|other| other.owner == process.owner).collect(),
             None => family(process, all),
         };
-        rivals.push(Rival { service, processes });
+        stale_writers.push(StaleWriter { service, processes });
     }
-    rivals
+    stale_writers
 }
 
 /// The processes of one program: a server with the workers that it has forked.
@@ -108,36 +111,35 @@ fn family<'p>(member: &'p SeenProcess, all: &'p [SeenProcess]) -> Vec<&'p SeenPr
             .iter()
             .filter(|child| child.stat.parent_id == parent.stat.key.id && !is_protected(child));
         // All children of a lock's holder work under its lock, also if they have closed it (`flock --close`).
-        family.extend(
-            children
-                .filter(|child| member.hold == Some(Hold::Lock) || child.is_rival || is_part(child, parent)),
-        );
+        family.extend(children.filter(|child| {
+            member.hold == Some(Hold::Lock) || child.is_stale_writer || is_part(child, parent)
+        }));
         next += 1;
     }
     family
 }
 
 impl Sweep<'_> {
-    pub(crate) async fn rivals_among<'p>(&self, all: &'p [SeenProcess]) -> Vec<Rival<'p>> {
+    pub(crate) async fn stale_writers_among<'p>(&self, all: &'p [SeenProcess]) -> Vec<StaleWriter<'p>> {
         let whole = self
-            .whole_services(all.iter().filter(|process| process.is_rival))
+            .whole_services(all.iter().filter(|process| process.is_stale_writer))
             .await;
         let whole = whole.into_keys().filter(|service| !hosts_others(service, all));
-        rivals(all, &whole.collect())
+        stale_writers(all, &whole.collect())
     }
 
     /// Kills the programs outside of containers that could write beside a successor. Returns the other processes.
-    pub(crate) async fn kill_rivals(&self) -> Vec<SeenProcess> {
+    pub(crate) async fn kill_stale_writers(&self) -> Vec<SeenProcess> {
         for round in (0..ENDING_ROUNDS_MAX).take_while(|_| self.rescue.settings.includes_machine) {
             let all = self.scan().await;
-            let rivals = self.rivals_among(&all).await;
+            let stale_writers = self.stale_writers_among(&all).await;
             // A later round finds only the rest of these programs.
-            for rival in rivals.iter().filter(|_| round == 0) {
-                let first = rival.processes[0];
-                let name = rival.name();
-                self.note_end(&name, rival.service, "killing");
+            for writer in stale_writers.iter().filter(|_| round == 0) {
+                let first = writer.processes[0];
+                let name = writer.name();
+                self.note_end(&name, writer.service, "killing");
                 let newest_start_ticks = all.last().map_or(0, |newest| newest.stat.key.start_ticks);
-                let killed = rival.service.is_none().then(|| {
+                let killed = writer.service.is_none().then(|| {
                     (
                         first.stat.key.command_sum(),
                         KilledProcess {
@@ -148,7 +150,7 @@ impl Sweep<'_> {
                 });
                 self.rescue.change_record(|record| record.killed.extend(killed));
             }
-            let doomed = Vec::from_iter(rivals.into_iter().flat_map(|rival| rival.processes));
+            let doomed = Vec::from_iter(stale_writers.into_iter().flat_map(|writer| writer.processes));
             if doomed.is_empty() || !self.kill(&doomed).await {
                 return all;
             }

@@ -258,13 +258,18 @@ impl RestoreForecast {
         let whole = sweep.whole_services(stuck.iter().copied()).await;
 
         if sweep.rescue.settings.includes_machine {
-            for rival in sweep.rivals_among(all).await {
-                let effect = match restartable_service(rival.processes[0], &whole, all) {
+            for writer in sweep.stale_writers_among(all).await {
+                let effect = match restartable_service(writer.processes[0], &whole, all) {
                     Some(_) => RestoreEffect::Restart,
                     None => RestoreEffect::End,
                 };
-                self.programs.insert(rival.name(), effect);
-                stuck.retain(|process| rival.processes.iter().all(|own| own.stat.key != process.stat.key));
+                self.programs.insert(writer.name(), effect);
+                stuck.retain(|process| {
+                    writer
+                        .processes
+                        .iter()
+                        .all(|own| own.stat.key != process.stat.key)
+                });
             }
         }
 

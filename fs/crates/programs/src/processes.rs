@@ -117,7 +117,7 @@ pub(crate) struct SeenProcess {
     pub(crate) owner: Option<Supervised>,
     pub(crate) hold: Option<Hold>,
     /// It could write beside a successor, if it reached the new mount.
-    pub(crate) is_rival: bool,
+    pub(crate) is_stale_writer: bool,
     pub(crate) view: Arc<MountView>,
 }
 
@@ -184,14 +184,14 @@ pub(crate) fn scan(mounts: &[RecordedMount], is_lost: &dyn Fn(u64) -> bool) -> V
                 .filter_map(|mount| Some((strongest_hold(key, mount, is_lost)?, mount))),
         );
         // After a clean stop, nothing starts a successor for a person's editor.
-        let is_rival = |(hold, mount): &(Hold, &RecordedMount)| match hold {
+        let is_stale_writer = |(hold, mount): &(Hold, &RecordedMount)| match hold {
             Hold::Reader => false,
             Hold::Writer => owner.is_some() || mount.may_have_successors,
             Hold::Lock => true,
         };
         Some(SeenProcess {
             hold: holds.iter().map(|(hold, _)| *hold).max(),
-            is_rival: holds.iter().any(is_rival),
+            is_stale_writer: holds.iter().any(is_stale_writer),
             view: Arc::clone(&views[&place]),
             executable,
             owner,
@@ -301,7 +301,7 @@ pub(crate) mod tests {
             executable: String::new(),
             owner: None,
             hold: None,
-            is_rival: false,
+            is_stale_writer: false,
             view: Arc::new(MountView {
                 process,
                 table: table.into(),

@@ -145,7 +145,7 @@ impl ReplacedSearch {
             memory.machine_repaired_at = Some(began_at + LEASE_VALIDITY);
         }
         memory.machine_repaired_at.get_or_insert(began_at);
-        let all = sweep.kill_rivals().await;
+        let all = sweep.kill_stale_writers().await;
         let views = BTreeMap::from_iter(
             all.iter()
                 .map(|process| (process.view.process, Arc::clone(&process.view))),
@@ -192,10 +192,10 @@ impl ReplacedSearch {
                     .is_some_and(|owner| losses.contains_key(owner))
         };
         let mut containers = sweep.containers(&all, is_lost).await;
-        containers.sort_by_key(|container| !container.is_rival());
+        containers.sort_by_key(|container| !container.is_stale_writer());
         let mut writers_ended = Some(writers_ended);
         for container in &containers {
-            if let Some(writers_ended) = writers_ended.take_if(|_| !container.is_rival()) {
+            if let Some(writers_ended) = writers_ended.take_if(|_| !container.is_stale_writer()) {
                 writers_ended();
             }
             let mounted = mounted_fate(container, &stale);

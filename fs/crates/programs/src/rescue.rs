@@ -112,7 +112,7 @@ impl ProgramRescue {
             let sweep = Sweep::new(self, dead);
             if is_remount {
                 self.extend_outage();
-                let all = sweep.kill_rivals().await;
+                let all = sweep.kill_stale_writers().await;
                 sweep.kill_followers(&all).await;
                 sweep.note_unsurveyed_services().await;
             }
@@ -203,7 +203,9 @@ impl ProgramRescue {
     /// Returns whether anything still lacked the mount.
     async fn sweep_once(&self, device: u64, memory: &mut SweepMemory) -> bool {
         let sweep = Sweep::new(self, self.dead_mounts(Some(device)));
-        sweep.repair(&sweep.kill_rivals().await, device, memory).await
+        sweep
+            .repair(&sweep.kill_stale_writers().await, device, memory)
+            .await
     }
 
     /// Notes the last state of the mount for the next daemon.

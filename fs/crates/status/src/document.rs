@@ -194,8 +194,8 @@ pub struct ClusterStatus {
     #[serde(default)]
     pub full_devices: Vec<String>,
     /// Former members that run a second cluster since a recovery.
-    #[serde(default)]
-    pub rivals: Vec<String>,
+    #[serde(default, rename = "rivals")]
+    pub split_nodes: Vec<String>,
     /// The nodes that run with another certificate authority than this one.
     #[serde(default)]
     pub other_authority: Vec<String>,

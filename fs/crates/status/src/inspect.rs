@@ -451,7 +451,7 @@ impl Inspector {
             copies: synced
                 .ok()
                 .and_then(|synced| CopiesStatus::count(&table, &nodes, synced)),
-            rivals: parts.directory.rivals(),
+            split_nodes: parts.directory.split_nodes(),
             other_authority,
             nodes,
             inodes: usage.inodes,

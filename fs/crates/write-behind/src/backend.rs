@@ -381,10 +381,10 @@ impl WriteBehindShared {
             // A shared lease can be enough for these. They are noted under the lock of the state, so before its release.
             match (op, &attempt) {
                 (Op::Lock { ino, .. }, Attempt::Done(..) | Attempt::Direct(..)) => {
-                    self.inner.note_rival_use(*ino)
+                    self.inner.note_conflicting_use(*ino)
                 }
                 (Op::Write { ino, .. }, Attempt::Direct(..)) if from_mapping => {
-                    self.inner.note_rival_use(*ino)
+                    self.inner.note_conflicting_use(*ino)
                 }
                 _ => {}
             }

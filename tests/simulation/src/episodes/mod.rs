@@ -2,7 +2,7 @@
 //!
 //! The programs of a round pause between their calls, and its faults come at random times. So they hardly ever meet a window
 //! of a few milliseconds, such as that between a close and its commit. An episode makes its calls without pauses on a healthy
-//! cluster, and has its fault or its rival right in that window.
+//! cluster, and has its fault or its contender right in that window.
 
 mod cleaner;
 mod closes;

@@ -1,4 +1,4 @@
-//! Invariant 11: a rename that has succeeded stays, also beside a rival that would make it illegal.
+//! Invariant 11: a rename that has succeeded stays, also beside a contender that would make it illegal.
 
 use std::io;
 use std::thread::{scope, sleep};

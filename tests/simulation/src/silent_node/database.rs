@@ -163,9 +163,9 @@ impl Database {
             .iter()
             .filter(|(_, file)| file.is_some())
         {
-            let rival = flock(&other.open_file(name, OFlags::RDONLY)?, RangeLock::Read);
+            let contender = flock(&other.open_file(name, OFlags::RDONLY)?, RangeLock::Read);
             assert!(
-                rival.is_err(),
+                contender.is_err(),
                 "invariant 16: the silent node has lost its lock of {name}"
             );
         }

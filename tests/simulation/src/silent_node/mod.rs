@@ -2,8 +2,8 @@
 //!
 //! The programs of a round share their files, so they cannot show this. Here one database has its files to itself.
 
+mod contenders;
 mod database;
-mod rivals;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
@@ -12,9 +12,9 @@ use std::time::Duration;
 use bramble_tests::consistency::mount::OpenFile as _;
 use rustix::fs::OFlags;
 
+pub use self::contenders::CONTENDERS;
+use self::contenders::Contender;
 use self::database::{Database, Habit};
-pub use self::rivals::RIVALS;
-use self::rivals::Rival;
 use crate::cluster::{RECOVERY_TIME_MAX, must_work, wait_for};
 use crate::faults::{Fault, FaultKind};
 use crate::injector::{Injector, pick, poll};
@@ -25,7 +25,7 @@ use crate::round::join_within;
 use crate::tenant::{create, read_file};
 use crate::{os, trace};
 
-/// The node is silent, and loses nothing by itself. Their number has no common divisor with that of the rivals.
+/// The node is silent, and loses nothing by itself. Their number has no common divisor with that of the contenders.
 pub const KINDS: [FaultKind; 6] = [
     FaultKind::CutOff,
     FaultKind::Pause,
@@ -35,7 +35,7 @@ pub const KINDS: [FaultKind; 6] = [
     FaultKind::Firewall,
 ];
 /// A second for the recall, and a commit.
-const RIVAL_WAIT_MAX: Duration = Duration::from_secs(3);
+const CONTENDER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Three minutes on the slowest clock, and a few seconds until the node falls silent.
 const ENDLESS_SILENCE: Duration = Duration::from_secs(215);
 /// Three minutes on the fastest clock, from the last keep-alive before the fault.
@@ -51,7 +51,7 @@ const GUARD_TIME_MIN: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 struct Silence {
     fault: Fault,
-    rival: Rival,
+    contender: Contender,
     needed_habit: Habit,
     habits: Vec<Habit>,
     has_election: bool,
@@ -59,23 +59,23 @@ struct Silence {
 
 impl Silence {
     fn of_turn(mut fault: Fault, turn: usize) -> Self {
-        let (rival, habit, has_election) = RIVALS[turn % RIVALS.len()];
+        let (contender, habit, has_election) = CONTENDERS[turn % CONTENDERS.len()];
         // A leader goes on without its own journal, so its programs keep their locks.
         let goes_on = fault.kind == FaultKind::StalledDevice && trace::newest_leader() == Some(fault.node);
-        if rival == Rival::DeadSwitch {
+        if contender == Contender::DeadSwitch {
             fault.kind = FaultKind::AllLinks;
-        } else if goes_on || !rival.suits(habit, fault.kind) {
+        } else if goes_on || !contender.suits(habit, fault.kind) {
             fault.kind = FaultKind::CutOff;
         }
         let further_s = pick(0..47) >> pick(0..6);
-        fault.lasts = match rival {
-            Rival::Patient => ENDLESS_SILENCE,
-            Rival::Looker if !has_election => Duration::from_secs(6 + pick(0..8) + further_s),
-            _ => Self::suspended_within(fault.kind) + RIVAL_WAIT_MAX + Duration::from_secs(further_s),
+        fault.lasts = match contender {
+            Contender::Patient => ENDLESS_SILENCE,
+            Contender::Looker if !has_election => Duration::from_secs(6 + pick(0..8) + further_s),
+            _ => Self::suspended_within(fault.kind) + CONTENDER_WAIT_MAX + Duration::from_secs(further_s),
         };
         // In each second cycle, the session and the mount can each end for one reason only.
-        let is_alone = rival.ends_session() == Some(true) && (turn / RIVALS.len()).is_multiple_of(2);
-        // An fsync would commit the changes that the rival is meant to meet.
+        let is_alone = contender.ends_session() == Some(true) && (turn / CONTENDERS.len()).is_multiple_of(2);
+        // An fsync would commit the changes that the contender is meant to meet.
         let is_young = matches!(habit, Habit::HasDrafts | Habit::HasJustLocked);
         let may_join =
             |other: Habit| !(is_alone || is_young && matches!(other, Habit::Commits | Habit::Logs));
@@ -84,7 +84,7 @@ impl Silence {
             .filter(|other| *other == habit || (may_join(*other) && pick(0..2) == 0));
         Self {
             fault,
-            rival,
+            contender,
             needed_habit: habit,
             habits: habits.collect(),
             has_election,
@@ -95,7 +95,7 @@ impl Silence {
         Duration::from_secs(if kind == FaultKind::StalledDevice { 28 } else { 12 })
     }
 
-    /// Plays the rival's part while the fault lasts. Returns how long its calls have waited.
+    /// Plays the contender's part while the fault lasts. Returns how long its calls have waited.
     fn act(
         &self,
         session: u64,
@@ -103,10 +103,10 @@ impl Silence {
         other_dir: &KernelFile,
         prepared: Option<&KernelFile>,
     ) -> Duration {
-        let (Self { fault, rival, .. }, phase) = (self, || lease_rules::phase_of(session));
-        match rival {
-            Rival::Looker | Rival::DeadSwitch => return Duration::ZERO,
-            Rival::Patient => {
+        let (Self { fault, contender, .. }, phase) = (self, || lease_rules::phase_of(session));
+        match contender {
+            Contender::Looker | Contender::DeadSwitch => return Duration::ZERO,
+            Contender::Patient => {
                 sleep(KEPT_SILENCE);
                 assert!(
                     phase() != SessionPhase::Ended,
@@ -114,7 +114,7 @@ impl Silence {
                 );
             }
             // This open has its lease, and counts from the first moment of the absence on.
-            Rival::Opens("idle") if fault.kind != FaultKind::StalledDevice => {
+            Contender::Opens("idle") if fault.kind != FaultKind::StalledDevice => {
                 sleep(Duration::from_millis(pick(0..2000)))
             }
             _ if fault.kind == FaultKind::StalledStart => sleep(Duration::from_secs(5)),
@@ -124,24 +124,24 @@ impl Silence {
                 "the leader does not suspend a silent session: {self:?}"
             ),
         }
-        if matches!(rival, Rival::WantsLock(_)) {
+        if matches!(contender, Contender::WantsLock(_)) {
             // A dead leader's silence counts from the election. So only the suspension makes a refused lock wait, and the
-            // rival's node applies it after the first node.
+            // contender's node applies it after the first node.
             sleep(APPLY_DELAY_MAX);
         }
         // A start that makes progress has 5.5 s, and an early open can meet an election.
-        let is_early = fault.kind == FaultKind::StalledStart || *rival == Rival::Opens("idle");
-        let (begun, limit) = (os::now(), RIVAL_WAIT_MAX * if is_early { 3 } else { 1 });
-        // The assertions below run only after the rival's system calls have returned, so a timeout catches a hang.
-        let (acted, waited) = must_work("the rival's call", || {
-            Ok((rival.act(other_dir, prepared), os::now() - begun))
+        let is_early = fault.kind == FaultKind::StalledStart || *contender == Contender::Opens("idle");
+        let (begun, limit) = (os::now(), CONTENDER_WAIT_MAX * if is_early { 3 } else { 1 });
+        // The assertions below run only after the contender's system calls have returned, so a timeout catches a hang.
+        let (acted, waited) = must_work("the contender's call", || {
+            Ok((contender.act(other_dir, prepared), os::now() - begun))
         });
         assert!(
             acted.is_ok(),
             "a silent node keeps what another one wants: {acted:?} in {self:?}"
         );
-        assert!(waited <= limit, "a rival has waited {waited:?}: {self:?}");
-        if *rival == Rival::Uploader {
+        assert!(waited <= limit, "a contender has waited {waited:?}: {self:?}");
+        if *contender == Contender::Uploader {
             // This call must wait until the node is back.
             database
                 .dir
@@ -153,10 +153,10 @@ impl Silence {
 
     /// Judges the session and the mount, once the node is back.
     fn check_outcome(&self, has_ended: bool, database: &Database) {
-        match self.rival.ends_session() {
+        match self.contender.ends_session() {
             Some(true) => assert!(
                 has_ended,
-                "invariant 16: a session goes on beside its rival: {self:?}"
+                "invariant 16: a session goes on beside its contender: {self:?}"
             ),
             Some(false) => assert!(
                 !has_ended,
@@ -169,7 +169,7 @@ impl Silence {
             Ok(read_file(&database.dir, "table").is_err())
         });
         let habits = || self.habits.iter().filter(|habit| **habit != Habit::Sorts);
-        // An fsync or the node's own timer may have committed drafts that the rival did not need.
+        // An fsync or the node's own timer may have committed drafts that the contender did not need.
         let is_certain = |habit: &Habit| *habit != Habit::HasDrafts || self.needed_habit == Habit::HasDrafts;
         if has_ended && habits().any(is_certain) {
             assert!(
@@ -185,15 +185,15 @@ impl Silence {
     }
 }
 
-/// Plays a fault of that kind in the directory `top`. `turn` chooses the rival.
+/// Plays a fault of that kind in the directory `top`. `turn` chooses the contender.
 pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, report: &mut Report) {
     let (cluster, silence) = (injector.cluster, Silence::of_turn(fault, turn));
-    let Silence { fault, rival, .. } = silence;
+    let Silence { fault, contender, .. } = silence;
     let open = |node: usize, path: &str| cluster.nodes[node].open(path, OFlags::DIRECTORY).unwrap();
     let database = Database::create(open(fault.node, top), silence.habits.clone()).unwrap();
     let (other_dir, other_root) = (open(fault.other, top), open(fault.other, ""));
-    let prepared = rival.prepare(&other_dir).unwrap();
-    if rival != Rival::Patient {
+    let prepared = contender.prepare(&other_dir).unwrap();
+    if contender != Contender::Patient {
         // An absence counts a quarter longer, and the clocks drift. The last start of each daemon must lie before it.
         sleep(fault.lasts / 2 + LEADER_PAUSE);
     }
@@ -219,15 +219,15 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
                 .sync()
                 .unwrap();
         }
-        let looker = (rival == Rival::Looker)
-            .then(|| scope.spawn(|| rivals::look_until(&stop, &other_dir, &database, fault.node)));
+        let looker = (contender == Contender::Looker)
+            .then(|| scope.spawn(|| contenders::look_until(&stop, &other_dir, &database, fault.node)));
         let waited = silence.act(session, &database, &other_dir, prepared.as_ref());
         assert!(silencing.join().unwrap(), "{fault:?} has met nothing");
         if election.is_some_and(|election| election.join().unwrap()) {
             report.count("new leader beside a silent node");
         }
         let is_decided = || matches!(phase(), SessionPhase::Running | SessionPhase::Ended);
-        if rival == Rival::LateSuccessor
+        if contender == Contender::LateSuccessor
             && poll(RECOVERY_TIME_MAX, is_decided)
             && phase() == SessionPhase::Running
         {
@@ -252,13 +252,13 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
                 .entry("looks without late changes".into())
                 .or_default() += misses.unwrap();
         }
-        let kind = format!("silent node, rival {rival:?}");
+        let kind = format!("silent node, contender {contender:?}");
         report.note_wait(kind.clone(), waited);
         *report.faults.entry(kind).or_default() += 1;
         join_within(RECOVERY_TIME_MAX, "the database's calls", vec![working]).remove(0)
     });
     assert!(
-        rival != Rival::DeadSwitch || lease_rules::suspensions() == suspensions,
+        contender != Contender::DeadSwitch || lease_rules::suspensions() == suspensions,
         "a leader suspends a session that could not reach it: {silence:?}"
     );
     let has_ended = phase() == SessionPhase::Ended;

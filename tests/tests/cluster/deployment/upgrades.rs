@@ -267,7 +267,7 @@ fn check_lock_handovers(nodes: &[Node]) {
         .flat_map(|one| nodes.iter().map(move |other| [one, other]));
     for pair in pairs.filter(|[one, other]| one.name != other.name) {
         let [held, wanted] = pair.map(|node| node.open("file"));
-        for (kind, rival) in [
+        for (kind, conflicting) in [
             (RangeLock::Read, RangeLock::Write),
             (RangeLock::Write, RangeLock::Read),
         ] {
@@ -277,12 +277,12 @@ fn check_lock_handovers(nodes: &[Node]) {
                     .unwrap()
                     .is_some()
             );
-            assert!(!try_lock_range(&wanted, rival, 0, 1));
+            assert!(!try_lock_range(&wanted, conflicting, 0, 1));
             held.try_lock_shared().unwrap();
             assert!(wanted.try_lock().is_err());
             std::thread::scope(|scope| {
                 let waiter =
-                    scope.spawn(|| lock_range(&wanted, rival, 0, 1, true).and_then(|()| wanted.lock()));
+                    scope.spawn(|| lock_range(&wanted, conflicting, 0, 1, true).and_then(|()| wanted.lock()));
                 let began = Instant::now();
                 for unlock in [&|| lock_range(&held, RangeLock::Unlock, 0, 0, false), &|| {
                     held.unlock()

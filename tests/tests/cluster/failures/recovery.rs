@@ -43,8 +43,8 @@ fn a_cluster_goes_on_from_its_last_store() {
     let text = last.cli_ok(&["recover", "--yes"]);
     assert!(text.contains("last entry") && text.contains("Done."), "{text}");
     // The mistake of a tired administrator: another survivor is recovered, too.
-    let rival = cluster.node(0);
-    let _ = rival.cli_ok(&["recover", "--yes"]);
+    let split = cluster.node(0);
+    let _ = split.cli_ok(&["recover", "--yes"]);
     cluster.start(2);
     last.wait_healthy();
     sh(
@@ -64,7 +64,7 @@ fn a_cluster_goes_on_from_its_last_store() {
     assert!(!last.log_contains("second cluster"));
 
     cluster.start(0);
-    for (node, other) in [(last, rival), (rival, last)] {
+    for (node, other) in [(last, split), (split, last)] {
         let finding = format!("ACT: A second cluster runs on {}", other.name);
         wait_for(&finding, PATIENCE / 2, || {
             node.status_text().contains(&finding).then_some(())
@@ -76,7 +76,7 @@ fn a_cluster_goes_on_from_its_last_store() {
             "{text}"
         );
     }
-    rival.kill9();
+    split.kill9();
 
     let _ = try_run("umount", ["-l", old.mount.to_str().unwrap()]);
     fs::remove_dir_all(&old.store).unwrap();

@@ -29,7 +29,7 @@ struct DirectoryState {
     refused: Option<(NodeId, NodeId)>,
     /// Members of Raft, as far as this node knows.
     in_raft: BTreeSet<NodeId>,
-    rivals: Vec<String>,
+    split_nodes: Vec<String>,
 }
 
 impl Directory {
@@ -109,12 +109,12 @@ impl Directory {
 
     /// Former members that run a second cluster, as "NAME (ADDRESS)".
     #[must_use]
-    pub fn rivals(&self) -> Vec<String> {
-        self.known.read().rivals.clone()
+    pub fn split_nodes(&self) -> Vec<String> {
+        self.known.read().split_nodes.clone()
     }
 
-    pub fn set_rivals(&self, rivals: Vec<String>) {
-        self.known.write().rivals = rivals;
+    pub fn set_split_nodes(&self, split_nodes: Vec<String>) {
+        self.known.write().split_nodes = split_nodes;
     }
 
     /// Whether `node` is known to have been removed. Ids are never reused, so an assigned id without a member

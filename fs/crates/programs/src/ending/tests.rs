@@ -29,16 +29,16 @@ fn killed(lines: &[&str]) -> String {
             "locks" => Some(Hold::Lock),
             _ => None,
         };
-        process.is_rival = process.hold > Some(Hold::Reader);
+        process.is_stale_writer = process.hold > Some(Hold::Reader);
         process
     }));
     let owners = all.iter().filter_map(|process| process.owner.as_ref());
     let whole = owners.filter(|owner| owner.key() != "cron.service" && !hosts_others(owner, &all));
-    let describe = |rival: Rival<'_>| match rival.service {
+    let describe = |writer: StaleWriter<'_>| match writer.service {
         Some(service) => service.key().to_owned(),
-        None => Vec::from_iter(rival.processes.iter().map(|process| &*process.stat.name)).join(" "),
+        None => Vec::from_iter(writer.processes.iter().map(|process| &*process.stat.name)).join(" "),
     };
-    Vec::from_iter(rivals(&all, &whole.collect()).into_iter().map(describe)).join(", ")
+    Vec::from_iter(stale_writers(&all, &whole.collect()).into_iter().map(describe)).join(", ")
 }
 
 #[test]

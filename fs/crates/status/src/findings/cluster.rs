@@ -68,13 +68,14 @@ pub(super) fn unreachable_data(status: &Status) -> Option<Finding> {
     })
 }
 
-pub(super) fn rivals(status: &Status) -> Option<Finding> {
-    let rivals = status.cluster.rivals.join(" and ");
-    let text =
-        format!("A second cluster runs on {rivals}. Both take writes, and neither sees those of the other");
+pub(super) fn split_cluster(status: &Status) -> Option<Finding> {
+    let split_nodes = status.cluster.split_nodes.join(" and ");
+    let text = format!(
+        "A second cluster runs on {split_nodes}. Both take writes, and neither sees those of the other"
+    );
     let advice = "Keep one cluster. On the other nodes, stop the daemon, save new files with `bramble export`, delete \
                   the store, and join again. Until then, this node refuses the virtual address";
-    (!rivals.is_empty()).then(|| {
+    (!split_nodes.is_empty()).then(|| {
         Finding::new(FindingKind::SecondCluster, "", text)
             .urgent()
             .advise(advice)

@@ -35,7 +35,7 @@ impl Status {
         let mut findings: Vec<_> = cluster::no_quorum(self).into_iter().collect();
         // Without a quorum, the first finding names the missing nodes, and explains missing mounts.
         let has_quorum = findings.is_empty();
-        findings.extend(cluster::rivals(self));
+        findings.extend(cluster::split_cluster(self));
         if has_quorum {
             findings.extend(cluster::unreachable_data(self));
             findings.extend(nodes::not_mounted_here(self));

@@ -8,9 +8,9 @@ impl Inspector {
     /// Why this node must not have the virtual address even if it is healthy.
     #[must_use]
     pub fn vip_refusal(&self) -> Option<String> {
-        match self.parts.directory.rivals().first() {
-            Some(rival) => Some(format!(
-                "a second cluster runs on {rival}: `bramble status` says what to do"
+        match self.parts.directory.split_nodes().first() {
+            Some(node) => Some(format!(
+                "a second cluster runs on {node}: `bramble status` says what to do"
             )),
             None if self.parts.daemon.is_draining() => Some("this node is draining".into()),
             None => self

@@ -36,8 +36,8 @@ fn node_name(index: usize) -> String {
 }
 
 /// The commands of the servers that use the etcd of their machine.
-fn servers_at(address: &str, has_rivals: bool) -> [String; 3] {
-    let client = format!("--kubeconfig=srv/kubeconfig --leader-elect={has_rivals} --secure-port=0");
+fn servers_at(address: &str, elects_leader: bool) -> [String; 3] {
+    let client = format!("--kubeconfig=srv/kubeconfig --leader-elect={elects_leader} --secure-port=0");
     [
         format!(
             "kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address={address} --tls-cert-file=srv/certificate \

@@ -19,9 +19,9 @@ impl ControlPlane {
     /// Makes one machine the leader of etcd, of the controller managers and of the schedulers.
     fn give_lead(&self, hosts: &[Host<'_>], leader: usize) {
         let (name, address) = (&hosts[leader].name, hosts[leader].address());
-        let tell_rivals = |verb: &str| {
-            for rival in others(leader) {
-                hosts[rival].run(&format!("systemctl {verb} {ELECTED_SERVERS}"));
+        let tell_others = |verb: &str| {
+            for other in others(leader) {
+                hosts[other].run(&format!("systemctl {verb} {ELECTED_SERVERS}"));
             }
         };
         let holds_leases = format!(
@@ -34,9 +34,9 @@ impl ControlPlane {
         self.insist(&format!(
             "etcdctl --endpoints {members} move-leader $(etcdctl --endpoints {members} member list | grep {name}, | cut -d , -f 1)"
         ));
-        tell_rivals("stop");
+        tell_others("stop");
         self.insist(&holds_leases);
-        tell_rivals("start");
+        tell_others("start");
         std::thread::sleep(ELECTION_SETTLE_TIME);
         self.run(&format!(
             "{holds_leases}; etcdctl --endpoints {address}:2379 endpoint status | cut -d , -f 5 | grep true"

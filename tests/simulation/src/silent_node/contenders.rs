@@ -1,4 +1,4 @@
-//! What another node does beside the silent one. Each rival that ends the session does so by one rule only.
+//! What another node does beside the silent one. Each contender that ends the session does so by one rule only.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,7 @@ use crate::os::{self, HostId};
 use crate::tenant::{create, read_file};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rival {
+pub enum Contender {
     /// Lists and reads all files again and again, as `ls -l`, `tail` and a backup do.
     Looker,
     /// Changes files of which the silent node has leases without uncommitted changes.
@@ -42,10 +42,10 @@ pub enum Rival {
     Patient,
 }
 
-use Rival::*;
+use Contender::*;
 
 /// Each with the habit without which it meets nothing, and whether the leader changes before the node returns.
-pub const RIVALS: [(Rival, Habit, bool); 17] = [
+pub const CONTENDERS: [(Contender, Habit, bool); 17] = [
     (Neighbour, Habit::Sorts, false),
     (Opens("idle"), Habit::Idles, false),
     // In the first seed, this one meets a daemon that starts with uncommitted changes.
@@ -70,7 +70,7 @@ pub const RIVALS: [(Rival, Habit, bool); 17] = [
     (Patient, Habit::Sorts, false),
 ];
 
-impl Rival {
+impl Contender {
     /// `None` if both outcomes are right.
     pub fn ends_session(self) -> Option<bool> {
         match self {
@@ -111,13 +111,13 @@ impl Rival {
         }
     }
 
-    /// The calls during the silence. `prepared` is the result of [`Rival::prepare`].
+    /// The calls during the silence. `prepared` is the result of [`Contender::prepare`].
     pub fn act(self, dir: &KernelFile, prepared: Option<&KernelFile>) -> io::Result<()> {
         match self {
             Looker | LateSuccessor | DeadSwitch | Patient => Ok(()),
             Neighbour => (0..PAGES).try_for_each(|page| create(dir, &format!("pages/{page}")).map(drop)),
             Uploader => create(dir, "upload")?.sync(),
-            Overwriter => prepared.unwrap().write_at(b"rival", 0).map(drop),
+            Overwriter => prepared.unwrap().write_at(b"other", 0).map(drop),
             Opens(path) => dir.open_file(path, OFlags::WRONLY).map(drop),
             SharesLock(path) => flock(&dir.open_file(path, OFlags::RDONLY)?, RangeLock::Read),
             Changes(path) => dir.set_mode(path, 0o700),
