@@ -79,7 +79,7 @@ pub struct KeepAliveRequest {
     /// The address on which the caller listens now. The leader records a changed one for all nodes.
     #[prost(string, tag = "6")]
     pub listen: ::prost::alloc::string::String,
-    /// The highest feature level that the caller supports. 0 until it has mounted, except below the floor.
+    /// The highest feature level that the caller supports. 0 until it has mounted, except below the minimum level.
     #[prost(uint32, tag = "7")]
     pub feature_level: u32,
     /// Sessions whose locks or open files have held up a program of the caller since its last keep-alive.

@@ -150,8 +150,8 @@ impl Log {
         let proposal = Proposal {
             session: self.session,
             seq: self.seq,
-            ack_floor: self.seq,
-            chunk_floor: 0,
+            ack_low_watermark: self.seq,
+            chunk_low_watermark: 0,
             time: Timestamp {
                 sec: self.index.cast_signed(),
                 nsec: 0,

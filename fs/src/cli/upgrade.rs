@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail};
 use bramble_cluster::client::calls::CallError;
 use bramble_cluster::client::peers::{Lane, Peers};
-use bramble_cluster::floor::UPDATE_STEPS;
+use bramble_cluster::minimum_level::UPDATE_STEPS;
 use bramble_proto::{StartNewProgramRequest, StartNewProgramResponse};
 use bramble_status::Status;
 use raftstore::meta::LEVEL_MIN;
@@ -36,7 +36,7 @@ struct Member {
 pub(super) fn upgrade(store: &Path) -> CommandResult {
     let runtime = Runtime::new()?;
     let peers = all_nodes::connect(store)?;
-    check_floor(store)?;
+    check_minimum_level(store)?;
     let complete = |limit| runtime.block_on(wait_complete(store, limit));
     let status = complete(CHECK_INTERVAL * COMPLETE_CHECKS_MIN * 2)
         .explain("an upgrade needs a cluster without problems")?;
@@ -64,8 +64,8 @@ pub(super) fn upgrade(store: &Path) -> CommandResult {
     Ok(())
 }
 
-/// Below the floor, the first new daemon would wait for the others, and its programs would hang.
-fn check_floor(store: &Path) -> Result<()> {
+/// Below the minimum level, the first new daemon would wait for the others, and its programs would hang.
+fn check_minimum_level(store: &Path) -> Result<()> {
     let status = admin::parsed_status(store)?;
     let why = match status.cluster.feature_level {
         Some(LEVEL_MIN..) => return Ok(()),

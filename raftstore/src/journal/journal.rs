@@ -239,7 +239,7 @@ impl Journal {
         .await
     }
 
-    /// Removes the entries up to `upto`. Payload at or above the payload floor stays. Waits for the device only if the log
+    /// Removes the entries up to `upto`. Payload at or above the payload low watermark stays. Waits for the device only if the log
     /// lacks the entry `upto`, as after a snapshot from another node.
     pub async fn purge(&self, upto: LogId) -> Result<(), JournalError> {
         {
@@ -309,9 +309,9 @@ impl Journal {
         self.shared.compresses.store(true, Ordering::Relaxed);
     }
 
-    /// Lets the journal drop payload below `index`. The floor only rises, and a restart resets it.
-    pub fn set_payload_floor(&self, index: u64) {
-        self.shared.lock().log.set_floor(index);
+    /// Lets the journal drop payload below `index`. The low watermark only rises, and a restart resets it.
+    pub fn set_payload_low_watermark(&self, index: u64) {
+        self.shared.lock().log.set_low_watermark(index);
     }
 
     /// Waits until the journal has taken another segment since the last call. Only one task may wait.

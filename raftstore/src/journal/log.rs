@@ -61,7 +61,7 @@ pub(super) struct Log {
     /// at or after them was committed under the term that it has here.
     committed_end: u64,
     /// Payload below this index is not needed.
-    floor: u64,
+    low_watermark: u64,
     /// The entries in `entries` and `retained` that each generation contains.
     used: BTreeMap<u64, GenerationUse>,
 }
@@ -156,7 +156,7 @@ impl Log {
         while index <= upto.index
             && let Some(info) = self.entries.pop_front()
         {
-            if info.payload_bytes > 0 && index < trusted_end && index >= self.floor {
+            if info.payload_bytes > 0 && index < trusted_end && index >= self.low_watermark {
                 self.retained.push_back((index, info));
             } else {
                 self.unuse(&info);
@@ -176,10 +176,10 @@ impl Log {
         ours
     }
 
-    pub(super) fn set_floor(&mut self, floor: u64) {
-        self.floor = self.floor.max(floor);
+    pub(super) fn set_low_watermark(&mut self, low_watermark: u64) {
+        self.low_watermark = self.low_watermark.max(low_watermark);
         while let Some((index, info)) = self.retained.front().copied()
-            && index < self.floor
+            && index < self.low_watermark
         {
             self.retained.pop_front();
             self.unuse(&info);

@@ -30,7 +30,7 @@ pub struct JournalStats {
     /// Total size of all segments.
     pub total_bytes: u64,
     /// The oldest index whose entry or payload is kept. The oldest needed segment starts there or earlier. It
-    /// can be reused after its entries are purged and the payload floor has risen above them.
+    /// can be reused after its entries are purged and the payload low watermark has risen above them.
     pub oldest_retained_index: Option<u64>,
     /// The oldest needed segment can be reused once nothing up to this index is needed. `None` if that
     /// segment is the current one.

@@ -17,7 +17,7 @@ pub enum MetaError {
     /// The session has expired, and the operation was not done. The node must open another session.
     #[error("session {} has expired", .0.0)]
     SessionExpired(SessionId),
-    /// The number of the proposal is below the session's `ack_floor`. Its answer was deleted.
+    /// The number of the proposal is below the session's `ack_low_watermark`. Its answer was deleted.
     #[error("this proposal was answered long ago")]
     Stale,
     /// The join token does not exist, was used, or has expired.

@@ -58,7 +58,7 @@ pub enum Event {
     ChunkShared { id: ChunkId },
     /// A chunk lost its last reference. Not sent for log payloads.
     ///
-    /// Keep the bytes until the chunk's session has ended or its `chunk_floor` is above the chunk. Until
+    /// Keep the bytes until the chunk's session has ended or its `chunk_low_watermark` is above the chunk. Until
     /// then, a proposal may refer to the chunk again.
     ChunkDead { id: ChunkId },
     /// A restore has given this directory or file its name. Programs may still have an earlier one of that name.

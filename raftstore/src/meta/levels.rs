@@ -11,7 +11,7 @@ use super::Op;
 /// The highest feature level that this program supports. No release has it yet.
 pub const FEATURE_LEVEL: u32 = 16;
 
-/// The floor: the level of the previous release. Below it, a node has no mount, and only keeps the cluster together.
+/// The minimum level: the level of the previous release. Below it, a node has no mount, and only keeps the cluster together.
 pub const LEVEL_MIN: u32 = FEATURE_LEVEL - 1;
 
 /// The commit and the feature level of each release, the oldest first.
@@ -97,7 +97,7 @@ pub(super) const WRONG_TIMES_LEVEL: u32 = 1;
 impl Op {
     /// Whether a node may propose this below [`LEVEL_MIN`], where programs of each release can get the entry.
     #[must_use]
-    pub fn is_allowed_below_floor(&self) -> bool {
+    pub fn is_allowed_below_minimum_level(&self) -> bool {
         // A witness may have to take the data of a dead node. Only a level that knows witnesses has one.
         if let Self::SetRecord { name, .. } = self {
             return name == super::record_names::NODES_WITHOUT_DATA;

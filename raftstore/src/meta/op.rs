@@ -22,9 +22,9 @@ pub struct Proposal {
     /// `SYSTEM`.
     pub seq: u64,
     /// The proposer has received the answers to all its proposals with a lower number.
-    pub ack_floor: u64,
+    pub ack_low_watermark: u64,
     /// No chunk of this session with a lower `seq` is still to be proposed.
-    pub chunk_floor: u64,
+    pub chunk_low_watermark: u64,
     /// The proposer's wall clock. It sets the times of files, and decides nothing.
     pub time: Timestamp,
     pub op: Op,

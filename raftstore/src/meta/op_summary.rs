@@ -50,8 +50,8 @@ mod tests {
         let proposal = Proposal {
             session: SessionId(1),
             seq: 2,
-            ack_floor: 0,
-            chunk_floor: 0,
+            ack_low_watermark: 0,
+            chunk_low_watermark: 0,
             time: Default::default(),
             op,
             payload: "secret".into(),

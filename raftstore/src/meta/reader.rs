@@ -188,7 +188,7 @@ impl Reader {
     }
 
     /// See [`super::LEVEL_MIN`]. Also true for a blank node that has not caught up.
-    pub fn is_below_floor(&self) -> Result<bool, KvError> {
+    pub fn is_below_minimum_level(&self) -> Result<bool, KvError> {
         Ok(self.feature_level()? < super::LEVEL_MIN)
     }
 

@@ -335,9 +335,9 @@ pub struct Session {
     pub id: SessionId,
     pub node: NodeId,
     /// The node has received the answers to all proposals with a lower number. Repeats of these are refused.
-    pub ack_floor: u64,
+    pub ack_low_watermark: u64,
     /// The session will not commit any more chunks with a `seq` below this.
-    pub chunk_floor: u64,
+    pub chunk_low_watermark: u64,
 }
 
 /// The state of a session whose node was silent. It keeps its locks, and `apply` takes none of its proposals.

@@ -122,8 +122,8 @@ impl TestLog {
         let proposal = Proposal {
             session: self.session,
             seq: self.seq,
-            ack_floor: self.seq,
-            chunk_floor: 0,
+            ack_low_watermark: self.seq,
+            chunk_low_watermark: 0,
             time: Timestamp {
                 sec: index.cast_signed(),
                 nsec: 0,

@@ -399,7 +399,7 @@ impl Drop for CachePermit {
     }
 }
 
-/// A new chunk that no submitted op refers to yet. While the guard exists, the session's `chunk_floor` is not
+/// A new chunk that no submitted op refers to yet. While the guard exists, the session's `chunk_low_watermark` is not
 /// above the chunk's number. This protects the chunk from being deleted.
 pub struct ChunkGuard {
     pub id: ChunkId,

@@ -42,7 +42,7 @@ impl ChunkNamer {
         self.session
     }
 
-    /// Names a chunk. While the guard lives, [`ChunkNamer::floor`] stays at or below the name.
+    /// Names a chunk. While the guard lives, [`ChunkNamer::low_watermark`] stays at or below the name.
     #[must_use]
     pub fn name(self: &Arc<Self>) -> ChunkGuard {
         let seq = {
@@ -65,10 +65,10 @@ impl ChunkNamer {
         )
     }
 
-    /// The `chunk_floor` of the next proposal: it promises that no later op will be the first to refer to a
+    /// The `chunk_low_watermark` of the next proposal: it promises that no later op will be the first to refer to a
     /// chunk of this session with a lower `seq`.
     #[must_use]
-    pub fn floor(&self) -> u64 {
+    pub fn low_watermark(&self) -> u64 {
         let names = self.state.lock();
         names.held.first().copied().unwrap_or(names.next)
     }
@@ -79,14 +79,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_floor_waits_for_the_oldest_guard() {
+    fn the_low_watermark_waits_for_the_oldest_guard() {
         let namer = ChunkNamer::new(SessionId(9), 1);
-        assert_eq!(namer.floor(), 1);
+        assert_eq!(namer.low_watermark(), 1);
         let (first, second) = (namer.name(), namer.name());
         assert_eq!((first.id, second.id.seq), (ChunkId { session: 9, seq: 1 }, 2));
         drop(second);
-        assert_eq!(namer.floor(), 1);
+        assert_eq!(namer.low_watermark(), 1);
         drop(first);
-        assert_eq!(namer.floor(), 3);
+        assert_eq!(namer.low_watermark(), 3);
     }
 }

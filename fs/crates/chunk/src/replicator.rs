@@ -96,8 +96,8 @@ pub struct ChunkReplicator {
     pub(super) copy_time: Mutex<Duration>,
     pub(super) handoff: Arc<HandoffCopies>,
     pub(super) promises: Promises,
-    /// Notified when a chunk without references is not below the floor of its session.
-    pub(super) floor_needed: Notify,
+    /// Notified when a chunk without references is not below the low watermark of its session.
+    pub(super) low_watermark_needed: Notify,
     /// This node has written a chunk without a copy of its own. It would not notice that such a chunk stays unused.
     pub(super) has_unwatched_chunks: AtomicBool,
     foreground: AtomicUsize,
@@ -132,7 +132,7 @@ impl ChunkReplicator {
             copy_time: Mutex::default(),
             handoff: Arc::default(),
             promises: Promises::new(options.promise_time),
-            floor_needed: Notify::new(),
+            low_watermark_needed: Notify::new(),
             has_unwatched_chunks: AtomicBool::new(false),
             foreground: AtomicUsize::new(0),
             repair_requests,

@@ -33,9 +33,9 @@ pub trait StateView: Send + Sync + 'static {
     /// Bytes that files use of the chunk or log payload, at most [`CHUNK_BYTES_MAX`]. Bytes that several
     /// files share count for each.
     fn live_bytes(&self, id: ChunkId) -> Result<u32, KvError>;
-    /// The session's `chunk_floor`; `None` if the session has ended, or this node has not applied its start
+    /// The session's `chunk_low_watermark`; `None` if the session has ended, or this node has not applied its start
     /// yet.
-    fn chunk_floor(&self, session: SessionId) -> Result<Option<u64>, KvError>;
+    fn chunk_low_watermark(&self, session: SessionId) -> Result<Option<u64>, KvError>;
     /// Up to `chunks_max` live chunks (not log payloads) after `after`, in order.
     fn chunks(&self, after: Option<ChunkId>, chunks_max: usize) -> Result<Vec<ChunkId>, KvError>;
     /// Up to `items_max` live log payloads from index `from` on, in order of index, then inode.
@@ -82,14 +82,14 @@ pub trait StateView: Send + Sync + 'static {
     }
 
     /// Whether no later op can be the first to refer to the chunk. This is so once the chunk is below its
-    /// session's floor, or the session has ended: the state machine then refuses such ops. (A session's id is
+    /// session's low watermark, or the session has ended: the state machine then refuses such ops. (A session's id is
     /// the index of the log entry that opened it.) Files that refer to the chunk already can still be cloned.
     fn is_settled(&self, id: ChunkId) -> Result<bool, KvError> {
         let applied = self.applied();
         Ok(match id.payload_index() {
             Some(log_index) => log_index <= applied,
-            None => match self.chunk_floor(SessionId(id.session))? {
-                Some(floor) => id.seq < floor,
+            None => match self.chunk_low_watermark(SessionId(id.session))? {
+                Some(low_watermark) => id.seq < low_watermark,
                 None => id.session <= applied,
             },
         })
@@ -201,8 +201,11 @@ impl StateView for MetaView {
         Ok(u32::try_from(live_bytes).map_or(CHUNK_BYTES_MAX, |bytes| bytes.min(CHUNK_BYTES_MAX)))
     }
 
-    fn chunk_floor(&self, session: SessionId) -> Result<Option<u64>, KvError> {
-        Ok(self.reader.session(session)?.map(|session| session.chunk_floor))
+    fn chunk_low_watermark(&self, session: SessionId) -> Result<Option<u64>, KvError> {
+        Ok(self
+            .reader
+            .session(session)?
+            .map(|session| session.chunk_low_watermark))
     }
 
     fn chunks(&self, after: Option<ChunkId>, chunks_max: usize) -> Result<Vec<ChunkId>, KvError> {

@@ -113,12 +113,12 @@ impl Proposer {
         if numbers.session() != session {
             return None;
         }
-        let (seq, ack_floor, chunk_floor) = numbers.next_proposal();
+        let (seq, ack_low_watermark, chunk_low_watermark) = numbers.next_proposal();
         Some(Proposal {
             session,
             seq,
-            ack_floor,
-            chunk_floor,
+            ack_low_watermark,
+            chunk_low_watermark,
             time: self.clock.wall(),
             op,
             payload,

@@ -1,4 +1,4 @@
-//! Numbers the proposals and chunks of one session. Floors tell the cluster which old numbers it can forget.
+//! Numbers the proposals and chunks of one session. Low watermarks tell the cluster which old numbers it can forget.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ impl Counter {
     }
 
     /// No number below this one is in use any more.
-    fn floor(&self) -> u64 {
+    fn low_watermark(&self) -> u64 {
         self.in_use.first().copied().unwrap_or(self.next)
     }
 }
@@ -71,10 +71,10 @@ impl SequenceNumbers {
         self.session
     }
 
-    /// Returns the next proposal's number, its acknowledgement floor and its chunk floor.
+    /// Returns the next proposal's number, its acknowledgement low watermark and its chunk low watermark.
     pub fn next_proposal(&mut self) -> (u64, u64, u64) {
         let seq = self.proposals.take();
-        (seq, self.proposals.floor(), self.chunks.floor())
+        (seq, self.proposals.low_watermark(), self.chunks.low_watermark())
     }
 
     /// Called when the answer to a proposal has arrived. Proposals of earlier sessions are ignored.
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn floors_follow_the_oldest_that_is_open() {
+    fn low_watermarks_follow_the_oldest_that_is_open() {
         let mut numbers = SequenceNumbers::new(SessionId(9));
         assert_eq!(numbers.next_proposal(), (1, 1, 1));
         assert_eq!(numbers.next_proposal(), (2, 1, 1));

@@ -24,9 +24,9 @@ use super::client::leader_client::LeaderClient;
 use super::client::wire::WireError;
 use super::early_keep_alive::leases_to_report;
 use super::fail_slow::FailSlowDetector;
-use super::floor;
 use super::leader::leadership::{Decided, system_proposal};
 use super::lease_client::{LeaseHolderSlot, report_leases};
+use super::minimum_level;
 use super::sequence::SequenceNumbers;
 use super::view::ClusterView;
 
@@ -345,19 +345,19 @@ impl SessionKeeper {
     }
 
     /// Fails while the cluster's feature level is too low for this program.
-    pub fn check_floor(&self) -> Result<(), WireError> {
+    pub fn check_minimum_level(&self) -> Result<(), WireError> {
         let view = Arc::clone(&self.view.borrow());
-        floor::check(&self.meta.reader(), Some(&view))
+        minimum_level::check(&self.meta.reader(), Some(&view))
     }
 
     /// Reports this program's level until all nodes have done so, or until this one is removed. Returns whether it has waited.
     /// The node must have caught up, because each store begins at level 0.
-    async fn await_floor(&self) -> bool {
+    async fn await_minimum_level(&self) -> bool {
         let mut logged = None;
-        while let Err(why) = self.check_floor() {
+        while let Err(why) = self.check_minimum_level() {
             self.set_opening_reason(why.to_string());
             if self.send_report(SessionId::SYSTEM, true).await {
-                let _ = tokio::time::timeout(KEEP_ALIVE_INTERVAL, floor::reached(&self.meta)).await;
+                let _ = tokio::time::timeout(KEEP_ALIVE_INTERVAL, minimum_level::reached(&self.meta)).await;
             } else if *self.state.borrow() == SessionState::Removed {
                 return true;
             } else {
@@ -424,8 +424,10 @@ impl SessionKeeper {
         // From this proposal on, the cluster refuses all earlier ones.
         let mut numbers = SequenceNumbers::after_runs(earlier.session, earlier.runs);
         loop {
-            let (number, ack_floor, _) = numbers.next_proposal();
-            let (index, _) = self.propose_again(earlier.session, number, ack_floor).await?;
+            let (number, ack_low_watermark, _) = numbers.next_proposal();
+            let (index, _) = self
+                .propose_again(earlier.session, number, ack_low_watermark)
+                .await?;
             numbers.proposal_done(earlier.session, number);
             self.meta
                 .applied()
@@ -433,7 +435,7 @@ impl SessionKeeper {
                 .await
                 .ok()?;
             // The session can end during this wait.
-            if !self.await_floor().await {
+            if !self.await_minimum_level().await {
                 return Some((outcomes, numbers));
             }
         }
@@ -441,12 +443,12 @@ impl SessionKeeper {
 
     /// Proposes a harmless op under a number that another op may have. If the cluster has applied that one, its answer
     /// comes back. If not, it never will. `None` if the session has ended.
-    async fn propose_again(&self, session: SessionId, seq: u64, ack_floor: u64) -> Option<Decided> {
+    async fn propose_again(&self, session: SessionId, seq: u64, ack_low_watermark: u64) -> Option<Decided> {
         let proposal = Proposal {
             session,
             seq,
-            ack_floor,
-            chunk_floor: 0,
+            ack_low_watermark,
+            chunk_low_watermark: 0,
             time: self.clock.wall(),
             // No program waits for an answer like that of this op.
             op: Op::ReserveInodes { count: 1 },
@@ -474,14 +476,14 @@ impl SessionKeeper {
         self.send_report(session, false).await
     }
 
-    async fn send_report(&self, session: SessionId, awaits_floor: bool) -> bool {
+    async fn send_report(&self, session: SessionId, awaits_minimum_level: bool) -> bool {
         if self.holds_others_up() {
             // Its leases must run out.
             return false;
         }
-        let is_starting = self.is_starting.load(Ordering::Relaxed) && !awaits_floor;
-        // Before its mount, the program may fail, and the old one must be able to come back. Below the floor, nobody mounts.
-        let reports_level = self.is_mounted.load(Ordering::Relaxed) || awaits_floor;
+        let is_starting = self.is_starting.load(Ordering::Relaxed) && !awaits_minimum_level;
+        // Before its mount, the program may fail, and the old one must be able to come back. Below the minimum level, nobody mounts.
+        let reports_level = self.is_mounted.load(Ordering::Relaxed) || awaits_minimum_level;
         let wanted = std::mem::take(&mut *self.wanted.lock());
         let stays_valid = self.validity.borrow().is_some_and(|(confirmed, until)| {
             confirmed == session && until >= self.clock.monotonic() + AMPLE_VALIDITY
@@ -543,8 +545,8 @@ impl SessionKeeper {
         let proposal = system_proposal(Op::OpenSession { node: self.node }, &*self.clock);
         match self.leader.propose(&proposal).await {
             Ok((index, Ok(Reply::Session(session)))) => {
-                // After a wait for the floor, this session has been silent.
-                if !self.wait_applied(index, session).await || self.await_floor().await {
+                // After a wait for the minimum level, this session has been silent.
+                if !self.wait_applied(index, session).await || self.await_minimum_level().await {
                     return false;
                 }
                 *self.numbers() = SequenceNumbers::new(session);
@@ -582,7 +584,10 @@ impl SessionKeeper {
 
     fn set_opening_reason(&self, reason: String) {
         // An older leader may be unable to send its log, and the next step is the same in any case.
-        let reason = self.check_floor().err().map_or(reason, |why| why.to_string());
+        let reason = self
+            .check_minimum_level()
+            .err()
+            .map_or(reason, |why| why.to_string());
         self.state.send_if_modified(|state| match state {
             SessionState::Opening(old) if *old != reason => {
                 *old = reason;

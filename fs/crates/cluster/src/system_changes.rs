@@ -27,7 +27,7 @@ impl SystemChanges {
 
     /// Like [`SystemChanges::commit`], for a caller that needs to know why the state machine refused.
     pub(crate) async fn answer_to(&self, op: Op) -> Result<Result<(), MetaError>, WireError> {
-        crate::floor::check(&self.meta.reader(), None)?;
+        crate::minimum_level::check(&self.meta.reader(), None)?;
         let proposal = system_proposal(op, &*self.clock);
         let propose = async {
             loop {

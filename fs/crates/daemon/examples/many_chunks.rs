@@ -36,8 +36,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let proposal = Proposal {
             session: proposer,
             seq,
-            ack_floor: seq,
-            chunk_floor: 0,
+            ack_low_watermark: seq,
+            chunk_low_watermark: 0,
             time,
             op,
             payload: Bytes::new(),

@@ -221,8 +221,8 @@ impl LocalBackend {
         let proposal = Proposal {
             session,
             seq: *seq,
-            ack_floor: *seq,
-            chunk_floor: 0,
+            ack_low_watermark: *seq,
+            chunk_low_watermark: 0,
             time: self.cluster.clock.wall(),
             op,
             payload: payload.clone(),

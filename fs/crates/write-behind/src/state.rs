@@ -658,8 +658,8 @@ impl WriteBehindState {
         let proposal = Proposal {
             session,
             seq: 0,
-            ack_floor: 0,
-            chunk_floor: 0,
+            ack_low_watermark: 0,
+            chunk_low_watermark: 0,
             time: requested.time,
             op,
             payload: requested.payload.clone(),
@@ -717,8 +717,8 @@ impl WriteBehindState {
             let proposal = Proposal {
                 session,
                 seq: 0,
-                ack_floor: 0,
-                chunk_floor: 0,
+                ack_low_watermark: 0,
+                chunk_low_watermark: 0,
                 time: change.time,
                 op: change.op.clone(),
                 payload: payload.map_err(BackendError::stopped)?,

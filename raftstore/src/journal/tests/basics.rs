@@ -50,7 +50,7 @@ fn everything_comes_back_after_a_restart() {
 }
 
 #[test]
-fn payload_outlives_the_purge_down_to_the_floor() {
+fn payload_outlives_the_purge_down_to_the_low_watermark() {
     let disk = SimDisk::new();
     let journal = open(&disk);
     fill(&journal, 1, 1..40, 4096);
@@ -65,7 +65,7 @@ fn payload_outlives_the_purge_down_to_the_floor() {
     drop(journal);
     let journal = open(&disk);
     assert_eq!(journal.payload(3).unwrap(), Some(payload(1, 3, 4096)));
-    journal.set_payload_floor(20);
+    journal.set_payload_low_watermark(20);
     assert_eq!(journal.payload(19).unwrap(), None);
     assert_eq!(journal.payload(20).unwrap(), Some(payload(1, 20, 4096)));
     assert_eq!(journal.stats().oldest_retained_index, Some(20));

@@ -51,7 +51,7 @@ fn only_the_device_sees_a_difference() {
     assert_eq!(piece.len(), 1, "a reader's limit counts decoded bytes");
     purge(&journal, log_id(1, 4));
     assert_eq!(journal.payload(4).unwrap(), Some(payload(1, 4, PAYLOAD_BYTES)));
-    journal.set_payload_floor(5);
+    journal.set_payload_low_watermark(5);
     assert_eq!(journal.stats().decoded_bytes, 0);
 }
 

@@ -286,7 +286,7 @@ fn a_free_segment_that_cannot_be_written_is_set_aside() {
     disk.break_writes(&segment(0), 0..u64::MAX).unwrap();
     journal.note_committed(log_id(1, 30));
     purge(&journal, log_id(1, 29));
-    journal.set_payload_floor(30);
+    journal.set_payload_low_watermark(30);
     fill(&journal, 1, 31..100, 4000);
     assert!(journal.poisoned().borrow().is_none());
     let names = disk.list(Path::new(DIR)).unwrap();

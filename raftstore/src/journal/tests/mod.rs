@@ -73,8 +73,8 @@ fn entry(term: u64, index: u64, len: usize) -> Entry {
     let proposal = Proposal {
         session: SessionId(7),
         seq: index,
-        ack_floor: index,
-        chunk_floor: 0,
+        ack_low_watermark: index,
+        chunk_low_watermark: 0,
         time: Timestamp {
             sec: index as i64,
             nsec: 5,

@@ -38,7 +38,7 @@ pub(super) struct Caller {
     /// Terms of purged entries whose payload is valid.
     purged_terms: BTreeMap<u64, u64>,
     committed: u64,
-    floor: u64,
+    low_watermark: u64,
     term: u64,
     rng: StdRng,
 }
@@ -59,7 +59,7 @@ impl Caller {
             acked: Arc::default(),
             purged_terms: BTreeMap::new(),
             committed: 0,
-            floor: 0,
+            low_watermark: 0,
             term: 1,
             rng,
         }
@@ -164,8 +164,10 @@ impl Caller {
         view.purged = Some(id);
         self.views.push(view);
         block_on(journal.purge(id))?;
-        self.floor = self.rng.random_range(self.floor..=upto.max(self.floor));
-        journal.set_payload_floor(self.floor);
+        self.low_watermark = self
+            .rng
+            .random_range(self.low_watermark..=upto.max(self.low_watermark));
+        journal.set_payload_low_watermark(self.low_watermark);
         Ok(())
     }
 
@@ -237,12 +239,12 @@ impl Caller {
                 .map(|term| payload(*term, index, len(*term, index)));
             let expected = expected.filter(|payload| !payload.is_empty());
             match journal.payload(index).unwrap() {
-                // Payload below the floor may be gone already.
-                None if index < self.floor => {}
+                // Payload below the low watermark may be gone already.
+                None if index < self.low_watermark => {}
                 found => assert!(
                     found == expected,
-                    "payload {index}, floor {}, found: {}",
-                    self.floor,
+                    "payload {index}, low watermark {}, found: {}",
+                    self.low_watermark,
                     found.is_some()
                 ),
             }

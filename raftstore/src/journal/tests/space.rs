@@ -20,7 +20,7 @@ fn recycling_bounds_the_space() {
         journal.note_committed(log_id(1, first + 3));
         if round % 5 == 4 {
             purge(&journal, log_id(1, first + 1));
-            journal.set_payload_floor(first);
+            journal.set_payload_low_watermark(first);
         }
         most = most.max(files(&disk).len());
     }
@@ -36,7 +36,7 @@ fn recycling_bounds_the_space() {
 }
 
 #[test]
-fn payload_keeps_its_segment_until_the_floor_rises() {
+fn payload_keeps_its_segment_until_the_low_watermark_rises() {
     let disk = SimDisk::new();
     let journal = open(&disk);
     fill(&journal, 1, 1..101, 4000);
@@ -51,7 +51,7 @@ fn payload_keeps_its_segment_until_the_floor_rises() {
         "all payload is kept"
     );
     let last = journal.stats().oldest_segment_last_index.unwrap();
-    journal.set_payload_floor(last);
+    journal.set_payload_low_watermark(last);
     fill(&journal, 1, 101..102, 10);
     fill(&journal, 1, 102..103, 10);
     assert_eq!(
@@ -60,10 +60,10 @@ fn payload_keeps_its_segment_until_the_floor_rises() {
         "one is still needed"
     );
     assert_eq!(journal.payload(last).unwrap(), Some(payload(1, last, 4000)));
-    journal.set_payload_floor(last + 1);
+    journal.set_payload_low_watermark(last + 1);
     fill(&journal, 1, 103..104, 10);
     assert_eq!(journal.stats().live_segments, full.live_segments - 1);
-    journal.set_payload_floor(1000);
+    journal.set_payload_low_watermark(1000);
     fill(&journal, 1, 104..105, 10);
     assert!(journal.stats().live_segments <= 2);
     eventually("surplus files are removed", || {
@@ -91,7 +91,7 @@ fn segments_are_made_ahead_in_quiet_times_and_kept() {
     journal.note_committed(log_id(1, 30));
     assert!(journal.stats().live_segments >= 3);
     purge(&journal, log_id(1, 29));
-    journal.set_payload_floor(30);
+    journal.set_payload_low_watermark(30);
     fill(&journal, 1, 31..33, 10);
     eventually("they are free again", || journal.stats().free_segments >= 4);
     assert_eq!(files(&disk), made);
@@ -119,7 +119,7 @@ fn an_idle_journal_gives_the_room_of_a_burst_back() {
     assert!(files(&disk).len() > 6);
     journal.note_committed(log_id(1, 100));
     purge(&journal, log_id(1, 99));
-    journal.set_payload_floor(100);
+    journal.set_payload_low_watermark(100);
     fill(&journal, 1, 101..103, 10);
     eventually("the excess is deleted", || files(&disk).len() == 4);
     journal.shutdown();
@@ -236,7 +236,7 @@ fn a_reader_holds_its_segment_back_from_reuse() {
     let found = journal.find(1..8, usize::MAX);
     journal.note_committed(log_id(1, 39));
     purge(&journal, log_id(1, 39));
-    journal.set_payload_floor(40);
+    journal.set_payload_low_watermark(40);
     fill(&journal, 1, 40..120, 4000);
     let entries = journal.fetch(found).unwrap();
     assert_eq!(
@@ -259,7 +259,7 @@ fn segments_of_another_size_are_read_and_then_replaced() {
     append(&journal, vec![entry(1, 40, 100 << 10)]).unwrap();
     journal.note_committed(log_id(1, 40));
     purge(&journal, log_id(1, 39));
-    journal.set_payload_floor(40);
+    journal.set_payload_low_watermark(40);
     fill(&journal, 1, 41..100, 4000);
     drop(journal);
     let journal = try_open(&disk, larger).unwrap().0;

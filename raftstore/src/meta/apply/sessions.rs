@@ -10,7 +10,7 @@ use crate::meta::{
 
 use super::step::{Fail, Step};
 
-/// Most answers that are stored for a session. They belong to its proposals from `ack_floor` on.
+/// Most answers that are stored for a session. They belong to its proposals from `ack_low_watermark` on.
 pub(crate) const ANSWERS_MAX: u64 = 16_384;
 
 /// The answer to a proposal, as stored for repeats.
@@ -23,7 +23,7 @@ pub(super) enum Admission {
     Answered(Box<StoredAnswer>),
 }
 
-/// Checks a proposal against its session. Updates the session's `ack_floor` and `chunk_floor`.
+/// Checks a proposal against its session. Updates the session's `ack_low_watermark` and `chunk_low_watermark`.
 pub(super) fn admit(txn: &mut Txn<'_>, proposal: &Proposal) -> Result<Admission, KvError> {
     if proposal.session == SessionId::SYSTEM {
         return Ok(Admission::Admitted);
@@ -32,14 +32,14 @@ pub(super) fn admit(txn: &mut Txn<'_>, proposal: &Proposal) -> Result<Admission,
     let Some(mut session) = tables::session(txn, proposal.session)? else {
         return refuse(MetaError::SessionExpired(proposal.session));
     };
-    let ack_floor = session.ack_floor.max(proposal.ack_floor);
+    let ack_low_watermark = session.ack_low_watermark.max(proposal.ack_low_watermark);
     if proposal.seq == 0
-        || proposal.ack_floor > proposal.seq
-        || proposal.seq - ack_floor.min(proposal.seq) >= ANSWERS_MAX
+        || proposal.ack_low_watermark > proposal.seq
+        || proposal.seq - ack_low_watermark.min(proposal.seq) >= ANSWERS_MAX
     {
         return refuse(MetaError::Malformed("the sequence number is out of range".into()));
     }
-    if proposal.seq < session.ack_floor {
+    if proposal.seq < session.ack_low_watermark {
         return refuse(MetaError::Stale);
     }
     if let Some(coded) = txn.get(&keys::answer(proposal.session, proposal.seq))? {
@@ -51,23 +51,26 @@ pub(super) fn admit(txn: &mut Txn<'_>, proposal: &Proposal) -> Result<Admission,
     if tables::suspension(txn, proposal.session)?.is_some() {
         return refuse(MetaError::SessionSuspended);
     }
-    let chunk_floor = session.chunk_floor.max(proposal.chunk_floor);
-    if (ack_floor, chunk_floor) != (session.ack_floor, session.chunk_floor) {
-        for seq in answered_below(txn, &session, ack_floor)? {
+    let chunk_low_watermark = session.chunk_low_watermark.max(proposal.chunk_low_watermark);
+    if (ack_low_watermark, chunk_low_watermark) != (session.ack_low_watermark, session.chunk_low_watermark) {
+        for seq in answered_below(txn, &session, ack_low_watermark)? {
             txn.delete(keys::answer(session.id, seq).into());
         }
-        session.ack_floor = ack_floor;
-        session.chunk_floor = chunk_floor;
+        session.ack_low_watermark = ack_low_watermark;
+        session.chunk_low_watermark = chunk_low_watermark;
         txn.put(keys::session(session.id).into(), value::encode(&session)?);
     }
     Ok(Admission::Admitted)
 }
 
-/// The sequence numbers below `ack_floor` that may have a stored answer.
-fn answered_below(txn: &Txn<'_>, session: &Session, ack_floor: u64) -> Result<Range<u64>, KvError> {
-    let (start, known_end) = (session.ack_floor, session.ack_floor.saturating_add(ANSWERS_MAX));
-    if ack_floor <= known_end || tables::feature_level(txn)? < LISTED_ANSWERS_LEVEL {
-        return Ok(start..ack_floor.min(known_end));
+/// The sequence numbers below `ack_low_watermark` that may have a stored answer.
+fn answered_below(txn: &Txn<'_>, session: &Session, ack_low_watermark: u64) -> Result<Range<u64>, KvError> {
+    let (start, known_end) = (
+        session.ack_low_watermark,
+        session.ack_low_watermark.saturating_add(ANSWERS_MAX),
+    );
+    if ack_low_watermark <= known_end || tables::feature_level(txn)? < LISTED_ANSWERS_LEVEL {
+        return Ok(start..ack_low_watermark.min(known_end));
     }
     // A daemon that continues a session skips many numbers. Each deletion would leave a row in the engine.
     let range = (
@@ -97,7 +100,7 @@ pub(super) fn remember(txn: &mut Txn<'_>, proposal: &Proposal, answer: &StoredAn
 pub(super) fn check_chunk(txn: &Txn<'_>, id: ChunkId) -> Result<(), Fail> {
     let owner = SessionId(id.session);
     let session = tables::session(txn, owner)?.ok_or(MetaError::SessionExpired(owner))?;
-    if id.seq < session.chunk_floor {
+    if id.seq < session.chunk_low_watermark {
         return Err(MetaError::Malformed(format!("chunk {id} was given up by its writer")).into());
     }
     Ok(())
@@ -110,8 +113,8 @@ pub(super) fn open(step: &mut Step<'_, '_>, node: NodeId) -> Result<Reply, Fail>
     let session = Session {
         id,
         node,
-        ack_floor: 1,
-        chunk_floor: 0,
+        ack_low_watermark: 1,
+        chunk_low_watermark: 0,
     };
     step.txn.put(keys::session(id).into(), value::encode(&session)?);
     Ok(Reply::Session(id))

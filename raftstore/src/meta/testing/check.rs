@@ -360,10 +360,11 @@ impl Check<'_> {
             .flatten()
         {
             let session = SessionId(part(&key, 1));
-            let floor = tables::session(self.kv, session)?.map(|session| session.ack_floor);
-            self.rule(floor.is_some_and(|floor| part(&key, 9) >= floor), || {
-                format!("an answer is kept for {session:?}")
-            });
+            let low_watermark = tables::session(self.kv, session)?.map(|session| session.ack_low_watermark);
+            self.rule(
+                low_watermark.is_some_and(|low_watermark| part(&key, 9) >= low_watermark),
+                || format!("an answer is kept for {session:?}"),
+            );
         }
         Ok(())
     }

@@ -118,8 +118,8 @@ impl LocalMeta {
         let proposal = Proposal {
             session: progress.session,
             seq: progress.seq,
-            ack_floor: progress.seq,
-            chunk_floor: 0,
+            ack_low_watermark: progress.seq,
+            chunk_low_watermark: 0,
             time: progress.time,
             op,
             payload,
@@ -133,8 +133,8 @@ impl LocalMeta {
         let proposal = Proposal {
             session: SessionId::SYSTEM,
             seq: 0,
-            ack_floor: 0,
-            chunk_floor: 0,
+            ack_low_watermark: 0,
+            chunk_low_watermark: 0,
             time: progress.time,
             op,
             payload: Bytes::new(),

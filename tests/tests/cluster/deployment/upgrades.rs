@@ -1,6 +1,6 @@
 //! Another program is installed while the cluster works.
 
-mod floor;
+mod minimum_level;
 mod mixed_raft;
 pub(crate) mod old_stores;
 

@@ -58,7 +58,7 @@ impl Maintainer {
                         checked_at = Instant::now();
                     }
                     let undecided = self.drop_dead(due).await;
-                    // They are not below their session's floor yet, so an op may still refer to them.
+                    // They are not below their session's low watermark yet, so an op may still refer to them.
                     dead.add(undecided, self.options.dead_grace);
                 }
                 () = tokio::time::sleep_until(walk_at) => {
@@ -243,7 +243,7 @@ impl Maintainer {
                 }
                 Fate::Undecided => {
                     // The chunk's session can be this node's, even if only other nodes store the chunk.
-                    self.replicator.floor_needed.notify_one();
+                    self.replicator.low_watermark_needed.notify_one();
                     if self.replicator.store.contains(id) {
                         undecided.push(id);
                     }

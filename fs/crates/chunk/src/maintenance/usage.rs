@@ -116,7 +116,7 @@ impl Maintainer {
             if compared_at.elapsed() >= self.grace() {
                 // No event reports a chunk that never got a reference, and its writer may propose nothing more.
                 if !earlier_unsettled.is_disjoint(&open.unsettled) {
-                    self.replicator.floor_needed.notify_one();
+                    self.replicator.low_watermark_needed.notify_one();
                 }
                 (earlier_unsettled, compared_at) = (open.unsettled.clone(), Instant::now());
             }

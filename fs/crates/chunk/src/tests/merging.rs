@@ -16,7 +16,7 @@ fn oldest(cluster: &ChunkCluster) -> Option<u64> {
 }
 
 #[tokio::test]
-async fn payloads_move_into_full_chunks_and_the_floor_moves() {
+async fn payloads_move_into_full_chunks_and_the_low_watermark_moves() {
     let cluster = ChunkCluster::new(3);
     let (a, b) = (cluster.create(1, "a"), cluster.create(1, "b"));
     let mut content = vec![0; 300 * 8192];

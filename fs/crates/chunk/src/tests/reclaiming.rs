@@ -41,13 +41,13 @@ async fn deleted_chunks_go_on_every_node() {
     })
     .await;
     cluster.unlink(1, "doomed", doomed);
-    // Node 2 has nothing more to propose, so its last chunk is still above its floor.
+    // Node 2 has nothing more to propose, so its last chunk is still above its low watermark.
     let merger = cluster.merger(2);
     let are_dropped = eventually("only the live ones are left", || {
         cluster.nodes.iter().all(|node| node.chunks() == live)
     });
     tokio::select! {
-        () = merger.run_floor() => unreachable!(),
+        () = merger.run_low_watermark() => unreachable!(),
         () = are_dropped => {}
     }
     drop(maintenance);
@@ -81,7 +81,7 @@ async fn an_idle_node_releases_a_chunk_that_no_file_has_used() {
     eventually("the node has it", || node.has(guard.id)).await;
     drop(guard);
     tokio::select! {
-        () = merger.run_floor() => unreachable!(),
+        () = merger.run_low_watermark() => unreachable!(),
         () = eventually("the chunk is dropped", || node.chunks().is_empty()) => {}
     }
 }
@@ -99,7 +99,7 @@ async fn an_idle_node_releases_an_unused_chunk_that_only_others_have() {
     assert!(!node.has(id));
     assert_eq!(node.replicator.view.fate(id).expect("fate"), Fate::Undecided);
     tokio::time::pause();
-    let _ = tokio::time::timeout(Duration::from_secs(200), merger.run_floor()).await;
+    let _ = tokio::time::timeout(Duration::from_secs(200), merger.run_low_watermark()).await;
     assert_eq!(node.replicator.view.fate(id).expect("fate"), Fate::Dead);
 }
 
@@ -114,7 +114,7 @@ async fn an_idle_node_releases_an_unused_chunk_of_its_last_daemon() {
     assert!(is_unwatched.swap(false, std::sync::atomic::Ordering::Relaxed));
     let merger = cluster.merger_with(4, crate::ChunkNamer::new(node.namer.session(), 2));
     tokio::time::pause();
-    let _ = tokio::time::timeout(Duration::from_secs(200), merger.run_floor()).await;
+    let _ = tokio::time::timeout(Duration::from_secs(200), merger.run_low_watermark()).await;
     assert_eq!(node.replicator.view.fate(id).expect("fate"), Fate::Dead);
 }
 
@@ -144,7 +144,7 @@ async fn a_chunk_whose_op_is_under_way_is_kept() {
     }
     assert!(
         cluster.node(3).has(given_up),
-        "the guard before it holds the floor"
+        "the guard before it holds the low watermark"
     );
     let id = guard.id;
     drop(guard);

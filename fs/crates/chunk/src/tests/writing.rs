@@ -135,7 +135,7 @@ async fn a_write_that_is_given_up_releases_its_name() {
             .await
             .is_err()
     );
-    assert!(node.namer.floor() > 1);
+    assert!(node.namer.low_watermark() > 1);
 }
 
 #[tokio::test]

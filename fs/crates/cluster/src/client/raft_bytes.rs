@@ -46,8 +46,8 @@ fn appends() {
     let proposal = Proposal {
         session: SessionId(11),
         seq: 12,
-        ack_floor: 13,
-        chunk_floor: 14,
+        ack_low_watermark: 13,
+        chunk_low_watermark: 14,
         time: Timestamp::default(),
         op: Op::ReserveInodes { count: 15 },
         payload: Bytes::from_static(b"data"),

@@ -178,8 +178,8 @@ impl Leadership {
 
     /// Like [`Leadership::propose_system`], for a caller that needs to know why the state machine refused.
     pub async fn answer_to_system(&self, op: Op) -> Result<Result<Reply, MetaError>, WireError> {
-        if !op.is_allowed_below_floor() {
-            crate::floor::check(&self.meta.reader(), None)?;
+        if !op.is_allowed_below_minimum_level() {
+            crate::minimum_level::check(&self.meta.reader(), None)?;
         }
         let (_, answer) = self.propose(system_proposal(op, &*self.clock)).await?;
         Ok(answer)
@@ -303,8 +303,8 @@ pub fn system_proposal(op: Op, clock: &dyn Clock) -> Proposal {
     Proposal {
         session: SessionId::SYSTEM,
         seq: 0,
-        ack_floor: 0,
-        chunk_floor: 0,
+        ack_low_watermark: 0,
+        chunk_low_watermark: 0,
         time: clock.wall(),
         op,
         payload: bytes::Bytes::new(),

@@ -95,7 +95,7 @@ struct LeaseState {
     next_number: u64,
     /// Log index that covers all changes made under released leases. This node may not have applied it yet,
     /// if a newer leader committed them.
-    log_floor: u64,
+    log_low_watermark: u64,
 }
 
 impl LeaseState {
@@ -186,7 +186,7 @@ impl LeaseManager {
         let sessions = self.meta.reader().sessions()?;
         let table = LeaseTable::begin(sessions.into_iter().map(|session| session.id));
         state.table = Some(Checked::new(table));
-        state.log_floor = self.meta.applied_index();
+        state.log_low_watermark = self.meta.applied_index();
         state.term = term;
         Ok(())
     }
@@ -318,7 +318,7 @@ impl LeaseManager {
         let table = state.table.as_mut().ok_or_else(not_leading)?;
         let number = state.next_number;
         state.next_number += 1;
-        state.log_floor = state.log_floor.max(hello.log_index);
+        state.log_low_watermark = state.log_low_watermark.max(hello.log_index);
         let ended = CancellationToken::new();
         let _ = orders.try_send(Ok(ToHolder::Welcome { term: state.term }));
         let outgoing = Outgoing {
@@ -360,7 +360,7 @@ impl LeaseManager {
             // The message was sent before a later hello, or to this node as an earlier leader.
             return Ok(());
         }
-        state.log_floor = state.log_floor.max(log_index);
+        state.log_low_watermark = state.log_low_watermark.max(log_index);
         match message {
             ToLeader::Acquire { id, leases } => table
                 .change()
@@ -398,7 +398,7 @@ impl LeaseManager {
         state.links.remove(&session);
         state.taken_from.remove(&session);
         let Some(table) = &mut state.table else { return };
-        state.log_floor = state.log_floor.max(index);
+        state.log_low_watermark = state.log_low_watermark.max(index);
         table.change().session_over(session);
         self.dispatch(state);
     }
@@ -406,7 +406,7 @@ impl LeaseManager {
     /// Sends the table's orders to the lease holders.
     fn dispatch(&self, state: &mut LeaseState) {
         let Some(table) = &mut state.table else { return };
-        let log_index = state.log_floor.max(self.meta.applied_index());
+        let log_index = state.log_low_watermark.max(self.meta.applied_index());
         loop {
             let orders = table.change().take_orders();
             if orders.is_empty() {

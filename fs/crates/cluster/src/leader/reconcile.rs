@@ -150,7 +150,7 @@ impl Reconciler {
             .retain(|id| nodes.iter().any(|node| node.id == id));
         self.release_locks().await?;
         self.raise_feature_level(&nodes).await?;
-        // Below the floor, this step can be refused. The removal of a node must go on.
+        // Below the minimum level, this step can be refused. The removal of a node must go on.
         let expired = self.expire_tokens_and_joins().await;
         self.follow_addresses(&nodes).await?;
         self.remove_temporary(&nodes).await?;

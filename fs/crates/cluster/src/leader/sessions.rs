@@ -190,7 +190,7 @@ impl SessionWatch {
                     let reason = format!("another node has used {lease}, which the silent node was changing");
                     self.end(&session, &reason).await?;
                 }
-                // A store from below the floor can have this mark, which names no leader to ask.
+                // A store from below the minimum level can have this mark, which names no leader to ask.
                 _ if suspension == Some(Suspension::LeasesBypassed) => {
                     self.end(&session, RECORD_LOST).await?
                 }

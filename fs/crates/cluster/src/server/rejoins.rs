@@ -48,10 +48,10 @@ impl RejoinRecord<'_> {
             .map_err(|error| WireError::NotNow(error.to_string()))
     }
 
-    /// `None` below the floor, where no machine can take a name, and where the migration may wait for a rejoin.
+    /// `None` below the minimum level, where no machine can take a name, and where the migration may wait for a rejoin.
     fn read(&self) -> Result<Option<RecordCopy<FormerIds>>, WireError> {
         let reader = self.meta.reader();
-        if reader.is_below_floor()? {
+        if reader.is_below_minimum_level()? {
             return Ok(None);
         }
         Ok(Some(reader.record_copy(record_names::REJOINS)?))

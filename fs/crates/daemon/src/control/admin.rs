@@ -62,7 +62,7 @@ impl Admin for AdminService {
         &self,
         request: Request<CreateTokenRequest>,
     ) -> Result<Response<CreateTokenResponse>, Status> {
-        self.session.check_floor()?;
+        self.session.check_minimum_level()?;
         let CreateTokenRequest { valid_s, for_card } = request.into_inner();
         let valid_s = if for_card { CARD_VALID_S } else { valid_s };
         if !for_card && !(1..=TOKEN_VALID_S_MAX).contains(&valid_s) {
@@ -142,7 +142,7 @@ impl Admin for AdminService {
     }
 
     async fn volume(&self, request: Request<VolumeRequest>) -> Result<Response<VolumeResponse>, Status> {
-        self.session.check_floor()?;
+        self.session.check_minimum_level()?;
         let action = request.into_inner().action;
         let action = action.ok_or_else(|| WireError::Malformed("a request for volumes is empty".into()))?;
         let change = changes::of_volume(&action);
@@ -175,7 +175,7 @@ impl Admin for AdminService {
     }
 
     async fn alert(&self, request: Request<AlertRequest>) -> Result<Response<AlertResponse>, Status> {
-        self.session.check_floor()?;
+        self.session.check_minimum_level()?;
         let command = serde_json::from_str(&request.get_ref().json)
             .map_err(|error| WireError::Malformed(error.to_string()))?;
         let change = changes::of_alerts(&command);
@@ -189,7 +189,7 @@ impl Admin for AdminService {
     }
 
     async fn backup(&self, request: Request<BackupRequest>) -> Result<Response<BackupResponse>, Status> {
-        self.session.check_floor()?;
+        self.session.check_minimum_level()?;
         let malformed = |error: serde_json::Error| WireError::Malformed(error.to_string());
         let call = serde_json::from_str(&request.get_ref().json).map_err(malformed)?;
         let change = changes::of_backups(&call);

@@ -130,7 +130,7 @@ fn compare_replicas(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store, 
     tasks.spawn_boxed(Arc::clone(&shared.checksums).run(parts));
 }
 
-/// Moves payload from the log into chunks while this node leads, runs the cleaner, and raises the chunk floor.
+/// Moves payload from the log into chunks while this node leads, runs the cleaner, and raises the chunk low watermark.
 fn start_merger(
     tasks: &mut JoinSet<()>,
     shared: &NodeParts,
@@ -192,7 +192,7 @@ fn start_merger(
                 .ok()?
                 .cleaning_need(id, leader()?, is_resting)
         };
-        tokio::join!(payloads, cleaner.run(need), merger.run_floor());
+        tokio::join!(payloads, cleaner.run(need), merger.run_low_watermark());
     });
 }
 

@@ -24,7 +24,7 @@ impl CompressionStart {
     /// Ends when the journal and the chunk store compress.
     pub async fn run(self) {
         if self.identity.format_version < COMPRESSED_FORMAT_VERSION {
-            bramble_cluster::floor::reached(&self.meta).await;
+            bramble_cluster::minimum_level::reached(&self.meta).await;
             // Each release checks this version first. Without it, one would take compressed records for damage or for data.
             let identity = Identity {
                 format_version: COMPRESSED_FORMAT_VERSION,

@@ -59,14 +59,14 @@ impl Housekeeping {
     pub async fn run(self) {
         let changes = Arc::new(ChangeCounter::default());
         self.meta.observe(changes.clone());
-        let (mut absences, mut floor) = (Absences::default(), 0);
+        let (mut absences, mut low_watermark) = (Absences::default(), 0);
         loop {
             tokio::select! {
                 () = task::next_round(self.interval) => {}
                 // A node that catches up can write several times its limit within one interval.
                 () = self.journal.grown() => {}
             }
-            if let Err(error) = self.check(&mut floor).await {
+            if let Err(error) = self.check(&mut low_watermark).await {
                 tracing::warn!(%error, "journal housekeeping failed; it will be retried");
             }
             self.purge_for_absent(&mut absences, changes.get()).await;
@@ -114,15 +114,15 @@ impl Housekeeping {
         }
     }
 
-    async fn check(&self, floor: &mut u64) -> Result<(), KvError> {
-        *floor = payload_floor(&self.meta, *floor)?;
-        self.journal.set_payload_floor(*floor);
+    async fn check(&self, low_watermark: &mut u64) -> Result<(), KvError> {
+        *low_watermark = payload_low_watermark(&self.meta, *low_watermark)?;
+        self.journal.set_payload_low_watermark(*low_watermark);
         let stats = self.journal.stats();
         let limits = limits_within(self.chunks.room().free_bytes(), &stats, &self.limits);
         let Some(wanted) = purge_target(&stats, &limits) else {
             return Ok(());
         };
-        let wanted = wanted.min(floor.saturating_sub(1));
+        let wanted = wanted.min(low_watermark.saturating_sub(1));
         self.await_flush_turn(wanted).await;
         let held = self.transfers.purge_limit();
         let target = wanted.min(transfer_limit(held, &stats, &self.limits));
@@ -187,7 +187,7 @@ impl Housekeeping {
 
 /// The log index below which no file uses payload. It never falls, so the search begins at the `last` result. Below that,
 /// the engine may have a deleted row for each synced write.
-fn payload_floor(meta: &MetaStore, last: u64) -> Result<u64, KvError> {
+fn payload_low_watermark(meta: &MetaStore, last: u64) -> Result<u64, KvError> {
     // Read before the payloads: one that is applied in between has a higher index.
     let applied = meta.applied_index();
     let oldest = meta

@@ -1,7 +1,7 @@
 //! Findings about single nodes.
 
 use bramble_base::human::{human_bytes, human_time};
-use bramble_cluster::floor::UPDATE_STEPS;
+use bramble_cluster::minimum_level::UPDATE_STEPS;
 use raftstore::meta::LEVEL_MIN;
 
 use super::cluster::{NODES_MIN, other_authority};
@@ -39,7 +39,7 @@ pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
         Some(silent_ms) => format!("{name} has been away for {}", human_time(silent_ms / 1000)),
         None => format!("{name} is away"),
     };
-    if is_below_floor(status) {
+    if is_below_minimum_level(status) {
         let command = format!("bramble node rm {name}");
         let advice = format!("Is it powered and connected? If it is gone for good, run `{command}`");
         return Some(
@@ -121,7 +121,7 @@ pub(super) fn not_mounted_here(status: &Status) -> Option<Finding> {
     let is_covered = status.own_member().and_then(covered).is_some();
     let finding =
         (!status.node.mounted && !is_covered).then(|| not_mounted(&status.node.name, "this node"))?;
-    Some(match is_below_floor(status) {
+    Some(match is_below_minimum_level(status) {
         true => finding
             .urgent()
             .advise(format!("The cluster is from an older release: {UPDATE_STEPS}")),
@@ -129,7 +129,7 @@ pub(super) fn not_mounted_here(status: &Status) -> Option<Finding> {
     })
 }
 
-fn is_below_floor(status: &Status) -> bool {
+fn is_below_minimum_level(status: &Status) -> bool {
     status
         .cluster
         .feature_level

@@ -259,8 +259,8 @@ fn a_repeated_batch_is_not_done_again() {
     let proposal = Proposal {
         session: bench.local.session(),
         seq: 100,
-        ack_floor: 1,
-        chunk_floor: 0,
+        ack_low_watermark: 1,
+        chunk_low_watermark: 0,
         time: Timestamp::default(),
         op: Op::Batch {
             items: vec![at(5, create("a", first)), at(6, unlink("b")), at(7, unlink("a"))],

@@ -230,8 +230,8 @@ proptest! {
             let proposal = Proposal {
                 session: SessionId::SYSTEM,
                 seq: 0,
-                ack_floor: 0,
-                chunk_floor: 0,
+                ack_low_watermark: 0,
+                chunk_low_watermark: 0,
                 time: Default::default(),
                 op,
                 payload: Bytes::new(),

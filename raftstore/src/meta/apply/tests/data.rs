@@ -179,11 +179,11 @@ fn refuses_chunks_that_may_be_gone() {
         }],
     };
     assert_eq!(bench.submit(merge), gone);
-    let proposal = |seq, chunk_floor, op| Proposal {
+    let proposal = |seq, chunk_low_watermark, op| Proposal {
         session,
         seq,
-        ack_floor: 1,
-        chunk_floor,
+        ack_low_watermark: 1,
+        chunk_low_watermark,
         time: Default::default(),
         op,
         payload: Bytes::new(),
@@ -205,9 +205,17 @@ fn refuses_chunks_that_may_be_gone() {
     assert!(propose(proposal(100, 7, write(chunk(session, 7)))).is_ok());
     let given_up = propose(proposal(101, 7, write(chunk(session, 6))));
     assert!(matches!(given_up, Err(MetaError::Malformed(_))), "{given_up:?}");
-    // The floor never goes back.
+    // The low watermark never goes back.
     assert!(propose(proposal(102, 3, write(chunk(session, 6)))).is_err());
-    assert_eq!(bench.reader().session(session).unwrap().unwrap().chunk_floor, 7);
+    assert_eq!(
+        bench
+            .reader()
+            .session(session)
+            .unwrap()
+            .unwrap()
+            .chunk_low_watermark,
+        7
+    );
     for (offset, len) in [(0, CHUNK_BYTES_MAX + 1), (1, CHUNK_BYTES_MAX), (u32::MAX, 2)] {
         let answer = write_chunk(&bench, file, 0, chunk(session, 9), (offset, len));
         assert!(matches!(answer, Err(MetaError::Malformed(_))), "{answer:?}");

@@ -141,8 +141,8 @@ fn every_proposal_that_decodes_gets_an_answer() {
         let proposal = Proposal {
             session: bench.local.session(),
             seq: 100,
-            ack_floor: 0,
-            chunk_floor: 0,
+            ack_low_watermark: 0,
+            chunk_low_watermark: 0,
             time: Default::default(),
             op,
             payload: if has_payload { "data" } else { "" }.into(),
@@ -155,8 +155,8 @@ fn every_proposal_that_decodes_gets_an_answer() {
         postcard::from_bytes(bytes).is_ok_and(|proposal| {
             let answer =
                 crate::meta::apply::apply(&mut Txn::new(reader.kv()), 99, &proposal, &mut Vec::new());
-            // A high floor deletes thousands of answers. Such samples would make the run slow.
-            answer.unwrap().is_ok() && proposal.ack_floor < 128
+            // A high low watermark deletes thousands of answers. Such samples would make the run slow.
+            answer.unwrap().is_ok() && proposal.ack_low_watermark < 128
         })
     });
 }

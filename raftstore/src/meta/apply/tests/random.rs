@@ -68,8 +68,8 @@ impl Pair {
         let proposal = Proposal {
             session: self.local.session(),
             seq,
-            ack_floor: seq.saturating_sub(seq % 5).max(1),
-            chunk_floor: self.next_chunk.saturating_sub(1),
+            ack_low_watermark: seq.saturating_sub(seq % 5).max(1),
+            chunk_low_watermark: self.next_chunk.saturating_sub(1),
             time: Timestamp { sec, nsec: 5 },
             op,
             payload: Bytes::copy_from_slice(payload),
@@ -364,17 +364,17 @@ impl Pair {
             return;
         }
         let (proposal, answer) = which.get(&self.log).clone();
-        let floor = self
+        let low_watermark = self
             .log
             .iter()
-            .map(|(proposal, _)| proposal.ack_floor)
+            .map(|(proposal, _)| proposal.ack_low_watermark)
             .max()
             .unwrap();
         let before = dump(&self.local.reader());
         let again = self.local.propose(proposal.clone()).unwrap().1;
         assert_eq!(
             again,
-            if proposal.seq < floor {
+            if proposal.seq < low_watermark {
                 Err(MetaError::Stale)
             } else {
                 answer

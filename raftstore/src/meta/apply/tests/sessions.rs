@@ -6,14 +6,14 @@ use super::support::*;
 use crate::meta::apply::sessions::{ANSWERS_MAX, admit};
 use crate::meta::*;
 
-fn proposal(session: SessionId, seq: u64, ack_floor: u64, name: &str) -> Proposal {
+fn proposal(session: SessionId, seq: u64, ack_low_watermark: u64, name: &str) -> Proposal {
     let new = owned_by_root(FileKind::Regular, 0o644);
     let name = Bytes::copy_from_slice(name.as_bytes());
     Proposal {
         session,
         seq,
-        ack_floor,
-        chunk_floor: 0,
+        ack_low_watermark,
+        chunk_low_watermark: 0,
         time: Default::default(),
         op: Op::Create {
             parent: ROOT_INO,
@@ -34,10 +34,10 @@ fn malformed(answer: &Answer) -> bool {
 fn a_repeat_gets_the_same_answer_and_does_nothing() {
     let bench = Bench::new();
     let session = bench.local.session();
-    let propose = |seq, floor, name| {
+    let propose = |seq, low_watermark, name| {
         bench
             .local
-            .propose(proposal(session, seq, floor, name))
+            .propose(proposal(session, seq, low_watermark, name))
             .unwrap()
             .1
     };
@@ -61,10 +61,18 @@ fn a_repeat_gets_the_same_answer_and_does_nothing() {
     assert!(propose(5, 3, "d").is_ok());
     assert_eq!(propose(2, 1, "b"), Err(MetaError::Stale));
     assert_eq!(propose(3, 1, "c"), third);
-    // An older floor does not lower it.
+    // An older low watermark does not lower it.
     assert!(propose(6, 1, "e").is_ok());
     assert_eq!(propose(2, 1, "b"), Err(MetaError::Stale));
-    assert_eq!(bench.reader().session(session).unwrap().unwrap().ack_floor, 3);
+    assert_eq!(
+        bench
+            .reader()
+            .session(session)
+            .unwrap()
+            .unwrap()
+            .ack_low_watermark,
+        3
+    );
     assert_eq!(bench.kept_answers(session), [3, 4, 5, 6]);
 }
 
@@ -93,7 +101,13 @@ fn a_continued_session_deletes_only_the_answers_that_exist() {
 fn refuses_numbers_that_make_no_sense() {
     let bench = Bench::new();
     let session = bench.local.session();
-    let propose = |seq, floor| bench.local.propose(proposal(session, seq, floor, "x")).unwrap().1;
+    let propose = |seq, low_watermark| {
+        bench
+            .local
+            .propose(proposal(session, seq, low_watermark, "x"))
+            .unwrap()
+            .1
+    };
     assert!(malformed(&propose(0, 0)));
     assert!(malformed(&propose(5, 6)));
     assert!(malformed(&propose(ANSWERS_MAX + 1, 1)));
@@ -101,7 +115,7 @@ fn refuses_numbers_that_make_no_sense() {
     assert_eq!(bench.names(ROOT_INO), Vec::<String>::new());
     assert_eq!(bench.kept_answers(session), [0_u64; 0]);
     assert!(propose(ANSWERS_MAX, 1).is_ok());
-    // A large jump of the floor takes little time.
+    // A large jump of the low watermark takes little time.
     assert_eq!(propose(u64::MAX, u64::MAX), refused(Refusal::Exists));
     assert_eq!(bench.kept_answers(session), [u64::MAX]);
 }

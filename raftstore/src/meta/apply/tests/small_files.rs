@@ -35,8 +35,8 @@ fn a_file_with_one_extent_is_moved_cut_and_freed_without_a_scan() {
         let proposal = Proposal {
             session,
             seq: 100,
-            ack_floor: 0,
-            chunk_floor: 0,
+            ack_low_watermark: 0,
+            chunk_low_watermark: 0,
             time: Timestamp::default(),
             op,
             payload: Bytes::new(),

@@ -112,8 +112,8 @@ impl Bench {
         let proposals = (0..count).map(|i| Proposal {
             session: SessionId::SYSTEM,
             seq: 0,
-            ack_floor: 0,
-            chunk_floor: 0,
+            ack_low_watermark: 0,
+            chunk_low_watermark: 0,
             time: Timestamp::default(),
             op: Op::Write {
                 ino,

@@ -49,8 +49,8 @@ fn passed_rows(bench: &Bench, op: &VolumeOp, has_more: impl Fn(Reply) -> bool) -
     let proposal = Proposal {
         session: SessionId::SYSTEM,
         seq: 0,
-        ack_floor: 0,
-        chunk_floor: 0,
+        ack_low_watermark: 0,
+        chunk_low_watermark: 0,
         time: Timestamp::default(),
         op: Op::Volume(op.clone()),
         payload: Bytes::new(),

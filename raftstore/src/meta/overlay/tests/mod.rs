@@ -51,8 +51,8 @@ impl Bench {
         let proposal = Proposal {
             session: self.local.session(),
             seq: 0,
-            ack_floor: 0,
-            chunk_floor: 0,
+            ack_low_watermark: 0,
+            chunk_low_watermark: 0,
             time: time(number),
             op,
             payload: Bytes::from(vec![1; payload_len]),

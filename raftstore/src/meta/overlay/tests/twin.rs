@@ -52,8 +52,8 @@ impl Side {
         Proposal {
             session: self.local.session(),
             seq: self.seq,
-            ack_floor: self.seq,
-            chunk_floor: 0,
+            ack_low_watermark: self.seq,
+            chunk_low_watermark: 0,
             time,
             op,
             payload,

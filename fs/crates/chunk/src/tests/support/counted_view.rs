@@ -54,8 +54,8 @@ impl StateView for CountedView {
         self.asked().live_bytes(id)
     }
 
-    fn chunk_floor(&self, session: SessionId) -> Result<Option<u64>, KvError> {
-        self.asked().chunk_floor(session)
+    fn chunk_low_watermark(&self, session: SessionId) -> Result<Option<u64>, KvError> {
+        self.asked().chunk_low_watermark(session)
     }
 
     fn chunks(&self, after: Option<ChunkId>, chunks_max: usize) -> Result<Vec<ChunkId>, KvError> {

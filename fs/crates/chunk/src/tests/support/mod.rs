@@ -200,8 +200,8 @@ impl ChunkCluster {
         let proposal = Proposal {
             session: SessionId::SYSTEM,
             seq: 0,
-            ack_floor: 0,
-            chunk_floor: 0,
+            ack_low_watermark: 0,
+            chunk_low_watermark: 0,
             time: Timestamp { sec: 1, nsec: 0 },
             op,
             payload: Bytes::new(),
@@ -218,8 +218,8 @@ impl ChunkCluster {
         let proposal = Proposal {
             session: namer.session(),
             seq: *seq,
-            ack_floor: *seq,
-            chunk_floor: namer.floor(),
+            ack_low_watermark: *seq,
+            chunk_low_watermark: namer.low_watermark(),
             time: Timestamp { sec: 1, nsec: 0 },
             op,
             payload,

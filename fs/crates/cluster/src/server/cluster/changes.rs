@@ -49,7 +49,7 @@ impl ClusterService {
     }
 
     fn check_gives_data_up(&self, now: &ClusterPlan, name: &str) -> Result<(), WireError> {
-        crate::floor::check(&self.meta.reader(), None)?;
+        crate::minimum_level::check(&self.meta.reader(), None)?;
         let rest = now.without(name);
         if rest.data_nodes().filter(|node| node.is_live).count() < DATA_NODES_MIN {
             return Err(WireError::Refused(format!(

@@ -91,7 +91,8 @@ impl ClusterService {
             // The new node would get the id that the first one has already.
             return Err(WireError::NotNow("its first node is still starting".into()));
         }
-        crate::floor::check(&self.meta.reader(), None).map_err(|why| WireError::NotNow(why.to_string()))?;
+        crate::minimum_level::check(&self.meta.reader(), None)
+            .map_err(|why| WireError::NotNow(why.to_string()))?;
         let level = self.meta.reader().feature_level()?;
         if request.feature_level < level {
             return Err(WireError::Refused(format!(

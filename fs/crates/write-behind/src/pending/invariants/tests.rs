@@ -47,8 +47,8 @@ fn busy_queue() -> Pending {
         let proposal = Proposal {
             session: local.session(),
             seq: 0,
-            ack_floor: 0,
-            chunk_floor: 0,
+            ack_low_watermark: 0,
+            chunk_low_watermark: 0,
             time: Timestamp::default(),
             op,
             payload: Bytes::from_static(payload),

@@ -1,4 +1,4 @@
-//! The migration of stores from below the floor, when not all goes well.
+//! The migration of stores from below the minimum level, when not all goes well.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use rand::RngExt as _;
 use super::PATIENCE;
 use super::old_stores::{check_upgraded, fill, listing, saved_listing, unpack};
 
-/// The releases below the floor, each with its feature level.
+/// The releases below the minimum level, each with its feature level.
 const OLD_RELEASES: [(&str, u64); 8] = [
     ("c512385", 0),
     ("4cc762f", 3),
@@ -111,7 +111,7 @@ fn the_oldest_stores_migrate_through_power_cuts() {
 }
 
 #[test]
-fn a_node_that_has_lost_its_journal_rejoins_below_the_floor() {
+fn a_node_that_has_lost_its_journal_rejoins_below_the_minimum_level() {
     let cluster = unpack(OLD_RELEASES[6].0, None);
     sh(&cluster.node(2).store, "rm journal/segment-*");
     (0..3).for_each(|index| cluster.start(index));

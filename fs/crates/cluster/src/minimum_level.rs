@@ -6,13 +6,13 @@ use raftstore::meta::{LEVEL_MIN, MetaStore, NodeId, Reader};
 use crate::client::wire::WireError;
 use crate::view::ClusterView;
 
-/// For the owner of a cluster below the floor.
+/// For the owner of a cluster below the minimum level.
 pub const UPDATE_STEPS: &str = "install this version on all nodes, and restart them. Their stores then migrate. Remove a node \
     that is gone for good with `bramble node rm NAME`";
 
-/// Fails below the floor. With a `view`, the error names the nodes that hold the level back.
+/// Fails below the minimum level. With a `view`, the error names the nodes that hold the level back.
 pub(crate) fn check(reader: &Reader, view: Option<&ClusterView>) -> Result<(), WireError> {
-    if !reader.is_below_floor()? {
+    if !reader.is_below_minimum_level()? {
         return Ok(());
     }
     let nodes = reader.nodes()?;
@@ -33,10 +33,10 @@ pub(crate) fn check(reader: &Reader, view: Option<&ClusterView>) -> Result<(), W
     )))
 }
 
-/// Ends when this node has applied the floor's level.
+/// Ends when this node has applied the minimum level.
 pub async fn reached(meta: &MetaStore) {
     let mut applied = meta.applied();
-    while meta.reader().is_below_floor().unwrap_or(true) {
+    while meta.reader().is_below_minimum_level().unwrap_or(true) {
         if applied.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
