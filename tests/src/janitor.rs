@@ -32,9 +32,9 @@ impl Janitor {
     /// If that does not work.
     #[must_use]
     pub fn new(limit: Duration) -> Self {
-        static SWEEP: Once = Once::new();
+        static CLEANUP: Once = Once::new();
 
-        SWEEP.call_once(sweep);
+        CLEANUP.call_once(clean_up_earlier_runs);
         let process = JanitorProcess::start(Path::new("/tmp"), "test", Some(limit + SAVE_TIME)).unwrap();
         let logs = Arc::new(DaemonLogs::new(process.dir()));
         let (watched, kept) = (Arc::clone(&logs), logs.kept_dir());
@@ -103,7 +103,7 @@ impl Drop for Janitor {
 }
 
 /// Cleans up after earlier tests whose janitor was killed, too.
-fn sweep() {
+fn clean_up_earlier_runs() {
     for entry in fs::read_dir("/tmp").unwrap().flatten() {
         let path = entry.path();
         let Some(rest) = path.to_str().and_then(|path| path.strip_prefix(PREFIX)) else {

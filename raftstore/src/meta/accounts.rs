@@ -26,7 +26,7 @@ const RESERVED: &str = "The cluster's reserved bytes are the sum of all reservat
 /// - A file outside of snapshots reserves exactly its unwritten bytes.
 /// - The cluster's reserved bytes are the sum of all reservations.
 ///
-/// A row counts only once a running sweep, recount or adoption has passed it.
+/// A row counts only once a running row scan, recount or adoption has passed it.
 pub(super) struct SpaceAccounts {
     kv: Arc<dyn Read>,
     /// The rows that the last check has read. The engine does not count its rows.
@@ -139,15 +139,15 @@ impl SpaceTally {
     }
 
     fn read_extents(&mut self, kv: &dyn Read, level: u32, recounts: &[Recount]) -> Result<(), KvError> {
-        let sweep = history::sweep(kv, history::RESERVATIONS_SWEEP)?;
+        let scan = history::row_scan(kv, history::RESERVATIONS_SCAN)?;
         for pair in prefixed(kv, &keys::table(Table::Extent)) {
             let (key, coded) = pair?;
             let extent: tables::ExtentValue = value::decode("an extent", &coded)?;
             let Some(file) = self.owner(&key)? else { continue };
             file.extent_bytes = file.extent_bytes.saturating_add(extent.len);
 
-            let is_swept = sweep.as_ref().is_none_or(|sweep| key < sweep.next_key);
-            if extent.source == Source::Zero && level >= RESERVATIONS_LEVEL && is_swept {
+            let is_scanned = scan.as_ref().is_none_or(|scan| key < scan.next_key);
+            if extent.source == Source::Zero && level >= RESERVATIONS_LEVEL && is_scanned {
                 file.unwritten_bytes = file.unwritten_bytes.saturating_add(extent.len);
             }
 

@@ -49,7 +49,7 @@ pub(crate) enum Table {
     History = 0x52,
     SnapshotTree = 0x53,
     CrossProjectFiles = 0x54,
-    Sweep = 0x55,
+    RowScan = 0x55,
     TreeCopy = 0x56,
     CopyWork = 0x57,
     LeftOut = 0x58,

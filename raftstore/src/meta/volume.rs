@@ -397,7 +397,7 @@ pub enum VolumeOp {
         force: bool,
     },
     /// Moves or deletes some rows of removed snapshots and ended copies. Answers [`super::Reply::Done`].
-    Sweep {
+    ScanRows {
         /// Most rows to read. `apply` has a limit of its own.
         rows_max: u32,
     },
@@ -414,7 +414,7 @@ pub enum VolumeOp {
     /// Ends an adoption whose inodes are all assigned. No error if it has ended. Answers [`super::Reply::Done`].
     EndAdoption { project: ProjectId },
     /// Ends a project that [is unused](Project::is_unused) and has no snapshots. The first proposal removes its border,
-    /// and [`VolumeOp::Sweep`] then takes its inodes. Answers [`super::Reply::Done`] if the project is gone, and
+    /// and [`VolumeOp::ScanRows`] then takes its inodes. Answers [`super::Reply::Done`] if the project is gone, and
     /// [`super::Reply::Partial`] before. This operation and the following one need [`super::DISSOLUTIONS_LEVEL`].
     Dissolve { project: ProjectId },
     /// Adds or replaces a label of a volume. Answers [`super::Reply::Volume`].

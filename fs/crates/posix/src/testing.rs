@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use super::{PosixLimits, Vfs};
 
 /// After this many stored chunks, payloads that nothing refers to are dropped.
-const SWEEP_CHUNKS: usize = 1024;
+const CLEANUP_CHUNKS: usize = 1024;
 
 /// What all nodes of a local cluster share.
 pub struct LocalCluster {
@@ -37,7 +37,7 @@ pub struct LocalCluster {
 #[derive(Default)]
 struct LocalChunks {
     bytes: HashMap<ChunkId, Bytes>,
-    since_sweep: usize,
+    since_cleanup: usize,
     stored_bytes: u64,
     reads: u64,
 }
@@ -165,16 +165,16 @@ impl LocalCluster {
         let mut chunks = self.chunks();
         chunks.stored_bytes += data.len() as u64;
         chunks.bytes.insert(id, data);
-        chunks.since_sweep += 1;
+        chunks.since_cleanup += 1;
     }
 
     /// Drops payloads that nothing refers to. LocalChunks stay: an op that refers to them may follow.
-    fn sweep(&self) -> Result<(), KvError> {
+    fn drop_unused_chunks(&self) -> Result<(), KvError> {
         let mut chunks = self.chunks();
-        if chunks.since_sweep < SWEEP_CHUNKS {
+        if chunks.since_cleanup < CLEANUP_CHUNKS {
             return Ok(());
         }
-        chunks.since_sweep = 0;
+        chunks.since_cleanup = 0;
         let reader = self.meta.reader();
         let mut dead = Vec::new();
         for id in chunks.bytes.keys() {
@@ -230,7 +230,7 @@ impl LocalBackend {
         let (log_index, answer) = self.cluster.meta.propose(proposal)?;
         if !payload.is_empty() {
             self.cluster.store_chunk(ChunkId::payload(log_index), payload);
-            self.cluster.sweep()?;
+            self.cluster.drop_unused_chunks()?;
         }
         Ok(answer?)
     }

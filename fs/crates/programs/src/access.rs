@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::copies::{MountCopy, copies_of};
 use crate::helper::{HelperError, HelperRequest, MountLimit, Restriction};
+use crate::process_scan::ProcessScan;
 use crate::processes::{ProcessKey, SeenProcess, distinct_views};
-use crate::sweep::Sweep;
 
 /// What the processes with one mount table had of the mount at its end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,12 +101,12 @@ fn limits(table: &str, device: Option<u64>, earlier: Option<&EarlierAccess>) -> 
     uncovered.chain(too_open).collect()
 }
 
-impl Sweep<'_> {
+impl ProcessScan<'_> {
     /// Call this when the machine has got mounts of `device`. `is_new` tells these by their mount points in a sandbox.
     ///
     /// A cover must come before the mount, which the kernel then puts beneath it. It would not stop a call that already waits.
     pub(crate) async fn restrict_sandboxes(&self, device: Option<u64>, is_new: impl Fn(&str) -> bool) {
-        let (all, mut is_helper_silent) = (self.scan().await, false);
+        let (all, mut is_helper_silent) = (self.read_processes().await, false);
         for view in distinct_views(all.iter())
             .into_iter()
             .filter(|view| !view.is_of_machine)
@@ -135,7 +135,7 @@ impl Sweep<'_> {
 
     /// A mount that has ended without a survey has taken with it what a service's unit says about the tree.
     pub(crate) async fn note_unsurveyed_services(&self) {
-        let (mut all, mount_point) = (self.scan().await, &self.rescue.settings.mount_point);
+        let (mut all, mount_point) = (self.read_processes().await, &self.rescue.settings.mount_point);
         // A sandbox that was made without the mount has its rules on the mount point.
         all.retain(|process| {
             let view = &process.view;

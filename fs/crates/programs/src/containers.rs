@@ -11,9 +11,9 @@ use crate::copies::{BareDirectory, MountCopy, copies_of, shown_directory};
 use crate::forecast::RestoreEffect;
 use crate::helper::{HelperError, HelperRequest};
 use crate::owner::Supervised;
+use crate::process_scan::{ProcessScan, ScanMemory};
 use crate::processes::{MountView, SeenProcess, distinct_views};
 use crate::runtimes::{Bundle, RuntimeKind, briefly};
-use crate::sweep::{Sweep, SweepMemory};
 
 /// A task ends if Swarm has not confirmed it after this time.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -220,7 +220,7 @@ pub(crate) fn containers_among(
     containers
 }
 
-impl Sweep<'_> {
+impl ProcessScan<'_> {
     /// Asks the runtimes about each container of which a process fulfils `is_lost`.
     pub(crate) async fn containers<'p>(
         &self,
@@ -337,7 +337,7 @@ impl Sweep<'_> {
         &self,
         all: &[SeenProcess],
         new_device: u64,
-        memory: &mut SweepMemory,
+        memory: &mut ScanMemory,
     ) -> Option<BTreeSet<String>> {
         let mut views = distinct_views(all.iter());
         let bare = views
@@ -372,7 +372,7 @@ impl Sweep<'_> {
         group: Vec<(&LostContainer<'_>, Supervisor)>,
         is_bare: &(dyn Fn(&MountView) -> bool + Sync),
         new_device: u64,
-        memory: &mut SweepMemory,
+        memory: &mut ScanMemory,
     ) -> BTreeSet<String> {
         let mut lost = BTreeSet::new();
         for (container, supervisor) in group {
@@ -400,7 +400,7 @@ impl Sweep<'_> {
         container: &LostContainer<'_>,
         supervisor: Supervisor,
         new_device: u64,
-        memory: &mut SweepMemory,
+        memory: &mut ScanMemory,
     ) -> Repair {
         if container.members.iter().any(|member| member.hold.is_some()) {
             return Repair::NeedsRestart;
@@ -466,7 +466,7 @@ impl Sweep<'_> {
         &self,
         container: &LostContainer<'_>,
         is_confined: bool,
-        memory: &mut SweepMemory,
+        memory: &mut ScanMemory,
     ) {
         let supervisor = self.supervisor_after_restore(container).await;
         if container.is_stale_writer() && !is_confined {
@@ -486,7 +486,7 @@ impl Sweep<'_> {
         container: &LostContainer<'_>,
         supervisor: Supervisor,
         ending: EndingRule,
-        memory: &mut SweepMemory,
+        memory: &mut ScanMemory,
     ) {
         let (now, first) = (
             self.rescue.settings.clock.monotonic(),

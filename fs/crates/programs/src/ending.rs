@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::owner::Supervised;
+use crate::process_scan::ProcessScan;
 use crate::processes::{Hold, SeenProcess};
 use crate::record::KilledProcess;
-use crate::sweep::Sweep;
 
 /// A process can fork between the scan and the signal, and needs a moment to end.
 const ENDING_ROUNDS_MAX: u32 = 50;
@@ -119,7 +119,7 @@ fn family<'p>(member: &'p SeenProcess, all: &'p [SeenProcess]) -> Vec<&'p SeenPr
     family
 }
 
-impl Sweep<'_> {
+impl ProcessScan<'_> {
     pub(crate) async fn stale_writers_among<'p>(&self, all: &'p [SeenProcess]) -> Vec<StaleWriter<'p>> {
         let whole = self
             .whole_services(all.iter().filter(|process| process.is_stale_writer))
@@ -131,7 +131,7 @@ impl Sweep<'_> {
     /// Kills the programs outside of containers that could write beside a successor. Returns the other processes.
     pub(crate) async fn kill_stale_writers(&self) -> Vec<SeenProcess> {
         for round in (0..ENDING_ROUNDS_MAX).take_while(|_| self.rescue.settings.includes_machine) {
-            let all = self.scan().await;
+            let all = self.read_processes().await;
             let stale_writers = self.stale_writers_among(&all).await;
             // A later round finds only the rest of these programs.
             for writer in stale_writers.iter().filter(|_| round == 0) {
@@ -156,7 +156,7 @@ impl Sweep<'_> {
             }
             tokio::time::sleep(ENDING_INTERVAL).await;
         }
-        self.scan().await
+        self.read_processes().await
     }
 }
 

@@ -18,12 +18,12 @@ use crate::containers::{LostContainer, MountLoss};
 use crate::copies::{MountCopy, copies_of, shown_directory};
 use crate::ending::is_protected;
 use crate::owner::Supervised;
+use crate::process_scan::ProcessScan;
 use crate::processes::{ProcessKey, SeenProcess, distinct_views, held_files};
 use crate::record::RecordedMount;
 use crate::repair::restartable_service;
 use crate::replaced::{FileFate, FileFates};
 use crate::rescue::ProgramRescue;
-use crate::sweep::Sweep;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -217,25 +217,25 @@ impl RestoreForecaster {
         let device = mount.device;
         let replaced = ReplacedPaths(paths.iter().map(|path| Path::new("/").join(path)).collect());
 
-        let mut sweep = Sweep::new(&self.rescue, vec![mount]);
-        let holders = sweep.scan().await;
+        let mut scan = ProcessScan::new(&self.rescue, vec![mount]);
+        let holders = scan.read_processes().await;
         let wanted = replaced.clone();
         let opened = tokio::task::spawn_blocking(move || opened_below(&holders, device, &wanted)).await;
-        sweep.fates = Some(Arc::new(PlannedFates {
+        scan.fates = Some(Arc::new(PlannedFates {
             present: Arc::clone(&self.fates),
             replaced: replaced.clone(),
             opened: opened.unwrap_or_default(),
         }));
 
-        let all = sweep.scan().await;
+        let all = scan.read_processes().await;
         let mut forecast = RestoreForecast::default();
         let with_own_copy = views_with_own_copy(&all, device, &replaced);
-        forecast.add_machine_programs(&sweep, &all, &with_own_copy).await;
+        forecast.add_machine_programs(&scan, &all, &with_own_copy).await;
 
         let has_copy = |process: &SeenProcess| !copies_of(&process.view.table, &[device]).is_empty();
-        let containers = sweep.containers(&all, has_copy).await;
+        let containers = scan.containers(&all, has_copy).await;
         for container in &containers {
-            forecast.add_container(&sweep, container, device, &replaced).await;
+            forecast.add_container(&scan, container, device, &replaced).await;
         }
         forecast.add_lost_mounts(&all, &containers, device, &replaced);
         forecast
@@ -245,7 +245,7 @@ impl RestoreForecaster {
 impl RestoreForecast {
     async fn add_machine_programs(
         &mut self,
-        sweep: &Sweep<'_>,
+        scan: &ProcessScan<'_>,
         all: &[SeenProcess],
         with_own_copy: &BTreeSet<ProcessKey>,
     ) {
@@ -255,10 +255,10 @@ impl RestoreForecast {
                 && !is_protected(process)
         };
         let mut stuck = Vec::from_iter(all.iter().filter(is_stuck));
-        let whole = sweep.whole_services(stuck.iter().copied()).await;
+        let whole = scan.whole_services(stuck.iter().copied()).await;
 
-        if sweep.rescue.settings.includes_machine {
-            for writer in sweep.stale_writers_among(all).await {
+        if scan.rescue.settings.includes_machine {
+            for writer in scan.stale_writers_among(all).await {
                 let effect = match restartable_service(writer.processes[0], &whole, all) {
                     Some(_) => RestoreEffect::Restart,
                     None => RestoreEffect::End,
@@ -283,16 +283,16 @@ impl RestoreForecast {
 
     async fn add_container(
         &mut self,
-        sweep: &Sweep<'_>,
+        scan: &ProcessScan<'_>,
         container: &LostContainer<'_>,
         device: u64,
         replaced: &ReplacedPaths,
     ) {
-        let tree = (sweep.rescue.settings.mount_point.as_path(), device);
+        let tree = (scan.rescue.settings.mount_point.as_path(), device);
         let loss = container.mount_loss(tree, |path| replaced.cover(path));
         if loss.is_some() || container.members.iter().any(|member| member.hold.is_some()) {
             let is_confined = loss == Some(MountLoss::Source);
-            let effect = sweep.effect_of_restore(container, is_confined).await;
+            let effect = scan.effect_of_restore(container, is_confined).await;
             self.programs.insert(container.name(), effect);
         }
     }

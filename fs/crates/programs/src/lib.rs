@@ -21,6 +21,7 @@ mod forecast;
 pub mod helper;
 mod owner;
 mod pods;
+mod process_scan;
 mod processes;
 mod record;
 mod repair;
@@ -30,7 +31,6 @@ mod rescue;
 mod restarts;
 mod runtimes;
 mod services;
-mod sweep;
 
 pub use forecast::{LostMount, RestoreEffect, RestoreForecast, RestoreForecaster};
 pub use replaced::{FileFate, FileFates, ReplacedSearch};

@@ -8,13 +8,13 @@ use crate::copies::MountCopy;
 use crate::ending::{hosts_others, is_protected};
 use crate::helper::{HelperError, HelperRequest, Replacement};
 use crate::owner::Supervised;
+use crate::process_scan::{ProcessScan, ScanMemory};
 use crate::processes::{MountView, ProcessKey, SeenProcess, distinct_views};
 use crate::runtimes::Bundle;
 use crate::services::ServiceState;
-use crate::sweep::{Sweep, SweepMemory};
 use crate::{pods, services};
 
-/// The service of a process, if a restart repeats no job and ends no other program. `whole` is from [`Sweep::whole_services`].
+/// The service of a process, if a restart repeats no job and ends no other program. `whole` is from [`ProcessScan::whole_services`].
 pub(crate) fn restartable_service<'p>(
     process: &'p SeenProcess,
     whole: &BTreeMap<&Supervised, ServiceState>,
@@ -25,14 +25,9 @@ pub(crate) fn restartable_service<'p>(
     (!state.run.is_job && !hosts_others(service, all)).then_some(service)
 }
 
-impl Sweep<'_> {
+impl ProcessScan<'_> {
     /// Replaces the dead copies, and tells `status` what `all` have lost. Returns whether they have lost anything.
-    pub(crate) async fn repair(
-        &self,
-        all: &[SeenProcess],
-        new_device: u64,
-        memory: &mut SweepMemory,
-    ) -> bool {
+    pub(crate) async fn repair(&self, all: &[SeenProcess], new_device: u64, memory: &mut ScanMemory) -> bool {
         let outside = || all.iter().filter(|process| !process.is_in_container());
         // systemd and the runtimes watch and open files for others, and go on without them.
         let mut stuck =
@@ -82,7 +77,7 @@ impl Sweep<'_> {
         &self,
         stuck: Vec<&SeenProcess>,
         all: &[SeenProcess],
-        memory: &mut SweepMemory,
+        memory: &mut ScanMemory,
     ) -> BTreeSet<String> {
         let (whole, mut names) = (self.whole_services(stuck.iter().copied()).await, BTreeSet::new());
         for process in stuck {
@@ -140,7 +135,7 @@ impl Sweep<'_> {
         &self,
         service: &Supervised,
         first: ProcessKey,
-        memory: &mut SweepMemory,
+        memory: &mut ScanMemory,
     ) {
         if memory.may_gain_from_restart(first) && !memory.stopped_at.contains_key(&first) {
             memory

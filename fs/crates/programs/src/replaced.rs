@@ -14,12 +14,12 @@ use crate::containers::{LostContainer, MountLoss, containers_among};
 use crate::copies::{MountCopy, copies_of, shown_directory};
 use crate::ending::is_protected;
 use crate::owner::Supervised;
+use crate::process_scan::{ProcessScan, ScanMemory};
 use crate::processes::{MountView, ProcessKey, SeenProcess, distinct_views};
 use crate::record::{Casualty, RecordedMount};
 use crate::repair::describe_copy;
 use crate::rescue::ProgramRescue;
 use crate::runtimes::{RuntimeKind, briefly};
-use crate::sweep::{Sweep, SweepMemory};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FileFate {
@@ -110,7 +110,7 @@ fn mounted_fate(container: &LostContainer<'_>, stale: &StaleCopies) -> FileFate 
 pub struct ReplacedSearch {
     rescue: Arc<ProgramRescue>,
     fates: Arc<dyn FileFates>,
-    memory: SweepMemory,
+    memory: ScanMemory,
     /// The start of the last pass that has followed a restore.
     handled_until: Option<Moment>,
 }
@@ -121,7 +121,7 @@ impl ReplacedSearch {
         Self {
             rescue,
             fates,
-            memory: SweepMemory::default(),
+            memory: ScanMemory::default(),
             handled_until: None,
         }
     }
@@ -138,14 +138,14 @@ impl ReplacedSearch {
         };
         // A person's editor stays.
         mount.may_have_successors = false;
-        let (device, mut sweep) = (mount.device, Sweep::new(rescue, vec![mount]));
-        sweep.fates = Some(Arc::clone(&self.fates));
+        let (device, mut scan) = (mount.device, ProcessScan::new(rescue, vec![mount]));
+        scan.fates = Some(Arc::clone(&self.fates));
         if is_after_restore {
             // If the kernel could not forget the old names in time, a container can still get them until their TTL ends.
             memory.machine_repaired_at = Some(began_at + LEASE_VALIDITY);
         }
         memory.machine_repaired_at.get_or_insert(began_at);
-        let all = sweep.kill_stale_writers().await;
+        let all = scan.kill_stale_writers().await;
         let views = BTreeMap::from_iter(
             all.iter()
                 .map(|process| (process.view.process, Arc::clone(&process.view))),
@@ -171,7 +171,7 @@ impl ReplacedSearch {
             machine_points.extend(all_copies.iter().map(|copy| PathBuf::from(copy.entry.point())));
             let copies = stale.get(&machine.process).map_or(&[][..], Vec::as_slice);
             names.extend(copies.iter().map(|copy| (copy.name.clone(), copy.fate)));
-            sweep.renew_machine_mounts(machine, copies, device, memory).await;
+            scan.renew_machine_mounts(machine, copies, device, memory).await;
         }
 
         // The inode of a mount does not tell: its file may have been renamed or removed before the restore.
@@ -191,7 +191,7 @@ impl ReplacedSearch {
                     .as_ref()
                     .is_some_and(|owner| losses.contains_key(owner))
         };
-        let mut containers = sweep.containers(&all, is_lost).await;
+        let mut containers = scan.containers(&all, is_lost).await;
         containers.sort_by_key(|container| !container.is_stale_writer());
         let mut writers_ended = Some(writers_ended);
         for container in &containers {
@@ -209,7 +209,7 @@ impl ReplacedSearch {
             };
             if fate == FileFate::Replaced {
                 let is_confined = loss == Some(MountLoss::Source);
-                sweep.end_after_restore(container, is_confined, memory).await;
+                scan.end_after_restore(container, is_confined, memory).await;
             }
             names.extend((fate != FileFate::Present).then(|| (container.name(), fate)));
         }
@@ -226,7 +226,7 @@ impl ReplacedSearch {
                 && !process.is_in_container()
                 && !is_protected(process)
         });
-        let others = sweep.restart_services(stuck.collect(), &all, memory).await;
+        let others = scan.restart_services(stuck.collect(), &all, memory).await;
         names.extend(others.into_iter().map(|name| (name, FileFate::Replaced)));
 
         memory.stopped_at.retain(|first, _| first.stat().is_some());
@@ -274,14 +274,14 @@ impl ProgramRescue {
     }
 }
 
-impl Sweep<'_> {
+impl ProcessScan<'_> {
     /// Docker and the kubelet start containers from such mounts.
     async fn renew_machine_mounts(
         &self,
         machine: &MountView,
         copies: &[StaleCopy],
         device: u64,
-        memory: &mut SweepMemory,
+        memory: &mut ScanMemory,
     ) {
         let replaced = Vec::from_iter(copies.iter().filter(|copy| copy.fate == FileFate::Replaced));
         if replaced.is_empty() {

@@ -17,12 +17,12 @@ use tokio::task::JoinHandle;
 use crate::access::{self, EarlierAccess};
 use crate::helper::{Helper, HelperRequest};
 use crate::owner::Supervised;
+use crate::process_scan::{ProcessScan, ScanMemory};
 use crate::processes::{self, MountView, ProcessStat};
 use crate::record::{MountRecord, Outage, RecordedMount};
 use crate::report::LostPrograms;
 use crate::restarts::LeftAlone;
 use crate::runtimes::{RuntimeKind, podman_beside};
-use crate::sweep::{Sweep, SweepMemory};
 
 /// Between two notes that the mount works. After a crash, the next daemon has only the last one.
 const NOTE_INTERVAL: Duration = Duration::from_secs(5);
@@ -109,24 +109,24 @@ impl ProgramRescue {
             }
             let dead = self.dead_mounts(None);
             let is_remount = self.record.lock().served_ms.is_some() || !dead.is_empty();
-            let sweep = Sweep::new(self, dead);
+            let scan = ProcessScan::new(self, dead);
             if is_remount {
                 self.extend_outage();
-                let all = sweep.kill_stale_writers().await;
-                sweep.kill_followers(&all).await;
-                sweep.note_unsurveyed_services().await;
+                let all = scan.kill_stale_writers().await;
+                scan.kill_followers(&all).await;
+                scan.note_unsurveyed_services().await;
             }
             // systemd could not start the helper later: it may wait for the new mount, as for an `EnvironmentFile=`.
             if Helper::comes_from_systemd() {
-                let _ = sweep.ask(HelperRequest::End(Vec::new())).await;
+                let _ = scan.ask(HelperRequest::End(Vec::new())).await;
             }
-            *self.early_helper.lock() = Arc::clone(&sweep.helper);
+            *self.early_helper.lock() = Arc::clone(&scan.helper);
             // The removal of a dead mount would remove the covers, too. It shows programs the bare directory until the mount, so
             // it comes early only for a cover. The mount reports an error of this step.
             if self.record.lock().access.iter().any(EarlierAccess::has_cover) {
                 let path = self.settings.mount_point.clone();
                 let _ = tokio::task::spawn_blocking(move || mount_point::prepare(&path)).await;
-                sweep.restrict_sandboxes(None, |_| true).await;
+                scan.restrict_sandboxes(None, |_| true).await;
             }
         };
         if tokio::time::timeout(BEFORE_MOUNT_TIMEOUT, ending).await.is_err() {
@@ -139,11 +139,11 @@ impl ProgramRescue {
         let Some(device) = self.device_on_mount_point() else {
             return;
         };
-        let mut sweep = Sweep::new(self, Vec::new());
-        sweep.helper = std::mem::take(&mut self.early_helper.lock());
+        let mut scan = ProcessScan::new(self, Vec::new());
+        scan.helper = std::mem::take(&mut self.early_helper.lock());
         if tokio::time::timeout(
             BEFORE_MOUNT_TIMEOUT,
-            sweep.restrict_sandboxes(Some(device), |_| true),
+            scan.restrict_sandboxes(Some(device), |_| true),
         )
         .await
         .is_err()
@@ -177,12 +177,12 @@ impl ProgramRescue {
         let repairs = async {
             // The first starts must not meet the dead copies of the machine. A later one can still bring such a copy into
             // a container.
-            let mut memory = SweepMemory::default();
-            let mut has_lost = self.sweep_once(device, &mut memory).await;
-            let sweeps = async {
+            let mut memory = ScanMemory::default();
+            let mut has_lost = self.scan_once(device, &mut memory).await;
+            let scans = async {
                 while has_lost || self.is_in_outage() {
                     self.pause().await;
-                    has_lost = self.sweep_once(device, &mut memory).await;
+                    has_lost = self.scan_once(device, &mut memory).await;
                 }
             };
             let restarts = async {
@@ -195,16 +195,15 @@ impl ProgramRescue {
                     }
                 }
             };
-            tokio::join!(sweeps, restarts)
+            tokio::join!(scans, restarts)
         };
         tokio::join!(notes, repairs);
     }
 
     /// Returns whether anything still lacked the mount.
-    async fn sweep_once(&self, device: u64, memory: &mut SweepMemory) -> bool {
-        let sweep = Sweep::new(self, self.dead_mounts(Some(device)));
-        sweep
-            .repair(&sweep.kill_stale_writers().await, device, memory)
+    async fn scan_once(&self, device: u64, memory: &mut ScanMemory) -> bool {
+        let scan = ProcessScan::new(self, self.dead_mounts(Some(device)));
+        scan.repair(&scan.kill_stale_writers().await, device, memory)
             .await
     }
 

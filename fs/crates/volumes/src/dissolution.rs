@@ -50,7 +50,7 @@ impl Volumes {
             // The leader makes these steps too, but more slowly. Only `Dissolve` makes programs wait.
             let rows_max = u32::MAX;
             let op = match record.kind {
-                ProjectKind::Dissolving if reader.has_sweeps()? => VolumeOp::Sweep { rows_max },
+                ProjectKind::Dissolving if reader.has_row_scans()? => VolumeOp::ScanRows { rows_max },
                 ProjectKind::Directory if reader.has_recounts()? => VolumeOp::Recount { rows_max },
                 _ => {
                     self.check_step(urgency).await?;

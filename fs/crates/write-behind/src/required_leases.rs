@@ -248,7 +248,7 @@ impl LeaseList {
             | VolumeOp::BeginCopy { .. }
             | VolumeOp::ContinueCopy { .. }
             | VolumeOp::DropCopy { .. }
-            | VolumeOp::Sweep { .. }
+            | VolumeOp::ScanRows { .. }
             | VolumeOp::ContinueAdoption { .. }
             | VolumeOp::Recount { .. } => return Ok(Route::Unleased),
         }

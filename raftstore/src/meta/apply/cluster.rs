@@ -1,6 +1,6 @@
 //! The cluster's own records: nodes, placement groups, join tokens.
 
-use crate::meta::history::{NEEDLESS_ROWS_SWEEP, RESERVATIONS_SWEEP, SweepKind};
+use crate::meta::history::{NEEDLESS_ROWS_SCAN, RESERVATIONS_SCAN, RowScanKind};
 use crate::meta::keys::{self, Counter};
 use crate::meta::levels::*;
 use crate::meta::types::*;
@@ -149,10 +149,10 @@ pub(super) fn set_feature_level(step: &mut Step<'_, '_>, level: u32) -> Result<R
         super::prune::lift_limits(step)?;
     }
     if old < MINIMAL_HISTORY_LEVEL && level >= MINIMAL_HISTORY_LEVEL {
-        step.begin_upgrade_sweep(NEEDLESS_ROWS_SWEEP, SweepKind::NeedlessRows)?;
+        step.begin_upgrade_scan(NEEDLESS_ROWS_SCAN, RowScanKind::NeedlessRows)?;
     }
     if old < RESERVATIONS_LEVEL && level >= RESERVATIONS_LEVEL {
-        step.begin_upgrade_sweep(RESERVATIONS_SWEEP, SweepKind::Reservations)?;
+        step.begin_upgrade_scan(RESERVATIONS_SCAN, RowScanKind::Reservations)?;
     }
     if old < UNDO_LEVEL && level >= UNDO_LEVEL {
         super::cross_project_names::begin_marking(step)?;

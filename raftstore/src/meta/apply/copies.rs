@@ -7,7 +7,7 @@ use std::ops::Bound;
 use serde::{Deserialize, Serialize};
 
 use crate::kv::prefix_range;
-use crate::meta::history::{self, RowPage, SweepKind, row_ino};
+use crate::meta::history::{self, RowPage, RowScanKind, row_ino};
 use crate::meta::keys::{self, Table};
 use crate::meta::*;
 
@@ -269,7 +269,7 @@ impl Step<'_, '_> {
         }
         self.txn
             .delete(keys::of_project(Table::TreeCopy, copy.project).into());
-        self.begin_sweep(copy.project, SweepKind::Copy)
+        self.begin_row_scan(copy.project, RowScanKind::Copy)
     }
 
     /// Turns a complete copy into the project of a volume. Returns its top directory, which the caller adds to

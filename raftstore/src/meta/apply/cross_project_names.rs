@@ -4,7 +4,7 @@
 //! a copy. Below [`CROSS_PROJECT_NAMES_LEVEL`], a project only gets a mark, which outlasts the names.
 
 use crate::kv::Pair;
-use crate::meta::history::{self, SweepKind};
+use crate::meta::history::{self, RowScanKind};
 use crate::meta::keys::{self, Table};
 use crate::meta::*;
 
@@ -50,7 +50,7 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Checks one row of the table of names, for a sweep.
+    /// Checks one row of the table of names, for a row scan.
     pub(super) fn check_for_cross_project_name(&mut self, (key, coded): &Pair) -> Result<(), Fail> {
         let entry: Dirent = value::decode("a directory entry", coded)?;
         let directory = tables::number("a directory entry", key, 1)?;
@@ -64,7 +64,7 @@ impl Step<'_, '_> {
         }
     }
 
-    /// Removes the marks of whole projects, once a sweep has listed all names.
+    /// Removes the marks of whole projects, once a row scan has listed all names.
     pub(super) fn end_cross_project_search(&mut self) -> Result<(), Fail> {
         if self.context.level >= CROSS_PROJECT_NAMES_LEVEL {
             for project in volume_tables::projects(self.txn)? {
@@ -81,7 +81,7 @@ impl Step<'_, '_> {
 /// Begins the first search, when the cluster reaches [`SAVED_ROWS_LEVEL`].
 pub(super) fn begin_search(step: &mut Step<'_, '_>) -> Result<(), Fail> {
     if volume_tables::projects(step.txn)?.len() > 1 {
-        step.begin_sweep(NO_PROJECT, SweepKind::CrossProjectFiles)?;
+        step.begin_row_scan(NO_PROJECT, RowScanKind::CrossProjectFiles)?;
     }
     Ok(())
 }
@@ -96,13 +96,13 @@ pub(super) fn begin_marking(step: &mut Step<'_, '_>) -> Result<(), Fail> {
     search_again(step, Table::Project)
 }
 
-/// Sweeps all names, unless an empty `table` shows that the sweep would find nothing.
+/// Scans all names, unless an empty `table` shows that the row scan would find nothing.
 fn search_again(step: &mut Step<'_, '_>, table: Table) -> Result<(), Fail> {
     if history::is_searching_cross_project_files(step.txn)? {
         // The first search has applied the rules of an earlier level to the rows that it has passed.
-        step.begin_sweep(NO_PROJECT, SweepKind::CrossProjectFiles)
+        step.begin_row_scan(NO_PROJECT, RowScanKind::CrossProjectFiles)
     } else if history::has_rows(step.txn, &keys::table(table))? {
-        step.begin_sweep(NO_PROJECT, SweepKind::CrossProjectNames)
+        step.begin_row_scan(NO_PROJECT, RowScanKind::CrossProjectNames)
     } else {
         Ok(())
     }

@@ -1,10 +1,10 @@
 //! Makes the directory of an unused project plain again, in steps.
 //!
-//! The border falls with the first entry. A sweep then reads the table of inodes, which also finds orphans and moved
+//! The border falls with the first entry. A row scan then reads the table of inodes, which also finds orphans and moved
 //! files. Adoptions and dissolutions exclude each other, so no adoption meets an inode of a dissolving project.
 
 use crate::kv::Pair;
-use crate::meta::history::SweepKind;
+use crate::meta::history::RowScanKind;
 use crate::meta::keys::{self, Table};
 use crate::meta::*;
 
@@ -33,7 +33,7 @@ impl Step<'_, '_> {
             .any(|project| project.kind == ProjectKind::Dissolving))
     }
 
-    /// Checks one row of the table of inodes, for a sweep.
+    /// Checks one row of the table of inodes, for a row scan.
     pub(super) fn release_inode(&mut self, project: ProjectId, (_, coded): &Pair) -> Result<(), Fail> {
         let inode = value::decode_inode(coded)?;
         if inode.project == project {
@@ -52,11 +52,12 @@ pub(super) fn dissolve(step: &mut Step<'_, '_>, id: ProjectId) -> Result<Reply, 
     match volume_tables::project(step.txn, id)? {
         None => return Ok(Reply::Done),
         Some(project) if project.kind != ProjectKind::Dissolving => begin(step, project)?,
-        Some(_) if history::sweep(step.txn, id)?.is_some() => {}
+        Some(_) if history::row_scan(step.txn, id)?.is_some() => {}
         Some(_) => {
-            // The sweep of the inodes has taken the place of the sweep after the copy that the project may have been.
-            let is_copy_swept = step.context.level < UNDO_LEVEL || delete_rows(step, Table::CopyWork, id)?;
-            if is_copy_swept && delete_rows(step, Table::CrossProjectFiles, id)? {
+            // The scan of the inodes has replaced the scan after the copy that the project may have been.
+            let is_copy_cleaned_up =
+                step.context.level < UNDO_LEVEL || delete_rows(step, Table::CopyWork, id)?;
+            if is_copy_cleaned_up && delete_rows(step, Table::CrossProjectFiles, id)? {
                 super::projects::delete_record(step.txn, id)?;
                 return Ok(Reply::Done);
             }
@@ -73,7 +74,7 @@ fn begin(step: &mut Step<'_, '_>, project: Project) -> Result<(), Fail> {
     if recounts.any(|recount| recount.is_adoption() || recount.projects.contains(&project.id)) {
         return Err(Refusal::Busy.into());
     }
-    step.begin_sweep(project.id, SweepKind::Project)?;
+    step.begin_row_scan(project.id, RowScanKind::Project)?;
     step.put_project(Project {
         root: 0,
         kind: ProjectKind::Dissolving,

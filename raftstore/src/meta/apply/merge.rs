@@ -161,7 +161,7 @@ fn replace(
     }
 }
 
-/// As [`replace`], for a saved extent. It is never cut, but a sweep may have moved it.
+/// As [`replace`], for a saved extent. It is never cut, but the snapshot GC may have moved it.
 fn replace_saved(
     step: &mut Step<'_, '_>,
     (snapshot, ino): (ProjectId, Ino),

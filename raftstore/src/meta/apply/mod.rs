@@ -25,11 +25,11 @@ mod refs;
 mod rename;
 mod reservations;
 mod row_charges;
+mod row_scans;
 mod saved_rows;
 mod sessions;
 mod snapshots;
 mod step;
-mod sweeps;
 mod temporary;
 #[cfg(test)]
 mod tests;

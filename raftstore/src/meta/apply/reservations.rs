@@ -1,10 +1,10 @@
 //! Counts the bytes that files have allocated and not written. Nodes keep that much space free.
 //!
-//! After an upgrade, a sweep counts the existing extents in the order of their keys. Operations count only the extents
+//! After an upgrade, a row scan counts the existing extents in the order of their keys. Operations count only the extents
 //! that it has passed, so each one counts exactly once.
 
 use crate::kv::Pair;
-use crate::meta::history::{self, RESERVATIONS_SWEEP};
+use crate::meta::history::{self, RESERVATIONS_SCAN};
 use crate::meta::keys::{self, Counter};
 use crate::meta::*;
 
@@ -20,15 +20,15 @@ impl Step<'_, '_> {
     ) -> Result<(), Fail> {
         if extent.source == Source::Zero
             && self.context.level >= RESERVATIONS_LEVEL
-            && history::sweep(self.txn, RESERVATIONS_SWEEP)?
-                .is_none_or(|sweep| keys::extent(ino, extent.end()) < sweep.next_key)
+            && history::row_scan(self.txn, RESERVATIONS_SCAN)?
+                .is_none_or(|scan| keys::extent(ino, extent.end()) < scan.next_key)
         {
             self.change_reservation((project, ino), extent.len, rows)?;
         }
         Ok(())
     }
 
-    /// Counts one row of the table of extents, for the sweep.
+    /// Counts one row of the table of extents, for the row scan.
     pub(super) fn count_old_reservation(&mut self, (key, coded): &Pair) -> Result<(), Fail> {
         let extent = tables::extent(key, coded)?;
         if extent.source == Source::Zero

@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 
-use crate::meta::history::{self, HistoryKind, HistoryPoint, SavedValue, SnapshotTree, SweepKind};
+use crate::meta::history::{self, HistoryKind, HistoryPoint, RowScanKind, SavedValue, SnapshotTree};
 use crate::meta::keys::{self, Counter, Table};
 use crate::meta::txn::PreviousChange;
 use crate::meta::*;
@@ -13,7 +13,7 @@ use crate::meta::*;
 use super::namespace::FIRST_INO;
 use super::step::{Fail, Step, add_to_total, signed, unfit};
 
-/// Most snapshots in the history of a project, with removed ones whose rows are not swept yet.
+/// Most snapshots in the history of a project, with removed ones whose rows still wait for the snapshot GC.
 const HISTORY_POINTS_MAX: usize = 4 * SNAPSHOTS_MAX;
 
 /// The newest snapshot of a project that is not removed, followed by the removed ones after it.
@@ -185,7 +185,7 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Makes a snapshot unreadable, and schedules its saved rows for a sweep.
+    /// Makes a snapshot unreadable, and schedules its saved rows for the snapshot GC.
     pub(super) fn end_snapshot(&mut self, snapshot: ProjectId) -> Result<(), Fail> {
         let tree = history::tree(self.txn, snapshot)?;
         let source = tree
@@ -206,7 +206,7 @@ impl Step<'_, '_> {
         if source == NO_PROJECT {
             self.txn.delete(keys::of_project(Table::LeftOut, snapshot).into());
         }
-        self.begin_sweep(snapshot, SweepKind::Snapshot { source })
+        self.begin_row_scan(snapshot, RowScanKind::SnapshotGc { source })
     }
 
     /// Saves the earlier values of the rows that this operation has changed.

@@ -62,8 +62,8 @@ fn begin_of_volume(step: &mut Step<'_, '_>, source: &Volume, parent: Ino) -> Res
 
 /// The same for the files outside of volumes.
 fn begin_outside(step: &mut Step<'_, '_>, parent: Ino) -> Result<(ProjectId, Ino), Fail> {
-    // Until that sweep has ended, a file with a name outside of its volume may lack its mark.
-    if history::sweep(step.txn, NO_PROJECT)?.is_some() {
+    // Until that row scan has ended, a file with a name outside of its volume may lack its mark.
+    if history::row_scan(step.txn, NO_PROJECT)?.is_some() {
         return Err(Refusal::Busy.into());
     }
     let number = step.take_numbers(Counter::NextOutsideSnapshot, OUTSIDE_NUMBERS.start.into(), 1)?;

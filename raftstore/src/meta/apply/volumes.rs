@@ -12,7 +12,7 @@ use crate::meta::*;
 use super::namespace::check_name;
 use super::quota::{self, bad_place};
 use super::step::{Fail, Step, malformed};
-use super::{adoption, copies, dissolution, plain_restores, prune, row_charges, snapshots, sweeps, tree};
+use super::{adoption, copies, dissolution, plain_restores, prune, row_charges, row_scans, snapshots, tree};
 
 pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> {
     let reply = run_volume_op(step, op)?;
@@ -78,7 +78,7 @@ fn run_volume_op(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> 
         VolumeOp::RestoreCopy { volume, copy, force } => {
             restore(step, volume, &TreeSource::Copy(*copy), *force)
         }
-        VolumeOp::Sweep { rows_max } => sweeps::sweep(step, *rows_max),
+        VolumeOp::ScanRows { rows_max } => row_scans::scan_rows(step, *rows_max),
         _ if step.context.level < ADOPTIONS_LEVEL => {
             Err(malformed("the operation needs a higher feature level"))
         }

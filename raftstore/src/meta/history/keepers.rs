@@ -48,7 +48,7 @@ pub enum Keeper {
 /// The snapshots at one moment. It is out of date after [`Event::Snapshots`](crate::meta::Event::Snapshots).
 pub struct Keepers {
     reader: Reader,
-    /// The history of each snapshot, also of the removed ones whose rows are not swept yet.
+    /// The history of each snapshot, also of the removed ones whose rows still wait for the snapshot GC.
     histories: BTreeMap<ProjectId, Arc<[HistoryPoint]>>,
     lasting: BTreeSet<ProjectId>,
     /// The expiring snapshots that are copies, and so have inodes of their own.

@@ -89,7 +89,7 @@ pub(super) struct HistoryPoint {
     pub(super) snapshot: ProjectId,
     /// The snapshot contains no inode from this number on, so their rows are not saved.
     pub(super) next_ino: Ino,
-    /// The snapshot is removed. Older ones may still need its rows, until a [`Sweep`] has moved them.
+    /// The snapshot is removed. Older ones may still need its rows, until the snapshot GC, a [`RowScan`], has moved them.
     pub(super) is_removed: bool,
 }
 
@@ -181,46 +181,46 @@ pub(super) fn extent_in(row: &[u8], saved: &SavedValue) -> Result<Option<Extent>
     coded.map(|coded| tables::extent(row, &coded)).transpose()
 }
 
-/// Work that the leader does in steps, with [`VolumeOp::Sweep`].
+/// Work that the leader does in steps, with [`VolumeOp::ScanRows`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Sweep {
-    pub(super) kind: SweepKind,
+pub(super) struct RowScan {
+    pub(super) kind: RowScanKind,
     /// The first key that is left. A scan from the start would pass all deleted rows again.
     pub(super) next_key: Vec<u8>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum SweepKind {
+pub(super) enum RowScanKind {
     /// Finds the projects that have names for files of other projects. Stored under [`NO_PROJECT`].
     CrossProjectFiles,
     /// Moves or deletes the saved rows of a removed snapshot of the project `source`.
-    Snapshot { source: ProjectId },
+    SnapshotGc { source: ProjectId },
     /// Deletes the working rows of a [`TreeCopy`] that has ended.
     Copy,
     /// As `CrossProjectFiles`, but the projects are known. So the snapshots of all others need no copies meanwhile.
     CrossProjectNames,
-    /// Counts the reservations of earlier feature levels. Stored under [`RESERVATIONS_SWEEP`].
+    /// Counts the reservations of earlier feature levels. Stored under [`RESERVATIONS_SCAN`].
     Reservations,
-    /// Deletes the saved rows of earlier feature levels that no snapshot needs. Stored under [`NEEDLESS_ROWS_SWEEP`].
+    /// Deletes the saved rows of earlier feature levels that no snapshot needs. Stored under [`NEEDLESS_ROWS_SCAN`].
     NeedlessRows,
     /// Takes all inodes from a dissolving project.
     Project,
 }
 
-/// These sweeps have the highest numbers, so that a removed snapshot frees its space first.
-pub(super) const RESERVATIONS_SWEEP: ProjectId = ProjectId::MAX - 1;
-pub(super) const NEEDLESS_ROWS_SWEEP: ProjectId = ProjectId::MAX;
+/// These row scans have the highest numbers, so that a removed snapshot frees its space first.
+pub(super) const RESERVATIONS_SCAN: ProjectId = ProjectId::MAX - 1;
+pub(super) const NEEDLESS_ROWS_SCAN: ProjectId = ProjectId::MAX;
 
-pub(super) fn sweep(kv: &dyn Read, id: ProjectId) -> Result<Option<Sweep>, KvError> {
-    get(kv, "a sweep", &keys::of_project(Table::Sweep, id))
+pub(super) fn row_scan(kv: &dyn Read, id: ProjectId) -> Result<Option<RowScan>, KvError> {
+    get(kv, "a row scan", &keys::of_project(Table::RowScan, id))
 }
 
-/// The sweep with the lowest number, and that number.
-pub(super) fn first_sweep(kv: &dyn Read) -> Result<Option<(ProjectId, Sweep)>, KvError> {
-    let Some((key, coded)) = prefixed(kv, &keys::table(Table::Sweep)).next().transpose()? else {
+/// The row scan with the lowest number, and that number.
+pub(super) fn first_row_scan(kv: &dyn Read) -> Result<Option<(ProjectId, RowScan)>, KvError> {
+    let Some((key, coded)) = prefixed(kv, &keys::table(Table::RowScan)).next().transpose()? else {
         return Ok(None);
     };
-    Ok(Some((last_project(&key)?, value::decode("a sweep", &coded)?)))
+    Ok(Some((last_project(&key)?, value::decode("a row scan", &coded)?)))
 }
 
 /// The number at the end of a key.
@@ -243,7 +243,7 @@ pub(super) fn is_available(kv: &dyn Read, project: ProjectId) -> Result<bool, Kv
 
 /// Whether any project may still have an unknown name for a file of another one.
 pub(super) fn is_searching_cross_project_files(kv: &dyn Read) -> Result<bool, KvError> {
-    Ok(sweep(kv, NO_PROJECT)?.is_some_and(|sweep| sweep.kind == SweepKind::CrossProjectFiles))
+    Ok(row_scan(kv, NO_PROJECT)?.is_some_and(|scan| scan.kind == RowScanKind::CrossProjectFiles))
 }
 
 pub(super) fn has_rows(kv: &dyn Read, prefix: &[u8]) -> Result<bool, KvError> {
@@ -270,7 +270,7 @@ impl Reader {
 
     /// Whether the files outside of volumes can get a snapshot. After an update, the leader first searches for hard links.
     pub fn has_outside_snapshots(&self) -> Result<bool, KvError> {
-        Ok(self.feature_level()? >= UNDO_LEVEL && sweep(self.kv(), NO_PROJECT)?.is_none())
+        Ok(self.feature_level()? >= UNDO_LEVEL && row_scan(self.kv(), NO_PROJECT)?.is_none())
     }
 
     /// Size of what has changed between a snapshot and the next one. Removing the snapshot frees at most this.
@@ -311,9 +311,9 @@ impl Reader {
         has_snapshots(self.kv(), project)
     }
 
-    /// Whether [`VolumeOp::Sweep`] has work to do.
-    pub fn has_sweeps(&self) -> Result<bool, KvError> {
-        Ok(first_sweep(self.kv())?.is_some())
+    /// Whether [`VolumeOp::ScanRows`] has work to do.
+    pub fn has_row_scans(&self) -> Result<bool, KvError> {
+        Ok(first_row_scan(self.kv())?.is_some())
     }
 
     /// The copies that have neither become a volume nor been dropped.
@@ -341,7 +341,7 @@ impl Reader {
             }
             let (key, _) = pair?;
             let row = keys::row_of_saved_key(&key);
-            // A sweep may have moved the row meanwhile.
+            // The snapshot GC may have moved the row meanwhile.
             found.extend(extent_in(row, &saved(self.kv(), row, snapshot)?.flatten())?);
         }
         Ok(found)

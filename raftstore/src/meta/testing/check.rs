@@ -103,7 +103,7 @@ impl Check<'_> {
     fn cross_project_names(&mut self) -> Result<(), KvError> {
         let is_searching = self
             .kv
-            .get(&keys::of_project(Table::Sweep, NO_PROJECT))?
+            .get(&keys::of_project(Table::RowScan, NO_PROJECT))?
             .is_some();
         if is_searching || tables::feature_level(self.kv)? < CROSS_PROJECT_NAMES_LEVEL {
             return Ok(());

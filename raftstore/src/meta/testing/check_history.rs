@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::check::{dissolving, rows};
 use crate::kv::{KvError, Read};
-use crate::meta::history::{self, HistoryPoint, SavedValue, SnapshotTree, Sweep, SweepKind, last_project};
+use crate::meta::history::{
+    self, HistoryPoint, RowScan, RowScanKind, SavedValue, SnapshotTree, last_project,
+};
 use crate::meta::keys::{self, Table};
 use crate::meta::{ChunkId, Ino, MINIMAL_HISTORY_LEVEL, Source, tables, value, volume_tables};
 
@@ -75,17 +77,20 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
         "the trees of snapshots differ from those in use",
     );
 
-    let mut swept = BTreeSet::new();
+    let mut awaiting_gc = BTreeSet::new();
     let mut working: BTreeSet<_> = copies.iter().map(|copy| copy.project).collect();
     working.extend(dissolving(kv)?);
-    for (key, sweep) in rows::<Sweep>(kv, Table::Sweep)? {
-        match sweep.kind {
-            SweepKind::Snapshot { source } => _ = swept.insert((last_project(&key)?, source)),
-            SweepKind::Copy => _ = working.insert(last_project(&key)?),
+    for (key, scan) in rows::<RowScan>(kv, Table::RowScan)? {
+        match scan.kind {
+            RowScanKind::SnapshotGc { source } => _ = awaiting_gc.insert((last_project(&key)?, source)),
+            RowScanKind::Copy => _ = working.insert(last_project(&key)?),
             _ => {}
         }
     }
-    rule(swept == removed, "the sweeps differ from the removed snapshots");
+    rule(
+        awaiting_gc == removed,
+        "the row scans differ from the removed snapshots",
+    );
     for pair in tables::prefixed(kv, &keys::table(Table::CopyWork)) {
         let copy = last_project(pair?.0.get(..5).unwrap_or_default())?;
         rule(working.contains(&copy), "a working row belongs to no copy");
@@ -94,7 +99,7 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
     let known: BTreeSet<_> = readable.union(&removed).map(|(id, _)| *id).collect();
     let mut expected = BTreeSet::new();
     let is_minimal = tables::feature_level(kv)? >= MINIMAL_HISTORY_LEVEL
-        && history::sweep(kv, history::NEEDLESS_ROWS_SWEEP)?.is_none();
+        && history::row_scan(kv, history::NEEDLESS_ROWS_SCAN)?.is_none();
     for (key, saved) in rows::<SavedValue>(kv, Table::SavedRow)? {
         let (row, snapshot) = (keys::row_of_saved_row(&key), last_project(&key)?);
         if is_minimal && used.contains(&snapshot) {

@@ -15,7 +15,7 @@ use super::LeaseKey;
 /// Entries that are recorded at most. They take about 2 MB.
 const ENTRIES_MAX: usize = 16_384;
 /// Interval between searches for outdated entries while the list is full.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The entries of one lease, and until when the kernel may use each.
 type LeaseEntries = HashMap<KernelEntry, Moment>;
@@ -24,14 +24,14 @@ type LeaseEntries = HashMap<KernelEntry, Moment>;
 pub(crate) struct KernelAnswers {
     by_lease: HashMap<LeaseKey, LeaseEntries>,
     len: usize,
-    next_sweep: Moment,
+    next_cleanup: Moment,
 }
 
 impl KernelAnswers {
     /// Whether another answer can be recorded.
     pub(crate) fn has_room(&mut self, now: Moment) -> bool {
-        if self.len >= ENTRIES_MAX && now >= self.next_sweep {
-            self.next_sweep = now + SWEEP_INTERVAL;
+        if self.len >= ENTRIES_MAX && now >= self.next_cleanup {
+            self.next_cleanup = now + CLEANUP_INTERVAL;
             self.by_lease.retain(|_, entries| {
                 entries.retain(|_, until| *until > now);
                 !entries.is_empty()
@@ -117,7 +117,7 @@ mod tests {
         }
         assert!(!answers.has_room(ms(99)));
         assert!(!answers.has_room(ms(100)), "it was searched a moment ago");
-        assert!(answers.has_room(ms(99) + SWEEP_INTERVAL));
+        assert!(answers.has_room(ms(99) + CLEANUP_INTERVAL));
         assert_eq!(answers.len, 0);
     }
 }

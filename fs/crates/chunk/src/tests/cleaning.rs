@@ -398,8 +398,8 @@ async fn space_under_snapshots() -> f64 {
             }
             stays
         });
-        while node.meta.reader().has_sweeps().expect("sweeps") {
-            run(VolumeOp::Sweep { rows_max: 4096 });
+        while node.meta.reader().has_row_scans().expect("row scans") {
+            run(VolumeOp::ScanRows { rows_max: 4096 });
         }
         if hour % 24 == 23 {
             cluster.clean(1, EXHAUSTED).await.expect("clean");

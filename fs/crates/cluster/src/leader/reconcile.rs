@@ -39,8 +39,8 @@ const PLACEMENTS_PER_ROUND: usize = 16;
 const PRUNE_ENTRIES: u32 = 1024;
 const PRUNES_PER_ROUND: usize = 4;
 /// Rows of removed snapshots that one proposal handles, and the number of such proposals in one round.
-const SWEEP_ROWS: u32 = 1024;
-const SWEEPS_PER_ROUND: usize = 4;
+const SCAN_ROWS: u32 = 1024;
+const SCAN_STEPS_PER_ROUND: usize = 4;
 /// Names and extents that one round counts.
 const RECOUNT_ROWS: u32 = 2048;
 /// Log entries of one round that free locks of expired sessions.
@@ -158,7 +158,7 @@ impl Reconciler {
         self.place(&nodes).await?;
         expired?;
         self.prune().await?;
-        self.sweep().await?;
+        self.scan_rows().await?;
         self.recount().await
     }
 
@@ -177,12 +177,12 @@ impl Reconciler {
     }
 
     /// Moves or deletes some rows of removed snapshots.
-    async fn sweep(&self) -> Result<(), RoundError> {
-        for _ in 0..SWEEPS_PER_ROUND {
-            if !self.meta.reader().has_sweeps()? {
+    async fn scan_rows(&self) -> Result<(), RoundError> {
+        for _ in 0..SCAN_STEPS_PER_ROUND {
+            if !self.meta.reader().has_row_scans()? {
                 break;
             }
-            let op = Op::Volume(VolumeOp::Sweep { rows_max: SWEEP_ROWS });
+            let op = Op::Volume(VolumeOp::ScanRows { rows_max: SCAN_ROWS });
             self.leadership.propose_system(op).await?;
         }
         Ok(())

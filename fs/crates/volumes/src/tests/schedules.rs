@@ -62,9 +62,9 @@ impl ScheduleBench {
             for scheduler in &mut self.schedulers {
                 scheduler.check().await;
             }
-            while self.cluster.reader().has_sweeps().unwrap() {
+            while self.cluster.reader().has_row_scans().unwrap() {
                 self.cluster
-                    .system(Op::Volume(VolumeOp::Sweep { rows_max: 100 }))
+                    .system(Op::Volume(VolumeOp::ScanRows { rows_max: 100 }))
                     .unwrap();
             }
             self.clock.pass(Duration::from_secs(interval_s));

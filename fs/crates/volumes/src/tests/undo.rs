@@ -47,10 +47,10 @@ impl Bench {
     /// Does the work of the leader.
     fn clean_up(&self) {
         let reader = self.cluster.reader();
-        while reader.has_doomed().unwrap() || reader.has_sweeps().unwrap() {
+        while reader.has_doomed().unwrap() || reader.has_row_scans().unwrap() {
             for op in [
                 VolumeOp::Prune { entries_max: 1000 },
-                VolumeOp::Sweep { rows_max: 1000 },
+                VolumeOp::ScanRows { rows_max: 1000 },
             ] {
                 self.cluster.system(Op::Volume(op)).unwrap();
             }

@@ -93,9 +93,9 @@ fn snapshots_copy_nothing_once_the_last_cross_project_name_is_gone() {
         assert_eq!(is_instant(&first), level >= SAVED_ROWS_LEVEL);
 
         // The search stops in this directory, and a name moves to a place that it has passed.
-        bench.volume(VolumeOp::Sweep { rows_max: 4 }).unwrap();
+        bench.volume(VolumeOp::ScanRows { rows_max: 4 }).unwrap();
         bench.rename((top, "x"), (top, "a"), RenameMode::Replace).unwrap();
-        bench.sweep_all();
+        bench.finish_row_scans();
         bench.unlink(top, "y").unwrap();
         bench
             .rename((top, "a"), (top, "own"), RenameMode::Exchange)
@@ -118,6 +118,6 @@ fn an_upgrade_removes_the_mark_of_a_link_that_is_gone() {
     bench.unlink(second.root, "link").unwrap();
     assert!(!bench.reader().has_instant_snapshots(&second).unwrap());
     bench.upgrade();
-    bench.sweep_all();
+    bench.finish_row_scans();
     assert!(bench.reader().has_instant_snapshots(&second).unwrap());
 }

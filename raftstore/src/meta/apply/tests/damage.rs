@@ -74,7 +74,7 @@ pub(super) fn full() -> Bench {
 /// Adds the rows of snapshots that copy nothing, and of a copy in steps.
 fn add_history(bench: &Bench) {
     bench.upgrade();
-    bench.sweep_all();
+    bench.finish_row_scans();
     let volume = bench.mkvolume("saved", ProjectLimits::default());
     let file = bench.mkfile(volume.root, "file");
     bench.write(file, WriteAt::Append, b"old").1.unwrap();
@@ -117,7 +117,7 @@ fn ask(reader: &Reader) -> Vec<KvError> {
     note(reader.snapshots(None).err());
     note(reader.holds("volume").err());
     note(reader.has_doomed().err());
-    note(reader.has_sweeps().err());
+    note(reader.has_row_scans().err());
     note(reader.copies().err());
     if let Ok(Some(kept)) = reader.snapshot("saved", "kept") {
         note(reader.inode(kept.root).err());
@@ -210,7 +210,7 @@ proptest! {
             Op::CopyRange { source: 2, source_offset: 1, target: 2, target_offset: 100, len: u64::MAX },
             set_xattr(2, "user.x", b"z"),
             Op::Volume(VolumeOp::Prune { entries_max: 9 }),
-            Op::Volume(VolumeOp::Sweep { rows_max: 9 }),
+            Op::Volume(VolumeOp::ScanRows { rows_max: 9 }),
             Op::Volume(VolumeOp::ContinueCopy { copy: 8, rows_max: 9 }),
             Op::Volume(VolumeOp::DropCopy { copy: 8 }),
             Op::Volume(VolumeOp::Snapshot { volume: "volume".into(), name: "x".into() }),

@@ -15,7 +15,7 @@ fn remove(bench: &Bench, name: &str) {
 }
 
 fn is_gone_after_step(bench: &Bench, project: ProjectId) -> bool {
-    bench.volume(VolumeOp::Sweep { rows_max: 9 }).unwrap();
+    bench.volume(VolumeOp::ScanRows { rows_max: 9 }).unwrap();
     bench.volume(VolumeOp::Dissolve { project }).unwrap() == Reply::Done
 }
 

@@ -68,9 +68,9 @@ fn an_upgrade_counts_old_ranges_while_programs_write_to_them() {
             .write(file, WriteAt::Offset(200 * range + 5), b"x")
             .1
             .unwrap();
-        bench.volume(VolumeOp::Sweep { rows_max: 2 }).unwrap();
+        bench.volume(VolumeOp::ScanRows { rows_max: 2 }).unwrap();
         assert!(reserved(&bench) < 1000);
     }
-    bench.sweep_all();
+    bench.finish_row_scans();
     assert_eq!(reserved(&bench), 990);
 }

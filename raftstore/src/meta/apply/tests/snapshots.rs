@@ -53,7 +53,7 @@ fn a_snapshot_shows_the_state_until_the_first_change_also_beside_a_removed_one()
 
     let (changed_at, _) = bench.write(file, WriteAt::Append, b"x");
     bench.volume(remove_snapshot("v", "passing")).unwrap();
-    bench.sweep_all();
+    bench.finish_row_scans();
     assert!(!reader.shows_present_state(&first).unwrap());
     let indexes = [first.log_index - 1, first.log_index, changed_at - 1, changed_at];
     let shown = indexes.map(|index| reader.shows_state_at(&first, index).unwrap());
@@ -169,7 +169,7 @@ fn snapshots_of_earlier_levels_are_read_restored_and_removed() {
     assert_eq!(bench.reader().snapshot_saved_bytes(&old).unwrap(), None);
     bench.begin_copy(of_snapshot("v", "old")).unwrap_err();
     bench.upgrade();
-    bench.sweep_all();
+    bench.finish_row_scans();
     bench.mkfile(volume.root, "new");
     let new = bench.snapshot("v", "new");
     assert_eq!(bench.reader().snapshot_saved_bytes(&new).unwrap(), Some(0));
@@ -199,7 +199,7 @@ fn a_volume_with_a_file_of_another_volume_gets_copies() {
         bench.upgrade();
         let is_instant = |volume| bench.reader().has_instant_snapshots(volume).unwrap();
         assert!(!is_instant(&volumes[1]));
-        bench.sweep_all();
+        bench.finish_row_scans();
         assert_eq!(volumes.each_ref().map(is_instant), [true, false]);
         let taken = bench.snapshot("second", "s");
         bench.write(file, WriteAt::Offset(0), b"x").1.unwrap();

@@ -1,4 +1,4 @@
-//! Random changes of one directory between snapshots, merges, sweeps and copies. Each snapshot and each copy must show
+//! Random changes of one directory between snapshots, merges, row scans and copies. Each snapshot and each copy must show
 //! the bytes and attributes that the directory had. With some seeds, it changes between a volume and a plain directory.
 
 use std::collections::BTreeMap;
@@ -388,7 +388,7 @@ impl RandomHistory {
             }
             5..9 => drop(
                 self.bench
-                    .volume(VolumeOp::Sweep {
+                    .volume(VolumeOp::ScanRows {
                         rows_max: self.rng.random_range(0..16),
                     })
                     .unwrap(),
@@ -416,7 +416,7 @@ impl RandomHistory {
 
     /// Removes everything. No row and no chunk may stay.
     fn finish(&mut self) {
-        self.bench.sweep_all();
+        self.bench.finish_row_scans();
         self.check();
         while self.merge(0) {}
         if let Some((copy, _)) = self.copy.take() {

@@ -195,10 +195,10 @@ impl Bench {
         }
     }
 
-    /// Finishes all sweeps, as the leader does.
-    pub(super) fn sweep_all(&self) {
-        while self.reader().has_sweeps().unwrap() {
-            self.volume(VolumeOp::Sweep { rows_max: 50 }).unwrap();
+    /// Finishes all row scans, as the leader does.
+    pub(super) fn finish_row_scans(&self) {
+        while self.reader().has_row_scans().unwrap() {
+            self.volume(VolumeOp::ScanRows { rows_max: 50 }).unwrap();
         }
     }
 
@@ -233,7 +233,7 @@ impl Bench {
         }
         let inodes = self.reader().orphans(0, usize::MAX).unwrap();
         self.local.system(Op::Reap { inodes }).unwrap().1.unwrap();
-        self.sweep_all();
+        self.finish_row_scans();
         self.check();
     }
 

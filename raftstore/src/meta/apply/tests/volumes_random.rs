@@ -200,9 +200,9 @@ impl Random {
                     let _ = self.bench.volume(VolumeOp::Dissolve { project });
                 }
             }
-            if self.bench.reader().has_sweeps().unwrap() {
+            if self.bench.reader().has_row_scans().unwrap() {
                 self.bench
-                    .volume(VolumeOp::Sweep {
+                    .volume(VolumeOp::ScanRows {
                         rows_max: 4 * rows_max,
                     })
                     .unwrap();

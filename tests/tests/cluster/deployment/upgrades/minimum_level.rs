@@ -76,7 +76,7 @@ fn migrate_without_a_node((sample, level): (&str, u64)) {
     assert_eq!(listing(first), listing(second));
 }
 
-/// The first cut comes when the leader proposes the level. The second one comes during the sweeps and recounts.
+/// The first cut comes when the leader proposes the level. The second one comes during the row scans and recounts.
 fn migrate_through_power_cuts(sample: &str, seed: &mut Seed) {
     const RAISING: &str = "raising the feature level";
     let cluster = unpack(sample, Some(256));

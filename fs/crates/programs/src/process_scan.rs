@@ -1,4 +1,4 @@
-//! One pass over all processes, with what its steps share.
+//! A process scan: one pass over all processes, with what its steps share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::services::ServiceState;
 
 /// What the passes of one daemon remember. The oldest process stands for one run of a program.
 #[derive(Default)]
-pub(crate) struct SweepMemory {
+pub(crate) struct ScanMemory {
     /// When Swarm was first asked about a task.
     pub(crate) asked_at: BTreeMap<ProcessKey, Moment>,
     /// When the daemon asked systemd or the container runtime to stop each program.
@@ -28,7 +28,7 @@ pub(crate) struct SweepMemory {
     logged_refusals: BTreeSet<String>,
 }
 
-impl SweepMemory {
+impl ScanMemory {
     pub(crate) fn may_gain_from_restart(&self, first: ProcessKey) -> bool {
         Some(first.started_at()) <= self.machine_repaired_at
     }
@@ -40,7 +40,7 @@ impl SweepMemory {
     }
 }
 
-pub(crate) struct Sweep<'a> {
+pub(crate) struct ProcessScan<'a> {
     pub(crate) rescue: &'a ProgramRescue,
     dead: Mutex<Vec<RecordedMount>>,
     /// For a pass after a restore. `dead` is then the present mount, of which only the replaced files are lost.
@@ -50,7 +50,7 @@ pub(crate) struct Sweep<'a> {
     ended: Mutex<BTreeSet<String>>,
 }
 
-impl Drop for Sweep<'_> {
+impl Drop for ProcessScan<'_> {
     fn drop(&mut self) {
         // The status page shows events to everybody, so only the log has the names.
         let programs = match self.ended.lock().len() {
@@ -65,7 +65,7 @@ impl Drop for Sweep<'_> {
     }
 }
 
-impl<'a> Sweep<'a> {
+impl<'a> ProcessScan<'a> {
     pub(crate) fn new(rescue: &'a ProgramRescue, dead: Vec<RecordedMount>) -> Self {
         Self {
             rescue,
@@ -92,7 +92,7 @@ impl<'a> Sweep<'a> {
         copies_of(&view.table, &self.dead_devices())
     }
 
-    pub(crate) async fn scan(&self) -> Vec<SeenProcess> {
+    pub(crate) async fn read_processes(&self) -> Vec<SeenProcess> {
         loop {
             let (dead, fates) = (self.dead.lock().clone(), self.fates.clone());
             let is_lost = move |inode| {

@@ -1,0 +1,114 @@
+//! Row scans clean up after removed snapshots (snapshot GC), ended copies, dissolved projects and upgrades. Each log entry handles a limited number of rows.
+
+use std::ops::Bound;
+
+use crate::kv::{Pair, prefix_range};
+use crate::meta::history::{self, HistoryPoint, RowScan, RowScanKind};
+use crate::meta::keys::{self, Table};
+use crate::meta::*;
+
+use super::step::{Fail, Step, unfit};
+
+/// The prefix of the rows that a row scan reads.
+fn prefix_of(id: ProjectId, kind: RowScanKind) -> Vec<u8> {
+    match kind {
+        RowScanKind::CrossProjectFiles | RowScanKind::CrossProjectNames => keys::table(Table::EntryByName),
+        RowScanKind::SnapshotGc { .. } => keys::saved_key(id, b""),
+        RowScanKind::Copy => keys::of_project(Table::CopyWork, id),
+        RowScanKind::Reservations => keys::table(Table::Extent),
+        RowScanKind::NeedlessRows => keys::table(Table::SavedRow),
+        RowScanKind::Project => keys::table(Table::Inode),
+    }
+}
+
+impl Step<'_, '_> {
+    pub(super) fn begin_row_scan(&mut self, id: ProjectId, kind: RowScanKind) -> Result<(), Fail> {
+        self.put_row_scan(id, kind, prefix_of(id, kind))
+    }
+
+    /// Begins a row scan for a new feature level, unless it would find no rows.
+    pub(super) fn begin_upgrade_scan(&mut self, id: ProjectId, kind: RowScanKind) -> Result<(), Fail> {
+        if history::has_rows(self.txn, &prefix_of(id, kind))? {
+            self.begin_row_scan(id, kind)?;
+        }
+        Ok(())
+    }
+
+    fn put_row_scan(&mut self, id: ProjectId, kind: RowScanKind, next_key: Vec<u8>) -> Result<(), Fail> {
+        let key = keys::of_project(Table::RowScan, id);
+        self.txn
+            .put(key.into(), value::encode(&RowScan { kind, next_key })?);
+        Ok(())
+    }
+
+    /// Takes a saved row from a removed snapshot. `heir` gets it if it shows that version.
+    fn pass_on(&mut self, row: &[u8], snapshot: ProjectId, heir: Option<HistoryPoint>) -> Result<(), Fail> {
+        let saved = history::saved(self.txn, row, snapshot)?;
+        let saved = saved.ok_or_else(|| unfit(format!("a saved row of snapshot {snapshot} is gone")))?;
+        self.spend_for_value(saved.as_ref().map_or(0, |value| value.len()));
+        self.delete_saved(row, snapshot, &saved)?;
+        if let Some(heir) = heir
+            && keys::owner_of(row).is_some_and(|ino| ino < heir.next_ino)
+        {
+            let own = history::saved(self.txn, row, heir.snapshot)?;
+            if own.is_none() {
+                self.put_saved(row, heir.snapshot, &saved)?;
+            }
+            if self.context.level >= MINIMAL_HISTORY_LEVEL {
+                self.delete_if_repeated(row, heir.snapshot, &own.unwrap_or(saved))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Continues the row scan with the lowest number. So no removed snapshot is older than the one that the snapshot GC works on.
+pub(super) fn scan_rows(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fail> {
+    let Some((id, RowScan { kind, next_key })) = history::first_row_scan(step.txn)? else {
+        return Ok(Reply::Done);
+    };
+    step.budget = step.budget.min(usize::try_from(rows_max).unwrap_or(usize::MAX));
+    let mut points = match kind {
+        RowScanKind::SnapshotGc { source } => history::points(step.txn, source)?,
+        _ => Vec::new(),
+    };
+    let heir = points.iter().rfind(|point| point.snapshot < id).copied();
+    let (_, end) = prefix_range(&prefix_of(id, kind));
+    let scan = step.txn.scan((Bound::Included(next_key), end), false);
+    let rows: Vec<Pair> = scan
+        .take(step.budget.saturating_add(1))
+        .collect::<Result<_, _>>()?;
+    let mut last_row = None;
+    for pair @ (key, _) in &rows {
+        if !step.has_budget() {
+            step.put_row_scan(id, kind, key.to_vec())?;
+            return Ok(Reply::Done);
+        }
+        step.spend(1);
+        match kind {
+            RowScanKind::CrossProjectFiles | RowScanKind::CrossProjectNames => {
+                step.check_for_cross_project_name(pair)?
+            }
+            RowScanKind::SnapshotGc { .. } => step.pass_on(keys::row_of_saved_key(key), id, heir)?,
+            RowScanKind::Copy => step.txn.delete(key.clone()),
+            RowScanKind::Reservations => step.count_old_reservation(pair)?,
+            RowScanKind::Project => step.release_inode(id, pair)?,
+            RowScanKind::NeedlessRows => {
+                let row = keys::row_of_saved_row(key);
+                if last_row.replace(row) != Some(row) {
+                    step.delete_needless_versions(row)?;
+                }
+            }
+        }
+    }
+    match kind {
+        RowScanKind::CrossProjectFiles | RowScanKind::CrossProjectNames => step.end_cross_project_search()?,
+        RowScanKind::SnapshotGc { source } => {
+            points.retain(|point| point.snapshot != id);
+            step.put_history(source, &points)?;
+        }
+        RowScanKind::Copy | RowScanKind::Reservations | RowScanKind::NeedlessRows | RowScanKind::Project => {}
+    }
+    step.txn.delete(keys::of_project(Table::RowScan, id).into());
+    Ok(Reply::Done)
+}
