@@ -16,7 +16,7 @@ use bramble_swarm::{NodeSwarmReport, SwarmPeers};
 use crate::command::{admin, all_nodes};
 
 /// Long enough for the other daemon to ask its Docker first.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
+const SWARM_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Long enough for a demoted manager to leave the managers' own consensus.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -44,7 +44,7 @@ impl SwarmPeers for Daemons<'_> {
         let members = self.members().await?;
         let listens = members.iter().map(|member| &*member.listen).collect();
         let request = SwarmLookRequest { tokens: true };
-        let answers = self.peers.call_all(listens, LOOK_TIMEOUT, request).await;
+        let answers = self.peers.call_all(listens, SWARM_REPORT_TIMEOUT, request).await;
         let views = members
             .into_iter()
             .zip(answers)
@@ -56,7 +56,7 @@ impl SwarmPeers for Daemons<'_> {
                     Err(CallError::TimedOut) => Err(WireError::Unreachable(format!(
                         "{} did not answer within {} s",
                         member.listen,
-                        LOOK_TIMEOUT.as_secs()
+                        SWARM_REPORT_TIMEOUT.as_secs()
                     ))),
                     Err(error) => Err(error.into()),
                 }

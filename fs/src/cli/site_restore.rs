@@ -35,7 +35,7 @@ use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, Explain as _, terminal, tree};
 use crate::import::path_copier::PathCopier;
 
-/// Each look makes Docker inspect all containers on all nodes, while it should start the site.
+/// Each check makes Docker inspect all containers on all nodes, while it should start the site.
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// Fails if a restore of the site would take a mount from a program.
@@ -125,7 +125,7 @@ impl<'a> SiteRestore<'a> {
     /// Puts one staged part into each place, and says how to undo that.
     pub(super) fn swap(&mut self, parts: &[RestorePart]) -> CommandResult {
         let site = self.site;
-        self.look_again()?;
+        self.check_again()?;
         let existing = Vec::from_iter(site.places.iter().filter(|place| site.exists(place)));
 
         let action = Action::Restore(VolumeRestore {
@@ -164,7 +164,7 @@ impl<'a> SiteRestore<'a> {
     }
 
     /// The question or a download can have taken long, so this comes right before the swap.
-    fn look_again(&mut self) -> CommandResult {
+    fn check_again(&mut self) -> CommandResult {
         let mut now = SiteUsers::of(self.site)?;
         now.others
             .retain(|name, _| !self.before.others.contains_key(name));

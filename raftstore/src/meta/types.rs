@@ -347,7 +347,7 @@ pub enum Suspension {
     LeasesKept,
     /// A leader grants leases to others without asking it. Only that leader can tell whether they conflict.
     LeasesBypassed,
-    /// The same from [`super::LOOKS_LEVEL`] on. The next leader asks this one what it has granted.
+    /// The same from feature level 14 on. The next leader asks this one what it has granted.
     LeasesBypassedBy { leader: NodeId, term: u64 },
 }
 

@@ -20,7 +20,7 @@ pub const CAPACITIES_BYTES: [u64; 4] = [1 << 30, 2 << 30, 2 << 30, 4 << 30];
 const THROTTLED_BYTES_PER_S: u64 = 1 << 20;
 /// A read of a chunk needs two hits, so about half of them come from the page cache.
 const CACHED_SHARE: f64 = 0.7;
-/// How often a call looks whether its device still hangs.
+/// How often a call checks whether its device still hangs.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone, Copy)]

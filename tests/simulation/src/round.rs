@@ -30,7 +30,7 @@ use crate::{administrator, judges, lease_rules, lockers, os, trace};
 /// Most calls of one program.
 const CALLS_MAX: u32 = 2000;
 /// The lock of a dead program takes longest.
-const LOOK_TIME_MAX: Duration = Duration::from_secs(60);
+const READ_TIME_MAX: Duration = Duration::from_secs(60);
 /// With a single fault, a call on a healthy node waits no longer. docs/SEMANTICS.md promises 8 s. A call here can make
 /// several requests, and tied votes add to that.
 const WAIT_MAX: Duration = Duration::from_secs(16);
@@ -205,7 +205,7 @@ impl<'a> Round<'a> {
                 scope.spawn(move || job.run(host, || {}))
             };
             join_within(
-                LOOK_TIME_MAX,
+                READ_TIME_MAX,
                 &format!("the programs ({part:?})"),
                 (0..nodes).map(start).collect(),
             );
@@ -293,20 +293,20 @@ impl<'a> Round<'a> {
             drop(working);
             self.workload.set_slowness(1);
             join_within(RECOVERY_TIME_MAX, "the last calls", programs);
-            join_within(LOOK_TIME_MAX, "the overwrites", Vec::from_iter(overwriter));
-            join_within(LOOK_TIME_MAX, "the calls in the tree", vec![tree_programs]);
-            for turns in join_within(LOOK_TIME_MAX, "the calls for locks", Vec::from_iter(lockers)) {
+            join_within(READ_TIME_MAX, "the overwrites", Vec::from_iter(overwriter));
+            join_within(READ_TIME_MAX, "the calls in the tree", vec![tree_programs]);
+            for turns in join_within(READ_TIME_MAX, "the calls for locks", Vec::from_iter(lockers)) {
                 lockers::check(&turns, report);
             }
             let commands = join_within(
-                LOOK_TIME_MAX,
+                READ_TIME_MAX,
                 "the volume commands",
                 Vec::from_iter(administrator),
             );
             report.volume_commands += commands.iter().sum::<u64>();
             consequences
         });
-        self.run_part(Part::Look, hosts.len());
+        self.run_part(Part::Read, hosts.len());
         tree_work.finish(&consequences, report);
         self.check_calls(&consequences, report);
     }

@@ -139,9 +139,9 @@ impl Shop<'_> {
             admin::restore(&[name, &format!("/{name}")], name),
         );
         trace::detail(node.host, format_args!("the restore of {name} ends: {outcome:?}"));
-        // A command that has failed can still take effect between two looks.
-        let looks = [name.clone(), format!("volumes/{name}"), name.clone()];
-        let [first, second, third] = looks.map(|directory| {
+        // A command that has failed can still take effect between two reads.
+        let directories = [name.clone(), format!("volumes/{name}"), name.clone()];
+        let [first, second, third] = directories.map(|directory| {
             names_in(node, &directory)
                 .ok()
                 .map(|names| !names.contains(LATER_FILE))

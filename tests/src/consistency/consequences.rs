@@ -69,7 +69,7 @@ impl Consequences {
         self.bypasses.push((node, time_us));
     }
 
-    /// Whether a look of another node between these times may miss the unsynced changes of `node`.
+    /// Whether a read of another node between these times may miss the unsynced changes of `node`.
     #[must_use]
     pub fn may_hide_changes(&self, node: usize, start_us: u64, end_us: u64) -> bool {
         let mut own = self.bypasses.iter().filter(|(bypassed, _)| *bypassed == node);

@@ -150,7 +150,7 @@ fn event(call: &Call, faults: &Consequences) -> Option<Event<EventKind>> {
     let has_failed = matches!(call.outcome, Outcome::Failed(_));
     let changes_nothing = matches!(
         call.act,
-        Act::Prepare | Act::Read | Act::Look(_) | Act::List(_) | Act::Guarded
+        Act::Prepare | Act::Read | Act::Lookup(_) | Act::List(_) | Act::Guarded
     );
     if has_failed && changes_nothing {
         return None;

@@ -48,7 +48,7 @@ pub enum Act {
         how: RenameMode,
     },
     /// Reads the mode of a name.
-    Look(u8),
+    Lookup(u8),
     /// Checks whether a name is in a listing.
     List(u8),
     /// Takes the lock without waiting.

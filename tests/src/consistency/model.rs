@@ -174,7 +174,7 @@ impl<'a> Model<'a> {
         }
     }
 
-    /// Whether the call has only looked, and has seen what a bypassed node had committed.
+    /// Whether the call has only read, and has seen what a bypassed node had committed.
     fn misses_late_changes(&self, state: &State, daemon: DaemonRun, call: &Call) -> bool {
         let is_hidden = |owner: DaemonRun| {
             owner.node != daemon.node
@@ -373,7 +373,7 @@ fn names(value: u64, act: Act, outcome: &Outcome) -> Option<u64> {
             };
             (is_possible, set(set(value, to, get(from)), from, replaced))
         }
-        Act::Look(slot) => return (*outcome == Outcome::Saw(vec![get(slot)])).then_some(value),
+        Act::Lookup(slot) => return (*outcome == Outcome::Saw(vec![get(slot)])).then_some(value),
         Act::List(slot) => {
             return (*outcome == Outcome::Saw(vec![u64::from(get(slot) != 0)])).then_some(value);
         }

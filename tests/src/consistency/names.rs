@@ -83,7 +83,7 @@ impl Program {
     }
 
     pub(super) fn stat_name(&mut self, object: Object, slot: u8, dir: &OpenObject) -> io::Result<()> {
-        self.call(object, Act::Look(slot), || {
+        self.call(object, Act::Lookup(slot), || {
             match dir.file.mode_of(&slot.to_string()) {
                 Ok(mode) => Ok(Outcome::Saw(vec![u64::from(mode & 0o777)])),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Outcome::Saw(vec![0])),

@@ -69,7 +69,7 @@ pub enum Part {
     /// All nodes use the objects until the round ends.
     Work,
     /// All nodes read every object once.
-    Look,
+    Read,
 }
 
 /// Runs the [`ProcessJob`] that [`VARIABLE`] holds. The work ends with the standard input.
@@ -103,9 +103,9 @@ impl Job {
             let prepared = root().and_then(|root| prepare(&*root, &self.dir(), self.programs));
             return prepared.unwrap_or_else(|error| panic!("{}: {error}", self.dir()));
         }
-        let stop = AtomicBool::new(self.part == Part::Look);
+        let stop = AtomicBool::new(self.part == Part::Read);
         std::thread::scope(|scope| {
-            for (index, (work, look)) in KINDS
+            for (index, (work, read)) in KINDS
                 .into_iter()
                 .enumerate()
                 .filter(|(index, _)| self.programs & (1 << index) != 0)
@@ -113,7 +113,7 @@ impl Job {
                 let (mut program, stop) = (Program::new(self, host.clone(), index as u64), &stop);
                 scope.spawn(move || match program.job.part {
                     // The program has recorded the error.
-                    Part::Look => drop(look(&mut program)),
+                    Part::Read => drop(read(&mut program)),
                     _ => program.run(work, stop),
                 });
             }
@@ -122,7 +122,7 @@ impl Job {
                 stop.store(true, Ordering::Relaxed);
             }
         });
-        if self.part == Part::Look {
+        if self.part == Part::Read {
             // So the next round starts without reports of losses.
             let _ = (0..REPORTS_MAX).find(|_| root().and_then(|root| root.sync()).is_ok());
         }

@@ -209,7 +209,7 @@ pub fn play(cluster: &Cluster, entry: &str, plan: &Plan) -> Summary {
     injector.recover(&active);
     (0..3).for_each(|node| programs.wait_calls(node, &mut children[node], CALLS_AFTER));
     programs.end(children);
-    programs.end((0..3).map(|node| programs.start(node, Part::Look)).collect());
+    programs.end((0..3).map(|node| programs.start(node, Part::Read)).collect());
 
     assert!(watchers.iter().all(|watcher| !watcher.events().is_empty()));
     let calls = programs.calls();

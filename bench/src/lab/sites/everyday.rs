@@ -40,7 +40,7 @@ struct EverydayJob {
     script: &'static str,
 }
 
-const fn look(name: &'static str, input: &'static str, script: &'static str) -> EverydayJob {
+const fn read_only(name: &'static str, input: &'static str, script: &'static str) -> EverydayJob {
     EverydayJob {
         name,
         input,
@@ -52,26 +52,26 @@ const fn look(name: &'static str, input: &'static str, script: &'static str) -> 
 const fn change(name: &'static str, input: &'static str, script: &'static str) -> EverydayJob {
     EverydayJob {
         changes_input: true,
-        ..look(name, input, script)
+        ..read_only(name, input, script)
     }
 }
 
 #[rustfmt::skip]
 const EVERYDAY_JOBS: [EverydayJob; 25] = [
-    look("find", "tree", "find site -name '*.php'"),
-    look("du", "tree", "du -s site"),
-    look("ls -lR", "tree", "ls -lR site"),
-    look("grep -r", "tree", "grep -rl wp_die site"),
+    read_only("find", "tree", "find site -name '*.php'"),
+    read_only("du", "tree", "du -s site"),
+    read_only("ls -lR", "tree", "ls -lR site"),
+    read_only("grep -r", "tree", "grep -rl wp_die site"),
     // tar reads no file if it writes to /dev/null.
-    look("tar -c", "tree", "tar -c site | wc -c"),
-    look("md5sum", "tree", "find site -type f -exec md5sum {} +"),
-    look("rsync without changes", "tree", r#"rsync -a "$SOURCE/tree/site/" site"#),
+    read_only("tar -c", "tree", "tar -c site | wc -c"),
+    read_only("md5sum", "tree", "find site -type f -exec md5sum {} +"),
+    read_only("rsync without changes", "tree", r#"rsync -a "$SOURCE/tree/site/" site"#),
     change("chown -R", "tree", "chown -Rh 1000 site"),
     change("sed -i", "tree", "sed -i s/wp_die/wp_end/ site/*/wp-admin/*.php"),
     change("mv of directories", "tree", "for at in site/*; do mv $at/wp-includes/blocks/*/ $at/wp-admin/css; done"),
     change("cp -a inside", "tree", "for at in site/*; do cp -a $at/wp-includes/js $at/copy; done"),
     change("rm -r", "tree", "rm -r site"),
-    look("git status", "repository", "git --no-optional-locks status --short"),
+    read_only("git status", "repository", "git --no-optional-locks status --short"),
     change("git commit", "repository", "for file in site/*/*.php; do echo >>$file; done; git commit -qam edit"),
     change("git clone", "empty", r#"git clone -q "$SOURCE/repository" clone"#),
     change("cp -a", "empty", r#"cp -a "$SOURCE/tree/site" ."#),
@@ -79,12 +79,12 @@ const EVERYDAY_JOBS: [EverydayJob; 25] = [
     change("rsync", "empty", r#"rsync -a "$SOURCE/tree/site" ."#),
     change("appends", "empty", "for line in $(seq $((2000 * COPIES))); do echo $line >>log; done"),
     change("dd of 4 KiB", "empty", r#"dd if="$SOURCE/database/db" of=copy bs=4k status=none"#),
-    look("ls -l of many files", "flat", "ls -l files"),
-    look("start of Python", "python",
+    read_only("ls -l of many files", "flat", "ls -l files"),
+    read_only("start of Python", "python",
         "PYTHONHOME=$PWD/current python3 -B -c 'import argparse, asyncio, http.server, json, logging, unittest'"),
-    look("media scan", "photos", "file --mime-type -P bytes=65536 uploads/*"),
-    look("cat of photos", "photos", "cat uploads/* | wc -c"),
-    look("SQLite searches", "database", r#"yes "select count(*) from t where x like '%XYZ%';" | head -n 5 | sqlite3 db"#),
+    read_only("media scan", "photos", "file --mime-type -P bytes=65536 uploads/*"),
+    read_only("cat of photos", "photos", "cat uploads/* | wc -c"),
+    read_only("SQLite searches", "database", r#"yes "select count(*) from t where x like '%XYZ%';" | head -n 5 | sqlite3 db"#),
 ];
 
 /// Runs scripts in the row's directory.

@@ -1,4 +1,4 @@
-//! Host 2 closes files without a sync, and loses its cable. Host 3 looks while the cable is out, so it finds what a death
+//! Host 2 closes files without a sync, and loses its cable. Host 3 reads while the cable is out, so it finds what a death
 //! would leave.
 
 use std::fs::{self, File};
@@ -49,7 +49,7 @@ fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>> {
 fn prepare_failover(lab: &SiteLab) -> Result<()> {
     match lab.system {
         System::Ext4 => return Err(Error::Usage("ext4 has no failover".into())),
-        // The default of 42 seconds would only make the look later.
+        // The default of 42 seconds would only delay the read.
         System::Glusterfs => {
             let command = "gluster --mode=script volume set lab network.ping-timeout 5";
             lab.hosts.first()?.sh(command)?;

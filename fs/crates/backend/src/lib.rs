@@ -176,7 +176,7 @@ pub trait Backend: Propose {
     /// from silence. An open that `writes` counts as in [`Backend::note_conflicting_use`].
     async fn announce_open(&self, _ino: Ino, _writes: bool) {}
 
-    /// A program does more with the file than look at it, but may need no exclusive lease for that. A silent node then loses
+    /// A program does more with the file than read it, but may need no exclusive lease for that. A silent node then loses
     /// its session if it has the file open for writing, or has uncommitted changes or locks of it.
     fn note_conflicting_use(&self, _ino: Ino) {}
 

@@ -260,7 +260,7 @@ mod tests {
         }
     }
 
-    fn look(own: &[(u64, u64)], others: &[(u64, u64)]) -> Option<Option<(Vec<NodeId>, bool)>> {
+    fn verdict(own: &[(u64, u64)], others: &[(u64, u64)]) -> Option<Option<(Vec<NodeId>, bool)>> {
         let sums = own.iter().map(|(log_index, sum)| StateSum {
             log_index: *log_index,
             sum: *sum,
@@ -277,31 +277,31 @@ mod tests {
 
     #[test]
     fn the_odd_one_of_three_knows_it() {
-        assert_eq!(look(&[(5, 1), (9, 2)], &[(9, 2), (9, 2)]), Some(None));
+        assert_eq!(verdict(&[(5, 1), (9, 2)], &[(9, 2), (9, 2)]), Some(None));
         assert_eq!(
-            look(&[(5, 1), (9, 2)], &[(9, 3), (9, 3)]),
+            verdict(&[(5, 1), (9, 2)], &[(9, 3), (9, 3)]),
             Some(Some((vec![2, 3], true)))
         );
         assert_eq!(
-            look(&[(5, 1), (9, 2)], &[(9, 3), (9, 2)]),
+            verdict(&[(5, 1), (9, 2)], &[(9, 3), (9, 2)]),
             Some(Some((vec![2], false)))
         );
         // With two nodes, nobody can tell which one is wrong. Nor can three that all differ.
-        assert_eq!(look(&[(9, 2)], &[(9, 3)]), Some(Some((vec![2], false))));
+        assert_eq!(verdict(&[(9, 2)], &[(9, 3)]), Some(Some((vec![2], false))));
         assert_eq!(
-            look(&[(9, 2)], &[(9, 3), (9, 4)]),
+            verdict(&[(9, 2)], &[(9, 3), (9, 4)]),
             Some(Some((vec![2, 3], false)))
         );
     }
 
     #[test]
     fn only_what_was_summed_at_the_same_entry_is_compared() {
-        assert_eq!(look(&[], &[(9, 3), (9, 3)]), None);
-        assert_eq!(look(&[(5, 1), (9, 2)], &[(0, 0), (12, 7)]), None);
+        assert_eq!(verdict(&[], &[(9, 3), (9, 3)]), None);
+        assert_eq!(verdict(&[(5, 1), (9, 2)], &[(0, 0), (12, 7)]), None);
         // The others are slower, or have been away.
-        assert_eq!(look(&[(5, 1), (9, 2)], &[(5, 1), (0, 0)]), Some(None));
+        assert_eq!(verdict(&[(5, 1), (9, 2)], &[(5, 1), (0, 0)]), Some(None));
         assert_eq!(
-            look(&[(5, 1), (9, 2)], &[(5, 1), (9, 3)]),
+            verdict(&[(5, 1), (9, 2)], &[(5, 1), (9, 3)]),
             Some(Some((vec![3], false)))
         );
     }

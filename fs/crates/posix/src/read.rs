@@ -77,7 +77,7 @@ impl Vfs {
             unflushed.committed_end(end)
         };
         let early = self.read_ahead.advance(&self.backend, &before, offset..end);
-        // One row proves all bytes of such a read, so it needs neither a search nor a second look at the inode.
+        // One row proves all bytes of such a read, so it needs neither a search nor a second read of the inode.
         if unflushed.is_empty()
             && committed_end == offset.saturating_add(u64::from(len))
             && let Some(extent) = early.extent_around(offset..end)

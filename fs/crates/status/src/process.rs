@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_is_that_of_the_last_looks() {
+    fn the_rate_is_that_of_the_last_samples() {
         let rate = WriteRate::default();
         assert_eq!(rate.bytes_per_s(), 0);
         let mut written = 0;

@@ -14,9 +14,9 @@ use super::service::{Volumes, VolumesError, node_name};
 
 /// Longer than the cluster needs to suspend a silent node, and half of the time that a command has.
 pub const COMMIT_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Time between two requests to a node, and between two looks at its session.
+/// Time between two requests to a node, and between two checks of its session.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Each look at a silent node makes the others commit.
+/// Each check of a silent node makes the others commit.
 const SILENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

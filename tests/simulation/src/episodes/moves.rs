@@ -82,7 +82,7 @@ pub fn move_into_each_other(cluster: &Cluster, report: &mut Report) {
         } else {
             format!("{top}/left/dir/deep/deeper/right")
         };
-        must_work("invariant 11: a look at a moved directory", || {
+        must_work("invariant 11: a read of a moved directory", || {
             second.open(&moved, OFlags::DIRECTORY)
         });
         report.count("crossed moves");

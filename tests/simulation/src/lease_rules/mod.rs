@@ -144,7 +144,7 @@ pub fn bypasses_of(host: HostId) -> Vec<Range<Duration>> {
     LEDGERS.lock().1.bypasses_of(host)
 }
 
-/// The exception to invariant 4: whether a look that has run `since` then may miss the unsynced changes of `host`.
+/// The exception to invariant 4: whether a read that has run `since` then may miss the unsynced changes of `host`.
 pub fn may_hide_changes(host: HostId, since: Duration) -> bool {
     bypasses_of(host).last().is_some_and(|time| time.end >= since)
 }

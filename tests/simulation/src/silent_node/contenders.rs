@@ -20,7 +20,7 @@ use crate::tenant::{create, read_file};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Contender {
     /// Lists and reads all files again and again, as `ls -l`, `tail` and a backup do.
-    Looker,
+    Reader,
     /// Changes files of which the silent node has leases without uncommitted changes.
     Neighbour,
     /// Creates a file in a directory that the silent node has read.
@@ -49,12 +49,12 @@ pub const CONTENDERS: [(Contender, Habit, bool); 17] = [
     (Neighbour, Habit::Sorts, false),
     (Opens("idle"), Habit::Idles, false),
     // In the first seed, this one meets a daemon that starts with uncommitted changes.
-    (Looker, Habit::Logs, false),
+    (Reader, Habit::Logs, false),
     (Changes("drafts/old"), Habit::HasDrafts, false),
     (WantsLock(LockWait::Never), Habit::Locks, false),
     (Uploader, Habit::Commits, false),
     (SharesLock("young"), Habit::HasJustLocked, false),
-    (Looker, Habit::HasDrafts, true),
+    (Reader, Habit::HasDrafts, true),
     (Changes("drafts"), Habit::HasDrafts, true),
     (LateSuccessor, Habit::Idles, false),
     (Changes("idle"), Habit::Idles, false),
@@ -74,7 +74,7 @@ impl Contender {
     /// `None` if both outcomes are right.
     pub fn ends_session(self) -> Option<bool> {
         match self {
-            Looker | Neighbour | Uploader | LateSuccessor | DeadSwitch => Some(false),
+            Reader | Neighbour | Uploader | LateSuccessor | DeadSwitch => Some(false),
             Overwriter => None,
             Opens(_) | SharesLock(_) | Changes(_) | WantsLock(_) | Patient => Some(true),
         }
@@ -83,7 +83,7 @@ impl Contender {
     /// Whether the outcome is certain beside this fault.
     pub fn suits(self, habit: Habit, kind: FaultKind) -> bool {
         match (self, kind) {
-            (Looker | Neighbour | Uploader | Overwriter, _) => true,
+            (Reader | Neighbour | Uploader | Overwriter, _) => true,
             // Here the kernel counts no I/O, so each start seems to make progress. Then the node is not silent.
             (_, FaultKind::StalledStart) => false,
             // The node still answers the recall, if only after its pause. A daemon that starts may give up all leases without
@@ -114,7 +114,7 @@ impl Contender {
     /// The calls during the silence. `prepared` is the result of [`Contender::prepare`].
     pub fn act(self, dir: &KernelFile, prepared: Option<&KernelFile>) -> io::Result<()> {
         match self {
-            Looker | LateSuccessor | DeadSwitch | Patient => Ok(()),
+            Reader | LateSuccessor | DeadSwitch | Patient => Ok(()),
             Neighbour => (0..PAGES).try_for_each(|page| create(dir, &format!("pages/{page}")).map(drop)),
             Uploader => create(dir, "upload")?.sync(),
             Overwriter => prepared.unwrap().write_at(b"other", 0).map(drop),
@@ -127,7 +127,7 @@ impl Contender {
 }
 
 /// Looks at all files of the database on the node `silent`. Returns how often the log has lacked a line.
-pub fn look_until(
+pub fn read_until(
     stop: &AtomicBool,
     dir: &KernelFile,
     database: &Database,
@@ -148,7 +148,7 @@ pub fn look_until(
         if read_file(dir, "log")?.len() < lines * LINE.len() {
             assert!(
                 lease_rules::may_hide_changes(silent, begun),
-                "invariant 4: a look misses a line of a node that is not bypassed"
+                "invariant 4: a read misses a line of a node that is not bypassed"
             );
             misses += 1;
         }

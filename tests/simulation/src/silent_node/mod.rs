@@ -70,7 +70,7 @@ impl Silence {
         let further_s = pick(0..47) >> pick(0..6);
         fault.lasts = match contender {
             Contender::Patient => ENDLESS_SILENCE,
-            Contender::Looker if !has_election => Duration::from_secs(6 + pick(0..8) + further_s),
+            Contender::Reader if !has_election => Duration::from_secs(6 + pick(0..8) + further_s),
             _ => Self::suspended_within(fault.kind) + CONTENDER_WAIT_MAX + Duration::from_secs(further_s),
         };
         // In each second cycle, the session and the mount can each end for one reason only.
@@ -105,7 +105,7 @@ impl Silence {
     ) -> Duration {
         let (Self { fault, contender, .. }, phase) = (self, || lease_rules::phase_of(session));
         match contender {
-            Contender::Looker | Contender::DeadSwitch => return Duration::ZERO,
+            Contender::Reader | Contender::DeadSwitch => return Duration::ZERO,
             Contender::Patient => {
                 sleep(KEPT_SILENCE);
                 assert!(
@@ -219,8 +219,8 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
                 .sync()
                 .unwrap();
         }
-        let looker = (contender == Contender::Looker)
-            .then(|| scope.spawn(|| contenders::look_until(&stop, &other_dir, &database, fault.node)));
+        let reader = (contender == Contender::Reader)
+            .then(|| scope.spawn(|| contenders::read_until(&stop, &other_dir, &database, fault.node)));
         let waited = silence.act(session, &database, &other_dir, prepared.as_ref());
         assert!(silencing.join().unwrap(), "{fault:?} has met nothing");
         if election.is_some_and(|election| election.join().unwrap()) {
@@ -246,10 +246,10 @@ pub fn play(injector: &Injector<'_>, fault: Fault, top: &str, turn: usize, repor
         });
         wait_for(RECOVERY_TIME_MAX, "a session stays suspended", is_decided);
         stop.store(true, Ordering::Relaxed);
-        for misses in join_within(RECOVERY_TIME_MAX, "the looks", Vec::from_iter(looker)) {
+        for misses in join_within(RECOVERY_TIME_MAX, "the reads", Vec::from_iter(reader)) {
             *report
                 .situations
-                .entry("looks without late changes".into())
+                .entry("reads without late changes".into())
                 .or_default() += misses.unwrap();
         }
         let kind = format!("silent node, contender {contender:?}");

@@ -197,11 +197,11 @@ impl<'a> BranchReader<'a> {
         interval_ms: u64,
         path: &str,
         opened: Option<&KeptDescriptor>,
-        look: impl Fn(&str) -> io::Result<Observation>,
+        observe: impl Fn(&str) -> io::Result<Observation>,
     ) -> io::Result<()> {
         let end = os::now() + Duration::from_secs(pick(2..20));
         while os::now() < end && !self.work.is_over() && !self.has_met_restore() {
-            self.check(path, opened, &look)?;
+            self.check(path, opened, &observe)?;
             sleep(Duration::from_millis(interval_ms));
         }
         Ok(())
@@ -231,14 +231,14 @@ impl<'a> BranchReader<'a> {
         &self,
         path: &str,
         opened: Option<&KeptDescriptor>,
-        look: impl FnOnce(&str) -> io::Result<Observation>,
+        observe: impl FnOnce(&str) -> io::Result<Observation>,
     ) -> io::Result<()> {
         let (before, returned) = {
             let history = self.branch.history.lock();
             (SyncedVersions::of(&history), history.returned)
         };
         let (begun, synced) = (before.at, before.synced);
-        let seen = match look(path) {
+        let seen = match observe(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && opened.is_none() => Observation::Missing,
             seen => seen?,
         };

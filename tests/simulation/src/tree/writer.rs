@@ -242,7 +242,7 @@ impl<'a> BranchWriter<'a> {
             _ => self.change(&copy, Change::LinkTo(self.random_path('f')))?,
         };
         let node = self.work.random_node();
-        // This look only makes the writer commit. The readers judge such calls.
+        // This read only makes the writer commit. The readers judge such calls.
         let _ = node
             .open_root()
             .and_then(|root| root.stat(&format!("{}{source}", self.branch.top)));

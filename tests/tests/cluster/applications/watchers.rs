@@ -51,12 +51,12 @@ fn each_kind_of_change_has_its_event() {
     ];
     let state = "stat -c '%n %i %s %a %y %z' . old a b d e 2>&1 || true";
     let mut delays = Vec::new();
-    for looks_first in [false, true] {
+    for reads_first in [false, true] {
         for (script, events) in steps {
             sh(&there, script);
             let (began, before) = (Instant::now(), sh(&there, state));
             // Then the kernel has cached the new state before the event.
-            if looks_first {
+            if reads_first {
                 assert_eq!(sh(&here, state), before);
             }
             watcher.expect(events);

@@ -493,9 +493,9 @@ fn no_container_gains_access_and_undelete_restarts_one_that_has_lost_its_directo
         sh(&node.mount, "cat .snapshots/_outside/good/secret/page"),
         "good\n"
     );
-    let look = "ls /data/secret; ls /data/.snapshots 2>&1 | grep -o 'Permission denied'";
+    let script = "ls /data/secret; ls /data/.snapshots 2>&1 | grep -o 'Permission denied'";
     assert_eq!(
-        host.docker(&["exec", "files", "sh", "-c", look]),
+        host.docker(&["exec", "files", "sh", "-c", script]),
         "Permission denied"
     );
 
@@ -537,10 +537,10 @@ fn a_shared_network_returns_after_the_end_of_a_mount() {
 
     node.stop();
     cluster.start(0);
-    let look = "for name in vpn app; do docker exec $name readlink /proc/1/ns/net || echo $name; done | uniq | wc -l";
+    let script = "for name in vpn app; do docker exec $name readlink /proc/1/ns/net || echo $name; done | uniq | wc -l";
     wait_for("one network for both", PATIENCE, || {
         let has_restarted = start_of(&host, "vpn") != first_start;
-        (has_restarted && host.shell(&node.mount, look).trim() == "1").then_some(())
+        (has_restarted && host.shell(&node.mount, script).trim() == "1").then_some(())
     });
 }
 

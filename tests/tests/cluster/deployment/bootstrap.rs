@@ -392,14 +392,14 @@ fn a_blank_machine_takes_a_dead_workers_place() {
         "{now:?}"
     );
     assert!(!now[&name][0].starts_with(old), "{now:?}");
-    for look in answers.iter().chain([&now]) {
+    for answer in answers.iter().chain([&now]) {
         // A machine that is joining has no name for a moment.
         let (managing, rest): (Vec<_>, Vec<_>) =
-            look.iter().partition(|(other, _)| managers.contains_key(other));
-        assert!(managing.into_iter().eq(managers.clone()), "{look:?}");
+            answer.iter().partition(|(other, _)| managers.contains_key(other));
+        assert!(managing.into_iter().eq(managers.clone()), "{answer:?}");
         let rest: Vec<&String> = rest.into_iter().flat_map(|(_, nodes)| nodes).collect();
-        assert!(rest.iter().all(|node| !node.ends_with("Reachable")), "{look:?}");
-        assert!(rest.len() <= 1, "the dead one was to go first: {look:?}");
+        assert!(rest.iter().all(|node| !node.ends_with("Reachable")), "{answer:?}");
+        assert!(rest.len() <= 1, "the dead one was to go first: {answer:?}");
     }
     assert_eq!(now.len(), 6, "{now:?}");
     let removals = |index: usize| {

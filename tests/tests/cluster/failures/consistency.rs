@@ -184,7 +184,7 @@ fn the_checker_knows_what_may_be_lost() {
 }
 
 #[test]
-fn the_checker_lets_only_a_look_miss_the_unsynced_changes_of_a_bypassed_node() {
+fn the_checker_lets_only_a_read_miss_the_unsynced_changes_of_a_bypassed_node() {
     let written = || History::of(Object::Register(0)).done(0, Act::Write(1));
     let bypassed = || written().bypass(0, 0..1);
     assert!(
@@ -235,13 +235,13 @@ fn the_checker_knows_appends_names_and_locks() {
     assert!(!names().done(1, rename(3, 2)).is_explained(), "nothing to rename");
     // The second node has found the other file under its old name and under its new name.
     let two = || names().done(0, Act::Create { slot: 2, token: 8 });
-    let look = |history: History, found| history.call(1, Act::Look(2), Outcome::Saw(vec![found]));
+    let lookup = |history: History, found| history.call(1, Act::Lookup(2), Outcome::Saw(vec![found]));
     let exchanged = two()
         .done(0, moved(1, 2, RenameMode::Exchange))
         .done(1, rename(2, 1));
-    assert!(look(exchanged, 7).is_explained());
+    assert!(lookup(exchanged, 7).is_explained());
     assert!(
-        !look(two().done(1, rename(2, 1)), 8).is_explained(),
+        !lookup(two().done(1, rename(2, 1)), 8).is_explained(),
         "nothing was renamed"
     );
     let lock = || History::of(Object::Lock(0)).done(0, Act::Lock);

@@ -100,11 +100,11 @@ impl<'a> FailoverSite<'a> {
         wait_for_progress(name, PATIENCE, || self.local.join(name).exists().then_some(()));
     }
 
-    /// Runs `look` while the victim's cable is out.
-    fn after_cut<T>(&self, look: impl FnOnce() -> T) -> T {
+    /// Runs `observe` while the victim's cable is out.
+    fn after_cut<T>(&self, observe: impl FnOnce() -> T) -> T {
         self.cluster.network().cut(VICTIM);
         assert!(!self.cluster.network().reaches(0, VICTIM));
-        let found = look();
+        let found = observe();
         self.cluster.network().heal(VICTIM);
         self.cluster.wait_healthy();
         found
@@ -240,7 +240,7 @@ fn glusterfs_keeps_the_same_files() {
     let cluster = Cluster::own("failover_glusterfs", Options::with_servers());
     let mut pool = GlusterPool::start(&cluster);
     pool.create("site", "replica 3");
-    // The default of 42 seconds would only make each look later.
+    // The default of 42 seconds would only delay each read.
     pool.gluster("volume set site network.ping-timeout 5");
     let mounts = [VICTIM, 0].map(|index| pool.mount("site", index, false));
     // The count of messages varies there, so it is only a figure.

@@ -2,7 +2,7 @@
 
 mod compared;
 mod fail_slow;
-mod looks;
+mod reads;
 mod services;
 
 use std::fs;

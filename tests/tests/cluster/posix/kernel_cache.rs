@@ -48,7 +48,7 @@ fn seen(path: &Path) -> Option<(u64, u32)> {
     Some((found.len(), found.mode() & 0o777))
 }
 
-/// One node changes files in one directory, and threads on another node look at them without pause.
+/// One node changes files in one directory, and threads on another node read them without pause.
 #[test]
 fn an_answer_is_never_older_than_its_question() {
     let cluster = Cluster::shared("answers");
@@ -57,7 +57,7 @@ fn an_answer_is_never_older_than_its_question() {
     // For each file, twice the number of its changes. Odd while a change is on its way.
     let changes: [AtomicU64; FILES] = Default::default();
     let (ended, asked) = (AtomicBool::new(false), AtomicU64::new(0));
-    let look = |seed: u64| {
+    let read_files = |seed: u64| {
         let mut place = usize::try_from(seed).unwrap();
         while !ended.load(Ordering::Relaxed) {
             place = (place * 5 + 1) % FILES;
@@ -77,7 +77,7 @@ fn an_answer_is_never_older_than_its_question() {
     };
     let requests = cluster.node(0).io().read_calls;
     std::thread::scope(|scope| {
-        let lookers: Vec<_> = (0..2).map(|seed| scope.spawn(move || look(seed))).collect();
+        let readers: Vec<_> = (0..2).map(|seed| scope.spawn(move || read_files(seed))).collect();
         for _ in 0..brief_or_full(80, 10_000) {
             // The longer nobody changes the directory, the longer the kernel may use an answer.
             std::thread::sleep(Duration::from_millis(seed.random_range(0..3_u64).pow(2) * 100));
@@ -85,7 +85,7 @@ fn an_answer_is_never_older_than_its_question() {
             let step = changes[place].fetch_add(1, Ordering::SeqCst) / 2 + 1;
             change(&there.join(place.to_string()), step);
             changes[place].fetch_add(1, Ordering::SeqCst);
-            if lookers.iter().any(|looker| looker.is_finished()) {
+            if readers.iter().any(|reader| reader.is_finished()) {
                 break;
             }
         }

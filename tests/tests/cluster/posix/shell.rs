@@ -139,9 +139,9 @@ impl ShellComparison<'_> {
                 break;
             }
         }
-        // A look takes the writer's leases away, and commits its changes. So only the round's end has one.
+        // A read takes the writer's leases away, and commits its changes. So only the round's end has one.
         let reader = &nodes[(writer + rng.random_range(1..nodes.len())) % nodes.len()];
-        eprintln!("  {:5.1} s, {} looks", start.elapsed().as_secs_f64(), reader.name);
+        eprintln!("  {:5.1} s, {} reads", start.elapsed().as_secs_f64(), reader.name);
         self.compare(&local, &reader.path(name), LISTING);
         for dir in [releases, local] {
             fs::remove_dir_all(dir).unwrap();

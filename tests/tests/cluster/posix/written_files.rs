@@ -128,13 +128,13 @@ fn the_kernel_caches_the_attributes_and_none_is_stale() {
     wait_for_cached_size(&cluster, &file);
 
     let change_file = || {
-        let look = || _ = file.metadata().unwrap();
+        let stat = || _ = file.metadata().unwrap();
         let writers: [(&str, QueuedWriter); 2] =
             [("libaio", write_with_libaio), ("io_uring", write_with_io_uring)];
         for round in 0..brief_or_full(20, 2000) {
             for (name, write) in writers {
                 let size = file.metadata().unwrap().len();
-                write(&file, if round % 4 == 0 { size } else { 0 }, &look);
+                write(&file, if round % 4 == 0 { size } else { 0 }, &stat);
                 assert_current(&file, name);
             }
 

@@ -164,7 +164,7 @@ impl VolumeRestorer<'_> {
         beside: &mut [StagedVolume],
         notes: &mut Vec<String>,
     ) -> Result<BTreeSet<PathBuf>, BackupError> {
-        // restic may have taken hours, so the first look at the mount is out of date.
+        // restic may have taken hours, so the first check of the mount is out of date.
         let skipped = self.skipped(download.backup)?;
         let top = download.top();
         let mut occupied = download.unwanted.0.clone();

@@ -97,7 +97,7 @@ impl VolumeRestorer<'_> {
         Ok(named.map(|own| own.volume.clone()).collect())
     }
 
-    /// restic may have taken hours, so the first look at the volume is out of date.
+    /// restic may have taken hours, so the first check of the volume is out of date.
     fn part_for(&self, staged: &mut StagedVolume) -> Result<RestorePart, BackupError> {
         let name = staged.name().to_owned();
         let source = staged.source.clone();

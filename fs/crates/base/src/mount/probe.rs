@@ -20,7 +20,7 @@ use super::mount_point;
 /// The result of a check. `None` while it runs.
 type ProbeAnswer = Option<Result<(), String>>;
 
-/// The name of the command that calls [`look`].
+/// The name of the command that calls [`check_mount`].
 pub const COMMAND: &str = "probe-mount";
 /// This program, even if its file was replaced.
 pub const THIS_PROGRAM: &str = "/proc/self/exe";

@@ -59,9 +59,9 @@ impl HostNames {
         let known = hosts.entry(host.to_owned()).or_default();
         let begin = || {
             let (resolver, name) = (Arc::clone(&self.resolver), host.to_owned());
-            let looking = tokio::task::spawn_blocking(move || addresses_of(&*resolver, &name));
+            let lookup = tokio::task::spawn_blocking(move || addresses_of(&*resolver, &name));
             let name = host.to_owned();
-            let found = looking
+            let found = lookup
                 .map(|found| found.unwrap_or_else(|error| Err(NameError::Unknown(name, error.to_string()))));
             found.boxed().shared()
         };

@@ -30,7 +30,7 @@ impl StackNotes {
     pub(super) async fn watch(self: Arc<Self>) {
         loop {
             task::next_round(ROUND_INTERVAL).await;
-            if let Some(seen) = self.look().await {
+            if let Some(seen) = self.read_mounts().await {
                 self.change(|memory| memory.note_round(seen)).await;
             }
         }
@@ -38,11 +38,11 @@ impl StackNotes {
 
     /// The stacks that Docker has now, and those that it had.
     pub(super) async fn known(self: &Arc<Self>) -> Vec<KnownStack> {
-        let seen = self.look().await.unwrap_or_default();
+        let seen = self.read_mounts().await.unwrap_or_default();
         self.change(move |memory| memory.add(&seen)).await
     }
 
-    async fn look(&self) -> Option<StackMounts> {
+    async fn read_mounts(&self) -> Option<StackMounts> {
         // A connection to systemd's socket would start a stopped Docker.
         if !self.docker.is_running() {
             return None;

@@ -96,8 +96,8 @@ async fn no_way_to_destroy_a_source_passes_its_closed_copy() {
                 .await
                 .unwrap(),
         }
-        let look = timeout(PATIENCE, other.getattr(source)).await;
-        drop(look.expect("the change waits for an open file"));
+        let getattr = timeout(PATIENCE, other.getattr(source)).await;
+        drop(getattr.expect("the change waits for an open file"));
         assert_eq!(committed(&cluster, copy).0, 600, "{way}");
     }
 }

@@ -204,7 +204,7 @@ fn each_restore_does_what_its_plan_says() {
     );
     nodes[2].run("systemctl stop viewer");
 
-    // The machine's own look puts the name into the kernel's cache.
+    // The machine's own lookup puts the name into the kernel's cache.
     nodes[1].run(
         "set -e; page=.snapshots/_outside/good/secret/page
          grep good /mnt/cluster/$page; ls -l /mnt/cluster

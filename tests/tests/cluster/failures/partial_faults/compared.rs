@@ -36,14 +36,14 @@ fn count_errors(here: &Path, there: &Path, end: &Path) -> usize {
 
 #[test]
 #[ignore = "needs glusterfs-server"]
-fn no_program_gets_an_error_from_a_cable_beside_looks() {
-    let cluster = Cluster::own("looks_compared", Options::with_servers());
+fn no_program_gets_an_error_from_a_cable_beside_reads() {
+    let cluster = Cluster::own("reads_compared", Options::with_servers());
     let mut pool = GlusterPool::start(&cluster);
-    pool.create("looks", "replica 3");
+    pool.create("reads", "replica 3");
     // Known defect: a silent node loses its session if another daemon is younger than the absence and a quarter more,
     // because that daemon cannot tell which files were opened (docs/design/leases.md). So the daemons age first.
     sleep(Duration::from_secs(8));
-    let gluster = [VICTIM, 0].map(|index| pool.mount("looks", index, false));
+    let gluster = [VICTIM, 0].map(|index| pool.mount("reads", index, false));
     let bramble = [VICTIM, 0].map(|index| cluster.node(index).mount.clone());
     for seconds in [6, 20, 60] {
         let name = format!("cable{seconds}");

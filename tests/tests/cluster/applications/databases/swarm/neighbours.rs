@@ -19,9 +19,9 @@ pub(super) fn failing_on(host: &Host<'_>) -> Vec<String> {
 
 /// Looks at the files of all programs, and changes some. The calls can fail or wait while the host has a fault.
 pub(super) fn visit(host: &Host<'_>) {
-    let looks = format!("ls -lR {TREE}; du -s /mnt/cluster/plain; tail -n 1 {TREE}/logs/*/*");
+    let reads = format!("ls -lR {TREE}; du -s /mnt/cluster/plain; tail -n 1 {TREE}/logs/*/*");
     let change = format!("cd {TREE}/www && date >{0}.new && mv {0}.new {0}", host.name);
-    let _ = host.try_run(&format!("timeout 20 sh -c '{looks}; {change}' >/dev/null"));
+    let _ = host.try_run(&format!("timeout 20 sh -c '{reads}; {change}' >/dev/null"));
 }
 
 pub(super) fn check(host: &Host<'_>) {

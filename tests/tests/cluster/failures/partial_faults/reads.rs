@@ -1,4 +1,4 @@
-//! Other nodes look at the files of a silent node. None of its programs may get an error.
+//! Other nodes read the files of a silent node. None of its programs may get an error.
 
 use std::fs;
 use std::io::Write as _;
@@ -12,9 +12,9 @@ use bramble_tests::{Cluster, assert_in_time, brief_or_full, sh};
 
 use super::{cut_until_suspended, with_links};
 
-const LOOKS: &str = "ls -lR . >/dev/null; du -s .; tail log rows; tar -cf - . | wc -c";
+const READS: &str = "ls -lR . >/dev/null; du -s .; tail log rows; tar -cf - . | wc -c";
 
-fn look_beside_a_pulled_cable(cluster: &Cluster, victim: usize) {
+fn read_beside_a_pulled_cable(cluster: &Cluster, victim: usize) {
     let (node, other) = (cluster.node(victim), cluster.node((victim + 1) % 3));
     let (here, there) = (node.path("site"), other.path("site"));
     fs::create_dir(&here).unwrap();
@@ -28,10 +28,10 @@ fn look_beside_a_pulled_cable(cluster: &Cluster, victim: usize) {
     fs::create_dir(here.join("late")).unwrap();
     cut_until_suspended(cluster, victim);
     let _watcher = Watcher::of([&there]);
-    sh(&there, LOOKS);
+    sh(&there, READS);
     let seen = sh(&there, "ls; cat log");
     scope(|scope| {
-        // These looks want the leases again as soon as the node has taken them back.
+        // These reads want the leases again as soon as the node has taken them back.
         scope.spawn(|| {
             while !is_back.load(Ordering::Relaxed) {
                 sh(&there, "ls -l");
@@ -42,7 +42,7 @@ fn look_beside_a_pulled_cable(cluster: &Cluster, victim: usize) {
         cluster.network().heal(victim);
         let committed = rows.write_all_at(b"row", 0).and_then(|()| rows.sync_all());
         is_back.store(true, Ordering::Relaxed);
-        committed.expect("a look has ended the mount");
+        committed.expect("a read has ended the mount");
     });
     // No fsync has covered these bytes.
     assert_eq!(fs::metadata(there.join("log")).unwrap().len(), 11);
@@ -53,7 +53,7 @@ fn look_beside_a_pulled_cable(cluster: &Cluster, victim: usize) {
     let without_late = seen.trim_start_matches("late\n").trim_end_matches("late");
     assert_eq!(
         without_late, "log\nrows\nsynced ",
-        "a look has missed what was synced"
+        "a read has missed what was synced"
     );
     assert_in_time!(
         seen == "log\nrows\nsynced ",
@@ -62,13 +62,13 @@ fn look_beside_a_pulled_cable(cluster: &Cluster, victim: usize) {
 }
 
 #[test]
-fn looks_cost_a_follower_without_a_cable_nothing() {
+fn reads_cost_a_follower_without_a_cable_nothing() {
     let cluster = with_links("looks_at_follower");
-    look_beside_a_pulled_cable(&cluster, cluster.follower());
+    read_beside_a_pulled_cable(&cluster, cluster.follower());
 }
 
 #[test]
-fn looks_cost_a_leader_without_a_cable_nothing() {
+fn reads_cost_a_leader_without_a_cable_nothing() {
     let cluster = with_links("looks_at_leader");
-    look_beside_a_pulled_cable(&cluster, cluster.leader());
+    read_beside_a_pulled_cable(&cluster, cluster.leader());
 }
