@@ -811,7 +811,7 @@ pub mod volume_request {
         /// A path relative to the mount point. The answer says what a snapshot or a restore of it takes.
         #[prost(string, tag = "18")]
         Locate(::prost::alloc::string::String),
-        /// A list of `PartPlace`. The answer lists the snapshots that have any of these parts.
+        /// A list of `RestoreTarget`. The answer lists the snapshots that have any of these parts.
         #[prost(string, tag = "20")]
         Moments(::prost::alloc::string::String),
         /// The answer is the part of the free space in `df` that a copy must leave, so that no snapshot goes early.

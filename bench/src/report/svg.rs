@@ -73,7 +73,7 @@ impl Plot<'_> {
 
     fn grid(&self, svg: &mut String, x: &Axis, y: &Axis) {
         for value in y.ticks() {
-            let at = y_place(y, value);
+            let at = y_position(y, value);
             let text = escape(&(self.y_text)(value));
             let (right, label, base) = (WIDTH - RIGHT, LEFT - 6.0, at + 3.5);
             let _ = writeln!(
@@ -83,7 +83,7 @@ impl Plot<'_> {
             );
         }
         for value in x.ticks() {
-            let at = x_place(x, value);
+            let at = x_position(x, value);
             let (bottom, base) = (HEIGHT - BOTTOM, HEIGHT - BOTTOM + 14.0);
             let text = plain(value);
             let _ = writeln!(
@@ -107,7 +107,7 @@ fn draw(svg: &mut String, line: &Line, x: &Axis, y: &Axis, y_text: fn(f64) -> St
     let path: String = line
         .points
         .iter()
-        .map(|point| format!("{:.1},{:.1} ", x_place(x, point.0), y_place(y, point.1)))
+        .map(|point| format!("{:.1},{:.1} ", x_position(x, point.0), y_position(y, point.1)))
         .collect();
     let _ = writeln!(
         svg,
@@ -121,8 +121,8 @@ fn draw(svg: &mut String, line: &Line, x: &Axis, y: &Axis, y_text: fn(f64) -> St
         let _ = writeln!(
             svg,
             "<circle class=\"c{colour}\" cx=\"{:.1}\" cy=\"{:.1}\" r=\"2\"><title>{}: {} at {}</title></circle>",
-            x_place(x, *at),
-            y_place(y, *value),
+            x_position(x, *at),
+            y_position(y, *value),
             escape(&line.label),
             escape(&y_text(*value)),
             plain(*at)
@@ -130,12 +130,12 @@ fn draw(svg: &mut String, line: &Line, x: &Axis, y: &Axis, y_text: fn(f64) -> St
     }
 }
 
-fn x_place(axis: &Axis, value: f64) -> f64 {
-    LEFT + axis.place(value) * (WIDTH - LEFT - RIGHT)
+fn x_position(axis: &Axis, value: f64) -> f64 {
+    LEFT + axis.position(value) * (WIDTH - LEFT - RIGHT)
 }
 
-fn y_place(axis: &Axis, value: f64) -> f64 {
-    HEIGHT - BOTTOM - axis.place(value) * (HEIGHT - TOP - BOTTOM)
+fn y_position(axis: &Axis, value: f64) -> f64 {
+    HEIGHT - BOTTOM - axis.position(value) * (HEIGHT - TOP - BOTTOM)
 }
 
 struct Axis {
@@ -161,7 +161,7 @@ impl Axis {
     }
 
     /// Position of a value on the axis, from 0 to 1.
-    fn place(&self, value: f64) -> f64 {
+    fn position(&self, value: f64) -> f64 {
         let value = match self.scale {
             Scale::Linear => value,
             Scale::Log => value.max(1e-9).log10(),
@@ -226,8 +226,8 @@ mod tests {
             assert!(round_up(max) >= max && round_up(max) <= max * 1.7, "{max}");
         }
         let axis = Axis::new(Scale::Percentile, [1.0, 99.9].into_iter());
-        assert!((axis.place(99.9) - 1.0).abs() < 1e-9);
-        assert!((axis.place(90.0) - 1.0 / 3.0).abs() < 1e-9);
+        assert!((axis.position(99.9) - 1.0).abs() < 1e-9);
+        assert!((axis.position(90.0) - 1.0 / 3.0).abs() < 1e-9);
         assert_eq!(axis.ticks(), [0.0, 50.0, 90.0, 99.0, 99.9]);
         let axis = Axis::new(Scale::Log, [2e4, 3e6].into_iter());
         assert_eq!(axis.ticks().len(), 4);

@@ -311,7 +311,7 @@ mod tests {
         let claims = ["data", "db-0-scratch"]
             .map(|name| (("shop".into(), name.into()), "volume"))
             .into();
-        for (place, value, moves) in [
+        for (pointer, value, moves) in [
             ("/status/phase", json!("Pending"), true),
             ("/status/phase", json!("Succeeded"), false),
             ("/metadata/namespace", json!("other"), false),
@@ -339,11 +339,11 @@ mod tests {
                 },
                 "status": { "phase": "Running" },
             });
-            *pod.pointer_mut(place).unwrap() = value;
+            *pod.pointer_mut(pointer).unwrap() = value;
             assert_eq!(
                 must_move(&serde_json::from_value(pod).unwrap(), &claims),
                 moves,
-                "{place}"
+                "{pointer}"
             );
         }
     }

@@ -92,14 +92,14 @@ fn confirmed() -> Result<bool> {
 /// Takes the path of a store, or that of the card or the disk that has it.
 fn find_store(given: &Path) -> Result<PathBuf> {
     let mut usual = Path::new(DEFAULT_STORE).components();
-    let mut places = vec![given.to_owned()];
+    let mut candidates = vec![given.to_owned()];
     while usual.next().is_some() {
-        places.push(given.join(&usual));
+        candidates.push(given.join(&usual));
     }
     // Any other error is reported when the store is opened.
-    let found = places
+    let found = candidates
         .into_iter()
-        .find(|place| !matches!(place.join("identity").try_exists(), Ok(false)));
+        .find(|candidate| !matches!(candidate.join("identity").try_exists(), Ok(false)));
     found.ok_or_else(|| {
         anyhow!(
             "there is no store at {0}. A store is the directory with the file `identity`: \

@@ -9,7 +9,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use bramble_base::human::{human_list, printable};
 use bramble_proto::PathUsersRequest;
 use bramble_proto::volume_request::Action;
-use bramble_volumes::{PartPlace, VolumeList};
+use bramble_volumes::{RestoreTarget, VolumeList};
 use raftstore::meta::{OUTSIDE_NAME, VOLUMES_DIRECTORY};
 
 pub(super) use self::stack::SiteMount;
@@ -42,7 +42,7 @@ pub(super) struct Site<'a> {
     pub(super) stack: Option<String>,
     /// Only the nodes remember the stack.
     pub(super) is_removed: bool,
-    pub(super) places: Vec<PartPlace>,
+    pub(super) targets: Vec<RestoreTarget>,
     /// Each as a command takes it.
     pub(super) stays: Vec<(String, StayReason)>,
     /// What else the plan must say, in whole sentences.
@@ -63,7 +63,7 @@ impl<'a> Site<'a> {
             mount,
             stack: None,
             is_removed: false,
-            places: Vec::new(),
+            targets: Vec::new(),
             stays: Vec::new(),
             remarks: Vec::new(),
             obstacles: Vec::new(),
@@ -74,7 +74,7 @@ impl<'a> Site<'a> {
     /// A name with a slash is a path.
     pub(super) fn of_names(store: &'a Path, names: &[String]) -> Result<Self> {
         let mut site = Self::empty(store)?;
-        let mut places = BTreeSet::new();
+        let mut targets = BTreeSet::new();
         for name in names {
             ensure!(
                 name != OUTSIDE_NAME,
@@ -82,19 +82,19 @@ impl<'a> Site<'a> {
                 site.mount.display()
             );
             if name.contains('/') {
-                places.insert(site.place_named(Path::new(name))?);
+                targets.insert(site.target_named(Path::new(name))?);
             } else {
-                places.insert(PartPlace::Volume(name.clone()));
+                targets.insert(RestoreTarget::Volume(name.clone()));
             }
         }
 
-        let places = stack::without_inner(&places, &site);
-        site.obstacles = stack::divided(&places, &site);
-        site.places = places.into_iter().collect();
+        let targets = stack::without_inner(&targets, &site);
+        site.obstacles = stack::divided(&targets, &site);
+        site.targets = targets.into_iter().collect();
         Ok(site)
     }
 
-    fn place_named(&self, given: &Path) -> Result<PartPlace> {
+    fn target_named(&self, given: &Path) -> Result<RestoreTarget> {
         let path = super::undelete::resolve(given, &self.mount)?;
         let inside = path.strip_prefix(&self.mount);
         let inside = inside.map_err(|_| {
@@ -108,11 +108,11 @@ impl<'a> Site<'a> {
         // The administrator has named a link that leads elsewhere, so that link goes back.
         let inside = self.follow_links(inside).unwrap_or_else(|| inside.into());
         match self.locate(&inside)? {
-            Some(place) if self.path_of(&place) == inside => Ok(place),
-            Some(place) => bail!(
+            Some(target) if self.path_of(&target) == inside => Ok(target),
+            Some(target) => bail!(
                 "{} is part of {}, which goes back only as a whole: name that, or use `bramble undelete`. Nothing was changed",
                 path.display(),
-                self.mount.join(self.path_of(&place)).display()
+                self.mount.join(self.path_of(&target)).display()
             ),
             None => bail!(
                 "{} contains volumes, quotas or snapshots: name the directories in it. Nothing was changed",
@@ -122,8 +122,8 @@ impl<'a> Site<'a> {
     }
 
     /// The volume or the plain directory at `path`, if the daemon can replace it as a whole.
-    pub(super) fn whole_part(&self, path: &Path) -> Result<Option<PartPlace>> {
-        Ok(self.locate(path)?.filter(|place| self.path_of(place) == path))
+    pub(super) fn whole_part(&self, path: &Path) -> Result<Option<RestoreTarget>> {
+        Ok(self.locate(path)?.filter(|target| self.path_of(target) == path))
     }
 
     /// A stack of Swarm, or a project of Compose.
@@ -173,51 +173,53 @@ impl<'a> Site<'a> {
             ));
         }
         site.stack = Some(name.into());
-        site.places = parts.places.into_iter().collect();
+        site.targets = parts.targets.into_iter().collect();
         site.obstacles = parts.obstacles.into_iter().collect();
         Ok(site)
     }
 
-    /// Takes a place out of the restore.
-    pub(super) fn leave(&mut self, place: &PartPlace, reason: StayReason) {
-        self.stays.push((self.name_of(place), reason));
-        self.places.retain(|other| other != place);
+    /// Takes a target out of the restore.
+    pub(super) fn leave(&mut self, target: &RestoreTarget, reason: StayReason) {
+        self.stays.push((self.name_of(target), reason));
+        self.targets.retain(|other| other != target);
     }
 
     /// For a restore from backups that lack the `ignored` paths.
     pub(super) fn leave_ignored(&mut self, ignored: &[String]) {
-        for place in self.places.clone() {
-            let PartPlace::Plain(own) = &place else { continue };
+        for target in self.targets.clone() {
+            let RestoreTarget::Plain(own) = &target else {
+                continue;
+            };
             if ignored.iter().any(|path| Path::new(own).starts_with(path)) {
                 if self.stack.is_some() {
-                    self.leave(&place, StayReason::Ignored);
+                    self.leave(&target, StayReason::Ignored);
                 } else {
-                    self.note_unsaved(place);
+                    self.note_unsaved(target);
                 }
             } else if let Some(path) = ignored.iter().find(|path| Path::new(path).starts_with(own)) {
                 let path = path.into();
-                self.obstacles.push(Obstacle::Ignored { place, path });
+                self.obstacles.push(Obstacle::Ignored { target, path });
             }
         }
     }
 
-    /// The backup lacks the place. It cannot tell whether that is new, or had another name.
-    pub(super) fn note_unsaved(&mut self, place: PartPlace) {
-        self.obstacles.push(Obstacle::Unsaved(place));
+    /// The backup lacks the target. It cannot tell whether that is new, or had another name.
+    pub(super) fn note_unsaved(&mut self, target: RestoreTarget) {
+        self.obstacles.push(Obstacle::Unsaved(target));
     }
 
     /// For a restore from a backup of the plain files, which lacks the directory `path` of a volume that is gone.
     pub(super) fn note_former_volume(&mut self, volume: &str, path: &str) {
-        if let Some(place) = self.plain_place_with(path).cloned() {
+        if let Some(target) = self.plain_target_with(path).cloned() {
             let volume = volume.into();
-            self.obstacles.push(Obstacle::FormerVolume { place, volume });
+            self.obstacles.push(Obstacle::FormerVolume { target, volume });
         }
     }
 
     /// No snapshot or backup of a plain directory has the volumes in it. Says so for those that have been removed.
     pub(super) fn remark_removed_volumes(&mut self) {
         for (volume, path) in &self.list.removed_paths {
-            if self.plain_place_with(path).is_some() {
+            if self.plain_target_with(path).is_some() {
                 self.remarks.push(format!(
                     "WARNING: {} was the volume {volume}. If it is missing afterwards, `bramble volume restore {volume}` brings it back.",
                     self.shown_path(Path::new(path))
@@ -226,10 +228,9 @@ impl<'a> Site<'a> {
         }
     }
 
-    fn plain_place_with(&self, path: &str) -> Option<&PartPlace> {
-        let has_path =
-            |place: &&PartPlace| matches!(place, PartPlace::Plain(top) if Path::new(path).starts_with(top));
-        self.places.iter().find(has_path)
+    fn plain_target_with(&self, path: &str) -> Option<&RestoreTarget> {
+        let has_path = |target: &&RestoreTarget| matches!(target, RestoreTarget::Plain(top) if Path::new(path).starts_with(top));
+        self.targets.iter().find(has_path)
     }
 
     /// Fails unless the site can go back as a whole. `command_for` turns names into the command that restores them.
@@ -242,17 +243,17 @@ impl<'a> Site<'a> {
         for obstacle in &self.obstacles {
             text += &format!("\n- {}.", self.describe(obstacle));
         }
-        let is_blocked = |place: &PartPlace| {
+        let is_blocked = |target: &RestoreTarget| {
             self.obstacles.iter().any(|obstacle| match obstacle {
-                Obstacle::Shared { place: other, .. }
-                | Obstacle::Ignored { place: other, .. }
-                | Obstacle::FormerVolume { place: other, .. } => other == place,
-                Obstacle::Unsaved(other) => other == place,
-                Obstacle::Divided(path) => *path == self.path_of(place),
+                Obstacle::Shared { target: other, .. }
+                | Obstacle::Ignored { target: other, .. }
+                | Obstacle::FormerVolume { target: other, .. } => other == target,
+                Obstacle::Unsaved(other) => other == target,
+                Obstacle::Divided(path) => *path == self.path_of(target),
                 _ => false,
             })
         };
-        let free: Vec<_> = self.places.iter().filter(|place| !is_blocked(place)).collect();
+        let free: Vec<_> = self.targets.iter().filter(|target| !is_blocked(target)).collect();
         if !free.is_empty() {
             text += &format!(
                 "\nThis restores only the other parts: {}",
@@ -278,72 +279,72 @@ impl<'a> Site<'a> {
                 "{} contains volumes, quotas or snapshots. Name the directories in it",
                 self.shown_path(path)
             ),
-            Obstacle::Shared { place, stack } => {
+            Obstacle::Shared { target, stack } => {
                 format!(
                     "The stack {} writes to {}, too. Mount that with `:ro` where it is only read",
                     printable(stack),
-                    self.name_of(place)
+                    self.name_of(target)
                 )
             }
-            Obstacle::Unsaved(place) => format!(
+            Obstacle::Unsaved(target) => format!(
                 "The backup lacks {}: that is newer, had another name, or is ignored",
-                self.name_of(place)
+                self.name_of(target)
             ),
-            Obstacle::FormerVolume { place, volume } => format!(
+            Obstacle::FormerVolume { target, volume } => format!(
                 "{} contained the volume {volume}, which has its own backup. Name that and the other directories in it",
-                self.name_of(place)
+                self.name_of(target)
             ),
             Obstacle::Template(source) => format!(
                 "No container tells what {} stands for. Name these volumes or directories",
                 printable(source)
             ),
-            Obstacle::Ignored { place, path } => format!(
+            Obstacle::Ignored { target, path } => format!(
                 "{} contains {}, which no backup has. Name the other directories in it",
-                self.name_of(place),
+                self.name_of(target),
                 self.shown_path(path)
             ),
         }
     }
 
     /// As a shell takes them.
-    pub(super) fn arguments<'p>(&self, places: impl IntoIterator<Item = &'p PartPlace>) -> String {
-        let names: Vec<_> = places
+    pub(super) fn arguments<'p>(&self, targets: impl IntoIterator<Item = &'p RestoreTarget>) -> String {
+        let names: Vec<_> = targets
             .into_iter()
-            .map(|place| shell_word(&self.name_of(place)))
+            .map(|target| shell_word(&self.name_of(target)))
             .collect();
         names.join(" ")
     }
 
     /// Relative to the mount point.
-    pub(super) fn path_of(&self, place: &PartPlace) -> PathBuf {
-        match place {
-            PartPlace::Plain(path) => path.into(),
-            PartPlace::Volume(name) => self
+    pub(super) fn path_of(&self, target: &RestoreTarget) -> PathBuf {
+        match target {
+            RestoreTarget::Plain(path) => path.into(),
+            RestoreTarget::Volume(name) => self
                 .list
                 .directory_of(name)
                 .map_or_else(|| Path::new(VOLUMES_DIRECTORY).join(name), PathBuf::from),
         }
     }
 
-    pub(super) fn exists(&self, place: &PartPlace) -> bool {
-        match place {
-            PartPlace::Plain(path) => self.mount.join(path).symlink_metadata().is_ok(),
+    pub(super) fn exists(&self, target: &RestoreTarget) -> bool {
+        match target {
+            RestoreTarget::Plain(path) => self.mount.join(path).symlink_metadata().is_ok(),
             // A moved volume has no path.
-            PartPlace::Volume(name) => self.list.volumes.iter().any(|volume| volume.name == *name),
+            RestoreTarget::Volume(name) => self.list.volumes.iter().any(|volume| volume.name == *name),
         }
     }
 
     /// An empty directory has none.
-    pub(super) fn has_files(&self, place: &PartPlace) -> bool {
-        let entries = self.mount.join(self.path_of(place)).read_dir();
-        self.exists(place) && !entries.is_ok_and(|mut entries| entries.next().is_none())
+    pub(super) fn has_files(&self, target: &RestoreTarget) -> bool {
+        let entries = self.mount.join(self.path_of(target)).read_dir();
+        self.exists(target) && !entries.is_ok_and(|mut entries| entries.next().is_none())
     }
 
     /// As a command takes it.
-    pub(super) fn name_of(&self, place: &PartPlace) -> String {
-        match place {
-            PartPlace::Plain(path) => self.shown_path(Path::new(path)),
-            PartPlace::Volume(name) => name.clone(),
+    pub(super) fn name_of(&self, target: &RestoreTarget) -> String {
+        match target {
+            RestoreTarget::Plain(path) => self.shown_path(Path::new(path)),
+            RestoreTarget::Volume(name) => name.clone(),
         }
     }
 
@@ -353,7 +354,7 @@ impl<'a> Site<'a> {
 
     /// The names under which the parts have their snapshots and backups. They cover the obstacles in the tree, too.
     pub(super) fn volumes(&self) -> Vec<&str> {
-        let mut names: BTreeSet<_> = self.places.iter().map(PartPlace::volume).collect();
+        let mut names: BTreeSet<_> = self.targets.iter().map(RestoreTarget::volume).collect();
         for obstacle in &self.obstacles {
             match obstacle {
                 Obstacle::Inside { whole, .. } => _ = names.insert(whole.volume()),
@@ -373,12 +374,12 @@ impl<'a> Site<'a> {
         names.into_iter().collect()
     }
 
-    /// Whether the mount shows one of the places, or a part of one.
+    /// Whether the mount shows one of the targets, or a part of one.
     pub(super) fn is_used_by(&self, mount: &SiteMount) -> bool {
         let is_in_place = |path: &PathBuf| {
-            self.places
+            self.targets
                 .iter()
-                .any(|place| path.starts_with(self.path_of(place)))
+                .any(|target| path.starts_with(self.path_of(target)))
         };
         mount.path.as_ref().is_some_and(is_in_place)
     }
@@ -402,11 +403,11 @@ impl TreeFacts for Site<'_> {
         volumes.any(|volume| volume.name == name && !volume.is_hidden_from_docker())
     }
 
-    fn path_of(&self, place: &PartPlace) -> PathBuf {
-        Site::path_of(self, place)
+    fn path_of(&self, target: &RestoreTarget) -> PathBuf {
+        Site::path_of(self, target)
     }
 
-    fn locate(&self, path: &Path) -> Result<Option<PartPlace>> {
+    fn locate(&self, path: &Path) -> Result<Option<RestoreTarget>> {
         ask_volumes(self.store, Action::Locate(path.to_string_lossy().into()))
     }
 

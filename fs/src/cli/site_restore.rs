@@ -19,7 +19,7 @@ use bramble_base::human::{human_list, parse};
 use bramble_proto::VolumeRestore;
 use bramble_proto::admin_client::AdminClient;
 use bramble_proto::volume_request::Action;
-use bramble_volumes::{PartPlace, PartVersion, RestorePart, Restored, VolumeList};
+use bramble_volumes::{PartVersion, RestorePart, RestoreTarget, Restored, VolumeList};
 use raftstore::clock::{Clock as _, SystemClock};
 use raftstore::disk::{Disk as _, RealDisk};
 use tonic::transport::Channel;
@@ -55,12 +55,12 @@ impl<'a> SiteRestore<'a> {
         let before = SiteUsers::of(site)?;
         let plan = RestorePlan {
             point,
-            parts: site.places.iter().map(|place| site.name_of(place)).collect(),
-            has_files: site.places.iter().any(|place| site.has_files(place)),
+            parts: site.targets.iter().map(|target| site.name_of(target)).collect(),
+            has_files: site.targets.iter().any(|target| site.has_files(target)),
             has_plain_parts: site
-                .places
+                .targets
                 .iter()
-                .any(|place| matches!(place, PartPlace::Plain(_))),
+                .any(|target| matches!(target, RestoreTarget::Plain(_))),
             stays: &site.stays,
             remarks: &site.remarks,
             users: &before,
@@ -78,7 +78,7 @@ impl<'a> SiteRestore<'a> {
         Ok(Self { site, before })
     }
 
-    /// Replaces each place with its version in a snapshot.
+    /// Replaces each target with its version in a snapshot.
     pub(super) fn replace(&mut self, versions: &[PartVersion]) -> CommandResult {
         let site = self.site;
         let has_files = versions.iter().any(|version| !version.is_directory);
@@ -89,9 +89,9 @@ impl<'a> SiteRestore<'a> {
         let files = PathCopier::new()?;
 
         let mut parts = Vec::new();
-        for (place, version) in site.places.iter().zip(versions) {
-            parts.push(match place {
-                PartPlace::Plain(path) if !version.is_directory => {
+        for (target, version) in site.targets.iter().zip(versions) {
+            parts.push(match target {
+                RestoreTarget::Plain(path) if !version.is_directory => {
                     let from = format!("{staging}/{}", parts.len());
                     std::fs::create_dir_all(site.mount.join(&staging))
                         .cannot("create", site.mount.join(&staging))?;
@@ -103,11 +103,11 @@ impl<'a> SiteRestore<'a> {
                         from,
                     }
                 }
-                _ => RestorePart::Tree(place.clone(), version.source.clone()),
+                _ => RestorePart::Tree(target.clone(), version.source.clone()),
             });
         }
-        for (place, version) in site.places.iter().zip(versions) {
-            if let PartPlace::Plain(path) = place {
+        for (target, version) in site.targets.iter().zip(versions) {
+            if let RestoreTarget::Plain(path) = target {
                 let saved = site.mount.join(version.source.mounted_path());
                 files.copy_parents(&saved, &site.mount.join(path))?;
             }
@@ -122,11 +122,11 @@ impl<'a> SiteRestore<'a> {
         swapped
     }
 
-    /// Puts one staged part into each place, and says how to undo that.
+    /// Puts one staged part into each target, and says how to undo that.
     pub(super) fn swap(&mut self, parts: &[RestorePart]) -> CommandResult {
         let site = self.site;
         self.check_again()?;
-        let existing = Vec::from_iter(site.places.iter().filter(|place| site.exists(place)));
+        let existing = Vec::from_iter(site.targets.iter().filter(|target| site.exists(target)));
 
         let action = Action::Restore(VolumeRestore {
             json: serde_json::to_string(parts)?,
@@ -140,14 +140,16 @@ impl<'a> SiteRestore<'a> {
         let Restored { undo_snapshot } = parse_answer(&answer?)?;
 
         let list: VolumeList = ask_volumes(site.store, Action::List(Default::default()))?;
-        for place in &site.places {
-            match place {
-                PartPlace::Volume(name) => println!("{name}: {}", list.directory_of(name).unwrap_or("moved")),
-                PartPlace::Plain(_) => println!("{}: restored", site.name_of(place)),
+        for target in &site.targets {
+            match target {
+                RestoreTarget::Volume(name) => {
+                    println!("{name}: {}", list.directory_of(name).unwrap_or("moved"))
+                }
+                RestoreTarget::Plain(_) => println!("{}: restored", site.name_of(target)),
             }
         }
         if let Some(snapshot) = undo_snapshot {
-            let has_all_parts = existing.len() == site.places.len()
+            let has_all_parts = existing.len() == site.targets.len()
                 && site
                     .stays
                     .iter()

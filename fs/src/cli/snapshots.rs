@@ -8,7 +8,7 @@ use anyhow::{Result, bail, ensure};
 use bramble_base::human::moment::WantedMoment;
 use bramble_proto::VolumeSnapshot;
 use bramble_proto::volume_request::Action;
-use bramble_volumes::{BACKUP_SNAPSHOT_NAME, PartPlace, TakenSnapshots, VolumeList};
+use bramble_volumes::{BACKUP_SNAPSHOT_NAME, RestoreTarget, TakenSnapshots, VolumeList};
 use clap::Args;
 use raftstore::meta::OUTSIDE_NAME;
 
@@ -174,15 +174,15 @@ pub(super) fn restore(args: &SnapshotRestoreArgs) -> CommandResult {
     let absent: Vec<_> = moment
         .absent
         .iter()
-        .map(|index| site.places[*index].clone())
+        .map(|index| site.targets[*index].clone())
         .collect();
-    for place in &absent {
-        let reason = if moment.is_removal() && matches!(place, PartPlace::Plain(_)) {
+    for target in &absent {
+        let reason = if moment.is_removal() && matches!(target, RestoreTarget::Plain(_)) {
             StayReason::Unremoved
         } else {
             StayReason::Newer
         };
-        site.leave(place, reason);
+        site.leave(target, reason);
     }
     site.remark_removed_volumes();
 

@@ -14,7 +14,7 @@ use bramble_base::human::progress::ProgressMeter;
 use bramble_base::human::{human_bytes, human_table};
 use bramble_proto::VolumeList as ListRequest;
 use bramble_proto::volume_request::Action;
-use bramble_volumes::{PartPlace, PartVersion, RestorePart, RestoreSource};
+use bramble_volumes::{PartVersion, RestorePart, RestoreSource, RestoreTarget};
 use clap::Args;
 use parking_lot::Mutex;
 use raftstore::clock::SystemClock;
@@ -268,7 +268,7 @@ impl UndeleteArgs {
                 site.shown_path(Path::new(path))
             );
         }
-        site.places = vec![whole.clone().unwrap_or_else(|| PartPlace::Plain(path.into()))];
+        site.targets = vec![whole.clone().unwrap_or_else(|| RestoreTarget::Plain(path.into()))];
         site.remark_removed_volumes();
         if source.backup.is_some() {
             for ignored in search.ignored_inside() {

@@ -9,7 +9,7 @@ use bramble_base::human::parse::keyword;
 use bramble_proto::volume_request::Action;
 use bramble_proto::{QuotaSet, VolumeCreate, VolumeList as ListRequest, VolumeRemove, VolumeSet};
 use bramble_volumes::{
-    ALL_VOLUMES_OPTION, MissedNode, PartPlace, Removal, SiteMoment, VolumeList, VolumeStatus,
+    ALL_VOLUMES_OPTION, MissedNode, Removal, RestoreTarget, SiteMoment, VolumeList, VolumeStatus,
 };
 use raftstore::meta::{OUTSIDE_NAME, Project};
 
@@ -156,8 +156,8 @@ fn remove_with_snapshots(
         remove(store, &format!("{name}@{}", snapshot.name), Removal::default())?;
     }
     if let Some(directory) = before.directory_of(name).filter(|_| kept.is_none()) {
-        let places = serde_json::to_string(&[PartPlace::Plain(directory.into())])?;
-        let moments: Vec<SiteMoment> = ask_volumes(store, Action::Moments(places))?;
+        let targets = serde_json::to_string(&[RestoreTarget::Plain(directory.into())])?;
+        let moments: Vec<SiteMoment> = ask_volumes(store, Action::Moments(targets))?;
         for SiteMoment { name, .. } in moments {
             eprintln!(
                 "WARNING: an older snapshot still has the files of {directory}. `bramble volume rm /@{name}` deletes it."

@@ -23,7 +23,7 @@ pub fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// Whether the device has failed at this place of a file, so that the data there is lost.
+/// Whether the device has failed at this offset of a file, so that the data there is lost.
 #[must_use]
 pub fn is_unreadable(error: &io::Error) -> bool {
     let code = error.raw_os_error();

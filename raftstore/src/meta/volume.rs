@@ -502,7 +502,7 @@ pub enum VolumeError {
     BadOption(String),
     /// The directory cannot become a volume or get a quota.
     #[error("{0}")]
-    BadPlace(String),
+    BadLocation(String),
     /// The operation would touch more rows or bytes than allowed.
     #[error(
         "the tree is too large for one step: its files, names, extents and attributes come to more than {TREE_ROWS_MAX}, or \

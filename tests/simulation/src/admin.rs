@@ -9,7 +9,7 @@ use bramble_proto::{
     VolumeRequest, VolumeRestore, VolumeSet, VolumeSnapshot, volume_request,
 };
 use bramble_tests::status::Status;
-use bramble_volumes::{ALL_VOLUMES_OPTION, PartPlace, RestorePart, RestoreSource};
+use bramble_volumes::{ALL_VOLUMES_OPTION, RestorePart, RestoreSource, RestoreTarget};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::net::UnixStream;
@@ -148,13 +148,13 @@ pub fn snapshot(volumes: &[&str], name: &str) -> VolumeSnapshot {
 /// A part with a slash in front is a plain directory.
 pub fn restore(parts: &[&str], snapshot: &str) -> volume_request::Action {
     let part = |name: &&str| {
-        let (place, path) = match name.strip_prefix('/') {
-            Some(path) => (PartPlace::Plain(path.into()), path.into()),
-            None => (PartPlace::Volume((*name).into()), String::new()),
+        let (target, path) = match name.strip_prefix('/') {
+            Some(path) => (RestoreTarget::Plain(path.into()), path.into()),
+            None => (RestoreTarget::Volume((*name).into()), String::new()),
         };
-        let (volume, snapshot) = (place.volume().into(), snapshot.into());
+        let (volume, snapshot) = (target.volume().into(), snapshot.into());
         RestorePart::Tree(
-            place,
+            target,
             RestoreSource {
                 volume,
                 snapshot,

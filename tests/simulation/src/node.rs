@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bramble_daemon::embedded::{
-    DaemonExit, KeptDescriptors, StopRequest, StorePlace, Tuning, is_continuable, new_mount_log,
+    DaemonExit, KeptDescriptors, StopRequest, StoreLocation, Tuning, is_continuable, new_mount_log,
 };
 use bramble_tests::consistency::history::now_us;
 use bramble_tests::status::Status;
@@ -128,13 +128,13 @@ impl Node {
         SocketAddr::new(os::host_address(self.host), PORT)
     }
 
-    pub fn store(&self) -> StorePlace {
+    pub fn store(&self) -> StoreLocation {
         let path = Path::new(STORE_PATH);
         self.device
             .contents()
             .create_dir_all(path.parent().unwrap())
             .unwrap();
-        StorePlace {
+        StoreLocation {
             disk: Arc::new(self.device.clone()),
             memory: Arc::new(self.state().memory.clone()),
             path: path.into(),

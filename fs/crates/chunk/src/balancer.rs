@@ -176,9 +176,9 @@ impl BalancerState {
         let are_syncs_likely = self.are_syncs_likely(applied, now);
         let queue = self.queue(among.nearest, now);
         let estimate = queue.estimate(work_bytes(len), now);
-        // Read-ahead always has one place here. Otherwise random readers could starve a sequential one.
-        let has_own_place = urgency == Urgency::Ahead && queue.ahead_reads == 0;
-        let accepts = has_own_place || queue.reads == 0 || queue.has_room(estimate);
+        // Read-ahead always has one slot here. Otherwise random readers could starve a sequential one.
+        let has_own_slot = urgency == Urgency::Ahead && queue.ahead_reads == 0;
+        let accepts = has_own_slot || queue.reads == 0 || queue.has_room(estimate);
         // A remote read costs processor time on two nodes, so it must be clearly faster.
         let mut best = accepts.then_some((estimate * 3 / 4, among.nearest));
         for &node in &among.others {

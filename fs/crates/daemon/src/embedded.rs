@@ -35,7 +35,7 @@ pub use bramble_fuse::notify_process::{COMMAND as NOTIFY_COMMAND, serve_socket a
 pub type SetupError = Box<dyn Error + Send + Sync>;
 
 /// A store, and the device that holds it.
-pub struct StorePlace {
+pub struct StoreLocation {
     pub disk: Arc<dyn Disk>,
     /// Holds what a real machine has in /run.
     pub memory: Arc<dyn Disk>,
@@ -59,7 +59,7 @@ pub struct DaemonExit {
     pub keeps_mount: bool,
 }
 
-impl StorePlace {
+impl StoreLocation {
     /// As `bramble init`. `config` is the text of `config.json`.
     pub fn init(self, config: &str) -> Result<(), SetupError> {
         let config = serde_json::from_str(config)?;

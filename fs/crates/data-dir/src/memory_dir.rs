@@ -56,9 +56,9 @@ impl MemoryDir {
         Self::below(Path::new(RUN_DIR), store)
     }
 
-    pub(crate) fn below(place: &Path, store: &Path) -> Self {
+    pub(crate) fn below(directory: &Path, store: &Path) -> Self {
         let store = std::path::absolute(store).unwrap_or_else(|_| store.to_owned());
-        let copies = Layout::new(Arc::new(RealDisk), &place.join(key(&store)));
+        let copies = Layout::new(Arc::new(RealDisk), &directory.join(key(&store)));
         Self {
             store: Layout::new(Arc::new(RealDisk), &store),
             copies,

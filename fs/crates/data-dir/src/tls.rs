@@ -434,9 +434,9 @@ fn base64(bytes: &[u8]) -> String {
     for group in bytes.chunks(3) {
         let word =
             group.iter().fold(0u32, |word, byte| word << 8 | u32::from(*byte)) << (8 * (3 - group.len()));
-        for place in 0..4 {
-            let digit = (word >> (18 - 6 * place)) & 63;
-            text.push(if place <= group.len() {
+        for position in 0..4 {
+            let digit = (word >> (18 - 6 * position)) & 63;
+            text.push(if position <= group.len() {
                 char::from(ALPHABET[digit as usize])
             } else {
                 '='

@@ -500,7 +500,7 @@ impl Drop for ActiveHolder {
     }
 }
 
-/// A place in the queue. Dropping it leaves the queue.
+/// A position in the queue. Dropping it leaves the queue.
 #[must_use]
 pub(super) struct Waiting {
     id: u64,

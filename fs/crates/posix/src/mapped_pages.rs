@@ -104,8 +104,8 @@ impl MappedPages {
             return std::iter::once(0..data.len()).collect();
         }
         let is_changed = |at: usize| {
-            let place = offset + at as u64;
-            !old.iter().any(|old| old.at(place) == Some(data[at]))
+            let position = offset + at as u64;
+            !old.iter().any(|old| old.at(position) == Some(data[at]))
         };
         let mut parts: Vec<Range<usize>> = Vec::new();
         for at in (0..data.len()).filter(|at| is_changed(*at)) {
@@ -138,9 +138,9 @@ impl ActiveWrite {
 }
 
 impl OldBytes {
-    fn at(&self, place: u64) -> Option<u8> {
-        let from_start = usize::try_from(place.wrapping_sub(self.range.start)).unwrap_or(usize::MAX);
-        let is_inside = self.range.contains(&place);
+    fn at(&self, position: u64) -> Option<u8> {
+        let from_start = usize::try_from(position.wrapping_sub(self.range.start)).unwrap_or(usize::MAX);
+        let is_inside = self.range.contains(&position);
         is_inside.then(|| self.bytes.get(from_start).copied().unwrap_or(0))
     }
 }

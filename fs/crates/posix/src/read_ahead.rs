@@ -114,7 +114,7 @@ impl ReadStreams {
         let all = self.by_number.iter_mut();
         let near =
             all.filter(|(_, stream)| stream.ino == ino && stream.passed.end.abs_diff(read.start) <= slack);
-        // A scan passes the places of single reads, such as the inner pages of a tree. It must keep its own spans.
+        // A scan passes the offsets of single reads, such as the inner pages of a tree. It must keep its own spans.
         near.max_by_key(|(_, stream)| stream.passed.end - stream.passed.start)
     }
 

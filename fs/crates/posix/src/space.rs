@@ -114,7 +114,7 @@ impl Vfs {
         }
     }
 
-    /// Copies a range to another file or to another place in the same file. A large one shares its chunks, and so
+    /// Copies a range to another file or to another offset in the same file. A large one shares its chunks, and so
     /// does each one out of a snapshot. Returns the number of bytes, which is less than `len` at the end of the source.
     pub async fn copy_range(
         &self,

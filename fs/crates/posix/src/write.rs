@@ -110,7 +110,7 @@ impl Vfs {
         session: CallSession,
         request: WriteRequest,
     ) -> Result<(Written, Inode), FsError> {
-        let at = place(&request);
+        let at = write_position(&request);
         let len = request.data.len();
         let op = Op::Write {
             ino: request.ino,
@@ -145,7 +145,7 @@ impl Vfs {
             let placed = match chunk {
                 Ok((guard, len)) => {
                     let so_far = done.as_ref().map_or(0, |(written, _)| written.len);
-                    let at = match place(&request) {
+                    let at = match write_position(&request) {
                         WriteAt::Append => WriteAt::Append,
                         WriteAt::Offset(offset) => WriteAt::Offset(offset + so_far as u64),
                     };
@@ -202,7 +202,7 @@ impl Vfs {
     }
 }
 
-fn place(request: &WriteRequest) -> WriteAt {
+fn write_position(request: &WriteRequest) -> WriteAt {
     if request.append {
         WriteAt::Append
     } else {

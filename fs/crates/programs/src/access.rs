@@ -49,12 +49,12 @@ pub(crate) fn survey(all: &[SeenProcess], device: u64) -> Option<Vec<EarlierAcce
                 .any(|inner| !passed_on.contains(&identity(inner)))
         };
         // A container can have a mount point of the machine below a prefix.
-        let places = mount_table::entries(&view.table).filter(|entry| {
+        let mounts = mount_table::entries(&view.table).filter(|entry| {
             of_machine
                 .iter()
                 .any(|copy| entry.escaped_point.ends_with(copy.entry.escaped_point))
         });
-        let mut restrictions = BTreeMap::from_iter(places.map(|entry| (entry.point(), None)));
+        let mut restrictions = BTreeMap::from_iter(mounts.map(|entry| (entry.point(), None)));
         for copy in &copies {
             restrictions.insert(
                 copy.entry.point(),

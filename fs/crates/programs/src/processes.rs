@@ -165,17 +165,17 @@ pub(crate) fn scan(mounts: &[RecordedMount], is_lost: &dyn Fn(u64) -> bool) -> V
             .file_name()?
             .display()
             .to_string();
-        let place = (
+        let location = (
             fs::read_link(key.path("ns/mnt")).ok()?,
             identify(&key.path("root")),
         );
-        if !views.contains_key(&place) {
+        if !views.contains_key(&location) {
             let view = MountView {
                 process: key,
                 table: Some(process_text(key.id, "mountinfo")).filter(|table| !table.is_empty())?,
-                is_of_machine: Some(&place.0) == own_namespace.as_ref(),
+                is_of_machine: Some(&location.0) == own_namespace.as_ref(),
             };
-            views.insert(place.clone(), Arc::new(view));
+            views.insert(location.clone(), Arc::new(view));
         }
         let owner = owner_of(key.id).filter(|owner| !no_owners.contains(owner));
         let holds = Vec::from_iter(
@@ -192,7 +192,7 @@ pub(crate) fn scan(mounts: &[RecordedMount], is_lost: &dyn Fn(u64) -> bool) -> V
         Some(SeenProcess {
             hold: holds.iter().map(|(hold, _)| *hold).max(),
             is_stale_writer: holds.iter().any(is_stale_writer),
-            view: Arc::clone(&views[&place]),
+            view: Arc::clone(&views[&location]),
             executable,
             owner,
             stat,

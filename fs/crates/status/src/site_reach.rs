@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use bramble_base::human::calendar::shown_time;
 use bramble_base::human::moment::SavedMoment as _;
-use bramble_swarm::FilesPlace;
-use bramble_volumes::{PartPlace, PartSearch};
+use bramble_swarm::FilesLocation;
+use bramble_volumes::{PartSearch, RestoreTarget};
 use raftstore::kv::KvError;
 use raftstore::meta::Reader;
 use serde::{Deserialize, Serialize};
@@ -58,14 +58,14 @@ pub(crate) fn of_stacks(reader: &Reader, swarm: &SwarmView, mount: &Path) -> Res
             if !files.is_writable || files.path.contains("{{") || files.volume.contains("{{") {
                 continue;
             }
-            let is_named = files.place == FilesPlace::ByName && reader.volume(&files.volume)?.is_some();
+            let is_named = files.location == FilesLocation::ByName && reader.volume(&files.volume)?.is_some();
             let is_unnamed = files.volume.is_empty() && files.path.is_empty();
-            if files.place == FilesPlace::Bramble || is_named {
+            if files.location == FilesLocation::Bramble || is_named {
                 stacks
                     .entry(stack)
                     .or_default()
                     .insert((&files.path, &files.volume));
-            } else if files.place != FilesPlace::System && !is_unnamed {
+            } else if files.location != FilesLocation::System && !is_unnamed {
                 split.insert(stack);
             }
         }
@@ -75,28 +75,28 @@ pub(crate) fn of_stacks(reader: &Reader, swarm: &SwarmView, mount: &Path) -> Res
     }
 
     let search = PartSearch::new(reader)?;
-    let mut places_of = BTreeMap::new();
+    let mut targets_of = BTreeMap::new();
     let mut paths_of = BTreeMap::new();
     for (stack, mounts) in stacks.into_iter().take(SITES_MAX) {
-        let mut places = Vec::new();
+        let mut targets = Vec::new();
         let mut paths = Vec::new();
         for (path, volume) in mounts {
             if let Ok(path) = Path::new(path).strip_prefix(mount) {
-                places.extend(search.locate(path)?);
+                targets.extend(search.locate(path)?);
                 paths.push(path.to_owned());
             } else {
-                let place = PartPlace::Volume(volume.clone());
-                paths.push(search.path_of(&place));
-                places.push(place);
+                let target = RestoreTarget::Volume(volume.clone());
+                paths.push(search.path_of(&target));
+                targets.push(target);
             }
         }
-        places_of.insert(stack, places);
+        targets_of.insert(stack, targets);
         paths_of.insert(stack, paths);
     }
 
     let mut sites = Vec::new();
-    for (stack, places) in places_of {
-        let tops = Vec::from_iter(places.iter().map(|place| search.path_of(place)));
+    for (stack, targets) in targets_of {
+        let tops = Vec::from_iter(targets.iter().map(|target| search.path_of(target)));
         let is_in_part = |path: &PathBuf| tops.iter().any(|top| path.starts_with(top));
         let own = &paths_of[stack];
         let is_exact = own.iter().all(is_in_part) && tops.iter().all(|top| own.contains(top));
@@ -106,7 +106,7 @@ pub(crate) fn of_stacks(reader: &Reader, swarm: &SwarmView, mount: &Path) -> Res
 
         let times_s = Vec::from_iter(
             search
-                .moments(&places)?
+                .moments(&targets)?
                 .iter()
                 .filter(|moment| moment.is_whole() && !moment.is_last_resort())
                 .map(|moment| moment.created_s),

@@ -1,6 +1,6 @@
 //! A status for tests.
 
-use bramble_swarm::{FilesPlace, ServiceFiles, SwarmNode};
+use bramble_swarm::{FilesLocation, ServiceFiles, SwarmNode};
 
 use super::document::{ClusterStatus, MemberStatus, NodeReport, NodeStatus, Status};
 use super::host::{AddressReport, DockerReport, HostReport, ServiceReport, SwarmView};
@@ -73,7 +73,7 @@ pub fn add_sites(status: &mut Status) {
             is_movable: true,
             files: vec![ServiceFiles {
                 path: "/mnt/cluster/db".into(),
-                place: FilesPlace::Bramble,
+                location: FilesLocation::Bramble,
                 is_writable: true,
                 ..ServiceFiles::default()
             }],

@@ -24,7 +24,7 @@ pub use images::has_image;
 pub use paths::bind_mounts::find_bind_mount;
 pub use paths::known_stacks::{KnownStack, StackMemory, StackMounts};
 pub use paths::path_users::{DockerMount, PathUser, PathUserKind};
-pub use paths::storage::{FilesPlace, ServiceFiles};
+pub use paths::storage::{FilesLocation, ServiceFiles};
 pub use services::{ServiceReplicas, SwarmService};
 pub use setbacks::{Setback, SetbackKind};
 pub use shutdown::ShutdownStep;

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::docker::SwarmNode;
 use crate::paths::path_users::{DockerMount, LOCAL_DRIVER, stack_in};
-use crate::paths::storage::{FilesPlace, MountKind, ServiceFiles};
+use crate::paths::storage::{FilesLocation, MountKind, ServiceFiles};
 use crate::setbacks::Setback;
 use crate::tasks::{ReplicaHistory, ReplicaState, SwarmTask};
 
@@ -253,7 +253,7 @@ impl SwarmService {
     pub fn note_restore(&self, tasks: &mut [SwarmTask], bramble: &Path, restored_s: i64) {
         // A volume without a driver can be one of the cluster.
         let may_be_restored =
-            |files: ServiceFiles| matches!(files.place, FilesPlace::Bramble | FilesPlace::ByName);
+            |files: ServiceFiles| matches!(files.location, FilesLocation::Bramble | FilesLocation::ByName);
         if self.files(bramble).any(may_be_restored) {
             for task in tasks.iter_mut().filter(|task| task.service_id == self.id) {
                 task.precedes_restore = task.created_s < restored_s;
@@ -261,7 +261,7 @@ impl SwarmService {
         }
     }
 
-    /// The place of each mount. `bramble` is the mount point of the filesystem.
+    /// The location of each mount. `bramble` is the mount point of the filesystem.
     pub fn files(&self, bramble: &Path) -> impl Iterator<Item = ServiceFiles> {
         let mounts = self.mounts.iter().zip(&self.mount_kinds);
         mounts.map(move |(mount, kind)| kind.files(mount, bramble))
@@ -319,10 +319,10 @@ impl SwarmService {
         }
         let wanted = match self.mode {
             ServiceMode::Replicated(replicas) => {
-                let places = self
+                let candidates = self
                     .replicas_per_node_max
                     .map(|most| most.saturating_mul(machine_ids.len()));
-                replicas.min(places.unwrap_or(replicas).max(1))
+                replicas.min(candidates.unwrap_or(replicas).max(1))
             }
             // A global service cannot be scaled down, so people stop it with a constraint that no machine fulfils.
             ServiceMode::Global => placed.max(nodes.iter().any(is_allowed).into()),

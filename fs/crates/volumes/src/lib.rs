@@ -33,7 +33,7 @@ pub use options::{
 };
 pub use ownership::EXCLUSIVE_LABEL;
 pub use parts::{
-    BACKUP_SNAPSHOT_NAME, PartPlace, PartSearch, PartVersion, RestoreSource, SiteMoment, contains_any,
+    BACKUP_SNAPSHOT_NAME, PartSearch, PartVersion, RestoreSource, RestoreTarget, SiteMoment, contains_any,
 };
 pub use request::NewVolume;
 pub use restore::{RestorePart, Restored};

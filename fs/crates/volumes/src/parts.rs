@@ -22,14 +22,14 @@ const MOMENT_S_MAX: u64 = 10;
 
 /// What a snapshot or a restore takes as a whole. Paths are relative to the mount point.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum PartPlace {
+pub enum RestoreTarget {
     /// It may have been removed.
     Volume(String),
     /// A directory or a file outside of volumes. It may be missing.
     Plain(String),
 }
 
-impl PartPlace {
+impl RestoreTarget {
     /// The name under which its snapshots and backups are listed.
     #[must_use]
     pub fn volume(&self) -> &str {
@@ -219,10 +219,10 @@ impl<'a> PartSearch<'a> {
     }
 
     #[must_use]
-    pub fn path_of(&self, place: &PartPlace) -> PathBuf {
-        match place {
-            PartPlace::Plain(path) => path.into(),
-            PartPlace::Volume(name) => self
+    pub fn path_of(&self, target: &RestoreTarget) -> PathBuf {
+        match target {
+            RestoreTarget::Plain(path) => path.into(),
+            RestoreTarget::Volume(name) => self
                 .paths
                 .get(name)
                 .map_or_else(|| Path::new(VOLUMES_DIRECTORY).join(name), PathBuf::from),
@@ -230,7 +230,7 @@ impl<'a> PartSearch<'a> {
     }
 
     /// The part that has `path`. `None` if the path is Bramble's own, or contains a volume or a quota.
-    pub fn locate(&self, path: &Path) -> Result<Option<PartPlace>, KvError> {
+    pub fn locate(&self, path: &Path) -> Result<Option<RestoreTarget>, KvError> {
         let top = path.iter().next().and_then(|name| name.to_str());
         if matches!(top, None | Some(".snapshots" | ".bramble")) || path == Path::new(VOLUMES_DIRECTORY) {
             return Ok(None);
@@ -240,17 +240,17 @@ impl<'a> PartSearch<'a> {
             .iter()
             .find(|(_, directory)| path.starts_with(directory))
         {
-            return Ok(Some(PartPlace::Volume(name.clone())));
+            return Ok(Some(RestoreTarget::Volume(name.clone())));
         }
         for above in path.ancestors().map(Path::to_string_lossy) {
             if find(self.reader, ROOT_INO, &above)?.is_some_and(|inode| self.roots.contains(&inode.ino)) {
-                return Ok(Some(PartPlace::Plain(above.into())));
+                return Ok(Some(RestoreTarget::Plain(above.into())));
             }
         }
         let path = path.to_string_lossy();
         let is_nested = find(self.reader, ROOT_INO, &path)?
             .map_or(Ok(false), |top| contains_any(self.reader, top.ino, &self.roots))?;
-        Ok((!is_nested).then(|| PartPlace::Plain(path.into())))
+        Ok((!is_nested).then(|| RestoreTarget::Plain(path.into())))
     }
 
     /// The snapshots of a volume, each with a snapshot that names and dates a moment which it shows.
@@ -271,16 +271,16 @@ impl<'a> PartSearch<'a> {
     }
 
     /// The moments at which snapshots have any of the parts, the oldest first.
-    pub fn moments(&self, places: &[PartPlace]) -> Result<Vec<SiteMoment>, KvError> {
+    pub fn moments(&self, targets: &[RestoreTarget]) -> Result<Vec<SiteMoment>, KvError> {
         let mut moments = BTreeMap::new();
-        for (index, place) in places.iter().enumerate() {
+        for (index, target) in targets.iter().enumerate() {
             // A volume may have been a plain directory. Its own snapshots come last, and so prevail.
-            let sources = match place {
-                PartPlace::Volume(name) => [
+            let sources = match target {
+                RestoreTarget::Volume(name) => [
                     (OUTSIDE_NAME, self.paths.get(name).map(String::as_str)),
                     (name, Some("")),
                 ],
-                PartPlace::Plain(path) => [(OUTSIDE_NAME, Some(path.as_str())), ("", None)],
+                RestoreTarget::Plain(path) => [(OUTSIDE_NAME, Some(path.as_str())), ("", None)],
             };
             for (volume, path) in sources
                 .into_iter()
@@ -294,7 +294,7 @@ impl<'a> PartSearch<'a> {
                         let moment = SiteMoment {
                             name: named.name.clone(),
                             created_s: named.created.sec,
-                            versions: vec![None; places.len()],
+                            versions: vec![None; targets.len()],
                             absent: BTreeSet::new(),
                         };
                         (named.log_index, moment)
@@ -320,8 +320,8 @@ impl<'a> PartSearch<'a> {
             .into_iter()
             .map(|(snapshot, named)| (MomentKey::of(&named.name), snapshot))
             .collect();
-        for (index, place) in places.iter().enumerate() {
-            self.mark_absences(place, index, &plain_snapshots, &mut moments)?;
+        for (index, target) in targets.iter().enumerate() {
+            self.mark_absences(target, index, &plain_snapshots, &mut moments)?;
         }
         Ok(moments)
     }
@@ -329,15 +329,15 @@ impl<'a> PartSearch<'a> {
     /// A missing version alone is no evidence, because its snapshot may have gone early.
     fn mark_absences(
         &self,
-        place: &PartPlace,
+        target: &RestoreTarget,
         index: usize,
         plain_snapshots: &BTreeMap<MomentKey<'_>, &Snapshot>,
         moments: &mut [SiteMoment],
     ) -> Result<(), KvError> {
-        let created_s = self.first_creation_s(place.volume())?;
-        let top = match place {
-            PartPlace::Plain(path) => find(self.reader, ROOT_INO, path)?.map(|top| top.ino),
-            PartPlace::Volume(name) => self.reader.volume(name)?.map(|volume| volume.root),
+        let created_s = self.first_creation_s(target.volume())?;
+        let top = match target {
+            RestoreTarget::Plain(path) => find(self.reader, ROOT_INO, path)?.map(|top| top.ino),
+            RestoreTarget::Volume(name) => self.reader.volume(name)?.map(|volume| volume.root),
         };
 
         for moment in moments
@@ -345,9 +345,9 @@ impl<'a> PartSearch<'a> {
             .filter(|moment| moment.versions[index].is_none())
         {
             let plain = plain_snapshots.get(&MomentKey::of(&moment.name));
-            let is_new_name = match place {
-                PartPlace::Plain(_) => plain.is_some(),
-                PartPlace::Volume(_) => created_s.is_some_and(|created_s| created_s > moment.created_s),
+            let is_new_name = match target {
+                RestoreTarget::Plain(_) => plain.is_some(),
+                RestoreTarget::Volume(_) => created_s.is_some_and(|created_s| created_s > moment.created_s),
             };
             let has_existed = match (plain, top) {
                 (Some(snapshot), Some(top)) => self.has_existed(snapshot, top)?,
@@ -383,13 +383,13 @@ impl<'a> PartSearch<'a> {
 
 impl Volumes {
     /// See [`PartSearch::locate`].
-    pub async fn locate(&self, path: &str) -> Result<Option<PartPlace>, VolumesError> {
+    pub async fn locate(&self, path: &str) -> Result<Option<RestoreTarget>, VolumesError> {
         self.flush().await?;
         Ok(PartSearch::new(&self.reader().await?)?.locate(Path::new(path))?)
     }
 
     /// See [`PartSearch::moments`].
-    pub async fn moments(&self, places: &[PartPlace]) -> Result<Vec<SiteMoment>, VolumesError> {
-        Ok(PartSearch::new(&self.reader().await?)?.moments(places)?)
+    pub async fn moments(&self, targets: &[RestoreTarget]) -> Result<Vec<SiteMoment>, VolumesError> {
+        Ok(PartSearch::new(&self.reader().await?)?.moments(targets)?)
     }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::copies::PreparedCopy;
 use super::moment::check_outside;
-use super::parts::{PartPlace, RestoreSource, contains_any, find};
+use super::parts::{RestoreSource, RestoreTarget, contains_any, find};
 use super::request::NewVolume;
 use super::service::{Volumes, VolumesError};
 use super::status::INSTALLATION_LABEL;
@@ -25,7 +25,7 @@ const COUNT_WAIT_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestorePart {
-    Tree(PartPlace, RestoreSource),
+    Tree(RestoreTarget, RestoreSource),
     /// A volume that does not exist, with its options as on the command line.
     NewVolume {
         name: String,
@@ -47,8 +47,8 @@ pub struct Restored {
     pub undo_snapshot: Option<String>,
 }
 
-fn bad_place(text: String) -> VolumesError {
-    VolumeError::BadPlace(text).into()
+fn bad_location(text: String) -> VolumesError {
+    VolumeError::BadLocation(text).into()
 }
 
 fn tree_source(reader: &Reader, source: &RestoreSource) -> Result<TreeSource, VolumesError> {
@@ -62,7 +62,7 @@ fn tree_source(reader: &Reader, source: &RestoreSource) -> Result<TreeSource, Vo
                 name,
                 root: top.ino,
             }),
-            _ => Err(bad_place(format!(
+            _ => Err(bad_location(format!(
                 "the snapshot {volume}@{name} has no directory {path}"
             ))),
         },
@@ -72,16 +72,18 @@ fn tree_source(reader: &Reader, source: &RestoreSource) -> Result<TreeSource, Vo
 /// Fails if the plain directory `old` has files of which the source of `part` knows nothing.
 fn check_replaceable(reader: &Reader, part: &RestorePart, old: &Inode) -> Result<(), VolumesError> {
     match part {
-        RestorePart::File { path, .. } if old.kind == FileKind::Directory && old.size > 0 => Err(bad_place(
-            format!("{path} was a file or was empty, and is a directory with files now: move that away"),
-        )),
-        RestorePart::Tree(PartPlace::Plain(path), source) => {
+        RestorePart::File { path, .. } if old.kind == FileKind::Directory && old.size > 0 => {
+            Err(bad_location(format!(
+                "{path} was a file or was empty, and is a directory with files now: move that away"
+            )))
+        }
+        RestorePart::Tree(RestoreTarget::Plain(path), source) => {
             let snapshot = reader.snapshot(&source.volume, &source.snapshot)?;
             let hidden = snapshot
                 .map(|snapshot| reader.directories_hidden_in(&snapshot))
                 .transpose()?;
             match contains_any(reader, old.ino, &hidden.unwrap_or_default())? {
-                true => Err(bad_place(format!(
+                true => Err(bad_location(format!(
                     "{path} contains a directory that was a volume, which the snapshot lacks: name the other directories in it"
                 ))),
                 false => Ok(()),
@@ -96,8 +98,8 @@ fn has_replaced_files(reader: &Reader, parts: &[RestorePart], undo: &str) -> Res
     for part in parts {
         let (volume, path) = match part {
             RestorePart::NewVolume { .. } => continue,
-            RestorePart::Tree(PartPlace::Volume(name), _) => (name.as_str(), ""),
-            RestorePart::Tree(PartPlace::Plain(path), _) | RestorePart::File { path, .. } => {
+            RestorePart::Tree(RestoreTarget::Volume(name), _) => (name.as_str(), ""),
+            RestorePart::Tree(RestoreTarget::Plain(path), _) | RestorePart::File { path, .. } => {
                 (OUTSIDE_NAME, path.as_str())
             }
         };
@@ -117,22 +119,22 @@ impl Volumes {
         self.flush().await?;
         let reader = self.reader().await?;
         if parts.len() > COPIES_MAX {
-            return Err(bad_place(format!(
+            return Err(bad_location(format!(
                 "one restore takes at most {COPIES_MAX} volumes and directories"
             )));
         }
         let space = self.parts.cluster.space().await?;
         if space.available_bytes == 0 && !space.takes_small_files {
-            return Err(bad_place("the devices have no room for the names of the restored files: delete files or snapshots first".into()));
+            return Err(bad_location("the devices have no room for the names of the restored files: delete files or snapshots first".into()));
         }
         let (mut copies, mut saved) = (Vec::new(), Vec::new());
         for part in parts {
             let (name, present) = match part {
                 RestorePart::NewVolume { name, .. } => (name.as_str(), None),
-                RestorePart::Tree(PartPlace::Volume(name), _) => {
+                RestorePart::Tree(RestoreTarget::Volume(name), _) => {
                     (name.as_str(), reader.volume(name)?.map(|volume| volume.project))
                 }
-                RestorePart::Tree(PartPlace::Plain(path), _) | RestorePart::File { path, .. } => {
+                RestorePart::Tree(RestoreTarget::Plain(path), _) | RestorePart::File { path, .. } => {
                     check_outside(&reader)?;
                     let old = find(&reader, ROOT_INO, path)?;
                     old.iter()
@@ -159,7 +161,7 @@ impl Volumes {
             // The quota for the swap would end the session of a silent node that has unsynced changes in any other plain directory.
             if parts
                 .iter()
-                .any(|part| matches!(part, RestorePart::Tree(PartPlace::Plain(_), _)))
+                .any(|part| matches!(part, RestorePart::Tree(RestoreTarget::Plain(_), _)))
             {
                 self.wait_for_silent_nodes().await?;
             }
@@ -205,14 +207,14 @@ impl Volumes {
     async fn swap_op(&self, part: &RestorePart, copy: ProjectId) -> Result<VolumeOp, VolumesError> {
         let reader = self.parts.cluster.reader();
         match part {
-            RestorePart::Tree(PartPlace::Volume(name), _) if reader.volume(name)?.is_some() => {
+            RestorePart::Tree(RestoreTarget::Volume(name), _) if reader.volume(name)?.is_some() => {
                 Ok(VolumeOp::RestoreCopy {
                     volume: name.clone(),
                     copy,
                     force: true,
                 })
             }
-            RestorePart::Tree(PartPlace::Volume(name), _) => {
+            RestorePart::Tree(RestoreTarget::Volume(name), _) => {
                 let removed = reader.removed_volume(name)?;
                 let (mut options, mut labels) = removed
                     .map(|volume| (volume.options, volume.labels))
@@ -240,8 +242,8 @@ impl Volumes {
                 let options = new.resolve(&reader, &self.parts.mount)?;
                 self.creation(name, options, labels.clone(), copy).await
             }
-            RestorePart::Tree(PartPlace::Plain(path), _) => {
-                let (parent, entry) = self.place_of(path).await?;
+            RestorePart::Tree(RestoreTarget::Plain(path), _) => {
+                let (parent, entry) = self.parent_and_name(path).await?;
                 self.flush().await?;
                 if let Some(old) =
                     find(&reader, ROOT_INO, path)?.filter(|old| old.kind == FileKind::Directory)
@@ -259,7 +261,10 @@ impl Volumes {
                 Ok(VolumeOp::RestoreDirectory { parent, entry, copy })
             }
             RestorePart::File { path, from } => {
-                let ((parent, entry), from) = (self.place_of(path).await?, self.place_of(from).await?);
+                let ((parent, entry), from) = (
+                    self.parent_and_name(path).await?,
+                    self.parent_and_name(from).await?,
+                );
                 Ok(VolumeOp::RestoreFile { parent, entry, from })
             }
         }
@@ -272,7 +277,7 @@ impl Volumes {
         labels: BTreeMap<String, String>,
         copy: ProjectId,
     ) -> Result<VolumeOp, VolumesError> {
-        let (parent, entry) = self.place_of(&options.path_for(name)).await?;
+        let (parent, entry) = self.parent_and_name(&options.path_for(name)).await?;
         Ok(VolumeOp::Create {
             name: name.into(),
             parent,
@@ -284,7 +289,7 @@ impl Volumes {
     }
 
     /// The directory and the name of a path. Creates the missing directories above it.
-    async fn place_of(&self, path: &str) -> Result<(Ino, Bytes), VolumesError> {
+    async fn parent_and_name(&self, path: &str) -> Result<(Ino, Bytes), VolumesError> {
         let (above, entry) = path.rsplit_once('/').unwrap_or(("", path));
         Ok((
             self.directory(above).await?,

@@ -496,7 +496,7 @@ impl Volumes {
                     let text = format!(
                         "{mount} has no directory {path:?}: create it first. For a volume, use `bramble volume set`"
                     );
-                    return Err(VolumeError::BadPlace(text).into());
+                    return Err(VolumeError::BadLocation(text).into());
                 }
                 found => found?.ino,
             };

@@ -144,13 +144,13 @@ impl Bench {
     /// A part with a slash in front is a plain directory. Returns the snapshot that undoes the restore.
     async fn restore(&self, names: &[&str], snapshot: &str) -> Result<Option<String>, VolumesError> {
         let part = |name: &&str| {
-            let (place, path) = match name.strip_prefix('/') {
-                Some(path) => (PartPlace::Plain(path.into()), path.into()),
-                None => (PartPlace::Volume((*name).into()), String::new()),
+            let (target, path) = match name.strip_prefix('/') {
+                Some(path) => (RestoreTarget::Plain(path.into()), path.into()),
+                None => (RestoreTarget::Volume((*name).into()), String::new()),
             };
-            let (volume, snapshot) = (place.volume().into(), snapshot.into());
+            let (volume, snapshot) = (target.volume().into(), snapshot.into());
             RestorePart::Tree(
-                place,
+                target,
                 RestoreSource {
                     volume,
                     snapshot,

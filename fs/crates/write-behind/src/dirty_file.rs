@@ -1,5 +1,5 @@
 //! Uncommitted bytes of one file. Writes go into the newest layer. Below it are *parts*, which are being stored, or have
-//! their place in the queue.
+//! their position in the queue.
 
 mod invariants;
 
@@ -297,8 +297,8 @@ impl DirtyFile {
         self.parts.push_back(part);
     }
 
-    fn drop_parts(&mut self, places: impl RangeBounds<usize>) {
-        for part in self.parts.drain(places) {
+    fn drop_parts(&mut self, positions: impl RangeBounds<usize>) {
+        for part in self.parts.drain(positions) {
             self.part_sizes = self.part_sizes.with(part.sizes(), Sizes::default());
         }
     }

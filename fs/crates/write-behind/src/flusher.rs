@@ -227,13 +227,13 @@ impl WriteBehindShared {
 
     /// Stores the bytes of the batch's small files as chunks, if they are too many for the log.
     async fn store_bulk(&self, session: SessionId, batch: &mut Batch) -> Result<(), BackendError> {
-        let (mut files, mut places) = (Vec::<FileRuns>::new(), Vec::new());
+        let (mut files, mut locations) = (Vec::<FileRuns>::new(), Vec::new());
         for entry in &mut batch.entries {
             if let Entry::Bytes(flush) = entry
                 && let Contents::InMemory(runs) = &flush.contents
             {
                 files.push((flush.ino, runs.clone()));
-                places.push(&mut flush.contents);
+                locations.push(&mut flush.contents);
             }
         }
         let runs = files.iter().flat_map(|(_, runs)| runs);
@@ -243,7 +243,7 @@ impl WriteBehindShared {
         }
         match tokio::time::timeout(BULK_WAIT_MAX, self.offer_chunks(session, &files)).await {
             Ok(stored) => {
-                for (contents, stored) in places.into_iter().zip(stored?) {
+                for (contents, stored) in locations.into_iter().zip(stored?) {
                     *contents = Contents::Stored(stored);
                 }
             }
@@ -352,7 +352,7 @@ impl WriteBehindShared {
 
     /// Stores the bytes as chunks. Returns where each file's bytes are, in the order of `files`.
     async fn store_chunks(&self, files: &[FileRuns]) -> Result<Vec<StoredBytes>, BackendError> {
-        let (packs, places) = pack(files, self.options.chunk_bytes_max);
+        let (packs, locations) = pack(files, self.options.chunk_bytes_max);
         let mut writes = Vec::new();
         for pack in packs {
             writes.push(self.inner.write_chunk(pack));
@@ -363,10 +363,10 @@ impl WriteBehindShared {
             chunks.push(chunk?);
         }
         let chunks = Arc::new(chunks);
-        let mut places = places.into_iter();
+        let mut locations = locations.into_iter();
         let stored = files.iter().map(|(_, runs)| {
             let pieces = runs.iter().map(|run| {
-                let (pack, offset) = places.next().unwrap_or_default();
+                let (pack, offset) = locations.next().unwrap_or_default();
                 let id = chunks
                     .get(pack)
                     .map_or(ChunkId { session: 0, seq: 0 }, |chunk| chunk.id);
@@ -387,13 +387,13 @@ type FileRuns = (Ino, Vec<(u64, Bytes)>);
 /// of each run. A run that does not fit begins a new pack. A run that fills a pack alone is not copied.
 fn pack(files: &[FileRuns], bytes_max: usize) -> (Vec<Bytes>, Vec<(usize, u32)>) {
     let mut packs: Vec<Bytes> = Vec::new();
-    let mut places = Vec::new();
+    let mut locations = Vec::new();
     let mut filling = BytesMut::new();
     for (_, run) in files.iter().flat_map(|(_, runs)| runs) {
         if !filling.is_empty() && filling.len() + run.len() > bytes_max {
             packs.push(std::mem::take(&mut filling).freeze());
         }
-        places.push((packs.len(), u32::try_from(filling.len()).unwrap_or(u32::MAX)));
+        locations.push((packs.len(), u32::try_from(filling.len()).unwrap_or(u32::MAX)));
         if run.len() >= bytes_max {
             packs.push(run.clone());
         } else {
@@ -403,7 +403,7 @@ fn pack(files: &[FileRuns], bytes_max: usize) -> (Vec<Bytes>, Vec<(usize, u32)>)
     if !filling.is_empty() {
         packs.push(filling.freeze());
     }
-    (packs, places)
+    (packs, locations)
 }
 
 #[cfg(test)]
@@ -417,11 +417,11 @@ mod tests {
             (7, runs.collect::<Vec<_>>())
         };
         let files = [file(&[b"abc", b"0123"]), file(&[b"de", b"4567", b"f"])];
-        let (packs, places) = pack(&files, 4);
+        let (packs, locations) = pack(&files, 4);
         assert!(packs.iter().all(|pack| (1..=4).contains(&pack.len())));
         let runs = files.iter().flat_map(|(_, runs)| runs);
         let mut found = 0;
-        for ((_, run), (index, offset)) in runs.zip(places) {
+        for ((_, run), (index, offset)) in runs.zip(locations) {
             assert!(packs[index][offset as usize..].starts_with(run));
             found += run.len();
         }

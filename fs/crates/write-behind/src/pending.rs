@@ -176,7 +176,7 @@ impl Pending {
         last_change > self.committed
             || match lease.subject() {
                 LeaseSubject::Inode(ino) => self.is_dirty(ino),
-                LeaseSubject::Range { .. } | LeaseSubject::Place => false,
+                LeaseSubject::Range { .. } | LeaseSubject::Rename => false,
                 LeaseSubject::Project(project) => self.dirty.values().any(|file| file.project() == project),
             }
     }
@@ -468,9 +468,9 @@ impl Pending {
         }
     }
 
-    /// Number of the newest change before the entry at this place of the queue.
-    fn newest_before(&self, place: usize) -> u64 {
-        let next = self.queue.get(place).map(|queued| queued.number);
+    /// Number of the newest change before the entry at this position of the queue.
+    fn newest_before(&self, position: usize) -> u64 {
+        let next = self.queue.get(position).map(|queued| queued.number);
         next.map_or(self.number, |next| next.saturating_sub(1))
     }
 

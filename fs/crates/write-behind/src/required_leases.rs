@@ -11,7 +11,7 @@ use raftstore::meta::{
 /// batches can commit in between.
 const QUEUED_EXTENTS_MAX: usize = 4096;
 
-/// The move of a directory to a deeper place is a direct change, because it would need a lease for each level.
+/// The move of a directory to a deeper parent is a direct change, because it would need a lease for each level.
 const QUEUED_MOVE_DEPTH_MAX: usize = 64;
 
 /// Far below the limit of a file's locks, which the queues of all nodes must not pass together.
@@ -255,12 +255,12 @@ impl LeaseList {
         Ok(Route::Direct)
     }
 
-    /// Adds the places of `moved` and of the directories above `target`. No other node can then move one of them before this
+    /// Adds the rename leases of `moved` and of the directories above `target`. No other node can then move one of them before this
     /// node's commit, so `apply` can check for a loop ahead of the log. Returns false if only the log can check that.
     ///
     /// With the leases of these inodes, a new file in any of them would end the session of a silent node.
     fn add_move(&mut self, reader: &Reader, moved: Ino, target: Ino) -> Result<bool, KvError> {
-        self.add(LeaseKey::of_place(moved), LeaseMode::Exclusive);
+        self.add(LeaseKey::of_rename(moved), LeaseMode::Exclusive);
         let (mut path, mut at) = (Vec::new(), target);
         // The root never moves.
         while let Some(directory) = reader.inode(at)?.filter(|_| at != ROOT_INO) {
@@ -271,7 +271,7 @@ impl LeaseList {
             at = directory.parent;
         }
         for ino in path {
-            self.add(LeaseKey::of_place(ino), LeaseMode::Shared);
+            self.add(LeaseKey::of_rename(ino), LeaseMode::Shared);
         }
         Ok(true)
     }

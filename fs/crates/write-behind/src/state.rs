@@ -741,7 +741,7 @@ impl WriteBehindState {
             }
             self.leases
                 .note_change(change.leases.iter().copied(), self.pending.number(), now);
-            // The mount log does not say which bytes were closed, so all keep their place.
+            // The mount log does not say which bytes were closed, so all keep their position.
             if let Op::Write { ino, .. } | Op::SetAttr { ino, .. } = change.op
                 && self.pending.is_active(ino)
             {

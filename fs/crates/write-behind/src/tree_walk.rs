@@ -18,7 +18,7 @@ struct EntryPosition {
     cookie: u64,
 }
 
-/// The places in which programs have recently found inodes. They may be outdated.
+/// The positions at which programs have recently found inodes. They may be outdated.
 pub(super) struct RecentEntries(Vec<EntryPosition>);
 
 impl Default for RecentEntries {
@@ -38,7 +38,7 @@ impl RecentEntries {
         }
     }
 
-    /// `None` for a directory, and for a file in an unknown place.
+    /// `None` for a directory, and for a file whose position is unknown.
     pub(super) fn walk_after(&self, file: Ino) -> Option<TreeWalk> {
         let find = |ino, kind| self.0.get(slot(ino, kind)).filter(|position| position.ino == ino);
         let first = find(file, FileKind::Regular)?;

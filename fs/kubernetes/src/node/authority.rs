@@ -96,11 +96,11 @@ mod tests {
         let (sent, mut received) = (connection(b"/var/lib/kubelet/a.sock"), Vec::new());
         relay(&sent[..], &mut received).await.unwrap_err();
         assert_eq!(received, connection(b"localhost"));
-        for (place, byte) in
-            (PREFACE_BYTES..sent.len()).flat_map(|place| (0..=u8::MAX).map(move |byte| (place, byte)))
+        for (position, byte) in
+            (PREFACE_BYTES..sent.len()).flat_map(|position| (0..=u8::MAX).map(move |byte| (position, byte)))
         {
             let mut damaged = sent.clone();
-            damaged[place] = byte;
+            damaged[position] = byte;
             relay(&damaged[..], Vec::new()).await.unwrap_err();
         }
     }

@@ -16,10 +16,10 @@ pub fn hand_over(top: &OwnedFd, group: u32) -> io::Result<()> {
     if rustix::fs::fstat(top)?.st_gid == group {
         return Ok(());
     }
-    let enter = |place: OwnedFd| {
+    let enter = |location: OwnedFd| {
         io::Result::Ok((
-            Dir::new(rustix::fs::openat(&place, ".", DIRECTORY, Mode::empty())?)?,
-            place,
+            Dir::new(rustix::fs::openat(&location, ".", DIRECTORY, Mode::empty())?)?,
+            location,
         ))
     };
     let mut levels = vec![enter(top.try_clone()?)?];
@@ -33,14 +33,14 @@ pub fn hand_over(top: &OwnedFd, group: u32) -> io::Result<()> {
             continue;
         }
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let place = match rustix::fs::openat(&*directory, entry.file_name(), flags, Mode::empty()) {
+        let location = match rustix::fs::openat(&*directory, entry.file_name(), flags, Mode::empty()) {
             Err(Errno::NOENT) => continue,
             opened => opened?,
         };
-        if !FileType::from_raw_mode(rustix::fs::fstat(&place)?.st_mode).is_dir() {
-            change(&place, group)?;
+        if !FileType::from_raw_mode(rustix::fs::fstat(&location)?.st_mode).is_dir() {
+            change(&location, group)?;
         } else if levels.len() < DEPTH_MAX {
-            levels.push(enter(place)?);
+            levels.push(enter(location)?);
         } else {
             return Err(io::Error::other(format!(
                 "fsGroup works for at most {DEPTH_MAX} levels of directories"
@@ -51,19 +51,19 @@ pub fn hand_over(top: &OwnedFd, group: u32) -> io::Result<()> {
 }
 
 /// Adds the same permissions as the kubelet does for other drivers.
-fn change(place: &OwnedFd, group: u32) -> io::Result<()> {
-    let mode = rustix::fs::fstat(place)?.st_mode;
+fn change(location: &OwnedFd, group: u32) -> io::Result<()> {
+    let mode = rustix::fs::fstat(location)?.st_mode;
     let kind = FileType::from_raw_mode(mode);
     if !kind.is_symlink() {
         let added = if kind.is_dir() { 0o2770 } else { 0o660 };
         // fchmod takes no descriptor that is only a path.
         rustix::fs::chmod(
-            format!("/proc/self/fd/{}", place.as_raw_fd()),
+            format!("/proc/self/fd/{}", location.as_raw_fd()),
             Mode::from_raw_mode(mode | added),
         )?;
     }
     Ok(rustix::fs::chownat(
-        place,
+        location,
         "",
         None,
         Some(Gid::from_raw(group)),

@@ -105,7 +105,7 @@ fn publication(request: PublishRequest) -> Result<Publication, PublishError> {
     let group = Some(mount.volume_mount_group).filter(|group| !group.is_empty());
     let group = group.map(|group| group.parse()).transpose();
     Ok(Publication {
-        place: PodVolume::new(request.volume_id, request.target_path.into())?,
+        pod_volume: PodVolume::new(request.volume_id, request.target_path.into())?,
         flags: bind_mounts::parse_options(&mount.mount_flags, only_reads).map_err(PublishError::Invalid)?,
         pod_only_reads: request.readonly,
         has_one_writer: sharing != Sharing::MultiNodeMultiWriter,
@@ -175,17 +175,17 @@ impl Node for KubeletPlugin {
 
     async fn node_unpublish_volume(&self, request: Request<PublishedVolume>) -> Answer<Nothing> {
         let PublishedVolume { volume_id, path } = request.into_inner();
-        let place = PodVolume::new(volume_id, path.into())?;
-        self.finish(async |publisher| publisher.unpublish(place).await)
+        let pod_volume = PodVolume::new(volume_id, path.into())?;
+        self.finish(async |publisher| publisher.unpublish(pod_volume).await)
             .await?;
         Ok(Response::new(Nothing {}))
     }
 
     async fn node_get_volume_stats(&self, request: Request<PublishedVolume>) -> Answer<VolumeStats> {
         let PublishedVolume { volume_id, path } = request.into_inner();
-        let place = PodVolume::new(volume_id, path.into())?;
+        let pod_volume = PodVolume::new(volume_id, path.into())?;
         let usage = self
-            .finish(async |publisher| publisher.usage(place).await)
+            .finish(async |publisher| publisher.usage(pod_volume).await)
             .await?;
         Ok(Response::new(VolumeStats { usage }))
     }

@@ -42,7 +42,7 @@ pub enum PublishError {
     Mount(#[from] io::Error),
 }
 
-/// A volume at its place in the directory of a pod.
+/// A volume at its path in the directory of a pod.
 pub struct PodVolume {
     volume: String,
     pod_uid: String,
@@ -63,7 +63,7 @@ impl PodVolume {
 }
 
 pub struct Publication {
-    pub place: PodVolume,
+    pub pod_volume: PodVolume,
     pub flags: MountFlags,
     /// The pod itself has `readOnly`, so its runtime enforces that, too.
     pub pod_only_reads: bool,
@@ -124,21 +124,21 @@ impl Publisher {
     }
 
     pub async fn publish(&self, wanted: Publication) -> Result<(), PublishError> {
-        let turn = self.turn(&wanted.place.volume, &wanted.place.pod_uid)?;
+        let turn = self.turn(&wanted.pod_volume.volume, &wanted.pod_volume.pod_uid)?;
         let mounted = self.hold_and_mount(&turn, wanted).await;
         mounted.inspect_err(|_| self.changed.notify_one())
     }
 
     async fn hold_and_mount(&self, turn: &PodTurn<'_>, wanted: Publication) -> Result<(), PublishError> {
         let Publication {
-            place,
+            pod_volume,
             flags,
             pod_only_reads,
             has_one_writer,
             group,
         } = wanted;
         let only_reads = flags.contains(MountFlags::RDONLY);
-        let volume = self.daemon.volume(&place.volume).await?;
+        let volume = self.daemon.volume(&pod_volume.volume).await?;
         if volume.exclusive && only_reads && !pod_only_reads {
             // A reader takes no lock, and a runtime can bind a read-only mount as writable.
             let advice = "give the pod's claim `readOnly: true`";
@@ -153,7 +153,7 @@ impl Publisher {
         }
         let deadline = Instant::now() + OWNER_PATIENCE;
         if !only_reads {
-            self.await_evicted_pods(volume, &place.pod_uid, deadline).await?;
+            self.await_evicted_pods(volume, &pod_volume.pod_uid, deadline).await?;
         }
         let volume = loop {
             match turn.hold(only_reads).await {
@@ -174,7 +174,7 @@ impl Publisher {
             if let Some(group) = group.filter(|_| !only_reads) {
                 group::hand_over(&directory, group)?;
             }
-            bind_mounts::bind(&directory, &place.target, flags)
+            bind_mounts::bind(&directory, &pod_volume.target, flags)
         };
         Ok(off_thread(mounting).await?)
     }
@@ -199,17 +199,17 @@ impl Publisher {
     }
 
     /// Leaves the hold to [`Publisher::keep_holds`], so that a pod can end while the daemon is away.
-    pub async fn unpublish(&self, place: PodVolume) -> Result<(), PublishError> {
-        let _turn = self.turn(&place.volume, &place.pod_uid)?;
-        off_thread(move || bind_mounts::unbind(&place.target)).await?;
+    pub async fn unpublish(&self, pod_volume: PodVolume) -> Result<(), PublishError> {
+        let _turn = self.turn(&pod_volume.volume, &pod_volume.pod_uid)?;
+        off_thread(move || bind_mounts::unbind(&pod_volume.target)).await?;
         self.changed.notify_one();
         Ok(())
     }
 
-    pub async fn usage(&self, place: PodVolume) -> Result<Vec<VolumeUsage>, PublishError> {
+    pub async fn usage(&self, pod_volume: PodVolume) -> Result<Vec<VolumeUsage>, PublishError> {
         // This fails without a quorum, so no thread begins to wait in the mount.
-        let volume = self.daemon.volume(&place.volume).await?;
-        let space = off_thread(move || Ok(rustix::fs::statvfs(&place.target)?)).await?;
+        let volume = self.daemon.volume(&pod_volume.volume).await?;
+        let space = off_thread(move || Ok(rustix::fs::statvfs(&pod_volume.target)?)).await?;
         let usage = |unit: UsageUnit, numbers: [u64; 3]| {
             let [total, available, used] = numbers.map(|number| number.try_into().unwrap_or(i64::MAX));
             VolumeUsage {

@@ -33,7 +33,7 @@ use crate::command::store_arg::DEFAULT_STORE;
 use crate::command::{CommandResult, Explain as _, admin};
 
 /// The mount point of the store's disk.
-const PLACE: &str = "/var/lib/bramble";
+const STORE_PARENT: &str = "/var/lib/bramble";
 /// The new disk is mounted here during the copy.
 const STAGING: &str = "/run/bramble/new-disk";
 /// The old store gets these names on its own disk, and on the system's disk. No daemon must start from it.
@@ -72,7 +72,7 @@ pub(crate) fn run(args: &MoveArgs) -> CommandResult {
     let request = DiskRequest {
         device: &args.disk,
         erase: args.yes_erase.as_deref(),
-        at: Path::new(PLACE),
+        at: Path::new(STORE_PARENT),
         fstab: Path::new(FSTAB),
     };
     move_store(&request)
@@ -86,13 +86,13 @@ fn move_store(request: &DiskRequest) -> Result<()> {
     // An interrupted command leaves this mount.
     unmount_all(STAGING);
     let device = disk::find_device(&ThisMachine, &name)?;
-    if device.mounts().iter().any(|point| point == PLACE) {
+    if device.mounts().iter().any(|point| point == STORE_PARENT) {
         retire_hidden_store()?;
         say(&format!("done: the store is already on {name}"));
         return Ok(());
     }
     let earlier = disk::fstab_line(request)?;
-    check_place(earlier.is_some())?;
+    check_location(earlier.is_some())?;
     let mut copy = StoreCopy::new(
         store,
         &Path::new(STAGING).join(UNFINISHED_NAME),
@@ -179,7 +179,7 @@ fn check_node(store: &Path) -> Result<()> {
 }
 
 /// Checks that one line of fstab can decide where the store is.
-fn check_place(is_in_fstab: bool) -> Result<()> {
+fn check_location(is_in_fstab: bool) -> Result<()> {
     let store = Path::new(DEFAULT_STORE);
     ensure!(
         !volatile::loses_synced_data(Path::new(FSTAB)),
@@ -188,18 +188,18 @@ fn check_place(is_in_fstab: bool) -> Result<()> {
     let is_plain =
         store.canonicalize().explain(DEFAULT_STORE)? == store && mount_point::mounted(store)?.is_none();
     ensure!(
-        is_plain && is_in_fstab == mount_point::mounted(Path::new(PLACE))?.is_some(),
-        "{DEFAULT_STORE} must be a directory on the system's disk, or on a disk that {FSTAB} mounts at {PLACE}"
+        is_plain && is_in_fstab == mount_point::mounted(Path::new(STORE_PARENT))?.is_some(),
+        "{DEFAULT_STORE} must be a directory on the system's disk, or on a disk that {FSTAB} mounts at {STORE_PARENT}"
     );
     ensure!(
         is_in_fstab || !Path::new(RETIRED_PATH).exists(),
         "{RETIRED_PATH} is left from an earlier move: delete it first"
     );
-    let mut others = RealDisk.list(Path::new(PLACE)).explain(PLACE)?;
+    let mut others = RealDisk.list(Path::new(STORE_PARENT)).explain(STORE_PARENT)?;
     others.retain(|name| !["store", "lost+found", "bramble.log"].contains(&name.as_str()));
     ensure!(
         others.is_empty(),
-        "{PLACE} also has {}, which the new disk would lack: move that away first",
+        "{STORE_PARENT} also has {}, which the new disk would lack: move that away first",
         others.join(", ")
     );
     Ok(())
@@ -264,7 +264,7 @@ fn switch(request: &DiskRequest, earlier: Option<&str>, copy: &mut StoreCopy) ->
     drop(old_store);
     // Before the unmount, so that systemd cannot mount the old device again.
     program("systemctl", &["daemon-reload"]).explain(UNFINISHED_SWITCH)?;
-    unmount_all(PLACE);
+    unmount_all(STORE_PARENT);
     disk::mount_now(&ThisMachine, request, &say).explain(UNFINISHED_SWITCH)?;
     gate.open().explain(UNFINISHED_SWITCH)
 }
@@ -304,7 +304,7 @@ fn rename(from: &Path, to: &Path) -> Result<()> {
 
 /// After a power cut in the switch, the new disk can hide the old store on the system's disk.
 fn retire_hidden_store() -> Result<()> {
-    let above = files::parent(Path::new(PLACE));
+    let above = files::parent(Path::new(STORE_PARENT));
     let [old, retired] = [DEFAULT_STORE, RETIRED_PATH].map(|path| Path::new(path).strip_prefix(above));
     // This copy of the directory has none of the mounts below it.
     let tree = rustix::mount::open_tree(
@@ -312,7 +312,7 @@ fn retire_hidden_store() -> Result<()> {
         above,
         OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC,
     )
-    .explain(PLACE)?;
+    .explain(STORE_PARENT)?;
     match rustix::fs::renameat(&tree, old?, &tree, retired?) {
         Err(rustix::io::Errno::NOENT) => return Ok(()),
         renamed => renamed.explain(RETIRED_PATH)?,

@@ -13,7 +13,7 @@ use bramble_base::human::calendar::{parse_rfc3339, shown_time};
 use bramble_base::human::moment::WantedMoment;
 use bramble_base::human::progress::ProgressMeter;
 use bramble_base::human::{human_bytes, human_list, human_table};
-use bramble_volumes::{PartPlace, VolumeStatus};
+use bramble_volumes::{RestoreTarget, VolumeStatus};
 use clap::Args;
 use parking_lot::Mutex;
 use raftstore::clock::SystemClock;
@@ -185,14 +185,14 @@ impl RestoreArgs {
             "--as and --id need a single volume. Nothing was changed"
         );
         let site = Site::of_names(&self.source.store, &self.names)?;
-        if let Some(place) = site
-            .places
+        if let Some(target) = site
+            .targets
             .iter()
-            .find(|place| !self.replace && site.exists(place))
+            .find(|target| !self.replace && site.exists(target))
         {
             bail!(
                 "{} exists, and nothing was changed. Add --replace: a snapshot then keeps the present files",
-                site.name_of(place)
+                site.name_of(target)
             );
         }
         Ok(Some(site))
@@ -213,7 +213,7 @@ impl RestoreArgs {
                 continue;
             }
 
-            let volume = PartPlace::Volume(name.into());
+            let volume = RestoreTarget::Volume(name.into());
             if !site.exists(&volume)
                 && name == backup.volume
                 && let Ok(Some(path)) = restorer.repository.volume_path(backup)
@@ -223,18 +223,18 @@ impl RestoreArgs {
             if !self.replace && site.has_files(&volume) {
                 site.stays.push((name.into(), StayReason::Occupied));
             } else if is_volume_name(name) {
-                site.places.push(volume);
+                site.targets.push(volume);
             }
         }
-        if site.places.is_empty() {
+        if site.targets.is_empty() {
             return restore(restorer);
         }
 
-        let has_present_parts = site.places.iter().any(|place| site.exists(place));
+        let has_present_parts = site.targets.iter().any(|target| site.exists(target));
         let programs = SiteRestore::confirm(&site, point, self.yes || !has_present_parts)?;
         restore(&VolumeRestorer {
-            before_swap: &|places| {
-                let checked = check_mounts(&self.source.store, places);
+            before_swap: &|targets| {
+                let checked = check_mounts(&self.source.store, targets);
                 checked.map_err(|error| BackupError::Refused(error.to_string()))
             },
             ..*restorer
@@ -249,7 +249,7 @@ fn add_plain_parts(site: &mut Site<'_>, parts: PlainParts) {
         (parts.occupied, StayReason::Occupied),
     ] {
         for path in paths {
-            site.leave(&PartPlace::Plain(path), reason);
+            site.leave(&RestoreTarget::Plain(path), reason);
         }
     }
     if let Some(error) = parts.listing_error {
@@ -266,8 +266,8 @@ fn add_plain_parts(site: &mut Site<'_>, parts: PlainParts) {
         );
         site.remarks.push(remark);
     }
-    site.places
-        .extend(parts.replaced.into_iter().map(PartPlace::Plain));
+    site.targets
+        .extend(parts.replaced.into_iter().map(RestoreTarget::Plain));
 }
 
 /// Brings back a volume that is missing or empty, from the backup with this id.
@@ -288,13 +288,13 @@ pub(in crate::cli) fn restore_volume(store: &StoreArg, volume: &str, id: &str) -
 }
 
 /// A download can take hours, and a sandbox can have started meanwhile.
-fn check_mounts(store: &Path, places: &[PartPlace]) -> CommandResult {
-    if places.is_empty() {
+fn check_mounts(store: &Path, targets: &[RestoreTarget]) -> CommandResult {
+    if targets.is_empty() {
         return Ok(());
     }
 
     let mut site = Site::empty(store)?;
-    site.places = places.into();
+    site.targets = targets.into();
     site_restore::check_mounts(&site)
 }
 
@@ -317,18 +317,18 @@ fn choose_run<'c>(
                 && parse_rfc3339(&volume.created).is_some_and(|created| created.sec >= last.time.sec)
         };
         let newer = site.list.volumes.iter().filter(is_newer);
-        let mut places: Vec<_> = newer
-            .map(|volume| PartPlace::Volume(volume.name.clone()))
+        let mut targets: Vec<_> = newer
+            .map(|volume| RestoreTarget::Volume(volume.name.clone()))
             .collect();
-        places.retain(|place| site.places.contains(place));
-        for place in &places {
-            site.leave(place, StayReason::Newer);
+        targets.retain(|target| site.targets.contains(target));
+        for target in &targets {
+            site.leave(target, StayReason::Newer);
         }
     }
 
     let advice = "`bramble backup ls` lists the backups. Nothing was changed";
     ensure!(
-        !site.places.is_empty(),
+        !site.targets.is_empty(),
         "no backup has a part of the site: {advice}"
     );
     let backups = catalog.of_one_run(&site.volumes(), until_s).ok_or_else(|| {
@@ -340,12 +340,12 @@ fn choose_run<'c>(
     })?;
 
     if let Some(backup) = backups.iter().find(|backup| backup.volume == OUTSIDE_NAME) {
-        for place in site.places.clone() {
+        for target in site.targets.clone() {
             // Damage in a neighbouring directory fails the search. The download then shows whether the path is there.
-            if let PartPlace::Plain(path) = &place
+            if let RestoreTarget::Plain(path) = &target
                 && let Ok(None) = restorer.repository.find_path(backup, Path::new(path))
             {
-                site.note_unsaved(place);
+                site.note_unsaved(target);
             }
         }
         for (volume, path) in restorer.former_volumes(backup, &site.list.volumes) {
@@ -377,7 +377,7 @@ fn restore_site(
 
     let mut downloads = Vec::new();
     for backup in backups {
-        let download = |restorer: &VolumeRestorer<'_>| restorer.download_for_site(backup, &site.places);
+        let download = |restorer: &VolumeRestorer<'_>| restorer.download_for_site(backup, &site.targets);
         downloads.push(with_progress(
             restorer,
             backup,
@@ -387,8 +387,8 @@ fn restore_site(
     }
 
     let mut versions = Vec::new();
-    for place in &site.places {
-        versions.extend(restorer.downloaded_version(&downloads, place)?);
+    for target in &site.targets {
+        versions.extend(restorer.downloaded_version(&downloads, target)?);
     }
     restore.replace(&versions)?;
     for download in downloads {

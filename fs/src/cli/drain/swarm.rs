@@ -147,7 +147,7 @@ fn read_swarm(
     let answer = runtime.block_on(async { tokio::time::timeout(limit, read).await });
     let (machines, services, tasks) = answer.map_err(|_| anyhow!("Swarm's managers do not answer"))??;
     Ok((
-        // A drain asks only where the tasks run, so the place of their files does not matter.
+        // A drain asks only where the tasks run, so the location of their files does not matter.
         SwarmView::new(
             machines,
             &services,
@@ -233,12 +233,12 @@ impl SwarmMachine {
             return vec![warning.into()];
         }
         let warning = |service: &ServiceReport| {
-            let places = service
+            let candidates = service
                 .machine_ids
                 .iter()
                 .filter(|id| **id != self.own.id)
                 .count();
-            if places == 0 {
+            if candidates == 0 {
                 return Some(format!(
                     "no other machine may run the service {}, so it will stop.",
                     service.name
@@ -246,7 +246,7 @@ impl SwarmMachine {
             }
             let cluster = &status?.cluster;
             let advice = cluster.image_advice(service)?;
-            (cluster.nodes_without_image(service).len() == places).then(|| {
+            (cluster.nodes_without_image(service).len() == candidates).then(|| {
                 format!("a service stays down until another machine has downloaded its image. {advice}")
             })
         };
@@ -297,7 +297,7 @@ impl SwarmMachine {
 
     /// Fails if a service has not returned on another machine.
     pub(super) fn await_tasks(&self) -> CommandResult {
-        let place = if self.name == THIS_NODE { "here" } else { "there" };
+        let location = if self.name == THIS_NODE { "here" } else { "there" };
         let mut awaited = Vec::new();
         let moved = poll(TASKS_TIMEOUT, || {
             let (swarm, tasks) = read_swarm(&self.runtime, &self.docker, self.answer_timeout)?;
@@ -314,7 +314,7 @@ impl SwarmMachine {
             services.retain(|service| {
                 service.machines > 0 && self.moving_services().any(|moving| moving.name == service.name)
             });
-            awaited = Vec::from_iter(is_stopping.then(|| format!("tasks still run {place}")));
+            awaited = Vec::from_iter(is_stopping.then(|| format!("tasks still run {location}")));
             let starting = services
                 .iter()
                 .filter(|service| service.state == ReplicaState::Starting);
@@ -323,7 +323,7 @@ impl SwarmMachine {
         });
         match moved {
             Ok(Some(services)) => {
-                println!("Swarm: no tasks run {place} any more");
+                println!("Swarm: no tasks run {location} any more");
                 return check_returned(&services);
             }
             Ok(None) => println!(

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use bramble_swarm::{DockerMount, PathUser, PathUserKind};
-use bramble_volumes::PartPlace;
+use bramble_volumes::RestoreTarget;
 
 use crate::command::all_nodes::MachinePaths;
 
@@ -20,10 +20,10 @@ pub(super) trait TreeFacts {
     /// Whether Docker finds a volume of the cluster under this name.
     fn has_volume(&self, name: &str) -> bool;
 
-    fn path_of(&self, place: &PartPlace) -> PathBuf;
+    fn path_of(&self, target: &RestoreTarget) -> PathBuf;
 
     /// The part that has `path`. `None` if the path contains volumes, quotas or snapshots.
-    fn locate(&self, path: &Path) -> Result<Option<PartPlace>>;
+    fn locate(&self, path: &Path) -> Result<Option<RestoreTarget>>;
 
     /// `None` if a symbolic link leads out of the tree.
     fn follow_links(&self, path: &Path) -> Option<PathBuf>;
@@ -45,28 +45,28 @@ pub(super) enum Obstacle {
     /// It writes to this volume or path, which is not in the tree.
     Elsewhere(String),
     /// It binds only `path`, and the other files of `whole` are not its own.
-    Inside { path: PathBuf, whole: PartPlace },
+    Inside { path: PathBuf, whole: RestoreTarget },
     /// The directory contains volumes, quotas or snapshots, and no snapshot has both.
     Divided(PathBuf),
     /// Another stack writes there, too.
-    Shared { place: PartPlace, stack: String },
+    Shared { target: RestoreTarget, stack: String },
     /// No container tells what this source with a template stands for.
     Template(String),
     /// The chosen backup lacks it.
-    Unsaved(PartPlace),
-    /// The chosen backup of the place lacks the directory of this volume, which has been removed since.
-    FormerVolume { place: PartPlace, volume: String },
-    /// The place contains a path that no backup has.
-    Ignored { place: PartPlace, path: PathBuf },
+    Unsaved(RestoreTarget),
+    /// The chosen backup of the target lacks the directory of this volume, which has been removed since.
+    FormerVolume { target: RestoreTarget, volume: String },
+    /// The target contains a path that no backup has.
+    Ignored { target: RestoreTarget, path: PathBuf },
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct StackParts {
-    pub(super) places: BTreeSet<PartPlace>,
-    /// The paths that the stack only reads, unless they lie in one of the `places`.
+    pub(super) targets: BTreeSet<RestoreTarget>,
+    /// The paths that the stack only reads, unless they lie in one of the `targets`.
     pub(super) read_only: BTreeSet<PathBuf>,
     pub(super) obstacles: BTreeSet<Obstacle>,
-    /// The other stacks that can write a directory above one of the `places`, as a file manager does.
+    /// The other stacks that can write a directory above one of the `targets`, as a file manager does.
     pub(super) writers_above: BTreeSet<String>,
 }
 
@@ -99,7 +99,7 @@ fn is_volume(mount: &DockerMount, tree: &dyn TreeFacts) -> bool {
 /// `top` is the mount point of the tree on the mount's machine.
 fn path_in_tree(mount: &DockerMount, top: &Path, tree: &dyn TreeFacts) -> Option<PathBuf> {
     if is_volume(mount, tree) {
-        Some(tree.path_of(&PartPlace::Volume(mount.name.clone())))
+        Some(tree.path_of(&RestoreTarget::Volume(mount.name.clone())))
     } else {
         tree.follow_links(mount.source.strip_prefix(top).ok()?)
     }
@@ -180,19 +180,26 @@ pub(super) fn dropped_paths(
     dropped
 }
 
-/// Leaves out each plain path that another of the places contains.
-pub(super) fn without_inner(places: &BTreeSet<PartPlace>, tree: &dyn TreeFacts) -> BTreeSet<PartPlace> {
-    let is_inner = |place: &PartPlace| {
-        let mut others = places.iter().filter(|other| *other != place);
-        matches!(place, PartPlace::Plain(_))
-            && others.any(|other| tree.path_of(place).starts_with(tree.path_of(other)))
+/// Leaves out each plain path that another of the targets contains.
+pub(super) fn without_inner(
+    targets: &BTreeSet<RestoreTarget>,
+    tree: &dyn TreeFacts,
+) -> BTreeSet<RestoreTarget> {
+    let is_inner = |target: &RestoreTarget| {
+        let mut others = targets.iter().filter(|other| *other != target);
+        matches!(target, RestoreTarget::Plain(_))
+            && others.any(|other| tree.path_of(target).starts_with(tree.path_of(other)))
     };
-    places.iter().filter(|place| !is_inner(place)).cloned().collect()
+    targets
+        .iter()
+        .filter(|target| !is_inner(target))
+        .cloned()
+        .collect()
 }
 
-/// The places that contain another one. That is a removed volume, which no snapshot of the directory around it has.
-pub(super) fn divided(places: &BTreeSet<PartPlace>, tree: &dyn TreeFacts) -> Vec<Obstacle> {
-    let paths: Vec<_> = places.iter().map(|place| tree.path_of(place)).collect();
+/// The targets that contain another one. That is a removed volume, which no snapshot of the directory around it has.
+pub(super) fn divided(targets: &BTreeSet<RestoreTarget>, tree: &dyn TreeFacts) -> Vec<Obstacle> {
+    let paths: Vec<_> = targets.iter().map(|target| tree.path_of(target)).collect();
     let has_inner = |outer: &&PathBuf| {
         paths
             .iter()
@@ -224,7 +231,7 @@ pub(super) fn parts_of(stack: &str, mounts: &[SiteMount], tree: &dyn TreeFacts) 
         }
         match &found.path {
             Some(path) if !mount.is_writable => _ = parts.read_only.insert(path.clone()),
-            Some(_) if found.is_volume => _ = parts.places.insert(PartPlace::Volume(mount.name.clone())),
+            Some(_) if found.is_volume => _ = parts.targets.insert(RestoreTarget::Volume(mount.name.clone())),
             Some(path) => _ = bound.insert(path),
             None if mount.is_writable && mount.keeps_files() => {
                 parts.obstacles.insert(Obstacle::Elsewhere(source));
@@ -236,8 +243,8 @@ pub(super) fn parts_of(stack: &str, mounts: &[SiteMount], tree: &dyn TreeFacts) 
     // A directory sorts before the paths in it.
     for path in bound {
         match tree.locate(path)? {
-            Some(place) if tree.path_of(&place) == *path => _ = parts.places.insert(place),
-            Some(whole) if parts.places.contains(&whole) => {}
+            Some(target) if tree.path_of(&target) == *path => _ = parts.targets.insert(target),
+            Some(whole) if parts.targets.contains(&whole) => {}
             Some(whole) => {
                 let path = path.clone();
                 parts.obstacles.insert(Obstacle::Inside { path, whole });
@@ -245,24 +252,24 @@ pub(super) fn parts_of(stack: &str, mounts: &[SiteMount], tree: &dyn TreeFacts) 
             None => _ = parts.obstacles.insert(Obstacle::Divided(path.clone())),
         }
     }
-    parts.places = without_inner(&parts.places, tree);
-    parts.obstacles.extend(divided(&parts.places, tree));
+    parts.targets = without_inner(&parts.targets, tree);
+    parts.obstacles.extend(divided(&parts.targets, tree));
 
-    let place_with = |path: &Path| {
-        let mut places = parts.places.iter();
-        places.find(|place| path.starts_with(tree.path_of(place)))
+    let target_with = |path: &Path| {
+        let mut targets = parts.targets.iter();
+        targets.find(|target| path.starts_with(tree.path_of(target)))
     };
-    parts.read_only.retain(|path| place_with(path).is_none());
+    parts.read_only.retain(|path| target_with(path).is_none());
     for found in others.iter().filter(|found| found.user.mount.is_writable) {
         let (Some(stack), Some(path)) = (found.user.stack.clone(), &found.path) else {
             continue;
         };
-        if let Some(place) = place_with(path).cloned() {
-            parts.obstacles.insert(Obstacle::Shared { place, stack });
+        if let Some(target) = target_with(path).cloned() {
+            parts.obstacles.insert(Obstacle::Shared { target, stack });
         } else if parts
-            .places
+            .targets
             .iter()
-            .any(|place| tree.path_of(place).starts_with(path))
+            .any(|target| tree.path_of(target).starts_with(path))
         {
             parts.writers_above.insert(stack);
         }

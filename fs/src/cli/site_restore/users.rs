@@ -34,7 +34,7 @@ pub(super) struct SiteUsers {
 impl SiteUsers {
     /// Fails if the restore would take a mount from a program.
     pub(super) fn of(site: &Site<'_>) -> Result<Self> {
-        let paths = site.places.iter().map(|place| site.path_of(place));
+        let paths = site.targets.iter().map(|target| site.path_of(target));
         let request = PathUsersRequest {
             replaced: paths.map(|path| path.to_string_lossy().into()).collect(),
             ..PathUsersRequest::default()

@@ -4,7 +4,7 @@ use anyhow::{Result, anyhow, bail};
 use bramble_base::human::moment::WantedMoment;
 use bramble_base::human::{human_list, human_table};
 use bramble_proto::volume_request::Action;
-use bramble_volumes::{PartPlace, SiteMoment};
+use bramble_volumes::{RestoreTarget, SiteMoment};
 use raftstore::clock::{Clock as _, SystemClock};
 use raftstore::meta::VolumeError;
 
@@ -29,11 +29,11 @@ pub(super) fn name_with_stack(stack: &str, name: &str) -> String {
     format!("{stack}.{name}")
 }
 
-/// Returns a moment that has all places which existed then. Without a wish, it asks for one.
+/// Returns a moment that has all targets which existed then. Without a wish, it asks for one.
 pub(super) fn choose(site: &Site<'_>, wanted: Option<&WantedMoment>) -> Result<SiteMoment> {
     check_known(site)?;
-    let places = serde_json::to_string(&site.places)?;
-    let mut moments: Vec<SiteMoment> = ask_volumes(site.store, Action::Moments(places))?;
+    let targets = serde_json::to_string(&site.targets)?;
+    let mut moments: Vec<SiteMoment> = ask_volumes(site.store, Action::Moments(targets))?;
     if site.stack.is_none() {
         // The administrator expects each part that he has named.
         moments.iter_mut().for_each(|moment| moment.absent.clear());
@@ -41,8 +41,8 @@ pub(super) fn choose(site: &Site<'_>, wanted: Option<&WantedMoment>) -> Result<S
         // A removed stack changes nothing, so its plain directories still fit the last state of its volumes.
         for moment in moments.iter_mut().filter(|moment| moment.is_removal()) {
             let is_left = |index: &usize| {
-                let place = &site.places[*index];
-                matches!(place, PartPlace::Plain(_)) && site.exists(place)
+                let target = &site.targets[*index];
+                matches!(target, RestoreTarget::Plain(_)) && site.exists(target)
             };
             let left = Vec::from_iter(moment.lacking().filter(is_left));
             moment.absent.extend(left);
@@ -82,8 +82,8 @@ pub(super) fn choose(site: &Site<'_>, wanted: Option<&WantedMoment>) -> Result<S
 }
 
 fn check_known(site: &Site<'_>) -> Result<()> {
-    for place in &site.places {
-        if let PartPlace::Volume(volume) = place
+    for target in &site.targets {
+        if let RestoreTarget::Volume(volume) = target
             && site.list.directory_of(volume).is_none()
             && site
                 .list
@@ -104,15 +104,15 @@ fn find_named<'m>(site: &Site<'_>, moments: &'m [SiteMoment], name: &str) -> Res
         .and_then(|stack| find(name_with_stack(stack, name)));
     let moment = own.or_else(|| find(name.into()));
     let lacking: Vec<_> = match moment {
-        Some(moment) => moment.lacking().map(|index| &site.places[index]).collect(),
-        None => site.places.iter().collect(),
+        Some(moment) => moment.lacking().map(|index| &site.targets[index]).collect(),
+        None => site.targets.iter().collect(),
     };
 
     match (moment, &lacking[..]) {
         (Some(moment), []) => Ok(moment),
-        (_, [PartPlace::Volume(volume)]) => Err(format!("volume {volume} has no snapshot {name}")),
+        (_, [RestoreTarget::Volume(volume)]) => Err(format!("volume {volume} has no snapshot {name}")),
         _ => {
-            let names = human_list(lacking.iter().map(|place| site.name_of(place)));
+            let names = human_list(lacking.iter().map(|target| site.name_of(target)));
             Err(format!("no snapshot {name} has {names}"))
         }
     }

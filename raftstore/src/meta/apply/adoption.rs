@@ -10,7 +10,7 @@ use crate::meta::keys::{self, Table};
 use crate::meta::volume_tables::Recount;
 use crate::meta::*;
 
-use super::quota::{CONTAINS_PROJECT, INSIDE_PROJECT, bad_place};
+use super::quota::{CONTAINS_PROJECT, INSIDE_PROJECT, bad_location};
 use super::rename::DEPTH_MAX;
 use super::step::{Fail, Step};
 
@@ -116,7 +116,7 @@ pub(super) fn begin(step: &mut Step<'_, '_>, directory: Ino) -> Result<Reply, Fa
         return Ok(Reply::Project(step.project(inode.project)?));
     }
     if directory == ROOT_INO || step.enclosing_project(&inode)? != Some(NO_PROJECT) {
-        return Err(bad_place(INSIDE_PROJECT));
+        return Err(bad_location(INSIDE_PROJECT));
     }
     for other in volume_tables::projects(step.txn)? {
         if matches!(other.kind, ProjectKind::Directory | ProjectKind::Volume)
@@ -125,7 +125,7 @@ pub(super) fn begin(step: &mut Step<'_, '_>, directory: Ino) -> Result<Reply, Fa
                 .first_above(other.root, |above| above.ino == directory)?
                 .is_none_or(|top| top.ino == directory)
         {
-            return Err(bad_place(CONTAINS_PROJECT));
+            return Err(bad_location(CONTAINS_PROJECT));
         }
     }
     if volume_tables::adoptions(step.txn)?.len() >= ADOPTIONS_MAX {

@@ -8,7 +8,7 @@ use crate::meta::history::RowScanKind;
 use crate::meta::keys::{self, Table};
 use crate::meta::*;
 
-use super::quota::bad_place;
+use super::quota::bad_location;
 use super::step::{Fail, Step};
 
 /// A changed inode costs as much of the budget as this many read ones.
@@ -68,7 +68,7 @@ pub(super) fn dissolve(step: &mut Step<'_, '_>, id: ProjectId) -> Result<Reply, 
 
 fn begin(step: &mut Step<'_, '_>, project: Project) -> Result<(), Fail> {
     if !project.is_unused() || history::has_snapshots(step.txn, project.id)? {
-        return Err(bad_place("the directory has a volume, a quota or snapshots"));
+        return Err(bad_location("the directory has a volume, a quota or snapshots"));
     }
     let mut recounts = step.recounts()?.iter();
     if recounts.any(|recount| recount.is_adoption() || recount.projects.contains(&project.id)) {

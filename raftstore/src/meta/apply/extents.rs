@@ -203,7 +203,7 @@ impl Step<'_, '_> {
         self.extents(ino, (start, end), extents_max)
     }
 
-    /// Makes a whole extent refer to another place with the same bytes. Unlike [`Step::overwrite`], this keeps the row
+    /// Makes a whole extent refer to another location with the same bytes. Unlike [`Step::overwrite`], this keeps the row
     /// right for the snapshots that show it.
     pub(super) fn repoint(&mut self, ino: Ino, old: Extent, mut new: Extent) -> Result<(), Fail> {
         self.remove_extent(ino, old)?;

@@ -66,7 +66,7 @@ pub(super) fn merge_files(
     Ok(Reply::Done)
 }
 
-/// As [`merge_files`], with a place of its own for each extent.
+/// As [`merge_files`], with a location of its own for each extent.
 pub(super) fn relocate(
     step: &mut Step<'_, '_>,
     chunk: ChunkId,
@@ -125,7 +125,7 @@ fn bytes_of(extents: &[Extent]) -> Result<u64, Fail> {
 
 /// Makes the unchanged parts of `expected` refer to `source`.
 ///
-/// A part is unchanged if it still refers to the same place in the same chunk, since chunks are immutable.
+/// A part is unchanged if it still refers to the same offset in the same chunk, since chunks are immutable.
 /// This is also true for parts of an extent that was cut or split. Zeros that were allocated after the end of
 /// the file are not replaced: only zeros may be there. If the budget is used up, the rest stays for the next
 /// merge.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::meta::*;
 
 use super::namespace::{check_name, rmdir, unlink};
-use super::quota::{INSIDE_PROJECT, bad_place};
+use super::quota::{INSIDE_PROJECT, bad_location};
 use super::rename::rename;
 use super::step::{Fail, Step};
 
@@ -20,7 +20,7 @@ pub(super) fn directory(
     check_name(name)?;
     let above = step.directory(parent)?;
     if step.enclosing_project(&above)? != Some(NO_PROJECT) {
-        return Err(bad_place(INSIDE_PROJECT));
+        return Err(bad_location(INSIDE_PROJECT));
     }
     // The snapshot of a full directory can exceed the limit.
     step.context.enforced = false;

@@ -14,8 +14,8 @@ pub(super) const INSIDE_PROJECT: &str =
     "the directory is inside of a volume, of a snapshot or of a directory with a quota";
 
 /// Refuses a directory for a volume or a quota. The text is part of the stored answer: see [`malformed`].
-pub(super) fn bad_place(what: &str) -> Fail {
-    VolumeError::BadPlace(what.into()).into()
+pub(super) fn bad_location(what: &str) -> Fail {
+    VolumeError::BadLocation(what.into()).into()
 }
 
 impl Step<'_, '_> {
@@ -75,10 +75,10 @@ impl Step<'_, '_> {
                     });
                     Ok(project.id)
                 }
-                ProjectKind::Volume if project.root == inode.ino => {
-                    Err(bad_place("the directory is a volume's: use `bramble volume set`"))
-                }
-                _ => Err(bad_place(INSIDE_PROJECT)),
+                ProjectKind::Volume if project.root == inode.ino => Err(bad_location(
+                    "the directory is a volume's: use `bramble volume set`",
+                )),
+                _ => Err(bad_location(INSIDE_PROJECT)),
             };
         }
         // The proposer then ends the dissolutions, as before an adoption in steps.
@@ -101,7 +101,7 @@ impl Step<'_, '_> {
 pub(super) fn set(step: &mut Step<'_, '_>, directory: Ino, limits: ProjectLimits) -> Result<Reply, Fail> {
     let inode = step.directory(directory)?;
     if directory == ROOT_INO {
-        return Err(bad_place("the root directory cannot have a quota"));
+        return Err(bad_location("the root directory cannot have a quota"));
     }
     let id = step.make_project(&inode, ProjectKind::Directory, limits)?;
     Ok(Reply::Project(step.project(id)?))

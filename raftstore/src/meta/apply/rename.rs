@@ -8,7 +8,7 @@ use crate::meta::{Refusal, RenameMode, Reply, tables};
 use super::namespace::check_name;
 use super::step::{Fail, Step, unfit};
 
-/// Most levels of directories. Moving a directory reads all directories above its new place, while everything
+/// Most levels of directories. Moving a directory reads all directories above its new parent, while everything
 /// else waits.
 pub(super) const DEPTH_MAX: u64 = 4096;
 

@@ -261,7 +261,7 @@ impl Step<'_, '_> {
             None => None,
         };
         let newest = match (first, keeper) {
-            // After a move, the snapshot shows the same bytes, and need not keep their old place.
+            // After a move, the snapshot shows the same bytes, and need not keep their old location.
             (None, Some(keeper)) if !self.only_moves_bytes => {
                 let old = self.txn.value_before(row, previous)?;
                 if old != new {

@@ -6,7 +6,7 @@ use crate::meta::history::OUTSIDE_NUMBERS;
 use crate::meta::keys::{Counter, Table};
 use crate::meta::*;
 
-use super::quota::bad_place;
+use super::quota::bad_location;
 use super::step::{Fail, Step, malformed};
 use super::tree;
 use super::volumes::check_volume_name;
@@ -33,7 +33,7 @@ fn snapshots_directory(step: &mut Step<'_, '_>, volume: &str) -> Result<Ino, Fai
     let top = step.inode(top)?;
     let ours = top.project != NO_PROJECT && step.project(top.project)?.kind == ProjectKind::Snapshots;
     if !ours {
-        return Err(bad_place(
+        return Err(bad_location(
             "the root directory has a .snapshots that is not Bramble's: give it another name",
         ));
     }

@@ -12,7 +12,7 @@ use crate::meta::{
 };
 
 use super::namespace::FIRST_INO;
-use super::quota::{CONTAINS_PROJECT, bad_place};
+use super::quota::{CONTAINS_PROJECT, bad_location};
 use super::step::{Context, Fail, Step, add, malformed, signed, unfit};
 use super::tree_page::TreePage;
 
@@ -306,7 +306,7 @@ pub(super) fn assign_to_project(step: &mut Step<'_, '_>, root: Ino, project: Pro
                 }
                 if inode.kind == FileKind::Directory {
                     if inode.project != NO_PROJECT {
-                        return Err(bad_place(CONTAINS_PROJECT));
+                        return Err(bad_location(CONTAINS_PROJECT));
                     }
                     directories.push(ino);
                 }

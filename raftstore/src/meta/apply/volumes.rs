@@ -10,7 +10,7 @@ use crate::meta::types::*;
 use crate::meta::*;
 
 use super::namespace::check_name;
-use super::quota::{self, bad_place};
+use super::quota::{self, bad_location};
 use super::step::{Fail, Step, malformed};
 use super::{adoption, copies, dissolution, plain_restores, prune, row_charges, row_scans, snapshots, tree};
 
@@ -37,8 +37,8 @@ fn run_volume_op(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> 
         } => {
             check_volume_name(name)?;
             check_labels(labels)?;
-            let place = (*parent, entry);
-            create(step, name, place, (options, labels), source.as_ref())
+            let location = (*parent, entry);
+            create(step, name, location, (options, labels), source.as_ref())
         }
         VolumeOp::Change { name, change } => set(step, name, change),
         VolumeOp::Remove { name, keep, force } => remove(step, name, *keep, *force),
@@ -337,7 +337,7 @@ fn create(
     }
     let directory = step.directory(parent)?;
     if step.enclosing_project(&directory)? != Some(NO_PROJECT) {
-        return Err(bad_place(
+        return Err(bad_location(
             "the place is inside of a volume, of a snapshot or of a directory with a quota",
         ));
     }
@@ -349,7 +349,7 @@ fn create(
         }
         (Some(found), None) => {
             if found.kind != FileKind::Directory {
-                return Err(bad_place("there is something else than a directory"));
+                return Err(bad_location("there is something else than a directory"));
             }
             let inode = step.inode(found.ino)?;
             let project = step.make_project(&inode, ProjectKind::Volume, options.limits)?;

@@ -52,7 +52,7 @@ struct LockDetails {
 
 /// Orders locks of about the same length by their start. Those that reach a byte then start shortly before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct LockPlace {
+struct LockPosition {
     kind: LockKind,
     exclusive: bool,
     /// Significant bits of `end - start`.
@@ -62,7 +62,7 @@ struct LockPlace {
     token: u64,
 }
 
-impl LockPlace {
+impl LockPosition {
     fn of(lock: &Lock) -> Self {
         let LockOwner { session, token, kind } = lock.owner;
         let length_bits = u64::BITS - lock.end.saturating_sub(lock.start).leading_zeros();
@@ -97,8 +97,8 @@ impl LockPlace {
 #[derive(Debug, Clone, Default)]
 pub struct FileLocks {
     by_owner: RedBlackTreeMapSync<LockKey, LockDetails>,
-    by_place: RedBlackTreeMapSync<LockPlace, LockDetails>,
-    /// One bit for each [`LockPlace::length_bits`] that a lock has or had.
+    by_position: RedBlackTreeMapSync<LockPosition, LockDetails>,
+    /// One bit for each [`LockPosition::length_bits`] that a lock has or had.
     lengths: u128,
     /// Identifies the committed locks that these are based on, if the store has them in memory.
     pub(super) version: Option<u64>,
@@ -163,7 +163,7 @@ impl FileLocks {
         let conflicting = groups.filter(|(_, exclusive)| *exclusive || wanted.exclusive);
         let found = conflicting.flat_map(|(length_bits, exclusive)| {
             let reach = u64::MAX.checked_shr(u64::BITS - length_bits).unwrap_or(0);
-            let place = |start, owner| LockPlace {
+            let position = |start, owner| LockPosition {
                 kind: wanted.owner.kind,
                 exclusive,
                 length_bits,
@@ -172,27 +172,28 @@ impl FileLocks {
                 token: owner,
             };
             let first = wanted.start.saturating_sub(reach);
-            self.by_place
-                .range(place(first, 0)..=place(wanted.end.max(first), u64::MAX))
+            self.by_position
+                .range(position(first, 0)..=position(wanted.end.max(first), u64::MAX))
         });
-        found.map(|(place, details)| place.key().lock(*details))
+        found.map(|(position, details)| position.key().lock(*details))
     }
 
     pub(super) fn put(&mut self, lock: Lock) {
-        let (key, place) = (LockKey::new(lock.owner, lock.start), LockPlace::of(&lock));
+        let (key, position) = (LockKey::new(lock.owner, lock.start), LockPosition::of(&lock));
         let Lock {
             end, pid, exclusive, ..
         } = lock;
         let details = LockDetails { end, pid, exclusive };
         self.remove(key);
         self.by_owner.insert_mut(key, details);
-        self.by_place.insert_mut(place, details);
-        self.lengths |= 1 << place.length_bits;
+        self.by_position.insert_mut(position, details);
+        self.lengths |= 1 << position.length_bits;
     }
 
     pub(super) fn remove(&mut self, key: LockKey) {
         if let Some(details) = self.by_owner.get(&key) {
-            self.by_place.remove_mut(&LockPlace::of(&key.lock(*details)));
+            self.by_position
+                .remove_mut(&LockPosition::of(&key.lock(*details)));
             self.by_owner.remove_mut(&key);
         }
     }

@@ -52,7 +52,7 @@ impl Overlay {
     /// operation changes nothing.
     ///
     /// The operation must be a write or one that [`super::Op::can_be_batched`]. `Create` needs a reserved
-    /// inode number. If a directory moves, the caller must keep those above its new place from moving. File data
+    /// inode number. If a directory moves, the caller must keep those above its new parent from moving. File data
     /// is not stored: a write only changes the file's attributes, and `allocated_bytes` is then an estimate.
     pub fn apply(
         &mut self,

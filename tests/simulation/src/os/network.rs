@@ -146,13 +146,13 @@ impl World {
 
     fn establish(&mut self, id: ObjectId) {
         let socket = &self.descriptors.sockets[&id];
-        let (caller, place) = ((socket.host, socket.port), socket.peer);
-        let Some(listener) = self.listener_at(place) else {
+        let (caller, endpoint) = ((socket.host, socket.port), socket.peer);
+        let Some(listener) = self.listener_at(endpoint) else {
             return self.fail_socket(id, libc::ECONNREFUSED);
         };
         let accepted = self.descriptors.new_id();
         let mut other = Socket::default();
-        (other.state, (other.host, other.port), other.peer) = (SocketState::Connected(id), place, caller);
+        (other.state, (other.host, other.port), other.peer) = (SocketState::Connected(id), endpoint, caller);
         self.descriptors.sockets.insert(accepted, other);
         let socket = self.socket(id).expect("it was just read");
         (socket.state, socket.retries) = (SocketState::Connected(accepted), 0);

@@ -79,34 +79,35 @@ impl World {
     }
 
     /// The host and port that an address means to this socket. `None` as `address` is the path of a Unix socket.
-    fn place_of(&mut self, id: ObjectId, address: Option<SocketAddr>) -> Option<(HostId, u16)> {
+    fn endpoint_of(&mut self, id: ObjectId, address: Option<SocketAddr>) -> Option<(HostId, u16)> {
         match address {
             Some(address) => Some((self.host_at(address.ip())?, address.port())),
             None => Some((self.socket(id)?.host, CONTROL_PORT)),
         }
     }
 
-    pub(super) fn listener_at(&self, place: (HostId, u16)) -> Option<ObjectId> {
+    pub(super) fn listener_at(&self, endpoint: (HostId, u16)) -> Option<ObjectId> {
         let mut sockets = self.descriptors.sockets.iter();
         let listens = |socket: &Socket| matches!(socket.state, SocketState::Listening(_));
-        sockets
-            .find_map(|(id, socket)| (listens(socket) && (socket.host, socket.port) == place).then_some(*id))
+        sockets.find_map(|(id, socket)| {
+            (listens(socket) && (socket.host, socket.port) == endpoint).then_some(*id)
+        })
     }
 
     /// Binds and listens.
     pub(super) fn bind(&mut self, id: ObjectId, address: Option<SocketAddr>) -> Result<(), Errno> {
-        let place = self.place_of(id, address).ok_or(libc::EADDRNOTAVAIL)?;
-        if self.listener_at(place).is_some() {
+        let endpoint = self.endpoint_of(id, address).ok_or(libc::EADDRNOTAVAIL)?;
+        if self.listener_at(endpoint).is_some() {
             return Err(libc::EADDRINUSE);
         }
         let socket = self.socket(id).ok_or(libc::EBADF)?;
-        (socket.host, socket.port) = place;
+        (socket.host, socket.port) = endpoint;
         socket.state = SocketState::Listening(VecDeque::new());
         Ok(())
     }
 
     pub(super) fn connect(&mut self, id: ObjectId, address: Option<SocketAddr>) -> Errno {
-        let (Some(peer), Some(socket)) = (self.place_of(id, address), self.socket(id)) else {
+        let (Some(peer), Some(socket)) = (self.endpoint_of(id, address), self.socket(id)) else {
             return libc::ENETUNREACH;
         };
         (socket.state, socket.peer) = (SocketState::Connecting, peer);

@@ -9,7 +9,7 @@ use bramble_tests::machine::{BootedMachine, Machine, START_TENANT};
 use bramble_tests::{package, run, wait_for_progress};
 
 /// Where the store's disk is mounted.
-const PLACE: &str = "/var/lib/bramble";
+const STORE_PARENT: &str = "/var/lib/bramble";
 /// The systemd unit of this mount.
 const MOUNT: &str = "var-lib-bramble.mount";
 
@@ -41,7 +41,7 @@ fn reached_us(machine: &BootedMachine<'_>, unit: &str, what: &str) -> u64 {
 /// Docker's place started once the daemon was ready.
 fn check_order(machine: &BootedMachine<'_>, device: &str, uuid: &str) {
     let disk = machine.run(&format!(
-        "findmnt --noheadings --output SOURCE,FSTYPE,OPTIONS {PLACE}"
+        "findmnt --noheadings --output SOURCE,FSTYPE,OPTIONS {STORE_PARENT}"
     ));
     let fields: Vec<&str> = disk.split_whitespace().collect();
     assert_eq!(fields[..2], [device, "ext4"], "{disk}");
@@ -167,7 +167,7 @@ fn a_bootstrapped_machine_comes_back_by_itself_also_if_its_disk_comes_late() {
     lap("bootstrap");
     for words in [
         &format!("making a filesystem (ext4) on {device}"),
-        &format!("{device} is mounted at {PLACE}, now and at each boot"),
+        &format!("{device} is mounted at {STORE_PARENT}, now and at each boot"),
         "pi-1 is the first node of a new cluster",
         "bramble.service is enabled and started",
         "the filesystem is mounted at /mnt/cluster",
@@ -179,7 +179,7 @@ fn a_bootstrapped_machine_comes_back_by_itself_also_if_its_disk_comes_late() {
     let fstab = machine.run("grep -v '^#' /etc/fstab");
     assert_eq!(
         fstab,
-        format!("UUID={uuid}  {PLACE}  ext4  noatime,nofail,x-systemd.device-timeout=infinity  0  2")
+        format!("UUID={uuid}  {STORE_PARENT}  ext4  noatime,nofail,x-systemd.device-timeout=infinity  0  2")
     );
     for (unit, property, value) in [
         ("bramble.service", "ActiveState", "active"),
@@ -244,7 +244,7 @@ fn a_bootstrapped_machine_comes_back_by_itself_also_if_its_disk_comes_late() {
     // to have no store.
     machine.run("systemctl stop docker.service bramble.service");
     tell("remove");
-    machine.run(&format!("while mountpoint -q {PLACE}; do sleep 0.1; done"));
+    machine.run(&format!("while mountpoint -q {STORE_PARENT}; do sleep 0.1; done"));
     machine.run("systemctl start --no-block docker.service");
     machine.wait_state("docker.service", "activating");
     std::thread::sleep(Duration::from_secs(2));
@@ -277,8 +277,10 @@ fn a_bootstrapped_machine_comes_back_by_itself_also_if_its_disk_comes_late() {
             assert!(jobs.contains(job), "no job {job:?} in\n{jobs}\n{}", machine.log());
         }
         assert_eq!(
-            machine.run(&format!("ls -A {PLACE} /mnt/cluster; pgrep -x bramble || true")),
-            format!("/mnt/cluster:\n\n{PLACE}:")
+            machine.run(&format!(
+                "ls -A {STORE_PARENT} /mnt/cluster; pgrep -x bramble || true"
+            )),
+            format!("/mnt/cluster:\n\n{STORE_PARENT}:")
         );
     };
     lap("late");

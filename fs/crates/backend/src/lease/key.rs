@@ -1,4 +1,4 @@
-//! What a lease covers: an inode, a range of inodes, a project, or the place of a directory.
+//! What a lease covers: an inode, a range of inodes, a project, or a directory's parent (a rename lease).
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -14,10 +14,10 @@ const RANGE_SIZE_BITS: u32 = 12;
 /// Projects have the last numbers below those of ranges. No inode reaches them, so the leader needs no rule for projects,
 /// whatever its version.
 const FIRST_PROJECT_NUMBER: u64 = RANGE_BIT - (1 << ProjectId::BITS);
-/// Directories whose numbers differ only above these bits share the lease of their places.
-const PLACE_BITS: u32 = 38;
-/// Places have numbers that the inodes of the last snapshot would have, but no snapshot gets that number.
-const FIRST_PLACE_NUMBER: u64 = RANGE_BIT - (2 << PLACE_BITS);
+/// Directories whose numbers differ only above these bits share their rename lease.
+const RENAME_BITS: u32 = 38;
+/// Rename leases have numbers that the inodes of the last snapshot would have, but no snapshot gets that number.
+const FIRST_RENAME_NUMBER: u64 = RANGE_BIT - (2 << RENAME_BITS);
 
 /// Names a lease. Messages and the mount log have its number, and tables sort by it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ pub enum LeaseSubject {
     /// inodes out of it, needs the exclusive one.
     Project(ProjectId),
     /// Which parent a directory has. A move needs the exclusive lease, and shared ones of all directories above its target.
-    Place,
+    Rename,
 }
 
 impl LeaseKey {
@@ -53,8 +53,8 @@ impl LeaseKey {
     }
 
     #[must_use]
-    pub const fn of_place(directory: Ino) -> Self {
-        Self(FIRST_PLACE_NUMBER + directory % (1 << PLACE_BITS))
+    pub const fn of_rename(directory: Ino) -> Self {
+        Self(FIRST_RENAME_NUMBER + directory % (1 << RENAME_BITS))
     }
 
     /// The inverse of [`LeaseKey::number`].
@@ -76,8 +76,8 @@ impl LeaseKey {
             LeaseSubject::Range { first, last }
         } else if self.0 >= FIRST_PROJECT_NUMBER {
             LeaseSubject::Project((self.0 - FIRST_PROJECT_NUMBER) as ProjectId)
-        } else if self.0 >= FIRST_PLACE_NUMBER {
-            LeaseSubject::Place
+        } else if self.0 >= FIRST_RENAME_NUMBER {
+            LeaseSubject::Rename
         } else {
             LeaseSubject::Inode(self.0)
         }
@@ -123,7 +123,7 @@ impl fmt::Display for LeaseKey {
             LeaseSubject::Inode(ino) => write!(f, "inode {ino}"),
             LeaseSubject::Range { first, last } => write!(f, "inodes {first} to {last}"),
             LeaseSubject::Project(_) => f.write_str("a volume"),
-            LeaseSubject::Place => f.write_str("the place of a directory"),
+            LeaseSubject::Rename => f.write_str("the place of a directory"),
         }
     }
 }
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_range_has_the_inodes_that_have_it() {
-        for ino in [0, 1, 4095, 4096, 70_000, FIRST_PLACE_NUMBER - 1] {
+        for ino in [0, 1, 4095, 4096, 70_000, FIRST_RENAME_NUMBER - 1] {
             let key = LeaseKey::of_inode(ino);
             let (range, members) = (key.range(), key.range().members());
             assert_eq!((key.ino(), range.ino()), (Some(ino), None));
@@ -156,9 +156,9 @@ mod tests {
     }
 
     #[test]
-    fn each_directory_has_a_place() {
-        for ino in [0, 2, (1 << PLACE_BITS) - 1, 1 << PLACE_BITS, Ino::MAX] {
-            assert_eq!(LeaseKey::of_place(ino).subject(), LeaseSubject::Place);
+    fn each_directory_has_a_rename_lease() {
+        for ino in [0, 2, (1 << RENAME_BITS) - 1, 1 << RENAME_BITS, Ino::MAX] {
+            assert_eq!(LeaseKey::of_rename(ino).subject(), LeaseSubject::Rename);
         }
     }
 

@@ -1,6 +1,6 @@
-//! The file that contains the log: a header, two places for logs, and space for large payloads.
+//! The file that contains the log: a header, two slots for logs, and space for large payloads.
 //!
-//! It is mapped into memory, so a record costs no system call. A new log is written to the place that the counting log
+//! It is mapped into memory, so a record costs no system call. A new log is written to the slot that the counting log
 //! does not use, and counts once the header says so.
 
 use std::fs::File;
@@ -45,8 +45,8 @@ pub struct Announced {
 pub(super) struct MemoryFile {
     file: File,
     map: MmapMut,
-    /// The place of this log: 0 or 1.
-    place: usize,
+    /// The slot of this log: 0 or 1.
+    slot: usize,
     /// Length of this log.
     len: usize,
     /// Whether the header names this log.
@@ -73,7 +73,7 @@ impl MemoryFile {
         Ok(Self {
             file,
             map,
-            place: 0,
+            slot: 0,
             len: 0,
             is_counting: true,
             payloads: PayloadSpace::new(PAYLOAD_BYTES_MAX),
@@ -88,18 +88,18 @@ impl MemoryFile {
             return Err(io::ErrorKind::InvalidData.into());
         }
         let mut opened = Self::map(file)?;
-        let place = usize::try_from(opened.read_header(1)?).unwrap_or(usize::MAX);
-        if opened.read_header(0)? != FORMAT || place >= STARTS.len() {
+        let slot = usize::try_from(opened.read_header(1)?).unwrap_or(usize::MAX);
+        if opened.read_header(0)? != FORMAT || slot >= STARTS.len() {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        opened.place = place;
+        opened.slot = slot;
         Ok(opened)
     }
 
     /// A new log in the same file, which does not count yet. Payloads below `payloads_end` stay until it does.
     pub(super) fn successor(&self, payloads_end: u64) -> io::Result<Self> {
         let mut successor = Self::map(self.file.try_clone()?)?;
-        successor.place = 1 - self.place;
+        successor.slot = 1 - self.slot;
         successor.is_counting = false;
         successor.payloads.reserve(payloads_end);
         // A daemon that ended before its log counted may have left records here.
@@ -110,7 +110,7 @@ impl MemoryFile {
     /// This log again, to append records after its first `len` bytes.
     pub(super) fn appender(&self, len: usize) -> io::Result<Self> {
         Ok(Self {
-            place: self.place,
+            slot: self.slot,
             len,
             ..Self::map(self.file.try_clone()?)?
         })
@@ -131,24 +131,24 @@ impl MemoryFile {
             .split_at_checked(HEAD_BYTES)
             .ok_or(io::ErrorKind::InvalidData)?;
         // The head comes last: until then, the log ends here.
-        self.write(self.place, end, &[0; HEAD_BYTES])?;
-        self.write(self.place, self.len + HEAD_BYTES, contents)?;
+        self.write(self.slot, end, &[0; HEAD_BYTES])?;
+        self.write(self.slot, self.len + HEAD_BYTES, contents)?;
         std::sync::atomic::fence(std::sync::atomic::Ordering::Release);
-        self.write(self.place, self.len, head)?;
+        self.write(self.slot, self.len, head)?;
         self.len = end;
         Ok(())
     }
 
     /// Ends this log where it begins.
     fn terminate(&mut self) -> io::Result<()> {
-        self.write(self.place, 0, &[0; HEAD_BYTES])
+        self.write(self.slot, 0, &[0; HEAD_BYTES])
     }
 
-    fn write(&mut self, place: usize, offset: usize, bytes: &[u8]) -> io::Result<()> {
+    fn write(&mut self, slot: usize, offset: usize, bytes: &[u8]) -> io::Result<()> {
         if offset + bytes.len() > LOG_BYTES_MAX {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let start = STARTS.get(place).copied().unwrap_or_default() + offset;
+        let start = STARTS.get(slot).copied().unwrap_or_default() + offset;
         self.write_at(start, bytes)
     }
 
@@ -158,9 +158,9 @@ impl MemoryFile {
         Ok(())
     }
 
-    /// The bytes of a place from `offset` on.
-    fn log_from(&self, place: usize, offset: usize) -> &[u8] {
-        let start = STARTS.get(place).copied().unwrap_or_default();
+    /// The bytes of a slot from `offset` on.
+    fn log_from(&self, slot: usize, offset: usize) -> &[u8] {
+        let start = STARTS.get(slot).copied().unwrap_or_default();
         self.map
             .get(start + offset..start + LOG_BYTES_MAX)
             .unwrap_or_default()
@@ -168,7 +168,7 @@ impl MemoryFile {
 
     /// Passes each record with its offset to `take`. Returns the length of the log.
     pub(super) fn read_records(&self, mut take: impl FnMut(usize, Record)) -> usize {
-        let mut rest = self.log_from(self.place, 0);
+        let mut rest = self.log_from(self.slot, 0);
         while let Some((record, next)) = record::next_record(rest) {
             take(LOG_BYTES_MAX - rest.len(), record);
             rest = next;
@@ -176,7 +176,7 @@ impl MemoryFile {
         LOG_BYTES_MAX - rest.len()
     }
 
-    /// Replaces this log, in the other place. The new one has the records at the offsets `copied`, then `records`.
+    /// Replaces this log, in the other slot. The new one has the records at the offsets `copied`, then `records`.
     pub(super) fn replace(
         &mut self,
         copied: impl Iterator<Item = usize>,
@@ -184,13 +184,13 @@ impl MemoryFile {
     ) -> io::Result<()> {
         let old_len = self.len;
         if !self.is_counting {
-            // The other place has the log that counts.
+            // The other slot has the log that counts.
             return Ok(());
         }
-        (self.place, self.len) = (1 - self.place, 0);
+        (self.slot, self.len) = (1 - self.slot, 0);
         self.terminate()?;
         for offset in copied {
-            let old = self.log_from(1 - self.place, offset);
+            let old = self.log_from(1 - self.slot, offset);
             let (record, _) = record::next_record(old).ok_or(io::ErrorKind::InvalidData)?;
             self.append(&record::frame(&record)?)?;
         }
@@ -198,28 +198,28 @@ impl MemoryFile {
             self.append(&record::frame(&record)?)?;
         }
         self.count()?;
-        self.free_log(1 - self.place, old_len)
+        self.free_log(1 - self.slot, old_len)
     }
 
     /// Makes this log the one that counts. Frees the payloads of the earlier one.
     pub(super) fn switch(&mut self) -> io::Result<()> {
         self.count()?;
         self.payloads.release_reserved();
-        self.free_log(1 - self.place, LOG_BYTES_MAX)
+        self.free_log(1 - self.slot, LOG_BYTES_MAX)
     }
 
     fn count(&mut self) -> io::Result<()> {
         std::sync::atomic::fence(std::sync::atomic::Ordering::Release);
-        self.write_header(1, self.place as u64)?;
+        self.write_header(1, self.slot as u64)?;
         self.is_counting = true;
         Ok(())
     }
 
-    fn free_log(&self, place: usize, len: usize) -> io::Result<()> {
+    fn free_log(&self, slot: usize, len: usize) -> io::Result<()> {
         if len <= SPARE_BYTES {
             return Ok(());
         }
-        let start = STARTS.get(place).copied().unwrap_or_default();
+        let start = STARTS.get(slot).copied().unwrap_or_default();
         self.punch(
             start + SPARE_BYTES,
             len.next_multiple_of(PAGE_BYTES) - SPARE_BYTES,

@@ -491,7 +491,10 @@ impl LogWriter {
 
     /// Frees the payloads of these files and changes.
     fn free_payloads(&mut self, changes: impl RangeBounds<(Ino, u64)>) -> io::Result<()> {
-        let free = self.payloads.range(changes).map(|(key, place)| (*key, *place));
+        let free = self
+            .payloads
+            .range(changes)
+            .map(|(key, location)| (*key, *location));
         for (key, (offset, len)) in free.collect::<Vec<_>>() {
             self.payloads.remove(&key);
             self.file.free_payload(offset, len)?;

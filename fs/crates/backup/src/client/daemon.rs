@@ -2,7 +2,7 @@
 
 use bramble_proto::volume_request::Action;
 use bramble_proto::{VolumeList as ListRequest, VolumeRemove, VolumeRestore, VolumeSnapshot};
-use bramble_volumes::{PartPlace, RestorePart, Restored, TakenSnapshots, VolumeList};
+use bramble_volumes::{RestorePart, RestoreTarget, Restored, TakenSnapshots, VolumeList};
 
 use super::error::BackupError;
 use crate::calls::{BackupCall, BackupOverview};
@@ -39,7 +39,7 @@ pub(super) fn swap(daemon: &dyn BackupDaemon, parts: &[RestorePart]) -> Result<O
 }
 
 /// The part that has `path`. `None` if the path contains a volume or a quota.
-pub(super) fn locate(daemon: &dyn BackupDaemon, path: &str) -> Result<Option<PartPlace>, BackupError> {
+pub(super) fn locate(daemon: &dyn BackupDaemon, path: &str) -> Result<Option<RestoreTarget>, BackupError> {
     let answer = daemon.volume(Action::Locate(path.into()))?;
     serde_json::from_str(&answer).map_err(BackupError::output)
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use bramble_proto::VolumeSnapshot;
-use bramble_volumes::{PartPlace, RestorePart, RestoreSource};
+use bramble_volumes::{RestorePart, RestoreSource, RestoreTarget};
 use raftstore::meta::VOLUMES_DIRECTORY;
 
 use super::catalog::StoredBackup;
@@ -179,7 +179,8 @@ impl VolumeRestorer<'_> {
         }
 
         // A path below a quota belongs to the directory of that quota.
-        let has_quota = locate(self.daemon, &format!("{path}/entry"))? == Some(PartPlace::Plain(path.into()));
+        let has_quota =
+            locate(self.daemon, &format!("{path}/entry"))? == Some(RestoreTarget::Plain(path.into()));
         Ok(!has_quota && self.tree.names(&present)?.is_empty())
     }
 
@@ -189,7 +190,7 @@ impl VolumeRestorer<'_> {
             snapshot: SCRATCH_SNAPSHOT.into(),
             path: self.tree.relative(saved).to_string_lossy().into(),
         };
-        RestorePart::Tree(PartPlace::Plain(path.into()), source)
+        RestorePart::Tree(RestoreTarget::Plain(path.into()), source)
     }
 
     fn with_scratch_snapshot(

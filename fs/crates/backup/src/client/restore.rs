@@ -14,7 +14,7 @@ use bramble_base::space::{is_automatic_name, is_scheduled_name};
 use bramble_proto::volume_request::Action;
 use bramble_proto::{VolumeCreate, VolumeRemove, VolumeSet, VolumeSnapshot};
 use bramble_volumes::{
-    CLAIM_LABEL, EXCLUSIVE_LABEL, INSTALLATION_LABEL, LABEL_OPTION_PREFIX, PartPlace, RestoreSource,
+    CLAIM_LABEL, EXCLUSIVE_LABEL, INSTALLATION_LABEL, LABEL_OPTION_PREFIX, RestoreSource, RestoreTarget,
     VolumeStatus, is_initial_schedule_record,
 };
 use raftstore::meta::{
@@ -62,7 +62,7 @@ pub enum RestoreOutcome {
     },
 }
 
-type SwapCheck<'a> = dyn Fn(&[PartPlace]) -> Result<(), BackupError> + Sync + 'a;
+type SwapCheck<'a> = dyn Fn(&[RestoreTarget]) -> Result<(), BackupError> + Sync + 'a;
 
 /// The caller must make sure that no other restore runs in the cluster.
 pub struct VolumeRestorer<'a> {
@@ -73,7 +73,7 @@ pub struct VolumeRestorer<'a> {
     pub catalog: &'a BackupCatalog,
     pub options: RestoreOptions,
     pub on_event: &'a (dyn Fn(DownloadEvent<'_>) + Sync),
-    /// Can refuse the replacement of these places after the download.
+    /// Can refuse the replacement of these targets after the download.
     pub before_swap: &'a SwapCheck<'a>,
 }
 

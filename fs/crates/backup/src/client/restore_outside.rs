@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use bramble_base::human::calendar::shown_time;
 use bramble_base::human::printable;
 use bramble_base::mount::mount_table;
-use bramble_volumes::{PartPlace, VolumeStatus};
+use bramble_volumes::{RestoreTarget, VolumeStatus};
 use raftstore::meta::VOLUMES_DIRECTORY;
 
 use super::catalog::StoredBackup;
@@ -88,7 +88,7 @@ impl VolumeRestorer<'_> {
             remove_tree(&scratch)?;
         }
         self.fetch(&download, &mut notes)?;
-        let occupied = self.place(&download, beside, &mut notes)?;
+        let occupied = self.move_to_mount(&download, beside, &mut notes)?;
         if !occupied.is_empty() {
             let names: Vec<_> = occupied.iter().map(printable).collect();
             notes.push(format!("NOT restored, because they have files: {}. --replace replaces them, and `bramble backup restore / --as NAME` \
@@ -158,7 +158,7 @@ impl VolumeRestorer<'_> {
     }
 
     /// Brings the download to the top of the mount. Returns the names that have stayed as they were.
-    fn place(
+    fn move_to_mount(
         &self,
         download: &BackupDownload<'_>,
         beside: &mut [StagedVolume],
@@ -174,7 +174,7 @@ impl VolumeRestorer<'_> {
             }
         }
         let paths = self.downloaded_parts(download, &skipped)?.replaced;
-        (self.before_swap)(&Vec::from_iter(paths.iter().cloned().map(PartPlace::Plain)))?;
+        (self.before_swap)(&Vec::from_iter(paths.iter().cloned().map(RestoreTarget::Plain)))?;
 
         fs::remove_file(download.list()).map_err(BackupError::at(&download.directory))?;
         let mut errors = Vec::new();

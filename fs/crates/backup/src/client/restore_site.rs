@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use bramble_volumes::{PartPlace, PartVersion, RestoreSource};
+use bramble_volumes::{PartVersion, RestoreSource, RestoreTarget};
 
 use super::catalog::StoredBackup;
 use super::error::BackupError;
@@ -20,15 +20,15 @@ pub struct SiteDownload {
 }
 
 impl VolumeRestorer<'_> {
-    /// Of the files outside of volumes, it takes only the `places`.
+    /// Of the files outside of volumes, it takes only the `targets`.
     pub fn download_for_site(
         &self,
         backup: &StoredBackup,
-        places: &[PartPlace],
+        targets: &[RestoreTarget],
     ) -> Result<SiteDownload, BackupError> {
-        let plain = places.iter().filter_map(|place| match place {
-            PartPlace::Plain(path) => Some(PathBuf::from(path)),
-            PartPlace::Volume(_) => None,
+        let plain = targets.iter().filter_map(|target| match target {
+            RestoreTarget::Plain(path) => Some(PathBuf::from(path)),
+            RestoreTarget::Volume(_) => None,
         });
         let wanted = if backup.volume == OUTSIDE_NAME {
             PathSet(plain.collect())
@@ -49,22 +49,22 @@ impl VolumeRestorer<'_> {
         })
     }
 
-    /// `None` if none of the `downloads` is of the place's volume.
+    /// `None` if none of the `downloads` is of the target's volume.
     pub fn downloaded_version(
         &self,
         downloads: &[SiteDownload],
-        place: &PartPlace,
+        target: &RestoreTarget,
     ) -> Result<Option<PartVersion>, BackupError> {
         let Some(download) = downloads
             .iter()
-            .find(|download| download.definition.name == place.volume())
+            .find(|download| download.definition.name == target.volume())
         else {
             return Ok(None);
         };
 
-        let path = match place {
-            PartPlace::Plain(path) => path.clone(),
-            PartPlace::Volume(_) => String::new(),
+        let path = match target {
+            RestoreTarget::Plain(path) => path.clone(),
+            RestoreTarget::Volume(_) => String::new(),
         };
         let source = RestoreSource {
             path,

@@ -83,7 +83,7 @@ pub fn prepare_repository(
     cluster: &BackupOverview,
 ) -> Result<RepositoryOrigin, BackupError> {
     if let Some(path) = settings.local_path() {
-        check_place(Path::new(path), &cluster.mount)?;
+        check_location(Path::new(path), &cluster.mount)?;
     }
     if settings.key.is_empty() {
         let mut key = [0; KEY_BYTES];
@@ -119,7 +119,7 @@ pub fn prepare_repository(
     }
 }
 
-fn check_place(path: &Path, mount: &Path) -> Result<(), BackupError> {
+fn check_location(path: &Path, mount: &Path) -> Result<(), BackupError> {
     let refuse = |why: String| Err(BackupError::Refused(why));
     let parent = path.parent().unwrap_or(path);
     let Ok(resolved) = path.canonicalize().or_else(|_| parent.canonicalize()) else {

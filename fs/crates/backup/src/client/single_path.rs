@@ -122,7 +122,7 @@ impl ResticRepository {
         Ok(bytes)
     }
 
-    /// Restores `path` with its parents into the new directory `target`. Returns its place there.
+    /// Restores `path` with its parents into the new directory `target`. Returns its path there.
     pub fn fetch_path(
         &self,
         backup: &StoredBackup,

@@ -1,10 +1,10 @@
-//! Has the daemon put downloads into their places, as many in one log entry as that takes.
+//! Has the daemon put downloads into their targets, as many in one log entry as that takes.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use bramble_base::tree::FileAttributes;
-use bramble_volumes::{PartPlace, RestorePart, RestoreSource};
+use bramble_volumes::{RestorePart, RestoreSource, RestoreTarget};
 use raftstore::meta::COPIES_MAX;
 
 use super::daemon::{list_volumes, remove_snapshot, swap};
@@ -55,10 +55,10 @@ impl VolumeRestorer<'_> {
         for staged in &mut *waiting {
             parts.push(self.part_for(staged)?);
         }
-        let places = waiting
+        let targets = waiting
             .iter()
-            .map(|staged| PartPlace::Volume(staged.name().into()));
-        (self.before_swap)(&Vec::from_iter(places))?;
+            .map(|staged| RestoreTarget::Volume(staged.name().into()));
+        (self.before_swap)(&Vec::from_iter(targets))?;
         parts.extend_from_slice(plain);
 
         let mut has_plain_undo = false;
@@ -108,7 +108,7 @@ impl VolumeRestorer<'_> {
             Some(existing) if !self.options.may_replace && !self.is_empty(&existing) => Err(
                 BackupError::Refused(format!("volume {name} has got files during the restore")),
             ),
-            Some(_) => Ok(RestorePart::Tree(PartPlace::Volume(name), source)),
+            Some(_) => Ok(RestorePart::Tree(RestoreTarget::Volume(name), source)),
             None => {
                 self.tree.remove_if_empty(&staged.directory);
                 // The limits come later, because a volume can be over its limit.

@@ -82,14 +82,14 @@ mod tests {
         let buffers = Buffers::default();
         let whole = CHUNK_BYTES_MAX as usize;
         let first = buffers.take(whole - 1);
-        let place = first.as_ref().as_ptr();
+        let address = first.as_ref().as_ptr();
         let bytes = first.freeze();
         let part = bytes.slice(5..10);
         drop(bytes);
         assert!(buffers.kept().is_empty(), "a part of it is still used");
         drop(part);
         let again = buffers.take(whole);
-        assert_eq!((again.as_ref().as_ptr(), again.as_ref().len()), (place, whole));
+        assert_eq!((again.as_ref().as_ptr(), again.as_ref().len()), (address, whole));
         drop((again, buffers.take(whole), buffers.take(LARGE_BYTES_MIN)));
         assert_eq!(buffers.kept().len(), KEPT_MAX);
         drop((buffers.take(LARGE_BYTES_MIN - 1), buffers.take(whole + 1)));

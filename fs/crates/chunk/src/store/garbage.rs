@@ -176,7 +176,7 @@ impl ChunkStore {
         self.found_garbage_bytes().max(self.inherited_garbage_bytes())
     }
 
-    /// The garbage whose place this daemon knows.
+    /// The garbage whose position this daemon knows.
     pub(crate) fn found_garbage_bytes(&self) -> u64 {
         self.shared
             .index()

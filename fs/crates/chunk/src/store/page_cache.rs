@@ -12,7 +12,7 @@ use super::index::Location;
 use super::record_read::OpenRecord;
 use super::{ChunkStore, ReadError};
 
-/// A part of a chunk, and its place in a pack.
+/// A part of a chunk, and its position in a pack.
 struct PackedPart {
     id: ChunkId,
     wanted: Range<u32>,

@@ -123,9 +123,10 @@ impl PlacementPlan {
             let free = self.excess.iter().enumerate();
             let free = free.filter(|(_, (node, _))| !nodes.contains(node));
             // Ties are broken differently in each group.
-            let turn =
-                |place: usize| (place + self.excess.len() - group % self.excess.len()) % self.excess.len();
-            let lightest = free.min_by_key(|(place, (_, excess))| (**excess, turn(*place)));
+            let turn = |position: usize| {
+                (position + self.excess.len() - group % self.excess.len()) % self.excess.len()
+            };
+            let lightest = free.min_by_key(|(position, (_, excess))| (**excess, turn(*position)));
             let Some((_, (node, _))) = lightest else { break };
             let node = *node;
             self.groups[group].push(node);

@@ -155,7 +155,7 @@ impl Reconciler {
         self.follow_addresses(&nodes).await?;
         self.remove_temporary(&nodes).await?;
         self.change_membership(&nodes).await?;
-        self.place(&nodes).await?;
+        self.assign_groups(&nodes).await?;
         expired?;
         self.prune().await?;
         self.scan_rows().await?;
@@ -328,7 +328,7 @@ impl Reconciler {
     }
 
     /// Assigns placement groups to the members of Raft that keep data.
-    async fn place(&mut self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
+    async fn assign_groups(&mut self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
         let members = &members_of(&self.raft) - &roles::nodes_without_data(&self.meta.reader())?;
         let liveness = self.leadership.liveness();
         let reader = self.meta.reader();

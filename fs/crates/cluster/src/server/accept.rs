@@ -27,7 +27,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::{Connected, TcpIncoming};
 
 use super::buffered_socket::BufferedSocket;
-use super::caller_places::CallerPlaces;
+use super::connection_slots::ConnectionSlots;
 use crate::frames::FrameProtocol;
 use crate::silent_peers;
 
@@ -201,7 +201,7 @@ async fn shake_hands(listener: TcpListener, handshakes: Handshakes, senders: Con
     let mut incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
     // Dropping this future aborts the handshakes.
     let mut tasks = JoinSet::new();
-    let mut running = CallerPlaces::new(HANDSHAKES_MAX, HANDSHAKES_MAX);
+    let mut running = ConnectionSlots::new(HANDSHAKES_MAX, HANDSHAKES_MAX);
     loop {
         let accepted = tokio::select! {
             accepted = incoming.next() => accepted,
@@ -247,7 +247,7 @@ async fn admit_joiners(
     mut found: mpsc::Receiver<TlsStream<BufferedSocket>>,
     admitted: mpsc::Sender<io::Result<JoinerConnection>>,
 ) {
-    let mut open = CallerPlaces::new(JOINERS_MAX, JOINERS_PER_ADDRESS_MAX);
+    let mut open = ConnectionSlots::new(JOINERS_MAX, JOINERS_PER_ADDRESS_MAX);
     while let Some(stream) = found.recv().await {
         let Ok(caller) = stream.get_ref().0.peer_addr() else {
             continue;

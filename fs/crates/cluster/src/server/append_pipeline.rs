@@ -21,7 +21,7 @@ pub(super) fn in_sections<R: Send + 'static, A: Send + 'static>(
 ) -> BoxStream<'static, A> {
     let (sections, answers) = mpsc::channel(SECTIONS_MAX);
     task::spawn(async move {
-        while let Ok(place) = sections.reserve().await {
+        while let Ok(permit) = sections.reserve().await {
             let (pass_on, rest) = oneshot::channel();
             // Raft asks for a request only after it has queued the last one. So no section overtakes another.
             let section = stream::unfold(
@@ -34,7 +34,7 @@ pub(super) fn in_sections<R: Send + 'static, A: Send + 'static>(
                     Some((requests.next().await?, (requests, pass_on, left - 1)))
                 },
             );
-            place.send(append(section.boxed()));
+            permit.send(append(section.boxed()));
             tokio::select! {
                 rest = rest => match rest {
                     Ok(rest) => requests = rest,

@@ -12,7 +12,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::accept::MemberConnection;
 use super::auth::MemberAuth;
-use super::caller_places::CallerPlaces;
+use super::connection_slots::ConnectionSlots;
 use super::meta::MetaService;
 use super::raft::RaftService;
 use crate::client::wire::{WireError, decode};
@@ -32,7 +32,7 @@ impl FrameServer {
     /// Dropping this future closes all connections.
     pub(super) async fn run(self, mut callers: mpsc::Receiver<(FrameProtocol, MemberConnection)>) {
         let mut tasks = JoinSet::new();
-        let mut running = CallerPlaces::new(CONNECTIONS_MAX, CONNECTIONS_MAX);
+        let mut running = ConnectionSlots::new(CONNECTIONS_MAX, CONNECTIONS_MAX);
         while let Some((protocol, connection)) = callers.recv().await {
             while tasks.try_join_next().is_some() {}
             let Ok(caller) = connection.get_ref().0.peer_addr() else {

@@ -138,9 +138,9 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
             json(&volumes.restore(&parts).await.map_err(refused)?)
         }
         Action::Locate(path) => json(&volumes.locate(&path).await.map_err(refused)?),
-        Action::Moments(places) => json(
+        Action::Moments(targets) => json(
             &volumes
-                .moments(&parse::<Vec<_>>(&places)?)
+                .moments(&parse::<Vec<_>>(&targets)?)
                 .await
                 .map_err(refused)?,
         ),

@@ -92,18 +92,18 @@ struct History {
 /// Changes that were under way at the same time.
 struct ConcurrentStep {
     first: usize,
-    /// The place of each in the log's order.
-    places: Vec<usize>,
+    /// The position of each in the log's order.
+    positions: Vec<usize>,
 }
 
 impl History {
-    fn push(&mut self, changes: &[TreeChange], places: Vec<usize>) {
+    fn push(&mut self, changes: &[TreeChange], positions: Vec<usize>) {
         let first = self.changes.len();
-        let mut ordered: Vec<_> = places.iter().zip(changes).collect();
-        ordered.sort_by_key(|(place, _)| **place);
+        let mut ordered: Vec<_> = positions.iter().zip(changes).collect();
+        ordered.sort_by_key(|(position, _)| **position);
         self.changes
             .extend(ordered.into_iter().map(|(_, change)| change.clone()));
-        self.steps.push(ConcurrentStep { first, places });
+        self.steps.push(ConcurrentStep { first, positions });
     }
 
     fn start(&self, step: usize) -> usize {
@@ -116,7 +116,7 @@ impl History {
         let acked = progress
             .acked
             .iter()
-            .map(|change| self.steps[progress.done].places[*change] + 1);
+            .map(|change| self.steps[progress.done].positions[*change] + 1);
         let least = self.start(progress.done) + acked.max().unwrap_or(0);
         let most = self.start(progress.begun);
         let mut tree = Tree::new();
@@ -323,8 +323,8 @@ impl Worker {
             order
         });
         let orders = join_all(calls).await;
-        let place = |order: &u64| orders.iter().filter(|other| *other < order).count();
-        self.history.push(&changes, orders.iter().map(place).collect());
+        let position = |order: &u64| orders.iter().filter(|other| *other < order).count();
+        self.history.push(&changes, orders.iter().map(position).collect());
         self.disk.hook.update(|progress| {
             progress.done += 1;
             progress.acked.clear();

@@ -23,7 +23,7 @@ const ROOM_CHECKS: u32 = 60;
 const DEPTH_MAX: u32 = 8;
 
 /// Directories with leftovers, the prefix of their names, and whether they stay.
-const PLACES: [(&str, &str, bool); 3] = [
+const LOCATIONS: [(&str, &str, bool); 3] = [
     ("", "damaged-", false),
     ("chunks", "damaged-", false),
     ("journal", "unreadable-", true),
@@ -33,7 +33,7 @@ const PLACES: [(&str, &str, bool); 3] = [
 #[must_use]
 pub fn is_set_aside(path: &std::path::Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    PLACES
+    LOCATIONS
         .iter()
         .any(|(directory, prefix, _)| path.parent() == Some(directory.as_ref()) && is_leftover(&name, prefix))
 }
@@ -92,11 +92,11 @@ impl Leftovers {
     fn scan(&self, hours: u32) {
         let known = self.load();
         let mut found = Vec::new();
-        for (dir, prefix, stays) in PLACES {
-            let place = self.layout.root().join(dir);
-            let names = self.layout.disk().list(&place).unwrap_or_default();
+        for (dir, prefix, stays) in LOCATIONS {
+            let directory = self.layout.root().join(dir);
+            let names = self.layout.disk().list(&directory).unwrap_or_default();
             for name in names.iter().filter(|name| is_leftover(name, prefix)) {
-                let path = place.join(name);
+                let path = directory.join(name);
                 let name = Path::new(dir).join(name).display().to_string();
                 let before = known.iter().find(|leftover| leftover.name == name);
                 found.push(Leftover {

@@ -430,16 +430,16 @@ fn set_aside(store: &Store, dirs: &[PathBuf]) -> Result<(), StoreError> {
     let free = (1_u32..)
         .map(|n| format!("damaged-{n}"))
         .find(|name| !names.contains(name));
-    let Some(place) = free.map(|name| root.join(name)) else {
+    let Some(aside) = free.map(|name| root.join(name)) else {
         return Ok(());
     };
-    disk.create_dir_all(&place)
-        .map_err(|error| StoreError::io(&place, error))?;
+    disk.create_dir_all(&aside)
+        .map_err(|error| StoreError::io(&aside, error))?;
     for dir in dirs.iter().filter(|dir| disk.list(dir).is_ok()) {
-        let target = place.join(dir.file_name().unwrap_or_default());
+        let target = aside.join(dir.file_name().unwrap_or_default());
         disk.rename(dir, &target)
             .map_err(|error| StoreError::io(dir, error))?;
     }
-    tracing::warn!(place = %place.display(), "moved damaged data aside; delete it once you no longer need it");
+    tracing::warn!(place = %aside.display(), "moved damaged data aside; delete it once you no longer need it");
     disk.sync_dir(root).map_err(|error| StoreError::io(root, error))
 }

@@ -17,16 +17,16 @@ async fn the_plugin_says_what_it_is() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_volume_lives() {
     let host = TestPlugin::new().await;
-    let place = host.mount().join("volumes/db");
+    let directory = host.mount().join("volumes/db");
     let options = json!({ "size": "1G", "uid": "999", "keep": "false" });
     host.ok("Create", json!({ "Name": "db", "Opts": options })).await;
     host.ok("Create", json!({ "Name": "db", "Opts": options })).await;
-    assert!(place.is_dir());
+    assert!(directory.is_dir());
 
     let got = host.ok("Get", name("db")).await;
     let volume = &got["Volume"];
     assert_eq!(volume["Name"], "db");
-    assert_eq!(volume["Mountpoint"], place.to_str().unwrap());
+    assert_eq!(volume["Mountpoint"], directory.to_str().unwrap());
     assert_eq!(volume["CreatedAt"], "2023-11-14T22:13:20Z");
     assert_eq!(volume["Status"]["size_bytes"], 1 << 30);
     assert_eq!(volume["Status"]["used_bytes"], 4096);
@@ -53,14 +53,14 @@ async fn a_volume_lives() {
     );
 
     let mounted = host.ok("Mount", mount("db", "a")).await;
-    assert_eq!(mounted["Mountpoint"], place.to_str().unwrap());
+    assert_eq!(mounted["Mountpoint"], directory.to_str().unwrap());
     assert_eq!(
         host.ok("Path", name("db")).await["Mountpoint"],
         mounted["Mountpoint"]
     );
     host.ok("Unmount", mount("db", "a")).await;
     host.ok("Remove", name("db")).await;
-    assert!(!place.exists());
+    assert!(!directory.exists());
     host.ok("Remove", name("db")).await;
     let why = host.refused("Get", name("db")).await;
     assert_eq!(why, "there is no volume db");

@@ -175,7 +175,7 @@ async fn a_listing_sees_each_lasting_name_once_while_others_come_and_go() {
 }
 
 #[tokio::test]
-async fn a_cookie_leads_back_to_the_same_place() {
+async fn a_cookie_leads_back_to_the_same_position() {
     let (_cluster, one, _) = two_nodes();
     let dir = directory(&one, "d").await;
     for i in 0..20 {
@@ -184,9 +184,9 @@ async fn a_cookie_leads_back_to_the_same_place() {
     }
     let all = one.read_dir(dir, 0, 0, 100).await.unwrap();
     assert_eq!(all.len(), 22);
-    for (place, entry) in all.iter().enumerate() {
+    for (position, entry) in all.iter().enumerate() {
         let rest = one.read_dir(dir, 0, entry.cookie, 100).await.unwrap();
-        assert_eq!(rest, all[place + 1..]);
+        assert_eq!(rest, all[position + 1..]);
     }
     assert_eq!(listing(&one, dir, 1).await, listing(&one, dir, 100).await);
     let plus = one.answer_listing(1, dir, 0, 0, 100).await.unwrap();

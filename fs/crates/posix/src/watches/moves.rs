@@ -114,7 +114,7 @@ impl EventMaker {
             if self.look_up(target.clone()) || self.is_unavailable() {
                 break;
             }
-            // The way to the new parent can have a vacated name, too. Higher places come late, because `..` is wrong there.
+            // The way to the new parent can have a vacated name, too. Higher directories come late, because `..` is wrong there.
             let mut parent = target.parent;
             for _ in 0..1 << attempt {
                 if self.look_up(EntryPath {

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::copies::{MountCopy, copies_of, shown_directory};
 use crate::processes::ProcessKey;
 
-const PLACE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Replacement {
@@ -73,15 +73,15 @@ impl OpenTable {
     pub(super) fn of(process: ProcessKey) -> Result<Self, ReplaceError> {
         let path = |file| process.path(file);
         Ok(Self {
-            root: rustix::fs::open(path("root"), PLACE, Mode::empty())?,
+            root: rustix::fs::open(path("root"), PATH_ONLY, Mode::empty())?,
             namespace: open_namespace(&path("ns/mnt"))?,
             own_namespace: open_namespace(Path::new("/proc/self/ns/mnt"))?,
-            own_descriptors: rustix::fs::open("/proc/self/fd", PLACE, Mode::empty())?,
+            own_descriptors: rustix::fs::open("/proc/self/fd", PATH_ONLY, Mode::empty())?,
             has_own_users: path("ns/user").read_link()? != Path::new("/proc/self/ns/user").read_link()?,
         })
     }
 
-    /// Returns the place, which must lie in this mount, and its inode.
+    /// Returns the location, which must lie in this mount, and its inode.
     pub(super) fn open_mount(&self, point: &str, mount_id: &str) -> Result<(OwnedFd, u64), ReplaceError> {
         let mount = open_within(&self.root, point)?;
         let found = describe(&mount)?;
@@ -149,7 +149,7 @@ impl Replacement {
 
     /// Returns a new mount of the directory or file that the dead copy shows. That has the same inode number in each mount.
     fn clone_directory(&self, entry: &MountEntry<'_>, inode: u64) -> Result<OwnedFd, ReplaceError> {
-        let tree = rustix::fs::open(&self.mount_point, PLACE, Mode::empty())?;
+        let tree = rustix::fs::open(&self.mount_point, PATH_ONLY, Mode::empty())?;
         let device = describe(&tree).map(|root| makedev(root.stx_dev_major, root.stx_dev_minor))?;
         if device != self.new_device {
             return Err(ReplaceError::Changed);
@@ -177,7 +177,7 @@ fn enter(namespace: &OwnedFd) -> Result<(), Errno> {
 }
 
 fn open_resolved(root: &OwnedFd, path: &Path, resolve: ResolveFlags) -> Result<OwnedFd, Errno> {
-    rustix::fs::openat2(root, path, PLACE, Mode::empty(), resolve)
+    rustix::fs::openat2(root, path, PATH_ONLY, Mode::empty(), resolve)
 }
 
 fn open_within(root: &OwnedFd, path: &str) -> Result<OwnedFd, Errno> {
@@ -190,19 +190,19 @@ fn open_within(root: &OwnedFd, path: &str) -> Result<OwnedFd, Errno> {
 
 /// A runtime follows the links of the image, as from /var/run to /run.
 fn leads_to_mount(root: &OwnedFd, path: &Path) -> bool {
-    let found = open_resolved(root, path, ResolveFlags::IN_ROOT).and_then(|place| describe(&place));
+    let found = open_resolved(root, path, ResolveFlags::IN_ROOT).and_then(|location| describe(&location));
     found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 /// Sends no request, so it works on a dead mount.
-fn describe(place: &OwnedFd) -> Result<Statx, Errno> {
+fn describe(location: &OwnedFd) -> Result<Statx, Errno> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
-    rustix::fs::statx(place, "", flags, StatxFlags::INO | StatxFlags::MNT_ID)
+    rustix::fs::statx(location, "", flags, StatxFlags::INO | StatxFlags::MNT_ID)
 }
 
-pub(super) fn attach(mount: &OwnedFd, place: &OwnedFd, flags: MoveMountFlags) -> Result<(), Errno> {
+pub(super) fn attach(mount: &OwnedFd, location: &OwnedFd, flags: MoveMountFlags) -> Result<(), Errno> {
     let by_descriptors = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    rustix::mount::move_mount(mount, "", place, "", flags | by_descriptors)
+    rustix::mount::move_mount(mount, "", location, "", flags | by_descriptors)
 }
 
 /// A clone begins as a peer of the machine's mount, so the later mounts of a container would appear there.

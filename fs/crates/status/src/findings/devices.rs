@@ -173,12 +173,12 @@ pub(super) fn aging(node: &MemberStatus) -> Vec<Finding> {
     findings
 }
 
-/// `place` is the name of the node, or "this node".
-pub(super) fn unrepaired(name: &str, place: &str, chunks: u64) -> Option<Finding> {
-    let text = |place| format!("{chunks} chunks are damaged on {place} and not repaired yet");
+/// `location` is the name of the node, or "this node".
+pub(super) fn unrepaired(name: &str, location: &str, chunks: u64) -> Option<Finding> {
+    let text = |location| format!("{chunks} chunks are damaged on {location} and not repaired yet");
     let advice = "If this lasts, the device is full, or no node that answers has a good copy";
     (chunks > 0).then(|| {
-        let finding = Finding::new(FindingKind::ChunksDamaged, name, text(place)).extent(chunks, 0);
+        let finding = Finding::new(FindingKind::ChunksDamaged, name, text(location)).extent(chunks, 0);
         finding.in_public(text(name)).advise(advice).run("bramble scrub")
     })
 }

@@ -149,9 +149,9 @@ fn covered(node: &MemberStatus) -> Option<Finding> {
     Some(finding.urgent().advise(advice).run(command))
 }
 
-fn not_mounted(name: &str, place: &str) -> Finding {
-    let text = |place| format!("The filesystem is not mounted on {place}");
-    Finding::new(FindingKind::NotMounted, name, text(place))
+fn not_mounted(name: &str, location: &str) -> Finding {
+    let text = |location| format!("The filesystem is not mounted on {location}");
+    Finding::new(FindingKind::NotMounted, name, text(location))
         .in_public(text(name))
         .advise("`journalctl -u bramble` says why")
         .run("journalctl -u bramble")
@@ -241,12 +241,12 @@ fn warning(status: &Status, name: &str, kind: FindingKind, text: &str) -> Findin
         _ => format!("{name} has a warning"),
     };
     let text = with_programs(status, text);
-    let place = if name == status.node.name {
+    let location = if name == status.node.name {
         String::new()
     } else {
         format!("On {name}, ")
     };
-    let finding = Finding::new(kind, name, format!("{place}{text}"))
+    let finding = Finding::new(kind, name, format!("{location}{text}"))
         .in_public(public)
         .about(&text);
     match kind {

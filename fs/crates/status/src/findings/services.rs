@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use bramble_base::human::{human_list, printable};
-use bramble_swarm::{FilesPlace, ReplicaState, ServiceFiles, Setback, SetbackKind};
+use bramble_swarm::{FilesLocation, ReplicaState, ServiceFiles, Setback, SetbackKind};
 
 use super::{Finding, FindingKind};
 use crate::document::ClusterStatus;
@@ -114,13 +114,13 @@ fn without_files(cluster: &ClusterStatus, swarm: &SwarmView, service: &ServiceRe
         tasks.filter_map(|(machine, verdict)| (verdict == ServiceVerdict::WithoutFiles).then_some(machine)),
     );
     let (name, first) = (&service.name, machines.first()?);
-    let places = human_list(BTreeSet::from_iter(
+    let locations = human_list(BTreeSet::from_iter(
         machines.iter().map(|machine| cluster.name_of(machine)),
     ));
     let finding = |why: &str| {
-        let text = format!("The service {name} runs without its files on {places}, {why}");
+        let text = format!("The service {name} runs without its files on {locations}, {why}");
         Finding::new(FindingKind::ServiceDown, name, text)
-            .about(&places)
+            .about(&locations)
             .urgent_if(machines.len() == service.running_on.len())
     };
     Some(match cluster.node_on(first) {
@@ -190,7 +190,9 @@ fn outside(
     let public = match files.volume.as_str() {
         "" if path.is_empty() => "a volume without a name".into(),
         "" => "a bind mount".into(),
-        volume if files.place == FilesPlace::Unknown => format!("the volume {volume} of another plugin"),
+        volume if files.location == FilesLocation::Unknown => {
+            format!("the volume {volume} of another plugin")
+        }
         volume => format!("the volume {volume}"),
     };
     let text = |what: &str| {

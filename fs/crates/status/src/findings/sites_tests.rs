@@ -1,6 +1,6 @@
 //! Tests the findings about the mount, Docker, Swarm, the virtual address and blackouts.
 
-use bramble_swarm::{FilesPlace, ReplicaState, ServiceFiles};
+use bramble_swarm::{FilesLocation, ReplicaState, ServiceFiles};
 
 use super::Acknowledgement;
 use crate::Status;
@@ -419,23 +419,23 @@ fn the_acknowledgement_of_a_failed_update_does_not_cover_the_next_one() {
 
 #[test]
 fn each_writable_mount_of_a_movable_service_must_follow_it() {
-    let files = |place, is_writable| ServiceFiles {
+    let files = |location, is_writable| ServiceFiles {
         volume: "site".into(),
         path: "/srv/secret".into(),
-        place,
+        location,
         is_writable,
     };
     for (mount, is_movable, is_exposed) in [
-        (files(FilesPlace::Machine, true), true, true),
-        (files(FilesPlace::Unknown, true), true, true),
+        (files(FilesLocation::Machine, true), true, true),
+        (files(FilesLocation::Unknown, true), true, true),
         // Somebody has made that volume by hand, on one machine.
-        (files(FilesPlace::ByName, true), true, true),
-        (files(FilesPlace::Machine, false), true, false),
-        (files(FilesPlace::Machine, true), false, false),
-        (files(FilesPlace::Server, true), true, false),
+        (files(FilesLocation::ByName, true), true, true),
+        (files(FilesLocation::Machine, false), true, false),
+        (files(FilesLocation::Machine, true), false, false),
+        (files(FilesLocation::Server, true), true, false),
     ] {
         let mut status = sites();
-        docker(&mut status, 2).device_volumes = vec![files(FilesPlace::Machine, true)];
+        docker(&mut status, 2).device_volumes = vec![files(FilesLocation::Machine, true)];
         db(&mut status).files.push(mount);
         db(&mut status).is_movable = is_movable;
         if is_exposed {

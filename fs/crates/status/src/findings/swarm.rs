@@ -117,7 +117,7 @@ fn of_machine(cluster: &ClusterStatus, swarm: &SwarmView, machine: &SwarmNode) -
             format!("{name} is stopping or starting its Docker, and its drain in Swarm ends by itself");
         return Some(Finding::new(FindingKind::NodeDrained, name, text).about("restart"));
     }
-    let (command, place) = match machine.availability_before_drain() {
+    let (command, location) = match machine.availability_before_drain() {
         Some("active") if machine.is_manager => ("bramble drain --undo".to_owned(), name.as_str()),
         _ => (
             format!("docker node update --availability active {}", machine.id),
@@ -137,7 +137,7 @@ fn of_machine(cluster: &ClusterStatus, swarm: &SwarmView, machine: &SwarmNode) -
         Finding::new(FindingKind::NodeDrained, name, text)
             .about("swarm")
             .urgent_if(is_last)
-            .advise(format!("Run `{command}` on {place}"))
+            .advise(format!("Run `{command}` on {location}"))
             .run(command),
     )
 }

@@ -110,14 +110,14 @@ fn lost_undos(losses: &[&SnapshotLoss]) -> Option<Finding> {
 fn lost_history(losses: &[&SnapshotLoss]) -> Option<Finding> {
     let largest = losses.iter().rev().max_by_key(|loss| loss.repeats)?;
     let last = losses.last()?;
-    let places = losses.iter().map(|loss| match loss.volume.as_str() {
+    let locations = losses.iter().map(|loss| match loss.volume.as_str() {
         OUTSIDE_NAME => "the files outside of volumes",
         volume => volume,
     });
     let public_text = format!(
         "Writes needed the room of snapshots, last at {}. Less than a day of history is left for {}",
         shown_time(last.at_s),
-        human_list(places)
+        human_list(locations)
     );
 
     let (writer, command) = match &largest.directory {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use bramble_base::human::human_list;
-use bramble_swarm::{FilesPlace, ServiceFiles};
+use bramble_swarm::{FilesLocation, ServiceFiles};
 
 use super::report::{ServiceReport, SwarmView};
 use crate::document::{ClusterStatus, MemberStatus};
@@ -24,19 +24,19 @@ impl ClusterStatus {
             .filter_map(move |node| Some((node, node.docker()?.own_disk_volumes.get(volume)?.as_path())))
     }
 
-    /// Looks up the volume that Docker takes for a name. Only one in Docker's own directory keeps the place `ByName`.
+    /// Looks up the volume that Docker takes for a name. Only one in Docker's own directory keeps the location `ByName`.
     fn resolve(&self, files: &ServiceFiles) -> ServiceFiles {
-        if files.place != FilesPlace::ByName || self.local_copies(&files.volume).next().is_some() {
+        if files.location != FilesLocation::ByName || self.local_copies(&files.volume).next().is_some() {
             return files.clone();
         }
         let dockers = self.nodes.iter().filter_map(MemberStatus::docker);
         let worst = dockers
             .flat_map(|docker| &docker.device_volumes)
             .filter(|volume| volume.volume == files.volume)
-            .max_by_key(|volume| volume.place);
+            .max_by_key(|volume| volume.location);
         ServiceFiles {
             // Without a local volume of this name, Docker has taken the plugin's.
-            place: worst.map_or(FilesPlace::Bramble, |volume| volume.place),
+            location: worst.map_or(FilesLocation::Bramble, |volume| volume.location),
             path: worst.map(|volume| volume.path.clone()).unwrap_or_default(),
             ..files.clone()
         }
@@ -49,7 +49,7 @@ impl ClusterStatus {
     #[must_use]
     pub fn uses_bramble(&self, service: &ServiceReport) -> bool {
         self.files_of(service)
-            .any(|files| files.place == FilesPlace::Bramble)
+            .any(|files| files.location == FilesLocation::Bramble)
     }
 
     /// The writable mounts that a moved task may not find, beside those of [`ClusterStatus::local_files`].
@@ -57,7 +57,7 @@ impl ClusterStatus {
         self.files_of(service).filter(|files| {
             service.is_movable
                 && files.is_writable
-                && matches!(files.place, FilesPlace::Machine | FilesPlace::Unknown)
+                && matches!(files.location, FilesLocation::Machine | FilesLocation::Unknown)
         })
     }
 
@@ -91,16 +91,16 @@ impl ClusterStatus {
     /// Where the service has its files. Only root may see the paths.
     pub(super) fn files_text(&self, service: &ServiceReport, shows_paths: bool) -> String {
         let all = Vec::from_iter(self.files_of(service));
-        let places = [
-            ("on Bramble", &[FilesPlace::Bramble][..]),
-            ("on a file server", &[FilesPlace::Server]),
-            ("on its machine", &[FilesPlace::ByName, FilesPlace::Machine]),
-            ("with another plugin", &[FilesPlace::Unknown]),
+        let locations = [
+            ("on Bramble", &[FilesLocation::Bramble][..]),
+            ("on a file server", &[FilesLocation::Server]),
+            ("on its machine", &[FilesLocation::ByName, FilesLocation::Machine]),
+            ("with another plugin", &[FilesLocation::Unknown]),
         ];
-        let parts = Vec::from_iter(places.into_iter().filter_map(|(words, places)| {
+        let parts = Vec::from_iter(locations.into_iter().filter_map(|(words, locations)| {
             let mut there = all
                 .iter()
-                .filter(|files| places.contains(&files.place))
+                .filter(|files| locations.contains(&files.location))
                 .peekable();
             there.peek()?;
             let names = there.filter_map(|files| match (&files.path, &files.volume) {

@@ -47,10 +47,10 @@ impl SwarmView {
             moving.dedup_by_key(|service| &service.name);
             moving.sort_by_key(|service| Reverse(service.reserved_bytes));
             for service in moving {
-                let places = unreserved
+                let candidates = unreserved
                     .iter_mut()
                     .filter(|(id, _)| service.machine_ids.contains(id));
-                match places.map(|(_, bytes)| bytes).max() {
+                match candidates.map(|(_, bytes)| bytes).max() {
                     Some(bytes) if *bytes >= service.reserved_bytes => *bytes -= service.reserved_bytes,
                     Some(_) => names.extend([&service.name]),
                     None => {}

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bramble_base::human::human_list;
-use bramble_swarm::{FilesPlace, SwarmNode, SwarmService, SwarmTask, has_image};
+use bramble_swarm::{FilesLocation, SwarmNode, SwarmService, SwarmTask, has_image};
 
 use super::report::{ServiceReport, SwarmView};
 use crate::document::{ClusterStatus, MemberStatus};
@@ -33,15 +33,15 @@ impl SwarmView {
             let mut files = Vec::from_iter(
                 service
                     .files(mount)
-                    .filter(|files| files.place != FilesPlace::System),
+                    .filter(|files| files.location != FilesLocation::System),
             );
             // The limit must not drop the only mount that stays behind.
-            files.sort_by_key(|files| !files.is_writable || files.place == FilesPlace::Bramble);
+            files.sort_by_key(|files| !files.is_writable || files.location == FilesLocation::Bramble);
             files.truncate(MOUNTS_MAX);
             let is_movable = service.is_movable(&machines);
             let plain = files
                 .iter()
-                .filter(|files| is_movable && files.is_writable && files.place == FilesPlace::ByName);
+                .filter(|files| is_movable && files.is_writable && files.location == FilesLocation::ByName);
             let plain_volumes = plain.map(|files| files.volume.clone()).collect();
             (replicas.wanted > 0).then(|| ServiceReport {
                 name: service.name.clone(),

@@ -36,7 +36,7 @@ impl SpaceReport {
         let largest = largest.map(|row| {
             format!(
                 " The largest part is {}: {}.",
-                row.place(),
+                row.location(),
                 human_bytes(row.bytes)
             )
         });
@@ -95,7 +95,7 @@ impl SpaceReport {
         table.extend(
             shown
                 .iter()
-                .map(|row| row.cells(row.volume.clone().unwrap_or_else(|| row.place()))),
+                .map(|row| row.cells(row.volume.clone().unwrap_or_else(|| row.location()))),
         );
         if !rest.is_empty() {
             table.push(FilesRow::total(rest).cells(format!("{} more", rest.len())));
@@ -160,9 +160,9 @@ impl SpaceReport {
                 ));
             }
             if row.deleted_open_bytes >= NOTED_BYTES_MIN {
-                let (place, deleted) = (row.place(), row.deleted_text());
+                let (location, deleted) = (row.location(), row.deleted_text());
                 notes.push(format!(
-                    "The use {place} includes deleted files that are still open: {deleted}."
+                    "The use {location} includes deleted files that are still open: {deleted}."
                 ));
             }
         }
@@ -203,7 +203,7 @@ impl FilesRow {
         }
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         self.volume
             .as_ref()
             .map_or_else(|| "outside of volumes".into(), |name| format!("in {name}"))

@@ -32,7 +32,7 @@ const SERVER_FILESYSTEMS: [&str; 4] = ["nfs", "nfs4", "cifs", "smb3"];
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum FilesPlace {
+pub enum FilesLocation {
     Bramble,
     /// A file server, which each machine reaches.
     Server,
@@ -42,7 +42,7 @@ pub enum FilesPlace {
     Machine,
     /// Sockets, the kernel's files and memory. A moved task misses nothing of them.
     System,
-    /// A volume of another plugin. Also stands for the places of newer programs.
+    /// A volume of another plugin. Also stands for the locations of newer programs.
     #[default]
     #[serde(other)]
     Unknown,
@@ -55,11 +55,12 @@ pub struct ServiceFiles {
     pub volume: String,
     /// The path that it binds on the machine, if any.
     pub path: String,
-    pub place: FilesPlace,
+    #[serde(rename = "place")]
+    pub location: FilesLocation,
     pub is_writable: bool,
 }
 
-/// What a mount says about its place, beside its [`DockerMount`].
+/// What a mount says about its location, beside its [`DockerMount`].
 #[derive(Debug, Clone)]
 pub(crate) struct MountKind {
     /// `bind`, `volume`, `tmpfs` or a newer type.
@@ -87,22 +88,24 @@ impl MountKind {
     pub(crate) fn files(&self, mount: &DockerMount, bramble: &Path) -> ServiceFiles {
         let source = &mount.source;
         let filesystem = self.options.get("type").map_or("", String::as_str);
-        let place = match self.kind.as_str() {
-            "bind" | "volume" if mount.uses_filesystem(bramble) => FilesPlace::Bramble,
-            "bind" | "volume" if is_of_system(source) => FilesPlace::System,
-            "bind" => FilesPlace::Machine,
-            "volume" if !["", LOCAL_DRIVER].contains(&mount.driver.as_str()) => FilesPlace::Unknown,
-            "volume" if SERVER_FILESYSTEMS.contains(&filesystem) => FilesPlace::Server,
-            "volume" if filesystem == "tmpfs" => FilesPlace::System,
-            "volume" if self.options.contains_key("device") || mount.name.is_empty() => FilesPlace::Machine,
-            "volume" => FilesPlace::ByName,
-            "tmpfs" | "image" => FilesPlace::System,
-            _ => FilesPlace::Unknown,
+        let location = match self.kind.as_str() {
+            "bind" | "volume" if mount.uses_filesystem(bramble) => FilesLocation::Bramble,
+            "bind" | "volume" if is_of_system(source) => FilesLocation::System,
+            "bind" => FilesLocation::Machine,
+            "volume" if !["", LOCAL_DRIVER].contains(&mount.driver.as_str()) => FilesLocation::Unknown,
+            "volume" if SERVER_FILESYSTEMS.contains(&filesystem) => FilesLocation::Server,
+            "volume" if filesystem == "tmpfs" => FilesLocation::System,
+            "volume" if self.options.contains_key("device") || mount.name.is_empty() => {
+                FilesLocation::Machine
+            }
+            "volume" => FilesLocation::ByName,
+            "tmpfs" | "image" => FilesLocation::System,
+            _ => FilesLocation::Unknown,
         };
         ServiceFiles {
             volume: mount.name.clone(),
             path: source.display().to_string(),
-            place,
+            location,
             is_writable: mount.is_writable,
         }
     }

@@ -221,8 +221,8 @@ fn the_first_check_comes_after_the_interval() {
 }
 
 #[test]
-fn each_form_of_a_mount_has_its_place() {
-    use FilesPlace::{Bramble, ByName, Machine, Server, System, Unknown};
+fn each_form_of_a_mount_has_its_location() {
+    use FilesLocation::{Bramble, ByName, Machine, Server, System, Unknown};
     let volume = |name, driver| json!({ "Type": "volume", "Source": name, "VolumeOptions": { "DriverConfig": driver } });
     let local = |kind, flags, device| {
         volume(
@@ -231,7 +231,7 @@ fn each_form_of_a_mount_has_its_place() {
         )
     };
     let bind = |path| json!({ "Type": "bind", "Source": path });
-    for (mount, place) in [
+    for (mount, location) in [
         (volume("pasted", json!(null)), ByName),
         (volume("local", json!({ "Name": "local" })), ByName),
         (volume("shared", json!({ "Name": "bramble" })), Bramble),
@@ -257,7 +257,11 @@ fn each_form_of_a_mount_has_its_place() {
     ] {
         let spec = json!({ "Spec": { "TaskTemplate": { "ContainerSpec": { "Mounts": [mount] } } } });
         let files = Vec::from_iter(SwarmService::from(spec).files("/mnt/cluster".as_ref()));
-        assert_eq!((files[0].place, files[0].is_writable), (place, true), "{mount}");
+        assert_eq!(
+            (files[0].location, files[0].is_writable),
+            (location, true),
+            "{mount}"
+        );
     }
 }
 

@@ -78,11 +78,11 @@ impl ScheduleBench {
     /// The names of the moments to which all `volumes` can go back, each with the snapshots that a restore takes.
     fn moments(&self, volumes: &[&str]) -> Vec<(String, Vec<String>)> {
         let reader = self.cluster.reader();
-        let places: Vec<_> = volumes
+        let targets: Vec<_> = volumes
             .iter()
-            .map(|name| PartPlace::Volume((*name).into()))
+            .map(|name| RestoreTarget::Volume((*name).into()))
             .collect();
-        let mut moments = PartSearch::new(&reader).unwrap().moments(&places).unwrap();
+        let mut moments = PartSearch::new(&reader).unwrap().moments(&targets).unwrap();
         moments.retain(SiteMoment::is_whole);
         let sources = |moment: SiteMoment| {
             let snapshots = moment

@@ -107,14 +107,14 @@ async fn a_restored_directory_keeps_its_quota_and_a_path_below_it_means_the_whol
         inodes: 0,
     };
     bench.volumes.set_quota("site", limits).await.unwrap();
-    for (path, place) in [
-        ("site/html", Some(PartPlace::Plain("site".into()))),
-        ("volumes/db/old", Some(PartPlace::Volume("db".into()))),
-        ("missing/too", Some(PartPlace::Plain("missing/too".into()))),
+    for (path, target) in [
+        ("site/html", Some(RestoreTarget::Plain("site".into()))),
+        ("volumes/db/old", Some(RestoreTarget::Volume("db".into()))),
+        ("missing/too", Some(RestoreTarget::Plain("missing/too".into()))),
         ("volumes", None),
         ("", None),
     ] {
-        assert_eq!(bench.volumes.locate(path).await.unwrap(), place, "{path}");
+        assert_eq!(bench.volumes.locate(path).await.unwrap(), target, "{path}");
     }
     bench.restore(&["/site"], "s").await.unwrap();
     let (reader, site) = (bench.cluster.reader(), bench.ino("site").await.unwrap());

@@ -42,10 +42,10 @@ impl DirtyFile {
         require(counts.is_sorted(), STAGES, (ino, counts))?;
 
         // The parts behind one that is being stored wait for it, in any state.
-        for (place, part) in self.parts.iter().enumerate() {
-            let has_route = place > self.queued || part.is_storing() == (place == self.queued);
-            let has_mark = part.is_batched == (place < self.batched);
-            require(has_route && has_mark, STAGES, (ino, counts, place))?;
+        for (position, part) in self.parts.iter().enumerate() {
+            let has_route = position > self.queued || part.is_storing() == (position == self.queued);
+            let has_mark = part.is_batched == (position < self.batched);
+            require(has_route && has_mark, STAGES, (ino, counts, position))?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Gives the bytes of files their place in the queue, and forms batches of it.
+//! Gives the bytes of files their position in the queue, and forms batches of it.
 //!
 //! Everything commits through the queue, and in its order. A batch is the front of the queue. Bytes enter the queue only
 //! when a batch can commit them, so no entry ever waits for anything but earlier ones.

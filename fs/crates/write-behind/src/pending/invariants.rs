@@ -45,11 +45,11 @@ impl Pending {
         require(self.batched <= self.queue.len(), ENTRIES, self.batched)?;
 
         let mut entries = BTreeMap::<Ino, QueuedParts>::new();
-        for (place, queued) in self.queue.iter().enumerate() {
+        for (position, queued) in self.queue.iter().enumerate() {
             if let Some(ino) = queued.file() {
                 let parts = entries.entry(ino).or_default();
                 parts.queued += 1;
-                parts.batched += usize::from(place < self.batched);
+                parts.batched += usize::from(position < self.batched);
             }
         }
 

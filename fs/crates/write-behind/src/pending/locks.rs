@@ -29,13 +29,13 @@ impl Pending {
         Ok((held.len() <= COMPARED_LOCKS_MAX).then_some(held))
     }
 
-    /// The newest changes of the file's locks that are in no batch yet, the newest first, each with its place in the queue.
+    /// The newest changes of the file's locks that are in no batch yet, the newest first, each with its position in the queue.
     fn lock_changes(&self, ino: Ino) -> impl Iterator<Item = (usize, &QueuedChange)> {
         let waiting = self.queue.iter().enumerate().skip(self.batched);
         let newest = waiting.rev().take(SEARCHED_CHANGES_MAX);
         newest
             .filter(move |(_, queued)| queued.lock_change().is_some_and(|(file, ..)| file == ino))
-            .filter_map(|(place, queued)| Some((place, queued.change()?)))
+            .filter_map(|(position, queued)| Some((position, queued.change()?)))
     }
 
     /// If the owner of `op` has the same locks as before one of its queued changes, removes its changes from there on.
@@ -43,22 +43,24 @@ impl Pending {
         let (Some((ino, owner, ..)), Some(held)) = (op.lock_change(), self.locks_of_owner(op)?) else {
             return Ok(());
         };
-        let (mut places, mut undone) = (Vec::new(), 0);
-        for (place, queued) in self.lock_changes(ino) {
+        let (mut positions, mut undone) = (Vec::new(), 0);
+        for (position, queued) in self.lock_changes(ino) {
             match &queued.item.op {
                 // This lock was granted only because the owner had released its own for a while.
                 Op::Lock { lock, .. } if held.iter().any(|own| own.conflicts_with(lock)) => break,
-                other if other.lock_change().is_some_and(|(_, by, ..)| by == owner) => places.push(place),
+                other if other.lock_change().is_some_and(|(_, by, ..)| by == owner) => {
+                    positions.push(position)
+                }
                 _ => continue,
             }
             if queued.earlier_locks.as_ref() == Some(&held) {
-                undone = places.len();
+                undone = positions.len();
             }
         }
         if undone > 0 {
-            let removed = places[..undone]
+            let removed = positions[..undone]
                 .iter()
-                .filter_map(|place| self.queue.remove(*place));
+                .filter_map(|position| self.queue.remove(*position));
             self.log.cancelled(removed.map(|queued| queued.number).collect());
             self.drop_committed_rows();
         }

@@ -14,20 +14,20 @@ impl TreeFacts for Tree {
         VOLUMES.contains(&name)
     }
 
-    fn path_of(&self, place: &PartPlace) -> PathBuf {
-        match place {
-            PartPlace::Volume(name) => Path::new("volumes").join(name),
-            PartPlace::Plain(path) => path.into(),
+    fn path_of(&self, target: &RestoreTarget) -> PathBuf {
+        match target {
+            RestoreTarget::Volume(name) => Path::new("volumes").join(name),
+            RestoreTarget::Plain(path) => path.into(),
         }
     }
 
-    fn locate(&self, path: &Path) -> Result<Option<PartPlace>> {
+    fn locate(&self, path: &Path) -> Result<Option<RestoreTarget>> {
         let text = path.to_str().unwrap();
         let names: Vec<_> = text.split('/').collect();
         Ok(match names[..] {
             [""] | ["volumes"] => None,
-            ["volumes", name, ..] => Some(PartPlace::Volume(name.into())),
-            _ => Some(PartPlace::Plain(text.into())),
+            ["volumes", name, ..] => Some(RestoreTarget::Volume(name.into())),
+            _ => Some(RestoreTarget::Plain(text.into())),
         })
     }
 
@@ -96,11 +96,11 @@ fn plan_of(mounts: &str) -> String {
     let mounts = mounts_of(&machines, &Tree);
     let parts = parts_of("site", &mounts, &Tree).unwrap();
 
-    let name = |place: &PartPlace| match place {
-        PartPlace::Volume(name) => name.clone(),
-        PartPlace::Plain(path) => format!("/c/{path}"),
+    let name = |target: &RestoreTarget| match target {
+        RestoreTarget::Volume(name) => name.clone(),
+        RestoreTarget::Plain(path) => format!("/c/{path}"),
     };
-    let mut words: Vec<_> = parts.places.iter().map(name).collect();
+    let mut words: Vec<_> = parts.targets.iter().map(name).collect();
     words.extend(
         parts
             .read_only
@@ -118,7 +118,7 @@ fn plan_of(mounts: &str) -> String {
         Obstacle::Elsewhere(source) => format!("ELSEWHERE {source}"),
         Obstacle::Inside { whole, .. } => format!("INSIDE {}", name(whole)),
         Obstacle::Divided(path) => format!("DIVIDED /c/{}", path.display()),
-        Obstacle::Shared { place, stack } => format!("SHARED {} with {stack}", name(place)),
+        Obstacle::Shared { target, stack } => format!("SHARED {} with {stack}", name(target)),
         Obstacle::Template(source) => format!("TEMPLATE {source}"),
         Obstacle::Ignored { .. } | Obstacle::Unsaved(_) | Obstacle::FormerVolume { .. } => {
             unreachable!("only a backup lacks paths")

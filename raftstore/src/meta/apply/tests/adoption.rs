@@ -20,8 +20,8 @@ fn is_complete_after(bench: &Bench, project: ProjectId, rows_max: u32) -> bool {
         == Reply::Done
 }
 
-fn is_bad_place(answer: Answer) -> bool {
-    matches!(answer, Err(MetaError::Volume(VolumeError::BadPlace(_))))
+fn is_bad_location(answer: Answer) -> bool {
+    matches!(answer, Err(MetaError::Volume(VolumeError::BadLocation(_))))
 }
 
 #[test]
@@ -68,10 +68,12 @@ fn the_border_stands_before_the_first_step() {
     }
     for directory in [above, below] {
         let limits = ProjectLimits::default();
-        assert!(is_bad_place(
+        assert!(is_bad_location(
             bench.volume(VolumeOp::SetQuota { directory, limits })
         ));
-        assert!(is_bad_place(bench.volume(VolumeOp::BeginAdoption { directory })));
+        assert!(is_bad_location(
+            bench.volume(VolumeOp::BeginAdoption { directory })
+        ));
     }
 }
 

@@ -193,10 +193,10 @@ fn creating_again_is_the_same_volume_or_an_error() {
         labels: Default::default(),
         source: None,
     };
-    assert!(matches!(error(bench.volume(nested)), VolumeError::BadPlace(_)));
+    assert!(matches!(error(bench.volume(nested)), VolumeError::BadLocation(_)));
     bench.mkfile(ROOT_INO, "file");
     let file = create_volume("file", VolumeOptions::default(), None);
-    assert!(matches!(error(bench.volume(file)), VolumeError::BadPlace(_)));
+    assert!(matches!(error(bench.volume(file)), VolumeError::BadLocation(_)));
     let change = VolumeChange {
         bytes: Some(99),
         keep: Some(true),
@@ -262,11 +262,14 @@ fn directories_can_have_quotas() {
     quota(dir, 0).unwrap();
     write(&bench, file, 0, 101).unwrap();
     let sub = bench.mkdir(dir, "sub");
-    assert!(matches!(error(quota(sub, 1)), VolumeError::BadPlace(_)));
-    assert!(matches!(error(quota(ROOT_INO, 1)), VolumeError::BadPlace(_)));
+    assert!(matches!(error(quota(sub, 1)), VolumeError::BadLocation(_)));
+    assert!(matches!(error(quota(ROOT_INO, 1)), VolumeError::BadLocation(_)));
     assert_eq!(quota(file, 1), refused(Refusal::NotDirectory));
     let volume = bench.mkvolume("v", bytes(0));
-    assert!(matches!(error(quota(volume.root, 1)), VolumeError::BadPlace(_)));
+    assert!(matches!(
+        error(quota(volume.root, 1)),
+        VolumeError::BadLocation(_)
+    ));
     // The project is removed with its directory and the last open files in it.
     let orphan = bench.mkfile(dir, "orphan");
     write(&bench, orphan, 0, 10).unwrap();

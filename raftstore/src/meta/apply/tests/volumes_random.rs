@@ -310,7 +310,7 @@ fn counters_stay_exact_and_snapshots_stay_what_they_were() {
         "CrossesProjects",
         "ReadOnly",
         "Busy",
-        "BadPlace",
+        "BadLocation",
         "InUse",
     ] {
         let given: u32 = refusals

@@ -53,7 +53,7 @@ fn servers_at(address: &str, elects_leader: bool) -> [String; 3] {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum ServerPlace {
+enum ServerLocation {
     Switch,
     /// As with k3s, each machine has all servers, and its clients use only its own API server.
     Machines,
@@ -61,7 +61,7 @@ enum ServerPlace {
 
 struct ControlPlane {
     home: Home,
-    place: ServerPlace,
+    place: ServerLocation,
     servers: Vec<Child>,
 }
 
@@ -76,7 +76,7 @@ impl Drop for ControlPlane {
 
 impl ControlPlane {
     fn start() -> Self {
-        let mut plane = Self::prepare(ServerPlace::Switch);
+        let mut plane = Self::prepare(ServerLocation::Switch);
         let [api_server, clients @ ..] = servers_at(SERVER, false);
         plane.serve("etcd --unsafe-no-fsync");
         plane.serve(&api_server);
@@ -87,7 +87,7 @@ impl ControlPlane {
 
     /// The servers start with the machines.
     fn for_machines() -> Self {
-        let plane = Self::prepare(ServerPlace::Machines);
+        let plane = Self::prepare(ServerLocation::Machines);
         fs::copy(
             stack_dir().join("kubernetes-server.sh"),
             plane.home.dir().join("srv/server.sh"),
@@ -102,7 +102,7 @@ impl ControlPlane {
     }
 
     /// Writes the files for an API server beside the switch.
-    fn prepare(place: ServerPlace) -> Self {
+    fn prepare(place: ServerLocation) -> Self {
         let plane = Self {
             home: Home::with_image(DATABASES, Duration::from_secs(2 * 3600)),
             place,
@@ -208,8 +208,8 @@ impl ControlPlane {
     /// Forms Bramble's cluster, starts the kubelets, and installs both packages.
     fn machines<'a>(&'a self, pis: &'a [Pi<'a>]) -> Vec<Host<'a>> {
         let admin_files = match self.place {
-            ServerPlace::Switch => &ADMIN_FILES[..],
-            ServerPlace::Machines => &[ADMIN_FILES[0]; 3],
+            ServerLocation::Switch => &ADMIN_FILES[..],
+            ServerLocation::Machines => &[ADMIN_FILES[0]; 3],
         };
         for (pi, path) in pis.iter().zip(admin_files) {
             fs::copy(
@@ -219,7 +219,7 @@ impl ControlPlane {
             .unwrap();
         }
         let hosts = Vec::from_iter(pis.iter().map(|pi| Host::new(&self.home, pi, self.home.boot(pi))));
-        if self.place == ServerPlace::Machines {
+        if self.place == ServerLocation::Machines {
             Self::serve_on(&hosts);
         }
         for (index, (host, pi)) in hosts.iter().zip(pis).enumerate() {

@@ -127,7 +127,7 @@ impl LeaseTable {
     }
 
     /// Requests exclusive leases in the name of a bypassed session, which recalls the shared ones of other sessions. Returns
-    /// whether the session has them all. Otherwise the requests keep their places in the queue until the next call.
+    /// whether the session has them all. Otherwise the requests keep their positions in the queue until the next call.
     pub fn reclaim(&mut self, session: SessionId, keys: &BTreeSet<LeaseKey>) -> bool {
         self.sessions.entry(session).or_default();
         let missing = self.not_held(session, keys);

@@ -1,26 +1,26 @@
-//! Shares a limited number of places among callers that have shown no certificate.
+//! Shares a limited number of slots among callers that have shown no certificate.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-/// The connections that have a place, oldest first. A new caller always gets a place. It takes that place from the
+/// The connections that have a slot, oldest first. A new caller always gets a slot. It takes that slot from the
 /// address with the most connections, so a machine that keeps connecting displaces only itself.
-pub(super) struct CallerPlaces<T> {
+pub(super) struct ConnectionSlots<T> {
     taken: Vec<(IpAddr, T)>,
-    places_max: usize,
+    slots_max: usize,
     per_address_max: usize,
 }
 
-impl<T> CallerPlaces<T> {
-    pub(super) fn new(places_max: usize, per_address_max: usize) -> Self {
+impl<T> ConnectionSlots<T> {
+    pub(super) fn new(slots_max: usize, per_address_max: usize) -> Self {
         Self {
             taken: Vec::new(),
-            places_max,
+            slots_max,
             per_address_max,
         }
     }
 
-    /// Gives `connection` a place. Returns the connection that has lost its place, if any.
+    /// Gives `connection` a slot. Returns the connection that has lost its slot, if any.
     pub(super) fn admit(
         &mut self,
         address: IpAddr,
@@ -34,7 +34,7 @@ impl<T> CallerPlaces<T> {
             *counts.entry(*address).or_default() += 1;
         }
         let most = counts.values().max()?;
-        if self.taken.len() <= self.places_max && *most <= self.per_address_max {
+        if self.taken.len() <= self.slots_max && *most <= self.per_address_max {
             return None;
         }
         let oldest = self
@@ -51,17 +51,17 @@ mod tests {
 
     #[test]
     fn callers_that_keep_connecting_displace_only_each_other() {
-        for (machines, places_used) in [(1, 9), (12, 64), (63, 64)] {
-            let mut places = CallerPlaces::new(64, 8);
-            places.admit([192, 0, 2, 200].into(), "joiner", |_| false);
+        for (machines, slots_used) in [(1, 9), (12, 64), (63, 64)] {
+            let mut slots = ConnectionSlots::new(64, 8);
+            slots.admit([192, 0, 2, 200].into(), "joiner", |_| false);
             for machine in (0..machines).cycle().take(300) {
                 assert_ne!(
-                    places.admit([192, 0, 2, machine].into(), "other", |_| false),
+                    slots.admit([192, 0, 2, machine].into(), "other", |_| false),
                     Some("joiner")
                 );
             }
-            assert_eq!(places.taken.len(), places_used);
-            assert_eq!(places.admit([192, 0, 2, 0].into(), "other", |_| true), None);
+            assert_eq!(slots.taken.len(), slots_used);
+            assert_eq!(slots.admit([192, 0, 2, 0].into(), "other", |_| true), None);
         }
     }
 }
