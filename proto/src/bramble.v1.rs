@@ -420,7 +420,7 @@ pub struct StatusDetails {
     /// The names of these programs, and of their containers.
     #[prost(bool, tag = "2")]
     pub programs: bool,
-    /// The owners of the device's bytes.
+    /// What uses the device's bytes.
     #[prost(bool, tag = "3")]
     pub space: bool,
     #[prost(bool, tag = "4")]
@@ -655,7 +655,7 @@ pub struct RejoinResponse {
 pub struct AddTemporaryNodeRequest {
     /// The node whose device has failed.
     #[prost(uint64, tag = "1")]
-    pub owner: u64,
+    pub original: u64,
     /// Why the device counts as failed. The leader writes this to its log.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
@@ -826,7 +826,7 @@ pub struct VolumeUser {
     pub volume: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub user: ::prost::alloc::string::String,
-    /// A reader does not make its node the owner of an exclusive volume.
+    /// A reader does not make its node the holder of an exclusive volume.
     #[prost(bool, tag = "3")]
     pub only_reads: bool,
 }
@@ -3837,7 +3837,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("bramble.v1.Cluster", "AddTemporaryNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// Removes a temporary node, and gives its session to the node that now has its owner's name.
+        /// Removes a temporary node, and gives its session to the node that now has its original node's name.
         pub async fn remove_temporary_node(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveTemporaryNodeRequest>,
@@ -4215,7 +4215,7 @@ pub mod cluster_server {
             tonic::Response<super::AddTemporaryNodeResponse>,
             tonic::Status,
         >;
-        /// Removes a temporary node, and gives its session to the node that now has its owner's name.
+        /// Removes a temporary node, and gives its session to the node that now has its original node's name.
         async fn remove_temporary_node(
             &self,
             request: tonic::Request<super::RemoveTemporaryNodeRequest>,

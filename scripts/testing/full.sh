@@ -119,7 +119,7 @@ full_cluster() {
         outages)
             install_sites
             install_systems bookworm trixie
-            [ -n "${BRAMBLE_TEST_TRAEFIK:-}" ] || ! grep -q owner::outages "$logs/selected" || install_traefik
+            [ -n "${BRAMBLE_TEST_TRAEFIK:-}" ] || ! grep -q admin::outages "$logs/selected" || install_traefik
             ;;
         kubernetes) prepare_kubernetes ;;
         traefik) [ -n "${BRAMBLE_TEST_TRAEFIK:-}" ] || install_traefik ;;

@@ -331,8 +331,8 @@ gate_step() {
         slow) select_cluster release; gate_cluster true ;;
         upgrade) select_cluster 'full upgrade'; gate_cluster prepare_upgrade ;;
         manual)
-            select_cluster 'full (outages|sites)' owner::
-            sed -i -E '/owner::(tutorial::|manual::|recovery::|undo::|blackouts::on_debian_13)/!d' "$logs/selected"
+            select_cluster 'full (outages|sites)' admin::
+            sed -i -E '/admin::(tutorial::|manual::|recovery::|undo::|blackouts::on_debian_13)/!d' "$logs/selected"
             gate_cluster prepare_manual
             ;;
         cluster) select_cluster 'quick|all'; gate_cluster true ;;

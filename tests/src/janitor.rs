@@ -109,8 +109,8 @@ fn clean_up_earlier_runs() {
         let Some(rest) = path.to_str().and_then(|path| path.strip_prefix(PREFIX)) else {
             continue;
         };
-        let owner = rest.split('-').next().unwrap_or_default();
-        if !owner.is_empty() && !Path::new("/proc").join(owner).exists() {
+        let pid = rest.split('-').next().unwrap_or_default();
+        if !pid.is_empty() && !Path::new("/proc").join(pid).exists() {
             eprintln!("removing what an earlier test left: {}", path.display());
             drop(JanitorProcess::adopt(path, None).unwrap());
         }

@@ -216,7 +216,7 @@ impl Drop for StoppedThreads {
     }
 }
 
-/// Takes a lock without waiting. Returns false if another owner is in the way.
+/// Takes a lock without waiting. Returns false if another lock owner is in the way.
 ///
 /// # Panics
 /// After any other error.

@@ -33,7 +33,7 @@ note() { echo "$1" >>"$ledger/$name"; }
 can_write() { command true 2>/dev/null >>"$1"; }
 root_of() { echo "/proc/$(systemctl show --value --property MainPID "$1")/root$tree"; }
 
-# Whether the program has an access that its owner has denied it.
+# Whether the program has an access that the administrator has denied it.
 trespasses() {
     case $name in
         exporter) can_write /host$tree/trespass ;;

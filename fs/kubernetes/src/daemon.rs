@@ -59,7 +59,8 @@ pub struct ListedVolume {
     pub labels: BTreeMap<String, String>,
     pub users: Vec<ListedUser>,
     pub exclusive: bool,
-    pub owner: Option<String>,
+    #[serde(rename = "owner")]
+    pub holder: Option<String>,
 }
 
 impl ListedVolume {

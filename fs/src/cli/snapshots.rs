@@ -77,14 +77,14 @@ fn parts_and_snapshot(names: &[String], has_stack: bool) -> Result<(Vec<String>,
 
 /// The name for a snapshot of a stack's `volumes`. If the stack itself has taken that name, the daemon refuses it.
 fn free_name(list: &VolumeList, stack: &str, volumes: &[String], name: String) -> String {
-    let owners_of = |name: &str| {
+    let volumes_with = |name: &str| {
         let named = list.all_snapshots().filter(|snapshot| snapshot.name == name);
-        let owners = named.map(|snapshot| &snapshot.volume);
-        Vec::from_iter(owners.filter(|owner| volumes.contains(owner)))
+        let with_name = named.map(|snapshot| &snapshot.volume);
+        Vec::from_iter(with_name.filter(|volume| volumes.contains(volume)))
     };
 
     let long = moments::name_with_stack(stack, &name);
-    if owners_of(&name) == [OUTSIDE_NAME] || !owners_of(&long).is_empty() {
+    if volumes_with(&name) == [OUTSIDE_NAME] || !volumes_with(&long).is_empty() {
         long
     } else {
         name

@@ -38,9 +38,9 @@ pub enum JournalError {
     /// The journal belongs to another store.
     #[error("the journal belongs to {found}, not to {expected}: check the store's path")]
     OtherStore {
-        /// The journal's owner.
+        /// The store that the journal belongs to.
         found: StoreIdentity,
-        /// The expected owner.
+        /// The expected store.
         expected: StoreIdentity,
     },
     /// The store must have a journal, but there is none.

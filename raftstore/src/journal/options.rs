@@ -1,4 +1,4 @@
-//! The journal's owner and its options.
+//! The identity of the journal's store, and the journal's options.
 
 use std::fmt;
 use std::time::Duration;

@@ -117,8 +117,8 @@ impl SpaceTally {
         Ok(tally)
     }
 
-    /// The owner of a row whose key begins with an inode.
-    fn owner(&mut self, key: &[u8]) -> Result<Option<&mut InodeTally>, KvError> {
+    /// The tally of the inode with which a row's key begins.
+    fn tally_of(&mut self, key: &[u8]) -> Result<Option<&mut InodeTally>, KvError> {
         self.rows += 1;
         Ok(self.inodes.get_mut(&number("a row of an inode", key, 1)?))
     }
@@ -143,7 +143,9 @@ impl SpaceTally {
         for pair in prefixed(kv, &keys::table(Table::Extent)) {
             let (key, coded) = pair?;
             let extent: tables::ExtentValue = value::decode("an extent", &coded)?;
-            let Some(file) = self.owner(&key)? else { continue };
+            let Some(file) = self.tally_of(&key)? else {
+                continue;
+            };
             file.extent_bytes = file.extent_bytes.saturating_add(extent.len);
 
             let is_scanned = scan.as_ref().is_none_or(|scan| key < scan.next_key);
@@ -165,7 +167,7 @@ impl SpaceTally {
             let (key, coded) = pair?;
             let bytes: u64 = value::decode("a reservation", &coded)?;
             self.reservation_bytes = self.reservation_bytes.saturating_add(bytes);
-            match self.owner(&key)? {
+            match self.tally_of(&key)? {
                 Some(file) => file.reserved_bytes = bytes,
                 None => self.stray_reservation = keys::u64_at(&key, 1),
             }
@@ -176,7 +178,7 @@ impl SpaceTally {
     fn read_attributes(&mut self, kv: &dyn Read) -> Result<(), KvError> {
         for pair in prefixed(kv, &keys::table(Table::Xattr)) {
             let (key, coded) = pair?;
-            if let Some(inode) = self.owner(&key)? {
+            if let Some(inode) = self.tally_of(&key)? {
                 inode.attribute_bytes += tables::xattr_row_bytes(&key, &coded) as u64;
             }
         }
@@ -187,7 +189,7 @@ impl SpaceTally {
         let is_adopting = tables::any(kv, &keys::table(Table::UnreadDirectory))?;
         for pair in prefixed(kv, &keys::table(Table::EntryByName)) {
             let (key, coded) = pair?;
-            let Some(directory) = self.owner(&key)? else {
+            let Some(directory) = self.tally_of(&key)? else {
                 continue;
             };
 

@@ -37,7 +37,7 @@ pub enum Event {
     },
     /// A lock was released. Nodes that wait for a lock on this inode can try again.
     LockFreed { ino: Ino },
-    /// A lock was refused because another owner holds a conflicting one. The holder's node can then let the
+    /// A lock was refused because another lock owner holds a conflicting one. The holder's node can then let the
     /// waiting one go first after the release.
     LockWanted {
         ino: Ino,

@@ -165,7 +165,7 @@ pub(crate) fn cross_project_name(project: ProjectId, directory: Ino, cookie: u64
 }
 
 /// The inode that a row belongs to. `None` for the tables that snapshots do not show.
-pub(crate) fn owner_of(row: &[u8]) -> Option<Ino> {
+pub(crate) fn inode_of(row: &[u8]) -> Option<Ino> {
     let is_shown = (Table::Inode as u8..=Table::Extent as u8).contains(row.first()?);
     u64_at(row, 1).filter(|_| is_shown)
 }
@@ -296,7 +296,7 @@ pub(crate) fn locks_of_session(ino: Ino, session: SessionId) -> Vec<u8> {
     Key(locks(ino)).u64(session.0).0
 }
 
-/// Prefix of an owner's locks on an inode.
+/// Prefix of a lock owner's locks on an inode.
 pub(crate) fn locks_of_owner(ino: Ino, owner: LockOwner) -> Vec<u8> {
     Key(locks_of_session(ino, owner.session))
         .bytes(&[lock_kind(owner.kind)])

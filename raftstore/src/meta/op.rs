@@ -299,10 +299,10 @@ pub enum Op {
         /// Name with its namespace.
         name: Bytes,
     },
-    /// Takes a lock, or changes the owner's lock on these bytes. Answers [`Reply::Done`] or
+    /// Takes a lock, or changes the lock owner's lock on these bytes. Answers [`Reply::Done`] or
     /// [`Reply::Blocked`].
     Lock { ino: Ino, lock: Lock },
-    /// Releases the owner's locks on `start..=end`. Answers [`Reply::Done`].
+    /// Releases the lock owner's locks on `start..=end`. Answers [`Reply::Done`].
     Unlock {
         ino: Ino,
         owner: LockOwner,
@@ -396,13 +396,13 @@ pub enum Op {
         /// The files whose bytes it holds, in order.
         files: Vec<FileMerge>,
     },
-    /// Adds a [temporary node](NodeInfo::owner) for a node whose device has failed. It replaces an earlier one, and
+    /// Adds a [temporary node](NodeInfo::original) for a node whose device has failed. It replaces an earlier one, and
     /// gets the node's session and its holds on volumes. Needs feature level 3. Answers [`Reply::Node`].
     AddTemporaryNode {
         /// The node whose device has failed.
-        owner: NodeId,
+        original: NodeId,
     },
-    /// Removes a temporary node. The node that has its owner's name now gets its session and its holds on volumes.
+    /// Removes a temporary node. The node that has its original node's name now gets its session and its holds on volumes.
     /// Needs feature level 3. Answers [`Reply::Done`].
     RemoveTemporaryNode {
         /// The temporary node.
@@ -433,7 +433,7 @@ pub enum Op {
 }
 
 impl Op {
-    /// For a lock or an unlock: the file, the owner, and the first and the last byte.
+    /// For a lock or an unlock: the file, the lock owner, and the first and the last byte.
     #[must_use]
     pub fn lock_change(&self) -> Option<(Ino, LockOwner, u64, u64)> {
         match *self {
@@ -494,7 +494,7 @@ pub enum Reply {
         /// The target inode after the change.
         inode: Inode,
     },
-    /// The lock conflicts with this one of another owner.
+    /// The lock conflicts with this one of another lock owner.
     Blocked(Lock),
     /// The new node.
     Node(NodeInfo),

@@ -438,7 +438,7 @@ pub(crate) fn chunk_uses(
             });
         }
         if let Some(chunk) = found.last_mut() {
-            chunk.files.push(chunk_owner(&key, &coded)?);
+            chunk.files.push(chunk_user(&key, &coded)?);
         }
     }
     Ok(found)
@@ -446,13 +446,13 @@ pub(crate) fn chunk_uses(
 
 pub(crate) fn chunk_use(kv: &dyn Read, id: ChunkId) -> Result<ChunkUse, KvError> {
     let files = prefixed(kv, &keys::chunk(id))
-        .map(|pair| pair.and_then(|(key, coded)| chunk_owner(&key, &coded)))
+        .map(|pair| pair.and_then(|(key, coded)| chunk_user(&key, &coded)))
         .collect::<Result<_, _>>()?;
     Ok(ChunkUse { id, files })
 }
 
 /// The file of a chunk reference, and the bytes that it uses.
-fn chunk_owner(key: &[u8], coded: &[u8]) -> Result<(Ino, u64), KvError> {
+fn chunk_user(key: &[u8], coded: &[u8]) -> Result<(Ino, u64), KvError> {
     let what = "a chunk reference";
     Ok((number(what, key, 17)?, value::decode(what, coded)?))
 }
@@ -462,7 +462,7 @@ pub(crate) fn live_payloads(kv: &dyn Read, from: u64, items_max: usize) -> Resul
     let (_, end) = prefix_range(&start[..9]);
     let item = |pair: Result<Pair, KvError>| {
         let (key, coded) = pair?;
-        let (ino, live_bytes) = chunk_owner(&key, &coded)?;
+        let (ino, live_bytes) = chunk_user(&key, &coded)?;
         Ok(LivePayload {
             log_index: chunk_of(&key)?.seq,
             ino,

@@ -16,7 +16,7 @@ pub type Ino = u64;
 /// The root directory's inode.
 pub const ROOT_INO: Ino = 1;
 
-/// The name of a temporary node is the name of its owner, and this. No other name may contain a plus sign.
+/// The name of a temporary node is the name of its original node, and this. No other name may contain a plus sign.
 const TEMPORARY_SUFFIX: &str = "+temporary";
 
 /// Longest name of a directory entry, bytes.
@@ -283,7 +283,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// Whether two owners cannot hold these locks at the same time.
+    /// Whether two lock owners cannot hold these locks at the same time.
     #[must_use]
     pub fn conflicts_with(&self, other: &Self) -> bool {
         self.owner.kind == other.owner.kind
@@ -309,17 +309,17 @@ pub struct NodeInfo {
 impl NodeInfo {
     /// The name of the node whose mount this temporary node continues. `None` if this is not a temporary node.
     ///
-    /// A temporary node keeps its store in memory, because the device of its owner has failed. So it never votes, and
+    /// A temporary node keeps its store in memory, because the device of its original node has failed. So it never votes, and
     /// stores no chunks.
     #[must_use]
-    pub fn owner(&self) -> Option<&str> {
+    pub fn original(&self) -> Option<&str> {
         self.name.strip_suffix(TEMPORARY_SUFFIX)
     }
 
     /// Whether this is a temporary node.
     #[must_use]
     pub fn is_temporary(&self) -> bool {
-        self.owner().is_some()
+        self.original().is_some()
     }
 
     /// The name of this node's temporary node.

@@ -53,7 +53,7 @@ impl CrashedStore {
             must_exist: true,
             ..JournalOptions::default()
         };
-        let (disk, owner) = (
+        let (disk, store_identity) = (
             self.layout.disk().clone(),
             journal::StoreIdentity { cluster_id, node_id },
         );
@@ -61,16 +61,22 @@ impl CrashedStore {
             disk,
             Arc::new(SystemClock),
             self.layout.journal(),
-            owner,
+            store_identity,
             options,
         ))
         .0
     }
 
     pub fn chunks(&self) -> ChunkStore {
-        let owner = store::StoreIdentity::of_cluster(&self.opened(Identity::load(&self.layout)).cluster_id);
+        let store_identity =
+            store::StoreIdentity::of_cluster(&self.opened(Identity::load(&self.layout)).cluster_id);
         let (disk, options) = (self.layout.disk().clone(), store::StoreOptions::default());
-        self.opened(ChunkStore::open(disk, &self.layout.chunks(), owner, options))
+        self.opened(ChunkStore::open(
+            disk,
+            &self.layout.chunks(),
+            store_identity,
+            options,
+        ))
     }
 
     /// As the engine has flushed it.

@@ -49,7 +49,7 @@ pub struct State {
     /// The contents: the last write, the hash of a log, the modes of names, or the holder of a lock.
     value: u64,
     /// The daemon whose changes are not synced yet.
-    owner: Option<DaemonRun>,
+    holder: Option<DaemonRun>,
     /// The values before each of its unsynced changes.
     before: BTreeSet<u64>,
     /// Daemons that have lost changes, and the reports of these losses.
@@ -127,7 +127,7 @@ impl<'a> Model<'a> {
     fn initial() -> State {
         State {
             value: 0,
-            owner: None,
+            holder: None,
             before: BTreeSet::new(),
             losses: BTreeMap::new(),
         }
@@ -176,11 +176,11 @@ impl<'a> Model<'a> {
 
     /// Whether the call has only read, and has seen what a bypassed node had committed.
     fn misses_late_changes(&self, state: &State, daemon: DaemonRun, call: &Call) -> bool {
-        let is_hidden = |owner: DaemonRun| {
-            owner.node != daemon.node
+        let is_hidden = |holder: DaemonRun| {
+            holder.node != daemon.node
                 && self
                     .faults
-                    .may_hide_changes(owner.node, call.start_us, call.end_us)
+                    .may_hide_changes(holder.node, call.start_us, call.end_us)
         };
         let is_seen = |&value: &u64| {
             let committed = State {
@@ -192,7 +192,7 @@ impl<'a> Model<'a> {
         };
         // The kernel refuses some changes of names by itself, after a lookup.
         matches!(call.outcome, Outcome::Saw(_) | Outcome::Refused)
-            && state.owner.is_some_and(is_hidden)
+            && state.holder.is_some_and(is_hidden)
             && state.before.iter().any(is_seen)
     }
 
@@ -265,7 +265,7 @@ impl<'a> Model<'a> {
             }
             return vec![free];
         }
-        if state.owner != Some(daemon) {
+        if state.holder != Some(daemon) {
             return Vec::new();
         }
         let left = |value: &u64| {
@@ -276,7 +276,7 @@ impl<'a> Model<'a> {
             }
             State {
                 value: *value,
-                owner: None,
+                holder: None,
                 before: BTreeSet::new(),
                 losses,
             }
@@ -288,13 +288,13 @@ impl<'a> Model<'a> {
 /// Returns the state after `daemon` has used the object and left it with `value`.
 fn after_use(state: &State, daemon: DaemonRun, value: u64) -> State {
     let mut state = state.clone();
-    if state.owner != Some(daemon) {
-        // The previous owner has committed its changes, because this node asked for them.
-        state.owner = None;
+    if state.holder != Some(daemon) {
+        // The previous holder has committed its changes, because this node asked for them.
+        state.holder = None;
         state.before.clear();
     }
     if value != state.value {
-        state.owner = Some(daemon);
+        state.holder = Some(daemon);
         if state.value != UNSEEN {
             state.before.insert(state.value);
         }
@@ -306,8 +306,8 @@ fn after_use(state: &State, daemon: DaemonRun, value: u64) -> State {
 /// Returns the state in which no change of `daemon` can be lost any more.
 fn synced(state: &State, daemon: DaemonRun) -> State {
     let mut state = state.clone();
-    if state.owner == Some(daemon) {
-        state.owner = None;
+    if state.holder == Some(daemon) {
+        state.holder = None;
         state.before.clear();
     }
     state

@@ -25,7 +25,7 @@ pub(super) fn late_release(call: &TwinCall, on_bramble: &TwinAnswer) -> bool {
 pub(super) struct WaiterPair {
     pub(super) families: [LockFamily; 2],
     pub(super) is_on_one_node: bool,
-    /// A third owner may block one of the calls, too.
+    /// A third lock owner may block one of the calls, too.
     pub(super) has_third_owner: bool,
 }
 

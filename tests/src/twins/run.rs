@@ -369,7 +369,7 @@ impl<'a> TwinRun<'a> {
         })
     }
 
-    /// Each owner sees the locks of all others. So the answers of all owners also show who holds each lock.
+    /// Each lock owner sees the locks of all others. So the answers of all lock owners also show who holds each lock.
     fn compare_locks(&mut self) -> Result<(), Mismatch> {
         self.inspect_locks()?;
         for (program, slot) in (0..PROGRAMS).flat_map(|program| (0..SLOTS).map(move |slot| (program, slot))) {

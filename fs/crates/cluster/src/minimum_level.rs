@@ -6,7 +6,7 @@ use raftstore::meta::{LEVEL_MIN, MetaStore, NodeId, Reader};
 use crate::client::wire::WireError;
 use crate::view::ClusterView;
 
-/// For the owner of a cluster below the minimum level.
+/// For the administrator of a cluster below the minimum level.
 pub const UPDATE_STEPS: &str = "install this version on all nodes, and restart them. Their stores then migrate. Remove a node \
     that is gone for good with `bramble node rm NAME`";
 

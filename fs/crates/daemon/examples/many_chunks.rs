@@ -83,7 +83,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 fn open(store: &Store) -> Result<(Arc<Journal>, ChunkStore), Box<dyn Error>> {
     let (disk, cluster_id) = (store.layout.disk(), &store.identity.cluster_id);
-    let owner = StoreIdentity {
+    let store_identity = StoreIdentity {
         cluster_id: cluster_id.clone(),
         node_id: store.identity.node_id,
     };
@@ -95,7 +95,7 @@ fn open(store: &Store) -> Result<(Arc<Journal>, ChunkStore), Box<dyn Error>> {
         Arc::clone(disk),
         Arc::new(SystemClock),
         store.layout.journal(),
-        owner,
+        store_identity,
         options,
     )?;
     let options = StoreOptions {

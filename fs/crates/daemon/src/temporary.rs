@@ -169,20 +169,20 @@ impl OwnDevice {
             return Ok(Store::open(Arc::clone(store.disk()), store.root())?);
         }
         let copies = self.memory.copies();
-        let (owner, credentials) = (Identity::load(copies)?, Credentials::load(copies)?);
+        let (original, credentials) = (Identity::load(copies)?, Credentials::load(copies)?);
         let others: Vec<(NodeId, Member)> = layout::load_members(copies)
             .into_iter()
-            .filter(|(id, _)| *id != owner.node_id)
+            .filter(|(id, _)| *id != original.node_id)
             .collect();
         let keep_alives =
-            session.and_then(|session| predecessor::keep_session(copies, owner.node_id, session));
-        let node_id = self.add_node(&owner, &credentials, &others).await?;
+            session.and_then(|session| predecessor::keep_session(copies, original.node_id, session));
+        let node_id = self.add_node(&original, &credentials, &others).await?;
         drop(keep_alives);
         self.mount_memory().map_err(TemporaryError::Mount)?;
-        self.make_store(node_id, &owner, &credentials, &others)?;
+        self.make_store(node_id, &original, &credentials, &others)?;
         tracing::warn!(
             node_id,
-            owner = owner.node_id,
+            owner = original.node_id,
             "this is a temporary node, because the device has failed"
         );
         Ok(Store::open(Arc::clone(store.disk()), store.root())?)
@@ -191,7 +191,7 @@ impl OwnDevice {
     fn make_store(
         &self,
         node_id: NodeId,
-        owner: &Identity,
+        original: &Identity,
         credentials: &Credentials,
         others: &[(NodeId, Member)],
     ) -> Result<(), TemporaryError> {
@@ -222,7 +222,7 @@ impl OwnDevice {
             started: false,
             takeover: None,
             is_temporary: true,
-            ..owner.clone()
+            ..original.clone()
         };
         Ok(new.commit(&Config { limits, ..config }, &identity, others)?)
     }
@@ -245,13 +245,13 @@ impl OwnDevice {
     /// Adds a temporary node to the cluster. Returns its id.
     async fn add_node(
         &self,
-        owner: &Identity,
+        original: &Identity,
         credentials: &Credentials,
         others: &[(NodeId, Member)],
     ) -> Result<NodeId, TemporaryError> {
         let peers = Peers::new(credentials.client_config());
         let request = AddTemporaryNodeRequest {
-            owner: owner.node_id,
+            original: original.node_id,
             reason: self.failure_text().to_owned(),
         };
         let mut last_error = String::from("this node knows no other");
@@ -259,7 +259,7 @@ impl OwnDevice {
             loop {
                 for (_, member) in others {
                     last_error = match peers
-                        .call_leader(owner.node_id, &member.listen, PEER_TIMEOUT, request.clone())
+                        .call_leader(original.node_id, &member.listen, PEER_TIMEOUT, request.clone())
                         .await
                     {
                         Ok(response) => return Ok(response.node_id),
@@ -344,16 +344,16 @@ impl OwnDevice {
         } = self.clone();
         let check = move || {
             let store = memory.device_store();
-            let owner = Identity::load(memory.copies()).ok()?;
+            let original = Identity::load(memory.copies()).ok()?;
             let found = check_device(&store, &is_checking);
             remounter.lock().attempt(store.root());
-            let found = found.ok().filter(|found| found.cluster_id == owner.cluster_id);
-            found.map(|found| found.node_id != owner.node_id)
+            let found = found.ok().filter(|found| found.cluster_id == original.cluster_id);
+            found.map(|found| found.node_id != original.node_id)
         };
         tokio::task::spawn_blocking(check).await.ok()?
     }
 
-    /// If this is a temporary node whose device can be used again, gives the mount back to its owner, which the next
+    /// If this is a temporary node whose device can be used again, gives the mount back to its original node, which the next
     /// daemon will be.
     pub(super) async fn give_back(&self, node: &RunningNode) {
         if self.failure.is_none() || self.check().await.is_none() {

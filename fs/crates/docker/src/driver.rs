@@ -21,7 +21,7 @@ use super::tree::{DirectoryError, VolumeMount};
 const SHORT_TIMEOUT: Duration = Duration::from_secs(50);
 /// For Create and Mount. Docker waits for them for two minutes.
 const LONG_TIMEOUT: Duration = Duration::from_secs(110);
-/// How long a mount waits while Swarm stops the owner of an exclusive volume. Its refusal must still reach Docker.
+/// How long a mount waits while Swarm stops the holder of an exclusive volume. Its refusal must still reach Docker.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(100);
 const HANDOVER_INTERVAL: Duration = Duration::from_millis(250);
 /// A Docker that starts its containers at the boot answers no question before their mounts have ended.
@@ -234,7 +234,7 @@ impl VolumeDriver {
         loop {
             match (self.mount(name, id.to_owned()).await, &self.docker) {
                 (Err(Refusal::Volumes(VolumesError::Owned { .. })), Some(docker)) if may_be_handed_over => {
-                    // After a no, the owner may have just ended. So one more attempt follows.
+                    // After a no, the holder may have just ended. So one more attempt follows.
                     let answer =
                         tokio::time::timeout(QUESTION_TIMEOUT, docker.may_be_stopping_user_of(name)).await;
                     may_be_handed_over =

@@ -28,7 +28,7 @@ pub(super) enum InterruptPolicy {
     /// Ends the request only if the signal ends the thread's process. Programs do not expect EINTR from a file
     /// on a disk.
     IfKilled(CallingThread),
-    /// As `IfKilled`. Also notifies the request, which ends itself if it waits for a lock of another owner.
+    /// As `IfKilled`. Also notifies the request, which ends itself if it waits for a lock of another lock owner.
     Notify(CallingThread, Arc<Notify>),
     /// Never: nobody sees the reply.
     Never,

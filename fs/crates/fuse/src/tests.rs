@@ -273,7 +273,7 @@ fn flock_and_fcntl_locks_reach_across_mounts() {
     rustix::fs::flock(&here, FlockOperation::LockExclusive).unwrap();
     let taken = rustix::fs::flock(&there, FlockOperation::NonBlockingLockExclusive);
     assert_eq!(taken, Err(Errno::WOULDBLOCK));
-    // The two kinds of locks are independent. The fcntl locks of one process on two mounts have two owners.
+    // The two kinds of locks are independent. The fcntl locks of one process on two mounts have two lock owners.
     rustix::fs::fcntl_lock(&there, FlockOperation::NonBlockingLockExclusive).unwrap();
     let taken = rustix::fs::fcntl_lock(&here, FlockOperation::NonBlockingLockExclusive);
     assert!(matches!(taken, Err(Errno::AGAIN | Errno::ACCESS)));

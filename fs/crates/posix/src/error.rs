@@ -12,7 +12,7 @@ pub enum FsError {
     /// The cluster could not do it.
     #[error(transparent)]
     Backend(BackendError),
-    /// EAGAIN: another owner holds a conflicting lock, and the caller did not want to wait.
+    /// EAGAIN: another lock owner holds a conflicting lock, and the caller did not want to wait.
     #[error("a conflicting lock is held")]
     WouldBlock,
     /// EDEADLK: the caller would wait for its own lock.

@@ -67,5 +67,5 @@ pub use types::{
     Caller, FileSystemSpace, LockRange, OpenCache, OpenFlags, OpenedFile, ProcessFate, WriteRequest, Written,
 };
 pub use vfs::{BACKGROUND_REQUESTS_MAX, PosixLimits, Vfs};
-pub use volume_lock::volume_owner;
+pub use volume_lock::volume_holder;
 pub use watches::{Announcer, RemoteChanges};

@@ -20,7 +20,7 @@ pub struct LockRequest {
     pub ino: Ino,
     /// The open file through which it is requested.
     pub handle: u64,
-    /// The kernel's token for the owner.
+    /// The kernel's token for the lock owner.
     pub token: u64,
     pub kind: LockKind,
     /// The process, for F_GETLK.
@@ -54,7 +54,7 @@ impl LockRequest {
 }
 
 impl Vfs {
-    /// Takes a lock, or changes the one that the owner has. With `wait`, waits for conflicting locks. If the
+    /// Takes a lock, or changes the one that the lock owner has. With `wait`, waits for conflicting locks. If the
     /// future is dropped while it waits, the lock is not taken.
     pub async fn lock(&self, request: LockRequest, wait: bool) -> Result<(), FsError> {
         if wait {
@@ -65,7 +65,7 @@ impl Vfs {
     }
 
     /// Takes a lock, and waits for it until `interrupted` completes. A signal ends the request only after
-    /// another owner has blocked it.
+    /// another lock owner has blocked it.
     pub async fn lock_until(
         &self,
         request: LockRequest,
@@ -179,7 +179,7 @@ impl Vfs {
     }
 
     /// Whether each blocker still holds a conflicting lock. The recorded blocker of a waiter may be outdated:
-    /// it may have unlocked since, and wait for another lock now. All owners in a cycle belong to this node,
+    /// it may have unlocked since, and wait for another lock now. All lock owners in a cycle belong to this node,
     /// so this node's state is recent enough.
     fn all_still_block(&self, steps: &[Edge]) -> Result<bool, FsError> {
         for step in steps {
@@ -215,13 +215,13 @@ impl Vfs {
         }))
     }
 
-    /// Whether a lock or an unlock of this owner on this node is in progress.
+    /// Whether a lock or an unlock of this lock owner on this node is in progress.
     #[must_use]
     pub fn is_changing_locks(&self, ino: Ino, owner: LockOwner) -> bool {
         self.locks.is_active(LockHolder::of(ino, owner))
     }
 
-    /// Releases the owner's locks on the range. Continues in the background if the future is dropped.
+    /// Releases the lock owner's locks on the range. Continues in the background if the future is dropped.
     pub async fn unlock(&self, request: &LockRequest) -> Result<(), FsError> {
         self.release_locks(request.holder(), request.range).await
     }
@@ -358,7 +358,7 @@ impl Vfs {
         let reader = self.backend.reader();
         let id = reader.session(owner.session).ok()??.node;
         let node = reader.nodes().ok()?.into_iter().find(|node| node.id == id)?;
-        Some(node.owner().unwrap_or(&node.name).to_owned())
+        Some(node.original().unwrap_or(&node.name).to_owned())
     }
 
     fn conflicting(&self, ino: Ino, lock: &Lock) -> Result<Option<Lock>, FsError> {
@@ -415,7 +415,7 @@ impl LockProposal {
         }
     }
 
-    /// The owner's locks on the bytes that `lock` covers.
+    /// The lock owner's locks on the bytes that `lock` covers.
     fn held_within(&self, lock: &Lock) -> Result<Vec<Lock>, FsError> {
         let held = self.backend.reader().file_locks(self.request.ino)?;
         let within = held.of_owner(lock.owner, lock.start, lock.end).map(|held| Lock {
@@ -426,7 +426,7 @@ impl LockProposal {
         Ok(within.collect())
     }
 
-    /// Restores the owner's locks from before `lock` was granted. If one of them was stronger, another owner
+    /// Restores the lock owner's locks from before `lock` was granted. If one of them was stronger, another lock owner
     /// may have taken a conflicting lock since. Then the weaker one stays.
     async fn restore(self, lock: Lock, before: Vec<Lock>) -> Result<(), FsError> {
         let ino = self.request.ino;
@@ -451,7 +451,7 @@ impl LockProposal {
     }
 }
 
-/// A lock that was just granted, and the owner's earlier locks. If the caller is gone, the earlier locks are
+/// A lock that was just granted, and the lock owner's earlier locks. If the caller is gone, the earlier locks are
 /// restored, still in the holder's turn. So a repeated request cannot lose the lock that it gets.
 struct Grant {
     given: Option<(LockProposal, Lock, Vec<Lock>)>,

@@ -1,4 +1,4 @@
-//! What this node knows about locks and open files: which owners may hold locks, and which requests wait.
+//! What this node knows about locks and open files: which lock owners may hold locks, and which requests wait.
 //! Closing a file without locks costs nothing.
 //!
 //! The locks themselves are replicated state. Waiting is local: each inode has a list of waiters. Only a
@@ -16,7 +16,7 @@ use tokio::sync::{Mutex as Turn, Notify, OwnedMutexGuard};
 
 use super::open_handles::{OpenHandle, OpenHandles};
 
-/// How many owners are followed in the search for a deadlock.
+/// How many lock owners are followed in the search for a deadlock.
 const DEADLOCK_DEPTH_MAX: usize = 64;
 /// The handle of locks that the node takes for itself. No program relies on them.
 pub(super) const NO_HANDLE: u64 = u64::MAX;
@@ -25,12 +25,12 @@ pub(super) const PID_FILE_HANDLE: u64 = u64::MAX - 1;
 /// The handle of the [locks of volumes](super::volume_lock).
 pub(super) const VOLUME_HANDLE: u64 = u64::MAX - 2;
 
-/// An owner of locks on this node, for one inode.
+/// A lock owner on this node, for one inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct LockHolder {
     pub(super) ino: Ino,
     pub(super) kind: LockKind,
-    /// The kernel's owner token.
+    /// The kernel's lock owner token.
     pub(super) token: u64,
 }
 
@@ -82,13 +82,13 @@ struct Waiter {
     blocked_by: Option<LockOwner>,
 }
 
-/// A waiter and the owner that blocks it, in the search for a deadlock.
+/// A waiter and the lock owner that blocks it, in the search for a deadlock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Edge {
     pub(super) ino: Ino,
     /// The lock that the waiter wants.
     pub(super) lock: Lock,
-    /// The owner that had a conflicting lock when the cluster last refused this one.
+    /// The lock owner that had a conflicting lock when the cluster last refused this one.
     pub(super) blocker: LockOwner,
 }
 
@@ -511,7 +511,7 @@ pub(super) struct Waiting {
 
 impl Waiting {
     /// Records that `blocker` has a lock that conflicts with `mine`. Returns the cycle if `blocker` waits for
-    /// the owner of `mine`, directly or through other waiters. The recorded blockers may be outdated, so the
+    /// the lock owner of `mine`, directly or through other waiters. The recorded blockers may be outdated, so the
     /// caller must check each edge.
     pub(super) fn blocked_by(&self, mine: Lock, blocker: LockOwner) -> Option<Vec<Edge>> {
         let mut inner = self.table.lock();

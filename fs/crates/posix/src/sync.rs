@@ -73,7 +73,7 @@ impl Vfs {
         &self,
         ino: Ino,
         handle: u64,
-        owner: u64,
+        lock_owner: u64,
         fate: impl Fn() -> ProcessFate + Sync,
     ) -> Result<(), FsError> {
         let close = self.locks.note_close(ino, handle);
@@ -83,7 +83,7 @@ impl Vfs {
         // its parent may start a successor next.
         tokio::select! {
             biased;
-            unlocked = self.unlock_process(ino, owner) => unlocked?,
+            unlocked = self.unlock_process(ino, lock_owner) => unlocked?,
             () = async { self.until_stranded(fate()).await } => return Err(FsError::Interrupted),
         }
 

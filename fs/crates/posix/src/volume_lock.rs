@@ -21,7 +21,7 @@ fn lock_for(root: Ino) -> LockRequest {
 }
 
 /// The node that has the lock of the volume whose directory is `root`.
-pub fn volume_owner(reader: &Reader, root: Ino) -> Result<Option<NodeId>, FsError> {
+pub fn volume_holder(reader: &Reader, root: Ino) -> Result<Option<NodeId>, FsError> {
     let locks = reader.locks(root)?;
     match locks.iter().find(|lock| lock.owner.kind == LockKind::Execution) {
         Some(lock) => Ok(reader.session(lock.owner.session)?.map(|session| session.node)),

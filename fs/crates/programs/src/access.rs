@@ -145,7 +145,7 @@ impl ProcessScan<'_> {
         });
         let services = self.whole_services(&all).await;
         let has_rule = |process: &&SeenProcess| {
-            let state = process.owner.as_ref().and_then(|owner| services.get(owner));
+            let state = process.unit.as_ref().and_then(|unit| services.get(unit));
             state.is_some_and(|state| {
                 state
                     .sandbox_paths

@@ -10,10 +10,10 @@ use futures::future::join_all;
 use crate::copies::{BareDirectory, MountCopy, copies_of, shown_directory};
 use crate::forecast::RestoreEffect;
 use crate::helper::{HelperError, HelperRequest};
-use crate::owner::Supervised;
 use crate::process_scan::{ProcessScan, ScanMemory};
 use crate::processes::{MountView, SeenProcess, distinct_views};
 use crate::runtimes::{Bundle, RuntimeKind, briefly};
+use crate::supervised::Supervised;
 
 /// A task ends if Swarm has not confirmed it after this time.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -104,7 +104,7 @@ pub(crate) enum MountLoss {
 }
 
 pub(crate) struct LostContainer<'p> {
-    pub(crate) owner: &'p Supervised,
+    pub(crate) unit: &'p Supervised,
     /// The oldest comes first.
     pub(crate) members: Vec<&'p SeenProcess>,
     /// The process that waits for the container: a shim of containerd, or conmon.
@@ -182,7 +182,7 @@ impl LostContainer<'_> {
             format!(
                 "{} (container {:.12})",
                 self.members[0].stat.name,
-                self.owner.key()
+                self.unit.key()
             )
         };
         name.or(self.pod().cloned()).unwrap_or_else(by_program)
@@ -197,20 +197,20 @@ pub(crate) fn containers_among(
     let wanted = all
         .iter()
         .filter(|process| process.is_in_container() && is_wanted(process));
-    let owners = BTreeSet::from_iter(wanted.filter_map(|process| process.owner.as_ref()));
+    let units = BTreeSet::from_iter(wanted.filter_map(|process| process.unit.as_ref()));
 
     let mut containers = Vec::new();
-    for owner in owners {
-        let members = Vec::from_iter(all.iter().filter(|process| process.owner.as_ref() == Some(owner)));
+    for unit in units {
+        let members = Vec::from_iter(all.iter().filter(|process| process.unit.as_ref() == Some(unit)));
         let parents = members.iter().filter_map(|member| {
             all.iter()
-                .find(|other| other.stat.key.id == member.stat.parent_id && other.owner != member.owner)
+                .find(|other| other.stat.key.id == member.stat.parent_id && other.unit != member.unit)
         });
         let mut monitors =
-            parents.filter_map(|parent| Some((parent, Bundle::of(owner.key(), parent.stat.key.id)?)));
+            parents.filter_map(|parent| Some((parent, Bundle::of(unit.key(), parent.stat.key.id)?)));
         let (monitor, bundle) = monitors.next().unzip();
         containers.push(LostContainer {
-            owner,
+            unit,
             members,
             monitor,
             bundle,
@@ -232,7 +232,7 @@ impl ProcessScan<'_> {
             .map(async |mut container| {
                 if let Some(bundle) = &container.bundle
                     && let Some(socket) = self.rescue.socket_of(bundle.runtime)
-                    && let Some(Ok(details)) = briefly(socket.inspect_container(container.owner.key())).await
+                    && let Some(Ok(details)) = briefly(socket.inspect_container(container.unit.key())).await
                 {
                     container.runtime = Some((socket, details));
                 }
@@ -303,7 +303,7 @@ impl ProcessScan<'_> {
         let is_orchestrated = matches!(supervisor, Supervisor::Swarm(_) | Supervisor::Kubelet);
         self.note_end(
             &container.name(),
-            (!is_orchestrated).then_some(container.owner),
+            (!is_orchestrated).then_some(container.unit),
             how,
         );
     }
@@ -517,7 +517,7 @@ impl ProcessScan<'_> {
                 self.kill(&container.members).await;
             }
             Ending::Stop if supervisor == Supervisor::Systemd => {
-                if let Some(service) = container.monitor.and_then(|monitor| monitor.owner.as_ref()) {
+                if let Some(service) = container.monitor.and_then(|monitor| monitor.unit.as_ref()) {
                     self.restart_service(service, first, memory).await;
                 }
             }
@@ -531,7 +531,7 @@ impl ProcessScan<'_> {
                 {
                     Some((socket, _)) => {
                         let restarts = matches!(supervisor, Supervisor::Runtime | Supervisor::Restore);
-                        self.rescue.begin_stop(socket, container.owner.key(), restarts);
+                        self.rescue.begin_stop(socket, container.unit.key(), restarts);
                     }
                     // Without this signal, the end of the grace period kills it.
                     None => _ = self.ask(HelperRequest::Terminate(first)).await,

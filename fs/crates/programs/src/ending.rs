@@ -5,10 +5,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::owner::Supervised;
 use crate::process_scan::ProcessScan;
 use crate::processes::{Hold, SeenProcess};
 use crate::record::KilledProcess;
+use crate::supervised::Supervised;
 
 /// A process can fork between the scan and the signal, and needs a moment to end.
 const ENDING_ROUNDS_MAX: u32 = 50;
@@ -41,7 +41,7 @@ pub(crate) fn is_protected(process: &SeenProcess) -> bool {
 pub(crate) fn hosts_others(service: &Supervised, all: &[SeenProcess]) -> bool {
     let mut members = all
         .iter()
-        .filter(|process| process.owner.as_ref() == Some(service));
+        .filter(|process| process.unit.as_ref() == Some(service));
     members.any(is_protected)
 }
 
@@ -77,12 +77,9 @@ pub(crate) fn stale_writers<'p>(
         if chosen.any(|known| known.stat.key == process.stat.key) {
             continue;
         }
-        let service = process
-            .owner
-            .as_ref()
-            .filter(|owner| whole_services.contains(owner));
+        let service = process.unit.as_ref().filter(|unit| whole_services.contains(unit));
         let processes = match service {
-            Some(_) => all.iter().filter(|other| other.owner == process.owner).collect(),
+            Some(_) => all.iter().filter(|other| other.unit == process.unit).collect(),
             None => family(process, all),
         };
         stale_writers.push(StaleWriter { service, processes });
@@ -101,7 +98,7 @@ fn family<'p>(member: &'p SeenProcess, all: &'p [SeenProcess]) -> Vec<&'p SeenPr
         let parent = all
             .iter()
             .find(|other| other.stat.key.id == child.stat.parent_id)?;
-        (is_part(child, parent) && parent.owner == child.owner && !is_protected(parent)).then_some(parent)
+        (is_part(child, parent) && parent.unit == child.unit && !is_protected(parent)).then_some(parent)
     };
     let ancestors = std::iter::successors(Some(member), parent_of).take(all.len());
     let mut family = Vec::from_iter(ancestors.last());

@@ -17,13 +17,13 @@ use serde::{Deserialize, Serialize};
 use crate::containers::{LostContainer, MountLoss};
 use crate::copies::{MountCopy, copies_of, shown_directory};
 use crate::ending::is_protected;
-use crate::owner::Supervised;
 use crate::process_scan::ProcessScan;
 use crate::processes::{ProcessKey, SeenProcess, distinct_views, held_files};
 use crate::record::RecordedMount;
 use crate::repair::restartable_service;
 use crate::replaced::{FileFate, FileFates};
 use crate::rescue::ProgramRescue;
+use crate::supervised::Supervised;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -319,8 +319,8 @@ impl RestoreForecast {
             };
             let container = containers
                 .iter()
-                .find(|container| first.owner.as_ref() == Some(container.owner));
-            let program = match (container, &first.owner) {
+                .find(|container| first.unit.as_ref() == Some(container.unit));
+            let program = match (container, &first.unit) {
                 _ if view.is_of_machine => "the machine".into(),
                 (Some(container), _) => container.name(),
                 (None, Some(Supervised::Service(unit))) => unit.clone(),

@@ -19,7 +19,6 @@ mod copies;
 mod ending;
 mod forecast;
 pub mod helper;
-mod owner;
 mod pods;
 mod process_scan;
 mod processes;
@@ -31,6 +30,7 @@ mod rescue;
 mod restarts;
 mod runtimes;
 mod services;
+mod supervised;
 
 pub use forecast::{LostMount, RestoreEffect, RestoreForecast, RestoreForecaster};
 pub use replaced::{FileFate, FileFates, ReplacedSearch};

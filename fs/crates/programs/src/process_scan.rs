@@ -8,13 +8,13 @@ use raftstore::clock::Moment;
 
 use crate::copies::{MountCopy, copies_of};
 use crate::helper::{Helper, HelperError, HelperRequest};
-use crate::owner::Supervised;
 use crate::processes::{self, MountView, ProcessKey, SeenProcess};
 use crate::record::{Casualty, RecordedMount};
 use crate::replaced::{FileFate, FileFates};
 use crate::rescue::ProgramRescue;
 use crate::services;
 use crate::services::ServiceState;
+use crate::supervised::Supervised;
 
 /// What the passes of one daemon remember. The oldest process stands for one run of a program.
 #[derive(Default)]
@@ -147,19 +147,19 @@ impl<'a> ProcessScan<'a> {
         &self,
         processes: impl IntoIterator<Item = &'p SeenProcess>,
     ) -> BTreeMap<&'p Supervised, ServiceState> {
-        let owners = processes.into_iter().filter(|process| !process.is_in_container());
-        let owners = BTreeSet::from_iter(owners.filter_map(|process| process.owner.as_ref()));
-        let names = owners.iter().map(|owner| owner.key());
+        let units = processes.into_iter().filter(|process| !process.is_in_container());
+        let units = BTreeSet::from_iter(units.filter_map(|process| process.unit.as_ref()));
+        let names = units.iter().map(|unit| unit.key());
         let names = Vec::from_iter(names.filter(|_| self.rescue.settings.includes_machine));
         let states = services::states(&names, self.rescue.now_ms())
             .await
             .unwrap_or_default();
-        let state_of = |owner: &'p Supervised| {
+        let state_of = |unit: &'p Supervised| {
             Some((
-                owner,
-                states.get(owner.key()).filter(|state| state.is_whole)?.clone(),
+                unit,
+                states.get(unit.key()).filter(|state| state.is_whole)?.clone(),
             ))
         };
-        owners.into_iter().filter_map(state_of).collect()
+        units.into_iter().filter_map(state_of).collect()
     }
 }

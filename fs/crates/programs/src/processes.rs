@@ -13,8 +13,8 @@ use rustix::fs::{AtFlags, CWD, OFlags, StatxFlags, makedev};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde::{Deserialize, Serialize};
 
-use crate::owner::Supervised;
 use crate::record::RecordedMount;
+use crate::supervised::Supervised;
 
 /// The kernel's own device numbers have so many bits for the minor number.
 const MINOR_BITS: u32 = 20;
@@ -114,7 +114,7 @@ pub(crate) struct SeenProcess {
     pub(crate) stat: ProcessStat,
     /// The name of the executable file. For a script, that is its interpreter.
     pub(crate) executable: String,
-    pub(crate) owner: Option<Supervised>,
+    pub(crate) unit: Option<Supervised>,
     pub(crate) hold: Option<Hold>,
     /// It could write beside a successor, if it reached the new mount.
     pub(crate) is_stale_writer: bool,
@@ -124,14 +124,14 @@ pub(crate) struct SeenProcess {
 impl SeenProcess {
     pub(crate) fn describe(&self) -> String {
         let (name, id) = (&self.stat.name, self.stat.key.id);
-        match &self.owner {
+        match &self.unit {
             Some(Supervised::Service(unit)) => format!("{name} (process {id}) of {unit}"),
             _ => format!("{name} (process {id})"),
         }
     }
 
     pub(crate) fn is_in_container(&self) -> bool {
-        matches!(self.owner, Some(Supervised::Container(_)))
+        matches!(self.unit, Some(Supervised::Container(_)))
     }
 }
 
@@ -146,16 +146,16 @@ pub(crate) fn distinct_views<'p>(processes: impl Iterator<Item = &'p SeenProcess
 /// Only the inodes count for which `is_lost` is true.
 pub(crate) fn scan(mounts: &[RecordedMount], is_lost: &dyn Fn(u64) -> bool) -> Vec<SeenProcess> {
     let first_groups = process_text(1, "cgroup");
-    let owner_of = |id| Supervised::of(&process_text(id, "cgroup"), &first_groups);
+    let unit_of = |id| Supervised::of(&process_text(id, "cgroup"), &first_groups);
     // A container that runc is still setting up has a copy of the machine's whole table.
     let stats = process_ids().filter_map(ProcessStat::read);
     let mut stats = Vec::from_iter(stats.filter(|stat| !stat.name.starts_with("runc:[")));
     stats.sort_by_key(|stat| stat.key.start_ticks);
     let logins = stats.iter().filter(|stat| LOGIN_NAMES.contains(&&*stat.name));
-    let logins = logins.filter_map(|stat| owner_of(stat.key.id));
-    let mut no_owners = Vec::from_iter(logins.filter(|owner| matches!(owner, Supervised::Service(_))));
+    let logins = logins.filter_map(|stat| unit_of(stat.key.id));
+    let mut ignored_units = Vec::from_iter(logins.filter(|unit| matches!(unit, Supervised::Service(_))));
     // The daemon must not end itself with the service or the container that has started it.
-    no_owners.extend(owner_of(std::process::id()));
+    ignored_units.extend(unit_of(std::process::id()));
     let own_namespace = fs::read_link("/proc/self/ns/mnt").ok();
     let mut views = BTreeMap::new();
     let see = |stat: ProcessStat| {
@@ -177,7 +177,7 @@ pub(crate) fn scan(mounts: &[RecordedMount], is_lost: &dyn Fn(u64) -> bool) -> V
             };
             views.insert(location.clone(), Arc::new(view));
         }
-        let owner = owner_of(key.id).filter(|owner| !no_owners.contains(owner));
+        let unit = unit_of(key.id).filter(|unit| !ignored_units.contains(unit));
         let holds = Vec::from_iter(
             mounts
                 .iter()
@@ -186,7 +186,7 @@ pub(crate) fn scan(mounts: &[RecordedMount], is_lost: &dyn Fn(u64) -> bool) -> V
         // After a clean stop, nothing starts a successor for a person's editor.
         let is_stale_writer = |(hold, mount): &(Hold, &RecordedMount)| match hold {
             Hold::Reader => false,
-            Hold::Writer => owner.is_some() || mount.may_have_successors,
+            Hold::Writer => unit.is_some() || mount.may_have_successors,
             Hold::Lock => true,
         };
         Some(SeenProcess {
@@ -194,7 +194,7 @@ pub(crate) fn scan(mounts: &[RecordedMount], is_lost: &dyn Fn(u64) -> bool) -> V
             is_stale_writer: holds.iter().any(is_stale_writer),
             view: Arc::clone(&views[&location]),
             executable,
-            owner,
+            unit,
             stat,
         })
     };
@@ -299,7 +299,7 @@ pub(crate) mod tests {
                 is_fork: false,
             },
             executable: String::new(),
-            owner: None,
+            unit: None,
             hold: None,
             is_stale_writer: false,
             view: Arc::new(MountView {

@@ -9,8 +9,8 @@ use rustix::fs::{major, minor};
 use serde::{Deserialize, Serialize};
 
 use crate::access::EarlierAccess;
-use crate::owner::Supervised;
 use crate::processes::ProcessKey;
+use crate::supervised::Supervised;
 
 /// One mount of this node with all its copies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,11 +7,11 @@ use crate::containers::LostContainer;
 use crate::copies::MountCopy;
 use crate::ending::{hosts_others, is_protected};
 use crate::helper::{HelperError, HelperRequest, Replacement};
-use crate::owner::Supervised;
 use crate::process_scan::{ProcessScan, ScanMemory};
 use crate::processes::{MountView, ProcessKey, SeenProcess, distinct_views};
 use crate::runtimes::Bundle;
 use crate::services::ServiceState;
+use crate::supervised::Supervised;
 use crate::{pods, services};
 
 /// The service of a process, if a restart repeats no job and ends no other program. `whole` is from [`ProcessScan::whole_services`].
@@ -20,7 +20,7 @@ pub(crate) fn restartable_service<'p>(
     whole: &BTreeMap<&Supervised, ServiceState>,
     all: &[SeenProcess],
 ) -> Option<&'p Supervised> {
-    let service = process.owner.as_ref()?;
+    let service = process.unit.as_ref()?;
     let state = whole.get(service)?;
     (!state.run.is_job && !hosts_others(service, all)).then_some(service)
 }
@@ -84,7 +84,7 @@ impl ProcessScan<'_> {
             let service = restartable_service(process, &whole, all);
             let first = all
                 .iter()
-                .find(|other| other.owner == process.owner)
+                .find(|other| other.unit == process.unit)
                 .unwrap_or(process);
             if let Some(service) = service {
                 self.restart_service(service, first.stat.key, memory).await;
@@ -117,7 +117,7 @@ impl ProcessScan<'_> {
         // Another node may have used the volume meanwhile. A container would go on with what it has read before that.
         let withheld = exclusive
             .into_iter()
-            .filter(|(_, is_owned)| container.is_some() || !is_owned);
+            .filter(|(_, is_held)| container.is_some() || !is_held);
         self.ask(HelperRequest::Replace(Replacement {
             process: view.process,
             dead_devices: self.dead_devices(),

@@ -13,13 +13,13 @@ use rustix::fs::{AtFlags, CWD, StatxFlags};
 use crate::containers::{LostContainer, MountLoss, containers_among};
 use crate::copies::{MountCopy, copies_of, shown_directory};
 use crate::ending::is_protected;
-use crate::owner::Supervised;
 use crate::process_scan::{ProcessScan, ScanMemory};
 use crate::processes::{MountView, ProcessKey, SeenProcess, distinct_views};
 use crate::record::{Casualty, RecordedMount};
 use crate::repair::describe_copy;
 use crate::rescue::ProgramRescue;
 use crate::runtimes::{RuntimeKind, briefly};
+use crate::supervised::Supervised;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FileFate {
@@ -180,16 +180,16 @@ impl ReplacedSearch {
             let started_at = container.members[0].stat.key.started_at();
             let is_restored = |path: &Path| self.fates.restored_at(path) >= Some(started_at);
             if let Some(loss) = container.mount_loss((&rescue.settings.mount_point, device), is_restored) {
-                losses.insert(container.owner, loss);
+                losses.insert(container.unit, loss);
             }
         }
         let is_lost = |process: &SeenProcess| {
             process.hold.is_some()
                 || stale.contains_key(&process.view.process)
                 || process
-                    .owner
+                    .unit
                     .as_ref()
-                    .is_some_and(|owner| losses.contains_key(owner))
+                    .is_some_and(|unit| losses.contains_key(unit))
         };
         let mut containers = scan.containers(&all, is_lost).await;
         containers.sort_by_key(|container| !container.is_stale_writer());
@@ -200,7 +200,7 @@ impl ReplacedSearch {
             }
             let mounted = mounted_fate(container, &stale);
             let by_inode = (mounted == FileFate::Replaced).then_some(MountLoss::Source);
-            let loss = losses.get(container.owner).copied().or(by_inode);
+            let loss = losses.get(container.unit).copied().or(by_inode);
             let holds = container.members.iter().any(|member| member.hold.is_some());
             let fate = if holds || loss.is_some() {
                 FileFate::Replaced

@@ -16,13 +16,13 @@ use tokio::task::JoinHandle;
 
 use crate::access::{self, EarlierAccess};
 use crate::helper::{Helper, HelperRequest};
-use crate::owner::Supervised;
 use crate::process_scan::{ProcessScan, ScanMemory};
 use crate::processes::{self, MountView, ProcessStat};
 use crate::record::{MountRecord, Outage, RecordedMount};
 use crate::report::LostPrograms;
 use crate::restarts::LeftAlone;
 use crate::runtimes::{RuntimeKind, podman_beside};
+use crate::supervised::Supervised;
 
 /// Between two notes that the mount works. After a crash, the next daemon has only the last one.
 const NOTE_INTERVAL: Duration = Duration::from_secs(5);
@@ -231,7 +231,7 @@ impl ProgramRescue {
         let holders = all
             .iter()
             .filter(|process| process.hold.is_some() && !process.is_in_container());
-        let users = holders.filter_map(|process| process.owner.as_ref().map(Supervised::key));
+        let users = holders.filter_map(|process| process.unit.as_ref().map(Supervised::key));
         self.change_record(|record| {
             (record.users, record.is_surveyed) = (users.map(String::from).collect(), true);
             if let Some(access) = access::survey(&all, device) {

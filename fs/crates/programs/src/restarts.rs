@@ -10,12 +10,12 @@ use bramble_base::process::process_ids;
 use bramble_base::task;
 use bramble_swarm::{Container, Docker as _, DockerSocket, LastRun, RunPhase, StartObstacle, SwarmState};
 
-use crate::owner::Supervised;
 use crate::processes::ProcessStat;
 use crate::record::{Casualty, MountRecord, Outage};
 use crate::rescue::ProgramRescue;
 use crate::runtimes::briefly;
 use crate::services;
+use crate::supervised::Supervised;
 
 /// Attempts to start a program. One that succeeds is the last.
 const STARTS_MAX: u32 = 3;
@@ -70,13 +70,13 @@ fn has_failed_in_outage(record: &MountRecord, run: &LastRun) -> bool {
     run.has_failed && !run.is_job && record.outage.is_some_and(is_within)
 }
 
-/// Whether a container has the network namespace of an earlier run of its owner. `casualty` is its own record.
-fn has_old_network(run: &LastRun, casualty: Option<&Casualty>, owner: &LastRun) -> bool {
+/// Whether a container has the network namespace of an earlier run of its network's provider. `casualty` is its own record.
+fn has_old_network(run: &LastRun, casualty: Option<&Casualty>, provider: &LastRun) -> bool {
     // Two restarts at once would look like a person's stop.
     let is_restarting = casualty.is_some_and(|casualty| run.started_ms <= casualty.ended_ms);
     run.phase == RunPhase::Running
-        && owner.phase == RunPhase::Running
-        && run.started_ms < owner.started_ms
+        && provider.phase == RunPhase::Running
+        && run.started_ms < provider.started_ms
         && !is_restarting
 }
 
@@ -229,19 +229,19 @@ impl ProgramRescue {
         container: &Container,
         all: &[Container],
     ) -> Option<()> {
-        let owner = container.network_owner(all)?;
-        if !container.is_active() || !self.record.lock().casualties.contains_key(&owner.name()) {
+        let provider = container.network_provider(all)?;
+        if !container.is_active() || !self.record.lock().casualties.contains_key(&provider.name()) {
             return None;
         }
 
         let details = briefly(runtime.inspect_container(&container.id)).await?.ok()?;
-        let owner_run = briefly(runtime.inspect_container(&owner.id))
+        let provider_run = briefly(runtime.inspect_container(&provider.id))
             .await?
             .ok()?
             .last_run();
         let casualty = self.record.lock().casualties.get(&container.name()).cloned();
         if !details.restarts_after_restore()
-            || !has_old_network(&details.last_run(), casualty.as_ref(), &owner_run)
+            || !has_old_network(&details.last_run(), casualty.as_ref(), &provider_run)
         {
             return None;
         }
@@ -307,9 +307,9 @@ impl ProgramRescue {
             let (obstacle, run) = (details.start_obstacle(mount), details.last_run());
             let has_evidence = obstacle.is_some()
                 || has_failed_in_outage(record, &run) && container.usable_mounts().count() > 0;
-            // Docker starts no container while the owner of its network is down.
+            // Docker starts no container while the provider of its network is down.
             let mut may_start = container
-                .network_owner(&containers)
+                .network_provider(&containers)
                 .is_none_or(Container::is_active);
             if obstacle == Some(StartObstacle::SwarmNetwork) {
                 let own = briefly(runtime.own()).await?.ok()?;

@@ -30,7 +30,7 @@ pub fn used_percent(node: &MemberStatus) -> Option<u64> {
 }
 
 /// Ends a sentence about a full device. Empty if the node has not reported the parts.
-pub(super) fn owners_suffix(node: &MemberStatus) -> String {
+pub(super) fn use_suffix(node: &MemberStatus) -> String {
     node.device_parts().map_or_else(String::new, |parts| {
         let [bramble, others] = [parts.bramble_bytes(), parts.other_programs_bytes].map(human_bytes);
         format!(": Bramble uses {bramble}, other programs {others}")
@@ -59,7 +59,7 @@ pub fn full_devices(nodes: &[MemberStatus]) -> Vec<String> {
             "{urgency:<9} the device of {} is {percent} % full, {} are free{}{advice}",
             node.name,
             human_bytes(node.available_bytes),
-            owners_suffix(node)
+            use_suffix(node)
         )
     };
     full.into_iter().map(line).collect()

@@ -336,13 +336,13 @@ impl Inspector {
         }
     }
 
-    /// The id under which this node is in the list. A temporary node is not there, but its owner is.
+    /// The id under which this node is in the list. A temporary node is not there, but its original node is.
     fn listed_id(&self) -> NodeId {
         let members = self.parts.directory.members();
-        let mut owners = members
+        let mut originals = members
             .iter()
             .filter(|(_, member)| member.name == self.parts.config.name);
-        owners.next().map_or(self.parts.id, |(id, _)| *id)
+        originals.next().map_or(self.parts.id, |(id, _)| *id)
     }
 
     fn cluster(
@@ -379,7 +379,7 @@ impl Inspector {
         let without_data = bramble_chunk::roles::nodes_without_data(&reader).unwrap_or_default();
         let placed_at = parts.maintenance.placed_at();
         let temporary = |name: &str| {
-            let temporary = records.iter().find(|node| node.owner() == Some(name))?;
+            let temporary = records.iter().find(|node| node.original() == Some(name))?;
             reachable.contains(&temporary.id).then_some(temporary.id)
         };
         let member = |(id, member): (&NodeId, &Member)| {

@@ -39,7 +39,7 @@ struct HostConfig {
 impl Container {
     /// The container among `all` whose network namespace this one has joined. After a restart, that one has a new namespace.
     #[must_use]
-    pub fn network_owner<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
+    pub fn network_provider<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
         let id = self.host_config.network_mode.strip_prefix("container:")?;
         all.iter().find(|other| other.id == id)
     }

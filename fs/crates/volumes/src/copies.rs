@@ -207,8 +207,8 @@ impl Volumes {
                 self.copies.begun.lock().clear();
             }
             for copy in reader.copies()? {
-                let owner = reader.session(copy.session)?.map(|session| session.node);
-                if owner.is_none_or(|node| node == self.parts.node && idle.is_ok()) {
+                let copier = reader.session(copy.session)?.map(|session| session.node);
+                if copier.is_none_or(|node| node == self.parts.node && idle.is_ok()) {
                     abandoned.push(copy.project);
                 }
             }

@@ -7,10 +7,10 @@ mod adoption;
 mod copies;
 mod dissolution;
 mod docker_access;
+mod holders;
 mod moment;
 mod node_commits;
 mod options;
-mod ownership;
 mod parts;
 mod request;
 mod restore;
@@ -25,13 +25,13 @@ mod undo;
 mod users;
 
 pub use docker_access::{ADOPTED_LABEL, DockerAccess};
+pub use holders::EXCLUSIVE_LABEL;
 pub use moment::TakenSnapshots;
 pub use node_commits::{COMMIT_WAIT_MAX, CommitAnswer, CommitRequest, MissCause, MissedNode};
 pub use options::{
     ALL_VOLUMES_OPTION, LABEL_OPTION_PREFIX, OPTIONS, parse_change, parse_options, take_exclusive,
     take_schedule,
 };
-pub use ownership::EXCLUSIVE_LABEL;
 pub use parts::{
     BACKUP_SNAPSHOT_NAME, PartSearch, PartVersion, RestoreSource, RestoreTarget, SiteMoment, contains_any,
 };

@@ -22,8 +22,8 @@ use raftstore::meta::{
 };
 
 use super::copies::RunningCopies;
+use super::holders::{EXCLUSIVE_LABEL, HolderTurns, is_exclusive};
 use super::node_commits::{CommitAnswer, CommitRequest, MissedNode};
-use super::ownership::{EXCLUSIVE_LABEL, OwnerTurns, is_exclusive};
 use super::request::{NewVolume, below_mount};
 use super::room::{ChunkDevice, RoomSearch};
 use super::schedule::ScheduleTable;
@@ -161,7 +161,7 @@ pub struct VolumesParts {
 pub struct Volumes {
     pub(super) parts: VolumesParts,
     pub(super) copies: RunningCopies,
-    pub(super) owner_turns: OwnerTurns,
+    pub(super) holder_turns: HolderTurns,
     /// Counts the pauses that this daemon has asked for.
     pub(super) pauses: AtomicU32,
     pub(super) room: RoomSearch,
@@ -173,7 +173,7 @@ impl Volumes {
         Self {
             parts,
             copies: RunningCopies::default(),
-            owner_turns: OwnerTurns::default(),
+            holder_turns: HolderTurns::default(),
             pauses: AtomicU32::default(),
             room: RoomSearch::default(),
         }
@@ -609,7 +609,7 @@ impl Volumes {
         nodes.retain(|node| !node.is_temporary() && !without_data.contains(&node.id));
         let nodes = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
-        let (problems, owner) = (self.parts.nodes.problems(), self.owner_of(volume)?);
+        let (problems, holder) = (self.parts.nodes.problems(), self.holder_of(volume)?);
         Ok(VolumeStatus {
             name: volume.name.clone(),
             path: reader.volume_path(volume)?,
@@ -627,7 +627,7 @@ impl Volumes {
             },
             keep: volume.options.keep,
             exclusive: is_exclusive(&volume.labels),
-            owner: owner.map(|node| node_name(reader, node)).transpose()?,
+            holder: holder.map(|node| node_name(reader, node)).transpose()?,
             labels: volume.labels.clone(),
             created: rfc3339(volume.created),
             users,
@@ -655,7 +655,7 @@ pub(super) fn node_name(reader: &Reader, id: NodeId) -> Result<String, KvError> 
     let node = nodes.into_iter().find(|node| node.id == id);
     Ok(node.map_or_else(
         || id.to_string(),
-        |node| node.owner().unwrap_or(&node.name).to_owned(),
+        |node| node.original().unwrap_or(&node.name).to_owned(),
     ))
 }
 

@@ -42,8 +42,8 @@ pub struct VolumeStatus {
     #[serde(default)]
     pub exclusive: bool,
     /// The node that has an exclusive volume now.
-    #[serde(default)]
-    pub owner: Option<String>,
+    #[serde(default, rename = "owner")]
+    pub holder: Option<String>,
     /// Labels that the user gave it.
     pub labels: BTreeMap<String, String>,
     /// Time of creation: RFC 3339, UTC.
@@ -180,7 +180,7 @@ fn volume_row(volume: &VolumeStatus) -> [String; 11] {
         volume.path.clone().unwrap_or_else(|| "moved".into()),
         volume.schedule_text(),
         volume
-            .owner
+            .holder
             .clone()
             .unwrap_or_else(|| if volume.exclusive { "free" } else { "-" }.into()),
         volume.labels.get(CLAIM_LABEL).map_or("-", String::as_str).into(),

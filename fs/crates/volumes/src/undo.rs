@@ -14,7 +14,7 @@ fn undo_name(cause: &str, saved: &[&str], snapshots: &[Snapshot], now_s: i64) ->
         let time = format_time(time_s, "%Y-%m-%dT%H%M%SZ");
         format!("before-{cause}-{time}{AUTOMATIC_SUFFIX}")
     };
-    let owners_of = |name: &str| {
+    let volumes_with = |name: &str| {
         let named = snapshots.iter().filter(|snapshot| snapshot.name == name);
         Vec::from_iter(named.map(|snapshot| snapshot.volume.as_str()))
     };
@@ -22,18 +22,18 @@ fn undo_name(cause: &str, saved: &[&str], snapshots: &[Snapshot], now_s: i64) ->
     if cause == "removal" {
         for age_s in 0..REMOVALS_S_MAX {
             let name = name_at(now_s.saturating_sub_unsigned(age_s));
-            let owners = owners_of(&name);
-            if owners.iter().any(|owner| saved.contains(owner)) {
+            let with_name = volumes_with(&name);
+            if with_name.iter().any(|volume| saved.contains(volume)) {
                 break;
             }
-            if !owners.is_empty() {
+            if !with_name.is_empty() {
                 return name;
             }
         }
     }
 
     let mut time_s = now_s;
-    while !owners_of(&name_at(time_s)).is_empty() {
+    while !volumes_with(&name_at(time_s)).is_empty() {
         time_s += 1;
     }
     name_at(time_s)

@@ -5,7 +5,7 @@
 
 use raftstore::meta::{Reader, Volume, VolumeHold, VolumeOp};
 
-use super::ownership::is_of_docker;
+use super::holders::is_of_docker;
 use super::{Volumes, VolumesError};
 
 /// Names of the containers on one machine that have a volume.

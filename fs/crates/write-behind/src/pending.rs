@@ -49,7 +49,7 @@ struct QueuedChange {
     /// The inodes whose records the change modifies.
     inodes: Vec<Ino>,
     item: BatchItem,
-    /// For a lock or an unlock: all locks that its owner had on the file before, unless they are many.
+    /// For a lock or an unlock: all locks that its lock owner had on the file before, unless they are many.
     earlier_locks: Option<Box<[Lock]>>,
 }
 

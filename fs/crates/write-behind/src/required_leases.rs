@@ -134,14 +134,14 @@ pub(super) fn of(op: &Op, reader: &Reader, is_urgent: bool) -> Result<RequiredLe
         _ => Route::Unleased,
     };
     // `apply` checks the project of the first inode: the changed one, or the directory of a name.
-    let owner = match (op, route, leases.0.first().and_then(|first| first.key.ino())) {
+    let first_inode = match (op, route, leases.0.first().and_then(|first| first.key.ino())) {
         (Op::Lock { .. } | Op::Unlock { .. }, ..) => None,
         (_, Route::Queue, Some(first)) => reader.inode(first)?,
         _ => None,
     };
     Ok(RequiredLeases {
         leases: leases.0,
-        project: owner.map(|inode| Lease {
+        project: first_inode.map(|inode| Lease {
             key: LeaseKey::of_project(inode.project),
             mode: LeaseMode::Shared,
         }),

@@ -1,6 +1,6 @@
 //! Gives volumes to pods, and keeps the daemon's holds equal to the pods' mounts.
 //!
-//! A hold keeps a volume from being removed. For an exclusive volume, a writer's hold also makes this node the owner.
+//! A hold keeps a volume from being removed. For an exclusive volume, a writer's hold also makes this node the holder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,9 +22,9 @@ use crate::daemon::{Daemon, DaemonError, ListedVolume, USER_PREFIX};
 use crate::tree::{self, off_thread};
 use crate::{FailureLog, evictions, mount_table};
 
-/// After a refusal, the kubelet doubles its pause up to two minutes. So a call waits this long for an owner or a pod that is stopping.
-const OWNER_PATIENCE: Duration = Duration::from_secs(15);
-const OWNER_INTERVAL: Duration = Duration::from_millis(250);
+/// After a refusal, the kubelet doubles its pause up to two minutes. So a call waits this long for a holder or a pod that is stopping.
+const HOLDER_PATIENCE: Duration = Duration::from_secs(15);
+const HOLDER_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
@@ -151,14 +151,14 @@ impl Publisher {
             // The administrator has named an existing volume in a PersistentVolume.
             self.daemon.set(&volume.name, "exclusive", "true").await?;
         }
-        let deadline = Instant::now() + OWNER_PATIENCE;
+        let deadline = Instant::now() + HOLDER_PATIENCE;
         if !only_reads {
             self.await_evicted_pods(volume, &pod_volume.pod_uid, deadline).await?;
         }
         let volume = loop {
             match turn.hold(only_reads).await {
                 Err(DaemonError::Refused(_)) if Instant::now() < deadline => {
-                    tokio::time::sleep(OWNER_INTERVAL).await
+                    tokio::time::sleep(HOLDER_INTERVAL).await
                 }
                 held => break held?,
             }
@@ -192,7 +192,7 @@ impl Publisher {
             match lingering.into_iter().next() {
                 None => return Ok(()),
                 Some(uid) if Instant::now() > deadline => return Err(PublishError::Predecessor(uid.into())),
-                Some(_) => tokio::time::sleep(OWNER_INTERVAL).await,
+                Some(_) => tokio::time::sleep(HOLDER_INTERVAL).await,
             }
             volume = self.daemon.volume(&volume.name).await?;
         }
@@ -258,7 +258,7 @@ impl Publisher {
             let mounted = mounts.iter().filter(|mount| mount.directory == directory);
             let mounted =
                 BTreeMap::from_iter(mounted.map(|mount| (mount.pod_uid.as_str(), mount.only_reads)));
-            let lacks_lock = volume.exclusive && volume.owner.as_ref() != Some(&self.node);
+            let lacks_lock = volume.exclusive && volume.holder.as_ref() != Some(&self.node);
             for pod_uid in held.iter().chain(mounted.keys()).collect::<BTreeSet<_>>() {
                 let has_all = |only_reads: &bool| held.contains(pod_uid) && (*only_reads || !lacks_lock);
                 if !mounted.get(pod_uid).is_some_and(has_all) {

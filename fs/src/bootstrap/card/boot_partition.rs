@@ -27,7 +27,7 @@ pub(super) fn carry_over(node: &Path, card: &Path) -> Result<Vec<String>> {
         write(card, COMMAND_LINE_FILE, &(merged.join(" ") + "\n"))?;
     }
     let mut differences = Vec::new();
-    let mut compare = |file: &str, owner: &str, own: &[String], other: &[String]| {
+    let mut compare = |file: &str, side: &str, own: &[String], other: &[String]| {
         let only = own.iter().filter(|setting| {
             !other.contains(setting)
                 && !CARD_SETTINGS
@@ -35,7 +35,7 @@ pub(super) fn carry_over(node: &Path, card: &Path) -> Result<Vec<String>> {
                     .chain(&[QUIRKS])
                     .any(|name| setting.starts_with(name))
         });
-        differences.extend(only.map(|setting| format!("{file}, only on {owner}: {setting}")));
+        differences.extend(only.map(|setting| format!("{file}, only on {side}: {setting}")));
     };
     // The card's additional words serve its first boot.
     compare(COMMAND_LINE_FILE, "this node", &of_node, &merged);

@@ -128,13 +128,13 @@ fn with_dependents(mounts: &[SiteMount], is_own: impl Fn(&SiteMount) -> bool) ->
 
     // A container restarts after the one whose network it shares. The mount of a task's service can be a template.
     let mut next = 0;
-    while let Some(&owner) = own.get(next) {
+    while let Some(&known) = own.get(next) {
         own.extend(others.extract_if(.., |mount| {
             let user = &mount.user;
             let is_its_service =
-                user.kind == PathUserKind::Service && owner.user.service.as_ref() == Some(&user.name);
+                user.kind == PathUserKind::Service && known.user.service.as_ref() == Some(&user.name);
             is_its_service
-                || mount.node == owner.node && user.network_owner.as_ref() == Some(&owner.user.name)
+                || mount.node == known.node && user.network_provider.as_ref() == Some(&known.user.name)
         }));
         next += 1;
     }

@@ -1,5 +1,5 @@
-//! fcntl and flock locks, with the rules of POSIX. Locks of one owner never conflict with each other. A new
-//! lock replaces the owner's older locks on the same bytes. Adjacent locks of the same type are joined.
+//! fcntl and flock locks, with the rules of POSIX. Locks of one lock owner never conflict with each other. A new
+//! lock replaces the lock owner's older locks on the same bytes. Adjacent locks of the same type are joined.
 
 use crate::meta::types::*;
 use crate::meta::{Event, Refusal, Reply, keys, tables, value};
@@ -73,7 +73,7 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Releases the bytes `start..=end` of an owner's locks. Returns the released parts.
+    /// Releases the bytes `start..=end` of a lock owner's locks. Returns the released parts.
     fn take_from(&mut self, ino: Ino, owner: LockOwner, start: u64, end: u64) -> Result<Vec<Lock>, Fail> {
         let mut taken = Vec::new();
         for held in self.txn.file_locks(ino)?.of_owner(owner, start, end) {
@@ -93,7 +93,7 @@ impl Step<'_, '_> {
         Ok(taken)
     }
 
-    /// Removes the owner's locks that are adjacent to `lock` and of the same type. Returns a lock that covers
+    /// Removes the lock owner's locks that are adjacent to `lock` and of the same type. Returns a lock that covers
     /// all of them.
     fn join_neighbours(&mut self, ino: Ino, mut lock: Lock) -> Result<Lock, Fail> {
         let (before, after) = (lock.start.saturating_sub(1), lock.end.saturating_add(1));

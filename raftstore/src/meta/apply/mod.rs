@@ -206,7 +206,7 @@ fn dispatch(step: &mut Step<'_, '_>, op: &Op) -> Result<Reply, Fail> {
         Op::Checkpoint => Ok(Reply::Done),
         Op::MergeFiles { chunk, files } => merge::merge_files(step, *chunk, files),
         Op::Relocate { chunk, extents } => merge::relocate(step, *chunk, extents),
-        Op::AddTemporaryNode { owner } => temporary::add(step, *owner),
+        Op::AddTemporaryNode { original } => temporary::add(step, *original),
         Op::RemoveTemporaryNode { node } => temporary::remove(step, *node),
         Op::Join(op) => joins::run(step, op),
         Op::SetRecord { name, record } => records::set(step, name, record),

@@ -190,9 +190,9 @@ fn count_tables(
         .scan((Bound::Included(recount.next_key.clone()), end), false);
     let rows: Vec<Pair> = scan.take(rows_max + 1).collect::<Result<_, _>>()?;
     for (key, _) in rows.iter().take(rows_max) {
-        let owner = step.find(tables::number("a name or an extent", key, 1)?)?;
-        if let Some(owner) = owner.filter(|owner| recount.projects.contains(&owner.project)) {
-            step.projects.charge_rows(owner.project, 0, row_bytes(key));
+        let inode = step.find(tables::number("a name or an extent", key, 1)?)?;
+        if let Some(inode) = inode.filter(|inode| recount.projects.contains(&inode.project)) {
+            step.projects.charge_rows(inode.project, 0, row_bytes(key));
         }
     }
     let next_key = rows.get(rows_max).map(|(key, _)| key.to_vec());

@@ -48,7 +48,7 @@ impl Step<'_, '_> {
         self.spend_for_value(saved.as_ref().map_or(0, |value| value.len()));
         self.delete_saved(row, snapshot, &saved)?;
         if let Some(heir) = heir
-            && keys::owner_of(row).is_some_and(|ino| ino < heir.next_ino)
+            && keys::inode_of(row).is_some_and(|ino| ino < heir.next_ino)
         {
             let own = history::saved(self.txn, row, heir.snapshot)?;
             if own.is_none() {

@@ -21,14 +21,14 @@ pub(super) type HistoryTail = Vec<HistoryPoint>;
 
 /// An inode whose rows an operation may have changed.
 #[derive(Clone, Copy)]
-pub(super) struct RowOwner {
+pub(super) struct RowInode {
     pub(super) project: ProjectId,
     /// The inode had no name before the operation.
     pub(super) was_orphan: bool,
     pub(super) may_have_outside_name: bool,
 }
 
-impl RowOwner {
+impl RowInode {
     pub(super) fn of(inode: &Inode, was_orphan: bool) -> Self {
         Self {
             project: inode.project,
@@ -82,7 +82,7 @@ impl Step<'_, '_> {
     pub(super) fn is_in_snapshot(&mut self, inode: &Inode) -> Result<bool, Fail> {
         for kind in HistoryKind::ALL {
             if covers(
-                &self.history_tail(RowOwner::of(inode, false).tail_key(kind))?,
+                &self.history_tail(RowInode::of(inode, false).tail_key(kind))?,
                 inode.ino,
             ) {
                 return Ok(true);
@@ -210,21 +210,25 @@ impl Step<'_, '_> {
     }
 
     /// Saves the earlier values of the rows that this operation has changed.
-    pub(super) fn save_replaced_rows(&mut self, owners: &BTreeMap<Ino, RowOwner>) -> Result<(), Fail> {
+    pub(super) fn save_replaced_rows(&mut self, row_inodes: &BTreeMap<Ino, RowInode>) -> Result<(), Fail> {
         HistoryKind::ALL
             .into_iter()
-            .try_for_each(|kind| self.save_for_history(kind, owners))
+            .try_for_each(|kind| self.save_for_history(kind, row_inodes))
     }
 
-    fn save_for_history(&mut self, kind: HistoryKind, owners: &BTreeMap<Ino, RowOwner>) -> Result<(), Fail> {
+    fn save_for_history(
+        &mut self,
+        kind: HistoryKind,
+        row_inodes: &BTreeMap<Ino, RowInode>,
+    ) -> Result<(), Fail> {
         let (mut tails, mut keepers) = (BTreeMap::new(), BTreeMap::new());
-        for (ino, owner) in owners {
-            let tail = match tails.entry(owner.tail_key(kind)) {
+        for (ino, row_inode) in row_inodes {
+            let tail = match tails.entry(row_inode.tail_key(kind)) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => new.insert(self.history_tail(owner.tail_key(kind))?),
+                Entry::Vacant(new) => new.insert(self.history_tail(row_inode.tail_key(kind))?),
             };
             if let Some(last) = tail.last().filter(|_| covers(tail, *ino)) {
-                let keeper = if owner.was_orphan && self.context.level >= MINIMAL_HISTORY_LEVEL {
+                let keeper = if row_inode.was_orphan && self.context.level >= MINIMAL_HISTORY_LEVEL {
                     self.keeper_of_deleted(*ino, kind)?
                 } else {
                     tail.first().map(|newest| newest.snapshot)
@@ -236,7 +240,7 @@ impl Step<'_, '_> {
             return Ok(());
         }
         for (row, previous) in self.txn.changed_since(self.start) {
-            if let Some((keeper, last)) = keys::owner_of(&row).and_then(|ino| keepers.get(&ino)) {
+            if let Some((keeper, last)) = keys::inode_of(&row).and_then(|ino| keepers.get(&ino)) {
                 self.save_row(&row, previous, *keeper, *last)?;
             }
         }
@@ -320,7 +324,7 @@ impl Step<'_, '_> {
         let mut versions: Vec<_> =
             history::versions(self.txn, row, NO_PROJECT, false).collect::<Result<_, _>>()?;
         self.spend_for_value(versions.iter().flat_map(|(_, saved)| saved).map(Bytes::len).sum());
-        if let Some(ino) = keys::owner_of(row)
+        if let Some(ino) = keys::inode_of(row)
             && self.find(ino)?.is_none_or(|inode| inode.nlink == 0)
         {
             let keeper = self.keeper_of_deleted(ino, HistoryKind::Volume)?;
@@ -388,7 +392,7 @@ impl Step<'_, '_> {
         let mut bytes = signed(2 * row.len() + saved.as_ref().map_or(0, |value| value.len()));
         if let Some(extent) = history::extent_in(row, saved)?
             && let Source::Chunk { id, .. } = extent.source
-            && let Some(ino) = keys::owner_of(row)
+            && let Some(ino) = keys::inode_of(row)
         {
             let len = i64::try_from(extent.len).unwrap_or(i64::MAX);
             self.refs

@@ -98,8 +98,8 @@ pub(super) fn remember(txn: &mut Txn<'_>, proposal: &Proposal, answer: &StoredAn
 
 /// Refuses a chunk whose bytes may be deleted already: its session has ended or has given it up.
 pub(super) fn check_chunk(txn: &Txn<'_>, id: ChunkId) -> Result<(), Fail> {
-    let owner = SessionId(id.session);
-    let session = tables::session(txn, owner)?.ok_or(MetaError::SessionExpired(owner))?;
+    let writer = SessionId(id.session);
+    let session = tables::session(txn, writer)?.ok_or(MetaError::SessionExpired(writer))?;
     if id.seq < session.chunk_low_watermark {
         return Err(MetaError::Malformed(format!("chunk {id} was given up by its writer")).into());
     }

@@ -13,7 +13,7 @@ use crate::meta::{Event, FileState, MetaError, ProjectId, Proposal, Refusal, Sav
 
 use super::projects::Projects;
 use super::refs::RefChanges;
-use super::saved_rows::RowOwner;
+use super::saved_rows::RowInode;
 
 /// Why an operation failed.
 #[derive(Debug)]
@@ -138,8 +138,8 @@ struct LoadedInode {
 }
 
 impl LoadedInode {
-    fn as_owner(&self) -> RowOwner {
-        RowOwner::of(&self.inode, self.was_orphan)
+    fn as_row_inode(&self) -> RowInode {
+        RowInode::of(&self.inode, self.was_orphan)
     }
 }
 
@@ -164,7 +164,7 @@ pub(super) struct Step<'a, 'b> {
     /// Changes of each file's reservation.
     pub(super) reserved_bytes: BTreeMap<Ino, i64>,
     inodes: BTreeMap<Ino, LoadedInode>,
-    removed: BTreeMap<Ino, RowOwner>,
+    removed: BTreeMap<Ino, RowInode>,
     /// Changes of the cluster's totals.
     inodes_delta: i64,
     allocated_delta: i64,
@@ -363,7 +363,7 @@ impl<'a, 'b> Step<'a, 'b> {
             self.charge_metadata(&inode, -signed(inode.target.len()))?;
         }
         if let Some(loaded) = self.inodes.remove(&ino) {
-            self.removed.insert(ino, loaded.as_owner());
+            self.removed.insert(ino, loaded.as_row_inode());
         }
         self.txn.delete(keys::inode(ino).into());
         Ok(())
@@ -388,10 +388,10 @@ impl<'a, 'b> Step<'a, 'b> {
     /// Writes the collected changes, and returns the events of the operation.
     pub(super) fn finish(mut self) -> Result<Vec<Event>, Fail> {
         let by = self.context.session;
-        let mut owners = std::mem::take(&mut self.removed);
+        let mut row_inodes = std::mem::take(&mut self.removed);
         for (ino, loaded) in std::mem::take(&mut self.inodes) {
             if !self.context.speculative {
-                owners.insert(ino, loaded.as_owner());
+                row_inodes.insert(ino, loaded.as_row_inode());
             }
             if loaded.changed == ChangedPart::None {
                 continue;
@@ -410,7 +410,7 @@ impl<'a, 'b> Step<'a, 'b> {
                 ChangedPart::None | ChangedPart::Silent => {}
             }
         }
-        self.save_replaced_rows(&owners)?;
+        self.save_replaced_rows(&row_inodes)?;
         self.put_saved_bytes()?;
         self.put_reservations()?;
         let totals_change = self.inodes_delta != 0 || self.allocated_delta != 0;

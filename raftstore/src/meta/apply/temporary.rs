@@ -6,17 +6,17 @@ use crate::meta::{Refusal, Reply, tables};
 use super::step::{Fail, Step};
 
 /// The leader allows one temporary node for each node, so [`super::cluster`]'s limit needs no check here.
-pub(super) fn add(step: &mut Step<'_, '_>, owner: NodeId) -> Result<Reply, Fail> {
-    let owner = tables::node(step.txn, owner)?.ok_or(Refusal::NotFound)?;
-    if owner.is_temporary() {
+pub(super) fn add(step: &mut Step<'_, '_>, original: NodeId) -> Result<Reply, Fail> {
+    let original = tables::node(step.txn, original)?.ok_or(Refusal::NotFound)?;
+    if original.is_temporary() {
         return Err(Refusal::Invalid.into());
     }
-    let name = owner.temporary_name();
+    let name = original.temporary_name();
     let earlier = tables::nodes(step.txn)?
         .into_iter()
         .find(|node| node.name == name);
-    let added = step.register_node(name, owner.listen)?;
-    step.hand_over(owner.id, added.id)?;
+    let added = step.register_node(name, original.listen)?;
+    step.hand_over(original.id, added.id)?;
     if let Some(earlier) = earlier {
         step.hand_over(earlier.id, added.id)?;
         step.retire_node(earlier.id)?;
@@ -28,10 +28,10 @@ pub(super) fn remove(step: &mut Step<'_, '_>, node: NodeId) -> Result<Reply, Fai
     let Some(node) = tables::node(step.txn, node)? else {
         return Ok(Reply::Done);
     };
-    let owner = node.owner().ok_or(Refusal::Invalid)?;
+    let original = node.original().ok_or(Refusal::Invalid)?;
     let nodes = tables::nodes(step.txn)?;
-    if let Some(owner) = nodes.iter().find(|other| other.name == owner) {
-        step.hand_over(node.id, owner.id)?;
+    if let Some(original) = nodes.iter().find(|other| other.name == original) {
+        step.hand_over(node.id, original.id)?;
     }
     step.retire_node(node.id)?;
     Ok(Reply::Done)

@@ -118,7 +118,7 @@ impl FileLocks {
     /// The locks of `owner` that have a byte in `start..=end`, by start.
     pub fn of_owner(&self, owner: LockOwner, start: u64, end: u64) -> impl Iterator<Item = Lock> {
         let key = |start| LockKey::new(owner, start);
-        // The locks of one owner do not overlap. So only the last one before `start` can reach it.
+        // The locks of one lock owner do not overlap. So only the last one before `start` can reach it.
         let before = self.by_owner.range(key(0)..key(start)).next_back();
         let locks = before
             .into_iter()

@@ -1,6 +1,6 @@
 //! Keeps the locks of files in memory, so that a lock request reads no rows.
 //!
-//! The rows cannot answer a request quickly: they are ordered by owner, nothing counts them, and a scan also passes
+//! The rows cannot answer a request quickly: they are ordered by lock owner, nothing counts them, and a scan also passes
 //! all rows that were deleted lately. So the store, the overlay and a transaction each keep a [`LockIndex`]. It follows
 //! their changes of rows, and can be built from the rows again at any time.
 

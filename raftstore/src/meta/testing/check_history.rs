@@ -18,7 +18,7 @@ pub(super) fn chunk_refs(kv: &dyn Read) -> Result<BTreeMap<(ChunkId, Ino), u64>,
         if let Some(extent) = history::extent_in(row, &saved)?
             && let Source::Chunk { id, .. } = extent.source
         {
-            let ino = history::snapshot_ino(last_project(&key)?, keys::owner_of(row).unwrap_or(0));
+            let ino = history::snapshot_ino(last_project(&key)?, keys::inode_of(row).unwrap_or(0));
             *refs.entry((id, ino)).or_default() += extent.len;
         }
     }
@@ -109,7 +109,7 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
                     "a saved row hides nothing",
                 );
             } else {
-                let inode = history::shown(kv, &keys::inode(keys::owner_of(row).unwrap_or(0)), snapshot)?;
+                let inode = history::shown(kv, &keys::inode(keys::inode_of(row).unwrap_or(0)), snapshot)?;
                 let inode = inode.map(|coded| value::decode_inode(&coded)).transpose()?;
                 rule(
                     inode.is_some_and(|inode| inode.nlink > 0),

@@ -139,7 +139,7 @@ impl World {
     pub(super) fn close_all_of(&mut self, process: ProcessId) {
         let open = self.descriptors.open.iter();
         let own: Vec<RawFd> = open
-            .filter(|(_, (_, owner))| *owner == process)
+            .filter(|(_, (_, opener))| *opener == process)
             .map(|(fd, _)| *fd)
             .collect();
         for fd in own {

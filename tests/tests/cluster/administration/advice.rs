@@ -1,4 +1,4 @@
-//! The administrator runs the command that `status` advises, and the finding goes. `owner.rs` does that for the findings
+//! The administrator runs the command that `status` advises, and the finding goes. `admin.rs` does that for the findings
 //! that need systemd, and `bound_directories.rs` for those that need Docker.
 
 use std::time::Duration;

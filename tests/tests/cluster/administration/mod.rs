@@ -1,12 +1,12 @@
-//! What the owner sees and types, and what others must not.
+//! What the administrator sees and types, and what others must not.
 
+mod admin;
 mod advice;
 mod alerts;
 mod bad_input;
 mod copies;
 mod events;
 mod local_users;
-mod owner;
 mod progress;
 mod security;
 mod top;

@@ -10,4 +10,4 @@ mod history_twins;
 mod leftovers;
 pub(crate) mod limits;
 pub(crate) mod room;
-mod space_owners;
+mod space_use;

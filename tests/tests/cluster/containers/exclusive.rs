@@ -11,7 +11,7 @@ use bramble_tests::findings::wait_finding;
 const PATIENCE: Duration = Duration::from_secs(90);
 
 #[test]
-fn a_second_node_gets_an_exclusive_volume_only_from_a_silent_or_a_finished_owner() {
+fn a_second_node_gets_an_exclusive_volume_only_from_a_silent_or_a_finished_holder() {
     let options = Options {
         namespaces: true,
         docker: true,
@@ -46,10 +46,10 @@ fn a_second_node_gets_an_exclusive_volume_only_from_a_silent_or_a_finished_owner
         .to_owned()
     };
     let await_turns = |expected: &str| wait_for_value(expected, PATIENCE, expected, turns);
-    let assert_owner = |owner: usize| {
-        let why = hosts[1 - owner].refused(&["start", "app"]);
+    let assert_holder = |holder: usize| {
+        let why = hosts[1 - holder].refused(&["start", "app"]);
         assert!(
-            why.contains(&format!("node {} uses it", nodes[owner].name)),
+            why.contains(&format!("node {} uses it", nodes[holder].name)),
             "{why}"
         );
     };
@@ -60,15 +60,15 @@ fn a_second_node_gets_an_exclusive_volume_only_from_a_silent_or_a_finished_owner
     let why = describe(&nodes[1].cli(&["volume", "set", "db", "--exclusive"]));
     assert!(why.contains("make it exclusive there"), "{why}");
     let _ = nodes[0].cli_ok(&["volume", "set", "db", "--exclusive"]);
-    assert_owner(0);
+    assert_holder(0);
     let _ = nodes[1].cli_ok(&["volume", "snapshot", "db", "now"]);
     assert!(nodes[1].cli_ok(&["volume", "ls"]).contains("OWNER"));
 
-    // The lock outlives the daemon, and a second container of the owner.
+    // The lock outlives the daemon, and a second container of the holder.
     nodes[0].restart();
     nodes[0].wait_healthy();
     hosts[0].sh("db", "true");
-    assert_owner(0);
+    assert_holder(0);
     hosts[0].docker(&["kill", "app"]);
     hosts[1].docker(&["start", "app"]);
     await_turns("0 1");
@@ -87,7 +87,7 @@ fn a_second_node_gets_an_exclusive_volume_only_from_a_silent_or_a_finished_owner
     wait_finding(&nodes[1], "containers_cut_off");
     hosts[1].refused(&["exec", "app", "touch", "/data/turns"]);
     hosts[1].docker(&["kill", "app"]);
-    assert_owner(0);
+    assert_holder(0);
     assert_eq!(turns(), "0 1 0");
 
     // Docker has its own process ids here, so its file would name a living process.

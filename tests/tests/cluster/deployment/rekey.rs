@@ -1,4 +1,4 @@
-//! After the loss of a machine, the owner replaces the keys and keeps the cluster.
+//! After the loss of a machine, the administrator replaces the keys and keeps the cluster.
 
 use std::fs;
 use std::time::Duration;

@@ -237,7 +237,7 @@ fn a_lock_is_free_after_its_close_while_mapped_pages_are_written() {
         let mut file = open();
         let refused = (0..JOBS).filter(|_| {
             thread::sleep(Duration::from_millis(10));
-            // Opens before it closes. Otherwise the kernel reuses the owner's token, and the locks do not conflict.
+            // Opens before it closes. Otherwise the kernel reuses the lock owner's token, and the locks do not conflict.
             file = open();
             flock(&file, FlockOperation::NonBlockingLockExclusive).is_err()
         });

@@ -6,8 +6,8 @@ use raftstore::meta::{AttrChange, Ino, MetaError, Op, Reply, SessionId, SetTime,
 
 use super::losses::KeptLosses;
 use super::record::{
-    ANSWERED, Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, LoggedPayload, ProposalOwner,
-    Record, result_of,
+    ANSWERED, Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, LoggedPayload,
+    ProposalOrigin, Record, result_of,
 };
 use crate::lease::LeaseKey;
 
@@ -34,7 +34,7 @@ pub struct KeptMount {
     files_committed: BTreeMap<Ino, u64>,
     batch: Option<LoggedBatch>,
     /// Undecided proposals, by number.
-    proposed: BTreeMap<u64, ProposalOwner>,
+    proposed: BTreeMap<u64, ProposalOrigin>,
     answers: BTreeMap<u64, EarlierAnswers>,
     /// Committed changes are forgotten when there are this many changes.
     forget_at: usize,
@@ -119,7 +119,7 @@ impl KeptMount {
     fn forget_batch(&mut self) {
         self.batch = None;
         self.proposed
-            .retain(|_, proposer| *proposer != ProposalOwner::Batch);
+            .retain(|_, proposer| *proposer != ProposalOrigin::Batch);
     }
 
     /// Forgets changes that need not be made again. Not after each batch, because it looks at all of them.
@@ -148,7 +148,7 @@ impl KeptMount {
     }
 
     fn decided(&mut self, number: u64, reply: Option<Reply>) {
-        if let (Some(ProposalOwner::Request(request, op)), Some(reply)) =
+        if let (Some(ProposalOrigin::Request(request, op)), Some(reply)) =
             (self.proposed.remove(&number), reply)
         {
             self.answers.entry(request).or_default().push((*op, reply));
@@ -173,15 +173,15 @@ impl KeptMount {
     /// The proposal and the items of a batch whose outcome the daemon did not record.
     pub(super) fn undecided_batch(&self) -> Option<(u64, Vec<u64>)> {
         let mut proposed = self.proposed.iter();
-        let (number, _) = proposed.find(|(_, owner)| **owner == ProposalOwner::Batch)?;
+        let (number, _) = proposed.find(|(_, origin)| **origin == ProposalOrigin::Batch)?;
         Some((*number, self.batch.as_ref()?.items.clone()))
     }
 
     /// The cluster has said what became of an undecided proposal. `None` if it was not committed, and never will be.
     pub fn settle(&mut self, number: u64, answer: Option<Result<Reply, MetaError>>) {
         match (self.proposed.get(&number), answer) {
-            (Some(ProposalOwner::Request(..)), Some(Ok(reply))) => self.decided(number, Some(reply)),
-            (Some(ProposalOwner::Batch), Some(answer)) => {
+            (Some(ProposalOrigin::Request(..)), Some(Ok(reply))) => self.decided(number, Some(reply)),
+            (Some(ProposalOrigin::Batch), Some(answer)) => {
                 let batch = self.batch.take();
                 self.forget_batch();
                 if let Some(batch) = batch {
@@ -306,7 +306,10 @@ impl KeptMount {
         let changes = needed.iter().filter_map(|number| self.changes.get(number));
         let changed: BTreeSet<LeaseKey> = changes.flat_map(|change| change.leases.iter().copied()).collect();
         // The log does not say which inodes such a proposal changes.
-        let has_request = self.proposed.values().any(|owner| *owner != ProposalOwner::Batch);
+        let has_request = self
+            .proposed
+            .values()
+            .any(|origin| *origin != ProposalOrigin::Batch);
         let mut dirty = self.leases.clone();
         dirty.retain(|key, is_exclusive| changed.contains(key) || (has_request && *is_exclusive));
         dirty

@@ -39,7 +39,7 @@ pub use self::memory_file::Announced;
 use self::memory_file::MemoryFile;
 pub use self::origin::{for_batch, for_request, number_of, present_request, repeated_request};
 pub use self::record::{
-    Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, ProposalOwner, result_of,
+    Connection, KeptHandle, KeptLockOwner, LoggedBatch, LoggedChange, ProposalOrigin, result_of,
 };
 use self::record::{LoggedPayload, Record};
 use crate::lease::LeaseKey;
@@ -259,7 +259,7 @@ impl MountLog {
         self.append(Record::Loss(record));
     }
 
-    /// The owner may hold locks, which it last requested through `handle`.
+    /// The lock owner may hold locks, which it last requested through `handle`.
     pub fn lock_owner(&self, owner: KeptLockOwner, handle: u64) {
         self.append(Record::LockOwner(owner, handle));
     }
@@ -360,7 +360,7 @@ impl MountLog {
         if origin::is_batch() {
             self.write(|writer| {
                 writer.batch_proposal = Some(number);
-                writer.append(&Record::Proposed(number, ProposalOwner::Batch))
+                writer.append(&Record::Proposed(number, ProposalOrigin::Batch))
             });
             return true;
         }
@@ -371,7 +371,7 @@ impl MountLog {
             writer.unanswered.insert(request);
             writer.append(&Record::Proposed(
                 number,
-                ProposalOwner::Request(request, Box::new(op.clone())),
+                ProposalOrigin::Request(request, Box::new(op.clone())),
             ))
         });
         true

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::losses::LossRecord;
 use crate::lease::LeaseKey;
 
-/// An owner of locks on this node, for one inode: inode, kind, and the kernel's token.
+/// A lock owner on this node, for one inode: inode, kind, and the kernel's token.
 pub type KeptLockOwner = (Ino, LockKind, u64);
 
 /// What the kernel and the daemon agreed on when the filesystem was mounted.
@@ -60,7 +60,7 @@ pub struct LoggedChange {
 #[must_use]
 pub fn result_of(op: &Op, reply: &Reply) -> Option<Op> {
     match (op, reply) {
-        // A blocked flock gives up the lock that its owner held.
+        // A blocked flock gives up the lock that its lock owner held.
         (Op::Lock { ino, lock }, Reply::Blocked(_)) => {
             (lock.owner.kind == LockKind::Flock).then_some(Op::Unlock {
                 ino: *ino,
@@ -88,7 +88,7 @@ pub struct LoggedBatch {
 
 /// What receives the answer to a proposal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ProposalOwner {
+pub enum ProposalOrigin {
     /// The last logged batch.
     Batch,
     /// A request of the kernel.
@@ -104,7 +104,7 @@ pub(super) enum Record {
     SessionOver(SessionId),
     Opened(Ino, u64, KeptHandle),
     Closed(Ino, u64),
-    /// The owner may hold locks, which it last requested through this handle.
+    /// The lock owner may hold locks, which it last requested through this handle.
     LockOwner(KeptLockOwner, u64),
     LockOwnerGone(KeptLockOwner),
     /// The node holds a lease. It is exclusive if the second value is true.
@@ -119,7 +119,7 @@ pub(super) enum Record {
     /// The last batch is committed and recorded.
     BatchDone,
     /// The proposal with this number of the session is about to be sent.
-    Proposed(u64, ProposalOwner),
+    Proposed(u64, ProposalOrigin),
     /// The proposal is decided. For a request, with the answer.
     Decided(u64, Option<Reply>),
     /// A request has got this answer to one of its operations, and has not been answered itself.

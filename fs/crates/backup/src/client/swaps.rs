@@ -70,7 +70,7 @@ impl VolumeRestorer<'_> {
                 staged.is_swapped = true;
             }
 
-            let saved = self.owners_of(&undo)?;
+            let saved = self.volumes_with(&undo)?;
             for staged in volumes.iter_mut().filter(|staged| saved.contains(staged.name())) {
                 let name = format!("{}@{undo}", staged.name());
                 staged.notes.push(format!(
@@ -91,7 +91,7 @@ impl VolumeRestorer<'_> {
     }
 
     /// The volumes that have a snapshot of this name.
-    fn owners_of(&self, snapshot: &str) -> Result<BTreeSet<String>, BackupError> {
+    fn volumes_with(&self, snapshot: &str) -> Result<BTreeSet<String>, BackupError> {
         let list = list_volumes(self.daemon)?;
         let named = list.all_snapshots().filter(|own| own.name == snapshot);
         Ok(named.map(|own| own.volume.clone()).collect())

@@ -64,7 +64,7 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
     end_with_daemon(Arc::clone(&worker.repository.0.stop));
 
     let catalog = worker.repository.catalog()?;
-    // This removes only locks whose owner has died. If one stays, the command that it hinders says so.
+    // This removes only locks whose process has died. If one stays, the command that it hinders says so.
     let _ = worker.repository.run(&["unlock"]);
     // The daemon looks for files outside of volumes in the committed state.
     daemon.flush()?;

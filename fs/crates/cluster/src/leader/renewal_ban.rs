@@ -97,7 +97,7 @@ pub async fn remove_temporary(
     node: NodeId,
 ) -> Result<(), WireError> {
     let op = Op::RemoveTemporaryNode { node };
-    if owner_takes_session(&meta.reader(), node)? {
+    if original_takes_session(&meta.reader(), node)? {
         // The session keeps its leases, and the programs on its mount should not wait.
         return leadership.propose_system(op).await.map(drop);
     }
@@ -107,14 +107,14 @@ pub async fn remove_temporary(
         .await
 }
 
-fn owner_takes_session(reader: &Reader, temporary: NodeId) -> Result<bool, KvError> {
+fn original_takes_session(reader: &Reader, temporary: NodeId) -> Result<bool, KvError> {
     let nodes = reader.nodes()?;
     let busy: BTreeSet<NodeId> = reader.sessions()?.iter().map(|session| session.node).collect();
-    let owner = nodes
+    let original = nodes
         .iter()
         .find(|node| node.id == temporary)
-        .and_then(NodeInfo::owner);
+        .and_then(NodeInfo::original);
     Ok(nodes
         .iter()
-        .any(|node| Some(node.name.as_str()) == owner && !busy.contains(&node.id)))
+        .any(|node| Some(node.name.as_str()) == original && !busy.contains(&node.id)))
 }

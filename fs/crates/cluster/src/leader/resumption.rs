@@ -43,7 +43,7 @@ impl ResumptionCheck {
             self.0.leadership.liveness().silence(node) + KEEP_ALIVE_SPREAD < Duration::from_millis(absent_ms)
         };
         let members = self.0.directory.members();
-        // A temporary node has the address of its owner.
+        // A temporary node has the address of its original node.
         let address = self.0.directory.listen(writer)?;
         let others = members
             .iter()

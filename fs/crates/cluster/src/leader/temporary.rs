@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use raftstore::meta::{NodeId, NodeInfo};
 
-/// If a temporary node is silent for this long while its owner is back, its process has ended.
+/// If a temporary node is silent for this long while its original node is back, its process has ended.
 const ENDED_AFTER: Duration = Duration::from_secs(10);
-/// Without its owner, a temporary node may be silent for this long.
+/// Without its original node, a temporary node may be silent for this long.
 const LOST_AFTER: Duration = Duration::from_secs(3600);
 
-/// Returns the temporary nodes that are not needed any more: their owner was removed or is back, or they have been
+/// Returns the temporary nodes that are not needed any more: their original node was removed or is back, or they have been
 /// silent for an hour. `silent` says for how long this leader has not heard from a temporary node.
 #[must_use]
 pub fn over(
@@ -18,12 +18,14 @@ pub fn over(
     silent: impl Fn(NodeId) -> Duration,
 ) -> Vec<NodeId> {
     let is_over = |node: &&NodeInfo| {
-        let Some(owner) = node.owner() else { return false };
-        let Some(owner) = nodes.iter().find(|other| other.name == owner) else {
+        let Some(original) = node.original() else {
+            return false;
+        };
+        let Some(original) = nodes.iter().find(|other| other.name == original) else {
             return true;
         };
         let silent = silent(node.id);
-        silent >= LOST_AFTER || (silent >= ENDED_AFTER && is_live(owner.id))
+        silent >= LOST_AFTER || (silent >= ENDED_AFTER && is_live(original.id))
     };
     nodes.iter().filter(is_over).map(|node| node.id).collect()
 }
@@ -42,12 +44,16 @@ mod tests {
     }
 
     #[test]
-    fn a_temporary_node_stays_until_its_owner_is_back_or_gone() {
-        let owner = node(3, "pi-3");
-        let nodes = [node(1, "pi-1"), owner.clone(), node(4, &owner.temporary_name())];
-        for (owner_is_live, silent_s, is_over) in [
+    fn a_temporary_node_stays_until_its_original_is_back_or_gone() {
+        let original = node(3, "pi-3");
+        let nodes = [
+            node(1, "pi-1"),
+            original.clone(),
+            node(4, &original.temporary_name()),
+        ];
+        for (original_is_live, silent_s, is_over) in [
             (false, 0, false),
-            // While the temporary node starts, its machine still uses the owner's id.
+            // While the temporary node starts, its machine still uses the original node's id.
             (true, 2, false),
             (false, 600, false),
             (false, 3600, true),
@@ -55,10 +61,10 @@ mod tests {
         ] {
             let found = over(
                 &nodes,
-                |node| node != 3 || owner_is_live,
+                |node| node != 3 || original_is_live,
                 |_| Duration::from_secs(silent_s),
             );
-            assert_eq!(found == [4], is_over, "{owner_is_live} {silent_s}");
+            assert_eq!(found == [4], is_over, "{original_is_live} {silent_s}");
         }
         let [first, _, temporary] = nodes;
         assert_eq!(over(&[first, temporary], |_| true, |_| Duration::ZERO), [4]);

@@ -147,12 +147,14 @@ impl ClusterService {
         request: &AddTemporaryNodeRequest,
     ) -> Result<AddTemporaryNodeResponse, WireError> {
         self.catch_up().await?;
-        let op = Op::AddTemporaryNode { owner: request.owner };
+        let op = Op::AddTemporaryNode {
+            original: request.original,
+        };
         let Reply::Node(node) = self.leadership.propose_system(op).await? else {
             return Err(WireError::Unknown("unexpected answer".into()));
         };
         tracing::warn!(
-            owner = request.owner,
+            owner = request.original,
             node = node.id,
             reason = request.reason,
             "the device of a node has failed; a temporary node continues its mount"
@@ -176,10 +178,10 @@ impl ClusterService {
         // is known to be dead by now. Otherwise it would seem to be copying.
         self.may_remove(node, &nodes)?;
         given_away?;
-        // The session of a temporary node can go back to its owner at any time.
+        // The session of a temporary node can go back to its original node at any time.
         let banned = nodes
             .iter()
-            .filter(|other| other.id == node.id || other.owner() == Some(&node.name));
+            .filter(|other| other.id == node.id || other.original() == Some(&node.name));
         let banned = banned.map(|node| node.id).collect();
         let ban = RenewalBan::impose(&self.leadership, &self.meta, banned).await?;
         // Another node may have died during that wait.
@@ -306,7 +308,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<AddTemporaryNodeRequest>,
     ) -> Result<Response<AddTemporaryNodeResponse>, Status> {
-        self.check_direct(self.auth.caller(&request)? == request.get_ref().owner)?;
+        self.check_direct(self.auth.caller(&request)? == request.get_ref().original)?;
         Ok(Response::new(self.add_temporary_here(request.get_ref()).await?))
     }
 

@@ -21,7 +21,7 @@ use raftstore::meta::{Ino, MetaStore, NodeId, Op, Proposal, Reply, SessionId};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::auth::CallingNode;
-use super::ownership;
+use super::impersonation;
 use crate::client::commit_reports::CommitWaiters;
 use crate::client::lease_wire::FromHolder;
 use crate::client::wire::{WireError, decode, encode};
@@ -84,10 +84,10 @@ impl MetaService {
         if is_reserved(&proposal.op) {
             return Err(WireError::Malformed("only the leader may propose this op".into()));
         }
-        if ownership::refusal(&self.meta, caller, &proposal)?.is_some() {
+        if impersonation::refusal(&self.meta, caller, &proposal)?.is_some() {
             // This node may not lead, or may not have applied the caller's session yet.
             let index = self.leadership.catch_up().await?;
-            if let Some(refusal) = ownership::refusal(&self.meta, caller, &proposal)? {
+            if let Some(refusal) = impersonation::refusal(&self.meta, caller, &proposal)? {
                 tracing::warn!(caller, "refused a proposal in the name of another node");
                 return Ok((index, Err(refusal)));
             }

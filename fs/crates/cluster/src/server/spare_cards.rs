@@ -17,7 +17,7 @@ pub(super) fn silent_nodes(liveness: &Liveness, nodes: &[NodeInfo]) -> Vec<Silen
         // A machine whose device has failed still runs programs, as a temporary node.
         let on_machine = nodes
             .iter()
-            .filter(|other| other.owner().unwrap_or(&other.name) == node.name);
+            .filter(|other| other.original().unwrap_or(&other.name) == node.name);
         let silence = on_machine.map(|other| liveness.silence(other.id)).min()?;
         (silence >= SILENCE_MIN).then(|| SilentNode {
             name: node.name.clone(),

@@ -93,7 +93,7 @@ impl AdminCommands {
             .record(EventKind::Command, "changed the address of another node");
     }
 
-    /// Removes this node, which is a temporary one, and gives its session to its owner.
+    /// Removes this node, which is a temporary one, and gives its session to its original node.
     pub async fn remove_temporary(&self) -> Result<(), WireError> {
         let request = RemoveTemporaryNodeRequest {
             node_id: self.cluster.id,

@@ -1,4 +1,4 @@
-//! Gives a node a certificate of a new authority. The owner carries the authority from node to node in a file, because a
+//! Gives a node a certificate of a new authority. The administrator carries the authority from node to node in a file, because a
 //! thief who has the old key can forge any connection between nodes.
 
 use std::collections::BTreeMap;

@@ -204,12 +204,12 @@ fn open_journal(store: &Store, clock: &Arc<dyn Clock>) -> Result<(Arc<Journal>, 
         cache_bytes_max: 2 << 20,
         ..defaults
     };
-    let owner = StoreIdentity {
+    let store_identity = StoreIdentity {
         cluster_id: identity.cluster_id.clone(),
         node_id: identity.node_id,
     };
     let (disk, clock) = (Arc::clone(store.layout.disk()), Arc::clone(clock));
-    Journal::open(disk, clock, store.layout.journal(), owner, options)
+    Journal::open(disk, clock, store.layout.journal(), store_identity, options)
 }
 
 /// Options for the metadata store in `root`.
@@ -361,7 +361,7 @@ async fn pull_snapshot(
 /// the cluster.
 async fn rejoin(store: &mut Store, damage: &str) -> Result<(), StorageError> {
     if store.identity.is_temporary {
-        // It would take the name and the place of its owner.
+        // It would take the name and the place of its original node.
         return Err(StorageError::TemporaryLost(damage.to_owned()));
     }
     let (peers, others) = other_members(store)?;

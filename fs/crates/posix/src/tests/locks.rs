@@ -284,7 +284,7 @@ async fn a_holder_that_takes_the_lock_again_and_again_lets_the_other_node_in() {
     soon(waiter).await.unwrap();
 }
 
-/// Owners on two nodes increment a counter that only the lock protects. Each of them must finish.
+/// Lock owners on two nodes increment a counter that only the lock protects. Each of them must finish.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn nothing_is_lost_and_nobody_starves_under_contention() {
     const OWNERS: u64 = 8;
@@ -351,7 +351,7 @@ async fn a_thread_that_fails_does_not_make_the_locks_of_another_forgotten() {
     let ino = file(&one, "f").await;
     let range = move |token, start| request(ino, token, LockKind::Posix, start, start);
     other.lock(range(9, 0), false).await.unwrap();
-    // The first thread registers the owner. It gives up while the second one has a lock.
+    // The first thread registers the lock owner. It gives up while the second one has a lock.
     let interrupt = Arc::new(Notify::new());
     let (vfs, told) = (one.clone(), interrupt.clone());
     let first = tokio::spawn(async move { vfs.lock_until(range(1, 0), told.notified()).await });
@@ -462,8 +462,8 @@ async fn a_request_that_outlives_its_session_is_made_again_under_the_next() {
 async fn who_was_passed_by_is_no_part_of_a_deadlock() {
     let (_cluster, one, _) = two_nodes();
     let (first, second) = (file(&one, "f").await, file(&one, "g").await);
-    // Owner 1 waits for the first file, which owner 2 unlocks. Owner 2 then waits for the second file, which
-    // owner 1 has locked.
+    // Lock owner 1 waits for the first file, which lock owner 2 unlocks. Lock owner 2 then waits for the second file, which
+    // lock owner 1 has locked.
     one.lock(posix(first, 2), false).await.unwrap();
     one.lock(posix(second, 1), false).await.unwrap();
     let task = waiting(&one, posix(first, 1)).await;

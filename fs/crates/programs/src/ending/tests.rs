@@ -1,7 +1,7 @@
 use super::*;
 use crate::processes::tests::seen;
 
-/// Each line has the name of a process, that of its parent, its owner, and its hold. A `+` marks a fork with its own
+/// Each line has the name of a process, that of its parent, its unit, and its hold. A `+` marks a fork with its own
 /// session, and a `&` a fork that is a job of a shell.
 fn killed(lines: &[&str]) -> String {
     let rows = Vec::from_iter(lines.iter().map(|line| Vec::from_iter(line.split(' '))));
@@ -18,7 +18,7 @@ fn killed(lines: &[&str]) -> String {
         if row[0].ends_with('&') {
             process.stat.session_id = id_of(row[1]);
         }
-        process.owner = match row[2] {
+        process.unit = match row[2] {
             "login" => None,
             unit if unit.ends_with(".service") => Some(Supervised::Service(unit.into())),
             id => Some(Supervised::Container(id.into())),
@@ -32,8 +32,8 @@ fn killed(lines: &[&str]) -> String {
         process.is_stale_writer = process.hold > Some(Hold::Reader);
         process
     }));
-    let owners = all.iter().filter_map(|process| process.owner.as_ref());
-    let whole = owners.filter(|owner| owner.key() != "cron.service" && !hosts_others(owner, &all));
+    let units = all.iter().filter_map(|process| process.unit.as_ref());
+    let whole = units.filter(|unit| unit.key() != "cron.service" && !hosts_others(unit, &all));
     let describe = |writer: StaleWriter<'_>| match writer.service {
         Some(service) => service.key().to_owned(),
         None => Vec::from_iter(writer.processes.iter().map(|process| &*process.stat.name)).join(" "),
@@ -55,20 +55,20 @@ fn a_service_ends_whole_but_only_if_it_writes() {
 
 #[test]
 fn a_login_loses_its_writers_with_their_forks_and_its_lockers_with_their_children() {
-    for owner in ["login", "ssh.service"] {
+    for unit in ["login", "ssh.service"] {
         let all = [
-            "sshd - OWNER -",
-            "bash sshd OWNER reads",
-            "postgres bash OWNER reads",
-            "checkpointer+ postgres OWNER reads",
-            "walwriter+ postgres OWNER writes",
-            "archiver postgres OWNER -",
-            "loop& bash OWNER writes",
-            "flock bash OWNER locks",
-            "script flock OWNER -",
-            "podman script OWNER -",
+            "sshd - UNIT -",
+            "bash sshd UNIT reads",
+            "postgres bash UNIT reads",
+            "checkpointer+ postgres UNIT reads",
+            "walwriter+ postgres UNIT writes",
+            "archiver postgres UNIT -",
+            "loop& bash UNIT writes",
+            "flock bash UNIT locks",
+            "script flock UNIT -",
+            "podman script UNIT -",
         ]
-        .map(|line| line.replace("OWNER", owner));
+        .map(|line| line.replace("UNIT", unit));
         assert_eq!(
             killed(&all.each_ref().map(String::as_str)),
             "postgres checkpointer+ walwriter+, loop&, flock script"

@@ -5,7 +5,7 @@ use bramble_base::human::{DAY_S, human_bytes};
 use bramble_chunk::{ScrubPass, ScrubProgress};
 
 use super::{Finding, FindingKind};
-use crate::device_space::{NEARLY_FULL_PERCENT, URGENTLY_FULL_PERCENT, owners_suffix, used_percent};
+use crate::device_space::{NEARLY_FULL_PERCENT, URGENTLY_FULL_PERCENT, use_suffix, used_percent};
 use crate::document::{MemberStatus, SnapshotUse, Status};
 
 /// Enough time to order a larger device.
@@ -36,8 +36,8 @@ pub(super) fn full(status: &Status, node: &MemberStatus) -> Option<Finding> {
         _ => return None,
     };
     let (name, free) = (&node.name, human_bytes(node.available_bytes));
-    let owners = owners_suffix(node);
-    let text = format!("The device of {name} is {percent} % full, with {free} left{owners}{forecast}");
+    let uses = use_suffix(node);
+    let text = format!("The device of {name} is {percent} % full, with {free} left{uses}{forecast}");
     let finding = Finding::new(FindingKind::DeviceFull, name, text)
         .extent(percent, ACKNOWLEDGED_GROWTH_PERCENT)
         .run("bramble df")

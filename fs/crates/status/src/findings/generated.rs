@@ -74,7 +74,7 @@ impl MonitoredKind {
             ..
         } = self;
         let name = self.kind.name();
-        let mut owner = "Bramble".to_owned();
+        let mut prefix = "Bramble".to_owned();
         let mut key = format!("bramble.finding.{name}");
         let mut tags = "{tag: component, value: health}".to_owned();
         let mut labels = format!("name={name:?}");
@@ -83,7 +83,7 @@ impl MonitoredKind {
         let mut discard = "";
         if let Some(noun) = self.discovered() {
             let subject = format!("{{#{}}}", noun.to_uppercase());
-            owner = format!("{noun} {subject}");
+            prefix = format!("{noun} {subject}");
             key += &format!("[{subject}]");
             tags += &format!(", {{tag: {}, value: '{subject}'}}", noun.to_lowercase());
             labels += &format!(",subject={subject:?}");
@@ -97,7 +97,7 @@ impl MonitoredKind {
         let expression = self.zabbix_expression(&format!("/Bramble by HTTP/{key}"));
         format!(
             "- uuid: '{item}'
-  name: '{owner}: Finding {name}'
+  name: '{prefix}: Finding {name}'
   type: DEPENDENT
   key: '{key}'
   tags: [{tags}]

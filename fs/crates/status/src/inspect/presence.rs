@@ -21,7 +21,7 @@ impl Inspector {
                 let report = view.nodes.iter().find(|report| report.node_id == node.id);
                 if let Some(silence) = report.and_then(|report| view.silence(report)) {
                     // A machine whose device has failed goes on as a temporary node.
-                    let name = node.owner().unwrap_or(&node.name).to_owned();
+                    let name = node.original().unwrap_or(&node.name).to_owned();
                     let shortest_ms = silent_ms.entry(name).or_insert(u64::MAX);
                     *shortest_ms =
                         u64::try_from(silence.as_millis()).map_or(*shortest_ms, |ms| ms.min(*shortest_ms));

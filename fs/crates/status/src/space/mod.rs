@@ -1,4 +1,4 @@
-//! The owners of the devices' bytes, for `bramble df`.
+//! What uses the devices' bytes, for `bramble df`.
 
 mod files;
 mod growth;

@@ -153,9 +153,9 @@ impl DockerSocket {
             );
             user.stack = stack_in(|name| container.label(name));
             user.service = container.label("com.docker.swarm.service.name").map(String::from);
-            user.network_owner = container.network_owner(&containers).map(Container::name);
+            user.network_provider = container.network_provider(&containers).map(Container::name);
             let mut mounts: Vec<_> = container.usable_mounts().cloned().collect();
-            if mounts.is_empty() && user.network_owner.is_some() {
+            if mounts.is_empty() && user.network_provider.is_some() {
                 mounts.push(DockerMount::default());
             }
 

@@ -1,6 +1,6 @@
 //! Remembers the mounts of each stack. Pure functions.
 //!
-//! **Problem.** Docker forgets a stack that is removed, and that is when its owner wants it back.
+//! **Problem.** Docker forgets a stack that is removed, and that is when the administrator wants it back.
 //!
 //! **Method.** Each node notes the stacks that its Docker shows, and keeps the notes of those that have gone.
 //!

@@ -133,7 +133,8 @@ pub struct PathUser {
     pub is_ready: bool,
     pub has_health_check: bool,
     /// The name of the container whose network it shares. It restarts after that one, and so is listed without a mount, too.
-    pub network_owner: Option<String>,
+    #[serde(rename = "network_owner")]
+    pub network_provider: Option<String>,
     /// When a service has got its present containers, if `docker service rollback` would bring earlier ones back. For a
     /// running container of Compose: when it was created.
     pub updated_s: Option<i64>,

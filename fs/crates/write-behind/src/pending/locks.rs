@@ -8,11 +8,11 @@ use super::{Pending, QueuedChange};
 
 /// A search for changes of locks reads this many of the newest queued changes.
 const SEARCHED_CHANGES_MAX: usize = 64;
-/// The changes of an owner with more locks on one file always commit.
+/// The changes of a lock owner with more locks on one file always commit.
 const COMPARED_LOCKS_MAX: usize = 16;
 
 impl Pending {
-    /// If `op` changes locks: all that its owner has on the file, unless they are many.
+    /// If `op` changes locks: all that its lock owner has on the file, unless they are many.
     pub(super) fn locks_of_owner(&self, op: &Op) -> Result<Option<Box<[Lock]>>, KvError> {
         let Some((ino, owner, ..)) = op.lock_change() else {
             return Ok(None);
@@ -38,7 +38,7 @@ impl Pending {
             .filter_map(|(position, queued)| Some((position, queued.change()?)))
     }
 
-    /// If the owner of `op` has the same locks as before one of its queued changes, removes its changes from there on.
+    /// If the lock owner of `op` has the same locks as before one of its queued changes, removes its changes from there on.
     pub(super) fn cancel_undone_locks(&mut self, op: &Op) -> Result<(), KvError> {
         let (Some((ino, owner, ..)), Some(held)) = (op.lock_change(), self.locks_of_owner(op)?) else {
             return Ok(());
@@ -46,7 +46,7 @@ impl Pending {
         let (mut positions, mut undone) = (Vec::new(), 0);
         for (position, queued) in self.lock_changes(ino) {
             match &queued.item.op {
-                // This lock was granted only because the owner had released its own for a while.
+                // This lock was granted only because the lock owner had released its own for a while.
                 Op::Lock { lock, .. } if held.iter().any(|own| own.conflicts_with(lock)) => break,
                 other if other.lock_change().is_some_and(|(_, by, ..)| by == owner) => {
                     positions.push(position)

@@ -43,7 +43,7 @@ pub(super) fn effect_of(
     reply: &Reply,
     reader: &Reader,
 ) -> Result<Option<(ProjectId, Usage)>, KvError> {
-    let (owner, inodes, bytes) = match (op, reply) {
+    let (charged, inodes, bytes) = match (op, reply) {
         (
             Op::Create {
                 parent, name, new, ..
@@ -71,7 +71,7 @@ pub(super) fn effect_of(
     };
     let project = match reply {
         Reply::Inode(inode) => inode.project,
-        _ => reader.inode(*owner)?.map_or(NO_PROJECT, |inode| inode.project),
+        _ => reader.inode(*charged)?.map_or(NO_PROJECT, |inode| inode.project),
     };
     let allocated_bytes = as_u64(bytes);
     Ok((project != NO_PROJECT).then_some((

@@ -40,9 +40,9 @@ impl TreeFacts for Tree {
     }
 }
 
-/// Reads `[OWNER ]SOURCE[:FLAG]`. Without an owner, it is a mount of the service `app` of the stack `site`.
+/// Reads `[USER ]SOURCE[:FLAG]`. Without a user, it is a mount of the service `app` of the stack `site`.
 fn user(text: &str) -> PathUser {
-    let (owner, text) = text.split_once(' ').unwrap_or(("service", text));
+    let (user_kind, text) = text.split_once(' ').unwrap_or(("service", text));
     let (source, flag) = text.split_once(':').unwrap_or((text, ""));
     let mut mount = DockerMount {
         is_writable: flag != "ro",
@@ -60,7 +60,7 @@ fn user(text: &str) -> PathUser {
         mount.driver = flag.into();
     }
 
-    let (kind, stack) = match owner {
+    let (kind, stack) = match user_kind {
         "service" => (PathUserKind::Service, Some("site")),
         "task" => (PathUserKind::RunningContainer, Some("site")),
         "stopped-task" => (PathUserKind::StoppedContainer, Some("site")),
@@ -72,12 +72,12 @@ fn user(text: &str) -> PathUser {
         name: "app".into(),
         mount,
         stack: stack.map(String::from),
-        service: owner.ends_with("task").then(|| "app".into()),
+        service: user_kind.ends_with("task").then(|| "app".into()),
         ..PathUser::default()
     }
 }
 
-/// The owner `known` stands for a mount that the node remembers.
+/// The user `known` stands for a mount that the node remembers.
 fn plan_of(mounts: &str) -> String {
     let users = mounts.split(", ").map(user);
     let (known, users): (Vec<_>, _) = users.partition(|user| user.stack.as_deref() == Some("known"));

@@ -202,7 +202,7 @@ proptest! {
             Op::Reap { inodes: vec![2, 3] },
             Op::RemoveNode { node: 1 },
             Op::OpenSession { node: 1 },
-            Op::AddTemporaryNode { owner: 1 },
+            Op::AddTemporaryNode { original: 1 },
             Op::AddNode { name: "local".into(), listen: "x".into(), token_hash: Some([1; 32]) },
             Op::Link { ino: 2, parent: ROOT_INO, name: "y".into() },
             Op::Fallocate { ino: 2, what: Fallocate::Allocate, offset: 0, len: 1 << 40 },

@@ -92,7 +92,7 @@ fn conflicts_name_the_holder() {
     assert_eq!(take(2, true, (0, 10)), Ok(Reply::Blocked(first)));
     assert_eq!(take(2, true, (20, 30)), Ok(Reply::Done));
     assert_eq!(take(2, true, (0, 9)), Ok(Reply::Done));
-    // Several owners can have shared locks. An upgrade must wait for the other owner.
+    // Several lock owners can have shared locks. An upgrade must wait for the other lock owner.
     assert_eq!(take(1, false, (10, 19)), Ok(Reply::Done));
     assert_eq!(take(2, false, (10, 19)), Ok(Reply::Done));
     assert!(matches!(take(1, true, (15, 15)), Ok(Reply::Blocked(blocker)) if blocker.owner.token == 2));
@@ -141,7 +141,7 @@ fn a_blocked_conversion_of_flock_gives_up_what_was_held() {
             Event::LockWanted { ino: file, by }
         ]
     );
-    // The other owner then gets the lock, so they do not block each other.
+    // The other lock owner then gets the lock, so they do not block each other.
     assert_eq!(lock(&bench, file, flock(&bench, 2, true)), Ok(Reply::Done));
     bench.check();
 }

@@ -1,4 +1,4 @@
-//! Temporary nodes, and what they take over from their owners.
+//! Temporary nodes, and what they take over from their original nodes.
 
 use super::support::*;
 use crate::meta::*;
@@ -6,7 +6,7 @@ use crate::meta::*;
 /// A cluster of two nodes, of which the second one has a session and uses a volume.
 struct TwoNodes {
     bench: Bench,
-    owner: NodeId,
+    original: NodeId,
     session: SessionId,
 }
 
@@ -16,20 +16,20 @@ impl TwoNodes {
         bench.mkvolume("v", ProjectLimits::default());
         let two = Self {
             bench,
-            owner: 0,
+            original: 0,
             session: SessionId::SYSTEM,
         };
-        let owner = two.add("b");
-        let session = two.open_session(owner);
+        let original = two.add("b");
+        let session = two.open_session(original);
         two.bench
             .volume(VolumeOp::Hold {
                 volume: "v".into(),
-                node: owner,
+                node: original,
                 id: "container".into(),
             })
             .unwrap();
         Self {
-            owner,
+            original,
             session,
             ..two
         }
@@ -49,7 +49,9 @@ impl TwoNodes {
     }
 
     fn add_temporary(&self) -> NodeInfo {
-        self.node(Op::AddTemporaryNode { owner: self.owner })
+        self.node(Op::AddTemporaryNode {
+            original: self.original,
+        })
     }
 
     fn node(&self, op: Op) -> NodeInfo {
@@ -79,10 +81,10 @@ impl TwoNodes {
 }
 
 #[test]
-fn a_temporary_node_continues_what_its_owner_did_and_gives_it_back() {
+fn a_temporary_node_continues_what_its_original_did_and_gives_it_back() {
     let two = TwoNodes::new();
     let temporary = two.add_temporary();
-    assert_eq!(temporary.owner(), Some("b"));
+    assert_eq!(temporary.original(), Some("b"));
     assert_eq!(temporary.listen, "10.0.0.2:1");
     assert_eq!(two.users(), (Some(temporary.id), vec![temporary.id]));
     // Its memory was lost, and it starts again.
@@ -91,23 +93,23 @@ fn a_temporary_node_continues_what_its_owner_did_and_gives_it_back() {
     assert_eq!(two.users(), (Some(second.id), vec![second.id]));
     assert_eq!(two.bench.reader().nodes().unwrap().len(), 3);
     assert_eq!(
-        two.system(Op::AddTemporaryNode { owner: second.id }),
+        two.system(Op::AddTemporaryNode { original: second.id }),
         refused(Refusal::Invalid)
     );
     assert_eq!(
-        two.system(Op::RemoveTemporaryNode { node: two.owner }),
+        two.system(Op::RemoveTemporaryNode { node: two.original }),
         refused(Refusal::Invalid)
     );
     for _ in 0..2 {
         let removed = two.system(Op::RemoveTemporaryNode { node: second.id });
         assert_eq!(removed, Ok(Reply::Done));
-        assert_eq!(two.users(), (Some(two.owner), vec![two.owner]));
+        assert_eq!(two.users(), (Some(two.original), vec![two.original]));
     }
     two.bench.check();
 }
 
 #[test]
-fn a_new_store_under_the_owners_name_gets_the_session() {
+fn a_new_store_under_the_originals_name_gets_the_session() {
     let two = TwoNodes::new();
     let temporary = two.add_temporary();
     let replacement = two.add("b");
@@ -119,17 +121,17 @@ fn a_new_store_under_the_owners_name_gets_the_session() {
 }
 
 #[test]
-fn a_session_ends_if_its_owner_has_another_one_or_is_gone() {
+fn a_session_ends_if_the_original_has_another_one_or_is_gone() {
     let two = TwoNodes::new();
     let temporary = two.add_temporary();
-    let _ = two.open_session(two.owner);
+    let _ = two.open_session(two.original);
     two.system(Op::RemoveTemporaryNode { node: temporary.id })
         .unwrap();
     assert_eq!(two.users().0, None);
 
     let two = TwoNodes::new();
     let temporary = two.add_temporary();
-    two.system(Op::RemoveNode { node: two.owner }).unwrap();
+    two.system(Op::RemoveNode { node: two.original }).unwrap();
     two.system(Op::RemoveTemporaryNode { node: temporary.id })
         .unwrap();
     assert_eq!(two.users(), (None, vec![]));

@@ -236,7 +236,7 @@ impl Twin {
                 },
                 _,
             ) => self.dirty.entry(*ino).or_default().truncate(old_size, *size),
-            // Of a blocked lock, only one effect remains: a flock has given up the lock that its owner held.
+            // Of a blocked lock, only one effect remains: a flock has given up the lock that its lock owner held.
             (
                 &Op::Lock {
                     ino,

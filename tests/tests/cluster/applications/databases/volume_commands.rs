@@ -49,8 +49,8 @@ struct Administrator<'a> {
     counts: &'a Mutex<BTreeMap<&'static str, u64>>,
 }
 
-fn volume_name(owner: &Node, index: usize) -> String {
-    format!("{}-{index}", owner.name)
+fn volume_name(node: &Node, index: usize) -> String {
+    format!("{}-{index}", node.name)
 }
 
 impl Administrator<'_> {

@@ -107,8 +107,8 @@ impl ClusterService {
             self.may_replace(node).await?;
         }
         if let Some(node) = nodes.iter().find(|node| {
-            let owner = node.owner().unwrap_or(&node.name);
-            node.listen == request.listen && owner != request.name
+            let original = node.original().unwrap_or(&node.name);
+            node.listen == request.listen && original != request.name
         }) {
             return Err(WireError::Refused(format!(
                 "the address {} belongs to node {}: choose another with --listen, or remove that node first",

@@ -112,7 +112,7 @@ impl ClosedStore {
                 warnings.push(format!(
                     "the log is damaged, so some of the newest changes and small files may be missing: {error}"
                 ));
-                let found = Salvage::open(&*disk, &layout.journal(), &owner(&store));
+                let found = Salvage::open(&*disk, &layout.journal(), &store_identity(&store));
                 salvage = found.map_err(|error| RecoveryError::Io(layout.journal(), error))?;
                 None
             }
@@ -258,14 +258,14 @@ fn open_journal(disk: &Arc<dyn Disk>, store: &Store) -> Result<Arc<Journal>, Jou
         Arc::clone(disk),
         Arc::new(SystemClock),
         layout.journal(),
-        owner(store),
+        store_identity(store),
         options,
     );
     opened.map(|(journal, _)| journal)
 }
 
 /// The identity that the store's journal must have.
-fn owner(store: &Store) -> StoreIdentity {
+fn store_identity(store: &Store) -> StoreIdentity {
     StoreIdentity {
         cluster_id: store.identity.cluster_id.clone(),
         node_id: store.identity.node_id,

@@ -55,7 +55,7 @@ fn one_node_writes_and_all_read(plane: &ControlPlane, hosts: &[Host<'_>]) {
     hosts[1].insist("bramble volume ls | grep 'pi-1 *default/once$'");
     hosts[1].run(&format!("bramble volume snapshot {volume} now; ! bramble volume rm {volume} 2>/tmp/said; grep 'by pod' /tmp/said"));
 
-    // The owner keeps the volume until its last pod has ended, also through an update of both packages.
+    // The holder keeps the volume until its last pod has ended, also through an update of both packages.
     plane.run("kubectl delete pod first");
     let restarts =
         || plane.run("kubectl get pod neighbour -o jsonpath='{.status.containerStatuses[0].containerID}'");

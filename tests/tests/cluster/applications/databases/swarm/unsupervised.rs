@@ -38,7 +38,7 @@ pub(super) fn start(host: &Host<'_>) {
     }
 }
 
-/// `old` has been fenced. Its owner stops what he finds there.
+/// `old` has been fenced. The administrator stops what he finds there.
 pub(super) fn check(old: &Host<'_>, successor: &Host<'_>) {
     let survivors = old.run("pkill --echo -INT --ns 1 --nslist pid -x postgres || true");
     assert_eq!(survivors, "", "an old server has outlived the new mount");

@@ -81,8 +81,8 @@ async fn a_member_cannot_act_for_another() {
         .await
         .expect("`bramble node keep` works on any node");
 
-    let temporary = |owner| AddTemporaryNodeRequest {
-        owner,
+    let temporary = |original| AddTemporaryNodeRequest {
+        original,
         reason: String::new(),
     };
     for node in &nodes {

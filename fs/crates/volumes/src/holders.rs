@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bramble_posix::{FsError, volume_owner};
+use bramble_posix::{FsError, volume_holder};
 use parking_lot::Mutex;
 use raftstore::meta::{Ino, NodeId, ProjectKind, Reader, Volume, VolumeError, VolumeOp};
 use tokio::sync::Notify;
@@ -32,29 +32,29 @@ fn may_write(id: &str) -> bool {
     !id.ends_with(READER_MARK)
 }
 
-/// Keeps the release of a volume's lock from passing a new hold. A hold can wait for a silent owner, so each volume has
+/// Keeps the release of a volume's lock from passing a new hold. A hold can wait for a silent holder, so each volume has
 /// its own turn.
 #[derive(Default)]
-pub(super) struct OwnerTurns {
+pub(super) struct HolderTurns {
     taken: Mutex<BTreeSet<Ino>>,
     freed: Notify,
 }
 
-struct OwnerTurn<'a>(&'a OwnerTurns, Ino);
+struct HolderTurn<'a>(&'a HolderTurns, Ino);
 
-impl OwnerTurns {
-    async fn take(&self, root: Ino) -> OwnerTurn<'_> {
+impl HolderTurns {
+    async fn take(&self, root: Ino) -> HolderTurn<'_> {
         loop {
             let freed = self.freed.notified();
             if self.taken.lock().insert(root) {
-                return OwnerTurn(self, root);
+                return HolderTurn(self, root);
             }
             freed.await;
         }
     }
 }
 
-impl Drop for OwnerTurn<'_> {
+impl Drop for HolderTurn<'_> {
     fn drop(&mut self) {
         self.0.taken.lock().remove(&self.1);
         self.0.freed.notify_waiters();
@@ -66,7 +66,7 @@ impl Volumes {
     /// without `force`. Fails if another node owns the volume.
     pub async fn hold(&self, name: &str, id: &str) -> Result<VolumeStatus, VolumesError> {
         let before = known(&self.reader().await?, name)?;
-        let turn = self.owner_turns.take(before.root).await;
+        let turn = self.holder_turns.take(before.root).await;
         // The lock comes first, so that a refusal costs no hold.
         self.lock_for_user(&before, id).await?;
         let hold = VolumeOp::Hold {
@@ -114,7 +114,7 @@ impl Volumes {
         let reader = self.reader().await?;
         let id = format!("{user}{}", if only_reads { READER_MARK } else { WRITER_MARK });
         let volume = known(&reader, name)?;
-        let turn = self.owner_turns.take(volume.root).await;
+        let turn = self.holder_turns.take(volume.root).await;
         let holds = self.parts.cluster.reader().holds(name)?;
         if holds
             .iter()
@@ -139,8 +139,8 @@ impl Volumes {
     }
 
     /// Takes no lease, so it can miss what another node has done in the last seconds.
-    pub(super) fn owner_of(&self, volume: &Volume) -> Result<Option<NodeId>, VolumesError> {
-        Ok(volume_owner(&self.parts.mounted.reader(), volume.root)?)
+    pub(super) fn holder_of(&self, volume: &Volume) -> Result<Option<NodeId>, VolumesError> {
+        Ok(volume_holder(&self.parts.mounted.reader(), volume.root)?)
     }
 
     async fn lock_for_user(&self, volume: &Volume, id: &str) -> Result<(), VolumesError> {
@@ -152,11 +152,11 @@ impl Volumes {
                 Err(FsError::WouldBlock) => {}
                 locked => return Ok(locked?),
             }
-            // Otherwise the owner has just left.
-            if let Some(owner) = self.owner_of(volume)? {
+            // Otherwise the holder has just left.
+            if let Some(holder) = self.holder_of(volume)? {
                 let (volume, node) = (
                     volume.name.clone(),
-                    node_name(&self.parts.cluster.reader(), owner)?,
+                    node_name(&self.parts.cluster.reader(), holder)?,
                 );
                 return Err(VolumesError::Owned { volume, node });
             }
@@ -172,7 +172,7 @@ impl Volumes {
         Ok(())
     }
 
-    /// A restore gives a volume another directory. The owner of the old one locks that, because a pod restarts without a new hold.
+    /// A restore gives a volume another directory. The holder of the old one locks that, because a pod restarts without a new hold.
     pub async fn move_locks_to_restored(&self) -> Result<(), VolumesError> {
         let (reader, mut owns_replaced) = (self.parts.cluster.reader(), false);
         for root in self.parts.vfs.locked_volumes() {
@@ -189,8 +189,8 @@ impl Volumes {
         } else {
             Vec::new()
         } {
-            let _turn = self.owner_turns.take(volume.root).await;
-            if self.owner_of(&volume)?.is_none()
+            let _turn = self.holder_turns.take(volume.root).await;
+            if self.holder_of(&volume)?.is_none()
                 && let Some(id) = self.own_writer(&reader, &volume)?
             {
                 match self.lock_for_user(&volume, &id).await {
@@ -206,7 +206,7 @@ impl Volumes {
         if !self.parts.vfs.locked_volumes().contains(&root) {
             return Ok(());
         }
-        let _turn = self.owner_turns.take(root).await;
+        let _turn = self.holder_turns.take(root).await;
         let reader = self.parts.cluster.reader();
         if let Some(volume) = reader.volumes()?.iter().find(|volume| volume.root == root)
             && is_exclusive(&volume.labels)
@@ -240,7 +240,7 @@ impl Volumes {
             // A hold from just before the label has no lock.
             self.check_no_other_writer(name)?;
             let (_turn, reader) = (
-                self.owner_turns.take(volume.root).await,
+                self.holder_turns.take(volume.root).await,
                 self.parts.cluster.reader(),
             );
             match self.own_writer(&reader, &volume)? {
@@ -282,8 +282,8 @@ impl Volumes {
             .iter()
             .filter(|volume| is_exclusive(&volume.labels))
         {
-            let is_owned = self.owner_of(volume)? == Some(self.parts.node);
-            directories.push((volume.options.path_for(&volume.name), is_owned));
+            let is_held = self.holder_of(volume)? == Some(self.parts.node);
+            directories.push((volume.options.path_for(&volume.name), is_held));
         }
         Ok(directories)
     }

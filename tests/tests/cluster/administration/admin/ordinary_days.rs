@@ -1,4 +1,4 @@
-//! The owner installs Bramble beside running programs, and does his chores. There is no fault. Each chore must have its
+//! The administrator installs Bramble beside running programs, and does his chores. There is no fault. Each chore must have its
 //! effect, and the [bystanders](super::bystanders) on the first machine must get only what the rules allow.
 
 use std::time::{Duration, Instant};
@@ -36,7 +36,7 @@ enum Chore {
     Reboot(usize),
 }
 
-struct Owner<'a, 'm> {
+struct Admin<'a, 'm> {
     hosts: &'a [Host<'m>],
     bystanders: Bystanders<'a, 'm>,
     /// The chores so far. Each has added a row to the database.
@@ -45,7 +45,7 @@ struct Owner<'a, 'm> {
     jobs: usize,
 }
 
-impl Owner<'_, '_> {
+impl Admin<'_, '_> {
     /// Returns the machine on which the database answers with the expected settings and rows.
     fn await_database(&self) -> usize {
         let expected = format!("{}\t{}\n", self.connections, self.chores);
@@ -235,14 +235,14 @@ fn live_through(chores: &[Chore]) {
         let answers = hosts.each_ref().map(create);
         answers.iter().any(Result::is_ok).then_some(()).ok_or(answers)
     });
-    let mut owner = Owner {
+    let mut admin = Admin {
         hosts: &hosts,
         bystanders,
         chores: 0,
         connections: 40,
         jobs: 0,
     };
-    chores.iter().for_each(|chore| owner.do_chore(*chore));
+    chores.iter().for_each(|chore| admin.do_chore(*chore));
 }
 
 #[test]

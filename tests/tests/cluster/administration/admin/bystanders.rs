@@ -73,7 +73,7 @@ impl<'a, 'm> Bystanders<'a, 'm> {
         self.host.insist(&format!("{SCRIPT} probe"));
     }
 
-    /// The owner stops the daemon, works meanwhile, and starts it again. He then starts what `status` names.
+    /// The administrator stops the daemon, works meanwhile, and starts it again. He then starts what `status` names.
     pub(super) fn remount(&mut self) {
         self.host
             .run("systemctl stop bramble; systemctl start report; systemctl stop stopped");
