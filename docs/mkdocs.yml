@@ -33,8 +33,8 @@ nav:
   - Reference:
       - Commands: docs/COMMANDS.md
       - Settings: docs/SETTINGS.md
-      - Tested programs: docs/PROGRAMS.md
-      - What programs can rely on: docs/SEMANTICS.md
+      - Tested applications: docs/APPLICATIONS.md
+      - What applications can rely on: docs/SEMANTICS.md
       - Measurements: docs/PERFORMANCE.md
       - Security: SECURITY.md
       - Changelog: CHANGELOG.md

@@ -91,7 +91,7 @@ need_fuse() {
 }
 
 # Prints the version that `bramble --version` reports, without the commit.
-program_version() {
+binary_version() {
     sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"$/\1/p' Cargo.toml | grep . || die "Cargo.toml has no version"
 }
 
@@ -101,15 +101,15 @@ changelog_releases() { sed -n 's/^## \([0-9]*\.[0-9].*\)/\1/p' CHANGELOG.md; }
 # Fails unless the first section of CHANGELOG.md has the version of Cargo.toml.
 check_changelog() {
     newest=$(awk '$1 == "##" { print $2; exit }' CHANGELOG.md)
-    [ "$newest" = "$(program_version)" ] ||
-        die "Cargo.toml has the version $(program_version), but CHANGELOG.md begins with '$newest': give both the new version"
+    [ "$newest" = "$(binary_version)" ] ||
+        die "Cargo.toml has the version $(binary_version), but CHANGELOG.md begins with '$newest': give both the new version"
 }
 
 # Prints the version of the Debian package. It grows with each commit, so that apt replaces any earlier build.
 package_version() {
     commit=$(TZ=UTC git log -1 --date=format-local:%Y%m%d.%H%M%S --format=+git%cd.%h 2>/dev/null || true)
     # dpkg sorts 1.0.0~rc1 before 1.0.0, but 1.0.0-rc1 after it.
-    echo "$(program_version | tr - '~')$commit"
+    echo "$(binary_version | tr - '~')$commit"
 }
 
 # triple ARCH: prints Rust's name for a Debian architecture.
@@ -132,7 +132,7 @@ need_rust_target() {
 }
 
 # need_cross ARCH: installs what Rust needs to compile for another architecture. Sets $gnu, and
-# $emulator, which runs the compiled programs. Do not add -L /usr/$gnu to the emulator. It would then use the
+# $emulator, which runs the compiled binaries. Do not add -L /usr/$gnu to the emulator. It would then use the
 # loader of libc6-ARCH-cross with the library of libc6:ARCH. After the first thread has exited, the next one
 # hangs in an endless loop.
 need_cross() {

@@ -70,7 +70,7 @@ jobs:
 
   build:
     runs-on: ubuntu-latest
-    # A program that is linked against this C library runs on all supported systems.
+    # A binary that is linked against this C library runs on all supported systems.
     container: rust:slim-bookworm
     timeout-minutes: 120
     steps:
@@ -83,7 +83,7 @@ jobs:
       - name: Compare the tag with Cargo.toml and CHANGELOG.md
         run: |
           . scripts/lib.sh
-          [ "$GITHUB_REF_NAME" = "v$(program_version)" ] || die "the tag of this commit must be v$(program_version)"
+          [ "$GITHUB_REF_NAME" = "v$(binary_version)" ] || die "the tag of this commit must be v$(binary_version)"
           check_changelog
       - run: scripts/package amd64 arm64
       - run: scripts/package --kubernetes amd64 arm64

@@ -1,4 +1,4 @@
-//! The commands of the `bramble` program. The crates in `fs/crates` do the work: ARCHITECTURE.md draws them.
+//! The commands of the `bramble` binary. The crates in `fs/crates` do the work: ARCHITECTURE.md draws them.
 
 // Its macros apply only to the modules below this line.
 #[macro_use]

@@ -82,7 +82,7 @@ pub struct KeepAliveRequest {
     /// The highest feature level that the caller supports. 0 until it has mounted, except below the minimum level.
     #[prost(uint32, tag = "7")]
     pub feature_level: u32,
-    /// Sessions whose locks or open files have held up a program of the caller since its last keep-alive.
+    /// Sessions whose locks or open files have held up an application of the caller since its last keep-alive.
     #[prost(uint64, repeated, tag = "8")]
     pub wanted_sessions: ::prost::alloc::vec::Vec<u64>,
     /// Absent while the daemon starts.
@@ -172,7 +172,7 @@ pub struct GuardFilesRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuardFilesResponse {
-    /// A program has locked one of the files or opened it for writing within `absent_ms`, or the callee cannot rule that
+    /// An application has locked one of the files or opened it for writing within `absent_ms`, or the callee cannot rule that
     /// out.
     #[prost(bool, tag = "1")]
     pub was_opened: bool,
@@ -215,7 +215,7 @@ pub struct UncommittedInodesRequest {}
 pub struct UncommittedInodesResponse {
     #[prost(uint64, repeated, tag = "1")]
     pub inodes: ::prost::alloc::vec::Vec<u64>,
-    /// Those of them that no program has open for writing.
+    /// Those of them that no application has open for writing.
     #[prost(uint64, repeated, tag = "2")]
     pub closed: ::prost::alloc::vec::Vec<u64>,
 }
@@ -414,12 +414,12 @@ pub struct HasChunksResponse {
 /// The parts of a status that a node collects only on request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusDetails {
-    /// The calls of programs, and the work of the device.
+    /// The calls of applications, and the work of the device.
     #[prost(bool, tag = "1")]
     pub load: bool,
-    /// The names of these programs, and of their containers.
+    /// The names of these applications, and of their containers.
     #[prost(bool, tag = "2")]
-    pub programs: bool,
+    pub applications: bool,
     /// What uses the device's bytes.
     #[prost(bool, tag = "3")]
     pub space: bool,
@@ -444,10 +444,10 @@ pub struct VitalsResponse {
 pub struct StartNewProgramRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StartNewProgramResponse {
-    /// Whether the daemon ends now, and another one starts. If not, the installed program runs already.
+    /// Whether the daemon ends now, and another one starts. If not, the installed binary runs already.
     #[prost(bool, tag = "1")]
     pub starts: bool,
-    /// The version of the program that runs now.
+    /// The version of the binary that runs now.
     #[prost(string, tag = "2")]
     pub version: ::prost::alloc::string::String,
 }
@@ -569,7 +569,7 @@ pub struct JoinRequest {
     pub csr_pem: ::prost::alloc::string::String,
     #[prost(uint32, tag = "5")]
     pub format_version: u32,
-    /// As in KeepAliveRequest. A program that supports less than the cluster uses is refused.
+    /// As in KeepAliveRequest. A binary that supports less than the cluster uses is refused.
     #[prost(uint32, tag = "6")]
     pub feature_level: u32,
     /// Bytes of chunks that the node's device can take. 0 if that is unknown.
@@ -611,7 +611,7 @@ pub struct SilentNodesRequest {
 pub struct SilentNodesResponse {
     #[prost(message, repeated, tag = "1")]
     pub nodes: ::prost::alloc::vec::Vec<SilentNode>,
-    /// The version of the leader's program.
+    /// The version of the leader's binary.
     #[prost(string, tag = "2")]
     pub version: ::prost::alloc::string::String,
     /// The feature level that the cluster uses.
@@ -1077,7 +1077,7 @@ pub struct DrainRequest {
 pub struct DrainResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitChangesRequest {
-    /// If set, the callee first pauses its programs' changes for `pause_ms`.
+    /// If set, the callee first pauses its applications' changes for `pause_ms`.
     #[prost(uint64, tag = "1")]
     pub pause_id: u64,
     /// 0 ends that pause. The call then commits nothing, and fails if the pause has not lasted.
@@ -1164,7 +1164,7 @@ pub struct NodeStats {
     /// Chunks that the node keeps until all their replicas have them.
     #[prost(uint64, tag = "9")]
     pub handoff_copies: u64,
-    /// The node's weight for the placement: the size of its device less what other programs use. 0 if unknown.
+    /// The node's weight for the placement: the size of its device less what other processes use. 0 if unknown.
     #[prost(uint64, tag = "10")]
     pub weight_bytes: u64,
     /// Bytes that the cleaner can free on the device. `available_bytes` does not include them.
@@ -1176,7 +1176,7 @@ pub struct NodeStats {
     /// Size of the packs, with their garbage.
     #[prost(uint64, optional, tag = "13")]
     pub pack_bytes: ::core::option::Option<u64>,
-    /// Whether other programs use the device.
+    /// Whether other processes use the device.
     #[prost(bool, tag = "14")]
     pub is_shared: bool,
     /// Bytes that become garbage when the expiring snapshots are gone.
@@ -2207,7 +2207,7 @@ pub mod meta_client {
                 .insert(GrpcMethod::new("bramble.v1.Meta", "UnfinishedFiles"));
             self.inner.unary(req, path, codec).await
         }
-        /// Before a snapshot: the callee commits all changes that its programs have made so far.
+        /// Before a snapshot: the callee commits all changes that its applications have made so far.
         pub async fn commit_changes(
             &mut self,
             request: impl tonic::IntoRequest<super::CommitChangesRequest>,
@@ -2254,7 +2254,7 @@ pub mod meta_client {
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Meta", "MakeRoom"));
             self.inner.unary(req, path, codec).await
         }
-        /// The leader asks the node of a suspended session which files its programs have open for writing.
+        /// The leader asks the node of a suspended session which files its applications have open for writing.
         pub async fn written_files(
             &mut self,
             request: impl tonic::IntoRequest<super::WrittenFilesRequest>,
@@ -2433,7 +2433,7 @@ pub mod meta_server {
             tonic::Response<super::UnfinishedFilesResponse>,
             tonic::Status,
         >;
-        /// Before a snapshot: the callee commits all changes that its programs have made so far.
+        /// Before a snapshot: the callee commits all changes that its applications have made so far.
         async fn commit_changes(
             &self,
             request: tonic::Request<super::CommitChangesRequest>,
@@ -2449,7 +2449,7 @@ pub mod meta_server {
             tonic::Response<super::MakeRoomResponse>,
             tonic::Status,
         >;
-        /// The leader asks the node of a suspended session which files its programs have open for writing.
+        /// The leader asks the node of a suspended session which files its applications have open for writing.
         async fn written_files(
             &self,
             request: tonic::Request<super::WrittenFilesRequest>,
@@ -4065,7 +4065,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("bramble.v1.Cluster", "VolumeContainers"));
             self.inner.unary(req, path, codec).await
         }
-        /// Makes the callee start the installed program, if that is not the one that runs. Its mount goes on.
+        /// Makes the callee start the installed binary, if that is not the one that runs. Its mount goes on.
         pub async fn start_new_program(
             &mut self,
             request: impl tonic::IntoRequest<super::StartNewProgramRequest>,
@@ -4090,7 +4090,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("bramble.v1.Cluster", "StartNewProgram"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the callee's node report: warnings, counters and wear. Programs below feature level 5 do not support this call.
+        /// Returns the callee's node report: warnings, counters and wear. Binaries below feature level 5 do not support this call.
         pub async fn vitals(
             &mut self,
             request: impl tonic::IntoRequest<super::VitalsRequest>,
@@ -4111,7 +4111,7 @@ pub mod cluster_client {
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Cluster", "Vitals"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the containers, services and local volumes on the callee's machine with their paths. Programs below feature
+        /// Lists the containers, services and local volumes on the callee's machine with their paths. Binaries below feature
         /// level 11 support neither this call nor the next.
         pub async fn path_users(
             &mut self,
@@ -4287,7 +4287,7 @@ pub mod cluster_server {
             tonic::Response<super::VolumeContainersResponse>,
             tonic::Status,
         >;
-        /// Makes the callee start the installed program, if that is not the one that runs. Its mount goes on.
+        /// Makes the callee start the installed binary, if that is not the one that runs. Its mount goes on.
         async fn start_new_program(
             &self,
             request: tonic::Request<super::StartNewProgramRequest>,
@@ -4295,12 +4295,12 @@ pub mod cluster_server {
             tonic::Response<super::StartNewProgramResponse>,
             tonic::Status,
         >;
-        /// Returns the callee's node report: warnings, counters and wear. Programs below feature level 5 do not support this call.
+        /// Returns the callee's node report: warnings, counters and wear. Binaries below feature level 5 do not support this call.
         async fn vitals(
             &self,
             request: tonic::Request<super::VitalsRequest>,
         ) -> std::result::Result<tonic::Response<super::VitalsResponse>, tonic::Status>;
-        /// Lists the containers, services and local volumes on the callee's machine with their paths. Programs below feature
+        /// Lists the containers, services and local volumes on the callee's machine with their paths. Binaries below feature
         /// level 11 support neither this call nor the next.
         async fn path_users(
             &self,
@@ -5615,7 +5615,7 @@ pub mod admin_client {
             req.extensions_mut().insert(GrpcMethod::new("bramble.v1.Admin", "Drain"));
             self.inner.unary(req, path, codec).await
         }
-        /// Commits all changes that programs on this node have made so far.
+        /// Commits all changes that applications on this node have made so far.
         pub async fn commit_changes(
             &mut self,
             request: impl tonic::IntoRequest<super::CommitChangesRequest>,
@@ -5798,7 +5798,7 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::DrainRequest>,
         ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status>;
-        /// Commits all changes that programs on this node have made so far.
+        /// Commits all changes that applications on this node have made so far.
         async fn commit_changes(
             &self,
             request: tonic::Request<super::CommitChangesRequest>,

@@ -20,7 +20,7 @@ const DECODED_BYTES_PARTS: u64 = 4;
 /// Reads share these, so that no read creates a decoder, and no thread keeps one.
 static IDLE_DECODERS: Mutex<[Option<DCtx<'static>>; 4]> = Mutex::new([const { None }; 4]);
 
-/// A size as programs see it. Quotas, memory and the network count these bytes.
+/// A size as applications see it. Quotas, memory and the network count these bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DecodedSize(pub u64);
 

@@ -1,7 +1,7 @@
 //! Checks the invariants of a whole structure after its changes, in the simulation and in unit tests.
 //!
 //! A check walks through the whole structure, which no daemon can afford, not even with debug assertions. So the checks are
-//! off until a program calls [`turn_on`].
+//! off until a binary calls [`turn_on`].
 
 use std::fmt::Debug;
 use std::ops::{Deref, DerefMut};

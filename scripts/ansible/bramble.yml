@@ -21,7 +21,7 @@
 #   bramble_yes_erase  true if the disk may be erased although it has data
 #   bramble_options    other options for `bramble bootstrap`: a list, or words without quotes
 #   bramble_store      store [/var/lib/bramble/store]. The package's systemd unit works only with the default
-#   bramble_program    program [bramble]
+#   bramble_program    binary [bramble]
 #
 # The machines need python3. This machine needs only ansible-core. All machines of the group must be
 # reachable. Otherwise the playbook does nothing, because an unreachable machine may belong to a cluster that

@@ -48,7 +48,7 @@ services:
     volumes: ["data:/data"]
     networks: [agents]
     ports: ["9443:9443"]
-    # No health check, because the image has no program for it. If the server fails, it exits, and Swarm
+    # No health check, because the image has no binary for it. If the server fails, it exits, and Swarm
     # restarts it.
     stop_grace_period: 30s
     deploy:

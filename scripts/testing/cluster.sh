@@ -28,13 +28,13 @@ build_cluster() {
     # apt mostly waits for the network and the disk, so it runs beside the compiler.
     if can_mount; then "$2"; fi &
     # Selects the whole workspace, because cargo compiles dependencies again for each different set of features.
-    build_tests "$logs/cluster-program" build --profile "$1" --workspace --bin bramble --bin bramble-simulate --test cluster
+    build_tests "$logs/cluster-binary" build --profile "$1" --workspace --bin bramble --bin bramble-simulate --test cluster
     wait $!
-    use_cluster_program "$(cut -d '|' -f 2 "$logs/cluster-program")"
+    use_cluster_binary "$(cut -d '|' -f 2 "$logs/cluster-binary")"
 }
 
-use_cluster_program() {
-    cluster_program=$1
+use_cluster_binary() {
+    cluster_binary=$1
     export BRAMBLE_TEST_TOOLS="$CARGO_TARGET_DIR/tools/bin"
 }
 
@@ -50,10 +50,10 @@ check_readme() {
     fi
 }
 
-# Writes "NAME TIER GROUP PROGRAM..." into $logs/tiers for each cluster test.
+# Writes "NAME TIER GROUP BINARY..." into $logs/tiers for each cluster test.
 list_cluster() {
-    "$cluster_program" --list >"$logs/names"
-    "$cluster_program" --list --ignored >"$logs/ignored"
+    "$cluster_binary" --list >"$logs/names"
+    "$cluster_binary" --list --ignored >"$logs/ignored"
     awk -f scripts/testing/tiers.awk tests/tiers.txt "$logs/ignored" "$logs/names" >"$logs/tiers"
 }
 
@@ -64,15 +64,15 @@ select_cluster() {
         die "no cluster test in '$1' matches '${2:-}': $logs/tiers lists all tests with their tiers"
     mounts=
     can_mount || mounts=$MOUNT_NEEDS
-    while read -r name _ group programs; do
+    while read -r name _ group binaries; do
         lacking=$mounts
-        for program in $programs; do command -v "$program" >/dev/null || lacking=${lacking:-$program}; done
+        for binary in $binaries; do command -v "$binary" >/dev/null || lacking=${lacking:-$binary}; done
         if [ -n "$lacking" ]; then leave_out "$name" "$lacking"; else echo "$group $name"; fi
     done <"$logs/wanted" >"$logs/selected"
 }
 
 # start_groups GROUP...: starts a process for the selected tests of each group. In a common process, the groups would
-# block each other: each program that a test starts first closes all inherited files, and that hangs if one of them
+# block each other: each process that a test starts first closes all inherited files, and that hangs if one of them
 # is on a hanging mount.
 start_groups() {
     for group in "$@"; do
@@ -80,7 +80,7 @@ start_groups() {
         [ -n "$names" ] || continue
         say "starting the cluster tests of the group $group; see $logs/$group.out"
         # shellcheck disable=SC2086 # a list of words
-        start_tests "$group" tests "$cluster_program" --test-threads=1 --include-ignored --exact $names ${show_output:-}
+        start_tests "$group" tests "$cluster_binary" --test-threads=1 --include-ignored --exact $names ${show_output:-}
     done
 }
 
@@ -113,5 +113,5 @@ run_cluster() {
 judge_cluster() {
     [ -e "$logs/failures" ] || return 0
     say "the logs of the failed tests are in $logs"
-    (cd tests && ../scripts/repeat-late-tests "$logs/failures" "$cluster_program" --test-threads=1 --include-ignored)
+    (cd tests && ../scripts/repeat-late-tests "$logs/failures" "$cluster_binary" --test-threads=1 --include-ignored)
 }

@@ -1,5 +1,5 @@
-# A test program that has crashed names no failed test, so a record would take the crash for an interruption. This prints
-# the missing lines, in the program's own form.
+# A test binary that has crashed names no failed test, so a record would take the crash for an interruption. This prints
+# the missing lines, in the binary's own form.
 #
 #   awk -f crashed.awk OUTPUT ARGUMENTS    ARGUMENTS has one on each line. The names of the tests follow `--exact`.
 #

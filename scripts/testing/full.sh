@@ -4,7 +4,7 @@
 # .github/workflows/nightly.yml has a job for each part.
 FULL_PARTS="style unit fuzz simulation cluster memory alerts measurements aged monitoring sites outages kubernetes traefik backups spare-card upgrade arm64 guests install"
 PACKAGED_BUILD="--locked --quiet --workspace --profile packaged --bin bramble"
-# The long versions of these tests need the packaged program, because the code of the profile `dev` takes more memory.
+# The long versions of these tests need the packaged binary, because the code of the profile `dev` takes more memory.
 MEMORY_TESTS=' capacity::(growth::|limits::a_node_with_many_files)'
 
 # Sets $record to the directory that remembers what has passed. Another commit, uncommitted changes and other settings
@@ -219,15 +219,15 @@ unpack_release() {
 # Sets $previous to the sources of the newest release in CHANGELOG.md that has another version. A heading names the commit,
 # or the release has a tag.
 find_previous_release() {
-    release=$(changelog_releases | awk -v current="$(program_version)" \
+    release=$(changelog_releases | awk -v current="$(binary_version)" \
         '$1 != current { print ($2 ~ /^\([0-9a-f]+\)$/ ? $2 : "v" $1) }' | head -n 1 | tr -d '()')
     commit=$(git rev-parse --quiet --verify "$release^{commit}") ||
-        die "git lacks the release '$release': run 'git fetch --unshallow --tags', or set BRAMBLE_PREVIOUS to its program"
+        die "git lacks the release '$release': run 'git fetch --unshallow --tags', or set BRAMBLE_PREVIOUS to its binary"
     previous=$CARGO_TARGET_DIR/previous/$commit
     [ -d "$previous" ] || unpack_release "$commit" "$previous"
 }
 
-# Exports the program of the previous release.
+# Exports the binary of the previous release.
 build_previous_release() {
     find_previous_release
     say "building the release $release"

@@ -20,7 +20,7 @@ install_guests() {
         make_guest arm64-16k trixie arm64 sqlite3
         build_arm64_fsx
         [ -n "${BRAMBLE_TEST_ARM64_PACKAGE:-}" ] || env -u BRAMBLE scripts/package --out "$guests" arm64
-        BRAMBLE_TEST_ARM64_PACKAGE=$(realpath "${BRAMBLE_TEST_ARM64_PACKAGE:-$guests/bramble_$(program_version)_arm64.deb}")
+        BRAMBLE_TEST_ARM64_PACKAGE=$(realpath "${BRAMBLE_TEST_ARM64_PACKAGE:-$guests/bramble_$(binary_version)_arm64.deb}")
         export BRAMBLE_TEST_ARM64_PACKAGE
     fi
 }

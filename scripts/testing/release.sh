@@ -1,4 +1,4 @@
-# The gate of a release: one packaged program, and the small size of each test. Part of scripts/test.
+# The gate of a release: one packaged binary, and the small size of each test. Part of scripts/test.
 #
 # Each step is a process of its own, so that a failed one does not end the others. The results are recorded under the sources
 # of the product. So the same command continues after an interruption, or after the repair of a test.
@@ -80,7 +80,7 @@ begin_record() {
     failures_in "$last_record/history" | awk '$1 ~ /::/ && $2 != "passed" && $3 > 0 { print $1, "FAILED" }' >"$record/history"
 }
 
-# The program names its commit, so cargo would link it again after each repair of a test. All results belong to the first one.
+# The binary names its commit, so cargo would link it again after each repair of a test. All results belong to the first one.
 build_for_gate() {
     if [ -z "${BRAMBLE:-}" ] && [ ! -e "$record/bramble" ]; then
         # The linker keeps only one core busy, so the other builds run beside it.
@@ -90,7 +90,7 @@ build_for_gate() {
     fi
     build_cluster dev install_cluster_tools
     # The steps must not ask cargo for it, because the work ahead holds cargo's lock.
-    echo "$cluster_program" >"$record/cluster-program"
+    echo "$cluster_binary" >"$record/cluster-binary"
     [ -n "$running" ] || return 0
 
     wait "${running#*:}"
@@ -178,14 +178,14 @@ report_gate() {
     failures_in "$record/history" | awk '{ printf "  %s: %s, after %d failures and %d missed times\n", $1, $2, $3, $4 }'
 }
 
-# note_outputs [STEP]: moves the results of the test programs that have ended, or were interrupted, into the history.
+# note_outputs [STEP]: moves the results of the test binaries that have ended, or were interrupted, into the history.
 note_outputs() {
     has_same_sources || rm -f "$record"/*.out
     need_same_sources
 
     for noted in "$record/${1:-}"*.out; do
         [ -e "$noted" ] || continue
-        # An interrupted program has not said why its tests have failed, so none of them counts as late.
+        # An interrupted binary has not said why its tests have failed, so none of them counts as late.
         scripts/repeat-late-tests "$noted" --verdicts >"$record/verdicts" 2>/dev/null || true
         # Two crates can have a unit test of one name.
         owner=$(basename "$noted" .out | sed -n 's/^.*\.unit-\(.*\)/\1::/p')
@@ -240,23 +240,23 @@ run_due_cluster_tests() {
 }
 
 run_due_units() {
-    while IFS='|' read -r directory program; do
-        name=${program##*/}
+    while IFS='|' read -r directory binary; do
+        name=${binary##*/}
         name=${name%-*}
         names=$(sed -n "s/^$name:://p" "$logs/due")
         [ -n "$names" ] || continue
         # shellcheck disable=SC2086 # a list of words
-        start_units "$name" "$directory" "$program" --exact $names
+        start_units "$name" "$directory" "$binary" --exact $names
         finish_tests || true
-    done <"$logs/unit-programs"
+    done <"$logs/unit-binaries"
 }
 
 list_units() {
-    while IFS='|' read -r _ program; do
-        name=${program##*/}
-        "$program" --list --ignored >"$logs/unit-ignored"
-        "$program" --list | grep -v -x -F -f "$logs/unit-ignored" | sed -n "s/^\(.*\): test\$/${name%-*}::\1/p"
-    done <"$logs/unit-programs"
+    while IFS='|' read -r _ binary; do
+        name=${binary##*/}
+        "$binary" --list --ignored >"$logs/unit-ignored"
+        "$binary" --list | grep -v -x -F -f "$logs/unit-ignored" | sed -n "s/^\(.*\): test\$/${name%-*}::\1/p"
+    done <"$logs/unit-binaries"
 }
 
 # gate_check NAME [PREPARATION]: for a step that passes or fails as a whole. It is the function check_$part.
@@ -320,7 +320,7 @@ gate_step() {
     previous_profile=packaged
     if [ -n "${BRAMBLE_TEST_RECORD:-}" ]; then
         record=$BRAMBLE_TEST_RECORD
-        use_cluster_program "$(cat "$record/cluster-program")"
+        use_cluster_binary "$(cat "$record/cluster-binary")"
     else
         open_gate "$part"
     fi

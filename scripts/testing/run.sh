@@ -1,4 +1,4 @@
-# Builds and runs test programs, and reports on a run. Part of scripts/test.
+# Builds and runs test binaries, and reports on a run. Part of scripts/test.
 # shellcheck shell=sh
 
 # begin_run TITLE: sets $logs to an empty directory, and arranges the report at the end of the script.
@@ -13,7 +13,7 @@ begin_run() {
     trap 'exit 1' INT TERM HUP
 }
 
-# Reads the output of test programs, and prints "SECONDS NAME RESULT" for each test.
+# Reads the output of test binaries, and prints "SECONDS NAME RESULT" for each test.
 test_results() {
     # The output of a child process can stand between a test's name and its duration.
     awk '/^test [^ ]* / { name = $2 }
@@ -22,7 +22,7 @@ test_results() {
 
 end_run() {
     status=$?
-    # Background programs ignore Ctrl-C. The janitors of the cluster tests clean up after them.
+    # Background processes ignore Ctrl-C. The janitors of the cluster tests clean up after them.
     for job in $running; do kill -TERM "${job#*:}" 2>/dev/null || true; done
     wait
     slowest=$(cat "$logs"/*.out | test_results | LC_ALL=C sort -rn | sed 10q)
@@ -54,8 +54,8 @@ want_packages() {
 new_seed() { od -An -N3 -tu4 /dev/urandom | tr -d ' '; }
 use_seed() { export BRAMBLE_TEST_SEED="$1" PROPTEST_RNG_SEED="$1"; }
 
-# build_tests LIST CARGO_ARGUMENT...: writes "DIRECTORY|PROGRAM" into LIST for each test program that cargo builds.
-# The script runs these programs without cargo, so that no test waits for a build.
+# build_tests LIST CARGO_ARGUMENT...: writes "DIRECTORY|BINARY" into LIST for each test binary that cargo builds.
+# The script runs these binaries without cargo, so that no test waits for a build.
 build_tests() {
     list=$1
     shift
@@ -66,7 +66,7 @@ build_tests() {
     rm "$list.json"
 }
 
-# start_tests NAME DIRECTORY COMMAND...: starts a test program in the background. Its output goes to $logs/NAME.out.
+# start_tests NAME DIRECTORY COMMAND...: starts a test binary in the background. Its output goes to $logs/NAME.out.
 start_tests() {
     : >"$logs/$1.out"
     printf '%s\n' "$@" >"$logs/$1.arguments"
@@ -81,7 +81,7 @@ start_tests() {
     running="$1:$! $running"
 }
 
-# Shows the output of the program that was started last, until it ends. Sets $output, and returns the program's status.
+# Shows the output of the binary that was started last, until it ends. Sets $output, and returns the binary's status.
 finish_tests() {
     job=${running%% *}
     output=$logs/${job%:*}.out job_status=0

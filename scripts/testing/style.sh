@@ -49,7 +49,7 @@ check_scripts() {
         tr '\n' '\0' | xargs -0 shellcheck --external-sources --check-sourced --shell sh
 }
 
-# Lets systemd check the units. It fails if a unit's program is missing, so /bin/true replaces Bramble and
+# Lets systemd check the units. It fails if a unit's binary is missing, so /bin/true replaces Bramble and
 # Docker, which are not installed here.
 check_units() {
     units=$(mktemp -d)

@@ -1,4 +1,4 @@
-# Prints "NAME TIER GROUP PROGRAM..." for each cluster test. Fails if a test would run nowhere, or an entry is stale.
+# Prints "NAME TIER GROUP BINARY..." for each cluster test. Fails if a test would run nowhere, or an entry is stale.
 #
 #   awk -f tiers.awk TIERS IGNORED TESTS    TIERS is tests/tiers.txt. The others are outputs of `--list`.
 

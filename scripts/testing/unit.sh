@@ -2,7 +2,7 @@
 # shellcheck shell=sh
 
 # The quick tier tests the crates that keep the data. It leaves these to `rest`.
-LATER_CRATES="bramble bramble-backup bramble-bench bramble-daemon bramble-docker bramble-programs bramble-status bramble-swarm"
+LATER_CRATES="bramble bramble-backup bramble-bench bramble-daemon bramble-docker bramble-processes bramble-status bramble-swarm"
 
 # For all tests of one crate.
 UNIT_TIME_MAX=15m
@@ -12,7 +12,7 @@ FULL_UNIT_TIME_MAX=5h
 has_module() { [ -e "$1/src/$2.rs" ] || [ -d "$1/src/$2" ]; }
 
 # find_crate FILTER: sets $crate to the package that the filter's first segment names, or to nothing. Sets
-# $unit_filter to the filter for the names inside the test programs.
+# $unit_filter to the filter for the names inside the test binaries.
 find_crate() {
     crate='' unit_filter=$1 segment=${1%%::*}
     [ -n "$segment" ] || return 0
@@ -40,9 +40,9 @@ build_units() {
     if [ -n "$crate" ]; then
         # The simulation has no library. Selecting it gives the dependencies the features that they have in the
         # whole workspace, so cargo does not compile them again.
-        build_tests "$logs/unit-programs" test --no-run --lib -p "$crate" -p bramble-simulation
+        build_tests "$logs/unit-binaries" test --no-run --lib -p "$crate" -p bramble-simulation
     else
-        build_tests "$logs/unit-programs" test --no-run --workspace --lib --test generated --test limits --test record --test tables --test tiers
+        build_tests "$logs/unit-binaries" test --no-run --workspace --lib --test generated --test limits --test record --test tables --test tiers
     fi
 }
 
@@ -59,7 +59,7 @@ build_tier_units() {
         set -- -p bramble-simulation
     fi
     for later in $LATER_CRATES; do set -- "$@" "$option" "$later"; done
-    build_tests "$logs/unit-programs" test --no-run --lib "$@"
+    build_tests "$logs/unit-binaries" test --no-run --lib "$@"
 }
 
 run_examples() {
@@ -67,8 +67,8 @@ run_examples() {
     cargo test --locked --workspace --doc --quiet >"$logs/examples.out" || { cat "$logs/examples.out"; die "an example has failed"; }
 }
 
-# start_units NAME DIRECTORY PROGRAM ARGUMENT...: a unit test has no time limit of its own, so one that hangs would hold up the
-# whole run. The program's output names that test.
+# start_units NAME DIRECTORY BINARY ARGUMENT...: a unit test has no time limit of its own, so one that hangs would hold up the
+# whole run. The binary's output names that test.
 start_units() {
     unit_name=$1 unit_directory=$2 unit_time_max=$UNIT_TIME_MAX
     shift 2
@@ -79,15 +79,15 @@ start_units() {
 # run_units [OPTION]
 run_units() {
     failed_units=
-    while IFS='|' read -r directory program; do
-        name=${program##*/}
+    while IFS='|' read -r directory binary; do
+        name=${binary##*/}
         name=${name%-*}
-        "$program" --list "$unit_filter" >"$logs/unit-names"
+        "$binary" --list "$unit_filter" >"$logs/unit-names"
         grep -q ': test$' "$logs/unit-names" || continue
         say "unit tests of $name"
-        start_units "$name" "$directory" "$program" "$unit_filter" "$@"
+        start_units "$name" "$directory" "$binary" "$unit_filter" "$@"
         finish_tests || failed_units="$failed_units $name"
-    done <"$logs/unit-programs"
+    done <"$logs/unit-binaries"
     [ -z "$failed_units" ] || die "unit tests have failed in$failed_units: see $logs"
     grep -q -s '^test result: ok. [1-9]' "$logs"/unit-*.out || die "no unit test${crate:+ of $crate} matches '$unit_filter'"
 }

@@ -48,7 +48,7 @@ impl From<tonic::Status> for DaemonError {
     }
 }
 
-/// The fields of `bramble volume ls --json` that this program needs.
+/// The fields of `bramble volume ls --json` that this binary needs.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct ListedVolume {
     pub name: String,

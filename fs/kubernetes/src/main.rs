@@ -1,6 +1,6 @@
 //! Serves Bramble's volumes to Kubernetes. docs/design/kubernetes.md gives the reasons.
 //!
-//! Each node runs this program as a service, and as a client of its [`daemon`]. The service mounts volumes for the kubelet
+//! Each node runs this binary as a service, and as a client of its [`daemon`]. The service mounts volumes for the kubelet
 //! ([`node`]). If it has an account in Kubernetes, it also serves the [`claims`], and moves the pods of a silent node
 //! ([`failover`]). [`setup`] installs and removes it. Another unit stops the pods in a [`shutdown`].
 

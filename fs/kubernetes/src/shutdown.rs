@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::mount_table;
 use crate::tree::MOUNT_TYPE;
 
-/// systemd's default for a program that it stops.
+/// systemd's default for an application that it stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Each kubelet keeps its pods below a control group whose name ends so, or with this and `.slice`.
@@ -29,7 +29,7 @@ pub enum ShutdownError {
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StopTarget {
-    /// systemd may be stopping it already. A second signal makes many programs end without saving.
+    /// systemd may be stopping it already. A second signal makes many applications end without saving.
     Scope(String),
     Process(i32),
 }
@@ -70,7 +70,7 @@ impl StopTarget {
 
 pub async fn stop_pods() -> Result<(), ShutdownError> {
     let (processes, deadline) = (Path::new("/proc"), Instant::now() + STOP_TIMEOUT);
-    // Only once, because a program may start helpers to save its data.
+    // Only once, because an application may start helpers to save its data.
     for target in StopTarget::all(processes)? {
         if let Err(error) = target.ask_to_stop() {
             eprintln!("cannot stop {target:?}: {error:#}");

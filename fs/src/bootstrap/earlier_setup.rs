@@ -12,7 +12,7 @@ use crate::vip;
 /// The drop-ins of Docker's service.
 pub(super) const DOCKER_DROP_INS: &str = "/etc/systemd/system/docker.service.d";
 
-/// Fails if another filesystem is mounted at `mount`, if Docker needs GlusterFS, or if another program has written
+/// Fails if another filesystem is mounted at `mount`, if Docker needs GlusterFS, or if another tool has written
 /// the file `keepalived`.
 pub(super) fn check(mount: &Path, docker: &Path, keepalived: Option<&Path>) -> CommandResult {
     if let Some(kind) = mount_point::mounted(mount)?

@@ -11,8 +11,8 @@ use rustix::io::Errno;
 use crate::command::terminal;
 
 pub(super) trait Machine {
-    /// Runs a program and returns its output. The error contains what it wrote to standard error.
-    fn run(&self, program: &str, args: &[&str]) -> Result<String>;
+    /// Runs a binary and returns its output. The error contains what it wrote to standard error.
+    fn run(&self, binary: &str, args: &[&str]) -> Result<String>;
     /// Whether the beginning of a device contains only zeros.
     fn is_blank(&self, device: &Path) -> Result<bool>;
     /// Whether the kernel still uses a device, for example for a mount that this process does not see.
@@ -30,15 +30,15 @@ pub(super) struct ThisMachine;
 const START_BYTES: usize = 4 << 20;
 
 impl Machine for ThisMachine {
-    fn run(&self, program: &str, args: &[&str]) -> Result<String> {
-        let output = Command::new(program).args(args).stdin(Stdio::null()).output();
-        let output = output.map_err(|error| anyhow!("cannot run {program}: {error}"))?;
+    fn run(&self, binary: &str, args: &[&str]) -> Result<String> {
+        let output = Command::new(binary).args(args).stdin(Stdio::null()).output();
+        let output = output.map_err(|error| anyhow!("cannot run {binary}: {error}"))?;
         let output_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         if output.status.success() {
             Ok(output_text(&output.stdout))
         } else {
             let why = output_text(&output.stderr);
-            Err(anyhow!("{program} {}: {why} ({})", args.join(" "), output.status))
+            Err(anyhow!("{binary} {}: {why} ({})", args.join(" "), output.status))
         }
     }
 

@@ -31,7 +31,7 @@ pub(super) enum StartMode {
     Systemd,
     /// Start the daemon in the background, once. It does not start at the next boot.
     Background,
-    /// Start nothing, and wait until you or another program has started `bramble run`.
+    /// Start nothing, and wait until you or another tool has started `bramble run`.
     Other,
 }
 
@@ -91,7 +91,7 @@ fn in_the_background(
     plugin: &PluginSocket,
     say: &dyn Fn(&str),
 ) -> CommandResult {
-    let program = std::env::current_exe()?;
+    let binary = std::env::current_exe()?;
     let log = store.with_file_name("bramble.log");
     let plugin = match plugin {
         PluginSocket::Auto => "auto".to_owned(),
@@ -99,9 +99,9 @@ fn in_the_background(
         PluginSocket::At(path) => path.display().to_string(),
     };
     let script = r#"exec "$1" run --store "$2" --docker-plugin "$3" >>"$4" 2>&1 </dev/null"#;
-    let [program, store, at] = [&program, store, &log].map(|path: &Path| path.display().to_string());
+    let [binary, store, at] = [&binary, store, &log].map(|path: &Path| path.display().to_string());
     let args = [
-        "--fork", "/bin/sh", "-c", script, "bramble", &program, &store, &plugin, &at,
+        "--fork", "/bin/sh", "-c", script, "bramble", &binary, &store, &plugin, &at,
     ];
     machine.run("setsid", &args)?;
     say(&format!("the daemon is started; its log is {at}"));

@@ -57,10 +57,10 @@ impl Fake {
 }
 
 impl Machine for Fake {
-    fn run(&self, program: &str, args: &[&str]) -> Result<String> {
-        let line = format!("{program} {}", args.join(" "));
+    fn run(&self, binary: &str, args: &[&str]) -> Result<String> {
+        let line = format!("{binary} {}", args.join(" "));
         self.ran.borrow_mut().push(line.clone());
-        match program {
+        match binary {
             "lsblk" => {
                 let at = self
                     .mounted_at

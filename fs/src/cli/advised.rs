@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::args::Cli;
 
-/// The commands of other programs. The cluster tests run those that change something.
+/// The commands of other tools. The cluster tests run those that change something.
 const OTHER_TOOLS_COMMANDS: [&str; 17] = [
     "docker node demote ",
     "docker node promote ",

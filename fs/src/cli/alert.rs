@@ -125,7 +125,7 @@ impl AccountArgs {
             (AlertTarget::Webhook(address), Some((user, password))) => {
                 Ok(address.with_login(&user, &password).map(AlertTarget::Webhook)?)
             }
-            (AlertTarget::Program(_), Some(_)) => Err(anyhow!("a program takes no --user")),
+            (AlertTarget::Executable(_), Some(_)) => Err(anyhow!("a program takes no --user")),
         }
     }
 }

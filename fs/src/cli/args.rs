@@ -120,7 +120,7 @@ pub(super) enum Command {
         /// Also show details of the cluster and of this node.
         #[arg(long, short, conflicts_with = "json")]
         verbose: bool,
-        /// Print all details as JSON, for programs.
+        /// Print all details as JSON, for scripts.
         #[arg(long)]
         json: bool,
     },
@@ -134,7 +134,7 @@ pub(super) enum Command {
         /// Count all files of the directories outside of volumes. That can take minutes.
         #[arg(long)]
         all: bool,
-        /// Print all figures and all volumes as JSON, for programs.
+        /// Print all figures and all volumes as JSON, for scripts.
         #[arg(long)]
         json: bool,
     },
@@ -204,15 +204,15 @@ pub(super) enum Command {
         #[arg(long, hide = true, requires = "shutdown", conflicts_with_all = ["undo", "docker_stopped"])]
         only_docker: bool,
     },
-    /// Start the newly installed program on all nodes, one after the other.
+    /// Start the newly installed binary on all nodes, one after the other.
     ///
-    /// First install the new package on each machine. Programs that use the files only notice a short pause. The command
+    /// First install the new package on each machine. Applications that use the files only notice a short pause. The command
     /// needs a cluster without problems, and stops at the first node that does not come back well.
     Upgrade {
         #[command(flatten)]
         store: StoreArg,
     },
-    /// Get a message on a phone, by mail or in a program when the cluster needs attention.
+    /// Get a message on a phone, by mail or in an executable when the cluster needs attention.
     Alert {
         #[command(subcommand)]
         command: AlertArgs,
@@ -272,7 +272,7 @@ pub(super) enum Command {
     /// Send notifications to the kernel. The daemon starts this command.
     #[command(hide = true)]
     NotifyKernel,
-    /// End programs and replace dead mounts. The daemon starts this command, through systemd if it can.
+    /// End applications and replace dead mounts. The daemon starts this command, through systemd if it can.
     #[command(hide = true)]
     RepairMounts,
     /// Replay the calls of other nodes for inotify. The daemon starts this command.

@@ -221,7 +221,7 @@ async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> Comm
     }
 }
 
-/// While the socket is open, the kernel picks its port for no other program, also while the node restarts.
+/// While the socket is open, the kernel picks its port for no other process, also while the node restarts.
 fn reserve_port() -> std::io::Result<(SocketAddr, TcpSocket)> {
     let socket = TcpSocket::new_v4()?;
     // With this option, a node can listen on the port while this socket stays bound to it.
@@ -237,8 +237,8 @@ fn spawn(directory: &DemoDirectory, n: usize) -> Result<Child> {
         .append(true)
         .open(directory.log(n))
         .cannot("open", directory.log(n))?;
-    let program = std::env::current_exe()?;
-    Ok(Command::new(program)
+    let binary = std::env::current_exe()?;
+    Ok(Command::new(binary)
         .args(["run", "--die-with-parent", "--docker-plugin", "off", "--store"])
         .arg(directory.store(n))
         .env(bramble_base::device::volatile::DISPOSABLE_VARIABLE, "yes")

@@ -1,4 +1,4 @@
-//! Tests that the program accepts every command in documents, units and messages.
+//! Tests that the binary accepts every command in documents, units and messages.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,7 @@ use clap::error::ErrorKind;
 
 use super::args::Cli;
 
-const PROGRAM: &str = "bramble";
+const BINARY: &str = "bramble";
 /// Replaces placeholders: it is both a valid name and a valid address.
 const ANY_VALUE: &str = "pi-1:7400";
 /// What may precede a command on a separate line.
@@ -38,12 +38,12 @@ fn unwrapped(text: &str) -> String {
 
 /// Commands between backticks, which may leave out arguments.
 fn mentioned(text: &str) -> Vec<String> {
-    let begin = format!("`{PROGRAM} ");
+    let begin = format!("`{BINARY} ");
     let text = unwrapped(text);
     let after = text.split(begin.as_str()).skip(1);
     let arguments = after.filter_map(|rest| rest.split('`').next());
     arguments
-        .map(|arguments| format!("{PROGRAM} {arguments}"))
+        .map(|arguments| format!("{BINARY} {arguments}"))
         .collect()
 }
 
@@ -55,7 +55,7 @@ fn written_out(text: &str) -> Vec<String> {
             line = line.strip_prefix(prefix).unwrap_or(line);
         }
         let line = line.split(" #").next().unwrap_or_default();
-        line.starts_with(&format!("{PROGRAM} ")).then(|| line.to_owned())
+        line.starts_with(&format!("{BINARY} ")).then(|| line.to_owned())
     };
     // Prose is not indented.
     let is_code = |line: &&str| line.starts_with("    ") || line.starts_with("Exec");
@@ -139,7 +139,7 @@ fn documented_commands_are_accepted() {
 fn unknown_commands_and_incomplete_lines_are_refused() {
     let refuses = |command: &str, complete| {
         let file = String::new();
-        let command = format!("{PROGRAM} {command}");
+        let command = format!("{BINARY} {command}");
         refused(&Documented {
             command,
             file,

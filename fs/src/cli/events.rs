@@ -16,7 +16,7 @@ pub(super) struct EventsArgs {
     /// Show all events. Without this, the command shows the newest five of each kind.
     #[arg(long, short)]
     all: bool,
-    /// Print all events as JSON, for programs.
+    /// Print all events as JSON, for scripts.
     #[arg(long)]
     json: bool,
 }

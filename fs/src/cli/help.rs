@@ -15,22 +15,22 @@ pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ),
 ];
 
-pub(super) fn grouped(program: Command) -> Command {
+pub(super) fn grouped(binary: Command) -> Command {
     let (header, literal) = (
-        program.get_styles().get_header(),
-        program.get_styles().get_literal(),
+        binary.get_styles().get_header(),
+        binary.get_styles().get_literal(),
     );
     let mut template = String::from("{about}\n\n{usage-heading} {usage}\n");
     for (title, names) in GROUPS {
         template += &format!("\n{header}{title}:{header:#}\n");
-        for command in names.iter().filter_map(|name| program.find_subcommand(name)) {
+        for command in names.iter().filter_map(|name| binary.find_subcommand(name)) {
             let (name, about) = (command.get_name(), command.get_about().unwrap_or_default());
             template += &format!("  {literal}{name:<9}{literal:#}  {about}\n");
         }
     }
     template +=
         &format!("\n{header}Options:{header:#}\n{{options}}\n\nAdd --help to a command for its details.");
-    program.help_template(template)
+    binary.help_template(template)
 }
 
 /// clap suggests by spelling. For `restore`, that is `recover`, which gives the other nodes up.
@@ -62,8 +62,8 @@ mod tests {
                 .iter()
                 .flat_map(|(_, names)| *names)
                 .map(|name| Command::new(*name));
-            let program = Command::new("bramble").subcommands(commands);
-            let error = program
+            let binary = Command::new("bramble").subcommands(commands);
+            let error = binary
                 .try_get_matches_from(["bramble", word, "file"])
                 .unwrap_err();
             with_own_suggestions(error).to_string()

@@ -53,7 +53,7 @@ use crate::command::store_arg::store_option;
 use crate::command::token::TokenSource;
 use crate::{bootstrap, import, output, vip};
 
-/// Runs the program with the arguments of this process.
+/// Runs the binary with the arguments of this process.
 pub fn main() -> ExitCode {
     bramble_status::set_commit(env!("BRAMBLE_COMMIT"));
     let matches = help::grouped(Cli::command())
@@ -183,7 +183,7 @@ fn dispatch(command: Command) -> CommandResult {
         Command::Scrub { store, now } => node::scrub(&store, now),
         Command::Generate { man, completions } => generate::generate(man.as_deref(), completions.as_deref()),
         Command::ReplayCalls { mount } => Ok(replay_process::serve(&mount)?),
-        Command::RepairMounts => Ok(bramble_programs::helper::serve()?),
+        Command::RepairMounts => Ok(bramble_processes::helper::serve()?),
         Command::NotifyKernel => {
             // Recalls wait for this process. If the lock fails, the daemon has reported that already.
             let _ = daemon::process::memory_lock::lock();

@@ -127,7 +127,7 @@ impl Parent {
             let started = Instant::now();
             let (code, request) = match self.start() {
                 Ok(child) => self.watch(child, &mut signals).await?,
-                // The administrator may be replacing the program.
+                // The administrator may be replacing the binary.
                 Err(error) if self.has_mount() => {
                     eprintln!("bramble: cannot start the daemon: {error}");
                     (1, None)
@@ -199,7 +199,7 @@ impl Parent {
             .kept
             .iter()
             .map(|(name, kept)| format!("{name}:{}", kept.as_raw_fd()));
-        Command::new(program()?)
+        Command::new(binary()?)
             // That is about the parent of this process.
             .args(
                 std::env::args_os()
@@ -253,8 +253,8 @@ fn receive_message(socket: &UnixDatagram) -> io::Result<(String, Vec<OwnedFd>)> 
     Ok((String::from_utf8_lossy(text).into_owned(), descriptors))
 }
 
-/// The path of this program. After an upgrade, it leads to the new one.
-fn program() -> io::Result<PathBuf> {
+/// The path of this binary. After an upgrade, it leads to the new one.
+fn binary() -> io::Result<PathBuf> {
     let path = std::env::current_exe()?.to_string_lossy().into_owned();
     Ok(path.strip_suffix(" (deleted)").unwrap_or(&path).into())
 }

@@ -1,12 +1,12 @@
 //! The steps that `volume restore`, `backup restore` and `undelete` share. `docs/design/volumes.md` has the reasons.
 //!
 //! 1. **Plan**: [`SiteRestore::confirm`] prints what will happen, and asks.
-//! 2. **Stage**: the caller or the daemon builds each part where no program sees it.
+//! 2. **Stage**: the caller or the daemon builds each part where no application sees it.
 //! 3. **Swap**: [`SiteRestore::swap`] has the daemon replace all parts in one log entry.
-//! 4. **Restart**: each node restarts its programs, and [`SiteRestore::await_programs`] watches them.
+//! 4. **Restart**: each node restarts its applications, and [`SiteRestore::await_applications`] watches them.
 
+mod applications;
 mod plan;
-mod programs;
 mod users;
 
 use std::convert::Infallible;
@@ -24,10 +24,10 @@ use raftstore::clock::{Clock as _, SystemClock};
 use raftstore::disk::{Disk as _, RealDisk};
 use tonic::transport::Channel;
 
-use self::plan::{RestorePlan, other_program_lines};
+use self::applications::{RestartWatch, SiteApplication, failure};
+use self::plan::{RestorePlan, other_application_lines};
 pub(super) use self::plan::{RestorePoint, time_with_age};
-use self::programs::{RestartWatch, SiteProgram, failure};
-use self::users::{SiteUsers, present_programs};
+use self::users::{SiteUsers, present_applications};
 use super::drain::docker_of;
 use super::site::{Site, StayReason};
 use crate::command::admin::{self, ask_volumes, next_progress, parse_answer, send_volume_action};
@@ -38,7 +38,7 @@ use crate::import::path_copier::PathCopier;
 /// Each check makes Docker inspect all containers on all nodes, while it should start the site.
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(1500);
 
-/// Fails if a restore of the site would take a mount from a program.
+/// Fails if a restore of the site would take a mount from an application.
 pub(super) fn check_mounts(site: &Site<'_>) -> CommandResult {
     SiteUsers::of(site).map(drop)
 }
@@ -50,7 +50,7 @@ pub(super) struct SiteRestore<'a> {
 }
 
 impl<'a> SiteRestore<'a> {
-    /// Prints the plan, and asks. A script needs no answer for named parts that no program uses.
+    /// Prints the plan, and asks. A script needs no answer for named parts that no application uses.
     pub(super) fn confirm(site: &'a Site<'a>, point: &RestorePoint, has_agreed: bool) -> Result<Self> {
         let before = SiteUsers::of(site)?;
         let plan = RestorePlan {
@@ -170,14 +170,14 @@ impl<'a> SiteRestore<'a> {
         let mut now = SiteUsers::of(self.site)?;
         now.others
             .retain(|name, _| !self.before.others.contains_key(name));
-        for line in other_program_lines(&now) {
+        for line in other_application_lines(&now) {
             eprintln!("{line}");
         }
 
         let started = now
-            .programs
+            .applications
             .keys()
-            .filter(|name| !self.before.programs.contains_key(*name));
+            .filter(|name| !self.before.applications.contains_key(*name));
         let started = Vec::from_iter(started);
         if !started.is_empty() {
             eprintln!(
@@ -185,17 +185,17 @@ impl<'a> SiteRestore<'a> {
                 human_list(started)
             );
         }
-        self.before.programs = now.programs;
+        self.before.applications = now.applications;
         Ok(())
     }
 
     /// Returns when all containers that had the old files run steadily with the restored ones.
-    pub(super) fn await_programs(&self) -> CommandResult {
+    pub(super) fn await_applications(&self) -> CommandResult {
         if self.site.is_removed {
             println!("The stack is removed. Deploy it again.");
         }
 
-        let before = &self.before.programs;
+        let before = &self.before.applications;
         if before.is_empty() {
             return Ok(());
         }
@@ -206,7 +206,7 @@ impl<'a> SiteRestore<'a> {
         let mut watch = RestartWatch::new(before);
         let (lacking, now) = loop {
             // A daemon or a Docker that does not answer now may answer the next time.
-            let now = present_programs(self.site).unwrap_or_default();
+            let now = present_applications(self.site).unwrap_or_default();
             let elapsed = SystemClock.monotonic().since(began);
             let lacking = watch.lacking(&now, elapsed);
 
@@ -221,7 +221,7 @@ impl<'a> SiteRestore<'a> {
 
         let back = before.keys().filter(|name| !lacking.contains(name));
         let (ended, running): (Vec<_>, Vec<_>) =
-            back.partition(|name| now.get(*name).is_some_and(SiteProgram::has_finished));
+            back.partition(|name| now.get(*name).is_some_and(SiteApplication::has_finished));
         if !running.is_empty() {
             println!("Running with the restored files: {}.", human_list(running));
         }
@@ -239,8 +239,8 @@ impl<'a> SiteRestore<'a> {
 
     /// Restarts the services that Swarm would leave down. One node must do that for all.
     fn update_services(&self) -> CommandResult {
-        for (name, program) in &self.before.programs {
-            if !program.needs_update {
+        for (name, application) in &self.before.applications {
+            if !application.needs_update {
                 continue;
             }
 

@@ -21,7 +21,7 @@ use crate::command::store_arg::StoreArg;
 
 /// Take snapshots of one moment. Their files appear in .snapshots/VOLUME/NAME, and cannot be changed.
 ///
-/// They have all that programs on any node have written. A warning names each node that did not answer.
+/// They have all that applications on any node have written. A warning names each node that did not answer.
 #[derive(Debug, Args)]
 pub(super) struct SnapshotArgs {
     #[command(flatten)]
@@ -34,7 +34,7 @@ pub(super) struct SnapshotArgs {
     stack: Option<String>,
 }
 
-/// Bring volumes and directories back from a snapshot, and restart the programs that use them.
+/// Bring volumes and directories back from a snapshot, and restart the applications that use them.
 ///
 /// Without a snapshot or a date, the command lists the moments, and asks for one. All parts go back, or none. A snapshot keeps the present files for a week, unless writes need its room. A removed volume is created again.
 #[derive(Debug, Args)]
@@ -193,5 +193,5 @@ pub(super) fn restore(args: &SnapshotRestoreArgs) -> CommandResult {
     let versions: Vec<_> = moment.versions.into_iter().flatten().collect();
     let mut restore = SiteRestore::confirm(&site, &point, args.yes)?;
     restore.replace(&versions)?;
-    restore.await_programs()
+    restore.await_applications()
 }

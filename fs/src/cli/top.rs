@@ -12,12 +12,12 @@ use crate::command::store_arg::StoreArg;
 use crate::command::{CommandResult, admin};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// The nodes identify programs only after a first request.
+/// The nodes identify applications only after a first request.
 const MEASURING_TIME: Duration = Duration::from_secs(6);
 const PRINTED_LINES_MAX: usize = 40;
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
-/// Show which volumes, programs and devices are busy.
+/// Show which volumes, applications and devices are busy.
 ///
 /// The first line names the likely reason for slow files. On a terminal, the screen refreshes until you press Ctrl-C.
 /// Otherwise the command measures for six seconds, and prints once.
@@ -25,7 +25,7 @@ const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 pub(super) struct TopArgs {
     #[command(flatten)]
     store: StoreArg,
-    /// Print once, as JSON, for programs.
+    /// Print once, as JSON, for scripts.
     #[arg(long)]
     json: bool,
 }
@@ -53,7 +53,7 @@ pub(super) fn run(args: &TopArgs) -> CommandResult {
 fn fetch_load(store: &Path) -> Result<LoadView> {
     let details = StatusDetails {
         load: true,
-        programs: true,
+        applications: true,
         ..StatusDetails::default()
     };
     Ok(admin::detailed_status(store, details)?.load())

@@ -313,7 +313,7 @@ impl UndeleteArgs {
                 restore.swap(&[RestorePart::File { path, from }])
             })?;
         }
-        restore.await_programs()
+        restore.await_applications()
     }
 
     fn check_volume(&self, search: &VersionSearch<'_>, source: &VersionSource) -> CommandResult {

@@ -1,4 +1,4 @@
-//! `bramble upgrade`: starts the installed program on all nodes, one after the other.
+//! `bramble upgrade`: starts the installed binary on all nodes, one after the other.
 
 use std::path::Path;
 use std::time::Duration;
@@ -44,7 +44,7 @@ pub(super) fn upgrade(store: &Path) -> CommandResult {
     for member in order(&status) {
         let name = &member.name;
         let begun = runtime
-            .block_on(start_new_program(&peers, &member))
+            .block_on(start_new_binary(&peers, &member))
             .map_err(|why| anyhow!("{name}: {why}. {started} nodes run a new program now"))?;
         let Some(version) = begun else {
             println!("{name} already runs the installed program");
@@ -64,7 +64,7 @@ pub(super) fn upgrade(store: &Path) -> CommandResult {
     Ok(())
 }
 
-/// Below the minimum level, the first new daemon would wait for the others, and its programs would hang.
+/// Below the minimum level, the first new daemon would wait for the others, and its applications would hang.
 fn check_minimum_level(store: &Path) -> Result<()> {
     let status = admin::parsed_status(store)?;
     let why = match status.cluster.feature_level {
@@ -131,16 +131,16 @@ fn describe(progress: ClusterProgress) -> String {
     }
 }
 
-/// Makes a node start the installed program, and waits until that answers. Returns its version, or `None` if it ran
+/// Makes a node start the installed binary, and waits until that answers. Returns its version, or `None` if it ran
 /// already.
-async fn start_new_program(peers: &Peers, member: &Member) -> Result<Option<String>> {
+async fn start_new_binary(peers: &Peers, member: &Member) -> Result<Option<String>> {
     if !ask(peers, member).await?.starts {
         return Ok(None);
     }
     let starting = async {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            // The old daemon says that it ends, and the new one that it is the installed program.
+            // The old daemon says that it ends, and the new one that it is the installed binary.
             match ask(peers, member).await {
                 Ok(answer) if !answer.starts => return answer.version,
                 _ => peers.renew(&member.listen, Lane::Urgent),
@@ -156,7 +156,7 @@ async fn start_new_program(peers: &Peers, member: &Member) -> Result<Option<Stri
     })
 }
 
-/// Asks a node to start the installed program.
+/// Asks a node to start the installed binary.
 async fn ask(peers: &Peers, member: &Member) -> Result<StartNewProgramResponse, CallError> {
     peers
         .call(&member.listen, ANSWER_TIMEOUT, StartNewProgramRequest {})

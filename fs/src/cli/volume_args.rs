@@ -48,7 +48,7 @@ pub(super) enum VolumeCommand {
         /// volume, too.
         #[arg(long)]
         with_snapshots: bool,
-        /// Remove the volume even while it is in use. Programs that use its files then get errors.
+        /// Remove the volume even while it is in use. Applications that use its files then get errors.
         #[arg(long)]
         force: bool,
     },
@@ -56,7 +56,7 @@ pub(super) enum VolumeCommand {
     Ls {
         #[command(flatten)]
         store: StoreArg,
-        /// Print the list as JSON, for programs.
+        /// Print the list as JSON, for scripts.
         #[arg(long)]
         json: bool,
     },
@@ -79,7 +79,7 @@ pub(super) enum VolumeCommand {
     Restore(SnapshotRestoreArgs),
     /// Choose whether the mount's top directory lists .snapshots, on all nodes.
     ///
-    /// While it is hidden, programs such as rsync, du and find stay out of the snapshots. Paths into .snapshots work all the same.
+    /// While it is hidden, applications such as rsync, du and find stay out of the snapshots. Paths into .snapshots work all the same.
     Snapdir {
         #[command(flatten)]
         store: StoreArg,

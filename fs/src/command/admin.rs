@@ -268,7 +268,7 @@ pub(crate) fn room_request(store: &Path) -> RoomRequest {
     Box::new(move || ask_volumes(&store, Action::SnapshotRoom(Default::default())).unwrap_or(0))
 }
 
-/// Commits what programs on this node have written.
+/// Commits what applications on this node have written.
 pub(crate) fn flush(store: &Path) -> CommandResult {
     ask(store, FLUSH_TIMEOUT, async |mut client| {
         client

@@ -9,7 +9,7 @@ use bramble_cluster::client::peers::Peers;
 use bramble_cluster::client::wire::WireError;
 use bramble_data_dir::memory_dir::served_layout;
 use bramble_data_dir::tls::Credentials;
-use bramble_programs::RestoreForecast;
+use bramble_processes::RestoreForecast;
 use bramble_proto::PathUsersRequest;
 use bramble_status::MemberStatus;
 use bramble_swarm::{KnownStack, PathUser};

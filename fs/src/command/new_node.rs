@@ -53,7 +53,7 @@ pub(crate) struct MakeArgs {
     /// Key-value engine that stores the metadata. fjall uses little memory and writes little.
     #[arg(long, value_parser = engine_name::argument(), ignore_case = true, default_value_t)]
     pub(crate) engine: EngineKind,
-    /// What happens to programs that use the filesystem while the cluster has no quorum.
+    /// What happens to applications that use the filesystem while the cluster has no quorum.
     #[arg(long, value_enum, ignore_case = true, default_value_t)]
     pub(crate) on_quorum_loss: OnQuorumLoss,
 }

@@ -14,7 +14,7 @@ impl Runtime {
     }
 
     pub(crate) fn block_on<'a, T>(&self, work: impl Future<Output = T> + 'a) -> T {
-        // Boxed, because the compiler would otherwise copy tokio's scheduler into the program for each type
+        // Boxed, because the compiler would otherwise copy tokio's scheduler into the binary for each type
         // of future.
         let work: Pin<Box<dyn Future<Output = T> + 'a>> = Box::pin(work);
         self.0.block_on(work)

@@ -71,7 +71,7 @@ pub(super) fn update(
         let length = length_at(offset);
         let (wanted, present) = (&mut wanted[..length], &mut present[..length]);
         original.read_exact_at(wanted, offset).map_err(|error| {
-            // A program has truncated the original since the listing.
+            // An application has truncated the original since the listing.
             let is_short = error.kind() == ErrorKind::UnexpectedEof;
             ContentsError::Original(if is_short { Errno::STALE.into() } else { error })
         })?;

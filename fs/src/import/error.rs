@@ -133,7 +133,7 @@ impl ImportError {
         }
     }
 
-    /// For an error in a tree that programs change meanwhile.
+    /// For an error in a tree that applications change meanwhile.
     pub(super) fn reading(path: &Path, cause: impl Into<io::Error>) -> Self {
         let cause = cause.into();
         match Errno::from_io_error(&cause) {

@@ -16,7 +16,7 @@ use super::target::ImportTarget;
 /// The starting stack needs the same processors and devices as the bricks.
 const XATTR_THREADS_MAX: usize = 2;
 
-/// Fails if a program has changed the source after the last pass.
+/// Fails if an application has changed the source after the last pass.
 pub(super) fn check_unchanged(
     view: &SourceView,
     target: &ImportTarget,

@@ -34,7 +34,7 @@ pub(super) struct FileStamp {
     /// The numbers of a device file.
     pub(super) rdev: u64,
     pub(super) size_bytes: u64,
-    /// GlusterFS changes no time when a program punches a hole. It changes only this.
+    /// GlusterFS changes no time when an application punches a hole. It changes only this.
     pub(super) stored_bytes: u64,
     pub(super) mtime: Timestamp,
     pub(super) ctime: Timestamp,

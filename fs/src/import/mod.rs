@@ -49,7 +49,7 @@ use crate::command::{CommandResult, admin, tree};
 
 /// Limit for the passes while the stack runs.
 const LIVE_PASSES_MAX: u32 = 6;
-/// How often the import asks whether the stack's programs have ended.
+/// How often the import asks whether the stack's applications have ended.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Copy a GlusterFS volume or a directory into the filesystem, with little downtime.
@@ -84,7 +84,7 @@ pub(crate) struct ImportArgs {
     /// Run this shell command as soon as the copy is complete and durable.
     #[arg(long, value_name = "COMMAND")]
     start: Option<String>,
-    /// How long programs may still use the source after the stop. Then the import gives up.
+    /// How long applications may still use the source after the stop. Then the import gives up.
     #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "3m")]
     stop_timeout: Duration,
     /// After the stop, compare every byte of every file. Use it if the clocks of the machines differ.
@@ -116,7 +116,7 @@ fn import(args: &ImportArgs, clock: &dyn Clock) -> ImportResult<()> {
     }
     let (mut import, first_view) = RunningImport::open(args, clock)?;
     if args.stopped {
-        // The pass needs a listing from after the wait for the stack's programs.
+        // The pass needs a listing from after the wait for the stack's applications.
         drop(first_view);
     } else {
         import.copy_live(first_view)?;

@@ -151,7 +151,7 @@ impl<'a> CopyPass<'a> {
     }
 
     /// Records durably that the import changes these names. Otherwise the next import could take a half-written copy
-    /// for the file of another program.
+    /// for the file of another application.
     fn claim(&mut self, jobs: &[CopyJob]) -> ImportResult<()> {
         let mut claims = Vec::new();
         for job in jobs {

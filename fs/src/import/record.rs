@@ -31,7 +31,7 @@ pub(super) struct CopyState {
     pub(super) is_complete: bool,
     /// The original may have changed since, and still have the same stamp.
     pub(super) is_unsettled: bool,
-    /// A program had a write lock on the original.
+    /// An application had a write lock on the original.
     pub(super) was_locked: bool,
     pub(super) xattrs_digest: u64,
 }

@@ -1,4 +1,4 @@
-//! Tells a file that a program has removed from one that cannot be read.
+//! Tells a file that an application has removed from one that cannot be read.
 //!
 //! A network filesystem reports both with the same errors. A pass removes the copy of a name that its listing lacks, so
 //! a name counts as removed only when its directory does not have it either.
@@ -15,7 +15,7 @@ use rustix::fs::{Dir, OFlags};
 use super::error::{ImportError, ImportResult, unless_vanished};
 use super::listing::present_stamp;
 
-/// A program can create and remove a name again and again, and a client caches directories for a second.
+/// An application can create and remove a name again and again, and a client caches directories for a second.
 const CHECKS_MAX: u32 = 30;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 

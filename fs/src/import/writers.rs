@@ -1,4 +1,4 @@
-//! Finds programs that can still change files of the source.
+//! Finds applications that can still change files of the source.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -60,7 +60,7 @@ fn files_open_for_writing() -> Vec<WritableFile> {
     found
 }
 
-/// Whether a program has a write lock on the file. GlusterFS also knows the locks of other machines.
+/// Whether an application has a write lock on the file. GlusterFS also knows the locks of other machines.
 pub(super) fn is_locked(file: &File) -> bool {
     rustix::process::fcntl_getlk(file, &Flock::from(FlockType::ReadLock)).is_ok_and(|lock| lock.is_some())
 }
@@ -74,10 +74,10 @@ pub(super) fn find_local(source: &ImportSource, copies: &CopyStates) -> Option<S
         .collect();
     let mut files = copies.iter().filter(|(_, state)| state.source.is_file());
     let (path, pid) = files.find_map(|(path, state)| Some((path, writers.get(&state.source.ino)?)))?;
-    let program = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    let (program, path) = (program.trim(), source.name().join(path));
+    let process_name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    let (process_name, path) = (process_name.trim(), source.name().join(path));
     Some(format!(
-        "{program} (process {pid}) can still write {}",
+        "{process_name} (process {pid}) can still write {}",
         path.display()
     ))
 }

@@ -120,7 +120,7 @@ struct VipSettings {
 struct ConfigurationInput<'a> {
     settings: &'a VipSettings,
     interface: String,
-    program: String,
+    binary: String,
     store: String,
     config: &'a Config,
     /// This node's own address.
@@ -181,7 +181,7 @@ pub(crate) fn configure(args: &VipArgs) -> Result<bool> {
         is_own_alone: found
             .is_ok_and(|(name, addresses)| name == interface && !addresses.iter().any(is_other)),
         interface,
-        program: keepalived_path(&std::env::current_exe()?)?,
+        binary: keepalived_path(&std::env::current_exe()?)?,
         store: keepalived_path(&store)?,
         members: members(&layout, own, identity.node_id)?,
         settings: &settings,
@@ -312,14 +312,14 @@ fn configuration(input: &ConfigurationInput) -> Result<String> {
          global_defs {{\n    router_id {name}\n    enable_script_security\n    script_user root\n    \
          # Otherwise keepalived ends if the interface appears late, as a USB adapter can.\n    dynamic_interfaces\n}}\n\n\
          # Fails unless this node is healthy and not draining. Until the first check, it counts as failed.\n\
-         vrrp_script bramble {{\n    script \"{program} health --vip --store {store}{docker}\"\n    \
+         vrrp_script bramble {{\n    script \"{binary} health --vip --store {store}{docker}\"\n    \
          interval {CHECK_INTERVAL_S}\n    timeout {CHECK_TIMEOUT_S}\n    fall 2\n    rise 2\n    init_fail\n}}\n\n\
          vrrp_instance bramble {{\n    \
          # The address stays on a healthy node, because each move interrupts connections.\n    \
          state BACKUP\n    nopreempt\n    interface {interface}\n    virtual_router_id {router_id}\n    \
          priority {priority}\n    advert_int 1\n{source}    unicast_peer {{\n",
         name = input.config.name,
-        program = input.program,
+        binary = input.binary,
         store = input.store,
         docker = input.settings.docker.to_arguments()?,
         interface = input.interface,
@@ -411,7 +411,7 @@ fn interface_of(ip: IpAddr) -> Result<(String, Vec<IpAddr>)> {
         .ok_or_else(|| unknown("no interface has it".into()))
 }
 
-/// Whether another program or an administrator has written this configuration.
+/// Whether another tool or an administrator has written this configuration.
 pub(crate) fn is_hand_written(path: &Path) -> Result<bool> {
     match files::read_text(&RealDisk, path) {
         Ok(text) => Ok(is_hand_written_text(&text)),
@@ -504,7 +504,7 @@ mod tests {
         configuration(&ConfigurationInput {
             settings: &settings,
             interface: "eth0".into(),
-            program: "/usr/bin/bramble".into(),
+            binary: "/usr/bin/bramble".into(),
             store: "/var/lib/bramble/store".into(),
             config: &config(listen),
             own: listen.parse::<std::net::SocketAddr>().unwrap().ip(),

@@ -80,7 +80,7 @@ pub trait Disk: Send + Sync + 'static {
     fn set_mode(&self, path: &Path, mode: u32) -> io::Result<()>;
     /// Returns the size and the free space of the device that contains `path`.
     fn space(&self, path: &Path) -> io::Result<Space>;
-    /// Bytes that all programs use on the device that contains `path`. Free blocks that are reserved for root are
+    /// Bytes that all processes use on the device that contains `path`. Free blocks that are reserved for root are
     /// neither used nor available.
     fn used_bytes(&self, _path: &Path) -> io::Result<u64> {
         Err(io::ErrorKind::Unsupported.into())

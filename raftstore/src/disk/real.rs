@@ -51,7 +51,7 @@ impl Disk for RealDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(dir)? {
-            // Bramble's file names are UTF-8, so this is another program's file.
+            // Bramble's file names are UTF-8, so this is another process's file.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }

@@ -257,7 +257,7 @@ impl Journal {
                 core.trim_cache(self.shared.options.cache_bytes_max);
                 core.enqueue(record(LogChange::Purge(upto), body));
                 if has_entry {
-                    // Raft stands still during this call, so a stalled card would stop the node's programs. A crash that
+                    // Raft stands still during this call, so a stalled card would stop the node's applications. A crash that
                     // undoes this removal leaves only a longer log.
                     self.shared.work.notify_one();
                     return Ok(());

@@ -22,7 +22,7 @@ pub fn panic_is_contained() -> bool {
 }
 
 /// Makes every panic abort the process, except those for which [`panic_is_contained`] returns true. Call this
-/// in `main`. The program must be built with unwinding panics.
+/// in `main`. The binary must be built with unwinding panics.
 pub fn abort_on_other_panics() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {

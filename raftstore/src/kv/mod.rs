@@ -49,7 +49,7 @@ pub enum KvError {
     /// The device cannot be used at all.
     #[error("the key-value store cannot use its device: {0}")]
     Io(String),
-    /// This program does not know the store's version. The store is intact, so the node must not change it.
+    /// This binary does not know the store's version. The store is intact, so the node must not change it.
     #[error("the key-value store was written by another version of this program ({0}): run that version")]
     Unsupported(String),
     /// Too much has changed since this snapshot was taken. Take another one.

@@ -1,7 +1,7 @@
 //! A wrapper for every engine. It keeps rows in memory that were read lately.
 //!
 //! An engine looks a row up in several tables, and each step waits for memory. One page of a website reads hundreds of
-//! rows, with other programs running in between.
+//! rows, with other applications running in between.
 
 use std::sync::Arc;
 

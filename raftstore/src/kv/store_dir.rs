@@ -21,9 +21,9 @@ use crate::disk::{self, Disk, Open};
 pub const STORE_PREFIX: u8 = 0;
 /// Key of the generation's number. An engine without it has lost its files.
 const GENERATION_KEY: &[u8] = b"\0generation";
-/// A damage marker contains this version. Another version of the program ignores the marker, because the
+/// A damage marker contains this version. Another version of the binary ignores the marker, because the
 /// cause may have been a defect of this one.
-const PROGRAM_VERSION: &str = env!("CARGO_PKG_VERSION");
+const BINARY_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Approximate size of a batch when copying from one engine to another.
 const COPY_BYTES_MAX: usize = 256 << 10;
 
@@ -377,7 +377,7 @@ impl StoreLocation {
     }
 
     fn mark_damaged(&self, generation: u64, why: &str) -> io::Result<()> {
-        let text = format!("{PROGRAM_VERSION}\n{why}");
+        let text = format!("{BINARY_VERSION}\n{why}");
         self.write(&self.marker(generation), text.as_bytes())
     }
 
@@ -396,7 +396,7 @@ impl StoreLocation {
             let marker = String::from_utf8_lossy(&marker);
             // Earlier versions wrote only the reason.
             let (version, why) = marker.split_once('\n').unwrap_or(("", &*marker));
-            if version == PROGRAM_VERSION {
+            if version == BINARY_VERSION {
                 return Err(KvError::Damaged(format!("as found earlier: {why}")));
             }
             tracing::warn!(

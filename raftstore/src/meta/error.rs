@@ -37,7 +37,7 @@ pub enum MetaError {
     #[error("the change touches more than one log entry may change")]
     TooCostly,
     /// The change contradicts the state: for example, a counter would leave its range. All nodes find the
-    /// same and refuse the change. This is a defect of the program, not damage of a node's store.
+    /// same and refuse the change. This is a defect of the binary, not damage of a node's store.
     #[error("the change does not fit the state: {0}")]
     Unfit(String),
     /// The session is suspended, and the operation was not done. Propose it again under the same number.

@@ -61,7 +61,7 @@ pub enum Event {
     /// Keep the bytes until the chunk's session has ended or its `chunk_low_watermark` is above the chunk. Until
     /// then, a proposal may refer to the chunk again.
     ChunkDead { id: ChunkId },
-    /// A restore has given this directory or file its name. Programs may still have an earlier one of that name.
+    /// A restore has given this directory or file its name. Applications may still have an earlier one of that name.
     Restored { ino: Ino },
     /// A snapshot was taken or removed.
     Snapshots,

@@ -8,7 +8,7 @@
 
 use super::Op;
 
-/// The highest feature level that this program supports. No release has it yet.
+/// The highest feature level that this binary supports. No release has it yet.
 pub const FEATURE_LEVEL: u32 = 16;
 
 /// The minimum level: the level of the previous release. Below it, a node has no mount, and only keeps the cluster together.
@@ -65,7 +65,7 @@ pub(super) const BOUNDED_WALKS_LEVEL: u32 = 8;
 /// From this feature level on, the state counts the bytes that are allocated and not written.
 pub(super) const RESERVATIONS_LEVEL: u32 = 8;
 
-/// From this feature level on, programs can change a file of a removed volume while it has a name.
+/// From this feature level on, applications can change a file of a removed volume while it has a name.
 pub(super) const SURVIVING_FILES_LEVEL: u32 = 7;
 
 /// From this feature level on, the state lists each name that a project has for a file of another project.
@@ -95,7 +95,7 @@ pub(super) const ENTRY_LIMITS_LEVEL: u32 = 1;
 pub(super) const WRONG_TIMES_LEVEL: u32 = 1;
 
 impl Op {
-    /// Whether a node may propose this below [`LEVEL_MIN`], where programs of each release can get the entry.
+    /// Whether a node may propose this below [`LEVEL_MIN`], where binaries of each release can get the entry.
     #[must_use]
     pub fn is_allowed_below_minimum_level(&self) -> bool {
         // A witness may have to take the data of a dead node. Only a level that knows witnesses has one.

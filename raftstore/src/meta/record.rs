@@ -142,7 +142,7 @@ impl Reader {
         {
             return Ok(false);
         }
-        // Before the first snapshot, a program can take this name for its own files.
+        // Before the first snapshot, an application can take this name for its own files.
         let inode = self
             .lookup(parent, name)?
             .map(|entry| self.inode(entry.ino))

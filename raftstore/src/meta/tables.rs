@@ -208,7 +208,7 @@ pub(crate) fn extents(
 ) -> Result<Vec<Extent>, KvError> {
     if split_ino(ino).is_some() {
         let found = SnapshotView::read(kv, ino, |view, ino| extents(view, ino, offset, end, extents_max))?;
-        // Without extents, a program would read zeros. `apply` finds the file's inode first, so it never gets this error.
+        // Without extents, an application would read zeros. `apply` finds the file's inode first, so it never gets this error.
         return found.ok_or_else(|| KvError::Io("the snapshot was removed".into()));
     }
     let mut found = Vec::new();
@@ -358,7 +358,7 @@ pub(crate) fn chunk_is_live(kv: &dyn Read, id: ChunkId) -> Result<bool, KvError>
     any(kv, &keys::chunk(id))
 }
 
-/// As [`chunk_is_live`], after `ino` has lost its reference. A thousand small files can share a chunk, and programs
+/// As [`chunk_is_live`], after `ino` has lost its reference. A thousand small files can share a chunk, and applications
 /// change them in order. So the search begins at `ino`, behind the rows that were just deleted.
 pub(crate) fn chunk_is_live_near(kv: &dyn Read, id: ChunkId, ino: Ino) -> Result<bool, KvError> {
     let later = (

@@ -253,7 +253,7 @@ pub enum LockKind {
     Posix,
     /// flock locks, always on the whole file.
     Flock,
-    /// Shared: a node runs the file as a program. Exclusive: it runs the PostgreSQL of this `postmaster.pid`.
+    /// Shared: a node runs the file as a binary. Exclusive: it runs the PostgreSQL of this `postmaster.pid`.
     /// Only from [`EXECUTION_LOCKS_LEVEL`] on.
     Execution,
 }

@@ -1,16 +1,16 @@
 //! Counts changes that contradict the state. All nodes refuse them alike. The count tells administrators that
-//! the program has a defect.
+//! the binary has a defect.
 
 use serde::{Deserialize, Serialize};
 
 use super::{MetaError, Reply, applied};
 use crate::kv::{KvError, Pair, Read};
 
-/// Key of the count and of the program version that it belongs to. Another version may not have the defect.
+/// Key of the count and of the binary version that it belongs to. Another version may not have the defect.
 const UNFIT_KEY: &[u8] = b"\0unfit";
-const PROGRAM_VERSION: &str = env!("CARGO_PKG_VERSION");
+const BINARY_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Changes that this version of the program refused because they contradict the state. Written in the same
+/// Changes that this version of the binary refused because they contradict the state. Written in the same
 /// engine batch as the state.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct UnfitChanges {
@@ -23,16 +23,16 @@ pub struct UnfitChanges {
 }
 
 impl UnfitChanges {
-    /// Reads the record in `kv`. Counts of other program versions are ignored.
+    /// Reads the record in `kv`. Counts of other binary versions are ignored.
     pub(super) fn read(kv: &dyn Read) -> Result<Self, KvError> {
         let kept: Option<(String, Self)> = applied::read(kv, UNFIT_KEY)?;
-        let ours = kept.filter(|(version, _)| version == PROGRAM_VERSION);
+        let ours = kept.filter(|(version, _)| version == BINARY_VERSION);
         Ok(ours.map(|(_, unfit)| unfit).unwrap_or_default())
     }
 
     /// The record to store.
     pub(super) fn to_record(&self) -> Result<Pair, KvError> {
-        applied::record(UNFIT_KEY, &(PROGRAM_VERSION, self))
+        applied::record(UNFIT_KEY, &(BINARY_VERSION, self))
     }
 
     /// Counts the refused changes in the answer to the log entry at `log_index`.

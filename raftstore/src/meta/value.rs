@@ -75,7 +75,7 @@ pub(crate) fn decode_inode(coded: &[u8]) -> Result<Inode, KvError> {
     }
 }
 
-/// Decodes an answer. `None` if an earlier version of the program stored it: the session that it was for has
+/// Decodes an answer. `None` if an earlier version of the binary stored it: the session that it was for has
 /// ended.
 pub(crate) fn decode_answer<T: DeserializeOwned>(coded: &[u8]) -> Result<Option<T>, KvError> {
     let what = "an answer";

@@ -130,7 +130,7 @@ impl ProjectLimits {
         self.bytes > 0 || self.inodes > 0
     }
 
-    /// The limit for changes that add neither data nor names, but split an extent or lengthen a name. Programs
+    /// The limit for changes that add neither data nor names, but split an extent or lengthen a name. Applications
     /// expect that they can overwrite and rename files on a full disk.
     #[must_use]
     pub fn rewrite_bytes_max(&self) -> u64 {
@@ -158,7 +158,7 @@ impl Project {
         self.kind == ProjectKind::Directory && !self.limits.any()
     }
 
-    /// Whether programs may not change this inode of the project, at the cluster's feature `level`.
+    /// Whether applications may not change this inode of the project, at the cluster's feature `level`.
     #[must_use]
     pub fn is_read_only(&self, inode: &Inode, level: u32) -> bool {
         match self.kind {
@@ -266,7 +266,7 @@ pub enum TreeSource {
     Directory { volume: String, name: String, root: Ino },
 }
 
-/// A copy of a snapshot that takes several log entries. No program sees it until it becomes a volume.
+/// A copy of a snapshot that takes several log entries. No application sees it until it becomes a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TreeCopy {
     /// The project of the new inodes.

@@ -104,23 +104,23 @@ pub trait KernelCache: Send + Sync + 'static {
     fn note_forced_commit(&self, ino: Ino);
     /// Whether the kernel may have pages of this inode.
     fn may_have_pages(&self, ino: Ino) -> bool;
-    /// Whether programs may read such pages without a call to this node: the inode is open, so it may be
+    /// Whether applications may read such pages without a call to this node: the inode is open, so it may be
     /// mapped.
     fn may_be_mapped(&self, ino: Ino) -> bool;
-    /// The time since the last request of a program that is reading through this file; `None` without such a program.
+    /// The time since the last request of an application that is reading through this file; `None` without such an application.
     fn reader_idle_time(&self, ino: Ino) -> Option<Duration>;
-    /// Whether a program may change this file without reading it again: it has the file open for writing.
+    /// Whether an application may change this file without reading it again: it has the file open for writing.
     fn has_writer(&self, ino: Ino) -> bool;
     /// Makes the kernel drop all pages of this inode.
     async fn drop_pages(&self, ino: Ino);
     /// Whether [`KernelCache::forget`] works for such answers.
     fn can_forget(&self, kind: AnswerKind) -> bool;
-    /// Makes the kernel forget these entries. Returns whether it has. May wait for programs that change the
+    /// Makes the kernel forget these entries. Returns whether it has. May wait for applications that change the
     /// same directory.
     async fn forget(&self, entries: Vec<KernelEntry>) -> bool;
     /// Makes the kernel drop everything that it has cached. Must not wait.
     fn drop_all_pages(&self);
-    /// Reports the end of this node's session, before any program learns of it.
+    /// Reports the end of this node's session, before any application learns of it.
     fn session_over(&self, session: SessionId);
 }
 
@@ -128,7 +128,7 @@ pub trait KernelCache: Send + Sync + 'static {
 pub trait KernelNotifier: Send + Sync + 'static {
     /// Whether the kernel can forget such answers.
     fn can_forget(&self, kind: AnswerKind) -> bool;
-    /// Makes the kernel forget this entry. Returns whether it has. Blocks while a program changes the same
+    /// Makes the kernel forget this entry. Returns whether it has. Blocks while an application changes the same
     /// directory.
     fn forget(&self, entry: &KernelEntry) -> bool;
 }

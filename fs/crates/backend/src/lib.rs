@@ -71,7 +71,7 @@ impl BackendError {
     }
 }
 
-/// How long a program's call waits for a quorum. `None` waits without a limit.
+/// How long an application's call waits for a quorum. `None` waits without a limit.
 ///
 /// Only the outermost call may use it. A proposal can still commit after its caller has given up, and the
 /// code below must learn the outcome.
@@ -103,10 +103,10 @@ pub enum SyncWhat {
     Everything,
 }
 
-/// What programs have done to a file when one of them closes a descriptor. It decides how soon the bytes commit.
+/// What applications have done to a file when one of them closes a descriptor. It decides how soon the bytes commit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FileClose {
-    /// Since programs opened the file, or since the last close that has waited for their commit.
+    /// Since applications opened the file, or since the last close that has waited for their commit.
     pub written_bytes: u64,
     /// The file's size before this open, and before its truncation.
     pub earlier_size_bytes: u64,
@@ -149,7 +149,7 @@ pub trait Backend: Propose {
         false
     }
 
-    /// A program has found this entry. The backend can then prepare for calls about the entries after it.
+    /// An application has found this entry. The backend can then prepare for calls about the entries after it.
     fn note_entry(&self, _directory: Ino, _entry: Dirent) {}
 
     /// This node's own copy of the metadata.
@@ -158,7 +158,7 @@ pub trait Backend: Propose {
     /// The session under which this node proposes changes. If it expires, a new one replaces it.
     fn session(&self) -> SessionId;
 
-    /// Called when a lock or an open file of the session `other` holds up a program. A silent node keeps its session only
+    /// Called when a lock or an open file of the session `other` holds up an application. A silent node keeps its session only
     /// while no other node wants it. Returns true if the session has ended during this call. Waits only for a silent node.
     async fn end_if_silent(&self, _other: SessionId) -> Result<bool, BackendError> {
         Ok(false)
@@ -172,11 +172,11 @@ pub trait Backend: Propose {
     /// Returns when [`Backend::space`] counts the bytes that the applied changes have left to expiring snapshots.
     async fn count_space(&self) {}
 
-    /// Call this before a program opens a file. It waits while a node that has the file open for writing has just returned
+    /// Call this before an application opens a file. It waits while a node that has the file open for writing has just returned
     /// from silence. An open that `writes` counts as in [`Backend::note_conflicting_use`].
     async fn announce_open(&self, _ino: Ino, _writes: bool) {}
 
-    /// A program does more with the file than read it, but may need no exclusive lease for that. A silent node then loses
+    /// An application does more with the file than read it, but may need no exclusive lease for that. A silent node then loses
     /// its session if it has the file open for writing, or has uncommitted changes or locks of it.
     fn note_conflicting_use(&self, _ino: Ino) {}
 
@@ -196,7 +196,7 @@ pub trait Backend: Propose {
     /// Submits the changed pages of a mapping, under `session` if one is given. The kernel must write them back before this
     /// node can release its lease of the file. So this call does not wait for a lease that other nodes wait for.
     ///
-    /// No signal ends this request, and a killed program cannot exit before it. So a node with the file's exclusive lease
+    /// No signal ends this request, and a killed application cannot exit before it. So a node with the file's exclusive lease
     /// takes the pages also without a majority. They commit or are lost with its session.
     async fn write_back(
         &self,
@@ -215,7 +215,7 @@ pub trait Backend: Propose {
     /// Reads verified bytes of a chunk or log payload from the good copy that answers first.
     async fn read_chunk(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError>;
 
-    /// As [`Backend::read_chunk`], for bytes that no program waits for yet.
+    /// As [`Backend::read_chunk`], for bytes that no application waits for yet.
     async fn read_chunk_ahead(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
         self.read_chunk(id, offset, len).await
     }
@@ -241,7 +241,7 @@ pub trait Backend: Propose {
     /// If that is not possible any more. [`Backend::losses`] has the changes that were lost before this call.
     async fn sync(&self, what: SyncWhat) -> Result<(), BackendError>;
 
-    /// Makes each change of a program wait, until [`Backend::resume_changes`] or for `time`. Locks and the kernel's write-back of
+    /// Makes each change of an application wait, until [`Backend::resume_changes`] or for `time`. Locks and the kernel's write-back of
     /// mapped pages go on, because recalls wait for them.
     fn pause_changes(&self, _id: u64, _time: Duration) {}
 
@@ -263,7 +263,7 @@ pub trait Backend: Propose {
     /// had. It must not call the backend.
     fn forget_unreadable(&self, _ino: Ino, _is_open: &dyn Fn() -> bool) {}
 
-    /// A program closes a descriptor of this file, so its written bytes must commit before any later change. If this node
+    /// An application closes a descriptor of this file, so its written bytes must commit before any later change. If this node
     /// has too many such bytes, their commit begins, and the close must wait for the returned future.
     ///
     /// # Errors

@@ -1,8 +1,8 @@
 //! Changes that this node acknowledged and then lost, and which open files have reported them.
 //!
 //! Losses are numbered. Each open file keeps the number of the last loss that an fsync through it has
-//! reported. Linux does the same with `errseq_t`. So every program that has the file open learns of a loss,
-//! whichever program calls fsync first.
+//! reported. Linux does the same with `errseq_t`. So every application that has the file open learns of a loss,
+//! whichever application calls fsync first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -109,7 +109,7 @@ impl Losses {
     }
 
     /// Why changes of this inode were lost after `since`. The loss still counts as unreported, because
-    /// programs ignore the result of close.
+    /// applications ignore the result of close.
     #[must_use]
     pub fn of_inode(&self, ino: Ino, since: LossMark) -> Option<BackendError> {
         let table = self.lock();
@@ -168,7 +168,7 @@ impl LossTable {
 
     fn set_reported(&mut self, what: SyncWhat) {
         let subjects: &[LossSubject] = match what {
-            // Not `Others`: the fsync of one inode tells nothing to programs that use another inode.
+            // Not `Others`: the fsync of one inode tells nothing to applications that use another inode.
             SyncWhat::Inode(ino) => &[LossSubject::Names, LossSubject::Inode(ino)],
             SyncWhat::Everything => &[LossSubject::Names, LossSubject::Anything, LossSubject::Others],
         };

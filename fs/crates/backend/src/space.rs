@@ -25,7 +25,7 @@ pub struct ClusterSpace {
     pub takes_overwrites: bool,
     /// If not, the last room of the journals is for removals and truncations.
     pub takes_changes: bool,
-    /// Exclusive locks stop last, because programs take them in order to remove files.
+    /// Exclusive locks stop last, because applications take them in order to remove files.
     pub takes_locks: bool,
     /// The rate to which each node slows its overwrites, until the cleaner has made room.
     pub overwrite_limit_bytes_per_s: Option<u64>,
@@ -52,7 +52,7 @@ impl ClusterSpace {
         }
     }
 
-    /// What programs can write while all snapshots stay. Reservations outlast an absence, so they do not count against the room of a handoff node.
+    /// What applications can write while all snapshots stay. Reservations outlast an absence, so they do not count against the room of a handoff node.
     #[must_use]
     pub fn free_bytes(&self, reserved_bytes: u64) -> u64 {
         self.available_bytes

@@ -45,7 +45,7 @@ fn variable_name(text: &str) -> Option<String> {
     let is_valid = name
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-    // restic and rclone read upper case. Some programs read `http_proxy` only in lower case.
+    // restic and rclone read upper case. Some tools read `http_proxy` only in lower case.
     is_valid.then(|| {
         if name.ends_with("_proxy") {
             name.to_owned()

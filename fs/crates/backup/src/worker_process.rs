@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::process::Stdio;
 
-use bramble_base::mount::probe::THIS_PROGRAM;
+use bramble_base::mount::probe::THIS_BINARY;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 
@@ -27,7 +27,7 @@ pub(super) async fn run(store: &Path, claim: RunClaim, limits: WorkerLimits) -> 
         command.arg(format!("/proc/{}/exe", std::process::id()));
         command
     } else {
-        Command::new(THIS_PROGRAM)
+        Command::new(THIS_BINARY)
     };
     command.arg("backup-worker").arg("--store").arg(store);
     command.args([
@@ -84,6 +84,6 @@ async fn spawn(mut command: Command) -> io::Result<Child> {
         .stdout(Stdio::null())
         .process_group(0)
         .env_remove("NOTIFY_SOCKET");
-    // Starting a program waits for the device that holds it.
+    // Starting a binary waits for the device that holds it.
     tokio::task::spawn_blocking(move || command.spawn()).await?
 }

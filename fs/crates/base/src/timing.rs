@@ -94,7 +94,7 @@ pub const REQUESTS_REPEATED_WITHIN: Duration = KEEP_ALIVE_INTERVAL;
 pub const LAGGING_RECALL_MAX: Duration = KEEP_ALIVE_INTERVAL;
 /// Time for a silent node to return a lease. It needs no device for a lease without uncommitted changes.
 pub const SILENT_RECALL_MAX: Duration = KEEP_ALIVE_INTERVAL;
-/// A node repeats the request of a program that waits for a lock this often.
+/// A node repeats the request of an application that waits for a lock this often.
 pub const LOCK_POLL_INTERVAL: Duration = times(5.0, KEEP_ALIVE_INTERVAL);
 /// After a refused lock, a node counts as waiting for commits for this long.
 pub const BLOCKED_TIME: Duration = sum(LOCK_POLL_INTERVAL, KEEP_ALIVE_INTERVAL);

@@ -1,4 +1,4 @@
-//! The reads of programs. Each goes to the copy that will answer first.
+//! The reads of applications. Each goes to the copy that will answer first.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,9 +13,9 @@ use super::balancer::{Candidates, Urgency};
 use super::replicator::ChunkReplicator;
 
 impl ChunkReplicator {
-    /// As [`ChunkReplicator::read`], for a program that waits. `catch_up` must complete once this node has applied all
+    /// As [`ChunkReplicator::read`], for an application that waits. `catch_up` must complete once this node has applied all
     /// entries that were committed when it was first polled.
-    pub async fn read_for_program(
+    pub async fn read_for_application(
         &self,
         id: ChunkId,
         offset: u32,
@@ -32,7 +32,7 @@ impl ChunkReplicator {
         }
     }
 
-    /// Reads bytes that a program will probably need soon. Other reads go first.
+    /// Reads bytes that an application will probably need soon. Other reads go first.
     pub async fn read_ahead(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
         self.read_balanced(id, offset, len, Urgency::Ahead).await
     }

@@ -40,7 +40,7 @@ const LATE_AFTER_MIN: Duration = Duration::from_millis(120);
 const PRESUMED_BYTES_PER_S: u64 = 10 << 20;
 const NODES_MAX: usize = 256;
 
-/// Whether a program waits for a read.
+/// Whether an application waits for a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Urgency {
     Now,

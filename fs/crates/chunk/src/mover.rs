@@ -24,7 +24,7 @@ pub(super) const CHUNK_COST_BYTES: u64 = 64 << 10;
 pub(super) const PLAN_EXTENTS_MAX: usize = 32_768;
 /// Extents that one log entry moves. Each fsync waits while the nodes apply it. A chunk of 4 KiB pages needs one entry.
 const OP_EXTENTS_MAX: usize = 256;
-/// One chunk is read while the other is written. With more, the syncs of programs would wait longer.
+/// One chunk is read while the other is written. With more, the syncs of applications would wait longer.
 const CHUNKS_AT_A_TIME: usize = 2;
 const READS_AT_A_TIME: usize = 2;
 
@@ -183,7 +183,7 @@ impl Merger {
             .buffered(READS_AT_A_TIME);
         while let Some((read, survivor)) = reads.next().await {
             let bytes = match read {
-                // Programs have overwritten these bytes meanwhile.
+                // Applications have overwritten these bytes meanwhile.
                 Err(BackendError::ChunkGone(_)) => continue,
                 Err(BackendError::ChunkLost(_)) => {
                     lost.extend(survivor.extents.iter().map(|moved| (survivor.chunk, moved.ino)));

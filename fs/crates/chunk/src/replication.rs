@@ -243,7 +243,7 @@ impl<'a> Replication<'a> {
 
     fn start_local(&mut self, is_replica: bool) {
         let node = self.replicator.node;
-        // The cleaner moves old bytes, which no program has asked for.
+        // The cleaner moves old bytes, which no application has asked for.
         let caching = if self.origin == ChunkOrigin::Cleaner {
             ChunkCaching::WithinBudget
         } else {

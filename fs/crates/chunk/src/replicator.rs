@@ -170,7 +170,7 @@ impl ChunkReplicator {
         *self.damaged_files.lock() = files;
     }
 
-    /// Whether programs are reading or writing. Background work then waits.
+    /// Whether applications are reading or writing. Background work then waits.
     #[must_use]
     pub(super) fn is_busy(&self) -> bool {
         self.foreground.load(Ordering::Relaxed) > 0
@@ -329,7 +329,7 @@ impl GroupReplicas<'_> {
     }
 }
 
-/// Counts a read or write of a program until it is dropped.
+/// Counts a read or write of an application until it is dropped.
 pub(super) struct Foreground<'a>(&'a AtomicUsize);
 
 impl Drop for Foreground<'_> {

@@ -34,7 +34,7 @@ impl ChunkReplicator {
         let _foreground = self.foreground();
         let permits = permits_for(data.len());
         let _room = self.inflight.acquire_many(permits).await.map_err(|_| closed())?;
-        Ok(self.replicate(namer, data, ChunkOrigin::Program).await?.0)
+        Ok(self.replicate(namer, data, ChunkOrigin::Application).await?.0)
     }
 
     /// As [`ChunkReplicator::write`], without a limit of memory. Also returns whether all replicas have the chunk.

@@ -96,7 +96,7 @@ impl NodeBackend {
     pub fn space_model(&self) -> Result<SpaceModel, KvError> {
         let (reader, store) = (self.meta.reader(), self.chunks.store());
         let reported = Arc::clone(&self.session.view().borrow());
-        // Reports are seconds old, and a program that writes or deletes a file asks at once. So this counts the chunks that
+        // Reports are seconds old, and an application that writes or deletes a file asks at once. So this counts the chunks that
         // have arrived or died here since each report, in proportion to the placement groups of the two nodes.
         let table = if store.bytes_freed_after(0) > 0 || store.stored_within(SESSION_TIMEOUT).0 > 0 {
             reader.placement_table()?
@@ -156,7 +156,7 @@ impl NodeBackend {
         shrunk_at.is_some_and(|at| at.elapsed() < GARBAGE_REPORT_DELAY)
     }
 
-    /// Whether programs have just freed bytes, which the nodes' reports of their room still lack.
+    /// Whether applications have just freed bytes, which the nodes' reports of their room still lack.
     fn has_unreported_garbage(&self) -> Result<bool, KvError> {
         Ok(self.has_new_garbage()
             || self.chunks.store().bytes_freed_after(0) > 0
@@ -195,7 +195,7 @@ impl NodeBackend {
 
 /// The bytes that only expiring snapshots hold on the device that has sent `stats`.
 ///
-/// A program that has deleted a file asks before the next report. So a node with a comparable share of the chunks takes its
+/// An application that has deleted a file asks before the next report. So a node with a comparable share of the chunks takes its
 /// own present count, in proportion to the data of the two nodes.
 fn expiring_bytes_on(stats: &NodeStats, own_stats: Option<&NodeStats>, own_expiring_bytes: u64) -> u64 {
     let data_bytes_of = |stats: &NodeStats| stats.pack_bytes.unwrap_or(0).saturating_sub(stats.garbage_bytes);
@@ -317,7 +317,7 @@ impl Backend for NodeBackend {
 
     async fn read_chunk(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
         self.chunks
-            .read_for_program(id, offset, len, self.caught_up())
+            .read_for_application(id, offset, len, self.caught_up())
             .await
     }
 

@@ -27,7 +27,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 /// in metadata that nobody uses.
 const IDLE_INTERVAL: Duration = Duration::from_secs(12 * 3600);
 /// How often the metadata is read from the device itself instead of the kernel's memory. This slows down
-/// programs, because they have to wait for the device, too.
+/// applications, because they have to wait for the device, too.
 const DEVICE_READ_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Levels of directories below that of the metadata.
 const DEPTH_MAX: u32 = 8;

@@ -1,4 +1,4 @@
-//! Remembers which files the programs of this node have lately locked or opened for writing, for the
+//! Remembers which files the applications of this node have lately locked or opened for writing, for the
 //! [resumption](super::leader::resumption) of other nodes' sessions.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -69,7 +69,7 @@ impl OpenRecord {
         guards.find_map(|(writer, (files, _))| files.contains(&ino).then_some(*writer))
     }
 
-    /// Returns whether a program may have used one of the files during the writer's absence. If not, guards them.
+    /// Returns whether an application may have used one of the files during the writer's absence. If not, guards them.
     pub(super) fn guard(&self, request: GuardFilesRequest) -> bool {
         let (state, now) = (&mut *self.state.lock(), self.clock.monotonic());
         // The writer's clock may run a tenth too slow, and this one a tenth too fast.

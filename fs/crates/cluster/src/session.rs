@@ -299,7 +299,7 @@ impl SessionKeeper {
     }
 
     /// Ends the session, so that other nodes need not wait for the leases and locks of this one. Called when
-    /// this node is about to stop and serves no program any more. Gives up after [`END_TIMEOUT`].
+    /// this node is about to stop and serves no application any more. Gives up after [`END_TIMEOUT`].
     pub async fn end(&self) {
         let SessionState::Open(session) = *self.state.borrow() else {
             return;
@@ -344,13 +344,13 @@ impl SessionKeeper {
         }
     }
 
-    /// Fails while the cluster's feature level is too low for this program.
+    /// Fails while the cluster's feature level is too low for this binary.
     pub fn check_minimum_level(&self) -> Result<(), WireError> {
         let view = Arc::clone(&self.view.borrow());
         minimum_level::check(&self.meta.reader(), Some(&view))
     }
 
-    /// Reports this program's level until all nodes have done so, or until this one is removed. Returns whether it has waited.
+    /// Reports this binary's level until all nodes have done so, or until this one is removed. Returns whether it has waited.
     /// The node must have caught up, because each store begins at level 0.
     async fn await_minimum_level(&self) -> bool {
         let mut logged = None;
@@ -450,7 +450,7 @@ impl SessionKeeper {
             ack_low_watermark,
             chunk_low_watermark: 0,
             time: self.clock.wall(),
-            // No program waits for an answer like that of this op.
+            // No application waits for an answer like that of this op.
             op: Op::ReserveInodes { count: 1 },
             payload: Bytes::new(),
         };
@@ -482,7 +482,7 @@ impl SessionKeeper {
             return false;
         }
         let is_starting = self.is_starting.load(Ordering::Relaxed) && !awaits_minimum_level;
-        // Before its mount, the program may fail, and the old one must be able to come back. Below the minimum level, nobody mounts.
+        // Before its mount, the binary may fail, and the old one must be able to come back. Below the minimum level, nobody mounts.
         let reports_level = self.is_mounted.load(Ordering::Relaxed) || awaits_minimum_level;
         let wanted = std::mem::take(&mut *self.wanted.lock());
         let stays_valid = self.validity.borrow().is_some_and(|(confirmed, until)| {

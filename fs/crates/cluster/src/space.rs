@@ -192,7 +192,7 @@ pub(super) fn fitting_bytes(mut sizes: Vec<u64>, copies: &RangeInclusive<usize>)
         rest / (copies.end() - largest) as u64
     };
     let with_all_copies = (0..*copies.end()).map(without_largest).min();
-    // With fewer devices than fsync needs, programs wait. They do not lack space.
+    // With fewer devices than fsync needs, applications wait. They do not lack space.
     let with_needed_copies = sizes.iter().take(*copies.start()).min().copied();
     with_all_copies.max(with_needed_copies).unwrap_or(0)
 }

@@ -1,6 +1,6 @@
-//! Runs daemons inside another program: the simulation in `tests/simulation`.
+//! Runs daemons inside another binary: the simulation in `tests/simulation`.
 //!
-//! That program provides the device, and plays the kernel and the service manager.
+//! That binary provides the device, and plays the kernel and the service manager.
 
 use std::collections::BTreeMap;
 use std::error::Error;

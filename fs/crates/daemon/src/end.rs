@@ -18,11 +18,11 @@ const FINAL_STATUS: i32 = 78;
 #[derive(Debug)]
 pub(super) enum EndCause {
     Signal(StopRequest),
-    /// `bramble upgrade` asks for the newly installed program.
-    ProgramReplaced,
+    /// `bramble upgrade` asks for the newly installed binary.
+    BinaryReplaced,
     /// Someone else has unmounted the filesystem, or has ended its connection.
     Unmounted,
-    /// The session has ended, and programs have relied on it.
+    /// The session has ended, and applications have relied on it.
     Fenced,
     /// The store has damage that the next start repairs.
     Damaged,
@@ -99,7 +99,7 @@ pub(super) struct DaemonEnd {
     pub(super) process: ProcessEnd,
     pub(super) mount: MountEnd,
     pub(super) device: DeviceEnd,
-    /// The daemon ends because of what an administrator or a program has done. The events do not call that a crash.
+    /// The daemon ends because of what an administrator or an application has done. The events do not call that a crash.
     pub(super) is_planned: bool,
 }
 
@@ -112,7 +112,7 @@ impl DaemonEnd {
 
         let stop = match stage {
             Absent => Untouched,
-            // A node that stops ends its session, and the waiting programs would lose their changes and locks.
+            // A node that stops ends its session, and the waiting applications would lose their changes and locks.
             Inherited => Abandon,
             Served | Continuable => Unmount,
         };
@@ -123,7 +123,7 @@ impl DaemonEnd {
             // The next daemon can take over from the last one just as well.
             (EndCause::Signal(StopRequest::Restart), Inherited) => (Success, Abandon, Remember),
             (EndCause::Signal(_), _) => (Success, Unmount, Forget),
-            (EndCause::ProgramReplaced | EndCause::DeviceReady, _) => (Success, HandOver, Recheck),
+            (EndCause::BinaryReplaced | EndCause::DeviceReady, _) => (Success, HandOver, Recheck),
             (EndCause::Fenced, _) => (Restart("mount the filesystem again"), Abort, Remember),
             (EndCause::Unmounted, _) => (Restart("mount the filesystem again"), stop, Remember),
             (EndCause::Damaged | EndCause::DeviceFailed, Continuable) => (Success, Abandon, Remember),
@@ -134,7 +134,7 @@ impl DaemonEnd {
             (EndCause::Removed { is_temporary: true }, Continuable) => (given_up(), Abandon, Remember),
             (EndCause::Removed { is_temporary: true }, _) => (given_up(), stop, Remember),
             (EndCause::Removed { is_temporary: false }, _) => (Failure(RunError::Removed), stop, Remember),
-            // No daemon follows, so programs must not wait for one.
+            // No daemon follows, so applications must not wait for one.
             (EndCause::Error(error @ RunError::ReplaceDevice(_)), _) => (Failure(error), stop, Remember),
             (EndCause::Error(error), Continuable) => (Failure(error), Abandon, Remember),
             (EndCause::Error(error), _) => (Failure(error), stop, Remember),

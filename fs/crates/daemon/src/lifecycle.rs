@@ -27,8 +27,8 @@ use super::node::environment::{EarlierMount, Environment, InterfaceBytes, Tuning
 use super::node::failure::DaemonFailure;
 use super::node::start_error::StartError;
 use super::predecessor::{self, Predecessor};
+use super::process::binary::ThisBinary;
 use super::process::pid_file::PidFile;
-use super::process::program::ThisProgram;
 use super::process::signals::Signals;
 use super::process::systemd::Watchdog;
 use super::process::{failed_starts, fd_store, malloc};
@@ -73,7 +73,7 @@ pub(super) async fn run(
         EndCause::Signal(request)
     };
     let (log, log_file) = mount_log(predecessor.as_ref())?;
-    let program = ThisProgram::new(Arc::clone(&log));
+    let binary = ThisBinary::new(Arc::clone(&log));
     task::spawn(malloc::return_free_memory());
     let environment = Environment {
         clock: Arc::new(SystemClock),
@@ -84,7 +84,7 @@ pub(super) async fn run(
         interface_bytes: process.interface_bytes,
         docker: plugin.docker().map(Arc::new),
         mount_log: Arc::clone(&log),
-        program: Arc::clone(&program),
+        binary: Arc::clone(&binary),
         earlier: predecessor.as_ref().map(|predecessor| EarlierMount {
             session: predecessor.session(),
             open_files: Arc::new(predecessor.open_files()),
@@ -156,7 +156,7 @@ pub(super) async fn run(
     if let Some(watchdog) = &mut watchdog {
         watchdog.watch_mount(&mount);
     }
-    let cause = serve(&node, &mut mounted, failure, &mut signals, &program, device).await;
+    let cause = serve(&node, &mut mounted, failure, &mut signals, &binary, device).await;
     let end = DaemonEnd::decide(cause, mounted.stage());
     shut_down(&end, node, Some(mounted), &mut signals, device).await;
     Ok(end)
@@ -168,7 +168,7 @@ async fn serve(
     mounted: &mut MountedFilesystem,
     mut failure: watch::Receiver<Option<DaemonFailure>>,
     signals: &mut Signals,
-    program: &ThisProgram,
+    binary: &ThisBinary,
     device: &OwnDevice,
 ) -> EndCause {
     let mut session = node.session_state();
@@ -198,7 +198,7 @@ async fn serve(
         () = remount::unplugged(node.store().layout.root()) => {
             diagnose(DaemonFailure::Fatal("its device is gone".into()), node, mounted.stage(), device).await
         }
-        () = program.replaced() => EndCause::ProgramReplaced,
+        () = binary.replaced() => EndCause::BinaryReplaced,
         end = device.ready(node) => match end {
             TemporaryEnd::DeviceReady => EndCause::DeviceReady,
             TemporaryEnd::MemoryFull => EndCause::MemoryFull,

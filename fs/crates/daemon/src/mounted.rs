@@ -15,7 +15,7 @@ use bramble_data_dir::memory_dir::{RUN_DIR, is_run_dir_in_memory};
 use bramble_docker::{DockerPlugin, PluginSocket, local_volumes};
 use bramble_fuse::{self as fuse, MountHandle, MountOptions, MountParts};
 use bramble_posix::{PosixLimits, Vfs};
-use bramble_programs::{MountLocks, ProgramRescue, RescueSettings, RestoreForecaster};
+use bramble_processes::{ApplicationRescue, MountLocks, RescueSettings, RestoreForecaster};
 use bramble_status::events::EventKind;
 use bramble_status::process::memory_resident_bytes;
 use bramble_volumes::{DockerAccess, Nodes, OpenFileSearch, SnapshotScheduler, Volumes, VolumesParts};
@@ -71,13 +71,13 @@ pub(super) struct MountedFilesystem {
     handle: MountHandle,
     backend: Arc<LeasedBackend>,
     pub(super) log: Arc<MountLog>,
-    /// Commits the changes that programs have made.
+    /// Commits the changes that applications have made.
     pub(super) flusher: JoinHandle<()>,
     /// Runs the snapshot schedules, drops abandoned copies and follows restores, until it is dropped.
     scheduler: JoinSet<()>,
     vfs: Arc<Vfs>,
-    /// With its task. A simulated machine has no programs to rescue.
-    rescue: Option<(Arc<ProgramRescue>, JoinHandle<()>)>,
+    /// With its task. A simulated machine has no applications to rescue.
+    rescue: Option<(Arc<ApplicationRescue>, JoinHandle<()>)>,
 }
 
 impl MountedFilesystem {
@@ -277,7 +277,7 @@ impl MountedFilesystem {
         self.abandon();
     }
 
-    /// Leaves the next daemon what it must know about the programs of this mount.
+    /// Leaves the next daemon what it must know about the applications of this mount.
     async fn end_rescue(&mut self) {
         if let Some((rescue, task)) = self.rescue.take() {
             task.abort();
@@ -310,7 +310,7 @@ impl MountedFilesystem {
             Err(_) => tracing::warn!("unmounting timed out; detaching the mount"),
         }
         predecessor::end_mount(mount);
-        // Programs can still use a mount that was only detached. Their writes would no longer be
+        // Applications can still use a mount that was only detached. Their writes would no longer be
         // committed.
         backend.refuse_changes();
         match tokio::time::timeout(STOP_TIMEOUT, backend.sync(SyncWhat::Everything)).await {
@@ -339,15 +339,15 @@ fn new_rescue(
     mount: &Path,
     plugin: &PluginSocket,
     volumes: Arc<Volumes>,
-) -> Arc<ProgramRescue> {
+) -> Arc<ApplicationRescue> {
     let events = Arc::clone(&node.commands().events);
-    Arc::new(ProgramRescue::new(RescueSettings {
+    Arc::new(ApplicationRescue::new(RescueSettings {
         node_name: node.store().config.name.clone(),
         mount_point: mount.to_owned(),
         record_directory: RUN_DIR.into(),
         is_record_in_memory: is_run_dir_in_memory(),
-        // A wrong value must not end the programs that its author wanted to keep.
-        includes_machine: variables::ends_programs().unwrap_or(false),
+        // A wrong value must not end the applications that its author wanted to keep.
+        includes_machine: variables::ends_applications().unwrap_or(false),
         docker: plugin.docker(),
         exclusive_volumes: Box::new(move || {
             let volumes = Arc::clone(&volumes);
@@ -359,7 +359,7 @@ fn new_rescue(
             })
         }),
         clock: Arc::new(SystemClock),
-        shown: Arc::clone(&node.mount().lost_programs),
+        shown: Arc::clone(&node.mount().lost_applications),
         report: Box::new(move |text| events.record(EventKind::Repair, text)),
     }))
 }

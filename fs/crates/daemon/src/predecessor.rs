@@ -108,7 +108,7 @@ pub(super) fn keep_session(
     Some(AbortOnDropHandle::new(task::spawn(task)))
 }
 
-/// The files that programs have open through a mount that this daemon does not serve yet.
+/// The files that applications have open through a mount that this daemon does not serve yet.
 pub(super) struct EarlierOpenFiles {
     all: BTreeSet<Ino>,
     written: Vec<Ino>,

@@ -1,4 +1,4 @@
-//! Tells the programs' rescue which files a restore has replaced, and when to look for their users.
+//! Tells the applications' rescue which files a restore has replaced, and when to look for their users.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bramble_backend::Backend;
 use bramble_base::task;
-use bramble_programs::{FileFate, FileFates, ProgramRescue, ReplacedSearch};
+use bramble_processes::{ApplicationRescue, FileFate, FileFates, ReplacedSearch};
 use bramble_volumes::{Volumes, contains_any};
 use parking_lot::Mutex;
 use raftstore::clock::{Clock as _, Moment, SystemClock};
@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 /// The ids of the pauses for snapshots begin with the id of a node.
 const PAUSE_ID: u64 = 1;
-/// Programs wait at most so long for the end of those that still write to replaced files.
+/// Applications wait at most so long for the end of those that still write to replaced files.
 const PAUSE_TIME_MAX: Duration = Duration::from_secs(5);
 const RESTORED_KEPT_MAX: usize = 4 * COPIES_MAX;
 /// A container that was starting during the restore, or that stops slowly, needs further passes.
@@ -41,12 +41,12 @@ impl RestoreWatch {
             backend,
             restored: Mutex::default(),
             has_restored: Notify::new(),
-            // The last daemon may have left programs behind.
+            // The last daemon may have left applications behind.
             has_removed: AtomicBool::new(true),
         })
     }
 
-    pub(super) async fn run(self: Arc<Self>, rescue: Arc<ProgramRescue>, volumes: Arc<Volumes>) {
+    pub(super) async fn run(self: Arc<Self>, rescue: Arc<ApplicationRescue>, volumes: Arc<Volumes>) {
         let mut search = ReplacedSearch::new(rescue, Arc::clone(&self) as Arc<dyn FileFates>);
         let (mut busy_passes, mut worst) = (0_u32, FileFate::Present);
         loop {
@@ -143,7 +143,7 @@ impl FileFates for RestoreWatch {
 }
 
 impl Observer for RestoreWatch {
-    /// A program with an old file could write beside it through an absolute path, as SQLite does with its journal.
+    /// An application with an old file could write beside it through an absolute path, as SQLite does with its journal.
     fn applying(&self, events: &[Event]) {
         if events.iter().any(|event| matches!(event, Event::Restored { .. })) {
             self.backend.pause_changes(PAUSE_ID, PAUSE_TIME_MAX);

@@ -208,7 +208,7 @@ fn restart(purpose: &str) -> io::Error {
     use std::os::unix::process::CommandExt;
     tracing::warn!("restarting to {purpose}");
     match std::env::current_exe() {
-        Ok(program) => std::process::Command::new(program)
+        Ok(binary) => std::process::Command::new(binary)
             .args(std::env::args_os().skip(1))
             .exec(),
         Err(error) => error,

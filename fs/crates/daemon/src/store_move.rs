@@ -31,7 +31,7 @@ pub(super) fn open_store(memory: &MemoryDir, path: &Path) -> Result<Store, RunEr
     }
 }
 
-/// Like [`open_store`], but `session` stays open meanwhile. So programs keep their locks.
+/// Like [`open_store`], but `session` stays open meanwhile. So applications keep their locks.
 pub(super) async fn open_store_in_session(
     memory: &MemoryDir,
     session: Option<EarlierSession>,

@@ -44,7 +44,7 @@ const JOURNAL_BYTES_MAX: u64 = 32 << 20;
 const ADD_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node that does not answer within this time is skipped.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Short, because programs wait.
+/// Short, because applications wait.
 const ADD_INTERVAL: Duration = Duration::from_millis(100);
 /// Between two updates of the files that a temporary node would need.
 const COPY_INTERVAL: Duration = Duration::from_secs(2);
@@ -322,7 +322,7 @@ impl OwnDevice {
     }
 
     /// Whether a device that has never stopped answering gets another start. Only a start shows whether the cause is
-    /// still there, and each one makes programs wait. So it counts as a repair.
+    /// still there, and each one makes applications wait. So it counts as a repair.
     async fn grants_retry(&self, failure: &DeviceFailure) -> bool {
         let (store, failure) = (self.memory.device_store(), failure.clone());
         let grant = move || {

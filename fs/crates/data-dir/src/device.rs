@@ -34,7 +34,7 @@ pub fn device_of(layout: &Layout, clock: &dyn Clock) -> Option<DeviceSpeed> {
     Some(device)
 }
 
-/// Saves a higher rate if the daemon has written clearly faster than `device` says. Another program may have used the
+/// Saves a higher rate if the daemon has written clearly faster than `device` says. Another process may have used the
 /// device during the measurement. Blocks.
 pub fn correct(layout: &Layout, device: &mut DeviceSpeed, written_bytes_per_s: u64) {
     if written_bytes_per_s / 3 > device.write_bytes_per_s / 2 {

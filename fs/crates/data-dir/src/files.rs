@@ -9,7 +9,7 @@ use raftstore::disk::{Disk, DiskFile, Open, replace_through};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Longer files were not written by this program.
+/// Longer files were not written by this binary.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 const CHECKSUM_MARK: &str = "\n \t \t \t";
 const CHECKSUM_LINE_BYTES: usize = CHECKSUM_MARK.len() + 33;

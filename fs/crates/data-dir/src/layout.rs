@@ -18,7 +18,7 @@
 //!   control.sock  socket for the command line
 //!   run.pid       the process to stop, while the node runs
 //!   draining      exists while the node is draining
-//!   reserve       space that is freed if other programs fill the device
+//!   reserve       space that is freed if other processes fill the device
 //!   repairs       repairs of data that the device has lost (JSON)
 //!   probe         exists while the device is being checked after a failure
 //!   vip.json      the last settings of `bramble vip`
@@ -44,7 +44,7 @@ use super::files;
 
 /// The version of a new store's format. All releases can open it.
 pub const FORMAT_VERSION: u32 = 1;
-/// The version of a store that may have compressed data. This program reads no newer one.
+/// The version of a store that may have compressed data. This binary reads no newer one.
 pub const COMPRESSED_FORMAT_VERSION: u32 = 2;
 
 /// A store's device, and the paths on it. The lock, the socket and the process id are always files of the

@@ -77,7 +77,7 @@ impl FromStr for JoinToken {
     type Err = TokenSyntax;
 
     fn from_str(text: &str) -> Result<Self, TokenSyntax> {
-        // Terminals and mail programs break the long line.
+        // Terminals and mail clients break the long line.
         let text: String = parse::content_lines(text)
             .map(|(_, line)| parse::keyword(line))
             .collect();

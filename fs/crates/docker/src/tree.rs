@@ -107,7 +107,7 @@ impl VolumeMount {
 
 /// Starts another process that runs [`describe`], and parses its output.
 async fn check_in_process(mount: &Path, directory: PathBuf, device: u64) -> Result<u64, DirectoryError> {
-    let output = Command::new(probe::THIS_PROGRAM)
+    let output = Command::new(probe::THIS_BINARY)
         .args([probe::COMMAND, "--device", &device.to_string(), "--mount"])
         .arg(mount)
         .arg("--directory")

@@ -1,7 +1,7 @@
 //! Describes a request for the counters.
 
 use bramble_posix::Vfs;
-use bramble_posix::load::{CallCounts, CallingProgram};
+use bramble_posix::load::{CallCounts, CallingApplication};
 use fuser::INodeNo;
 
 use super::calling_thread::CallingThread;
@@ -45,13 +45,13 @@ impl<T> Call<T> {
         let stop = self.kind.start();
         let source = if self.is_write_back {
             vfs.call_source(self.ino.0, WRITE_BACK_THREAD, || {
-                Some(CallingProgram {
+                Some(CallingApplication {
                     name: "(mapped pages)".into(),
                     container_id: None,
                 })
             })
         } else {
-            vfs.call_source(self.ino.0, thread, || CallingThread(thread).program())
+            vfs.call_source(self.ino.0, thread, || CallingThread(thread).application())
         };
         move |vfs, result| {
             let wait_us = u64::try_from(stop().as_micros()).unwrap_or(u64::MAX);

@@ -1,4 +1,4 @@
-//! Logs the calls that fail because of the cluster, or that wait for long, with their file and their program.
+//! Logs the calls that fail because of the cluster, or that wait for long, with their file and their application.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ impl CallLog {
 
 impl LoggedCall {
     pub(super) fn note_failure(&self, error: &FsError) {
-        // Programs expect all other errors, and a local filesystem has them too.
+        // Applications expect all other errors, and a local filesystem has them too.
         if matches!(error.errno(), libc::EIO | libc::ENOSPC | libc::EDQUOT)
             || matches!(error, FsError::PidFileInUse)
         {
@@ -88,7 +88,7 @@ impl LoggedCall {
 
     /// Runs while the request waits.
     pub(super) async fn watch(&self) {
-        // Another program may hold a lock for any time.
+        // Another application may hold a lock for any time.
         if !matches!(self.kind, CallKind::Lock) {
             tokio::time::sleep(LONG_WAIT).await;
             self.report(None);
@@ -107,19 +107,19 @@ impl LoggedCall {
             ),
             None => format!("a request has waited for {LONG_WAIT:?}"),
         };
-        // After the reply, the program may be gone.
+        // After the reply, the application may be gone.
         let (error, process) = (error.map(FsError::to_string), self.thread.process());
-        let (program, container) = self
+        let (application, container) = self
             .thread
-            .program()
-            .map(|program| (program.name, program.container_id))
+            .application()
+            .map(|application| (application.name, application.container_id))
             .unzip();
         task::spawn(async move {
             let file = log.vfs.describe_file(ino).await;
             tracing::warn!(
                 call,
                 file,
-                program,
+                program = application,
                 process,
                 container = container.flatten(),
                 error,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bramble_base::process::container_id;
 use bramble_posix::ProcessFate;
-use bramble_posix::load::CallingProgram;
+use bramble_posix::load::CallingApplication;
 
 /// A thread needs a core before it can go to sleep in its call, and only then /proc shows the call.
 const SLEEP_CHECKS_MAX: u32 = 500;
@@ -28,7 +28,7 @@ const HARMLESS_SIGNALS: [i32; 8] = [
     libc::SIGWINCH,
 ];
 
-/// rename, renameat and renameat2, for 64-bit and for 32-bit programs. In the other table, each number names a
+/// rename, renameat and renameat2, for 64-bit and for 32-bit applications. In the other table, each number names a
 /// call without a path.
 const RENAME_CALLS: &[u64] = if cfg!(target_arch = "x86_64") {
     &[82, 264, 316, 38, 302, 353]
@@ -51,8 +51,8 @@ impl CallingThread {
         has_fatal_signal(&self.read("status")?)
     }
 
-    /// Completes once SIGINT or SIGTERM waits for this thread, also if its program handles them. Other handled signals
-    /// are routine, and their programs expect no error.
+    /// Completes once SIGINT or SIGTERM waits for this thread, also if its application handles them. Other handled signals
+    /// are routine, and their applications expect no error.
     pub(super) async fn stop_request(self) {
         let is_pending = || {
             let status = self.read("status")?;
@@ -102,7 +102,7 @@ impl CallingThread {
     }
 
     /// Whether it has a mount table of its own, as a container or a service with a sandbox has, and cannot leave that. The
-    /// programs that set up such a table can leave it, because they have CAP_SYS_ADMIN on the machine.
+    /// applications that set up such a table can leave it, because they have CAP_SYS_ADMIN on the machine.
     pub(super) fn is_sandboxed(self) -> bool {
         let Some(mounts) = self.namespace("mnt") else {
             return false;
@@ -138,9 +138,9 @@ impl CallingThread {
     }
 
     /// Has the name of the process, because databases name their threads.
-    pub(super) fn program(self) -> Option<CallingProgram> {
+    pub(super) fn application(self) -> Option<CallingApplication> {
         let name = Self(self.process()?).read("comm")?;
-        Some(CallingProgram {
+        Some(CallingApplication {
             name: name.trim_end().to_owned(),
             container_id: self
                 .read("cgroup")
@@ -185,13 +185,13 @@ impl CallingThread {
     }
 }
 
-/// Names the program of a process or thread on this machine, as in `python3 (process 55)`.
+/// Names the application of a process or thread on this machine, as in `python3 (process 55)`.
 #[must_use]
 pub fn describe_process(id: u32) -> Option<String> {
-    let (program, process) = (CallingThread(id).program()?, CallingThread(id).process()?);
-    let container = program.container_id.map(|id| format!(", container {id:.12}"));
+    let (application, process) = (CallingThread(id).application()?, CallingThread(id).process()?);
+    let container = application.container_id.map(|id| format!(", container {id:.12}"));
     // A name can have control characters.
-    let name = program.name.escape_debug();
+    let name = application.name.escape_debug();
     Some(format!(
         "{name} (process {process}{})",
         container.unwrap_or_default()

@@ -89,9 +89,9 @@ pub enum MountError {
 /// The result of an unmount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unmounted {
-    /// No program used it any more.
+    /// No application used it any more.
     Clean,
-    /// Programs still use it. The mount point is free, and their requests fail once this process ends.
+    /// Applications still use it. The mount point is free, and their requests fail once this process ends.
     StillInUse,
 }
 
@@ -142,7 +142,7 @@ pub fn can_be_continued() -> bool {
     bramble_base::kernel::version() >= Some((6, 9))
 }
 
-/// Serves the mount of an earlier daemon. Programs that use it notice a pause at most.
+/// Serves the mount of an earlier daemon. Applications that use it notice a pause at most.
 ///
 /// # Errors
 /// If the kernel does not repeat its requests.
@@ -273,7 +273,7 @@ impl MountHandle {
         move || connection.upgrade().is_none_or(mount_point::has_ended)
     }
 
-    /// Unmounts. If programs still use the filesystem, frees the mount point at once, and they can continue.
+    /// Unmounts. If applications still use the filesystem, frees the mount point at once, and they can continue.
     /// Blocks until the kernel has sent its remaining requests.
     pub fn unmount(mut self) -> Result<Unmounted, MountError> {
         self.take_down()
@@ -286,7 +286,7 @@ impl MountHandle {
         self.changes.close();
         self.replayers.end();
         // In the last two cases, the session's threads continue until this process ends. `umount_and_join` would
-        // wait for programs for seconds, or unmount another filesystem.
+        // wait for applications for seconds, or unmount another filesystem.
         let outcome = match mount_point::unmount_unused(&self.path) {
             UnmountAttempt::Unmounted if mount_point::has_ended(&self.connection) => {
                 let joined = session.umount_and_join().map(|()| Unmounted::Clean);

@@ -1,8 +1,8 @@
 //! The process that sends notifications to the kernel.
 //!
-//! The kernel makes the sender wait while a program has locked the directory or page in question, and this program
+//! The kernel makes the sender wait while an application has locked the directory or page in question, and this application
 //! may itself wait for the daemon. The kernel cannot kill a thread that waits for such a lock, and it fails the
-//! program's call only when the daemon has ended. So if a thread of the daemon waited there, a killed daemon would
+//! application's call only when the daemon has ended. So if a thread of the daemon waited there, a killed daemon would
 //! never end.
 
 use std::collections::HashMap;
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
-use bramble_base::mount::probe::THIS_PROGRAM;
+use bramble_base::mount::probe::THIS_BINARY;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -46,11 +46,11 @@ impl NotifyProcess {
     /// Starts the process for the FUSE connection `device`.
     pub(super) fn start(device: BorrowedFd<'_>) -> io::Result<Self> {
         if cfg!(test) {
-            // This program is the test harness, which does not know the command.
+            // This binary is the test harness, which does not know the command.
             return Err(io::ErrorKind::Unsupported.into());
         }
         let (socket, theirs) = UnixStream::pair()?;
-        let child = Command::new(THIS_PROGRAM)
+        let child = Command::new(THIS_BINARY)
             .arg(COMMAND)
             .stdin(Stdio::from(OwnedFd::from(theirs)))
             .stdout(Stdio::from(device.try_clone_to_owned()?))

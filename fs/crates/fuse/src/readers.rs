@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// A request waits at most this long for a thread that is busy, for example with a read from the device.
 const WATCH_INTERVAL: Duration = Duration::from_millis(4);
-/// Enough for a program to wake up and make its next call.
+/// Enough for an application to wake up and make its next call.
 const POLL_TIME_MAX: Duration = Duration::from_micros(100);
 
 /// The threads that read requests from one connection.
@@ -106,7 +106,7 @@ fn poll_briefly(has_request: &dyn Fn() -> bool) -> bool {
     false
 }
 
-/// Counts requests that follow each other closely. Polling speeds up a program that does little else. A web page makes a
+/// Counts requests that follow each other closely. Polling speeds up an application that does little else. A web page makes a
 /// few dozen calls at a time, and spends most of its time between these bursts.
 #[derive(Default)]
 struct RequestBurst {
@@ -129,14 +129,14 @@ impl RequestBurst {
     }
 
     fn note_wait(&mut self, time: Duration) {
-        // One pause does not end a long burst, because the program may only have waited for a core.
+        // One pause does not end a long burst, because the application may only have waited for a core.
         if time >= Self::PAUSE_MIN {
             self.requests = self.requests.saturating_sub(Self::PAUSE_COST);
         }
     }
 }
 
-/// Stops the polling if it often finds nothing. A program that computes between its calls then costs no more processor
+/// Stops the polling if it often finds nothing. An application that computes between its calls then costs no more processor
 /// time, and neither does one that waits for this thread's core.
 #[derive(Default)]
 struct PollBudget {

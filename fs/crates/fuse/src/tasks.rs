@@ -25,7 +25,7 @@ const READ_BYTES_MAX: u32 = 4 << 20;
 /// When a signal ends a request.
 #[derive(Debug, Clone)]
 pub(super) enum InterruptPolicy {
-    /// Ends the request only if the signal ends the thread's process. Programs do not expect EINTR from a file
+    /// Ends the request only if the signal ends the thread's process. Applications do not expect EINTR from a file
     /// on a disk.
     IfKilled(CallingThread),
     /// As `IfKilled`. Also notifies the request, which ends itself if it waits for a lock of another lock owner.

@@ -1,7 +1,7 @@
 //! Holds the data of writes until it is their turn. Load delays a write, and never shortens it.
 //!
 //! The threads that read requests must never wait for memory. Without a majority, none becomes free, and nobody could
-//! read the interrupts of programs that are killed. So each write is accepted whole, and data beyond the limits waits
+//! read the interrupts of applications that are killed. So each write is accepted whole, and data beyond the limits waits
 //! in a temporary file. The kernel writes such a file to its device only if memory is short or the wait is long.
 
 use std::fs::File;

@@ -147,7 +147,7 @@ impl Vfs {
     }
 
     /// Attributes show the kernel the changes of other nodes. So this first makes it drop the pages that these
-    /// changes made stale. Otherwise, a program could see a new mtime and old contents.
+    /// changes made stale. Otherwise, an application could see a new mtime and old contents.
     pub async fn for_kernel(&self, mut inode: Inode) -> Inode {
         let ino = inode.ino;
         if inode.allocated_bytes == 0 && self.may_have_changed_pages(ino) {

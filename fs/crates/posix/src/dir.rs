@@ -2,7 +2,7 @@
 //!
 //! A name keeps its cookie while it exists in the directory, and new names get higher cookies. So a listing
 //! needs no snapshot: a name that exists during the whole listing is returned exactly once. A listing leaves out newer
-//! names, because it would never end for a program that creates a name for each one that it reads.
+//! names, because it would never end for an application that creates a name for each one that it reads.
 
 use bramble_backend::ReadSet;
 use bytes::Bytes;

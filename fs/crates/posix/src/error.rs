@@ -61,7 +61,7 @@ impl FsError {
             Self::Backend(error) => backend_errno(error),
             Self::Lost(cause) => match backend_errno(cause) {
                 errno @ (libc::ENOSPC | libc::EDQUOT) => errno,
-                // The cluster may have refused a name, for example with EEXIST. A program that calls fsync
+                // The cluster may have refused a name, for example with EEXIST. An application that calls fsync
                 // cannot interpret that.
                 _ => libc::EIO,
             },

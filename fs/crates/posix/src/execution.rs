@@ -1,4 +1,4 @@
-//! Protects running programs from writers on other nodes. Each kernel protects them on its own node.
+//! Protects running binaries from writers on other nodes. Each kernel protects them on its own node.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use raftstore::meta::{Ino, Inode, LockKind};
 use super::{FsError, LockRange, LockRequest, Vfs};
 
 pub(super) const ELF_MAGIC: &[u8] = b"\x7fELF";
-/// The kernel reports the end of a program in the background. So a writer checks a few times before it fails.
+/// The kernel reports the end of a binary in the background. So a writer checks a few times before it fails.
 const BUSY_CHECKS_MAX: u32 = 5;
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -28,7 +28,7 @@ impl Vfs {
             range: LockRange::WHOLE,
         };
         match self.lock(request, false).await {
-            // A full lock table must not keep a program from starting.
+            // A full lock table must not keep a binary from starting.
             Err(error) if error.errno() == libc::ENOLCK => Ok(()),
             outcome => outcome,
         }

@@ -7,7 +7,7 @@
 //! removed these snapshots.
 //!
 //! On a full cluster, overwrites and small or truncated files *borrow* from the reserve of the devices. So databases go
-//! on, and programs can still save their settings. When the devices are nearly exhausted, only the calls that free space succeed.
+//! on, and applications can still save their settings. When the devices are nearly exhausted, only the calls that free space succeed.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -55,7 +55,7 @@ const REPORT_WAITS_MAX: u32 = 30;
 /// Smallest unit in which statfs counts.
 const BLOCK_BYTES: u32 = 4096;
 const BLOCK_BYTES_MAX: u32 = 1 << 20;
-/// Inodes that statfs reports in total. No table of inodes can fill up, and 32-bit programs get EOVERFLOW for
+/// Inodes that statfs reports in total. No table of inodes can fill up, and 32-bit applications get EOVERFLOW for
 /// more than fit their fields.
 const INODES_TOTAL: u64 = i32::MAX as u64;
 
@@ -72,7 +72,7 @@ pub trait RoomMaker: Send + Sync {
     /// `lacking_bytes`.
     async fn make_room(&self, lacking_bytes: u64) -> bool;
 
-    /// A program reads a file of this snapshot. Returns when no node would remove the snapshot for room.
+    /// An application reads a file of this snapshot. Returns when no node would remove the snapshot for room.
     async fn keep_snapshot(&self, snapshot: ProjectId);
 }
 
@@ -86,13 +86,13 @@ pub(super) struct SpaceAccount {
     unwritten_bytes: u64,
     /// The total of all [`PendingReservation`]s.
     pending_bytes: u64,
-    /// The growth of small files since the cluster is full, less what programs have removed since.
+    /// The growth of small files since the cluster is full, less what applications have removed since.
     borrowed_bytes: u64,
     /// When the borrowed writes so far would end at [`BORROWED_BYTES_PER_S`].
     limited_until: Moment,
     /// What statfs offered at the last refusal, unless room has appeared since. Further calls do not wait for reports.
     refused_at_bytes: Option<u64>,
-    /// When a program of this node has last copied bytes out of a snapshot.
+    /// When an application of this node has last copied bytes out of a snapshot.
     rescued_at: Option<Moment>,
 }
 
@@ -250,7 +250,7 @@ impl Vfs {
         })
     }
 
-    /// Bytes that programs can still write. Waits until a leader has reported the devices.
+    /// Bytes that applications can still write. Waits until a leader has reported the devices.
     pub async fn free_bytes(&self) -> Result<u64, FsError> {
         Ok(self.measure_space().await?.offered_bytes())
     }
@@ -301,7 +301,7 @@ impl Vfs {
             }
         };
         let (size, end) = (self.size(ino).unwrap_or(0), offset.saturating_add(len));
-        // A program that saves a file in place has no other copy of it after the truncation.
+        // An application that saves a file in place has no other copy of it after the truncation.
         let earlier_size = self.truncated_files.earlier_size(ino).min(BORROWED_BYTES_MAX);
         let is_small = size.max(end) <= SMALL_FILE_BYTES_MAX + earlier_size;
         let growth_bytes = if end <= size {
@@ -447,12 +447,12 @@ impl Vfs {
         Ok(is_copy.then_some(inode.project))
     }
 
-    /// A program copies bytes out of a snapshot.
+    /// An application copies bytes out of a snapshot.
     pub(super) fn note_rescue(&self) {
         self.space.lock().rescued_at = Some(self.clock.monotonic());
     }
 
-    /// Protects a snapshot that a program reads. Its files may be the only ones that are left.
+    /// Protects a snapshot that an application reads. Its files may be the only ones that are left.
     pub(super) async fn keep_snapshot(&self, snapshot: Option<ProjectId>) {
         if let Some(snapshot) = snapshot
             && let Some(maker) = self.room_maker.get().and_then(Weak::upgrade)

@@ -14,7 +14,7 @@ use super::{RemoteChanges, Vfs};
 
 /// The leader acts only on its latest question, which has far fewer inodes.
 const REMEMBERED_MAX: usize = 4096;
-/// If evictions have not helped, a program uses the inode. Then only every so many questions cause another one.
+/// If evictions have not helped, an application uses the inode. Then only every so many questions cause another one.
 const EVICTION_QUESTIONS_MAX: u32 = 32;
 
 pub trait KernelInodes: Send + Sync + 'static {
@@ -40,7 +40,7 @@ impl Vfs {
         let _ = self.orphans.kernel.set((kernel, changes));
     }
 
-    /// Returns the orphans that the leader must not free. No program on this node can open the others afterwards.
+    /// Returns the orphans that the leader must not free. No application on this node can open the others afterwards.
     #[must_use]
     pub fn used_among(&self, orphans: &[Ino]) -> Vec<Ino> {
         let mut used = orphans.to_vec();

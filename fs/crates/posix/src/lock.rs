@@ -85,7 +85,7 @@ impl Vfs {
 
     /// Returns the conflicting lock if there is one.
     async fn try_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
-        // Propose the lock only if it may be granted. Otherwise, programs that poll for a lock would fill the log.
+        // Propose the lock only if it may be granted. Otherwise, applications that poll for a lock would fill the log.
         if self.known_blocker(request)?.is_some()
             && let Some(blocker) = self.present_blocker(request).await?
         {
@@ -206,7 +206,7 @@ impl Vfs {
         }
     }
 
-    /// Returns the lock that blocks `request`, if a program on this node holds it and may have closed its file.
+    /// Returns the lock that blocks `request`, if an application on this node holds it and may have closed its file.
     pub fn closing_blocker(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
         let lock = self.lock_of(request);
         Ok(self.conflicting(request.ino, &lock)?.filter(|held| {

@@ -1,4 +1,4 @@
-//! Reports directories that programs on two nodes have locked.
+//! Reports directories that applications on two nodes have locked.
 //!
 //! Linux grants flock on a directory without asking FUSE. So each node looks for such locks afterwards, and publishes
 //! each as a mark. A mark is a shared lock, so the cluster never refuses it, and it ends with its session.

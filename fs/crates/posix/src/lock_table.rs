@@ -18,7 +18,7 @@ use super::open_handles::{OpenHandle, OpenHandles};
 
 /// How many lock owners are followed in the search for a deadlock.
 const DEADLOCK_DEPTH_MAX: usize = 64;
-/// The handle of locks that the node takes for itself. No program relies on them.
+/// The handle of locks that the node takes for itself. No application relies on them.
 pub(super) const NO_HANDLE: u64 = u64::MAX;
 /// The handle of the [locks of PostgreSQL](super::pid_file). They outlive the close of their file.
 pub(super) const PID_FILE_HANDLE: u64 = u64::MAX - 1;
@@ -70,7 +70,7 @@ struct LockHolderState {
 }
 
 impl LockHolderState {
-    fn is_of_program(&self, holder: &LockHolder) -> bool {
+    fn is_of_application(&self, holder: &LockHolder) -> bool {
         self.handle == PID_FILE_HANDLE || (self.handle != NO_HANDLE && holder.kind != LockKind::Execution)
     }
 }
@@ -104,7 +104,7 @@ struct LockTableState {
     open: OpenHandles,
     /// The newest session of this node that has ended.
     last_ended_session: SessionId,
-    /// The inodes whose locks programs have lost with that session.
+    /// The inodes whose locks applications have lost with that session.
     lost: BTreeSet<Ino>,
     waiting: HashMap<Ino, LockQueue>,
     next_id: u64,
@@ -288,7 +288,7 @@ impl LockTable {
         self.lock().open.get(ino, handle?).copied()
     }
 
-    /// A program closes a descriptor of `handle`.
+    /// An application closes a descriptor of `handle`.
     pub(super) fn note_close(&self, ino: Ino, handle: u64) -> FileClose {
         self.lock().open.note_close(ino, handle)
     }
@@ -340,7 +340,7 @@ impl LockTable {
         }
     }
 
-    /// `session` has ended, and its locks are lost. Fences the mount if a program has such a lock, or can write.
+    /// `session` has ended, and its locks are lost. Fences the mount if an application has such a lock, or can write.
     pub(super) fn session_over(&self, session: SessionId) {
         let mut inner = self.lock();
         if session <= inner.last_ended_session {
@@ -352,10 +352,10 @@ impl LockTable {
         }
         let LockTableState { held, lost, .. } = &mut *inner;
         for (holder, held) in held {
-            let is_relied_on = held.is_of_program(holder) || held.handle == VOLUME_HANDLE;
+            let is_relied_on = held.is_of_application(holder) || held.handle == VOLUME_HANDLE;
             if held.session.take_if(|under| *under <= session).is_some() && is_relied_on {
-                // A program that only has a volume's directory open is no holder of its lock.
-                lost.extend(held.is_of_program(holder).then_some(holder.ino));
+                // An application that only has a volume's directory open is no holder of its lock.
+                lost.extend(held.is_of_application(holder).then_some(holder.ino));
                 self.log.fence(FenceCause::Lock, holder.ino);
             }
         }
@@ -364,11 +364,11 @@ impl LockTable {
             .retain(|_, held| held.users > 0 || held.session.is_some());
     }
 
-    /// The inodes on which programs may hold locks, or have lost them.
+    /// The inodes on which applications may hold locks, or have lost them.
     pub(super) fn locked_files(&self) -> BTreeSet<Ino> {
         let inner = self.lock();
         let held = inner.held.iter();
-        let held = held.filter(|(holder, held)| held.session.is_some() && held.is_of_program(holder));
+        let held = held.filter(|(holder, held)| held.session.is_some() && held.is_of_application(holder));
         held.map(|(holder, _)| holder.ino)
             .chain(inner.lost.iter().copied())
             .collect()
@@ -440,7 +440,7 @@ impl ActiveHolder {
         self.table.lock().held.get(&self.holder)?.session
     }
 
-    /// Must be called before a lock is proposed. If the daemon ends before [`ActiveHolder::granted`] and the program
+    /// Must be called before a lock is proposed. If the daemon ends before [`ActiveHolder::granted`] and the application
     /// is killed, only this record lets the next daemon release the lock.
     pub(super) fn may_be_granted(&self) {
         if let Some(held) = self.table.lock().held.get(&self.holder)

@@ -1,4 +1,4 @@
-//! Knows which files programs are reading through. Their leases stay for a moment when another node wants them.
+//! Knows which files applications are reading through. Their leases stay for a moment when another node wants them.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! Keeps the bytes of `write` in pages that programs also change through a mapping.
+//! Keeps the bytes of `write` in pages that applications also change through a mapping.
 //!
 //! `write` bypasses the kernel's page cache: the kernel first drops the pages that will change, and then
-//! sends the bytes. If a program accesses such a page through a mapping in between, the kernel reads the page
-//! again, with the old bytes. The mapping would keep showing them. If the program also changes the page, the
+//! sends the bytes. If an application accesses such a page through a mapping in between, the kernel reads the page
+//! again, with the old bytes. The mapping would keep showing them. If the application also changes the page, the
 //! kernel later writes back the whole page, and the old bytes would replace those of the `write`.
 //!
 //! So this table records which pages the kernel has read since the last `write` to a file began. If a `write`

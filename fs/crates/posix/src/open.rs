@@ -16,7 +16,7 @@ impl Vfs {
         self.open_for(ino, flags, None).await
     }
 
-    /// As [`Vfs::open`]. If the kernel runs the file as a program, `execution` is a number for this run.
+    /// As [`Vfs::open`]. If the kernel runs the file as a binary, `execution` is a number for this run.
     pub async fn open_for(
         &self,
         ino: Ino,
@@ -128,7 +128,7 @@ impl Vfs {
                     cache: OpenCache::Keep,
                 }))
             }
-            // Another program has just created the file, so the kernel has not checked its permissions.
+            // Another application has just created the file, so the kernel has not checked its permissions.
             Reply::Existing(inode) if may_surely_open(&inode, caller, flags) => {
                 drop(creating);
                 match self.open(inode.ino, flags).await {
@@ -156,7 +156,7 @@ impl Vfs {
                 is_repeated: false,
                 ..self.locks.note_close(ino, handle)
             };
-            // No program waits for this request, or could get its error.
+            // No application waits for this request, or could get its error.
             drop(self.backend.begin_close(ino, close));
         }
         let unlocked = self.unlock_handle(ino, handle).await;
@@ -176,7 +176,7 @@ impl Vfs {
         unfinished
     }
 
-    /// With each inode comes whether a program has it open for writing.
+    /// With each inode comes whether an application has it open for writing.
     #[must_use]
     pub fn uncommitted_inodes(&self) -> Vec<(Ino, bool)> {
         let inodes = self.backend.uncommitted_inodes().into_iter();
@@ -189,7 +189,7 @@ impl Vfs {
         self.locks.written_files()
     }
 
-    /// The inodes on which programs of this node may hold locks, or have lost them with a session.
+    /// The inodes on which applications of this node may hold locks, or have lost them with a session.
     #[must_use]
     pub fn locked_files(&self) -> std::collections::BTreeSet<Ino> {
         self.locks.locked_files()
@@ -201,7 +201,7 @@ impl Vfs {
         self.close(ino, handle);
     }
 
-    /// The last daemon may have opened a handle for this request, and died before its answer. No program would ever close
+    /// The last daemon may have opened a handle for this request, and died before its answer. No application would ever close
     /// that. The result keeps its inode alive for the repeat.
     fn close_unanswered(&self) -> Option<Opening> {
         let handle = handle_of_request(repeated_request()?);

@@ -103,7 +103,7 @@ impl OpenInodes {
     /// A handle was closed.
     pub(super) fn close(&self, ino: Ino) {
         self.change(ino, |count| {
-            // With too low a count, the leader would free a file that a program has open.
+            // With too low a count, the leader would free a file that an application has open.
             assert!(count.open > 0, "inode {ino} is not open");
             count.open -= 1;
         });

@@ -13,7 +13,7 @@ use super::{FsError, LockRange, LockRequest, OpenFlags, OpenedFile, Vfs};
 
 pub const PID_FILE_NAME: &[u8] = b"postmaster.pid";
 
-/// Whether a server creates its lock file. A program that copies or restores the file opens it only for writing.
+/// Whether a server creates its lock file. An application that copies or restores the file opens it only for writing.
 #[must_use]
 pub fn claims_pid_file(name: &[u8], flags: OpenFlags) -> bool {
     name == PID_FILE_NAME && flags.exclusive && flags.read && flags.write
@@ -24,7 +24,7 @@ fn lock_for(ino: Ino, pid: u32) -> LockRequest {
         ino,
         handle: PID_FILE_HANDLE,
         token: pid.into(),
-        // This kind conflicts with no lock that a program takes itself.
+        // This kind conflicts with no lock that an application takes itself.
         kind: LockKind::Execution,
         pid,
         exclusive: true,

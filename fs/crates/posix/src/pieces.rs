@@ -45,7 +45,7 @@ pub(super) struct Fetcher<'a> {
 }
 
 impl<'a> Fetcher<'a> {
-    /// For a program that waits.
+    /// For an application that waits.
     pub(super) fn new(backend: &'a dyn Backend, reads_max: usize) -> Self {
         Self {
             backend,

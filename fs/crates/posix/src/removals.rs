@@ -1,4 +1,4 @@
-//! Waits for the space that programs on this node have just freed.
+//! Waits for the space that applications on this node have just freed.
 //!
 //! Only the committed state tells whether a lasting snapshot or a clone keeps the bytes. Only the leader learns whether another
 //! node has a removed file open. So the node waits for both, and does not guess.

@@ -1,9 +1,9 @@
-//! Lets one node at a time use a database whose programs share memory through a file.
+//! Lets one node at a time use a database whose applications share memory through a file.
 //!
 //! All processes of such a database change one file through a shared mapping: SQLite's WAL index, or LMDB's lock file.
 //! Two nodes would overwrite each other's changes, and so lose rows or hang. Each process holds a read lock on one byte
 //! of the file while it has the mapping, and first asks for the write lock to learn whether it is alone. That request
-//! waits while another node holds the read lock. An error would be worse: some programs take it for a damaged database.
+//! waits while another node holds the read lock. An error would be worse: some applications take it for a damaged database.
 //! A process that has opened the database only for reading lets a restarting service go first.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,7 +30,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// After a wait, a reader gets a database that has been free for this long. Otherwise a viewer or a backup job would take it
 /// from its service at the next restart, even days later.
 const RESTART_TIME: Duration = Duration::from_secs(60);
-/// A shorter wait was for a program that takes turns, and not for a service.
+/// A shorter wait was for an application that takes turns, and not for a service.
 const TURN_TIME_MAX: Duration = Duration::from_secs(1);
 /// The first process of a database begins its recovery within this time after it has marked its use.
 const RECOVERY_BEGUN_AFTER: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ struct MemoryLibrary {
     recovery_byte: Option<u64>,
     /// Whether a file of this size can be in use.
     fits_size: fn(u64) -> bool,
-    /// Whether other programs hardly lock this byte. A file then counts also if no search finds its name.
+    /// Whether other applications hardly lock this byte. A file then counts also if no search finds its name.
     has_rare_byte: bool,
     advice: &'static str,
 }
@@ -172,7 +172,7 @@ impl MemoryFiles {
     }
 }
 
-/// How a warning names a process of another node. Only that node knows its program.
+/// How a warning names a process of another node. Only that node knows its application.
 #[must_use]
 pub fn remote_process_words(pid: u32, node: &str) -> String {
     format!("process {pid} on {node}")
@@ -295,7 +295,7 @@ impl Vfs {
             {
                 tokio::time::sleep_until(question_at.min(Instant::now() + WATCH_INTERVAL)).await;
             }
-            // Programs that take short turns would fill the log.
+            // Applications that take short turns would fill the log.
             if begun.elapsed() >= WATCH_INTERVAL && !std::mem::replace(&mut is_logged, true) {
                 let database = &waiter.database;
                 tracing::warn!(%database, "a program waits, because another node uses this database");
@@ -344,24 +344,24 @@ impl Vfs {
         }))
     }
 
-    /// Names the databases for which programs on this node wait. `describe` names a process of this machine.
+    /// Names the databases for which applications on this node wait. `describe` names a process of this machine.
     #[must_use]
     pub fn shared_memory_warnings(&self, describe: impl Fn(u32) -> Option<String>) -> Vec<String> {
         let waiters = self.memory_files.waiters.lock().clone();
         // `status` has another warning for metadata that cannot be read.
         let warning = |((ino, _), waiter): ((Ino, u64), MemoryWaiter)| {
-            let program = describe(waiter.pid).unwrap_or_else(|| "a program".to_owned());
+            let application = describe(waiter.pid).unwrap_or_else(|| "a program".to_owned());
             let Some(held) = self.remote_use(ino, waiter.library).ok()? else {
                 return waiter.gives_way.then(|| {
                     format!(
-                        "{program} only reads the {} database {}, and waits until that has been free for a minute. \
+                        "{application} only reads the {} database {}, and waits until that has been free for a minute. \
                          So a service that restarts gets it first",
                         waiter.library.name, waiter.database
                     )
                 });
             };
             Some(format!(
-                "{program} waits for the {} database {}, because {} has it open. {}",
+                "{application} waits for the {} database {}, because {} has it open. {}",
                 waiter.library.name,
                 waiter.database,
                 remote_process_words(held.pid, &self.node_name_of(held.owner)?),
@@ -375,7 +375,7 @@ impl Vfs {
             .collect()
     }
 
-    /// The processes of this machine for which a program on another node can wait.
+    /// The processes of this machine for which an application on another node can wait.
     #[must_use]
     pub fn shared_memory_users(&self) -> BTreeSet<u32> {
         let (names, session) = (self.memory_files.names.lock().clone(), self.backend.session());

@@ -90,7 +90,7 @@ impl Vfs {
         if let Some(commit) = commit? {
             let give_up = async {
                 match fate() {
-                    // Nobody takes the file of a killed program for finished.
+                    // Nobody takes the file of a killed application for finished.
                     ProcessFate::Killed => {}
                     fate => self.until_stranded(fate).await,
                 }
@@ -119,7 +119,7 @@ impl Vfs {
     /// For close: fails if changes of this file were lost while `handle` was open, and it has not reported that.
     /// Fails each time, because several processes may close the same open file, and most ignore the error.
     pub fn check_written(&self, ino: Ino, handle: Option<u64>) -> Result<(), FsError> {
-        // Only fsync clears a loss. Programs seldom sync logs and lock files, so close ignores earlier losses.
+        // Only fsync clears a loss. Applications seldom sync logs and lock files, so close ignores earlier losses.
         let open = self.locks.open_handle(ino, handle);
         let since = open.map_or_else(
             || self.mark_for_open(ino),

@@ -57,7 +57,7 @@ pub struct OpenedFile {
     pub cache: OpenCache,
 }
 
-/// What the kernel does with its pages of a file when a program opens it.
+/// What the kernel does with its pages of a file when an application opens it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenCache {
     Keep,

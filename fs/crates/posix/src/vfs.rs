@@ -41,7 +41,7 @@ use super::{FsError, Invalidations, OpenFlags, OpenInodes};
 pub const BACKGROUND_REQUESTS_MAX: u16 = 24;
 /// How often a lookup is repeated because the inode was freed meanwhile.
 pub(super) const LOOKUP_TRIES: u32 = 16;
-/// How long [`Vfs::show_new_name`] waits for programs that change the same directory.
+/// How long [`Vfs::show_new_name`] waits for applications that change the same directory.
 const SHOW_NAME_TIMEOUT: Duration = Duration::from_secs(4);
 /// A node without valid leases waits this long before it shows the last known attributes of the root.
 const ROOT_WAIT: Duration = Duration::from_millis(500);

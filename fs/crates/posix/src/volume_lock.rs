@@ -1,7 +1,7 @@
 //! The lock with which a node owns an exclusive volume.
 //!
-//! It lies on the volume's directory, and has the kind of running programs, so no lock of a program sees it. Like a
-//! program's lock, it outlives a restart of the daemon, and its loss ends the mount.
+//! It lies on the volume's directory, and has the kind of running binaries, so no lock of an application sees it. Like an
+//! application's lock, it outlives a restart of the daemon, and its loss ends the mount.
 
 use raftstore::meta::{Ino, LockKind, NodeId, Reader};
 

@@ -56,7 +56,7 @@ impl Vfs {
 
     /// Whether this node's writers allow the kernel to cache an answer with the attributes of `inode`.
     pub(super) fn do_writers_allow_caching(&self, inode: &Inode, kind: AnswerKind) -> bool {
-        // The recall of a cached name waits for programs that change its directory, which a writer often does.
+        // The recall of a cached name waits for applications that change its directory, which a writer often does.
         if kind != AnswerKind::Attributes {
             return !self.locks.is_written(inode.ino);
         }

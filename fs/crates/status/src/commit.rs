@@ -1,10 +1,10 @@
-//! The commit from which this program was built.
+//! The commit from which this binary was built.
 
 use std::sync::OnceLock;
 
 static COMMIT: OnceLock<&str> = OnceLock::new();
 
-/// The program calls this at its start. A constant would compile this crate again after each commit.
+/// The binary calls this at its start. A constant would compile this crate again after each commit.
 pub fn set_commit(commit: &'static str) {
     COMMIT.get_or_init(|| commit);
 }

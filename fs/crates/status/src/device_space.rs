@@ -32,7 +32,7 @@ pub fn used_percent(node: &MemberStatus) -> Option<u64> {
 /// Ends a sentence about a full device. Empty if the node has not reported the parts.
 pub(super) fn use_suffix(node: &MemberStatus) -> String {
     node.device_parts().map_or_else(String::new, |parts| {
-        let [bramble, others] = [parts.bramble_bytes(), parts.other_programs_bytes].map(human_bytes);
+        let [bramble, others] = [parts.bramble_bytes(), parts.other_processes_bytes].map(human_bytes);
         format!(": Bramble uses {bramble}, other programs {others}")
     })
 }

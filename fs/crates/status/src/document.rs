@@ -181,7 +181,7 @@ pub struct ClusterStatus {
     pub inodes: u64,
     /// Bytes of file data. Replicas are not counted.
     pub data_bytes: u64,
-    /// Bytes that programs can still write. `null` without a quorum or a mount.
+    /// Bytes that applications can still write. `null` without a quorum or a mount.
     #[serde(default)]
     pub free_bytes: Option<u64>,
     /// The rate to which each node slows overwrites, until the cleaner has made room. Mostly `null`.
@@ -205,7 +205,7 @@ pub struct ClusterStatus {
     /// `null` while the store is blank, and from daemons that are older than version 0.7.0.
     #[serde(default)]
     pub feature_level: Option<u32>,
-    /// The nodes that keep the feature level below that of this program: they are away, or run another version.
+    /// The nodes that keep the feature level below that of this binary: they are away, or run another version.
     #[serde(default)]
     pub level_held_by: Vec<String>,
 }
@@ -278,7 +278,7 @@ pub struct MemberStatus {
     /// Whether its device is too full for metadata.
     #[serde(default)]
     pub lacks_space: bool,
-    /// Whether its device has failed, and its programs go on with the files of the other nodes. It then counts as
+    /// Whether its device has failed, and its applications go on with the files of the other nodes. It then counts as
     /// unreachable.
     #[serde(default)]
     pub lacks_device: bool,
@@ -298,7 +298,8 @@ pub struct MemberStatus {
 pub struct MachineFacts {
     /// The wall clock: seconds since 1970.
     pub clock_s: i64,
-    pub program_built_s: Option<i64>,
+    #[serde(rename = "program_built_s")]
+    pub binary_built_s: Option<i64>,
     /// `null` if no daemon has seen a drop since the boot.
     pub low_voltage_s_ago: Option<u64>,
     pub lacks_memory_controller: bool,
@@ -313,7 +314,7 @@ pub struct MachineFacts {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeReport {
-    /// The commit of its program.
+    /// The commit of its binary.
     pub commit: String,
     pub mounted: bool,
     /// The mount point of another filesystem that hides the cluster's. `mounted` is false then.
@@ -327,9 +328,9 @@ pub struct NodeReport {
     pub store_device: Option<crate::StoreDevice>,
     /// When the node has last ended its mount after a lost session. `null` if not since the boot.
     pub fenced_s_ago: Option<u64>,
-    /// By process id: the programs that keep a SQLite or LMDB database to this node. Other nodes know only the id.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub database_programs: BTreeMap<u32, String>,
+    /// By process id: the applications that keep a SQLite or LMDB database to this node. Other nodes know only the id.
+    #[serde(rename = "database_programs", skip_serializing_if = "BTreeMap::is_empty")]
+    pub database_applications: BTreeMap<u32, String>,
     /// Whether a power cut loses the store.
     pub store_in_memory: bool,
     /// These texts can contain paths.
@@ -379,7 +380,7 @@ pub struct NodeTimes {
 #[serde(default)]
 pub struct WearStatus {
     pub running_s: u64,
-    /// Bytes that all programs have written to the device. A power cut takes up to half an hour of them off.
+    /// Bytes that all processes have written to the device. A power cut takes up to half an hour of them off.
     pub written_bytes: u64,
     /// Mean of the last week; `null` on the first day.
     pub written_bytes_per_day: Option<u64>,

@@ -73,8 +73,8 @@ pub trait DaemonState: Send + Sync + 'static {
     fn leftovers(&self) -> Vec<Leftover>;
     /// For [`Status::warnings`].
     fn warnings(&self) -> Vec<NodeWarning>;
-    /// For [`NodeReport::database_programs`].
-    fn database_programs(&self) -> BTreeMap<u32, String>;
+    /// For [`NodeReport::database_applications`].
+    fn database_applications(&self) -> BTreeMap<u32, String>;
 
     /// For [`Status::volume_warnings`].
     fn volume_warnings(&self) -> Vec<NodeWarning>;
@@ -255,7 +255,7 @@ impl Inspector {
         let mut report = self.node_report();
         if details.load {
             let now = self.parts.clock.monotonic();
-            report.load = Some(self.parts.load.report(now, details.programs));
+            report.load = Some(self.parts.load.report(now, details.applications));
         }
         report.events = details.events.then(|| self.parts.events.for_others());
         report.deleted_files = details.space.then(|| self.parts.space.deleted_files()).flatten();
@@ -302,7 +302,7 @@ impl Inspector {
             store_in_memory: self.store_in_memory,
             warnings: warning_kinds.note(warnings),
             warning_kinds,
-            database_programs: parts.daemon.database_programs(),
+            database_applications: parts.daemon.database_applications(),
             chunks_damaged: stored.damaged_chunks,
             files_damaged: count(parts.chunks.damaged_files().len()),
             copies: Some(parts.maintenance.copies_report()),

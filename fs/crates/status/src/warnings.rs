@@ -9,7 +9,7 @@ use crate::FindingKind;
 #[derive(Debug, Clone)]
 pub struct NodeWarning {
     pub kind: FindingKind,
-    /// Can contain paths and the names of programs.
+    /// Can contain paths and the names of applications.
     pub text: String,
 }
 
@@ -37,7 +37,7 @@ impl WarningKinds {
         warnings.into_iter().map(|warning| warning.text).collect()
     }
 
-    /// A kind of a newer program counts as a plain warning.
+    /// A kind of a newer binary counts as a plain warning.
     pub(crate) fn of(&self, text: &str) -> FindingKind {
         let kind = self.0.get(text).and_then(|name| FindingKind::named(name));
         kind.unwrap_or(FindingKind::NodeWarning)

@@ -39,7 +39,7 @@ const ANSWER_BYTES_MAX: usize = 8 << 20;
 /// How often a machine reports to the managers of a new Swarm. They give it up after three missing reports, and start
 /// its tasks elsewhere. Docker's own value is 5 s.
 const HEARTBEAT_NS: u64 = 2_000_000_000;
-/// The newest version of Docker's API that this program asks for: that of Docker 29.
+/// The newest version of Docker's API that this binary asks for: that of Docker 29.
 const API_VERSION_MAX: (u32, u32) = (1, 52);
 const UPDATE_ATTEMPTS_MAX: u32 = 20;
 const UPDATE_INTERVAL: Duration = Duration::from_millis(100);

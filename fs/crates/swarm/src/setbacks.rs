@@ -11,7 +11,7 @@ use crate::tasks::SwarmTask;
 pub enum SetbackKind {
     RolledBack,
     JobFailed,
-    /// Also stands for the kinds of newer programs.
+    /// Also stands for the kinds of newer binaries.
     #[serde(other)]
     Paused,
 }

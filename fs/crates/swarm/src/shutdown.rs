@@ -12,7 +12,7 @@ use crate::DockerSocket;
 #[serde(rename_all = "snake_case")]
 pub enum ShutdownStep {
     DockerStopped,
-    /// Containers may still need the files. Also stands for the steps of newer programs.
+    /// Containers may still need the files. Also stands for the steps of newer binaries.
     #[serde(other)]
     Begun,
 }

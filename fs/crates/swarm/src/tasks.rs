@@ -12,7 +12,7 @@ const CRASHES_MIN: usize = 3;
 const CRASHING_RUN_S_MAX: u64 = 600;
 /// A series is over when a task has run twice as long as most of the others, and at least for this time.
 const RECOVERY_S_MIN: u64 = 30;
-/// Docker gives this code to a container that a power cut has ended. A program can exit with it, too.
+/// Docker gives this code to a container that a power cut has ended. A process can exit with it, too.
 const LOST_EXIT_CODE: i64 = 255;
 /// No machine boots and rejoins Swarm in less time.
 const BOOT_S_MIN: u64 = 15;
@@ -32,7 +32,7 @@ pub enum ReplicaState {
     /// No machine can take it.
     Unplaced,
     Crashing,
-    /// Its start does not end, or Swarm has given it up. Also stands for the states of newer programs.
+    /// Its start does not end, or Swarm has given it up. Also stands for the states of newer binaries.
     #[serde(other)]
     Stuck,
 }

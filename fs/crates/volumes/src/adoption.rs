@@ -57,7 +57,7 @@ impl Volumes {
                 return Ok(());
             }
             self.count_step();
-            // Programs get half of the time, however slow the devices are.
+            // Applications get half of the time, however slow the devices are.
             tokio::time::sleep(begun.elapsed()).await;
         }
     }

@@ -150,7 +150,7 @@ impl Volumes {
 
     async fn copy_in_steps(&self, source: TreeSource) -> Result<TreeSource, VolumesError> {
         if matches!(source, TreeSource::Volume(_)) {
-            // A clone contains what programs on this node have written, as a snapshot does.
+            // A clone contains what applications on this node have written, as a snapshot does.
             self.flush().await?;
         }
         let copy = match self

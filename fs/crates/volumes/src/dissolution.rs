@@ -47,7 +47,7 @@ impl Volumes {
                 Some(record) if can_end(&reader, &record)? => record,
                 _ => return Ok(()),
             };
-            // The leader makes these steps too, but more slowly. Only `Dissolve` makes programs wait.
+            // The leader makes these steps too, but more slowly. Only `Dissolve` makes applications wait.
             let rows_max = u32::MAX;
             let op = match record.kind {
                 ProjectKind::Dissolving if reader.has_row_scans()? => VolumeOp::ScanRows { rows_max },
@@ -59,7 +59,7 @@ impl Volumes {
             };
             self.submit(op).await?;
             self.count_step();
-            // Programs get half of the time, however slow the devices are.
+            // Applications get half of the time, however slow the devices are.
             tokio::time::sleep(begun.elapsed()).await;
         }
     }

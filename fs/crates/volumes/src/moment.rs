@@ -1,6 +1,6 @@
 //! Takes snapshots of one moment across volumes and nodes.
 //!
-//! Each node pauses its programs' changes and commits. A change that a snapshot has was then made before its node's pause. So
+//! Each node pauses its applications' changes and commits. A change that a snapshot has was then made before its node's pause. So
 //! each change that it may rest on was made before the pause of any other node, and the snapshot has that one, too.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use super::schedule::ScheduleTable;
 use super::service::{Volumes, VolumesError, known, node_name, snapshot_status};
 use super::status::SnapshotStatus;
 
-/// How long programs wait for the slowest node's commit, in each attempt.
+/// How long applications wait for the slowest node's commit, in each attempt.
 const PAUSED_COMMIT_WAITS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
 /// A pause lasts so much longer, for the log entries of the snapshots.
 const SNAPSHOTS_TIME_MAX: Duration = Duration::from_secs(4);
@@ -136,7 +136,7 @@ impl Volumes {
         self.submit_snapshots(&wanted).await.into_iter().collect()
     }
 
-    /// Follows [`Volumes::commit_before_copy`], so no program waits for a node that this has `missed`, or for a large commit.
+    /// Follows [`Volumes::commit_before_copy`], so no application waits for a node that this has `missed`, or for a large commit.
     /// Returns the outcome of each snapshot, and all missed nodes.
     pub(super) async fn take_at_one_moment(
         &self,

@@ -22,7 +22,7 @@ const SILENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommitRequest {
     Commit,
-    /// The node makes its programs' changes wait for at most `time`, and then commits.
+    /// The node makes its applications' changes wait for at most `time`, and then commits.
     Pause {
         id: u64,
         time: Duration,

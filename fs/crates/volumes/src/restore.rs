@@ -114,7 +114,7 @@ fn has_replaced_files(reader: &Reader, parts: &[RestorePart], undo: &str) -> Res
 }
 
 impl Volumes {
-    /// Replaces all parts, and keeps their present files in a snapshot. Each node then restarts the programs that had them.
+    /// Replaces all parts, and keeps their present files in a snapshot. Each node then restarts the applications that had them.
     pub async fn restore(&self, parts: &[RestorePart]) -> Result<Restored, VolumesError> {
         self.flush().await?;
         let reader = self.reader().await?;
@@ -223,7 +223,7 @@ impl Volumes {
                 if find(&reader, ROOT_INO, &options.path_for(name))?.is_some() {
                     (options.path, options.keep) = (String::new(), false);
                 }
-                // A program may have changed the owner and the mode since the volume's creation.
+                // An application may have changed the owner and the mode since the volume's creation.
                 let options = VolumeOptions {
                     uid: None,
                     gid: None,

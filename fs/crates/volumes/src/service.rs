@@ -109,7 +109,7 @@ pub trait Nodes: Send + Sync + 'static {
         directory: Option<&str>,
     ) -> Option<VolumeContainers>;
 
-    /// Asks another node once to commit all changes that its programs have made.
+    /// Asks another node once to commit all changes that its applications have made.
     async fn commit(&self, node: NodeId, request: CommitRequest) -> CommitAnswer;
 }
 
@@ -208,7 +208,7 @@ impl Volumes {
     }
 
     /// Creates a volume with the files of another volume or of a snapshot. Shares the data, and copies only
-    /// metadata. The clone of a volume has all files that programs on any node have closed.
+    /// metadata. The clone of a volume has all files that applications on any node have closed.
     pub async fn clone_of(
         &self,
         source: TreeSource,
@@ -473,7 +473,7 @@ impl Volumes {
         Ok(())
     }
 
-    /// Commits all changes that programs on this node have made, in volumes and outside.
+    /// Commits all changes that applications on this node have made, in volumes and outside.
     pub async fn flush(&self) -> Result<(), VolumesError> {
         Ok(self.parts.mounted.sync(SyncWhat::Everything).await?)
     }
@@ -520,7 +520,7 @@ impl Volumes {
         }
     }
 
-    /// Fails if any file in the volume is open on any node. This protects against mistakes only: a program
+    /// Fails if any file in the volume is open on any node. This protects against mistakes only: an application
     /// can open a file right after the check.
     async fn check_not_open(&self, reader: &Reader, volume: &Volume) -> Result<(), VolumesError> {
         match self.opener_below(reader, volume.root).await? {

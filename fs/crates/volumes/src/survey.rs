@@ -1,4 +1,4 @@
-//! Counts the files of plain directories. It reads the committed metadata, so it takes no lease from a program.
+//! Counts the files of plain directories. It reads the committed metadata, so it takes no lease from an application.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -43,7 +43,7 @@ const TOLERATED_LAG_MAX: Duration = Duration::from_secs(4);
 const QUOTA_WAITS_MAX: u32 = 8;
 /// A waiting call tries again after this time, even if no change of the state has woken it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// A swap waits this long for the kernel to forget. A program that changes the same directory holds the kernel up, and itself
+/// A swap waits this long for the kernel to forget. An application that changes the same directory holds the kernel up, and itself
 /// waits for the swap.
 const SWAP_FORGET_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -96,7 +96,7 @@ impl WriteBehindShared {
 
     pub(super) fn end_session(&self, session: SessionId) {
         let kernel_cache = self.kernel_cache();
-        // First, because a program that gets an error may close its files, and open them again.
+        // First, because an application that gets an error may close its files, and open them again.
         kernel_cache
             .iter()
             .for_each(|kernel_cache| kernel_cache.session_over(session));

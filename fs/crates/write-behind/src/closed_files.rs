@@ -1,7 +1,7 @@
-//! Commits soon what programs have finished: a file that they have closed, or a name that they have given.
+//! Commits soon what applications have finished: a file that they have closed, or a name that they have given.
 //!
 //! Few bytes enter the queue at their close, so no later change passes them. With more, the call waits for their commit.
-//! So no call waits for the large file of another program.
+//! So no call waits for the large file of another application.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -78,7 +78,7 @@ impl WriteBehindState {
         now >= self.bulk_paused_until
     }
 
-    /// The queue should wait for no such chunk: a program syncs, or the devices are slow to take one.
+    /// The queue should wait for no such chunk: an application syncs, or the devices are slow to take one.
     pub(super) fn pause_bulk(&mut self, now: Moment) {
         self.bulk_paused_until = now + BULK_PAUSE;
     }
@@ -129,7 +129,7 @@ impl WriteBehindState {
         Ok(close.written_bytes > limit_bytes as u64 || self.pending.sizes().closed_bytes > node_limit_bytes)
     }
 
-    /// The growth counts from the open, because another program's fsync may have committed most of an upload.
+    /// The growth counts from the open, because another application's fsync may have committed most of an upload.
     fn classify(&self, ino: Ino, close: FileClose) -> Result<FinishedChange, KvError> {
         if self.pending.sizes_of(ino).closed_bytes >= REWRITE_BYTES_MIN {
             return Ok(FinishedChange::Upload);

@@ -304,7 +304,7 @@ impl DirtyFile {
     }
 
     /// Lets the log carry all bytes that are not in chunks yet. A store operation can also have large files of other
-    /// programs, so its result is ignored. If the file has the last entry of the queue, the newest bytes join that one.
+    /// applications, so its result is ignored. If the file has the last entry of the queue, the newest bytes join that one.
     pub(super) fn route_to_log(&mut self, now: FileState, has_last_entry: bool) {
         let may_join = has_last_entry && !self.is_storing();
         for part in self

@@ -1,4 +1,4 @@
-//! Requests leases ahead for a program that reads or changes one file after the other, such as `cp -a`, `chown -R` or
+//! Requests leases ahead for an application that reads or changes one file after the other, such as `cp -a`, `chown -R` or
 //! `rm -r`. Otherwise it would wait for the leader at each file.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -40,7 +40,7 @@ struct FileRun {
 
 struct ExpectedFile {
     distance: usize,
-    /// A run may skip such files. A program that replaces files does not visit the new ones at the listing's end.
+    /// A run may skip such files. An application that replaces files does not visit the new ones at the listing's end.
     was_leased: bool,
     is_used: bool,
 }
@@ -62,7 +62,7 @@ impl FileRun {
         (self.files + used + 1).checked_sub(SKIP_COST * skipped)
     }
 
-    /// Whether the walk is in a part of the tree that the program is known to visit.
+    /// Whether the walk is in a part of the tree that the application is known to visit.
     fn covers(&self, walk: &TreeWalk) -> bool {
         let levels = if self.is_recursive { usize::MAX } else { 1 };
         let mut directories = walk.path().rev().take(levels);

@@ -1,4 +1,4 @@
-//! Lets a change that a quota has refused wait for space that programs have just freed.
+//! Lets a change that a quota has refused wait for space that applications have just freed.
 //!
 //! A truncation reduces the use of its project when it commits. A removed file counts until the leader has found that no
 //! node has it open.

@@ -1,4 +1,4 @@
-//! The files on which programs wait for a lock of another node.
+//! The files on which applications wait for a lock of another node.
 //!
 //! A waiter's node proposes the blocked lock. That log entry tells the holder's node to commit its release at once.
 //! Each committed release wakes all waiters of the file, and those that are still blocked propose their locks again.
@@ -13,7 +13,7 @@ use raftstore::meta::Ino;
 const FILES_MAX: usize = 1024;
 /// Within this time, further waiters of this node need no log entry. Later, the holder's daemon may be a new one.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(1);
-/// A waiter on another node learns of a release later than this node's programs. So they let it go first for this time.
+/// A waiter on another node learns of a release later than this node's applications. So they let it go first for this time.
 const HANDOFF_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
@@ -57,7 +57,7 @@ impl LockWaits {
         self.0.get(&ino).is_some_and(|waits| waits.is_wanted_elsewhere)
     }
 
-    /// Whether the other nodes know that a program of this node waits.
+    /// Whether the other nodes know that an application of this node waits.
     pub(super) fn is_announced(&self, ino: Ino, now: Moment) -> bool {
         self.0.get(&ino).is_some_and(|waits| now < waits.announced_until)
     }

@@ -32,8 +32,8 @@ pub struct WriteBehindOptions {
     pub dirty_bytes_max: usize,
     /// The same if replaced bytes count, too. At half of this, the flusher commits them.
     pub logged_bytes_max: usize,
-    /// Additional written bytes for files that programs sync. So a database does not wait for memory that
-    /// other programs have filled.
+    /// Additional written bytes for files that applications sync. So a database does not wait for memory that
+    /// other applications have filled.
     pub synced_bytes_max: usize,
     /// Bytes that one store operation takes, and that may be pending in one file meanwhile.
     pub large_bytes_max: usize,
@@ -61,7 +61,7 @@ pub struct WriteBehindOptions {
     /// count less.
     pub inline_bytes_max: usize,
     /// Estimated memory for uncommitted bytes of closed files. Beyond that, a close waits for its commit. Small files
-    /// together may have more while no program syncs.
+    /// together may have more while no application syncs.
     pub closed_bytes_max: usize,
     /// Early commits of tiny files that a node can make in a row, after a quiet time.
     pub early_commits_max: u32,
@@ -114,7 +114,7 @@ impl WriteBehindOptions {
     pub fn for_device(device: &DeviceSpeed) -> Self {
         let mut options = Self::default();
         let bytes_in = |time| usize::try_from(device.bytes_in(time)).unwrap_or(usize::MAX);
-        // A slow device is busy with one store operation, and other programs' syncs would wait behind more chunks.
+        // A slow device is busy with one store operation, and other applications' syncs would wait behind more chunks.
         if bytes_in(BATCH_TIME) >= 2 * BATCH_BYTES_MAX {
             options.file_stores_max = OVERLAPPING_STORES;
             // The chunks in flight need the memory, and a fast device takes a burst as quickly as it comes.

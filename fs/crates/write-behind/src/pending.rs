@@ -361,7 +361,7 @@ impl Pending {
         self.edit(inode.ino, |file| edit(file, change));
     }
 
-    /// A program that syncs the file has overwritten a part of it, as a database does with its pages.
+    /// An application that syncs the file has overwritten a part of it, as a database does with its pages.
     pub(super) fn note_pages(&mut self, ino: Ino) {
         if let Some(file) = self.dirty.get_mut(&ino) {
             file.may_lag = true;

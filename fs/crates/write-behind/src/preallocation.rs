@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftstore::kv::KvError;
 use raftstore::meta::{Data, Fallocate, Op, Reader, WriteAt};
 
-/// If a program does not overwrite the range, this many zeros take about as long on a USB stick as two commits.
+/// If an application does not overwrite the range, this many zeros take about as long on a USB stick as two commits.
 const ZEROS_BYTES_MAX: usize = 512 << 10;
 
 /// The write that has the effect of `op`, with its payload. The result is reliable only under the file's lease.

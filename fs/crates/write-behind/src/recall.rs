@@ -14,7 +14,7 @@ use raftstore::meta::{FileKind, SessionId};
 use super::backend::{LeasedBackend, WriteBehindShared};
 use super::pending::Files;
 
-/// How often the kernel's pages are dropped before a lease is released. Programs can keep reading mapped
+/// How often the kernel's pages are dropped before a lease is released. Applications can keep reading mapped
 /// pages into the cache.
 const FORGET_TRIES: u32 = 8;
 /// While the kernel drops pages, a recall looks for a deadlock at this interval.
@@ -196,7 +196,7 @@ enum RecallStep {
 }
 
 impl WriteBehindShared {
-    /// A hand-over costs a commit. So programs that keep changing or reading the inode get a turn, and one commit pays
+    /// A hand-over costs a commit. So applications that keep changing or reading the inode get a turn, and one commit pays
     /// for many calls.
     async fn hold_while_busy(&self, key: LeaseKey) {
         let last_write = || self.state().leases.last_write(key, self.now());
@@ -210,7 +210,7 @@ impl WriteBehindShared {
         if !writes && idle_time.is_none_or(|time| time >= READER_WAIT_MAX) {
             return;
         }
-        // The recall can arrive together with the grant. After a failure, no program can use the lease.
+        // The recall can arrive together with the grant. After a failure, no application can use the lease.
         let _ = tokio::time::timeout(HOLD_TIME_MAX, self.wait_applied(since)).await;
         if !writes {
             return tokio::time::sleep(READER_HOLD_TIME).await;
@@ -271,7 +271,7 @@ impl WriteBehindShared {
                             None => false,
                         }
                     };
-                    // A program that changes the same directory can hold this up, and may itself wait for the
+                    // An application that changes the same directory can hold this up, and may itself wait for the
                     // lease.
                     if tokio::time::timeout_at(deadline, told).await == Ok(true) {
                         self.state().leases.note_told(key, now + left);

@@ -29,7 +29,7 @@ pub(super) fn note(losses: &Losses, reader: &Reader, op: &Op, error: MetaError) 
         return;
     };
     tracing::error!(op = op.to_string(), %error, "the cluster has refused a change that this node had acknowledged");
-    // A program that has lost a lock gets the error, too: another one may have changed the file.
+    // An application that has lost a lock gets the error, too: another one may have changed the file.
     losses.add(inodes, names, BackendError::Meta(error));
 }
 

@@ -204,7 +204,7 @@ impl LeaseList {
                 }
             }
             VolumeOp::Snapshot { volume, .. } => {
-                // An exclusive lease of the root directory would make programs on all nodes wait.
+                // An exclusive lease of the root directory would make applications on all nodes wait.
                 self.add_shared(ROOT_INO);
                 match reader.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)? {
                     Some(top) => _ = self.add_entry(reader, top.ino, snapshots_entry(volume).as_bytes())?,

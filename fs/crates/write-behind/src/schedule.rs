@@ -2,7 +2,7 @@
 //! - **Small amounts** of data travel in the log, together with the queue. One batch follows the other, and
 //!   each costs one sync.
 //! - **Larger amounts** are stored as chunks first, which takes the device much longer. Batches continue
-//!   meanwhile, so a program that syncs little data does not wait for what others have written. The next
+//!   meanwhile, so an application that syncs little data does not wait for what others have written. The next
 //!   batch commits what is stored.
 
 use std::collections::BTreeSet;
@@ -128,7 +128,7 @@ impl WriteBehindState {
             small.remove(ino);
         }
         self.add_due(&mut selection, &small, synced_bytes);
-        // Only an fsync may take its files ahead. So a database alone never carries the bytes of other programs.
+        // Only an fsync may take its files ahead. So a database alone never carries the bytes of other applications.
         if !self.pending.has_only_locks() || !selection.small.is_subset(&selection.synced) {
             selection.small.append(&mut small);
         }

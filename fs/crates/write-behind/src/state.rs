@@ -271,7 +271,7 @@ impl WriteBehindState {
         Some(permit)
     }
 
-    /// The kernel moves what it knows of a name when a program renames it. Must be called while the leases of both
+    /// The kernel moves what it knows of a name when an application renames it. Must be called while the leases of both
     /// directories cannot end.
     pub(super) fn note_renamed(&mut self, op: &Op, now: Moment) {
         if let Op::Rename {
@@ -549,7 +549,7 @@ impl WriteBehindState {
                 .is_some())
     }
 
-    /// A program without a lock on the file lets other nodes go first. A holder never waits, or nobody could go on.
+    /// An application without a lock on the file lets other nodes go first. A holder never waits, or nobody could go on.
     fn delay_new_lock_owner(&self, requested: &RequestedChange<'_>) -> Result<Option<Attempt>, KvError> {
         let Op::Lock { ino, lock } = requested.op else {
             return Ok(None);
@@ -606,7 +606,7 @@ impl WriteBehindState {
         if let Op::Write { ino, .. } = requested.op
             && self.leases.is_synced(*ino)
             && fits(self.pending.active_bytes_of(*ino), options.synced_bytes_max)
-            // Not the present budget: it can shrink below the bytes that other programs have written already.
+            // Not the present budget: it can shrink below the bytes that other applications have written already.
             && fits(sizes.cost_bytes, options.dirty_bytes_max + options.synced_bytes_max)
             && fits(sizes.logged_bytes, options.logged_bytes_max + options.synced_bytes_max)
         {
@@ -674,7 +674,7 @@ impl WriteBehindState {
         for inode in &named {
             self.early.note_name(self.pending.number(), inode);
         }
-        // A write that reaches the end may be the next line of a log, which its program syncs only now and then.
+        // A write that reaches the end may be the next line of a log, which its application syncs only now and then.
         if let (Op::Write { ino, .. }, Reply::Written { offset, inode }) = (&proposal.op, &reply)
             && offset + (proposal.payload.len() as u64) < inode.size
             && self.leases.is_synced(*ino)

@@ -1,10 +1,10 @@
-//! Lets a program that syncs its files one after the other pay for few commits.
+//! Lets an application that syncs its files one after the other pay for few commits.
 //!
 //! A database does that at a checkpoint, and each call would wait for a commit of its own. A *series* is a row of such calls without any
-//! change on this node between them. Its third call also takes the other files that programs have synced before. Their calls then find
+//! change on this node between them. Its third call also takes the other files that applications have synced before. Their calls then find
 //! nothing to commit.
 //!
-//! Those files may belong to a program that would have overwritten its bytes before its next sync, so an early commit can wear the
+//! Those files may belong to an application that would have overwritten its bytes before its next sync, so an early commit can wear the
 //! devices. But a log's writer never makes a series, because it writes before each call, and concurrent calls do not count.
 
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ pub(super) struct SyncSeries {
 }
 
 impl SyncSeries {
-    /// A program has changed something.
+    /// An application has changed something.
     pub(super) fn end(&mut self) {
         self.calls = 0;
     }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use raftstore::kv::KvError;
 use raftstore::meta::{Dirent, FileKind, Ino, Reader};
 
-/// Slots for files. Directories have as many of their own, because a program stays in one for long.
+/// Slots for files. Directories have as many of their own, because an application stays in one for long.
 const SLOTS: usize = 2048;
 /// Old positions can form a cycle, because directories move.
 const DEPTH_MAX: usize = 32;
@@ -18,7 +18,7 @@ struct EntryPosition {
     cookie: u64,
 }
 
-/// The positions at which programs have recently found inodes. They may be outdated.
+/// The positions at which applications have recently found inodes. They may be outdated.
 pub(super) struct RecentEntries(Vec<EntryPosition>);
 
 impl Default for RecentEntries {

@@ -150,7 +150,7 @@ fn replace_dead_node(machine: &dyn Machine, root: &Path, store: &Path, setup: &N
     Ok(Runtime::new()?.block_on(join).map(drop)?)
 }
 
-/// Continues in the new program, if one is installed.
+/// Continues in the new binary, if one is installed.
 fn follow_upgrade(machine: &dyn Machine, cluster: &SilentNodesResponse) -> CommandResult {
     if packages::follow_upgrade(machine, cluster)? {
         say("Bramble is upgraded, because the cluster is newer than this card");

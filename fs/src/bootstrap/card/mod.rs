@@ -1,6 +1,6 @@
 //! Spare cards: `bramble card` prepares one, and a machine that boots from it replaces a dead node.
 //!
-//! A card can upgrade Bramble before it joins. So later programs must read the files that this one writes.
+//! A card can upgrade Bramble before it joins. So later binaries must read the files that this one writes.
 
 pub(crate) mod boot;
 mod boot_partition;

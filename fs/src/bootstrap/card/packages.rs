@@ -33,7 +33,7 @@ pub(super) fn install(machine: &dyn Machine, package: &str) -> CommandResult {
     })
 }
 
-/// Upgrades Bramble if the cluster has a newer one. Returns whether another program is installed now.
+/// Upgrades Bramble if the cluster has a newer one. Returns whether another binary is installed now.
 pub(super) fn follow_upgrade(machine: &dyn Machine, cluster: &SilentNodesResponse) -> Result<bool> {
     let is_required = cluster.feature_level > FEATURE_LEVEL;
     let is_newer = [

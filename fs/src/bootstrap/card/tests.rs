@@ -15,8 +15,8 @@ const WAIT: Duration = Duration::from_secs(600);
 struct Scripted<F>(F);
 
 impl<F: Fn(&str) -> Option<&'static str>> Machine for Scripted<F> {
-    fn run(&self, program: &str, args: &[&str]) -> Result<String> {
-        let answer = (self.0)(&format!("{program} {}", args.join(" ")));
+    fn run(&self, binary: &str, args: &[&str]) -> Result<String> {
+        let answer = (self.0)(&format!("{binary} {}", args.join(" ")));
         answer.map(str::to_owned).ok_or_else(|| anyhow!("failed"))
     }
 

@@ -39,7 +39,7 @@ const STAGING: &str = "/run/bramble/new-disk";
 /// The old store gets these names on its own disk, and on the system's disk. No daemon must start from it.
 const RETIRED_NAME: &str = "store.moved";
 const RETIRED_PATH: &str = "/var/lib/bramble.moved";
-/// Programs wait during the last pass, which takes about as long as the one before.
+/// Applications wait during the last pass, which takes about as long as the one before.
 const PASS_TIME_MAX: Duration = Duration::from_secs(4);
 const PASSES_MAX: u32 = 40;
 /// systemd kills a daemon that has not ended after a minute.
@@ -54,7 +54,7 @@ const UNFINISHED_SWITCH: &str =
 
 /// Move this node's store to another disk, for example from a USB stick to an SSD.
 ///
-/// The command copies the store while the node runs. Then it restarts the daemon on the new disk, and programs pause
+/// The command copies the store while the node runs. Then it restarts the daemon on the new disk, and applications pause
 /// for some seconds. The old store stays on its device. After an interruption or a power cut, repeat the command.
 ///
 /// Run it on one node after the other.
@@ -110,15 +110,15 @@ fn move_store(request: &DiskRequest) -> Result<()> {
     let earlier = pinned.transpose()?;
     disk::prepare_for_move(&ThisMachine, request, &device, &say)?;
     fs::create_dir_all(STAGING).explain(STAGING)?;
-    program("mount", &["-o", "noatime", &name, STAGING])?;
+    run_binary("mount", &["-o", "noatime", &name, STAGING])?;
     let moved = copy_live(&mut copy)
         .explain(STAYS)
         .and_then(|()| switch(request, earlier.as_deref(), &mut copy));
     unmount_all(STAGING);
     moved?;
     // systemd must forget the old device, and start the units that the unmount has stopped.
-    program("systemctl", &["daemon-reload"])?;
-    program("systemctl", &["start", "--no-block", UNIT])?;
+    run_binary("systemctl", &["daemon-reload"])?;
+    run_binary("systemctl", &["start", "--no-block", UNIT])?;
     service::wait_healthy(store, StartMode::Systemd, &say)?;
     let old = match earlier {
         Some(_) => "You can unplug the old device. Erase it before you give it away, because it has the files and the keys".into(),
@@ -128,7 +128,7 @@ fn move_store(request: &DiskRequest) -> Result<()> {
     Ok(())
 }
 
-fn program(name: &str, arguments: &[&str]) -> Result<String> {
+fn run_binary(name: &str, arguments: &[&str]) -> Result<String> {
     ThisMachine.run(name, arguments)
 }
 
@@ -160,7 +160,7 @@ fn check_node(store: &Path) -> Result<()> {
     );
     admin::is_healthy(store)?;
     let status = admin::status_of_this_version(store)?;
-    let service_pid = program("systemctl", &["show", "--value", "--property=MainPID", UNIT])?;
+    let service_pid = run_binary("systemctl", &["show", "--value", "--property=MainPID", UNIT])?;
     ensure!(
         service_pid == status.node.pid.to_string(),
         "{UNIT} must run the daemon: stop it, and run `systemctl start bramble`"
@@ -263,7 +263,7 @@ fn switch(request: &DiskRequest, earlier: Option<&str>, copy: &mut StoreCopy) ->
     }
     drop(old_store);
     // Before the unmount, so that systemd cannot mount the old device again.
-    program("systemctl", &["daemon-reload"]).explain(UNFINISHED_SWITCH)?;
+    run_binary("systemctl", &["daemon-reload"]).explain(UNFINISHED_SWITCH)?;
     unmount_all(STORE_PARENT);
     disk::mount_now(&ThisMachine, request, &say).explain(UNFINISHED_SWITCH)?;
     gate.open().explain(UNFINISHED_SWITCH)
@@ -283,7 +283,7 @@ fn ignore_signals() -> Result<()> {
 
 /// Returns the locked store.
 fn end_daemon(store: &Path) -> Result<Store> {
-    program("systemctl", &["restart", "--no-block", UNIT])?;
+    run_binary("systemctl", &["restart", "--no-block", UNIT])?;
     let deadline = SystemClock.monotonic() + END_TIMEOUT;
     loop {
         match Store::open_read_only(Arc::new(RealDisk), store) {

@@ -42,7 +42,7 @@ pub(super) struct RestoreArgs {
     /// present files together, and are of one moment.
     #[arg(long, value_name = "STACK", conflicts_with_all = ["names", "all", "name", "id"])]
     stack: Option<String>,
-    /// Do not ask before replacing files and restarting their programs.
+    /// Do not ask before replacing files and restarting their applications.
     #[arg(long, short)]
     yes: bool,
     /// Restore a copy with this name.
@@ -130,7 +130,7 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
             name: "their backups".into(),
             time_s: selection.backups.iter().map(|backup| backup.time.sec).min(),
         };
-        args.under_programs(&restorer, &targets, &point, |restorer| {
+        args.under_applications(&restorer, &targets, &point, |restorer| {
             restore_all(restorer, &selection)
         })?;
         if !overview.settings.is_on {
@@ -145,7 +145,7 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
         anyhow!("the repository has no such backup of {volume}: `bramble backup ls` lists the backups")
     })?;
     let name = args.name.as_deref().unwrap_or(volume);
-    args.under_programs(&restorer, &[(name, backup)], &point_of(backup), |restorer| {
+    args.under_applications(&restorer, &[(name, backup)], &point_of(backup), |restorer| {
         ensure!(
             restore_one(restorer, backup, name)?,
             "volume {name} exists and has files. Restore a copy with --as NAME, or add --replace: a snapshot then keeps \
@@ -199,7 +199,7 @@ impl RestoreArgs {
     }
 
     /// Asks before `restore` replaces anything in these volumes or in `/`, and waits for the containers afterwards.
-    fn under_programs(
+    fn under_applications(
         &self,
         restorer: &VolumeRestorer<'_>,
         targets: &[(&str, &StoredBackup)],
@@ -231,7 +231,7 @@ impl RestoreArgs {
         }
 
         let has_present_parts = site.targets.iter().any(|target| site.exists(target));
-        let programs = SiteRestore::confirm(&site, point, self.yes || !has_present_parts)?;
+        let applications = SiteRestore::confirm(&site, point, self.yes || !has_present_parts)?;
         restore(&VolumeRestorer {
             before_swap: &|targets| {
                 let checked = check_mounts(&self.source.store, targets);
@@ -239,7 +239,7 @@ impl RestoreArgs {
             },
             ..*restorer
         })?;
-        programs.await_programs()
+        applications.await_applications()
     }
 }
 
@@ -397,7 +397,7 @@ fn restore_site(
             .iter()
             .for_each(|note| println!("{note}"));
     }
-    restore.await_programs()
+    restore.await_applications()
 }
 
 /// Returns `false` if the volume has files that must stay.

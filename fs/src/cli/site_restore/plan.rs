@@ -5,9 +5,9 @@ use std::fmt;
 use bramble_base::human::calendar::shown_time;
 use bramble_base::human::{human_list, human_time};
 use bramble_base::timing::SUSPENSION_MAX;
-use bramble_programs::RestoreEffect;
+use bramble_processes::RestoreEffect;
 
-use super::programs::SiteProgram;
+use super::applications::SiteApplication;
 use super::users::SiteUsers;
 use crate::cli::site::StayReason;
 
@@ -38,8 +38,8 @@ pub(in crate::cli) fn time_with_age(time_s: i64, now_s: i64) -> String {
     format!("{} ({} ago)", shown_time(time_s), human_time(age_s))
 }
 
-/// What happens to the programs that Docker does not list with a mount of the files.
-pub(super) fn other_program_lines(users: &SiteUsers) -> Vec<String> {
+/// What happens to the applications that Docker does not list with a mount of the files.
+pub(super) fn other_application_lines(users: &SiteUsers) -> Vec<String> {
     let mut lines = Vec::new();
     for (effect, start) in [
         (
@@ -65,12 +65,12 @@ pub(super) fn other_program_lines(users: &SiteUsers) -> Vec<String> {
 }
 
 impl RestorePlan<'_> {
-    fn names_of(&self, is_meant: impl Fn(&SiteProgram) -> bool) -> Vec<&String> {
+    fn names_of(&self, is_meant: impl Fn(&SiteApplication) -> bool) -> Vec<&String> {
         let meant = self
             .users
-            .programs
+            .applications
             .iter()
-            .filter(|(_, program)| is_meant(program));
+            .filter(|(_, application)| is_meant(application));
         meant.map(|(name, _)| name).collect()
     }
 
@@ -159,19 +159,19 @@ impl RestorePlan<'_> {
         lines
     }
 
-    fn program_lines(&self) -> Vec<String> {
+    fn application_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        let restarted = self.names_of(|program| program.is_supervised);
+        let restarted = self.names_of(|application| application.is_supervised);
         if !restarted.is_empty() {
             lines.push(format!("It restarts {}.", human_list(restarted)));
         }
-        for (name, program) in &self.users.programs {
-            if program.needs_update {
+        for (name, application) in &self.users.applications {
+            if application.needs_update {
                 lines.push(format!(
                     "Swarm would not restart {name}, so the command updates it. `docker service rollback` then no longer undoes the \
                      update before that."
                 ));
-            } else if let Some(attempts) = program.attempts_max {
+            } else if let Some(attempts) = application.attempts_max {
                 lines.push(format!(
                     "That uses up one of the {attempts} in `max_attempts` of {name}. After the last one, only `docker service \
                      update --force {name}` starts it."
@@ -179,7 +179,7 @@ impl RestorePlan<'_> {
             }
         }
 
-        let left = self.names_of(|program| !program.is_supervised);
+        let left = self.names_of(|application| !application.is_supervised);
         if !left.is_empty() {
             lines.push(format!(
                 "These lose their files and get no restart, because they are paused or meant to run once: {}.",
@@ -192,7 +192,7 @@ impl RestorePlan<'_> {
                 human_list(&self.users.stopped)
             ));
         }
-        lines.extend(other_program_lines(self.users));
+        lines.extend(other_application_lines(self.users));
         lines
     }
 
@@ -223,7 +223,7 @@ impl fmt::Display for RestorePlan<'_> {
             self.update_warnings(),
             self.file_lines(),
             self.remarks.to_vec(),
-            self.program_lines(),
+            self.application_lines(),
             self.node_lines(),
         ];
         out.write_str(&lines.concat().join("\n"))

@@ -1,22 +1,22 @@
-//! Asks all nodes what a restore would do to their programs.
+//! Asks all nodes what a restore would do to their applications.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Result, bail};
 use bramble_base::human::printable;
-use bramble_programs::RestoreEffect;
+use bramble_processes::RestoreEffect;
 use bramble_proto::PathUsersRequest;
 use bramble_swarm::PathUserKind;
 
-use super::programs::{SitePrograms, programs_of};
+use super::applications::{SiteApplications, applications_of};
 use crate::cli::site::{Site, SiteMount};
 use crate::command::all_nodes;
 
 #[derive(Debug, Default)]
 pub(super) struct SiteUsers {
     /// The services and the containers that have a mount of the files, or restart for another reason. The restore waits for these.
-    pub(super) programs: SitePrograms,
+    pub(super) applications: SiteApplications,
     /// All others that use the files, by the names that the plan shows.
     pub(super) others: BTreeMap<String, RestoreEffect>,
     /// The containers of Compose that have a mount of the files and that a person has stopped or that have finished.
@@ -32,7 +32,7 @@ pub(super) struct SiteUsers {
 }
 
 impl SiteUsers {
-    /// Fails if the restore would take a mount from a program.
+    /// Fails if the restore would take a mount from an application.
     pub(super) fn of(site: &Site<'_>) -> Result<Self> {
         let paths = site.targets.iter().map(|target| site.path_of(target));
         let request = PathUsersRequest {
@@ -45,17 +45,19 @@ impl SiteUsers {
             let machine = answers.given.iter().find(|(node, _)| *node == mount.node);
             let forecast = machine.and_then(|(_, machine)| machine.forecast.as_ref());
             mount.user.kind == PathUserKind::RunningContainer
-                && forecast.and_then(|forecast| forecast.programs.get(mount.user.short_name()))
+                && forecast.and_then(|forecast| forecast.applications.get(mount.user.short_name()))
                     == Some(&RestoreEffect::Restart)
         };
         let own = with_dependents(&mounts, |mount| site.is_used_by(mount) || restarts(mount));
 
         let mut users = Self {
-            programs: programs_with(own.iter().copied()),
+            applications: applications_with(own.iter().copied()),
             silent_nodes: answers.missing,
             ..Self::default()
         };
-        users.programs.retain(|_, program| !program.has_finished());
+        users
+            .applications
+            .retain(|_, application| !application.has_finished());
         users.note_updates(site, &mounts);
         for SiteMount { node, user, .. } in &own {
             let is_of_compose = user.stack.is_some() && user.service.is_none();
@@ -71,9 +73,9 @@ impl SiteUsers {
                 continue;
             };
             for mount in own.iter().filter(|mount| mount.node == node) {
-                forecast.programs.remove(mount.user.short_name());
+                forecast.applications.remove(mount.user.short_name());
             }
-            for (name, effect) in forecast.programs {
+            for (name, effect) in forecast.applications {
                 users
                     .others
                     .insert(format!("{} on {node}", printable(name)), effect);
@@ -82,7 +84,7 @@ impl SiteUsers {
                 let path = site.shown_path(Path::new(lost.path.trim_start_matches('/')));
                 lost_mounts.insert(format!(
                     "\n- {} on {node} has a mount on {path}.",
-                    printable(lost.program)
+                    printable(lost.application)
                 ));
             }
         }
@@ -98,7 +100,7 @@ impl SiteUsers {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.programs.is_empty() && self.others.is_empty()
+        self.applications.is_empty() && self.others.is_empty()
     }
 
     fn note_updates(&mut self, site: &Site<'_>, mounts: &[SiteMount]) {
@@ -117,10 +119,10 @@ impl SiteUsers {
 }
 
 /// All services and containers that have a mount now.
-pub(super) fn present_programs(site: &Site<'_>) -> Result<SitePrograms> {
+pub(super) fn present_applications(site: &Site<'_>) -> Result<SiteApplications> {
     let answers = all_nodes::path_users(site.store, PathUsersRequest::default())?;
     let mounts = site.mounts_of(&answers.given);
-    Ok(programs_with(mounts.iter()))
+    Ok(applications_with(mounts.iter()))
 }
 
 fn with_dependents(mounts: &[SiteMount], is_own: impl Fn(&SiteMount) -> bool) -> Vec<&SiteMount> {
@@ -141,6 +143,6 @@ fn with_dependents(mounts: &[SiteMount], is_own: impl Fn(&SiteMount) -> bool) ->
     own
 }
 
-fn programs_with<'m>(mounts: impl Iterator<Item = &'m SiteMount>) -> SitePrograms {
-    programs_of(mounts.map(|mount| (mount.node.as_str(), &mount.user)))
+fn applications_with<'m>(mounts: impl Iterator<Item = &'m SiteMount>) -> SiteApplications {
+    applications_of(mounts.map(|mount| (mount.node.as_str(), &mount.user)))
 }

@@ -24,7 +24,7 @@ const ROOT: u64 = 0;
 pub enum CrashMode {
     /// The sync has no effect.
     Before,
-    /// The sync takes effect, but the program gets an error.
+    /// The sync takes effect, but the application gets an error.
     After,
 }
 
@@ -135,7 +135,7 @@ impl SimDisk {
         Self::default()
     }
 
-    /// Returns an independent copy, including unsynced changes. A program finds this disk after it was killed
+    /// Returns an independent copy, including unsynced changes. A process finds this disk after it was killed
     /// and started again. The copy has power and no planned failures.
     #[must_use]
     pub fn fork(&self) -> Self {

@@ -1,4 +1,4 @@
-//! Makes a large directory a project in steps, while programs change it.
+//! Makes a large directory a project in steps, while applications change it.
 //!
 //! [`Table::UnreadDirectory`] lists the directories of the project whose entries are not all assigned. An inode that gets
 //! a name in a directory of the project is assigned at once. So no rename can take an inode behind the walk.

@@ -141,7 +141,7 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// EROFS if programs must not change the inode.
+    /// EROFS if applications must not change the inode.
     pub(super) fn check_writable(&mut self, inode: &Inode) -> Result<(), Fail> {
         if inode.project != NO_PROJECT
             && self

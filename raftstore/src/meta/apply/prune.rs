@@ -51,7 +51,7 @@ pub(super) fn lift_limits(step: &mut Step<'_, '_>) -> Result<(), Fail> {
     Ok(())
 }
 
-/// Removes names in these directory trees. A file without other names becomes an orphan, since a program may
+/// Removes names in these directory trees. A file without other names becomes an orphan, since an application may
 /// have it open.
 pub(super) fn prune(step: &mut Step<'_, '_>, entries_max: u32) -> Result<Reply, Fail> {
     let mut left = usize::try_from(entries_max.min(PRUNE_ENTRIES_MAX)).unwrap_or(0);

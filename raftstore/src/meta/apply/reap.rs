@@ -30,7 +30,7 @@ pub(super) fn reap(step: &mut Step<'_, '_>, inodes: &[Ino]) -> Result<Reply, Fai
             step.txn.delete(keys::orphan(*ino).into());
             step.remove_inode(*ino)?;
         } else if step.context.level >= PARTLY_FREED_LEVEL {
-            // Otherwise a program would read zeros in place of the freed bytes.
+            // Otherwise an application would read zeros in place of the freed bytes.
             step.edit(*ino)?.next_cookie = PARTLY_FREED_COOKIE;
         }
     }

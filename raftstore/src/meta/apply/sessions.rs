@@ -162,7 +162,7 @@ impl Step<'_, '_> {
         self.release_locks(session)?;
         self.delete_all(&keys::answers(session))?;
         self.txn.delete(keys::session(session).into());
-        // Older programs delete nothing here, and each deletion counts for the entry's limit.
+        // Older binaries delete nothing here, and each deletion counts for the entry's limit.
         if tables::suspension(self.txn, session)?.is_some() {
             self.txn.delete(keys::suspension(session).into());
         }

@@ -157,7 +157,7 @@ pub(super) struct Step<'a, 'b> {
     pub(super) budget: usize,
     /// The state of the transaction before the operation.
     pub(super) start: Savepoint,
-    /// The operation gives bytes a new location, and changes nothing that a program can see.
+    /// The operation gives bytes a new location, and changes nothing that an application can see.
     pub(super) only_moves_bytes: bool,
     /// Changes of the size of each snapshot's saved rows.
     pub(super) saved_bytes: BTreeMap<ProjectId, i64>,

@@ -449,7 +449,7 @@ fn remove(step: &mut Step<'_, '_>, name: &str, keep: Option<bool>, force: bool) 
 
 /// Allows only root to enter the directories that contain volumes and snapshots.
 ///
-/// Root in a container can put set-user-id programs and device files into its volume. With these, any local
+/// Root in a container can put set-user-id binaries and device files into its volume. With these, any local
 /// user could become root on every node. Earlier versions created both directories open to all users. A mode
 /// that an administrator has chosen stays.
 pub(super) fn hide_directories(step: &mut Step<'_, '_>) -> Result<(), Fail> {

@@ -324,7 +324,7 @@ fn readers_wait_and_let_a_restarting_service_go_first() {
 fn the_documented_job_dumps_a_database_that_another_node_uses() {
     let cluster = Cluster::own("wal_dump", Options::default());
     let (first, second) = (cluster.node(0), cluster.node(1));
-    let manual = include_str!("../../../../docs/PROGRAMS.md");
+    let manual = include_str!("../../../../docs/APPLICATIONS.md");
     let job = manual
         .split("```")
         .find_map(|block| block.strip_prefix("sh\n"))

@@ -32,7 +32,7 @@ const CPU_QUOTA_PERIOD: Duration = Duration::from_millis(100);
 /// How late the kernel may store an answer. It does so when the calling thread continues. This thread may first
 /// wait for the next period of its container's CPU quota, and then for a core.
 const ANSWER_DELAY_MAX: Duration = CPU_QUOTA_PERIOD.saturating_add(Duration::from_millis(20));
-/// A notification takes microseconds, unless a program has locked the directory.
+/// A notification takes microseconds, unless an application has locked the directory.
 const TELLING_INTERVAL: Duration = Duration::from_millis(5);
 /// Leases that one search for unused ones checks at most.
 const EVICTION_CHECKS_MAX: usize = 8_192;
@@ -57,7 +57,7 @@ struct HeldLease {
     kernel: KernelUse,
     /// This node has created the inode.
     is_created_here: bool,
-    /// A program has synced the file under this lease.
+    /// An application has synced the file under this lease.
     is_synced: bool,
 }
 
@@ -107,7 +107,7 @@ impl HeldLease {
 struct Recall {
     /// The mode that this node keeps, if any. It is below the mode of the lease.
     keep: Option<LeaseMode>,
-    /// Only programs that have locks on the file may take further ones.
+    /// Only applications that have locks on the file may take further ones.
     draining: bool,
     /// New calls must not use the lease.
     closing: bool,
@@ -307,7 +307,7 @@ impl LeaseCache {
         }
     }
 
-    /// Whether a program has synced the file since this node has got its lease.
+    /// Whether an application has synced the file since this node has got its lease.
     #[must_use]
     pub fn is_synced(&self, ino: Ino) -> bool {
         self.held
@@ -400,7 +400,7 @@ impl LeaseCache {
         }
     }
 
-    /// A program renames something in `from` to the name `name` of `directory`. The kernel then uses what it knows of
+    /// An application renames something in `from` to the name `name` of `directory`. The kernel then uses what it knows of
     /// the old name for the new one, for as long as before.
     pub fn note_renamed(&mut self, from: Ino, directory: Ino, name: &Bytes, now: Moment) {
         let Some(known) = self.held.get(&LeaseKey::of_inode(from)).map(|held| held.kernel) else {
@@ -635,7 +635,7 @@ impl LeaseCache {
         }
     }
 
-    /// Until a recalled lease is released, only programs that have locks on its file may take further ones.
+    /// Until a recalled lease is released, only applications that have locks on its file may take further ones.
     /// Returns false if that was so before.
     pub fn drain(&mut self, key: LeaseKey) -> bool {
         let recall = self.held.get_mut(&key).and_then(|held| held.recall.as_mut());

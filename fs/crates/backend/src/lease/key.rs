@@ -31,7 +31,7 @@ pub enum LeaseSubject {
     Inode(Ino),
     /// The attributes of inodes with consecutive numbers, which were usually created together.
     Range { first: Ino, last: Ino },
-    /// Which inodes belong to a project, and whether programs may change them. Files outside of all volumes and quotas
+    /// Which inodes belong to a project, and whether applications may change them. Files outside of all volumes and quotas
     /// count as one project.
     ///
     /// A node needs the shared lease to acknowledge a change in the project. A command that removes the project, or takes

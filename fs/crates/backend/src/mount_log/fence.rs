@@ -1,4 +1,4 @@
-//! A mount ends with its session if its programs rely on that session.
+//! A mount ends with its session if its applications rely on that session.
 //!
 //! Another node may run their successors. An error for each old descriptor would not keep them out, because a database
 //! recovers and opens its files again. After the end of a mount, the kernel also refuses its working directories and its
@@ -10,7 +10,7 @@ use raftstore::meta::Ino;
 
 use super::MountLog;
 
-/// What the programs of a mount had when its session ended.
+/// What the applications of a mount had when its session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FenceCause {
     Writer,

@@ -49,7 +49,7 @@ const GROWTH_BYTES_MAX: usize = 1 << 20;
 /// Payloads of this size or more are stored apart from the records.
 const LARGE_PAYLOAD_BYTES: usize = 2048;
 /// A new log takes over the answers of this many requests, the newest first. Some stay for as long as the mount: the
-/// kernel does not repeat a request whose program was killed, or whose answer was the last act of a daemon.
+/// kernel does not repeat a request whose application was killed, or whose answer was the last act of a daemon.
 const CARRIED_REQUESTS_MAX: usize = 1024;
 
 /// The log of one mount. Without anyone who keeps it, it records nothing.
@@ -93,7 +93,7 @@ impl EarlierLog {
     /// Reads a log, and notes that another daemon continues it.
     ///
     /// # Errors
-    /// If it is no log, or one of a newer program.
+    /// If it is no log, or one of a newer binary.
     pub fn open(file: OwnedFd) -> io::Result<Self> {
         let mut file = MemoryFile::open(file)?;
         let runs = file.count_run()?;

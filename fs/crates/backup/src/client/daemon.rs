@@ -13,7 +13,7 @@ pub trait BackupDaemon {
     /// Returns the answer as JSON.
     fn volume(&self, action: Action) -> Result<String, BackupError>;
 
-    /// Commits all changes that programs on this node have made.
+    /// Commits all changes that applications on this node have made.
     fn flush(&self) -> Result<(), BackupError>;
 }
 

@@ -324,11 +324,11 @@ impl BackupDownload<'_> {
 
     /// Returns the number of written bytes.
     fn fetch_sparse(&self, path: &Path, file: &SparseFile, total: DecodedSize) -> Result<u64, BackupError> {
-        let (program, target) = (&self.restorer.repository.0, self.target().join(path));
+        let (binary, target) = (&self.restorer.repository.0, self.target().join(path));
         target
             .parent()
             .map_or(Ok(()), |parent| self.restorer.tree.make_directories(parent))?;
-        let mut command = program.command(&["dump", "--no-lock", &self.backup.id]);
+        let mut command = binary.command(&["dump", "--no-lock", &self.backup.id]);
         command.arg(Path::new("/").join(path));
         let on_bytes = |done_bytes, written_bytes| {
             (self.restorer.on_event)(DownloadEvent::Progress(ByteProgress {
@@ -337,7 +337,7 @@ impl BackupDownload<'_> {
             }));
             check_room(self.room_guard(), total, written_bytes, || ())
         };
-        let written_bytes = program.run(command, |bytes| write_with_holes(bytes, &target, on_bytes))?;
+        let written_bytes = binary.run(command, |bytes| write_with_holes(bytes, &target, on_bytes))?;
         self.restorer
             .tree
             .set_attributes(&target, &(&file.attributes).into())?;

@@ -154,7 +154,7 @@ impl VolumeRestorer<'_> {
                 parts.push(self.tree_part(path, &saved));
                 copied.push(saved);
             } else {
-                // That way, the snapshot for the undo has it, and its programs restart.
+                // That way, the snapshot for the undo has it, and its applications restart.
                 self.tree.make_directories(&empty)?;
                 parts.push(self.tree_part(path, &empty));
                 emptied.push(self.mount.join(path));

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use super::catalog::{BackupCatalog, ResticSnapshot, StoredBackup};
 use super::description::{BackupDescription, description_path};
 use super::error::BackupError;
-use super::restic::ResticProgram;
+use super::restic::ResticBinary;
 use crate::settings::BackupSettings;
 
 pub const SNAPSHOT_NAME: &str = bramble_volumes::BACKUP_SNAPSHOT_NAME;
@@ -22,13 +22,13 @@ const JSON_BYTES_MAX: u64 = 64 << 20;
 /// A command line has a limited length.
 const FORGET_IDS_MAX: usize = 1000;
 
-pub struct ResticRepository(pub(super) ResticProgram);
+pub struct ResticRepository(pub(super) ResticBinary);
 
 impl ResticRepository {
     #[must_use]
     pub fn new(settings: BackupSettings, store: &Path) -> Self {
         let cache = store.join(CACHE_DIRECTORY);
-        Self(ResticProgram {
+        Self(ResticBinary {
             settings,
             cache: std::path::absolute(&cache).unwrap_or(cache),
             stop: Arc::new(AtomicBool::new(false)),
@@ -38,7 +38,7 @@ impl ResticRepository {
 
     /// The repository as a new cluster sees it. The cache can have a good copy of a damaged file.
     pub(super) fn uncached(&self) -> Self {
-        Self(ResticProgram {
+        Self(ResticBinary {
             uses_cache: false,
             ..self.0.clone()
         })

@@ -26,13 +26,13 @@ pub(super) const END_TIMEOUT: Duration = Duration::from_secs(3);
 const PROGRESS_BYTES_MIN: u64 = 64 << 10;
 /// An error can have three paths.
 const LINE_BYTES_MAX: u64 = 16 << 10;
-/// The other variables of the daemon would let a program speak for it to systemd.
+/// The other variables of the daemon would let a binary speak for it to systemd.
 const PASSED_VARIABLES: [&str; 5] = ["PATH", "http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE"];
 /// restic writes each pack to a temporary file before it sends the pack. In memory, that does not wear the device.
 const MEMORY_DIRECTORY: &str = "/dev/shm";
 
 #[derive(Clone)]
-pub(super) struct ResticProgram {
+pub(super) struct ResticBinary {
     pub(super) settings: BackupSettings,
     pub(super) cache: PathBuf,
     pub(super) uses_cache: bool,
@@ -70,7 +70,7 @@ impl Drop for PausedRestic {
     }
 }
 
-impl ResticProgram {
+impl ResticBinary {
     pub(super) fn command(&self, arguments: &[&str]) -> Command {
         let settings = &self.settings;
         let passed = PASSED_VARIABLES
@@ -283,7 +283,7 @@ mod tests {
     fn a_paused_restore_ends_with_its_caller() {
         let dir = tempfile::tempdir().unwrap();
         symlink("/bin/sh", dir.path().join("restic")).unwrap();
-        let program = ResticProgram {
+        let binary = ResticBinary {
             settings: BackupSettings {
                 environment: [("PATH".into(), dir.path().display().to_string())].into(),
                 ..BackupSettings::default()
@@ -293,7 +293,7 @@ mod tests {
             stop: Arc::default(),
         };
         let caller = std::thread::spawn(move || {
-            let restic = program
+            let restic = binary
                 .command(&["-c", "exec /bin/sleep 60", "--no-lock"])
                 .spawn()
                 .unwrap();

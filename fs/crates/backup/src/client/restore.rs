@@ -1,6 +1,6 @@
 //! Brings volumes back from the repository.
 //!
-//! restic fills a volume of its own, and the daemon restores the real one from a snapshot of that. So no program sees half a volume, and a restore
+//! restic fills a volume of its own, and the daemon restores the real one from a snapshot of that. So no application sees half a volume, and a restore
 //! that fails changes nothing.
 
 use std::collections::{BTreeSet, HashMap};
@@ -175,7 +175,7 @@ impl VolumeRestorer<'_> {
     /// Follows the swap: sets the volume's limits, and removes the download.
     pub fn finish(&self, staged: StagedVolume) -> Result<RestoreOutcome, BackupError> {
         if staged.is_new {
-            // The options have the owner at the volume's creation. A program may have changed it since.
+            // The options have the owner at the volume's creation. An application may have changed it since.
             self.tree.set_attributes(&staged.directory, &staged.attributes)?;
         }
 

@@ -175,13 +175,13 @@ fn a_trial_finds_each_difference() {
 fn restic_is_ended_at_its_limits() {
     let error = |script: &str, timeout_s| {
         let dir = tempfile::tempdir().unwrap();
-        let program = dir.path().join("restic");
+        let binary = dir.path().join("restic");
         // Another process writes the file: a fork of this one could still have it open when it is run.
         shell(
             dir.path(),
             &format!("cat >restic <<'END'\n#!/bin/sh\n{script}\nEND"),
         );
-        std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
+        std::fs::set_permissions(&binary, std::fs::Permissions::from_mode(0o755)).unwrap();
         let settings = BackupSettings {
             repository: "rest:http://me:secret@nas/".into(),
             environment: [("PATH".into(), format!("{}:/usr/bin", dir.path().display()))].into(),

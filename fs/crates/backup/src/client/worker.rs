@@ -400,11 +400,11 @@ fn yield_resources(is_idle: bool) {
     )]
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     if is_idle {
-        for (program, arguments) in [
+        for (binary, arguments) in [
             ("chrt", ["--idle", "--pid", "0"]),
             ("ionice", ["--class", "3", "--pid"]),
         ] {
-            let mut command = Command::new(program);
+            let mut command = Command::new(binary);
             command.args(arguments).arg(std::process::id().to_string());
             let _ = command.stdin(Stdio::null()).stderr(Stdio::null()).status();
         }

@@ -1,4 +1,4 @@
-//! A device's weight for the placement of chunks: its size less what other programs use.
+//! A device's weight for the placement of chunks: its size less what other processes use.
 //!
 //! Each change of a weight moves data. So it changes only in steps of a tenth, and only after a delay.
 
@@ -8,7 +8,7 @@ use raftstore::clock::Moment;
 
 /// Handoff nodes bridge a shorter lack of space.
 const CHANGE_AFTER: Duration = Duration::from_secs(30);
-/// The lowest weight is about this fraction of the size. Below it, each file of another program would be a step.
+/// The lowest weight is about this fraction of the size. Below it, each file of another process would be a step.
 const LOWEST_PART: u64 = 100;
 
 #[derive(Debug, Default)]

@@ -72,7 +72,7 @@ pub fn check_privileges() -> Result<(), MountPointError> {
 /// For `init` and `join`: the mount point must be an empty directory, or a dead mount of Bramble.
 pub fn check_new(path: &Path) -> Result<(), MountPointError> {
     match examine(path)? {
-        // A removed node leaves its dead mount, which keeps programs off the bare directory. The new daemon replaces it.
+        // A removed node leaves its dead mount, which keeps applications off the bare directory. The new daemon replaces it.
         MountPointState::Dead if is_mounted(path)? => Ok(()),
         MountPointState::Dead => Err(MountPointError::Stale(path.to_owned())),
         MountPointState::Directory { .. } if let Some(what) = mounted(path)? => {
@@ -106,14 +106,14 @@ fn end_hanging_mount(path: &Path) -> Result<(), MountPointError> {
         .map_err(|error| MountPointError::Io(path.to_owned(), error))?;
     if answer.recv_timeout(ANSWER_TIMEOUT).is_err() {
         tracing::warn!(mount = %path.display(), "ending the hanging mount of a killed daemon");
-        // Fails if programs use the mount. Their calls have failed then.
+        // Fails if applications use the mount. Their calls have failed then.
         let _ = rustix::mount::unmount(path, rustix::mount::UnmountFlags::FORCE);
     }
     Ok(())
 }
 
 /// For `run`, before it waits for the cluster: checks that [`prepare`] will succeed. The mount of a killed
-/// daemon stays until then. While it is there, programs get errors, and do not write to the machine's own
+/// daemon stays until then. While it is there, applications get errors, and do not write to the machine's own
 /// disk.
 pub fn check(path: &Path) -> Result<(), MountPointError> {
     end_hanging_mount(path)?;
@@ -215,7 +215,7 @@ pub enum UnmountAttempt {
     NotMounted,
 }
 
-/// Unmounts the Bramble mount on `path` if no program uses it.
+/// Unmounts the Bramble mount on `path` if no application uses it.
 pub fn unmount_unused(path: &Path) -> UnmountAttempt {
     if !mounted(path).is_ok_and(|kind| kind.is_some_and(|kind| kind == MOUNT_TYPE)) {
         return UnmountAttempt::NotMounted;
@@ -228,7 +228,7 @@ pub fn unmount_unused(path: &Path) -> UnmountAttempt {
 }
 
 /// Makes all calls fail on the Bramble mount on `path`, also on its copies in containers (`fuse_umount_begin`). The dead
-/// mount stays, so that no program takes the empty directory below it for the filesystem.
+/// mount stays, so that no application takes the empty directory below it for the filesystem.
 pub fn abort(path: &Path) -> io::Result<()> {
     find_device(&mount_table::read_own()?, path).ok_or(io::ErrorKind::NotFound)?;
     // This sends no request, and keeps the mount busy.

@@ -1,4 +1,4 @@
-//! Checks whether the mounted filesystem answers, through the kernel like any program.
+//! Checks whether the mounted filesystem answers, through the kernel like any application.
 //!
 //! A separate process does this, never the daemon itself. If a thread of the daemon waited for the daemon's
 //! own mount, a killed daemon would never end: the thread cannot end before it gets a reply, and the kernel
@@ -22,8 +22,8 @@ type ProbeAnswer = Option<Result<(), String>>;
 
 /// The name of the command that calls [`check_mount`].
 pub const COMMAND: &str = "probe-mount";
-/// This program, even if its file was replaced.
-pub const THIS_PROGRAM: &str = "/proc/self/exe";
+/// This binary, even if its file was replaced.
+pub const THIS_BINARY: &str = "/proc/self/exe";
 
 /// Runs one check at a time. While the filesystem does not answer, all callers wait for the same check. So
 /// `health` costs one process, however often it is called without a quorum.
@@ -54,12 +54,8 @@ impl MountProbe {
     /// Checks the filesystem that is, or will be, mounted at `mount`.
     #[must_use]
     pub fn new(mount: &Path, question: ProbeTarget) -> Self {
-        let mut command: Vec<OsString> = vec![
-            THIS_PROGRAM.into(),
-            COMMAND.into(),
-            "--mount".into(),
-            mount.into(),
-        ];
+        let mut command: Vec<OsString> =
+            vec![THIS_BINARY.into(), COMMAND.into(), "--mount".into(), mount.into()];
         if question == ProbeTarget::Threads {
             command.push("--threads".into());
         }
@@ -106,10 +102,10 @@ impl MountProbe {
 }
 
 async fn run(command: &[OsString]) -> Result<(), String> {
-    let Some((program, arguments)) = command.split_first() else {
+    let Some((binary, arguments)) = command.split_first() else {
         return Err("the mount check has no command".into());
     };
-    let output = Command::new(program)
+    let output = Command::new(binary)
         .args(arguments)
         .stdin(Stdio::null())
         .stdout(Stdio::null())

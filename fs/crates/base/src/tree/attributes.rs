@@ -34,7 +34,7 @@ impl XattrSet {
             }
             match rustix::fs::getxattr(&path, name, &mut buffer[..]) {
                 Ok(length) => drop(values.insert(name.to_vec(), buffer[..length].to_vec())),
-                // A program has just removed it.
+                // An application has just removed it.
                 Err(Errno::NODATA) => {}
                 Err(error) => return Err(error),
             }

@@ -36,7 +36,7 @@ pub struct CleaningNeed {
     pub shortage: Shortage,
     /// Their highest [urgency](crate::store::DeviceRoom::urgency).
     pub urgency: f64,
-    /// No program has written for a while.
+    /// No application has written for a while.
     pub is_resting: bool,
 }
 

@@ -41,7 +41,7 @@ impl Maintainer {
         loop {
             let room = store.room();
             if room.shortage() == Shortage::None {
-                self.yield_to_programs().await;
+                self.yield_to_applications().await;
             }
             let step = store.compact_step(STEP_BYTES).await?;
             for id in &step.damaged {

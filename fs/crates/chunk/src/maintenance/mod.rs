@@ -1,6 +1,6 @@
 //! Background work on a node's chunks: repair, reclaiming, scrubbing and compaction.
 //!
-//! All of it runs at a limited rate, and waits while programs read and write.
+//! All of it runs at a limited rate, and waits while applications read and write.
 
 mod compaction;
 mod expiring;
@@ -85,7 +85,7 @@ const COMPACT_BYTES_PER_S: RangeInclusive<u64> = 256 << 10..=8 << 20;
 const SCRUB_BYTES_PER_S: RangeInclusive<u64> = 1 << 20..=8 << 20;
 
 impl MaintenanceOptions {
-    /// Repairs at half of the device's write rate, so that programs have the other half. Compacts at an
+    /// Repairs at half of the device's write rate, so that applications have the other half. Compacts at an
     /// eighth, since compaction is not urgent.
     #[must_use]
     pub fn for_device(device: &DeviceSpeed) -> Self {
@@ -118,7 +118,7 @@ pub(super) struct Maintainer {
     has_counted: AtomicBool,
     /// The counts include the changes up to this value of [`ChunkWatcher::use_changes`].
     counted_changes: watch::Sender<u64>,
-    /// A program waits for room that only a survey can find.
+    /// An application waits for room that only a survey can find.
     is_survey_urgent: AtomicBool,
     /// Empty before the first count.
     keepers: Mutex<Option<Arc<Keepers>>>,

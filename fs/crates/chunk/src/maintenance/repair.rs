@@ -27,7 +27,7 @@ const FETCHES_MAX: usize = 64;
 pub(super) const FETCHING_BYTES_MAX: usize = 4 << 20;
 /// Free bytes that a full device must have before repair continues.
 const RESUME_BYTES: u64 = 64 << 20;
-/// How long background work waits for programs' reads and writes before it continues with one chunk anyway.
+/// How long background work waits for applications' reads and writes before it continues with one chunk anyway.
 const YIELD_MAX: Duration = Duration::from_millis(250);
 /// Time between two checks whether they are done.
 const YIELD_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -362,7 +362,7 @@ impl Maintainer {
             }
         }
         // Do not fetch a chunk that cannot be stored: it would be fetched again and again. Repair may use
-        // half of the space that programs must leave free, so that acknowledged writes get all their copies.
+        // half of the space that applications must leave free, so that acknowledged writes get all their copies.
         let full = !self.replicator.store.has_room();
         self.note(|progress| progress.full = full);
         if full {
@@ -371,7 +371,7 @@ impl Maintainer {
         let live_bytes = self.replicator.view.live_bytes(id).unwrap_or(CHUNK_BYTES_MAX);
         let permits = permits_for(live_bytes as usize);
         let _room = self.fetching.acquire_many(permits).await.ok()?;
-        self.yield_to_programs().await;
+        self.yield_to_applications().await;
         // The length is known only after the fetch, so the next chunk waits for it.
         self.repair_budget.take(StoredSize(0)).await;
         match self.replicator.restore(id, Duration::ZERO).await {
@@ -401,8 +401,8 @@ impl Maintainer {
             && self.replicator.view.is_live(id)?)
     }
 
-    /// Waits while programs read or write, but not longer than [`YIELD_MAX`].
-    pub(super) async fn yield_to_programs(&self) {
+    /// Waits while applications read or write, but not longer than [`YIELD_MAX`].
+    pub(super) async fn yield_to_applications(&self) {
         let start = Instant::now();
         while self.replicator.is_busy() && start.elapsed() < YIELD_MAX {
             tokio::time::sleep(YIELD_CHECK_INTERVAL).await;

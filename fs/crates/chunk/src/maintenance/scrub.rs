@@ -148,7 +148,7 @@ impl Maintainer {
             for (id, len) in page {
                 let size = self.replicator.store.weighted_size(id, DecodedSize(len.into()));
                 self.scrub_budget.take(size).await;
-                self.yield_to_programs().await;
+                self.yield_to_applications().await;
                 let is_bad = matches!(self.replicator.read_device(id).await, Err(ReadError::Bad(_)));
                 self.scrub_read(id, u64::from(len), is_bad).await;
                 self.change_scrub(|progress| {

@@ -23,7 +23,7 @@ const SURVEY_CHUNKS_MAX: usize = 32_768;
 const SURVEY_PAUSE_FACTOR: u32 = 200;
 /// The same on a device that is short of room.
 const SHORT_SURVEY_PAUSE_FACTOR: u32 = 20;
-/// The same while a write waits for room, or after a program has asked for the room of its deletion.
+/// The same while a write waits for room, or after an application has asked for the room of its deletion.
 const URGENT_SURVEY_PAUSE_FACTOR: u32 = 2;
 /// A survey has one bit for this many bytes of a chunk.
 const SURVEY_UNIT_BYTES: u64 = 4096;

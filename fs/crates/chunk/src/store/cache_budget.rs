@@ -1,6 +1,6 @@
 //! Limits how much newly written data stays in the kernel's page cache.
 //!
-//! A program often reads what it has written, so its node leaves such chunks to the kernel, as a local filesystem does. Other nodes
+//! An application often reads what it has written, so its node leaves such chunks to the kernel, as a local filesystem does. Other nodes
 //! often read a small upload at once, but seldom a large copy. That would displace other files from the cache on all nodes, and the
 //! kernel would have to find a new page for each block. So all other chunks share a budget.
 

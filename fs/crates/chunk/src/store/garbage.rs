@@ -163,7 +163,7 @@ impl ChunkStore {
     #[must_use]
     pub fn garbage_bytes(&self) -> u64 {
         let space = self.shared.space();
-        // Other programs have taken the cleaner's own room. Writers must not wait for it, and fill the journal meanwhile.
+        // Other processes have taken the cleaner's own room. Writers must not wait for it, and fill the journal meanwhile.
         if space.available_bytes < self.shared.options.kept_bytes(space, ChunkOrigin::Cleaner) / 2 {
             return 0;
         }
@@ -213,12 +213,12 @@ impl ChunkStore {
         )
     }
 
-    /// Says whether other programs use the device.
+    /// Says whether other processes use the device.
     pub fn set_shared(&self, is_shared: bool) {
         self.shared.has_neighbours.store(is_shared, Ordering::Relaxed);
     }
 
-    /// Bytes that programs can still write on this device before any garbage is freed.
+    /// Bytes that applications can still write on this device before any garbage is freed.
     #[must_use]
     pub fn spare_bytes(&self) -> u64 {
         self.shared
@@ -232,7 +232,7 @@ impl ChunkStore {
             .spare_bytes
     }
 
-    /// Whether programs cannot write any more since this device is full.
+    /// Whether applications cannot write any more since this device is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.spare_bytes() == 0

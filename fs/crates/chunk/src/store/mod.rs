@@ -73,10 +73,10 @@ pub struct StoreOptions {
     pub pack_bytes: u64,
     /// Memory for chunks that wait to be written. Further puts wait.
     pub pending_bytes_max: usize,
-    /// Programs cannot write if less than this is free. The journal needs room too, and deleting must stay
+    /// Applications cannot write if less than this is free. The journal needs room too, and deleting must stay
     /// possible. Chunks are refused only at three quarters of it.
     pub reserve_bytes: u64,
-    /// Programs cannot write if less than this percentage of the device is free. Chunks are refused only at
+    /// Applications cannot write if less than this percentage of the device is free. Chunks are refused only at
     /// half of it, since writes that were acknowledged before must still be stored.
     pub reserve_percent: u8,
     /// A sealed pack with at most this percentage in use is compacted.
@@ -137,7 +137,7 @@ struct StoreInner {
     bad_blocks: AtomicU64,
     /// Damage was found that the list on the device lacks.
     damage_changed: AtomicBool,
-    /// Other programs use the device.
+    /// Other processes use the device.
     has_neighbours: AtomicBool,
     compresses: AtomicBool,
     sync_priority: Mutex<sync_priority::SyncPriority>,
@@ -266,7 +266,7 @@ impl ChunkStore {
     /// # Errors
     /// [`ChunkStoreError::NoSpace`], [`ChunkStoreError::Poisoned`], [`ChunkStoreError::BadLength`].
     pub async fn put(&self, id: ChunkId, data: Bytes) -> Result<(), ChunkStoreError> {
-        self.put_from(ChunkOrigin::Program, ChunkCaching::WithinBudget, id, data)
+        self.put_from(ChunkOrigin::Application, ChunkCaching::WithinBudget, id, data)
             .await
     }
 
@@ -391,7 +391,7 @@ impl ChunkStore {
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.shared
-            .has_room_for(u64::from(CHUNK_BYTES_MAX), ChunkOrigin::Program)
+            .has_room_for(u64::from(CHUNK_BYTES_MAX), ChunkOrigin::Application)
     }
 
     /// Whether there is a copy, damaged or not.

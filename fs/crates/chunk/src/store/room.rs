@@ -13,7 +13,7 @@ const PACK_BYTES_MIN: u64 = 4 << 20;
 const SHORT_GARBAGE_FACTOR: f64 = 2.0;
 /// Here the cleaner reaches its full speed, and writers begin to slow down.
 const RATE_LIMIT_GARBAGE_FACTOR: f64 = 3.0;
-/// A device is also short of room when programs can write fewer packs than this.
+/// A device is also short of room when applications can write fewer packs than this.
 const SHORT_PACKS: u64 = 4;
 const EXHAUSTED_PACKS: u64 = 2;
 /// Slowed writers would need this time to use up the spare bytes. Reports of other nodes are seconds old.
@@ -22,7 +22,7 @@ const RATE_LIMIT_BYTES_PER_S_MIN: u64 = 256 << 10;
 /// No writer waits for less garbage than this.
 const AWAITED_BYTES_MIN: u64 = 1 << 20;
 
-/// On a device that other programs use, garbage leaves one part in this many to them.
+/// On a device that other processes use, garbage leaves one part in this many to them.
 const COURTESY_PARTS: u64 = 5;
 /// But garbage may always take one part in this many. With less, the cleaner would wear the device out.
 const WORKING_PARTS: u64 = 10;
@@ -33,7 +33,7 @@ const HISTORY_MARGIN_PARTS: u64 = 3;
 /// The writer of a new chunk. The origin decides how much space the device must keep free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChunkOrigin {
-    Program,
+    Application,
     /// The merger of a full cluster. Payload that stayed in the journal would keep all later segments in use.
     Journal,
     /// The chunk frees more than it takes, so it may use a part of the reserve.
@@ -45,7 +45,7 @@ pub enum ChunkOrigin {
 pub enum Shortage {
     None,
     Short,
-    /// Programs can hardly write any more. Each byte counts, whatever it costs.
+    /// Applications can hardly write any more. Each byte counts, whatever it costs.
     Exhausted,
 }
 
@@ -54,16 +54,16 @@ pub enum Shortage {
 pub struct DeviceRoom {
     /// Without the reserve.
     pub capacity_bytes: u64,
-    /// Bytes that programs can write before any garbage is freed.
+    /// Bytes that applications can write before any garbage is freed.
     pub spare_bytes: u64,
-    /// Bytes that programs can write in addition once all garbage is freed.
+    /// Bytes that applications can write in addition once all garbage is freed.
     pub garbage_bytes: u64,
-    /// Bytes that programs can write in addition once the expiring snapshots are gone, too.
+    /// Bytes that applications can write in addition once the expiring snapshots are gone, too.
     pub expiring_bytes: u64,
-    /// Expiring snapshots can hold this much in the reserve, where they cost no program any room. So a small site keeps its
+    /// Expiring snapshots can hold this much in the reserve, where they cost no application any room. So a small site keeps its
     /// history on a full cluster.
     pub history_bytes: u64,
-    /// Whether other programs use the device.
+    /// Whether other processes use the device.
     pub is_shared: bool,
     /// Whether the reserve can spare room for small files. The journal and the cleaner need the rest.
     pub takes_small_files: bool,
@@ -71,7 +71,7 @@ pub struct DeviceRoom {
     pub takes_overwrites: bool,
     /// Whether the journal may grow for changes that free nothing. Removals need the rest.
     pub takes_changes: bool,
-    /// The same for exclusive locks. They stop later, because programs take them in order to remove files.
+    /// The same for exclusive locks. They stop later, because applications take them in order to remove files.
     pub takes_locks: bool,
     /// The spare bytes that garbage may take.
     slack_bytes: u64,
@@ -79,7 +79,7 @@ pub struct DeviceRoom {
 }
 
 impl StoreOptions {
-    /// The room of a device whose store has these options. `is_shared` says that other programs use it, too.
+    /// The room of a device whose store has these options. `is_shared` says that other processes use it, too.
     #[must_use]
     pub fn room(&self, space: Space, garbage_bytes: u64, is_shared: bool) -> DeviceRoom {
         self.room_beside_snapshots(space, garbage_bytes, 0, is_shared)
@@ -95,7 +95,7 @@ impl StoreOptions {
         is_shared: bool,
     ) -> DeviceRoom {
         let reserve_bytes = self.reserve_share_bytes(space).max(self.reserve_bytes);
-        let margin_bytes = reserve_bytes.saturating_sub(self.kept_bytes(space, ChunkOrigin::Program));
+        let margin_bytes = reserve_bytes.saturating_sub(self.kept_bytes(space, ChunkOrigin::Application));
         let history_bytes = margin_bytes / HISTORY_MARGIN_PARTS;
         let capacity_bytes = space.capacity_bytes.saturating_sub(reserve_bytes);
         let unused_reserve_bytes = reserve_bytes - expiring_bytes.min(history_bytes);
@@ -120,7 +120,7 @@ impl StoreOptions {
             takes_overwrites: unused_bytes
                 >= self
                     .upkeep_bytes(space)
-                    .midpoint(self.kept_bytes(space, ChunkOrigin::Program)),
+                    .midpoint(self.kept_bytes(space, ChunkOrigin::Application)),
             takes_changes: unused_bytes >= self.reserve_bytes / 4,
             takes_locks: unused_bytes >= self.reserve_bytes / 8,
             slack_bytes: spare_bytes.saturating_sub(if is_shared { courtesy_bytes } else { 0 }),
@@ -149,7 +149,7 @@ impl StoreOptions {
         let upkeep_bytes = self.upkeep_bytes(space);
         match origin {
             // This is always less than the reserve, because the journal can grow after a node has accepted a write.
-            ChunkOrigin::Program => (self.reserve_share_bytes(space) / 2).max(self.reserve_bytes / 4 * 3),
+            ChunkOrigin::Application => (self.reserve_share_bytes(space) / 2).max(self.reserve_bytes / 4 * 3),
             // The payload of small files must fit above this, and the cleaner must keep room of its own below it.
             ChunkOrigin::Journal => upkeep_bytes.midpoint(self.kept_bytes(space, ChunkOrigin::Cleaner)),
             // The rest is for the journal and for compaction, which frees nothing until it has moved a whole pack.
@@ -159,7 +159,7 @@ impl StoreOptions {
 }
 
 impl DeviceRoom {
-    /// Bytes that programs can write. Garbage counts as free.
+    /// Bytes that applications can write. Garbage counts as free.
     #[must_use]
     pub fn free_bytes(&self) -> u64 {
         self.spare_bytes + self.garbage_bytes
@@ -204,14 +204,14 @@ impl DeviceRoom {
         self.garbage_bytes >= AWAITED_BYTES_MIN
     }
 
-    /// The rate at which programs do not outrun the cleaner; `None` if they need no limit. It falls without a step, so
+    /// The rate at which applications do not outrun the cleaner; `None` if they need no limit. It falls without a step, so
     /// writers settle at the rate at which the cleaner frees room.
     #[must_use]
     pub fn write_bytes_per_s_max(&self) -> Option<u64> {
         self.rate_for(self.spare_bytes)
     }
 
-    /// The same for writes that replace bytes. Only these make garbage, so only these yield to other programs.
+    /// The same for writes that replace bytes. Only these make garbage, so only these yield to other processes.
     #[must_use]
     pub fn overwrite_bytes_per_s_max(&self) -> Option<u64> {
         self.rate_for(self.slack_bytes)
@@ -245,7 +245,7 @@ mod tests {
                 capacity_bytes: capacity_mib << 20,
                 available_bytes: 0,
             };
-            space.available_bytes = options.kept_bytes(space, ChunkOrigin::Program) + (16 << 20);
+            space.available_bytes = options.kept_bytes(space, ChunkOrigin::Application) + (16 << 20);
             assert_eq!(options.room(space, 0, false).free_bytes(), 0, "{space:?}");
         }
     }

@@ -1,6 +1,6 @@
-//! Makes the chunks of programs give way to syncs.
+//! Makes the chunks of applications give way to syncs.
 //!
-//! A sync cannot overtake the bytes that a device has queued. So while programs on any node sync, a slow device gets
+//! A sync cannot overtake the bytes that a device has queued. So while applications on any node sync, a slow device gets
 //! chunks in slices, and below its rate. The saved rate may come from a busy moment, so the slices try a higher one.
 
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::ChunkStore;
 
-/// Two small commits within this time mean that a program syncs. A node's batches without a sync come less often.
+/// Two small commits within this time mean that an application syncs. A node's batches without a sync come less often.
 const SYNCING_TIME: Duration = Duration::from_secs(2);
 /// A stick takes few requests a second, so smaller slices delay a sync more.
 pub(super) const SLICE_BYTES_MAX: usize = 512 << 10;

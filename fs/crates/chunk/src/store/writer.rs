@@ -42,7 +42,7 @@ impl Purpose {
     fn origin(self) -> Option<ChunkOrigin> {
         match self {
             Self::Store(origin) => Some(origin),
-            Self::Repair => Some(ChunkOrigin::Program),
+            Self::Repair => Some(ChunkOrigin::Application),
             Self::Move(_) => None,
         }
     }
@@ -311,7 +311,7 @@ impl Writer {
         done.is_ok()
     }
 
-    /// While programs sync, sends the last record to the device in slices.
+    /// While applications sync, sends the last record to the device in slices.
     fn write_back_slices(&self, blocks: u32) {
         let len = (blocks as usize - 1) * BLOCK_BYTES;
         // Smaller chunks share one request.
@@ -338,7 +338,7 @@ impl Writer {
 
     fn compress(&mut self, job: &Job) -> Option<(Vec<u8>, FrameTable)> {
         // Old bytes may fit only because they shrink, so a move must never expand them.
-        let is_move = job.purpose != Purpose::Store(ChunkOrigin::Program);
+        let is_move = job.purpose != Purpose::Store(ChunkOrigin::Application);
         let is_on = self.shared.compresses.load(Ordering::Relaxed);
         (is_on || (is_move && self.shared.index().saved_bytes() > 0))
             .then(|| frames::compress(&mut self.encoder, &job.data))?
@@ -380,7 +380,7 @@ impl Writer {
                 }
                 batch.bytes += job.data.len();
                 self.note_preallocation();
-                if job.purpose.origin() == Some(ChunkOrigin::Program) {
+                if job.purpose.origin() == Some(ChunkOrigin::Application) {
                     self.write_back_slices(blocks);
                 }
                 JobOutcome::Written

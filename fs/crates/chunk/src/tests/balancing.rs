@@ -43,7 +43,7 @@ async fn read(cluster: &ChunkCluster, node: NodeId, id: ChunkId) -> Result<Bytes
     cluster
         .node(node)
         .replicator
-        .read_for_program(id, 0, 5000, catch_up)
+        .read_for_application(id, 0, 5000, catch_up)
         .await
 }
 
@@ -110,8 +110,8 @@ async fn a_chunk_that_nodes_with_a_newer_state_have_dropped_is_gone_and_not_lost
 /// Node 1 of `cluster` once more, with a real page cache that has the chunk.
 async fn with_real_store(cluster: &ChunkCluster, id: ChunkId) -> (Arc<ChunkReplicator>, tempfile::TempDir) {
     // The directory for temporary files may be in memory.
-    let program = std::env::current_exe().expect("path");
-    let dir = tempfile::tempdir_in(program.parent().expect("parent")).expect("dir");
+    let application = std::env::current_exe().expect("path");
+    let dir = tempfile::tempdir_in(application.parent().expect("parent")).expect("dir");
     let simulated = &cluster.node(1).replicator;
     let store = ChunkStore::open(
         Arc::new(RealDisk),
@@ -135,7 +135,7 @@ async fn with_real_store(cluster: &ChunkCluster, id: ChunkId) -> (Arc<ChunkRepli
 async fn a_read_from_memory_needs_no_other_thread() {
     let (cluster, _, id) = with_a_chunk().await;
     let (real, _dir) = with_real_store(&cluster, id).await;
-    let read = || real.read_for_program(id, 1000, 4000, async { Ok(()) });
+    let read = || real.read_for_application(id, 1000, 4000, async { Ok(()) });
     let expected = bytes(1, 5000).slice(1000..);
     assert_eq!(read().now_or_never().expect("at once").expect("read"), expected);
     assert_eq!(real.local_reads.busy_time(), Duration::ZERO);
@@ -161,7 +161,7 @@ async fn a_larger_read_from_memory_goes_to_another_thread() {
 
     assert_eq!(real.read_memory(id, 1, len - 1), Some(data.slice(1..)));
     assert_eq!(real.read_memory(id, 0, len), None);
-    let read = real.read_for_program(id, 0, len, async { Ok(()) });
+    let read = real.read_for_application(id, 0, len, async { Ok(()) });
     assert_eq!(read.await.expect("read"), data);
 }
 

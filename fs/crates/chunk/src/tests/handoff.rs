@@ -102,7 +102,7 @@ async fn temporary_and_leaving_nodes_take_no_handoff_copies() {
             bytes(1, 10),
             Vec::new(),
             1,
-            ChunkOrigin::Program,
+            ChunkOrigin::Application,
         );
         assert!(put.await.is_err() && node.chunks().is_empty());
     }

@@ -34,7 +34,7 @@ async fn payloads_move_into_full_chunks_and_the_low_watermark_moves() {
     let target = young.seq;
     let merger = cluster.merger(1);
     let first = merger
-        .merge_once(target, 1 << 20, ChunkOrigin::Program)
+        .merge_once(target, 1 << 20, ChunkOrigin::Application)
         .await
         .expect("merge");
     assert!(
@@ -44,7 +44,7 @@ async fn payloads_move_into_full_chunks_and_the_low_watermark_moves() {
     let mut rounds = 1;
     loop {
         let progress = merger
-            .merge_once(target, 1 << 20, ChunkOrigin::Program)
+            .merge_once(target, 1 << 20, ChunkOrigin::Application)
             .await
             .expect("merge");
         assert_eq!(progress.lost, [].into());
@@ -66,7 +66,7 @@ async fn payloads_move_into_full_chunks_and_the_low_watermark_moves() {
         expected_b.slice(10..)
     );
     let idle = merger
-        .merge_once(target, 1 << 20, ChunkOrigin::Program)
+        .merge_once(target, 1 << 20, ChunkOrigin::Application)
         .await
         .expect("merge");
     assert_eq!(idle.bytes, 0);
@@ -121,7 +121,7 @@ async fn what_is_written_meanwhile_stays() {
     content.extend_from_slice(&bytes(20, 1000));
     content[3500..5500].copy_from_slice(&bytes(77, 2000));
     let progress = merger
-        .merge_once(end, 1 << 20, ChunkOrigin::Program)
+        .merge_once(end, 1 << 20, ChunkOrigin::Application)
         .await
         .expect("merge");
     assert!(oldest(&cluster) >= Some(end), "{progress:?}");
@@ -155,7 +155,7 @@ async fn files_that_vanish_or_shrink_meanwhile_do_no_harm() {
         });
     });
     merger
-        .merge_once(u64::MAX, 1 << 20, ChunkOrigin::Program)
+        .merge_once(u64::MAX, 1 << 20, ChunkOrigin::Application)
         .await
         .expect("merge");
     assert_eq!(oldest(&cluster), None);
@@ -193,7 +193,7 @@ async fn clones_are_merged_too() {
     assert!(cluster.propose(1, copy, Bytes::new()).1.is_ok());
     let progress = cluster
         .merger(2)
-        .merge_once(u64::MAX, 1 << 20, ChunkOrigin::Program)
+        .merge_once(u64::MAX, 1 << 20, ChunkOrigin::Application)
         .await
         .expect("merge");
     assert_eq!((progress.bytes, oldest(&cluster)), (60_000, None));
@@ -213,7 +213,7 @@ async fn a_payload_that_is_lost_is_told_and_does_not_stop_the_rest() {
     // The lost payload alone fills a round.
     let progress = cluster
         .merger(1)
-        .merge_once(u64::MAX, 500, ChunkOrigin::Program)
+        .merge_once(u64::MAX, 500, ChunkOrigin::Application)
         .await
         .expect("merge");
     assert_eq!(
@@ -225,7 +225,7 @@ async fn a_payload_that_is_lost_is_told_and_does_not_stop_the_rest() {
     cluster.node(3).journal.damaged.lock().clear();
     let progress = cluster
         .merger(1)
-        .merge_once(u64::MAX, 1 << 20, ChunkOrigin::Program)
+        .merge_once(u64::MAX, 1 << 20, ChunkOrigin::Application)
         .await
         .expect("merge");
     assert_eq!((progress.lost, oldest(&cluster)), ([].into(), None));

@@ -135,7 +135,7 @@ impl Run {
                 };
                 self.cluster
                     .merger(node)
-                    .merge_once(target, 100_000, ChunkOrigin::Program)
+                    .merge_once(target, 100_000, ChunkOrigin::Application)
                     .await
                     .expect(what);
             }

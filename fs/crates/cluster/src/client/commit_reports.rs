@@ -1,7 +1,7 @@
 //! Reports commits to a follower in groups.
 //!
 //! The follower then applies many entries at once, and needs half as many messages. A node that has asked the leader for
-//! something recently gets each report at once, because its programs may wait until it has applied the commit.
+//! something recently gets each report at once, because its applications may wait until it has applied the commit.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -37,7 +37,7 @@ impl CommitWaiters {
         self.extend(node, WAITING_TIME);
     }
 
-    /// Records that a program on `node` may wait for the entry that frees a lock.
+    /// Records that an application on `node` may wait for the entry that frees a lock.
     pub fn note_blocked(&self, node: NodeId) {
         self.extend(node, BLOCKED_TIME);
     }

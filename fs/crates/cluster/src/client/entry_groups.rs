@@ -11,10 +11,10 @@ use tokio::time::Instant;
 
 use super::commit_reports::{AppendRequest, CommitWaiters};
 
-/// Time between two groups. The first request of a learner's program waits until the learner has synced one group.
+/// Time between two groups. The first request of a learner's application waits until the learner has synced one group.
 const GROUP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Pauses between the requests for `target` while it is a learner, has caught up, and none of its programs may wait.
+/// Pauses between the requests for `target` while it is a learner, has caught up, and none of its applications may wait.
 /// Raft puts the entries of a pause into the next request.
 pub(super) fn group_entries(
     target: NodeId,

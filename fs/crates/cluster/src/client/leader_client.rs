@@ -226,7 +226,7 @@ impl LeaderClient {
         self.remember_leader(result)
     }
 
-    /// Like [`LeaderClient::pause`], but longer. For requests that no program is waiting for.
+    /// Like [`LeaderClient::pause`], but longer. For requests that no application is waiting for.
     pub async fn long_pause(&self) {
         tokio::join!(self.pause(), tokio::time::sleep(PAUSE / 2));
     }

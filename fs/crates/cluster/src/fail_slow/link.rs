@@ -69,7 +69,7 @@ impl LinkMeter {
         self.traffic_bytes += bytes;
     }
 
-    /// Other programs use the same cable, for example for a download.
+    /// Other processes use the same cable, for example for a download.
     pub(super) fn note_interface(&mut self, counter_bytes: Option<u64>) {
         if let (Some(before), Some(now)) = (self.interface_bytes, counter_bytes) {
             self.traffic_bytes = self.traffic_bytes.max(now.saturating_sub(before));

@@ -27,14 +27,14 @@ pub struct LastKeepAlive {
     pub is_starting: bool,
     /// The log index that the node had applied.
     pub applied_index: u64,
-    /// The version of its program.
+    /// The version of its binary.
     pub version: String,
     /// Memory and device, as last reported. The capacity is 0 if the node has reported nothing.
     pub stats: NodeStats,
     pub progress: Option<NodeProgress>,
     /// The address on which it listens.
     pub listen: String,
-    /// The highest feature level that its program supports. 0 until that program has mounted the filesystem.
+    /// The highest feature level that its binary supports. 0 until that binary has mounted the filesystem.
     pub feature_level: u32,
 }
 
@@ -179,7 +179,7 @@ impl Liveness {
         self.state().nodes.get(&node).cloned()
     }
 
-    /// For the placement of chunks: the node with the part of its device that no other program uses.
+    /// For the placement of chunks: the node with the part of its device that no other process uses.
     #[must_use]
     pub fn weighted_node(&self, node: NodeId) -> StorageNode {
         let weight_bytes = self.last_keep_alive(node).map(|last| last.stats.weight_bytes);
@@ -190,7 +190,7 @@ impl Liveness {
     }
 
     /// Returns the highest feature level that all of `nodes` support. A node that has not called this leader
-    /// counts as level 0, because it may return with any program.
+    /// counts as level 0, because it may return with any binary.
     #[must_use]
     pub fn common_feature_level(&self, nodes: impl IntoIterator<Item = NodeId>) -> u32 {
         let state = self.state();

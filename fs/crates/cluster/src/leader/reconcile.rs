@@ -223,7 +223,7 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Raises the cluster's feature level to the highest one that every node supports. An older program could
+    /// Raises the cluster's feature level to the highest one that every node supports. An older binary could
     /// not read log entries of a higher level.
     async fn raise_feature_level(&self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
         let reached = self.meta.reader().feature_level()?;

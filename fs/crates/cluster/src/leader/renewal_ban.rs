@@ -98,7 +98,7 @@ pub async fn remove_temporary(
 ) -> Result<(), WireError> {
     let op = Op::RemoveTemporaryNode { node };
     if original_takes_session(&meta.reader(), node)? {
-        // The session keeps its leases, and the programs on its mount should not wait.
+        // The session keeps its leases, and the applications on its mount should not wait.
         return leadership.propose_system(op).await.map(drop);
     }
     RenewalBan::impose(leadership, meta, vec![node])

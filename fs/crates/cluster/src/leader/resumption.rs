@@ -1,7 +1,7 @@
 //! Decides whether a suspended session may go on once its node is back.
 //!
 //! An idle database may hold neither a lock nor a lease that its successor needs. But it has files open for writing.
-//! So its session ends if a program on another node has locked one of them meanwhile, or has opened it for writing. The
+//! So its session ends if an application on another node has locked one of them meanwhile, or has opened it for writing. The
 //! same holds for the files with uncommitted changes or locks of the session.
 
 use std::time::Duration;

@@ -58,7 +58,7 @@ impl Chunk for ChunkService {
         } else if request.frees_journal {
             ChunkOrigin::Journal
         } else {
-            ChunkOrigin::Program
+            ChunkOrigin::Application
         };
         let durable = self
             .chunks

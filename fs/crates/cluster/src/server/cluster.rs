@@ -29,8 +29,8 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::auth::MemberAuth;
+use super::binary::RunningBinary;
 use super::local_docker::LocalDocker;
-use super::program::RunningProgram;
 use super::removal::{Removals, may_remove};
 use super::spare_cards;
 use crate::ClusterParts;
@@ -61,7 +61,7 @@ pub struct ClusterService {
     cluster_id: String,
     docker: Box<dyn LocalDocker>,
     journals: Arc<KnownJournals>,
-    program: Arc<dyn RunningProgram>,
+    binary: Arc<dyn RunningBinary>,
     node_report: NodeReportSource,
     /// Held while a node takes a name or a role. Two callers must not both replace the same node.
     naming: tokio::sync::Mutex<()>,
@@ -75,7 +75,7 @@ impl ClusterService {
         cluster_id: String,
         docker: Box<dyn LocalDocker>,
         journals: Arc<KnownJournals>,
-        program: Arc<dyn RunningProgram>,
+        binary: Arc<dyn RunningBinary>,
         node_report: NodeReportSource,
     ) -> Self {
         Self {
@@ -90,7 +90,7 @@ impl ClusterService {
             cluster_id,
             docker,
             journals,
-            program,
+            binary,
             node_report,
             naming: tokio::sync::Mutex::default(),
         }
@@ -462,7 +462,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<StartNewProgramResponse>, Status> {
         self.auth.caller(&request)?;
         Ok(Response::new(StartNewProgramResponse {
-            starts: self.program.start_new()?,
+            starts: self.binary.start_new()?,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         }))
     }

@@ -41,7 +41,7 @@ pub const UNCOMMITTED_WAIT: Duration = Duration::from_secs(10);
 
 /// Knows which inodes are open on this node.
 pub trait OpenFiles: Send + Sync + 'static {
-    /// Returns those of `inodes` that the leader must not free: they are open, or a program can still open them.
+    /// Returns those of `inodes` that the leader must not free: they are open, or an application can still open them.
     fn open_of(&self, inodes: &[Ino]) -> Vec<Ino>;
 
     /// Returns those of `inodes` that are open.
@@ -50,15 +50,15 @@ pub trait OpenFiles: Send + Sync + 'static {
     /// Returns those of `inodes` that may be open for writing, or have uncommitted changes.
     fn unfinished_of(&self, inodes: &[Ino]) -> Vec<Ino>;
 
-    /// The inodes that programs have open for writing, in ascending order.
+    /// The inodes that applications have open for writing, in ascending order.
     fn written(&self) -> Vec<Ino>;
 
     /// The inodes with changes that this node could commit.
-    /// With each comes whether a program has it open for writing.
+    /// With each comes whether an application has it open for writing.
     fn uncommitted(&self) -> Vec<(Ino, bool)>;
 }
 
-/// The changes that programs have made through this node's mount.
+/// The changes that applications have made through this node's mount.
 #[tonic::async_trait]
 pub trait MountChanges: Send + Sync + 'static {
     /// Commits all that were made before this call, and begins or ends a pause.

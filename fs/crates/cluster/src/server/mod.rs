@@ -3,6 +3,7 @@
 pub(crate) mod accept;
 mod append_pipeline;
 pub mod auth;
+pub mod binary;
 mod buffered_socket;
 pub mod chunk;
 pub mod cluster;
@@ -12,7 +13,6 @@ mod impersonation;
 pub mod listen;
 pub mod local_docker;
 pub mod meta;
-pub mod program;
 pub mod raft;
 mod rejoins;
 mod removal;

@@ -14,7 +14,7 @@ pub const SILENCE_MIN: Duration = Duration::from_secs(15);
 /// The nodes that a card could replace.
 pub(super) fn silent_nodes(liveness: &Liveness, nodes: &[NodeInfo]) -> Vec<SilentNode> {
     let silent = |node: &NodeInfo| {
-        // A machine whose device has failed still runs programs, as a temporary node.
+        // A machine whose device has failed still runs applications, as a temporary node.
         let on_machine = nodes
             .iter()
             .filter(|other| other.original().unwrap_or(&other.name) == node.name);

@@ -79,7 +79,7 @@ impl MountChanges for VolumesSlot {
             (_, Duration::ZERO) => CommitRequest::Resume { id },
             (_, time) => CommitRequest::Pause { id, time },
         };
-        // Without a mount, no program can have changed anything.
+        // Without a mount, no application can have changed anything.
         let Some(volumes) = self.0.get() else {
             return Ok(());
         };

@@ -28,7 +28,7 @@ fn each_cause_has_its_exit_status_mount_and_device() {
         (Signal(Restart), Inherited,   (0,  Abandon,   Remember, false)),
         (Signal(Restart), Served,      (0,  Unmount,   Forget,   true)),
         (Signal(Restart), Continuable, (0,  HandOver,  Recheck,  false)),
-        (ProgramReplaced, Continuable, (0,  HandOver,  Recheck,  false)),
+        (BinaryReplaced, Continuable, (0,  HandOver,  Recheck,  false)),
         (DeviceReady,     Continuable, (0,  HandOver,  Recheck,  false)),
         (Fenced,          Served,      (75, Abort,     Remember, true)),
         (Unmounted,       Served,      (75, Unmount,   Remember, true)),

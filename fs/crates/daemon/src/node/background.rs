@@ -176,7 +176,7 @@ fn start_merger(
             let origin = if free_bytes == 0 {
                 ChunkOrigin::Journal
             } else {
-                ChunkOrigin::Program
+                ChunkOrigin::Application
             };
             // Entries up to `last` can be purged only if no file uses their payload. `run` takes the first
             // entry that may keep its payload.

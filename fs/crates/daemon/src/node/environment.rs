@@ -14,7 +14,7 @@ use bramble_write_behind::WriteBehindOptions;
 use raftstore::clock::Clock;
 use tokio::runtime::Handle;
 
-use crate::process::program::ThisProgram;
+use crate::process::binary::ThisBinary;
 
 /// Changes the limits that a node has chosen. With small ones, the simulation soon reaches rare branches.
 pub trait Tuning: Send + Sync {
@@ -41,7 +41,7 @@ pub struct Environment {
     pub chunk_runtime: Handle,
     /// How often the journal is checked: [`crate::upkeep::housekeeping::INTERVAL`], or more often in tests.
     pub housekeeping_interval: Duration,
-    /// The highest feature level that this daemon supports. With a lower one, it plays an older program.
+    /// The highest feature level that this daemon supports. With a lower one, it plays an older binary.
     pub feature_level: u32,
     pub tuning: Arc<dyn Tuning>,
     pub interface_bytes: InterfaceBytes,
@@ -49,7 +49,7 @@ pub struct Environment {
     pub docker: Option<Arc<DockerSocket>>,
     /// The log of this daemon's mount.
     pub mount_log: Arc<MountLog>,
-    pub(crate) program: Arc<ThisProgram>,
+    pub(crate) binary: Arc<ThisBinary>,
     pub(crate) earlier: Option<EarlierMount>,
     /// Says that the device has failed, if this is a temporary node.
     pub(crate) device_warning: Option<String>,

@@ -35,7 +35,7 @@ pub struct ProcessStats {
     pub weight: Mutex<DeviceWeight>,
 }
 
-/// An allowance for ext4's reserved blocks and for the metadata. Further used bytes belong to other programs.
+/// An allowance for ext4's reserved blocks and for the metadata. Further used bytes belong to other processes.
 fn overhead_bytes_max(capacity_bytes: u64) -> u64 {
     capacity_bytes / 18 + (capacity_bytes / 18).min(1 << 30)
 }

@@ -54,7 +54,7 @@ impl LoadWatch {
             task::next_round(READING_INTERVAL).await;
             let reading = DeviceReading {
                 at: self.clock.monotonic(),
-                // Before the daemon's count, so that no write between the two looks like another program.
+                // Before the daemon's count, so that no write between the two looks like another process.
                 written_bytes: self.device.as_ref().and_then(BlockDevice::written_bytes),
                 busy_ms: self.device.as_ref().and_then(BlockDevice::busy_ms),
                 syncs: self.journal.sync_times(),
@@ -63,7 +63,7 @@ impl LoadWatch {
             let calls = self.vfs().map(|vfs| vfs.take_counted_calls());
             let is_watched = self.recorder.record(reading, calls.unwrap_or_default());
             if let Some(vfs) = self.vfs() {
-                vfs.identify_programs(is_watched);
+                vfs.identify_applications(is_watched);
             }
             if is_watched {
                 watched.notify_waiters();

@@ -31,8 +31,8 @@ use bramble_cluster::journal_check::{JournalCheck, KnownJournals};
 use bramble_cluster::leader::leadership::Leadership;
 use bramble_cluster::leader::transfer::LeadershipTransfer;
 use bramble_cluster::raft::Raft;
+use bramble_cluster::server::binary::RunningBinary;
 use bramble_cluster::server::meta::OpenFiles;
-use bramble_cluster::server::program::RunningProgram;
 use bramble_cluster::session::{Outcomes, SessionKeeper, SessionState};
 use bramble_data_dir::cipher;
 use bramble_data_dir::layout::Store;
@@ -187,7 +187,7 @@ impl RunningNode {
                 .for_restores(stacks.clone(), Arc::clone(&mount.forecaster)),
                 known_journals: Arc::clone(&known_journals),
                 waiters: Arc::clone(&handles.waiters),
-                program: Arc::clone(&environment.program) as Arc<dyn RunningProgram>,
+                binary: Arc::clone(&environment.binary) as Arc<dyn RunningBinary>,
                 chunk_runtime: environment.chunk_runtime.clone(),
             },
             &stop,

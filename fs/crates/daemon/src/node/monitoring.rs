@@ -81,10 +81,10 @@ impl DaemonState for ThisDaemon {
     }
 
     fn fenced_s(&self) -> Option<u64> {
-        self.mount.lost_programs.fenced_s()
+        self.mount.lost_applications.fenced_s()
     }
 
-    fn database_programs(&self) -> BTreeMap<u32, String> {
+    fn database_applications(&self) -> BTreeMap<u32, String> {
         let vfs = self.mount.vfs.lock().upgrade();
         let users = vfs.iter().flat_map(|vfs| vfs.shared_memory_users());
         users
@@ -93,7 +93,7 @@ impl DaemonState for ThisDaemon {
     }
 
     fn volume_warnings(&self) -> Vec<NodeWarning> {
-        let programs = self.mount.lost_programs.warnings();
+        let applications = self.mount.lost_applications.warnings();
         // Not among the warnings of the node, because those stop an upgrade.
         let vfs = self.mount.vfs.lock().upgrade();
         let mut warnings = Vec::from_iter(
@@ -102,7 +102,7 @@ impl DaemonState for ThisDaemon {
         );
         warnings.extend(vfs.iter().flat_map(|vfs| vfs.directory_lock_warnings()));
         warnings.extend(crate::process::variables::warnings());
-        of_kind(FindingKind::ContainersCutOff, programs)
+        of_kind(FindingKind::ContainersCutOff, applications)
             .chain(of_kind(FindingKind::NodeWarning, warnings))
             .collect()
     }

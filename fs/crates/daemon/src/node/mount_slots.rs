@@ -9,7 +9,7 @@ use bramble_cluster::lease_client::LeaseHolderSlot;
 use bramble_cluster::server::meta::OpenFiles;
 use bramble_docker::local_volumes::LocalVolumes;
 use bramble_posix::Vfs;
-use bramble_programs::{LostPrograms, RestoreForecaster};
+use bramble_processes::{LostApplications, RestoreForecaster};
 use bramble_volumes::Volumes;
 use parking_lot::Mutex;
 use raftstore::meta::Ino;
@@ -21,7 +21,7 @@ pub struct MountSlots {
     pub(crate) open_files: Arc<OpenFilesSlot>,
     pub(crate) lease_holder: Arc<LeaseHolderSlot>,
     pub(crate) volumes: Arc<VolumesSlot>,
-    pub(crate) lost_programs: Arc<LostPrograms>,
+    pub(crate) lost_applications: Arc<LostApplications>,
     pub(crate) forecaster: Arc<OnceLock<RestoreForecaster>>,
     pub(crate) local_volumes: Arc<LocalVolumes>,
     pub(crate) vfs: Arc<Mutex<Weak<Vfs>>>,

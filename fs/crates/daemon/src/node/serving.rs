@@ -8,11 +8,11 @@ use bramble_base::task::SpawnBoxed as _;
 use bramble_cluster::client::commit_reports::CommitWaiters;
 use bramble_cluster::journal_check::KnownJournals;
 use bramble_cluster::server::auth::MemberAuth;
+use bramble_cluster::server::binary::RunningBinary;
 use bramble_cluster::server::chunk::ChunkService;
 use bramble_cluster::server::cluster::ClusterService;
 use bramble_cluster::server::listen::{self, Services};
 use bramble_cluster::server::meta::{MetaService, MountChanges, OpenFiles};
-use bramble_cluster::server::program::RunningProgram;
 use bramble_cluster::server::raft::RaftService;
 use bramble_data_dir::layout::Store;
 use bramble_data_dir::tls::Credentials;
@@ -45,7 +45,7 @@ pub(crate) struct ServerParts {
     pub(crate) swarm: SwarmHost,
     pub(crate) known_journals: Arc<KnownJournals>,
     pub(crate) waiters: Arc<CommitWaiters>,
-    pub(crate) program: Arc<dyn RunningProgram>,
+    pub(crate) binary: Arc<dyn RunningBinary>,
     pub(crate) chunk_runtime: Handle,
 }
 
@@ -78,7 +78,7 @@ pub(crate) fn serve(
             store.identity.cluster_id.clone(),
             Box::new(parts.swarm),
             parts.known_journals,
-            parts.program,
+            parts.binary,
             Box::new(move |details| {
                 let inspector = Arc::clone(&inspector);
                 Box::pin(async move {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bramble_cluster::client::wire::WireError;
 use bramble_cluster::server::local_docker::LocalDocker;
-use bramble_programs::RestoreForecaster;
+use bramble_processes::RestoreForecaster;
 use bramble_proto as proto;
 use bramble_swarm::{
     Container, Docker, DockerError, JoinTokens, SwarmNode, SwarmReport, SwarmState, find_bind_mount, rules,

@@ -1,4 +1,4 @@
-//! Limits how long programs wait if no daemon can start. `scripts/systemd/daemon-ended` counts the time.
+//! Limits how long applications wait if no daemon can start. `scripts/systemd/daemon-ended` counts the time.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -34,6 +34,11 @@ const TARGETS: &[(&str, &str)] = &[
     ("bramble_daemon::node::founding", "bramble::daemon::found"),
     ("bramble_daemon::node::", "bramble::daemon::"),
     ("bramble_daemon::process", "bramble::daemon"),
+    (
+        "bramble_fuse::replay::applications",
+        "bramble::fuse::replay::programs",
+    ),
+    ("bramble_processes", "bramble::programs"),
     ("bramble_", "bramble::"),
 ];
 
@@ -49,7 +54,7 @@ pub(crate) fn start() {
     }
 }
 
-/// Prints the error with which the program ends, whatever `BRAMBLE_LOG` says.
+/// Prints the error with which the process ends, whatever `BRAMBLE_LOG` says.
 pub fn print_error(message: &str) {
     // The reader may have gone.
     let _ = if logs_to_journald() {

@@ -1,7 +1,7 @@
 //! Keeps this process in memory.
 //!
 //! When memory runs short, the kernel drops code and swaps data. One thread polls all tasks, so each page fault would
-//! delay all programs on the mount, and the keep-alives.
+//! delay all applications on the mount, and the keep-alives.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,6 @@
 //! The daemon as a process: its signals, log, locks and service manager. Nothing here starts or stops a node.
 
+pub(crate) mod binary;
 pub mod failed_starts;
 pub mod fd_store;
 pub mod instance_locks;
@@ -8,7 +9,6 @@ pub(crate) mod malloc;
 pub mod memory_lock;
 pub(crate) mod panics;
 pub(crate) mod pid_file;
-pub(crate) mod program;
 pub(crate) mod signals;
 pub(crate) mod systemd;
 pub mod variables;

@@ -20,7 +20,7 @@ pub(crate) fn set_up() {
 
 /// Lets work unwind silently if it outlives its runtime. All other panics reach the current hook.
 ///
-/// A daemon that stops cannot wait for all threads that poll its futures. Programs may still send requests to a detached
+/// A daemon that stops cannot wait for all threads that poll its futures. Applications may still send requests to a detached
 /// mount, and a task may wait for a device that hangs.
 pub fn allow_panics_after_shutdown() {
     let other_hook = std::panic::take_hook();

@@ -29,7 +29,7 @@ pub(crate) fn set_status(what: &str) {
 }
 
 /// Whether systemd stops this service only to start it again. Also true without an answer: an unmount would take the
-/// files away from all programs, and bramble.service sends another signal for a stop.
+/// files away from all applications, and bramble.service sends another signal for a stop.
 pub(crate) async fn may_be_restarting() -> bool {
     let Some(unit) = own_unit() else { return false };
     let jobs = systemctl(&["list-jobs", "--no-legend", "--plain"]);

@@ -26,7 +26,7 @@ const NAMES: [&str; 9] = [
     "BRAMBLE_SCHEDULE_SPEED",
     "BRAMBLE_TOKEN",
 ];
-/// A name with more typos belongs to another program.
+/// A name with more typos belongs to another tool.
 const TYPOS_MAX: usize = 2;
 const LINE_WARNINGS_MAX: usize = 8;
 
@@ -87,8 +87,8 @@ pub fn docker_wait() -> Result<Duration, VariableError> {
     })
 }
 
-/// Whether the daemon may end and start the programs outside of containers that have lost the mount.
-pub(crate) fn ends_programs() -> Result<bool, VariableError> {
+/// Whether the daemon may end and start the applications outside of containers that have lost the mount.
+pub(crate) fn ends_applications() -> Result<bool, VariableError> {
     read("BRAMBLE_END_PROGRAMS", "yes or no", |text| {
         parse::boolean(text)
             .ok()
@@ -107,7 +107,7 @@ impl Tuning for VariableTuning {
 }
 
 pub(crate) fn warnings() -> impl Iterator<Item = String> {
-    let errors = [log_filter().err(), docker_wait().err(), ends_programs().err()];
+    let errors = [log_filter().err(), docker_wait().err(), ends_applications().err()];
     errors
         .into_iter()
         .flatten()

@@ -20,7 +20,7 @@ use tokio::net::TcpSocket;
 use super::node::RunningNode;
 use super::node::environment::Environment;
 use super::offline::create::{self, CreateError};
-use super::process::program::ThisProgram;
+use super::process::binary::ThisBinary;
 use super::upkeep::housekeeping;
 
 mod absences;
@@ -164,7 +164,7 @@ fn environment() -> Environment {
         interface_bytes: |_| None,
         docker: None,
         mount_log: Arc::default(),
-        program: ThisProgram::new(Arc::default()),
+        binary: ThisBinary::new(Arc::default()),
         earlier: None,
         device_warning: None,
     }

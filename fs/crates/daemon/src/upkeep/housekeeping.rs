@@ -255,7 +255,7 @@ fn is_far_over(stats: &JournalStats, limits: &ResourceLimits) -> bool {
 const IDLE_KEEP_PART: u64 = 32;
 const IDLE_MIN_PART: u64 = 16;
 
-/// The last entry whose payload should move into chunks while programs do not need the device. This makes
+/// The last entry whose payload should move into chunks while applications do not need the device. This makes
 /// space in the journal for when they do. `None` if the journal holds little.
 #[must_use]
 pub fn idle_merge_target(stats: &JournalStats, limits: &ResourceLimits) -> Option<u64> {

@@ -1,4 +1,4 @@
-//! Detects pauses in which work that can wait does not disturb programs.
+//! Detects pauses in which work that can wait does not disturb applications.
 
 use std::time::Duration;
 

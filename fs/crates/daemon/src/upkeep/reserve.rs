@@ -1,4 +1,4 @@
-//! Reserves some of the device's space with a file. When other programs have filled the device, the node
+//! Reserves some of the device's space with a file. When other processes have filled the device, the node
 //! deletes the file, so that it can write its metadata and start.
 
 use std::io;

@@ -1,6 +1,6 @@
 //! Detects a device that does not respond.
 //!
-//! A card that is about to fail, or that another program keeps busy, may block a call for minutes. The other
+//! A card that is about to fail, or that another process keeps busy, may block a call for minutes. The other
 //! nodes can commit without it, because a majority of devices is enough. But a node that cannot apply entries
 //! answers nobody if it leads, and returns no leases. So it first gives leadership away. Then it stops its
 //! heartbeats, and its leases run out. The leader ends its session if another node wants its files.
@@ -37,7 +37,7 @@ const LEADER_STALL_MAX: Duration = Duration::from_secs(4);
 /// After this time, a node stops its heartbeats if applying stands still, too.
 const APPLYING_STALL_MAX: Duration = Duration::from_secs(8);
 /// After this time, a follower stops its heartbeats even if only its journal stands still. It waits longer
-/// because its programs can still read, and its uncommitted changes may be lost with its session.
+/// because its applications can still read, and its uncommitted changes may be lost with its session.
 const JOURNAL_STALL_MAX: Duration = Duration::from_secs(15);
 
 /// Measures for how long the node's device has not responded.

@@ -95,7 +95,7 @@ impl Storage {
         let mut warnings = Vec::new();
         let reserve = SpaceReserve::new(&store.layout);
         reserve.release_if_full();
-        // No other program fills a store in memory, and its reserve would only take memory.
+        // No other process fills a store in memory, and its reserve would only take memory.
         if !store.identity.is_temporary {
             reserve.create();
         }

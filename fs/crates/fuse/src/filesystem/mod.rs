@@ -37,7 +37,7 @@ const TTL: Duration = Duration::ZERO;
 /// Inode numbers are never reused.
 pub(super) const GENERATION: Generation = Generation(0);
 
-/// A sandbox that hides a directory must not find it in the snapshots. All programs share the kernel's cache of names, so the
+/// A sandbox that hides a directory must not find it in the snapshots. All applications share the kernel's cache of names, so the
 /// kernel must ask for this one each time. A bind mount of a snapshot needs no such request.
 fn is_snapshots_entry(parent: INodeNo, name: &[u8]) -> bool {
     parent.0 == ROOT_INO && name == SNAPSHOTS_DIRECTORY

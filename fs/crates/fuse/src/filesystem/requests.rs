@@ -128,7 +128,7 @@ impl Filesystem for BrambleFilesystem {
         );
     }
 
-    /// The kernel asks this once for each inode, if a program wants the birth time.
+    /// The kernel asks this once for each inode, if an application wants the birth time.
     fn statx(
         &self,
         req: &Request,
@@ -808,7 +808,7 @@ impl Filesystem for BrambleFilesystem {
             return reply.error(Errno::EINVAL);
         }
         let caller = caller(req);
-        // The kernel locks both files during a request. Programs continue after a short copy.
+        // The kernel locks both files during a request. Applications continue after a short copy.
         let len = len.min(u64::from(u32::MAX) & !0xfff);
         self.serve(
             CallKind::Write.moving(target, |len| *len),

@@ -130,9 +130,8 @@ fn call(replay: &Replay) -> Result<()> {
                 AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
                 StatxFlags::TYPE | StatxFlags::INO,
             )?;
-            let is_cached_program =
-                matches!(replay, Replay::ClosePhantom(_)) && known.stx_ino != PHANTOM_FILE;
-            if is_cached_program || FileType::from_raw_mode(known.stx_mode.into()) != FileType::RegularFile {
+            let is_cached_binary = matches!(replay, Replay::ClosePhantom(_)) && known.stx_ino != PHANTOM_FILE;
+            if is_cached_binary || FileType::from_raw_mode(known.stx_mode.into()) != FileType::RegularFile {
                 return Err(Errno::INVAL);
             }
             fs::open(path_of(&file), OFlags::WRONLY | OFlags::NONBLOCK, Mode::empty()).map(drop)

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use bramble_base::mount::probe::THIS_PROGRAM;
+use bramble_base::mount::probe::THIS_BINARY;
 use bramble_base::process::process_ids;
 use bramble_posix::watches::{Replay, ReplayError};
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(5);
 const EXIT_CHECKS_MAX: u32 = 100;
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Tells the requests of replayed calls from those of programs.
+/// Tells the requests of replayed calls from those of applications.
 #[derive(Default)]
 pub(crate) struct ReplayCallers {
     /// The id of this daemon's process, or 0.
@@ -53,7 +53,7 @@ impl ReplayCallers {
     }
 
     pub(crate) fn is_earlier(&self, thread: u32) -> bool {
-        // Another program may have got the id since.
+        // Another process may have got the id since.
         self.earlier.contains(&thread) && !self.is_own(thread) && has_replay_name(thread)
     }
 
@@ -134,7 +134,7 @@ impl ReplayProcess {
     }
 
     fn start(&mut self) -> io::Result<UnixStream> {
-        // In unit tests, this program is the test harness, which does not know the command.
+        // In unit tests, this binary is the test harness, which does not know the command.
         let may_start = !cfg!(test) && SystemClock.monotonic() >= self.next_start && self.callers.kill();
         let mut child = self.callers.child.lock();
         if !may_start || child.is_unmounting {
@@ -142,7 +142,7 @@ impl ReplayProcess {
         }
         self.next_start = SystemClock.monotonic() + RESTART_PAUSE;
         let (socket, theirs) = UnixStream::pair()?;
-        let process = Command::new(THIS_PROGRAM)
+        let process = Command::new(THIS_BINARY)
             .arg(COMMAND)
             .arg(&self.mount)
             .stdin(Stdio::from(OwnedFd::from(theirs)))

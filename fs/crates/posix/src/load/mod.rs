@@ -1,4 +1,4 @@
-//! Counts the calls of programs for each volume and top directory.
+//! Counts the calls of applications for each volume and top directory.
 
 mod contention;
 mod recent;
@@ -22,7 +22,7 @@ use super::Vfs;
 pub const OTHER_TREES: &str = "(other)";
 /// Between two readings.
 const CALL_SOURCES_MAX: usize = 256;
-/// Between two readings. Further threads get no program.
+/// Between two readings. Further threads get no application.
 const IDENTIFIED_THREADS_MAX: usize = 1024;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,20 +51,20 @@ impl CallCounts {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CallingProgram {
+pub struct CallingApplication {
     pub name: String,
     pub container_id: Option<String>,
 }
 
 /// The row for which a call counts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CallSource(Tree, Option<Arc<CallingProgram>>);
+pub struct CallSource(Tree, Option<Arc<CallingApplication>>);
 
 #[derive(Debug, Clone)]
 pub struct CountedCalls {
     /// A volume, `/DIRECTORY`, `/`, or a word in brackets.
     pub tree: String,
-    pub program: Option<Arc<CallingProgram>>,
+    pub application: Option<Arc<CallingApplication>>,
     pub counts: CallCounts,
 }
 
@@ -73,17 +73,17 @@ pub(super) struct LoadMeter {
     pub(super) trees: TreeFinder,
     pub(super) forced: ForcedCommits,
     counts: Mutex<BTreeMap<CallSource, CallCounts>>,
-    wants_programs: AtomicBool,
-    threads: Mutex<BTreeMap<u32, Option<Arc<CallingProgram>>>>,
+    wants_applications: AtomicBool,
+    threads: Mutex<BTreeMap<u32, Option<Arc<CallingApplication>>>>,
 }
 
 impl LoadMeter {
-    fn program(
+    fn application(
         &self,
         thread: u32,
-        identify: impl FnOnce() -> Option<CallingProgram>,
-    ) -> Option<Arc<CallingProgram>> {
-        if !self.wants_programs.load(Ordering::Relaxed) {
+        identify: impl FnOnce() -> Option<CallingApplication>,
+    ) -> Option<Arc<CallingApplication>> {
+        if !self.wants_applications.load(Ordering::Relaxed) {
             return None;
         }
         let threads = self.threads.lock();
@@ -91,23 +91,23 @@ impl LoadMeter {
             return threads.get(&thread)?.clone();
         }
         drop(threads);
-        let program = identify().map(Arc::new);
-        self.threads.lock().insert(thread, program.clone());
-        program
+        let application = identify().map(Arc::new);
+        self.threads.lock().insert(thread, application.clone());
+        application
     }
 }
 
 impl Vfs {
-    /// For the beginning of a call. After its end, the file and the program may be gone.
+    /// For the beginning of a call. After its end, the file and the application may be gone.
     pub fn call_source(
         &self,
         ino: Ino,
         thread: u32,
-        identify: impl FnOnce() -> Option<CallingProgram>,
+        identify: impl FnOnce() -> Option<CallingApplication>,
     ) -> CallSource {
         CallSource(
             self.load.trees.tree_of(ino, &*self.backend),
-            self.load.program(thread, identify),
+            self.load.application(thread, identify),
         )
     }
 
@@ -119,19 +119,19 @@ impl Vfs {
         counts.entry(source).or_default().add(call);
     }
 
-    pub fn identify_programs(&self, is_wanted: bool) {
-        self.load.wants_programs.store(is_wanted, Ordering::Relaxed);
+    pub fn identify_applications(&self, is_wanted: bool) {
+        self.load.wants_applications.store(is_wanted, Ordering::Relaxed);
     }
 
     /// The calls that have ended since the last reading.
     pub fn take_counted_calls(&self) -> Vec<CountedCalls> {
-        // A thread can start another program, and the kernel reuses its id.
+        // A thread can start another binary, and the kernel reuses its id.
         self.load.threads.lock().clear();
         self.load.trees.expire(self.clock.monotonic());
         let counts = std::mem::take(&mut *self.load.counts.lock());
-        let named = |(CallSource(tree, program), counts)| CountedCalls {
+        let named = |(CallSource(tree, application), counts)| CountedCalls {
             tree: self.load.trees.name(tree, &self.backend.reader()),
-            program,
+            application,
             counts,
         };
         counts.into_iter().map(named).collect()

@@ -46,7 +46,7 @@ struct TreeAnswers {
 
 impl TreeFinder {
     pub(crate) fn note_parent(&self, ino: Ino, kind: FileKind, parent: Ino) {
-        // A program that opens a file by its handle looks up `.` in the file.
+        // An application that opens a file by its handle looks up `.` in the file.
         if kind != FileKind::Directory && ino != parent {
             self.parents.lock().insert(ino, parent);
         }

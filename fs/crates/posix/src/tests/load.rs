@@ -4,11 +4,11 @@ use raftstore::meta::RenameMode;
 
 use super::projects::{file_in, volume};
 use super::*;
-use crate::load::{CallCounts, CallingProgram};
+use crate::load::{CallCounts, CallingApplication};
 
 fn count(vfs: &Vfs, ino: Ino, thread: u32) {
     let identify = || {
-        Some(CallingProgram {
+        Some(CallingApplication {
             name: thread.to_string(),
             container_id: None,
         })
@@ -47,7 +47,7 @@ async fn files_are_located_with_and_without_a_lookup() {
 async fn programs_get_a_limited_number_of_rows_and_only_on_request() {
     let (_cluster, vfs, _) = two_nodes();
     for (is_wanted, rows) in [(false, 1), (true, 257)] {
-        vfs.identify_programs(is_wanted);
+        vfs.identify_applications(is_wanted);
         (0..2000).for_each(|thread| count(&vfs, ROOT_INO, thread));
         let counted = vfs.take_counted_calls();
         assert_eq!(counted.len(), rows);

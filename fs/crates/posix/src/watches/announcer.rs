@@ -319,7 +319,7 @@ impl Announcer {
         self.pay(&finished)
     }
 
-    /// Leaves out the calls of this node's programs, and the changes that wait for the watch of a new directory.
+    /// Leaves out the calls of this node's applications, and the changes that wait for the watch of a new directory.
     fn due_changes(&mut self, batch: Vec<CommittedChange>) -> Result<Vec<CommittedChange>, KvError> {
         let (own, index, mut due) = (self.vfs.backend.session(), &self.maker.index, Vec::new());
         for change in batch.into_iter().filter(|change| change.by != own) {

@@ -20,7 +20,7 @@ use super::{EntryPath, MountHost, RemoteChanges, Replay, ReplayError, SCRATCH_NA
 use crate::Vfs;
 use crate::execution::ELF_MAGIC;
 
-/// A program can look the name up between the check and the call, or have its file open for a moment.
+/// An application can look the name up between the check and the call, or have its file open for a moment.
 pub(super) const REPLAY_TRIES: u32 = 8;
 /// After this many tries, the name counts as being in constant use.
 const PATIENT_TRIES: u32 = 4;
@@ -108,7 +108,7 @@ impl EventMaker {
         }
         let (mut from, mut to) = (from.clone(), to.clone());
         let moves_real_inode = if entry.kind == FileKind::Directory {
-            // It has its old name for a moment, where a program's lookup would drop its mounts.
+            // It has its old name for a moment, where an application's lookup would drop its mounts.
             self.index.wants(entry.ino, IN_MOVE_SELF)
                 && self.is_cached_at(entry.ino, &to)?
                 && !self.is_mounted(&to)?
@@ -190,9 +190,9 @@ impl EventMaker {
     /// `ino` is [`PHANTOM_FILE`] for a name that is free.
     pub(super) fn touch(&mut self, ino: Ino, path: &EntryPath, mut events: u32) -> Result<bool, KvError> {
         let wants = |index: &WatchIndex, events| index.wants(path.parent, events) || index.wants(ino, events);
-        let is_program = wants(&self.index, events & IN_CLOSE_WRITE) && self.may_be_started(ino)?;
-        if is_program {
-            // A phantom's close does not reach the file's own watchers, and is not possible while the program runs.
+        let is_binary = wants(&self.index, events & IN_CLOSE_WRITE) && self.may_be_started(ino)?;
+        if is_binary {
+            // A phantom's close does not reach the file's own watchers, and is not possible while the binary runs.
             events = events & !IN_CLOSE_WRITE | IN_ATTRIB;
         }
         let mut is_done = true;
@@ -205,13 +205,13 @@ impl EventMaker {
                 is_done &= self.replay(&replay, ino)?;
             }
         }
-        if is_program && !path.name.is_empty() {
+        if is_binary && !path.name.is_empty() {
             is_done &= self.replay(&Replay::ClosePhantom(path.clone()), PHANTOM_FILE)?;
         }
         Ok(is_done)
     }
 
-    /// A program cannot start while a replay has its file open for writing.
+    /// A binary cannot start while a replay has its file open for writing.
     fn may_be_started(&self, ino: Ino) -> Result<bool, KvError> {
         if ino == PHANTOM_FILE
             || !self.vfs.kernel_has(ino)
@@ -276,14 +276,14 @@ impl EventMaker {
                 directories.push((ino, path.clone()));
                 let name = self.vfs.backend.reader().inode(ino)?.as_ref().map(parking_name);
                 lookups.extend(name.map(|name| EntryPath { name, ..*path }));
-                // Programs that keep looking the name up end each parking.
+                // Applications that keep looking the name up end each parking.
                 if attempt < PATIENT_TRIES || self.is_mounted(path)? {
                     continue;
                 }
             } else if self.is_mounted(path)? {
                 return Ok(Some(false));
             } else if self.vfs.locks.handles_of(ino) > 0 && !(ino == subject && self.index.is_watched(ino)) {
-                // /proc would call an open file deleted. But a program that watches its file wants to see it move.
+                // /proc would call an open file deleted. But an application that watches its file wants to see it move.
                 std::thread::sleep(REPLAY_PAUSE);
                 return Ok((attempt + 1 >= PATIENT_TRIES).then_some(false));
             }

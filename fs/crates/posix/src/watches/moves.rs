@@ -128,7 +128,7 @@ impl EventMaker {
                     _ => break,
                 }
             }
-            // The kernel moves no directory while a program changes its old parent.
+            // The kernel moves no directory while an application changes its old parent.
             std::thread::sleep(REPLAY_PAUSE * (1 << attempt));
         }
         Ok(false)

@@ -1,6 +1,6 @@
 //! Answers the requests of replayed calls. No function here changes the filesystem.
 //!
-//! The kernel may cache none of these answers, so every other program asks again and gets the truth.
+//! The kernel may cache none of these answers, so every other application asks again and gets the truth.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -93,7 +93,7 @@ impl ReplayState {
         paths.any(|path| answer.is_of_name(path.parent, &path.name))
     }
 
-    /// A program gets an answer about a directory. With the directory's name, the kernel ends its parking.
+    /// An application gets an answer about a directory. With the directory's name, the kernel ends its parking.
     pub(crate) fn note_named(&self, ino: Ino, answer: &CachedAnswer) {
         if let Some(stage) = &mut *self.stage.lock()
             && stage
@@ -197,7 +197,7 @@ impl Vfs {
             });
         }
         let mut inode = present(&reader, ino)?;
-        // An old size would cut the reads of other programs. A directory's lease would cost its writer a commit for
+        // An old size would cut the reads of other applications. A directory's lease would cost its writer a commit for
         // each event, and a removed file that is not open has no readers.
         if inode.kind == FileKind::Regular && (inode.nlink > 0 || self.open.is_open(ino)) {
             inode = self.getattr(ino).await?;

@@ -25,7 +25,7 @@ pub(super) struct ScanSchedule {
 }
 
 impl ScanSchedule {
-    /// Programs may watch a mount already when this daemon continues it.
+    /// Applications may watch a mount already when this daemon continues it.
     pub(super) fn new(now: Moment) -> Self {
         Self {
             scanned_at: Moment::START,

@@ -9,8 +9,8 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::acknowledge::{self, ACKNOWLEDGEMENTS_MAX};
+use super::executable::SendError;
 use super::message::AlertMessage;
-use super::program::SendError;
 use super::rules::{AlertRule, NEVER_S, OTHER_DELAY_S, URGENT_DELAY_S_MAX};
 use super::sender::AlertSender;
 use super::settings::AlertSettings;
@@ -142,7 +142,7 @@ impl AlertCommands {
                 "Subscribe to the topic {} in the ntfy app, and check that the test message has reached you.",
                 address.path().rsplit('/').next().unwrap_or_default()
             ),
-            AlertTarget::Program(_) => "Each node needs this program at the same path.",
+            AlertTarget::Executable(_) => "Each node needs this program at the same path.",
             _ => "Check that the test message has reached you.",
         };
         let text = format!("Alerts now go to {target} (address {number}). {hint}");

@@ -5,11 +5,11 @@
 
 mod acknowledge;
 mod commands;
+mod executable;
 mod history;
 mod majority;
 mod message;
 mod outbox;
-mod program;
 mod rules;
 mod sender;
 mod settings;

@@ -28,7 +28,7 @@ impl AlertRule {
         Self { kind, delay_s, over }
     }
 
-    /// `None` if only a newer program knows the name.
+    /// `None` if only a newer binary knows the name.
     pub(super) fn named(name: &str) -> Option<Self> {
         FindingKind::named(name).map(Self::of)
     }

@@ -13,8 +13,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use raftstore::clock::Clock;
 use serde_json::json;
 
+use super::executable::{self, RUN_TIMEOUT, SendError};
 use super::message::AlertMessage;
-use super::program::{self, RUN_TIMEOUT, SendError};
 use super::target::{AlertTarget, MailAccount, WebAddress};
 use crate::document::Urgency;
 
@@ -27,7 +27,7 @@ const IGNORED_ANSWERS: [&str; 2] = ["OK (not found)", "OK (rate limited)"];
 
 #[async_trait::async_trait]
 pub trait AlertSender: Send + Sync + 'static {
-    /// Checks, without a message, that this machine has the program for the address.
+    /// Checks, without a message, that this machine has the executable for the address.
     async fn check(&self, target: &AlertTarget) -> Result<(), SendError>;
 
     /// Whether the network leads to the address's server. Sends no message.
@@ -45,11 +45,11 @@ pub struct ProcessSender {
 impl AlertSender for ProcessSender {
     async fn check(&self, target: &AlertTarget) -> Result<(), SendError> {
         // The package depends on curl.
-        let AlertTarget::Program(path) = target else {
+        let AlertTarget::Executable(path) = target else {
             return Ok(());
         };
         let (path, mount) = (path.clone(), self.mount.clone());
-        tokio::task::spawn_blocking(move || program::check(&path, &mount))
+        tokio::task::spawn_blocking(move || executable::check(&path, &mount))
             .await
             .map_err(io::Error::other)?
     }
@@ -61,7 +61,7 @@ impl AlertSender for ProcessSender {
                 option("url", &address.origin()) + "head\n"
             }
             AlertTarget::Mail { account, .. } => option("url", &account.server) + &option("request", "NOOP"),
-            AlertTarget::Program(_) => return true,
+            AlertTarget::Executable(_) => return true,
         };
         let outcome = curl(&options, "", &mut Vec::new()).await;
         !CURL_UNREACHABLE.iter().any(|code| has_code(&outcome, *code))
@@ -96,10 +96,10 @@ impl AlertSender for ProcessSender {
                 .await
             }
             AlertTarget::Mail { to, account } => self.mail(to, account, message).await,
-            AlertTarget::Program(path) => {
-                let mut command = program::command(path);
+            AlertTarget::Executable(path) => {
+                let mut command = executable::command(path);
                 command.args([&message.title, &message.text]);
-                program::run(command, &as_json(message, None), &mut Vec::new())
+                executable::run(command, &as_json(message, None), &mut Vec::new())
                     .await
                     .map(drop)
             }
@@ -217,13 +217,13 @@ fn option(name: &str, value: &str) -> String {
 
 async fn curl(options: &str, body: &str, answer: &mut Vec<u8>) -> Result<String, SendError> {
     // All users can read a command line, so addresses and passwords go through a file.
-    let file = program::in_memory(options)?;
+    let file = executable::in_memory(options)?;
     let path = Path::new("/proc/self/fd")
         .canonicalize()?
         .join(file.as_raw_fd().to_string());
     // curl gives up first, because its error says which step was slow.
     let timeout_s = (RUN_TIMEOUT.as_secs() - 5).to_string();
-    let mut command = program::command("curl");
+    let mut command = executable::command("curl");
     command
         .args([
             "--disable",
@@ -236,5 +236,5 @@ async fn curl(options: &str, body: &str, answer: &mut Vec<u8>) -> Result<String,
         ])
         .arg(path)
         .stdout(Stdio::piped());
-    program::run(command, body, answer).await
+    executable::run(command, body, answer).await
 }

@@ -35,7 +35,7 @@ pub enum TargetError {
     #[error("give the mail server as HOST:PORT, such as smtp.example.org:587")]
     MailServer,
     #[error("give the whole path of the program, such as run:/usr/local/bin/notify")]
-    Program,
+    Executable,
 }
 
 /// Removes spaces and a pair of quotes. A `#` stays, because addresses and paths can contain one.
@@ -181,8 +181,12 @@ fn mailbox(text: &str) -> Result<String, TargetError> {
 pub enum AlertTarget {
     Ntfy(WebAddress),
     Webhook(WebAddress),
-    Mail { to: String, account: MailAccount },
-    Program(PathBuf),
+    Mail {
+        to: String,
+        account: MailAccount,
+    },
+    #[serde(rename = "program")]
+    Executable(PathBuf),
 }
 
 impl AlertTarget {
@@ -202,7 +206,7 @@ impl AlertTarget {
             Self::Ntfy(_) => "ntfy",
             Self::Webhook(_) => "webhook",
             Self::Mail { .. } => "mail",
-            Self::Program(_) => "program",
+            Self::Executable(_) => "program",
         }
     }
 }
@@ -230,9 +234,9 @@ impl FromStr for AlertTarget {
                 account: MailAccount::new(None, None, None)?,
             }),
             "run" if rest.starts_with('/') && rest.len() <= ADDRESS_BYTES_MAX => {
-                Ok(Self::Program(rest.into()))
+                Ok(Self::Executable(rest.into()))
             }
-            "run" => Err(TargetError::Program),
+            "run" => Err(TargetError::Executable),
             _ => Err(TargetError::Kind),
         }
     }
@@ -245,7 +249,7 @@ impl fmt::Display for AlertTarget {
             Self::Ntfy(address) => write!(f, "ntfy:{address}"),
             Self::Webhook(address) => address.fmt(f),
             Self::Mail { to, .. } => write!(f, "mail:{to}"),
-            Self::Program(path) => write!(f, "run:{}", path.display()),
+            Self::Executable(path) => write!(f, "run:{}", path.display()),
         }
     }
 }
@@ -280,7 +284,7 @@ mod tests {
             ("ntfy:file:///etc/passwd", Err(TargetError::Web)),
             ("https://example.org/a b", Err(TargetError::Web)),
             ("mail:a@b,c@d", Err(TargetError::Mailbox("a@b,c@d".into()))),
-            ("run:notify", Err(TargetError::Program)),
+            ("run:notify", Err(TargetError::Executable)),
             ("me@example.org", Err(TargetError::Kind)),
         ] {
             let target = typed.parse::<AlertTarget>().map(|target| target.to_string());

@@ -14,8 +14,8 @@ use raftstore::disk::{Disk as _, SimDisk};
 use raftstore::meta::{MetaError, SHARED_RECORD_BYTES_MAX, SharedRecord};
 use raftstore::testing::ManualClock;
 
+use super::executable::SendError;
 use super::message::AlertMessage;
-use super::program::SendError;
 use super::sender::AlertSender;
 use super::*;
 use crate::FindingKind;

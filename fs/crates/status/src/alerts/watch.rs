@@ -79,7 +79,7 @@ impl AlertWatch {
 
     pub async fn check(&mut self, status: &Status) {
         let warning = match self.record_and_send(status).await {
-            Ok(settings) => self.missing_program(&settings).await,
+            Ok(settings) => self.missing_executable(&settings).await,
             Err(error) => Some(format!("alerts cannot be sent: {error}")),
         };
         *self.state.warning.lock() = warning;
@@ -224,7 +224,7 @@ impl AlertWatch {
     }
 
     /// Any node can become the sender, but the test message has left from only one.
-    async fn missing_program(&self, settings: &AlertSettings) -> Option<String> {
+    async fn missing_executable(&self, settings: &AlertSettings) -> Option<String> {
         for (number, target) in &settings.targets {
             if let Err(error) = self.sender.check(target).await {
                 return Some(format!("alerts to address {number} cannot be sent: {error}"));

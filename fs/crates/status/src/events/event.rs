@@ -27,7 +27,7 @@ pub enum EventKind {
     Volume,
     Snapshot,
     Command,
-    /// From a newer program.
+    /// From a newer binary.
     #[serde(other)]
     Other,
 }

@@ -55,7 +55,7 @@ struct RecorderState {
     is_start_explained: bool,
     /// The wall clock at the start, as the present clock gives it.
     started_at_s: i64,
-    /// A newer program may keep other events, so its digest can differ for good.
+    /// A newer binary may keep other events, so its digest can differ for good.
     merged_digests: BTreeSet<u32>,
     chunks_repaired: u64,
     next_repairs_s: u64,

@@ -85,7 +85,7 @@ impl DaemonStart {
         let now = &self.setup;
         let differs = |fact: fn(&DaemonSetup) -> &[u8]| last.is_some_and(|last| fact(last) != fact(now));
         let has_booted = differs(|setup| setup.boot_id.as_bytes());
-        // Older programs leave no setup.
+        // Older binaries leave no setup.
         let is_upgrade =
             differs(|setup| setup.version.as_bytes()) || (last.is_none() && self.origin == StoreOrigin::Used);
         let absence = match end {

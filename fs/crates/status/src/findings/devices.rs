@@ -47,7 +47,7 @@ pub(super) fn full(status: &Status, node: &MemberStatus) -> Option<Finding> {
         finding.advise("Large writes need room there until a node with data is back. Delete what other programs keep on that device")
     } else if node
         .device_parts()
-        .is_some_and(|parts| parts.is_mostly_other_programs())
+        .is_some_and(|parts| parts.is_mostly_other_processes())
     {
         finding.advise(format!(
             "Delete what other programs keep on that device. `docker system df` on {name} shows Docker's part"

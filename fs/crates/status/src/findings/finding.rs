@@ -97,7 +97,7 @@ impl Finding {
         self
     }
 
-    /// For a finding whose text, advice or command can contain paths, secrets or the names of programs.
+    /// For a finding whose text, advice or command can contain paths, secrets or the names of applications.
     pub(super) fn in_public(mut self, text: impl Into<String>) -> Self {
         self.public_text = Some(sentence(text.into()));
         self

@@ -89,7 +89,7 @@ finding_kinds! {
         monitor "The filesystem is not mounted on {}" "`journalctl -u bramble` on that node says why.",
         zabbix AVERAGE availability "cc2afaba7c6541cf9059ccdc2b89e10a" "1facfcdea17e4016a5088e1aba637fee";
     ContainersCutOff "containers_cut_off" of Node, after 600, over "No program on {} waits for a restart.",
-        manual "Containers or other programs have [lost the filesystem](SEMANTICS.md#programs-after-the-end-of-a-mount), \
+        manual "Containers or other programs have [lost the filesystem](SEMANTICS.md#applications-after-the-end-of-a-mount), \
             and Bramble could not bring them back",
         monitor "Programs on {} cannot use their files" "Restart them. `bramble status` names them.",
         zabbix AVERAGE availability "69b01cb7303e4adb9795210bba3f8f60" "7d671451a1c74424a2eb1283a34ab0b0";

@@ -16,7 +16,7 @@ impl MachineFacts {
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
         let behind_s = self
-            .program_built_s
+            .binary_built_s
             .map(|built_s| built_s.saturating_sub(self.clock_s));
         let notes = [
             (

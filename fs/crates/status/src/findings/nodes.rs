@@ -136,7 +136,7 @@ fn is_below_minimum_level(status: &Status) -> bool {
         .is_some_and(|level| level < LEVEL_MIN)
 }
 
-/// This is urgent on any node, because programs there write to the wrong files.
+/// This is urgent on any node, because applications there write to the wrong files.
 fn covered(node: &MemberStatus) -> Option<Finding> {
     let (name, point) = (&node.name, node.report.as_ref()?.covering_mount.as_ref()?);
     let command = format!("umount --lazy '{}'", point.replace('\'', r"'\''"));
@@ -217,13 +217,20 @@ pub(super) fn own_warnings(status: &Status) -> impl Iterator<Item = Finding> {
     of_node.chain(others.map(move |text| judge(&text)))
 }
 
-/// Puts the names of programs into a warning that mentions processes of other nodes.
-fn with_programs(status: &Status, text: &str) -> String {
+/// Puts the names of applications into a warning that mentions processes of other nodes.
+fn with_applications(status: &Status, text: &str) -> String {
     let mut text = text.to_owned();
     for node in &status.cluster.nodes {
-        for (pid, program) in node.report.iter().flat_map(|report| &report.database_programs) {
+        for (pid, application) in node
+            .report
+            .iter()
+            .flat_map(|report| &report.database_applications)
+        {
             let process = bramble_posix::remote_process_words(*pid, &node.name);
-            text = text.replace(&format!("{process} "), &format!("{program} on {} ", node.name));
+            text = text.replace(
+                &format!("{process} "),
+                &format!("{application} on {} ", node.name),
+            );
         }
     }
     text
@@ -240,7 +247,7 @@ fn warning(status: &Status, name: &str, kind: FindingKind, text: &str) -> Findin
         FindingKind::KubernetesFailing => format!("The service for Kubernetes fails on {name}"),
         _ => format!("{name} has a warning"),
     };
-    let text = with_programs(status, text);
+    let text = with_applications(status, text);
     let location = if name == status.node.name {
         String::new()
     } else {

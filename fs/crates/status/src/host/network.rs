@@ -9,7 +9,7 @@ fn table(name: &str) -> String {
     std::fs::read_to_string(format!("/proc/self/net/{name}")).unwrap_or_default()
 }
 
-/// Whether a program on this machine speaks VRRP. A keepalived without a configuration does not.
+/// Whether a process on this machine speaks VRRP. A keepalived without a configuration does not.
 #[must_use]
 pub fn runs_keepalived() -> bool {
     ["raw", "raw6"].iter().any(|name| has_vrrp_socket(&table(name)))

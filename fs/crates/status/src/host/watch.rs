@@ -341,7 +341,7 @@ fn configured_ip(layout: &Layout) -> Option<IpAddr> {
     settings["address"]["ip"].as_str()?.parse().ok()
 }
 
-/// `None` if Docker has no part in the cluster. An older program leaves the note empty.
+/// `None` if Docker has no part in the cluster. An older binary leaves the note empty.
 fn noted_services(layout: &Layout) -> Option<Vec<String>> {
     let note = files::read(&**layout.disk(), &layout.docker_used()).ok()?;
     Some(String::from_utf8_lossy(&note).lines().map(String::from).collect())

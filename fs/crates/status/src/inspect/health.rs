@@ -1,4 +1,4 @@
-//! Whether this node can serve its programs now.
+//! Whether this node can serve its applications now.
 
 use std::time::Duration;
 

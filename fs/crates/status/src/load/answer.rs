@@ -1,4 +1,4 @@
-//! Says in a few sentences why programs wait.
+//! Says in a few sentences why applications wait.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +40,7 @@ pub(super) fn answer(status: &Status, view: &LoadView) -> Vec<String> {
         (!status.cluster.quorum).then(|| no_quorum.to_owned()),
         fail_slow::all(status).next().map(|finding| finding.text),
         status.cluster.rate_limit_text(),
-        other_program(view),
+        other_process(view),
         slow_device(status, view),
         view.contention.as_ref().map(fight),
         busiest_volume(&view.volumes),
@@ -77,7 +77,7 @@ fn fight(
     format!("Nodes fight for {what} {path}, which costs {commits_per_s} syncs a second. {remedy}")
 }
 
-fn other_program(view: &LoadView) -> Option<String> {
+fn other_process(view: &LoadView) -> Option<String> {
     let used = view.devices.iter().filter(|device| device.is_used_by_others());
     let device = used.max_by_key(|device| device.others_bytes_per_s)?;
     let (node, rate) = (&device.node, human_bytes(device.others_bytes_per_s?));

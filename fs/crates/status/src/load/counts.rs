@@ -28,7 +28,8 @@ pub struct NodeLoad {
 pub struct LoadRow {
     /// A volume, `/DIRECTORY`, `/`, or a word in brackets.
     pub volume: String,
-    pub program: Option<String>,
+    #[serde(rename = "program")]
+    pub application: Option<String>,
     pub container: Option<String>,
     pub counts: CallCounts,
 }
@@ -69,7 +70,7 @@ impl DeviceCounts {
 }
 
 impl LoadRow {
-    /// Without paths and programs.
+    /// Without paths and applications.
     pub(super) fn public(&self) -> Self {
         let is_path = self.volume.starts_with('/');
         Self {
@@ -84,12 +85,12 @@ impl LoadRow {
 pub(super) fn merged(rows: impl Iterator<Item = LoadRow>) -> Vec<LoadRow> {
     let mut sums = BTreeMap::<_, CallCounts>::new();
     for row in rows {
-        let names = (row.volume, row.program, row.container);
+        let names = (row.volume, row.application, row.container);
         sums.entry(names).or_default().add(&row.counts);
     }
-    let row = |((volume, program, container), counts)| LoadRow {
+    let row = |((volume, application, container), counts)| LoadRow {
         volume,
-        program,
+        application,
         container,
         counts,
     };

@@ -13,10 +13,10 @@ use super::totals::{VOLUME_TOTALS_MAX, VolumeTotals};
 
 pub const READING_INTERVAL: Duration = Duration::from_secs(1);
 const PERIODS_MAX: usize = 10;
-/// A node identifies programs for this long after a request for them.
+/// A node identifies applications for this long after a request for them.
 const WATCH_TIME: Duration = Duration::from_secs(10);
 const REPORTED_ROWS_MAX: usize = 64;
-/// The daemon does not count partial blocks and the filesystem's own records. They must not look like another program.
+/// The daemon does not count partial blocks and the filesystem's own records. They must not look like another process.
 const SYNC_OVERHEAD_BYTES: u64 = 16 << 10;
 /// The length of an id in `docker ps`.
 const SHORT_ID_CHARS: usize = 12;
@@ -35,7 +35,7 @@ pub struct DeviceReading {
 /// The time between two readings.
 struct LoadPeriod {
     duration: Duration,
-    has_programs: bool,
+    has_applications: bool,
     /// With the ids of containers.
     rows: Vec<LoadRow>,
     device: DeviceCounts,
@@ -54,28 +54,33 @@ struct RecordedLoad {
     /// The daemon has written these, but the kernel may not have sent them to the device yet.
     expected_bytes: u64,
     watched_until: Moment,
-    /// Readings in a row that have asked for programs.
+    /// Readings in a row that have asked for applications.
     watched_readings: u64,
     container_names: BTreeMap<String, String>,
-    /// The only container that uses a volume or a directory, for the calls that the kernel makes without a program.
+    /// The only container that uses a volume or a directory, for the calls that the kernel makes without an application.
     only_users: BTreeMap<String, Option<String>>,
 }
 
 impl LoadRecorder {
-    /// Returns whether the next calls should have their programs.
+    /// Returns whether the next calls should have their applications.
     pub fn record(&self, now: DeviceReading, calls: Vec<CountedCalls>) -> bool {
         let state = &mut *self.0.lock();
         let before = state.last.replace(now).unwrap_or(now);
         let row = |calls: CountedCalls| LoadRow {
             volume: calls.tree,
-            program: calls.program.as_ref().map(|program| program.name.clone()),
-            container: calls.program.and_then(|program| program.container_id.clone()),
+            application: calls
+                .application
+                .as_ref()
+                .map(|application| application.name.clone()),
+            container: calls
+                .application
+                .and_then(|application| application.container_id.clone()),
             counts: calls.counts,
         };
         let period = LoadPeriod {
             duration: now.at.since(before.at),
             // The first period has calls that began earlier, and files that are not located yet.
-            has_programs: state.watched_readings > 1,
+            has_applications: state.watched_readings > 1,
             rows: calls.into_iter().map(row).collect(),
             device: state.device_counts(&before, &now),
         };
@@ -100,7 +105,7 @@ impl LoadRecorder {
             .any(|id| !state.container_names.contains_key(id))
     }
 
-    /// The volumes and directories that have calls without a program, and need [`Self::set_only_user`].
+    /// The volumes and directories that have calls without an application, and need [`Self::set_only_user`].
     #[must_use]
     pub fn unexplained_trees(&self) -> BTreeSet<String> {
         let state = self.0.lock();
@@ -129,20 +134,20 @@ impl LoadRecorder {
         state.container_names = names;
     }
 
-    /// The first request with programs gets none. It makes the node identify them.
-    pub(crate) fn report(&self, now: Moment, with_programs: bool) -> NodeLoad {
+    /// The first request with applications gets none. It makes the node identify them.
+    pub(crate) fn report(&self, now: Moment, with_applications: bool) -> NodeLoad {
         let state = &mut *self.0.lock();
         let mut count = PERIODS_MAX;
-        if with_programs {
+        if with_applications {
             state.watched_until = now + WATCH_TIME;
-            let identified = state.periods.iter().take_while(|period| period.has_programs);
+            let identified = state.periods.iter().take_while(|period| period.has_applications);
             count = Some(identified.count())
                 .filter(|count| *count > 0)
                 .unwrap_or(count);
         }
         let periods = || state.periods.iter().take(count);
         let shown = |row: &LoadRow| {
-            if !with_programs {
+            if !with_applications {
                 return row.public();
             }
             LoadRow {
@@ -156,7 +161,7 @@ impl LoadRecorder {
         };
         let mut rows = merged(periods().flat_map(|period| &period.rows).map(shown));
         for row in rows.iter_mut().skip(REPORTED_ROWS_MAX - 1) {
-            (row.volume, row.program, row.container) = (OTHER_TREES.into(), None, None);
+            (row.volume, row.application, row.container) = (OTHER_TREES.into(), None, None);
         }
         let mut device = DeviceCounts::default();
         periods().for_each(|period| device.add(&period.device));
@@ -169,14 +174,14 @@ impl LoadRecorder {
             device,
             totals: state.totals.ranked().take(VOLUME_TOTALS_MAX).collect(),
             device_total: state.device_total,
-            contention: state.contention.clone().filter(|_| with_programs),
+            contention: state.contention.clone().filter(|_| with_applications),
         }
     }
 }
 
 /// A name in brackets stands for the kernel.
 fn lacks_caller(row: &LoadRow) -> bool {
-    row.container.is_none() && row.program.as_ref().is_none_or(|name| name.starts_with('('))
+    row.container.is_none() && row.application.as_ref().is_none_or(|name| name.starts_with('('))
 }
 
 impl RecordedLoad {

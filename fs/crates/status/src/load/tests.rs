@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use bramble_base::human::HOUR_S;
-use bramble_posix::load::{CallingProgram, CountedCalls};
+use bramble_posix::load::{CallingApplication, CountedCalls};
 use raftstore::testing::at_s;
 
 use super::*;
@@ -13,7 +13,7 @@ const MIB: u64 = 1 << 20;
 fn synced(tree: &str, syncs: u64) -> CountedCalls {
     CountedCalls {
         tree: tree.into(),
-        program: Some(Arc::new(CallingProgram {
+        application: Some(Arc::new(CallingApplication {
             name: "db\x1b[2J".into(),
             container_id: Some("f".repeat(64)),
         })),
@@ -221,7 +221,7 @@ fn a_device_that_is_far_slower_for_an_hour_is_a_finding() {
 #[test]
 fn calls_of_the_kernel_get_the_only_container_of_their_directory() {
     let by = |name: &str, tree, syncs| CountedCalls {
-        program: Some(Arc::new(CallingProgram {
+        application: Some(Arc::new(CallingApplication {
             name: name.into(),
             container_id: None,
         })),

@@ -31,12 +31,12 @@ fn or_dash(cell: Option<String>) -> String {
 
 impl VolumeLoad {
     pub(super) fn caller(&self) -> Option<String> {
-        let Some(program) = &self.program else {
+        let Some(application) = &self.application else {
             return Some(format!("probably {}", shortened(self.container.as_ref()?)));
         };
         Some(match &self.container {
-            Some(container) => format!("{program} ({})", shortened(container)),
-            None => program.clone(),
+            Some(container) => format!("{application} ({})", shortened(container)),
+            None => application.clone(),
         })
     }
 

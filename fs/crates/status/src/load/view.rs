@@ -10,7 +10,7 @@ use super::answer::answer;
 use super::counts::{LoadRow, NodeLoad, effort, merged};
 use crate::document::{MemberStatus, Status};
 
-/// From this rate on, other programs can be the reason for a busy device.
+/// From this rate on, other processes can be the reason for a busy device.
 const OTHERS_BYTES_PER_S_MIN: u64 = 256 << 10;
 pub(super) const BUSY_PERCENT_MIN: u64 = 50;
 
@@ -31,7 +31,8 @@ pub struct VolumeLoad {
     /// A volume, `/DIRECTORY`, `/`, or a word in brackets.
     pub volume: String,
     pub node: String,
-    pub program: Option<String>,
+    #[serde(rename = "program")]
+    pub application: Option<String>,
     pub container: Option<String>,
     pub calls_per_s: f64,
     pub syncs_per_s: f64,
@@ -102,7 +103,7 @@ impl Status {
         })
     }
 
-    /// Without paths and programs.
+    /// Without paths and applications.
     #[must_use]
     pub fn public_load(&self) -> LoadView {
         self.load_view(LoadRow::public, None)
@@ -120,7 +121,7 @@ impl Status {
                 let rates = VolumeLoad {
                     volume: printable(&row.volume),
                     node: node.name.clone(),
-                    program: row.program.as_deref().map(printable),
+                    application: row.application.as_deref().map(printable),
                     container: row.container.as_deref().map(printable),
                     calls_per_s: load.per_s(row.counts.calls),
                     syncs_per_s: load.per_s(row.counts.syncs),

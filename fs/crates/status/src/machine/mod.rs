@@ -23,7 +23,7 @@ const VOLTAGE_INTERVAL: Duration = Duration::from_secs(1);
 const SENSOR_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// The uptime at the last drop. It lies in memory, because a drop can take the disk away and end the daemon.
 const LOW_VOLTAGE_FILE: &str = "run/bramble-low-voltage";
-/// `bramble-kubernetes setup` writes this file. systemd keeps the directory only while that program's service runs.
+/// `bramble-kubernetes setup` writes this file. systemd keeps the directory only while that binary's service runs.
 const KUBERNETES_SETTINGS_FILE: &str = "etc/bramble/kubernetes.json";
 const KUBERNETES_DIRECTORY: &str = "run/bramble-kubernetes";
 
@@ -43,15 +43,15 @@ impl MachineReader {
     pub fn facts(&self, clock: &dyn Clock) -> MachineFacts {
         let clock_s = clock.wall().sec;
         let host_name = self.read("proc/sys/kernel/hostname").unwrap_or_default();
-        // dpkg gives the program the time of its build. The running program's inode is in memory, so this never waits.
+        // dpkg gives the binary the time of its build. The running binary's inode is in memory, so this never waits.
         let built_s = self
             .root
             .join("proc/self/exe")
             .metadata()
-            .map(|program| program.mtime());
+            .map(|binary| binary.mtime());
         MachineFacts {
             clock_s,
-            program_built_s: built_s.ok(),
+            binary_built_s: built_s.ok(),
             low_voltage_s_ago: self.low_voltage_s_ago(),
             lacks_memory_controller: self.lacks_memory_controller(),
             cannot_continue_mount: !bramble_fuse::can_be_continued(),

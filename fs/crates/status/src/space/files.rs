@@ -25,7 +25,7 @@ pub struct FilesUse {
     pub snapshots_bytes_max: BTreeMap<String, u64>,
 }
 
-/// A file without a name that a program has open.
+/// A file without a name that an application has open.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeletedFile {

@@ -131,7 +131,7 @@ impl SpaceMeter {
             internal_bytes: store_bytes.saturating_sub(used_pack_bytes + garbage_bytes),
             garbage_bytes,
             expiring_bytes,
-            other_programs_bytes: used_bytes - store_bytes,
+            other_processes_bytes: used_bytes - store_bytes,
             reserved_bytes: space
                 .capacity_bytes
                 .saturating_sub(used_bytes + space.available_bytes),

@@ -16,7 +16,8 @@ pub struct DeviceParts {
     pub garbage_bytes: u64,
     /// Data that only expiring snapshots use. They give way when its room is needed.
     pub expiring_bytes: u64,
-    pub other_programs_bytes: u64,
+    #[serde(rename = "other_programs_bytes")]
+    pub other_processes_bytes: u64,
     /// Free blocks that the device's filesystem keeps for root or for itself.
     pub reserved_bytes: u64,
     pub free_bytes: u64,
@@ -43,8 +44,8 @@ impl DeviceParts {
         self.free_bytes.saturating_add(self.reusable_bytes())
     }
 
-    pub(crate) fn is_mostly_other_programs(&self) -> bool {
-        self.other_programs_bytes > self.bramble_bytes()
+    pub(crate) fn is_mostly_other_processes(&self) -> bool {
+        self.other_processes_bytes > self.bramble_bytes()
     }
 
     /// The parts with their names. They add up to the capacity.
@@ -55,7 +56,7 @@ impl DeviceParts {
             ("snapshots", self.snapshots_bytes.unwrap_or(0)),
             ("internal", self.internal_bytes),
             ("reusable", self.reusable_bytes()),
-            ("other programs", self.other_programs_bytes),
+            ("other programs", self.other_processes_bytes),
             ("for root", self.reserved_bytes),
             ("free", self.free_bytes),
         ]

@@ -55,7 +55,7 @@ impl<T> Reading<T> {
             let log = |error: E| tracing::debug!(%error, "cannot measure the use of the device");
             self.value.send_replace(measure().await.map_err(log).ok());
             sleep((begun.elapsed() * schedule.pause_factor).min(schedule.interval)).await;
-            // A new node still creates files of its store, which an old reading would give to other programs.
+            // A new node still creates files of its store, which an old reading would give to other processes.
             delay = started.elapsed().clamp(INTERVAL_MIN, schedule.interval);
         }
     }

@@ -21,7 +21,7 @@ pub struct SpaceReport {
     pub advice: String,
     /// The size of all files. Replicas and snapshots do not count.
     pub data_bytes: u64,
-    /// Bytes that programs can still write. `null` without a majority.
+    /// Bytes that applications can still write. `null` without a majority.
     pub free_bytes: Option<u64>,
     pub devices: Vec<DeviceRow>,
     /// The largest first.
@@ -48,9 +48,9 @@ pub struct FilesRow {
     pub grown_bytes: Option<i64>,
     /// Removing all its snapshots frees at most this.
     pub snapshots_bytes_max: u64,
-    /// The part of `bytes` in deleted files that programs have open.
+    /// The part of `bytes` in deleted files that applications have open.
     pub deleted_open_bytes: u64,
-    /// The nodes of these programs.
+    /// The nodes of these applications.
     pub open_on: BTreeSet<String>,
 }
 

@@ -17,7 +17,7 @@ fn fill(status: &mut Status, index: usize, gib: [u64; 4]) {
         files_bytes: gib[0] << 30,
         snapshots_bytes: Some(gib[1] << 30),
         internal_bytes: gib[2] << 30,
-        other_programs_bytes: gib[3] << 30,
+        other_processes_bytes: gib[3] << 30,
         garbage_bytes: 1 << 30,
         expiring_bytes: 0,
         reserved_bytes: 3 << 30,

@@ -268,7 +268,7 @@ impl Status {
         text
     }
 
-    /// This node's program, and each node that is known to run another one.
+    /// This node's binary, and each node that is known to run another one.
     fn versions(&self) -> String {
         let here = version_text(&self.version, &self.commit);
         let mut text = here.clone();
@@ -427,8 +427,8 @@ mod tests {
     fn nodes_with_another_program_are_named() {
         let mut status = crate::testing::three();
         (status.version, status.commit) = ("0.2.0".into(), "aaaaaaa".into());
-        let programs = [("0.2.0", "aaaaaaa"), ("0.2.0", "bbbbbbb"), ("0.1.0", "ccccccc")];
-        for (node, (version, commit)) in status.cluster.nodes.iter_mut().zip(programs) {
+        let binaries = [("0.2.0", "aaaaaaa"), ("0.2.0", "bbbbbbb"), ("0.1.0", "ccccccc")];
+        for (node, (version, commit)) in status.cluster.nodes.iter_mut().zip(binaries) {
             node.version = version.into();
             node.report.as_mut().unwrap().commit = commit.into();
         }

@@ -29,7 +29,7 @@ impl WebView {
         StatusDetails {
             docker: false,
             load: true,
-            programs: false,
+            applications: false,
             space: self == Self::Page,
             events: self == Self::Page,
         }

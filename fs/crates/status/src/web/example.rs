@@ -98,7 +98,7 @@ fn add_device(report: &mut NodeReport, node: u64) {
         internal_bytes: 512 << 20,
         garbage_bytes: 300 << 20,
         expiring_bytes: 0,
-        other_programs_bytes: (1536 << 20) + (node << 30),
+        other_processes_bytes: (1536 << 20) + (node << 30),
         reserved_bytes: 2 << 30,
         saved_bytes: 7 << 30,
         free_bytes: ((41 - node) << 30) - (300 << 20),

@@ -332,7 +332,7 @@ fn space(out: &mut Exposition, nodes: &[(String, &NodeReport)]) {
             ("snapshots", parts.snapshots_bytes),
             ("internal", Some(parts.internal_bytes)),
             ("reusable", Some(parts.reusable_bytes())),
-            ("other_programs", Some(parts.other_programs_bytes)),
+            ("other_programs", Some(parts.other_processes_bytes)),
             ("reserved", Some(parts.reserved_bytes)),
         ] {
             if let Some(bytes) = bytes {

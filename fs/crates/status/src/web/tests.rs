@@ -27,7 +27,7 @@ fn names_are_escaped() {
 fn paths_and_errors_stay_private() {
     let mut status = example(&["web"]);
     let row = &mut report_of(&mut status, 0).load.as_mut().unwrap().rows[0];
-    (row.volume, row.program, row.container) =
+    (row.volume, row.application, row.container) =
         ("/secret".into(), Some("secret".into()), Some("secret".into()));
     status.node.store = "/secret".into();
     status.warnings = vec!["/secret".into()];

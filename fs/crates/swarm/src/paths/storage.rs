@@ -42,7 +42,7 @@ pub enum FilesLocation {
     Machine,
     /// Sockets, the kernel's files and memory. A moved task misses nothing of them.
     System,
-    /// A volume of another plugin. Also stands for the locations of newer programs.
+    /// A volume of another plugin. Also stands for the locations of newer binaries.
     #[default]
     #[serde(other)]
     Unknown,

@@ -39,7 +39,7 @@ pub(super) struct Candidate {
     pub(super) origin: SnapshotOrigin,
     /// It is in its first day.
     pub(super) is_young: bool,
-    /// A program has read it in the last day, or a restore copies it.
+    /// An application has read it in the last day, or a restore copies it.
     pub(super) is_read: bool,
 }
 

@@ -9,7 +9,7 @@ use super::choice::{Demand, Need};
 /// `df` sums up as many devices: twelve nodes with three copies.
 const SUMMED_DEVICES_MAX: u64 = 4;
 
-/// What the device needs of the expiring snapshots while programs write. `reserved_bytes` are those of the cluster.
+/// What the device needs of the expiring snapshots while applications write. `reserved_bytes` are those of the cluster.
 pub(super) fn device_demand(
     device: &DeviceSpace,
     cluster: &ClusterSpace,
@@ -22,7 +22,7 @@ pub(super) fn device_demand(
     let cluster_free_bytes = cluster.free_bytes(reserved_bytes);
 
     let short_bytes = short_bytes(device.capacity_bytes);
-    // The programs that share the device cannot wait for a removal.
+    // The processes that share the device cannot wait for a removal.
     let kept_bytes = if device.is_shared {
         short_bytes
     } else {

@@ -1,16 +1,16 @@
 //! Removes expiring snapshots early, when a write or the cleaner needs their room.
 //!
-//! **Problem.** Programs must not notice the snapshots that nobody has named. So `df` offers their space as free, and a
+//! **Problem.** Applications must not notice the snapshots that nobody has named. So `df` offers their space as free, and a
 //! write must then get it.
 //!
 //! **Method.** Each device counts the bytes that only such snapshots hold, by the snapshots that must go to free them. A
 //! node whose write lacks room chooses from these counts ([`choice`]). So does a node whose device is about to run out
-//! while programs write ([`demand`]), which spares most writes the wait. All nodes choose alike, so two of them remove the
+//! while applications write ([`demand`]), which spares most writes the wait. All nodes choose alike, so two of them remove the
 //! same snapshots, and not twice as many.
 //!
 //! **Invariants.**
 //! - Only this module removes a snapshot for its room, and never one that a person has named.
-//! - A snapshot stays for a day after a program has opened or read one of its files ([`readers`]). That call first
+//! - A snapshot stays for a day after an application has opened or read one of its files ([`readers`]). That call first
 //!   commits a [note](notes), and a removal first catches up with the log.
 //! - A removal that costs an undo or the last day's history has a note before it happens, which `status` shows
 //!   ([`losses`]).
@@ -67,7 +67,7 @@ pub struct DeviceSpace {
     pub working_bytes: u64,
     /// The cleaner has too little room to wait for cheap garbage.
     pub is_cleaner_short: bool,
-    /// Programs outside of the cluster use the device.
+    /// Processes outside of the cluster use the device.
     pub is_shared: bool,
     /// Repair waits for room.
     pub lacks_copies: bool,
@@ -109,7 +109,7 @@ struct RoomAnswer {
 
 #[derive(Clone, Copy, Default)]
 struct RoomTimes {
-    /// When expiring snapshots have last taken room from programs.
+    /// When expiring snapshots have last taken room from applications.
     held_at: Option<Instant>,
     /// When this node has last removed a snapshot, or has seen a removed one still hold bytes.
     freeing_at: Option<Instant>,
@@ -148,7 +148,7 @@ fn candidates(reader: &Reader) -> Result<BTreeMap<ProjectId, Candidate>, Volumes
 }
 
 impl Volumes {
-    /// Frees room on this node's device before programs need it, until it is dropped.
+    /// Frees room on this node's device before applications need it, until it is dropped.
     pub async fn watch_room(self: Arc<Self>) {
         let mut written_at = 0;
         loop {
@@ -286,7 +286,7 @@ impl Volumes {
             .collect();
         self.note_losses(&reader, &gone, &candidates).await?;
         for Candidate { snapshot, .. } in &gone {
-            // A program may have begun to read it since the choice.
+            // An application may have begun to read it since the choice.
             if SnapshotNotes::read(&reader)?.is_read(snapshot.project) {
                 break;
             }

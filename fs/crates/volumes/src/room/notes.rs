@@ -1,4 +1,4 @@
-//! The shared record about the snapshots that programs have read, and about those that have gone early.
+//! The shared record about the snapshots that applications have read, and about those that have gone early.
 //!
 //! Any node adds a note. Only the leader counts running time, so it dates each new note, and drops the old ones.
 
@@ -67,7 +67,7 @@ pub struct SnapshotShortage {
     pub is_skipping: bool,
     /// The oldest first.
     pub losses: Vec<SnapshotLoss>,
-    /// A write has got ENOSPC, because this snapshot stays for the program that has read it.
+    /// A write has got ENOSPC, because this snapshot stays for the application that has read it.
     pub refused_for: Option<KeptSnapshot>,
     /// The cluster is still full for that reason. [`SnapshotShortage::read`] cannot tell, and leaves it false.
     pub is_refusing: bool,

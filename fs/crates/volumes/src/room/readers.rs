@@ -1,6 +1,6 @@
-//! Protects the snapshots that programs read, because their files may be the only ones that are left.
+//! Protects the snapshots that applications read, because their files may be the only ones that are left.
 //!
-//! `undelete` is such a program, too. A rescue can take many commands, and none of them knows whether it is the last one.
+//! `undelete` is such an application, too. A rescue can take many commands, and none of them knows whether it is the last one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use super::notes::SnapshotNotes;
 use crate::schedule::{SnapshotLedger, SnapshotOrigin};
 use crate::service::{Volumes, VolumesError};
 
-/// A node checks the note of a snapshot that programs keep reading after this time.
+/// A node checks the note of a snapshot that applications keep reading after this time.
 const READ_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// When this node has last checked the note of each snapshot that its programs read.
+/// When this node has last checked the note of each snapshot that its applications read.
 pub(super) type ReadChecks = Mutex<BTreeMap<ProjectId, Instant>>;
 
 impl Volumes {

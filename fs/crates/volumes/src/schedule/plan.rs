@@ -27,7 +27,7 @@ const UNUSED_ENTRY_S: u64 = HOUR_S;
 const SHARED_ENTRY_S: u64 = 60;
 /// The life of the snapshot that a removal or a restore takes.
 const UNDO_LIFE_S: u64 = 7 * DAY_S;
-/// A snapshot that a program reads expires only when its successor is so much older. Without a limit, a nightly `grep -r` would keep all of them.
+/// A snapshot that an application reads expires only when its successor is so much older. Without a limit, a nightly `grep -r` would keep all of them.
 const READ_DELAY_S: u64 = DAY_S;
 /// What a name takes in the ledger's JSON in addition to its own bytes.
 const NAME_OVERHEAD_BYTES: usize = 16;
@@ -45,7 +45,7 @@ pub(super) struct ScheduledVolume {
     pub(super) has_missed_round: bool,
     /// The names of all its snapshots, also of those that the schedule has not taken.
     pub(super) snapshots: BTreeSet<String>,
-    /// Those that a program has read in the last day.
+    /// Those that an application has read in the last day.
     pub(super) read_snapshots: BTreeSet<String>,
 }
 

@@ -183,7 +183,7 @@ impl SnapshotScheduler {
 
             let wanted: Vec<_> = takes.iter().map(wanted_snapshot).collect();
             let mut outcomes = vec![Ok(()); wanted.len()];
-            // If nothing has changed, no program needs to pause.
+            // If nothing has changed, no application needs to pause.
             if wanted.iter().any(|snapshot| snapshot.is_needed(&reader)) {
                 if !self.commit_ledger(&mut ledger, plan.ledger_before).await? || !(self.leads)() {
                     return Ok(());

@@ -58,7 +58,7 @@ impl Pending {
         self.queue_parts(ino, |file, now| file.route_to_log(now, has_last_entry))
     }
 
-    /// The same for bytes that a program has finished.
+    /// The same for bytes that an application has finished.
     pub(crate) fn queue_closed(&mut self, ino: Ino) -> Result<(), KvError> {
         self.queue_bytes_of(ino)?;
         self.edit(ino, DirtyFile::mark_closed);

@@ -1,6 +1,6 @@
 use bramble_swarm::{PathUser, PathUserKind};
 
-use super::super::programs::programs_of;
+use super::super::applications::applications_of;
 use super::*;
 
 #[test]
@@ -38,7 +38,7 @@ fn a_plan_names_the_moment_what_stays_and_each_program() {
         remarks: &[],
         has_plain_parts: true,
         users: &SiteUsers {
-            programs: programs_of([("pi", &service), ("pi", &cron), ("pi", &dump)].into_iter()),
+            applications: applications_of([("pi", &service), ("pi", &cron), ("pi", &dump)].into_iter()),
             others: [
                 ("smbd.service on pi".into(), RestoreEffect::Restart),
                 ("sqlite3 (process 7) on pi".into(), RestoreEffect::End),

@@ -183,7 +183,12 @@ async fn only_the_start_of_another_nodes_large_write_stays_in_the_page_cache() {
     let store = ChunkStore::open(Arc::new(disk.clone()), Path::new(DIR), IDENTITY, options).expect("open");
     let chunk = Bytes::from(vec![7; 1 << 20]);
     for seq in 100..164 {
-        let own = store.put_from(ChunkOrigin::Program, ChunkCaching::Keep, id(seq), chunk.clone());
+        let own = store.put_from(
+            ChunkOrigin::Application,
+            ChunkCaching::Keep,
+            id(seq),
+            chunk.clone(),
+        );
         own.await.expect("put");
     }
     for seq in 0..64 {

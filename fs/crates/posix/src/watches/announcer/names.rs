@@ -1,4 +1,4 @@
-//! Announces a change of names. Its event is late, so calls of this node's programs can have overtaken it.
+//! Announces a change of names. Its event is late, so calls of this node's applications can have overtaken it.
 
 use libc::{IN_ATTRIB, IN_CLOSE_WRITE};
 use raftstore::kv::KvError;
@@ -18,7 +18,7 @@ impl Announcer {
         if name.from.is_none() && name.entry.kind == FileKind::Regular {
             self.owe(name.entry.ino, IN_CLOSE_WRITE, by);
         }
-        // If a program on this node has changed a name since, its event must stay the last one. But a recursive watcher
+        // If an application on this node has changed a name since, its event must stay the last one. But a recursive watcher
         // must see a directory leave, or it keeps the old path for that directory's events.
         if !(name.entry.kind == FileKind::Directory && self.maker.index.is_watched(name.entry.ino))
             && self.own_entry(name.from.as_ref(), later)?.is_some()
@@ -35,7 +35,7 @@ impl Announcer {
             name.to = None;
         }
         let mut missed = self.maker.name_change(name.clone())?;
-        // The event has contradicted the names that this node's programs have made.
+        // The event has contradicted the names that this node's applications have made.
         if let Some(entry) = self.own_entry(name.from.as_ref(), later)? {
             missed.extend(name.from.clone());
             self.maker.name_change(NameChange {

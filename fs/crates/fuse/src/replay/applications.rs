@@ -1,4 +1,4 @@
-//! Reads from /proc how programs use the mount, also in containers. This sends the daemon no request.
+//! Reads from /proc how applications use the mount, also in containers. This sends the daemon no request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -25,7 +25,7 @@ struct ProcessWatches {
     watches: Vec<(Ino, u32)>,
 }
 
-pub(super) struct Programs {
+pub(super) struct Applications {
     device: u64,
     processes: BTreeMap<i32, ProcessWatches>,
     mounts: Vec<String>,
@@ -38,7 +38,7 @@ pub(super) fn process_ids() -> Option<impl Iterator<Item = i32>> {
     Some(bramble_base::process::process_ids().map(u32::cast_signed))
 }
 
-impl Programs {
+impl Applications {
     pub(super) fn new(device: u64) -> Self {
         Self {
             device,

@@ -19,14 +19,14 @@ use crate::helper::{Helper, HelperRequest};
 use crate::process_scan::{ProcessScan, ScanMemory};
 use crate::processes::{self, MountView, ProcessStat};
 use crate::record::{MountRecord, Outage, RecordedMount};
-use crate::report::LostPrograms;
+use crate::report::LostApplications;
 use crate::restarts::LeftAlone;
 use crate::runtimes::{RuntimeKind, podman_beside};
 use crate::supervised::Supervised;
 
 /// Between two notes that the mount works. After a crash, the next daemon has only the last one.
 const NOTE_INTERVAL: Duration = Duration::from_secs(5);
-/// A program that fails this soon after the last repair may have met a dead mount.
+/// An application that fails this soon after the last repair may have met a dead mount.
 const AFTERMATH_MS: i64 = 30_000;
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const CALM_INTERVAL: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ const CALM_INTERVAL: Duration = Duration::from_secs(10);
 const BEFORE_MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The locks that programs hold on the mount.
+/// The locks that applications hold on the mount.
 pub struct MountLocks {
     pub inodes: BTreeSet<u64>,
     /// The processes whose lock needs no open file.
@@ -54,27 +54,27 @@ pub struct RescueSettings {
     pub record_directory: PathBuf,
     /// Otherwise regular notes would wear a device.
     pub is_record_in_memory: bool,
-    /// Whether the daemon may end and start programs outside of containers.
+    /// Whether the daemon may end and start applications outside of containers.
     pub includes_machine: bool,
     pub docker: Option<DockerSocket>,
     pub exclusive_volumes: ExclusiveVolumes,
     pub clock: Arc<dyn Clock>,
-    pub shown: Arc<LostPrograms>,
+    pub shown: Arc<LostApplications>,
     /// Records an event.
     pub report: Box<dyn Fn(&str) + Send + Sync>,
 }
 
-pub struct ProgramRescue {
+pub struct ApplicationRescue {
     pub(crate) settings: RescueSettings,
     pub(crate) record: Mutex<MountRecord>,
     record_path: PathBuf,
     /// From before the mount until its first request.
     early_helper: Mutex<Arc<Mutex<Helper>>>,
-    /// Ends the pause of the loop that starts programs.
-    pub(crate) has_ended_programs: Notify,
+    /// Ends the pause of the loop that starts applications.
+    pub(crate) has_ended_applications: Notify,
 }
 
-impl ProgramRescue {
+impl ApplicationRescue {
     #[must_use]
     pub fn new(settings: RescueSettings) -> Self {
         let record_path = MountRecord::path(
@@ -91,11 +91,11 @@ impl ProgramRescue {
             record: Mutex::new(record),
             record_path,
             early_helper: Mutex::default(),
-            has_ended_programs: Notify::new(),
+            has_ended_applications: Notify::new(),
         }
     }
 
-    /// Kills the programs that must not reach the new mount. The daemon calls this unless it continues a mount.
+    /// Kills the applications that must not reach the new mount. The daemon calls this unless it continues a mount.
     pub async fn before_mount(&self) {
         self.change_record(MountRecord::renew_starts);
 
@@ -121,7 +121,7 @@ impl ProgramRescue {
                 let _ = scan.ask(HelperRequest::End(Vec::new())).await;
             }
             *self.early_helper.lock() = Arc::clone(&scan.helper);
-            // The removal of a dead mount would remove the covers, too. It shows programs the bare directory until the mount, so
+            // The removal of a dead mount would remove the covers, too. It shows applications the bare directory until the mount, so
             // it comes early only for a cover. The mount reports an error of this step.
             if self.record.lock().access.iter().any(EarlierAccess::has_cover) {
                 let path = self.settings.mount_point.clone();
@@ -191,7 +191,7 @@ impl ProgramRescue {
                     self.restart_round(&mut left_alone).await;
                     tokio::select! {
                         () = self.pause() => {}
-                        () = self.has_ended_programs.notified() => {}
+                        () = self.has_ended_applications.notified() => {}
                     }
                 }
             };
@@ -254,7 +254,7 @@ impl ProgramRescue {
     }
 
     fn note_served(&self, locks: MountLocks, may_have_successors: bool) {
-        // Programs fail a moment before the daemon ends its mount.
+        // Applications fail a moment before the daemon ends its mount.
         let served_ms = self.now_ms() - 1000 * NOTE_INTERVAL.as_secs().cast_signed();
         self.change_record(|record| {
             record.served_ms = Some(served_ms);

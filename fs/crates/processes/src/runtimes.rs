@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::pods;
 
-/// A stalled Docker must not hold up the other programs.
+/// A stalled Docker must not hold up the other applications.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// `None` if the runtime does not answer in time.

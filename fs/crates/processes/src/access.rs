@@ -1,4 +1,4 @@
-//! Gives no program more access to a new mount than it had.
+//! Gives no application more access to a new mount than it had.
 //!
 //! The kernel passes a new mount on to each sandbox that follows the machine, and with the machine's options. The end of
 //! the old mount has removed the sandbox's own options. So the daemon notes them before that end.
@@ -117,7 +117,7 @@ impl ProcessScan<'_> {
                 continue;
             }
             let process = view.process;
-            // Each further request to a silent helper would keep all programs waiting.
+            // Each further request to a silent helper would keep all applications waiting.
             let answer = match is_helper_silent {
                 true => Err(HelperError::Silent(std::io::ErrorKind::TimedOut.into())),
                 false => {

@@ -1,4 +1,4 @@
-//! What `status` says about the programs that have lost the mount.
+//! What `status` says about the applications that have lost the mount.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 const NAMES_MAX: usize = 20;
 
 #[derive(Debug, Default)]
-pub struct LostPrograms {
+pub struct LostApplications {
     /// They run with a dead mount.
     pub(crate) containers: Mutex<BTreeSet<String>>,
     /// Processes and bind mounts outside of containers that have a dead mount.
@@ -19,8 +19,8 @@ pub struct LostPrograms {
     pub(crate) fenced_s: Mutex<Option<u64>>,
 }
 
-impl LostPrograms {
-    /// Each program that is down has its own warning, so that its acknowledgement outlasts the return of another.
+impl LostApplications {
+    /// Each application that is down has its own warning, so that its acknowledgement outlasts the return of another.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let listed =
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn the_programs_beyond_the_limit_share_a_warning() {
-        let lost = LostPrograms::default();
+        let lost = LostApplications::default();
         lost.down
             .lock()
             .extend((0..NAMES_MAX + 2).map(|number| format!("job{number}")));

@@ -1,7 +1,7 @@
-//! The one loop that starts programs.
+//! The one loop that starts applications.
 //!
 //! A container or a service gets one start for each end of a mount, if the daemon has ended it, or if it has failed on the
-//! mount. A job, a container without a restart policy, and a program that a person has stopped get none. `status` names each
+//! mount. A job, a container without a restart policy, and an application that a person has stopped get none. `status` names each
 //! until it runs. A container that shares the network of such a container restarts after it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,18 +12,18 @@ use bramble_swarm::{Container, Docker as _, DockerSocket, LastRun, RunPhase, Sta
 
 use crate::processes::ProcessStat;
 use crate::record::{Casualty, MountRecord, Outage};
-use crate::rescue::ProgramRescue;
+use crate::rescue::ApplicationRescue;
 use crate::runtimes::briefly;
 use crate::services;
 use crate::supervised::Supervised;
 
-/// Attempts to start a program. One that succeeds is the last.
+/// Attempts to start an application. One that succeeds is the last.
 const STARTS_MAX: u32 = 3;
 
 impl Casualty {
-    pub(crate) fn new(program: Supervised, ended_ms: i64) -> Self {
+    pub(crate) fn new(application: Supervised, ended_ms: i64) -> Self {
         Self {
-            program,
+            application,
             ended_ms,
             starts_left: STARTS_MAX,
             was_ended: false,
@@ -32,7 +32,7 @@ impl Casualty {
 }
 
 impl MountRecord {
-    /// A program stays a casualty until its outage is over, and the next mount can end before that.
+    /// An application stays a casualty until its outage is over, and the next mount can end before that.
     pub(crate) fn renew_starts(&mut self) {
         for casualty in self.casualties.values_mut() {
             casualty.starts_left = STARTS_MAX;
@@ -52,7 +52,7 @@ enum NextStep {
 fn next_step(casualty: &Casualty, run: &LastRun, is_outage_over: bool) -> NextStep {
     let has_returned = run.started_ms > casualty.ended_ms;
     // A container fails only at its start. So the daemon's own restart has failed, for example for lack of a shared network.
-    let is_restarted = casualty.was_ended && matches!(casualty.program, Supervised::Container(_));
+    let is_restarted = casualty.was_ended && matches!(casualty.application, Supervised::Container(_));
     let may_start = (!run.is_job || is_restarted) && casualty.starts_left > 0;
     match run.phase {
         RunPhase::Running if is_outage_over && has_returned => NextStep::Forget,
@@ -80,8 +80,8 @@ fn has_old_network(run: &LastRun, casualty: Option<&Casualty>, provider: &LastRu
         && !is_restarting
 }
 
-struct ObservedProgram {
-    program: Supervised,
+struct ObservedApplication {
+    application: Supervised,
     run: LastRun,
     /// It has failed for lack of the filesystem.
     has_evidence: bool,
@@ -89,10 +89,10 @@ struct ObservedProgram {
     runtime: Option<DockerSocket>,
 }
 
-impl ObservedProgram {
+impl ObservedApplication {
     async fn start(&self, name: &str) -> bool {
         tracing::warn!(program = name, "starting a program that has ended with the mount");
-        let key = self.program.key();
+        let key = self.application.key();
         let started = match &self.runtime {
             Some(runtime) => runtime.start_container(key).await.map_err(std::io::Error::other),
             None => services::start(key).await,
@@ -103,12 +103,12 @@ impl ObservedProgram {
     }
 }
 
-type ObservedPrograms = BTreeMap<String, ObservedProgram>;
+type ObservedApplications = BTreeMap<String, ObservedApplication>;
 
 /// The ids of the stopped containers that need no help. For one without files, only a start of Docker changes that.
 pub(crate) type LeftAlone = BTreeSet<String>;
 
-impl ProgramRescue {
+impl ApplicationRescue {
     pub(crate) async fn restart_round(&self, left_alone: &mut LeftAlone) {
         self.forget_returned_processes().await;
         let record = self.record.lock().clone();
@@ -130,8 +130,8 @@ impl ProgramRescue {
                 let known = record.casualties.get(name);
                 let new = seen
                     .has_evidence
-                    .then(|| Casualty::new(seen.program.clone(), seen.run.ended_ms));
-                // The daemon may have ended the program again meanwhile.
+                    .then(|| Casualty::new(seen.application.clone(), seen.run.ended_ms));
+                // The daemon may have ended the application again meanwhile.
                 let Some(mut casualty) = known
                     .cloned()
                     .or(new)
@@ -199,10 +199,10 @@ impl ProgramRescue {
     }
 
     /// The casualties, and during an outage all that are down. `None` if systemd does not answer.
-    async fn observe_services(&self, record: &MountRecord) -> Option<ObservedPrograms> {
-        let programs = record.casualties.values().map(|known| &known.program);
-        let units = programs
-            .filter(|program| matches!(program, Supervised::Service(_)))
+    async fn observe_services(&self, record: &MountRecord) -> Option<ObservedApplications> {
+        let applications = record.casualties.values().map(|known| &known.application);
+        let units = applications
+            .filter(|application| matches!(application, Supervised::Service(_)))
             .map(Supervised::key);
         let units = units.chain(record.outage.map(|_| "*.service"));
         let units = Vec::from_iter(units.filter(|_| self.settings.includes_machine));
@@ -211,8 +211,8 @@ impl ProgramRescue {
             // Bramble's own units have put these behind the daemon.
             let is_own = name.starts_with("bramble") || name == "docker.service";
             let uses_tree = record.users.contains(&name) || state.follows_daemon;
-            let seen = ObservedProgram {
-                program: Supervised::Service(name.clone()),
+            let seen = ObservedApplication {
+                application: Supervised::Service(name.clone()),
                 run: state.run,
                 has_evidence: has_failed_in_outage(record, &state.run) && uses_tree && !is_own,
                 runtime: None,
@@ -283,7 +283,7 @@ impl ProgramRescue {
         runtime: DockerSocket,
         record: &MountRecord,
         (left_alone, still_alone): (&LeftAlone, &mut LeftAlone),
-        observed: &mut ObservedPrograms,
+        observed: &mut ObservedApplications,
     ) -> Option<()> {
         let mount = &self.settings.mount_point;
         let containers = briefly(runtime.list_containers()).await?.ok()?;
@@ -316,8 +316,8 @@ impl ProgramRescue {
                 may_start = own.state == SwarmState::Active && own.error.is_empty();
             }
             still_alone.extend((!has_evidence).then(|| container.id.clone()));
-            let seen = ObservedProgram {
-                program: Supervised::Container(container.id.clone()),
+            let seen = ObservedApplication {
+                application: Supervised::Container(container.id.clone()),
                 run,
                 has_evidence,
                 runtime: Some(runtime.clone()),

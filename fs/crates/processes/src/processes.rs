@@ -18,7 +18,7 @@ use crate::supervised::Supervised;
 
 /// The kernel's own device numbers have so many bits for the minor number.
 const MINOR_BITS: u32 = 20;
-/// Without a session of systemd, a login stays in the service of these programs.
+/// Without a session of systemd, a login stays in the service of these processes.
 const LOGIN_NAMES: [&str; 3] = ["sshd", "dropbear", "login"];
 /// `PF_FORKNOEXEC` among the flags of a process.
 const FORKED_FLAG: u32 = 0x40;
@@ -40,7 +40,7 @@ impl ProcessKey {
         ProcessStat::read(self.id).filter(|stat| stat.key == self)
     }
 
-    /// Stays the same for the next run of the program.
+    /// Stays the same for the next run of the application.
     pub(crate) fn command_sum(self) -> u32 {
         crc32fast::hash(process_text(self.id, "cmdline").as_bytes())
     }
@@ -66,7 +66,7 @@ pub(crate) struct ProcessStat {
     pub(crate) parent_id: u32,
     pub(crate) group_id: u32,
     pub(crate) session_id: u32,
-    /// It still runs the program of its parent.
+    /// It still runs the binary of its parent.
     pub(crate) is_fork: bool,
 }
 

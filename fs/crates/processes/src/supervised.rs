@@ -3,7 +3,7 @@
 use bramble_base::process::container_id;
 use serde::{Deserialize, Serialize};
 
-/// A program that its supervisor can start again as a whole.
+/// An application that its supervisor can start again as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Supervised {
     /// With its id.

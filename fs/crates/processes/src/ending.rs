@@ -30,14 +30,14 @@ const PROTECTED_NAMES: [&str; 12] = [
 ];
 
 pub(crate) fn is_protected(process: &SeenProcess) -> bool {
-    // In a container, such a name belongs to a program like any other.
+    // In a container, such a name belongs to a process like any other.
     let has_name = PROTECTED_NAMES
         .iter()
         .any(|name| process.executable.starts_with(name));
     process.stat.key.id == 1 || has_name && !process.is_in_container()
 }
 
-/// Whether a service carries more than its own program.
+/// Whether a service carries more than its own application.
 pub(crate) fn hosts_others(service: &Supervised, all: &[SeenProcess]) -> bool {
     let mut members = all
         .iter()
@@ -45,10 +45,10 @@ pub(crate) fn hosts_others(service: &Supervised, all: &[SeenProcess]) -> bool {
     members.any(is_protected)
 }
 
-/// A program that must end at once.
+/// An application that must end at once.
 #[derive(Debug)]
 pub(crate) struct StaleWriter<'p> {
-    /// `None` unless the program is a whole service.
+    /// `None` unless the application is a whole service.
     pub(crate) service: Option<&'p Supervised>,
     /// The first one has started the others.
     pub(crate) processes: Vec<&'p SeenProcess>,
@@ -87,7 +87,7 @@ pub(crate) fn stale_writers<'p>(
     stale_writers
 }
 
-/// The processes of one program: a server with the workers that it has forked.
+/// The processes of one application: a server with the workers that it has forked.
 fn family<'p>(member: &'p SeenProcess, all: &'p [SeenProcess]) -> Vec<&'p SeenProcess> {
     let is_part = |child: &SeenProcess, parent: &SeenProcess| {
         let (child, parent) = (&child.stat, &parent.stat);
@@ -125,12 +125,12 @@ impl ProcessScan<'_> {
         stale_writers(all, &whole.collect())
     }
 
-    /// Kills the programs outside of containers that could write beside a successor. Returns the other processes.
+    /// Kills the applications outside of containers that could write beside a successor. Returns the other processes.
     pub(crate) async fn kill_stale_writers(&self) -> Vec<SeenProcess> {
         for round in (0..ENDING_ROUNDS_MAX).take_while(|_| self.rescue.settings.includes_machine) {
             let all = self.read_processes().await;
             let stale_writers = self.stale_writers_among(&all).await;
-            // A later round finds only the rest of these programs.
+            // A later round finds only the rest of these applications.
             for writer in stale_writers.iter().filter(|_| round == 0) {
                 let first = writer.processes[0];
                 let name = writer.name();

@@ -1,4 +1,4 @@
-//! The process that ends programs and replaces dead mounts for the daemon.
+//! The process that ends applications and replaces dead mounts for the daemon.
 //!
 //! The daemon's sandbox forbids signals to other users, and other mount namespaces. So systemd starts this process for
 //! each connection to `bramble-repair.socket`. A daemon without that socket starts it as its own child.
@@ -12,7 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use bramble_base::mount::probe::THIS_PROGRAM;
+use bramble_base::mount::probe::THIS_BINARY;
 use rustix::io::Errno;
 use rustix::process::{Signal, pidfd_send_signal};
 use serde::de::DeserializeOwned;
@@ -119,7 +119,7 @@ impl Helper {
         self.end_child();
         let socket = UnixStream::connect(SOCKET).or_else(|_| {
             let (own, theirs) = UnixStream::pair()?;
-            let mut command = Command::new(THIS_PROGRAM);
+            let mut command = Command::new(THIS_BINARY);
             self.child = Some(command.arg(COMMAND).stdin(OwnedFd::from(theirs)).spawn()?);
             io::Result::Ok(own)
         })?;

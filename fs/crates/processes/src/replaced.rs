@@ -1,4 +1,4 @@
-//! Restarts the programs whose files a restore has replaced, and names those that keep a removed directory.
+//! Restarts the applications whose files a restore has replaced, and names those that keep a removed directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::process_scan::{ProcessScan, ScanMemory};
 use crate::processes::{MountView, ProcessKey, SeenProcess, distinct_views};
 use crate::record::{Casualty, RecordedMount};
 use crate::repair::describe_copy;
-use crate::rescue::ProgramRescue;
+use crate::rescue::ApplicationRescue;
 use crate::runtimes::{RuntimeKind, briefly};
 use crate::supervised::Supervised;
 
@@ -108,7 +108,7 @@ fn mounted_fate(container: &LostContainer<'_>, stale: &StaleCopies) -> FileFate 
 
 /// The passes of one daemon.
 pub struct ReplacedSearch {
-    rescue: Arc<ProgramRescue>,
+    rescue: Arc<ApplicationRescue>,
     fates: Arc<dyn FileFates>,
     memory: ScanMemory,
     /// The start of the last pass that has followed a restore.
@@ -117,7 +117,7 @@ pub struct ReplacedSearch {
 
 impl ReplacedSearch {
     #[must_use]
-    pub fn new(rescue: Arc<ProgramRescue>, fates: Arc<dyn FileFates>) -> Self {
+    pub fn new(rescue: Arc<ApplicationRescue>, fates: Arc<dyn FileFates>) -> Self {
         Self {
             rescue,
             fates,
@@ -126,8 +126,8 @@ impl ReplacedSearch {
         }
     }
 
-    /// Calls `writers_ended` as soon as no program with an old file can write to a restored one. Returns the worst fate that
-    /// any program has.
+    /// Calls `writers_ended` as soon as no application with an old file can write to a restored one. Returns the worst fate that
+    /// any application has.
     pub async fn pass(&mut self, is_after_restore: bool, writers_ended: impl FnOnce()) -> FileFate {
         let began_at = self.rescue.settings.clock.monotonic();
         let has_seen_restore = is_after_restore || self.handled_until.is_some();
@@ -231,7 +231,7 @@ impl ReplacedSearch {
 
         memory.stopped_at.retain(|first, _| first.stat().is_some());
         if is_after_restore {
-            rescue.has_ended_programs.notify_one();
+            rescue.has_ended_applications.notify_one();
             rescue.start_crashed(&*self.fates, self.handled_until).await;
             self.handled_until = Some(began_at);
         }
@@ -240,7 +240,7 @@ impl ReplacedSearch {
     }
 }
 
-impl ProgramRescue {
+impl ApplicationRescue {
     /// Starts the containers of Compose that have crashed, and have a mount of what was restored after `since`. The files that
     /// the restore has replaced are the likely cause.
     async fn start_crashed(&self, fates: &dyn FileFates, since: Option<Moment>) -> Option<()> {
@@ -261,7 +261,7 @@ impl ProgramRescue {
                     program = container.name(),
                     "starting a container that had crashed before a restore"
                 );
-                // If this start fails, the loop that starts programs tries again.
+                // If this start fails, the loop that starts applications tries again.
                 let casualty = Casualty {
                     was_ended: true,
                     ..Casualty::new(Supervised::Container(container.id.clone()), self.now_ms())

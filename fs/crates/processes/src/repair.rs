@@ -14,7 +14,7 @@ use crate::services::ServiceState;
 use crate::supervised::Supervised;
 use crate::{pods, services};
 
-/// The service of a process, if a restart repeats no job and ends no other program. `whole` is from [`ProcessScan::whole_services`].
+/// The service of a process, if a restart repeats no job and ends no other application. `whole` is from [`ProcessScan::whole_services`].
 pub(crate) fn restartable_service<'p>(
     process: &'p SeenProcess,
     whole: &BTreeMap<&Supervised, ServiceState>,
@@ -72,7 +72,7 @@ impl ProcessScan<'_> {
         has_lost
     }
 
-    /// Restarts the services of the `stuck` processes. Returns the names of all their programs.
+    /// Restarts the services of the `stuck` processes. Returns the names of all their applications.
     pub(crate) async fn restart_services(
         &self,
         stuck: Vec<&SeenProcess>,

@@ -11,19 +11,19 @@ use crate::helper::{Helper, HelperError, HelperRequest};
 use crate::processes::{self, MountView, ProcessKey, SeenProcess};
 use crate::record::{Casualty, RecordedMount};
 use crate::replaced::{FileFate, FileFates};
-use crate::rescue::ProgramRescue;
+use crate::rescue::ApplicationRescue;
 use crate::services;
 use crate::services::ServiceState;
 use crate::supervised::Supervised;
 
-/// What the passes of one daemon remember. The oldest process stands for one run of a program.
+/// What the passes of one daemon remember. The oldest process stands for one run of an application.
 #[derive(Default)]
 pub(crate) struct ScanMemory {
     /// When Swarm was first asked about a task.
     pub(crate) asked_at: BTreeMap<ProcessKey, Moment>,
-    /// When the daemon asked systemd or the container runtime to stop each program.
+    /// When the daemon asked systemd or the container runtime to stop each application.
     pub(crate) stopped_at: BTreeMap<ProcessKey, Moment>,
-    /// When the machine's own mounts were replaced. A program that has started later gains nothing from a restart.
+    /// When the machine's own mounts were replaced. An application that has started later gains nothing from a restart.
     pub(crate) machine_repaired_at: Option<Moment>,
     logged_refusals: BTreeSet<String>,
 }
@@ -33,40 +33,40 @@ impl ScanMemory {
         Some(first.started_at()) <= self.machine_repaired_at
     }
 
-    pub(crate) fn log_refusal(&mut self, program: &str, error: &HelperError) {
+    pub(crate) fn log_refusal(&mut self, application: &str, error: &HelperError) {
         if self.logged_refusals.insert(error.to_string()) {
-            tracing::warn!(program, %error, "cannot replace a dead mount");
+            tracing::warn!(program = application, %error, "cannot replace a dead mount");
         }
     }
 }
 
 pub(crate) struct ProcessScan<'a> {
-    pub(crate) rescue: &'a ProgramRescue,
+    pub(crate) rescue: &'a ApplicationRescue,
     dead: Mutex<Vec<RecordedMount>>,
     /// For a pass after a restore. `dead` is then the present mount, of which only the replaced files are lost.
     pub(crate) fates: Option<Arc<dyn FileFates>>,
     pub(crate) helper: Arc<Mutex<Helper>>,
-    /// The programs that this pass has killed or stopped.
+    /// The applications that this pass has killed or stopped.
     ended: Mutex<BTreeSet<String>>,
 }
 
 impl Drop for ProcessScan<'_> {
     fn drop(&mut self) {
         // The status page shows events to everybody, so only the log has the names.
-        let programs = match self.ended.lock().len() {
+        let applications = match self.ended.lock().len() {
             0 => return,
             1 => "a program".to_owned(),
             count => format!("{count} programs"),
         };
         (self.rescue.settings.report)(&format!(
-            "ended {programs} that had lost {} (see `journalctl -u bramble`)",
+            "ended {applications} that had lost {} (see `journalctl -u bramble`)",
             self.loss()
         ));
     }
 }
 
 impl<'a> ProcessScan<'a> {
-    pub(crate) fn new(rescue: &'a ProgramRescue, dead: Vec<RecordedMount>) -> Self {
+    pub(crate) fn new(rescue: &'a ApplicationRescue, dead: Vec<RecordedMount>) -> Self {
         Self {
             rescue,
             dead: Mutex::new(dead),
@@ -102,7 +102,7 @@ impl<'a> ProcessScan<'a> {
             };
             let scan = tokio::task::spawn_blocking(move || processes::scan(&dead, &is_lost));
             let all = scan.await.unwrap_or_default();
-            // The number of a mount that has vanished meanwhile may belong to the filesystem of another program.
+            // The number of a mount that has vanished meanwhile may belong to the filesystem of another process.
             let mut dead = self.dead.lock();
             if dead.iter().all(RecordedMount::exists) {
                 return all;
@@ -123,10 +123,10 @@ impl<'a> ProcessScan<'a> {
             tracing::warn!(program = name, "{how} a program that has lost {}", self.loss());
         }
         self.rescue.extend_outage();
-        if let Some(program) = casualty {
+        if let Some(application) = casualty {
             let casualty = Casualty {
                 was_ended: true,
-                ..Casualty::new(program.clone(), self.rescue.now_ms())
+                ..Casualty::new(application.clone(), self.rescue.now_ms())
             };
             self.rescue
                 .change_record(|record| _ = record.casualties.insert(name.to_owned(), casualty));
@@ -142,7 +142,7 @@ impl<'a> ProcessScan<'a> {
         ended.await.inspect_err(failed).is_ok()
     }
 
-    /// Those of the services of `processes` that are one program each. Without an answer of systemd, none is.
+    /// Those of the services of `processes` that are one application each. Without an answer of systemd, none is.
     pub(crate) async fn whole_services<'p>(
         &self,
         processes: impl IntoIterator<Item = &'p SeenProcess>,

@@ -57,7 +57,7 @@ enum Repair {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Danger {
     None,
-    /// A program can write without an open file, as Redis does at its stop.
+    /// An application can write without an open file, as Redis does at its stop.
     WritableCopy,
     /// It has a writable or a locked file open.
     StaleWriter,
@@ -178,14 +178,14 @@ impl LostContainer<'_> {
 
     pub(crate) fn name(&self) -> String {
         let name = self.runtime.as_ref().map(|(_, details)| details.name());
-        let by_program = || {
+        let by_process = || {
             format!(
                 "{} (container {:.12})",
                 self.members[0].stat.name,
                 self.unit.key()
             )
         };
-        name.or(self.pod().cloned()).unwrap_or_else(by_program)
+        name.or(self.pod().cloned()).unwrap_or_else(by_process)
     }
 }
 

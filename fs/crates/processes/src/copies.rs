@@ -29,7 +29,7 @@ impl MountCopy<'_> {
         self.parent.is_some_and(|parent| parent.escaped_point == "/")
     }
 
-    /// The path from the tree's root that a program reaches at `point` through this copy.
+    /// The path from the tree's root that an application reaches at `point` through this copy.
     pub(crate) fn tree_path(&self, point: &Path) -> Option<PathBuf> {
         let below = point.strip_prefix(self.entry.point()).ok()?;
         Some(shown_directory(&self.entry).iter().chain(below).collect())

@@ -18,7 +18,7 @@ type UnitProperties<'t> = BTreeMap<&'t str, &'t str>;
 #[derive(Debug, Clone)]
 pub(crate) struct ServiceState {
     pub(crate) run: LastRun,
-    /// Its processes are one program. Those of cron or of rc.local have nothing to do with each other.
+    /// Its processes are one application. Those of cron or of rc.local have nothing to do with each other.
     pub(crate) is_whole: bool,
     /// Its author has said that it needs the filesystem.
     pub(crate) follows_daemon: bool,

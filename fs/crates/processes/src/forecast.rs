@@ -1,6 +1,6 @@
-//! Says what a restore will do to the programs of this machine, and changes nothing.
+//! Says what a restore will do to the applications of this machine, and changes nothing.
 //!
-//! **Problem.** The plan of a restore must name each program that gets a signal, and Docker knows only the mounts of its own
+//! **Problem.** The plan of a restore must name each application that gets a signal, and Docker knows only the mounts of its own
 //! containers. The kernel also drops each mount on a replaced directory, which would lift a sandbox's rule.
 //!
 //! **Method.** The forecast takes the files below the planned paths for replaced ones, and puts the questions of
@@ -22,7 +22,7 @@ use crate::processes::{ProcessKey, SeenProcess, distinct_views, held_files};
 use crate::record::RecordedMount;
 use crate::repair::restartable_service;
 use crate::replaced::{FileFate, FileFates};
-use crate::rescue::ProgramRescue;
+use crate::rescue::ApplicationRescue;
 use crate::supervised::Supervised;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -37,7 +37,8 @@ pub enum RestoreEffect {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LostMount {
-    pub program: String,
+    #[serde(rename = "program")]
+    pub application: String,
     /// Its mount point, from the tree's root.
     pub path: String,
 }
@@ -45,7 +46,8 @@ pub struct LostMount {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RestoreForecast {
     /// By the name of a container, of a service of systemd, or of a process.
-    pub programs: BTreeMap<String, RestoreEffect>,
+    #[serde(rename = "programs")]
+    pub applications: BTreeMap<String, RestoreEffect>,
     pub lost_mounts: BTreeSet<LostMount>,
 }
 
@@ -67,7 +69,7 @@ impl ReplacedPaths {
 struct PlannedFates {
     present: Arc<dyn FileFates>,
     replaced: ReplacedPaths,
-    /// The files that programs have opened by one of these paths.
+    /// The files that applications have opened by one of these paths.
     opened: BTreeSet<u64>,
 }
 
@@ -108,7 +110,7 @@ fn opened_below(all: &[SeenProcess], device: u64, replaced: &ReplacedPaths) -> B
     opened
 }
 
-/// The mounts of a table that the kernel will drop, each with whether its loss would give the program access.
+/// The mounts of a table that the kernel will drop, each with whether its loss would give the application access.
 fn dropped_mounts(table: &str, device: u64, replaced: &ReplacedPaths) -> BTreeMap<PathBuf, bool> {
     let copies = copies_of(table, &[device]);
     let mut dropped = BTreeMap::new();
@@ -198,13 +200,13 @@ fn lifted_rules(table: &str, device: u64, renewed: &[MountCopy<'_>]) -> BTreeSet
 }
 
 pub struct RestoreForecaster {
-    rescue: Arc<ProgramRescue>,
+    rescue: Arc<ApplicationRescue>,
     fates: Arc<dyn FileFates>,
 }
 
 impl RestoreForecaster {
     #[must_use]
-    pub fn new(rescue: Arc<ProgramRescue>, fates: Arc<dyn FileFates>) -> Self {
+    pub fn new(rescue: Arc<ApplicationRescue>, fates: Arc<dyn FileFates>) -> Self {
         Self { rescue, fates }
     }
 
@@ -230,7 +232,9 @@ impl RestoreForecaster {
         let all = scan.read_processes().await;
         let mut forecast = RestoreForecast::default();
         let with_own_copy = views_with_own_copy(&all, device, &replaced);
-        forecast.add_machine_programs(&scan, &all, &with_own_copy).await;
+        forecast
+            .add_machine_applications(&scan, &all, &with_own_copy)
+            .await;
 
         let has_copy = |process: &SeenProcess| !copies_of(&process.view.table, &[device]).is_empty();
         let containers = scan.containers(&all, has_copy).await;
@@ -243,7 +247,7 @@ impl RestoreForecaster {
 }
 
 impl RestoreForecast {
-    async fn add_machine_programs(
+    async fn add_machine_applications(
         &mut self,
         scan: &ProcessScan<'_>,
         all: &[SeenProcess],
@@ -263,7 +267,7 @@ impl RestoreForecast {
                     Some(_) => RestoreEffect::Restart,
                     None => RestoreEffect::End,
                 };
-                self.programs.insert(writer.name(), effect);
+                self.applications.insert(writer.name(), effect);
                 stuck.retain(|process| {
                     writer
                         .processes
@@ -275,8 +279,10 @@ impl RestoreForecast {
 
         for process in stuck {
             match restartable_service(process, &whole, all) {
-                Some(service) => self.programs.insert(service.key().into(), RestoreEffect::Restart),
-                None => self.programs.insert(process.describe(), RestoreEffect::Keep),
+                Some(service) => self
+                    .applications
+                    .insert(service.key().into(), RestoreEffect::Restart),
+                None => self.applications.insert(process.describe(), RestoreEffect::Keep),
             };
         }
     }
@@ -293,11 +299,11 @@ impl RestoreForecast {
         if loss.is_some() || container.members.iter().any(|member| member.hold.is_some()) {
             let is_confined = loss == Some(MountLoss::Source);
             let effect = scan.effect_of_restore(container, is_confined).await;
-            self.programs.insert(container.name(), effect);
+            self.applications.insert(container.name(), effect);
         }
     }
 
-    /// A program that restarts gets its mounts again. Until then, it must not gain access.
+    /// An application that restarts gets its mounts again. Until then, it must not gain access.
     fn add_lost_mounts(
         &mut self,
         all: &[SeenProcess],
@@ -320,13 +326,13 @@ impl RestoreForecast {
             let container = containers
                 .iter()
                 .find(|container| first.unit.as_ref() == Some(container.unit));
-            let program = match (container, &first.unit) {
+            let application = match (container, &first.unit) {
                 _ if view.is_of_machine => "the machine".into(),
                 (Some(container), _) => container.name(),
                 (None, Some(Supervised::Service(unit))) => unit.clone(),
                 (None, _) => first.describe(),
             };
-            let restarts = self.programs.get(&program) == Some(&RestoreEffect::Restart);
+            let restarts = self.applications.get(&application) == Some(&RestoreEffect::Restart);
 
             let mut dropped = dropped_mounts(&view.table, device, replaced);
             dropped.extend(
@@ -340,7 +346,7 @@ impl RestoreForecast {
                     continue;
                 }
                 self.lost_mounts.insert(LostMount {
-                    program: program.clone(),
+                    application: application.clone(),
                     path: path.to_string_lossy().into(),
                 });
                 if view.is_of_machine {

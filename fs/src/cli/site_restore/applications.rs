@@ -31,7 +31,7 @@ enum RunHealth {
 
 /// A service of Swarm, or a single container.
 #[derive(Debug, Default)]
-pub(super) struct SiteProgram {
+pub(super) struct SiteApplication {
     /// Whether it runs again after the restore.
     pub(super) is_supervised: bool,
     pub(super) is_one_off: bool,
@@ -41,7 +41,7 @@ pub(super) struct SiteProgram {
     runs: BTreeMap<ContainerRun, RunHealth>,
 }
 
-impl SiteProgram {
+impl SiteApplication {
     /// A restore leaves such a container stopped.
     pub(super) fn has_finished(&self) -> bool {
         !self.runs.is_empty() && self.runs.values().all(|health| *health == RunHealth::Finished)
@@ -49,18 +49,18 @@ impl SiteProgram {
 }
 
 /// By the names that the plan shows.
-pub(super) type SitePrograms = BTreeMap<String, SiteProgram>;
+pub(super) type SiteApplications = BTreeMap<String, SiteApplication>;
 
 /// Takes the mounts of the replaced files, each with the name of its node.
-pub(super) fn programs_of<'a>(users: impl Iterator<Item = (&'a str, &'a PathUser)>) -> SitePrograms {
-    let mut programs = SitePrograms::new();
+pub(super) fn applications_of<'a>(users: impl Iterator<Item = (&'a str, &'a PathUser)>) -> SiteApplications {
+    let mut applications = SiteApplications::new();
     for (node, user) in users {
         match user.kind {
             PathUserKind::Service if user.is_supervised => {
-                let program = programs.entry(user.name.clone()).or_default();
-                program.is_supervised = true;
-                program.attempts_max = user.attempts_max;
-                program.needs_update = user.needs_update;
+                let application = applications.entry(user.name.clone()).or_default();
+                application.is_supervised = true;
+                application.attempts_max = user.attempts_max;
+                application.needs_update = user.needs_update;
             }
             kind if kind == PathUserKind::RunningContainer || user.has_finished || user.has_crashed => {
                 let name = user
@@ -79,40 +79,44 @@ pub(super) fn programs_of<'a>(users: impl Iterator<Item = (&'a str, &'a PathUser
                     (false, _) => RunHealth::NotReady,
                 };
 
-                let program = programs.entry(name).or_default();
-                program.is_supervised |= user.is_supervised;
-                program.is_one_off |= user.is_one_off;
-                program.runs.insert(run, health);
+                let application = applications.entry(name).or_default();
+                application.is_supervised |= user.is_supervised;
+                application.is_one_off |= user.is_one_off;
+                application.runs.insert(run, health);
             }
             _ => {}
         }
     }
-    programs
+    applications
 }
 
-/// Follows the programs after a restore. It uses no time of another machine, whose clock may be wrong.
+/// Follows the applications after a restore. It uses no time of another machine, whose clock may be wrong.
 pub(super) struct RestartWatch<'a> {
-    before: &'a SitePrograms,
+    before: &'a SiteApplications,
     /// When the watch has first seen each run that is up now.
     first_seen: BTreeMap<ContainerRun, Duration>,
 }
 
 impl<'a> RestartWatch<'a> {
-    pub(super) fn new(before: &'a SitePrograms) -> Self {
+    pub(super) fn new(before: &'a SiteApplications) -> Self {
         Self {
             before,
             first_seen: BTreeMap::new(),
         }
     }
 
-    /// The names of the programs that do not run steadily with the restored files, `elapsed` after the restore.
-    pub(super) fn lacking(&mut self, now: &SitePrograms, elapsed: Duration) -> BTreeSet<&'a String> {
+    /// The names of the applications that do not run steadily with the restored files, `elapsed` after the restore.
+    pub(super) fn lacking(&mut self, now: &SiteApplications, elapsed: Duration) -> BTreeSet<&'a String> {
         let mut first_seen = BTreeMap::new();
         let mut lacking = BTreeSet::new();
         for (name, before) in self.before {
             let mut steady_runs = 0;
             let mut has_old_run = false;
-            for (run, health) in now.get(name).into_iter().flat_map(|program| &program.runs) {
+            for (run, health) in now
+                .get(name)
+                .into_iter()
+                .flat_map(|application| &application.runs)
+            {
                 has_old_run |= before.runs.contains_key(run);
                 let seen_at = self.first_seen.get(run).copied().unwrap_or(elapsed);
                 if *health == RunHealth::Up {
@@ -132,19 +136,19 @@ impl<'a> RestartWatch<'a> {
         lacking
     }
 
-    /// Those of the `lacking` programs that may still come back.
+    /// Those of the `lacking` applications that may still come back.
     pub(super) fn awaited(&self, lacking: &BTreeSet<&'a String>, elapsed: Duration) -> Vec<&'a String> {
         let may_return = |name: &&String| self.before[*name].is_supervised && elapsed < RESTART_WAIT_MAX;
         lacking.iter().copied().filter(may_return).collect()
     }
 }
 
-/// Says why the site does not run, if it needs one of the `lacking` programs.
-pub(super) fn failure(programs: &SitePrograms, mut lacking: BTreeSet<&String>) -> Option<String> {
-    lacking.retain(|name| !programs[*name].is_one_off);
+/// Says why the site does not run, if it needs one of the `lacking` applications.
+pub(super) fn failure(applications: &SiteApplications, mut lacking: BTreeSet<&String>) -> Option<String> {
+    lacking.retain(|name| !applications[*name].is_one_off);
     let (late, left): (Vec<_>, Vec<_>) = lacking
         .into_iter()
-        .partition(|name| programs[*name].is_supervised);
+        .partition(|name| applications[*name].is_supervised);
 
     let mut problems = Vec::new();
     if !late.is_empty() {
@@ -167,7 +171,7 @@ pub(super) fn failure(programs: &SitePrograms, mut lacking: BTreeSet<&String>) -
 mod tests {
     use super::*;
 
-    fn web(started_ms: i64, has_health_check: bool, is_ready: bool) -> SitePrograms {
+    fn web(started_ms: i64, has_health_check: bool, is_ready: bool) -> SiteApplications {
         let user = PathUser {
             kind: PathUserKind::RunningContainer,
             name: "web".into(),
@@ -177,7 +181,7 @@ mod tests {
             is_supervised: true,
             ..PathUser::default()
         };
-        programs_of([("pi", &user)].into_iter())
+        applications_of([("pi", &user)].into_iter())
     }
 
     #[test]
@@ -207,7 +211,7 @@ mod tests {
                 started_ms,
                 ..PathUser::default()
             };
-            let now = programs_of([("pi", &job)].into_iter());
+            let now = applications_of([("pi", &job)].into_iter());
             assert_eq!(
                 RestartWatch::new(&before)
                     .lacking(&now, Duration::ZERO)
@@ -235,6 +239,6 @@ mod tests {
         );
         assert!(!is_back(web(4, false, true), 120));
         assert!(is_back(web(4, false, true), 121));
-        assert!(!is_back(SitePrograms::new(), 122));
+        assert!(!is_back(SiteApplications::new(), 122));
     }
 }

@@ -1,4 +1,4 @@
-//! What a daemon leaves in the machine's memory, so that the next one knows its dead mounts and their programs.
+//! What a daemon leaves in the machine's memory, so that the next one knows its dead mounts and their applications.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,7 +18,7 @@ pub(crate) struct RecordedMount {
     pub(crate) device: u64,
     /// The kernel gives the number of a device to the next filesystem, but never the inode of its entry in sysfs.
     sysfs_inode: u64,
-    /// The inodes on which programs had locks. The kernel does not list the locks of a FUSE filesystem.
+    /// The inodes on which applications had locks. The kernel does not list the locks of a FUSE filesystem.
     pub(crate) locked: BTreeSet<u64>,
     /// The processes that had a lock without an open file, as PostgreSQL has.
     #[serde(default)]
@@ -53,7 +53,8 @@ fn sysfs_inode(device: u64) -> Option<u64> {
 /// A container or a service that the daemon has ended, or that has failed on the mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Casualty {
-    pub(crate) program: Supervised,
+    #[serde(rename = "program")]
+    pub(crate) application: Supervised,
     pub(crate) ended_ms: i64,
     pub(crate) starts_left: u32,
     /// By the daemon. It stays a finding also if its supervisor forgets it.
@@ -61,7 +62,7 @@ pub(crate) struct Casualty {
     pub(crate) was_ended: bool,
 }
 
-/// A program without a supervisor that the daemon has killed.
+/// An application without a supervisor that the daemon has killed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KilledProcess {
     pub(crate) name: String,
@@ -69,7 +70,7 @@ pub(crate) struct KilledProcess {
     pub(crate) newest_start_ticks: u64,
 }
 
-/// The time in which a program's failure counts as an effect of the dead mount.
+/// The time in which an application's failure counts as an effect of the dead mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Outage {
     pub(crate) from_ms: i64,
@@ -128,7 +129,7 @@ impl MountRecord {
         std::fs::rename(new, path)
     }
 
-    /// The names of the programs that have ended with a mount.
+    /// The names of the applications that have ended with a mount.
     pub(crate) fn down(&self) -> impl Iterator<Item = &String> {
         self.casualties
             .keys()

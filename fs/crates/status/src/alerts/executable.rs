@@ -1,4 +1,4 @@
-//! Runs a program that delivers a message, with limits on its time and its output.
+//! Runs an executable that delivers a message, with limits on its time and its output.
 
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
@@ -17,7 +17,7 @@ const OUTPUT_BYTES_MAX: usize = 400;
 /// Enough for all answers of a mail server.
 const ANSWER_BYTES_MAX: usize = 8192;
 const WRITABLE_BY_OTHERS: u32 = 0o022;
-/// The other variables of the daemon would let a program speak for it to systemd.
+/// The other variables of the daemon would let an executable speak for it to systemd.
 const PASSED_VARIABLES: [&str; 6] = [
     "PATH",
     "LANG",
@@ -43,25 +43,25 @@ pub enum SendError {
         "the service answered \"{0}\" and ignored the request: look at the check there, and compare its address"
     )]
     Ignored(String),
-    /// The program's own words.
+    /// The executable's own words.
     #[error("{0}")]
     Failed(String),
     #[error(transparent)]
     System(#[from] io::Error),
 }
 
-/// Checks that root can safely run the administrator's program. Blocks.
-pub(super) fn check(program: &Path, mount: &Path) -> Result<(), SendError> {
-    let missing = |error| SendError::Start(program.to_owned(), error);
+/// Checks that root can safely run the administrator's executable. Blocks.
+pub(super) fn check(executable: &Path, mount: &Path) -> Result<(), SendError> {
+    let missing = |error| SendError::Start(executable.to_owned(), error);
     // Resolving such a path would wait for the quorum.
-    if program.starts_with(mount) {
+    if executable.starts_with(mount) {
         return Err(SendError::OnMount);
     }
-    let resolved = program.canonicalize().map_err(missing)?;
+    let resolved = executable.canonicalize().map_err(missing)?;
     if resolved.starts_with(mount) {
         return Err(SendError::OnMount);
     }
-    for path in resolved.ancestors().chain(program.ancestors()) {
+    for path in resolved.ancestors().chain(executable.ancestors()) {
         let found = path.symlink_metadata().map_err(missing)?;
         let is_protected = found.is_symlink() || (found.is_dir() && found.mode() & libc::S_ISVTX != 0);
         let is_open = found.mode() & WRITABLE_BY_OTHERS != 0 && !is_protected;
@@ -72,8 +72,8 @@ pub(super) fn check(program: &Path, mount: &Path) -> Result<(), SendError> {
     Ok(())
 }
 
-pub(super) fn command(program: impl AsRef<Path>) -> Command {
-    let mut command = Command::new(program.as_ref());
+pub(super) fn command(executable: impl AsRef<Path>) -> Command {
+    let mut command = Command::new(executable.as_ref());
     let passed = PASSED_VARIABLES
         .iter()
         .filter_map(|name| Some((name, std::env::var_os(name)?)));
@@ -93,7 +93,7 @@ pub(super) fn in_memory(text: &str) -> io::Result<File> {
     Ok(file)
 }
 
-/// Reads to the end, so that the program does not block.
+/// Reads to the end, so that the executable does not block.
 async fn keep_beginning(mut pipe: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>, bytes_max: usize) {
     let mut buffer = [0; 1024];
     while let Some(pipe) = &mut pipe
@@ -110,14 +110,14 @@ pub(super) async fn run(
     input: &str,
     answer: &mut Vec<u8>,
 ) -> Result<String, SendError> {
-    let program = PathBuf::from(command.as_std().get_program());
+    let executable = PathBuf::from(command.as_std().get_program());
     command.stdin(in_memory(input)?).stderr(Stdio::piped());
     command.process_group(0).kill_on_drop(true);
-    // Starting a program waits for the device that holds it.
+    // Starting an executable waits for the device that holds it.
     let started = tokio::task::spawn_blocking(move || command.spawn())
         .await
         .map_err(io::Error::other)?;
-    let mut child = started.map_err(|error| SendError::Start(program, error))?;
+    let mut child = started.map_err(|error| SendError::Start(executable, error))?;
     let mut output = Vec::new();
     let read = futures::future::join(
         keep_beginning(child.stderr.take(), &mut output, OUTPUT_BYTES_MAX),
@@ -127,7 +127,7 @@ pub(super) async fn run(
         let mut read = std::pin::pin!(read);
         tokio::select! {
             _ = &mut read => {}
-            // A process that the program has left in the background keeps the pipe open.
+            // A process that the executable has left in the background keeps the pipe open.
             _ = child.wait() => drop(tokio::time::timeout(Duration::from_secs(1), read).await),
         }
         child.wait().await
@@ -180,14 +180,14 @@ mod tests {
 
     #[test]
     fn a_program_must_be_local_and_protected() {
-        let program = tempfile::NamedTempFile::new().unwrap();
-        let (program, mount) = (program.path(), Path::new("/mnt/cluster"));
-        check(program, mount).unwrap();
+        let executable = tempfile::NamedTempFile::new().unwrap();
+        let (executable, mount) = (executable.path(), Path::new("/mnt/cluster"));
+        check(executable, mount).unwrap();
         assert!(matches!(
-            check(program, program.parent().unwrap()),
+            check(executable, executable.parent().unwrap()),
             Err(SendError::OnMount)
         ));
-        std::fs::set_permissions(program, std::fs::Permissions::from_mode(0o777)).unwrap();
-        assert!(matches!(check(program, mount), Err(SendError::Untrusted(_))));
+        std::fs::set_permissions(executable, std::fs::Permissions::from_mode(0o777)).unwrap();
+        assert!(matches!(check(executable, mount), Err(SendError::Untrusted(_))));
     }
 }

@@ -1,19 +1,19 @@
-//! Notices that another program was installed, and makes room for it.
+//! Notices that another binary was installed, and makes room for it.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use bramble_backend::mount_log::MountLog;
 use bramble_cluster::client::wire::WireError;
-use bramble_cluster::server::program::RunningProgram;
+use bramble_cluster::server::binary::RunningBinary;
 use tokio::sync::Notify;
 
-pub(crate) struct ThisProgram {
+pub(crate) struct ThisBinary {
     log: Arc<MountLog>,
     replacement: Notify,
 }
 
-impl ThisProgram {
+impl ThisBinary {
     pub(crate) fn new(log: Arc<MountLog>) -> Arc<Self> {
         Arc::new(Self {
             log,
@@ -21,13 +21,13 @@ impl ThisProgram {
         })
     }
 
-    /// Returns once another program must take the place of this one.
+    /// Returns once another binary must take the place of this one.
     pub(crate) async fn replaced(&self) {
         self.replacement.notified().await;
     }
 }
 
-impl RunningProgram for ThisProgram {
+impl RunningBinary for ThisBinary {
     fn start_new(&self) -> Result<bool, WireError> {
         if !is_deleted(Path::new("/proc/self/exe")) {
             return Ok(false);
@@ -44,8 +44,8 @@ impl RunningProgram for ThisProgram {
     }
 }
 
-/// Whether the file of a running program was replaced. The kernel marks the old path then.
-fn is_deleted(program: &Path) -> bool {
-    let path = std::fs::read_link(program);
+/// Whether the file of a running binary was replaced. The kernel marks the old path then.
+fn is_deleted(binary: &Path) -> bool {
+    let path = std::fs::read_link(binary);
     path.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
 }
