@@ -574,7 +574,7 @@ pub struct JoinRequest {
     pub feature_level: u32,
     /// Bytes of chunks that the node's device can take. 0 if that is unknown.
     #[prost(uint64, tag = "7")]
-    pub room_bytes: u64,
+    pub free_bytes: u64,
     /// Size of the device, which decides the node's share of the data. 0 if the node does not report it.
     #[prost(uint64, tag = "8")]
     pub capacity_bytes: u64,
@@ -816,7 +816,7 @@ pub mod volume_request {
         Moments(::prost::alloc::string::String),
         /// The answer is the part of the free space in `df` that a copy must leave, so that no snapshot goes early.
         #[prost(message, tag = "22")]
-        SnapshotRoom(super::VolumeList),
+        SnapshotSpace(super::VolumeList),
     }
 }
 /// A user of a volume on this node, other than Docker.
@@ -1017,7 +1017,7 @@ pub struct ForecastRequest {
     #[prost(string, tag = "4")]
     pub token_secret: ::prost::alloc::string::String,
     #[prost(uint64, tag = "5")]
-    pub room_bytes: u64,
+    pub free_bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForecastResponse {
@@ -2232,7 +2232,7 @@ pub mod meta_client {
                 .insert(GrpcMethod::new("bramble.v1.Meta", "CommitChanges"));
             self.inner.unary(req, path, codec).await
         }
-        /// For a node without chunks, whose write lacks room: the callee removes the expiring snapshots that hold most.
+        /// For a node without chunks, whose write lacks free space: the callee removes the expiring snapshots that hold most.
         pub async fn make_room(
             &mut self,
             request: impl tonic::IntoRequest<super::MakeRoomRequest>,
@@ -2441,7 +2441,7 @@ pub mod meta_server {
             tonic::Response<super::CommitChangesResponse>,
             tonic::Status,
         >;
-        /// For a node without chunks, whose write lacks room: the callee removes the expiring snapshots that hold most.
+        /// For a node without chunks, whose write lacks free space: the callee removes the expiring snapshots that hold most.
         async fn make_room(
             &self,
             request: tonic::Request<super::MakeRoomRequest>,

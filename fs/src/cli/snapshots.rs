@@ -36,7 +36,7 @@ pub(super) struct SnapshotArgs {
 
 /// Bring volumes and directories back from a snapshot, and restart the applications that use them.
 ///
-/// Without a snapshot or a date, the command lists the moments, and asks for one. All parts go back, or none. A snapshot keeps the present files for a week, unless writes need its room. A removed volume is created again.
+/// Without a snapshot or a date, the command lists the moments, and asks for one. All parts go back, or none. A snapshot keeps the present files for a week, unless writes need its space. A removed volume is created again.
 #[derive(Debug, Args)]
 pub(super) struct SnapshotRestoreArgs {
     #[command(flatten)]

@@ -350,7 +350,10 @@ impl UndeleteArgs {
             backup,
             &source.path,
             (
-                &MountedTree::open(search.mount, crate::command::admin::room_request(&self.store))?,
+                &MountedTree::open(
+                    search.mount,
+                    crate::command::admin::snapshot_space_request(&self.store),
+                )?,
                 &download,
             ),
             &|bytes| meter.lock().update(bytes, size_bytes),

@@ -31,7 +31,7 @@ pub(super) enum VolumeCommand {
     },
     /// Remove a volume and delete its files, or remove a snapshot.
     ///
-    /// A new snapshot keeps the files for a week, unless writes need its room. The other snapshots stay. A volume keeps its files if it was created with --keep, or in an
+    /// A new snapshot keeps the files for a week, unless writes need its space. The other snapshots stay. A volume keeps its files if it was created with --keep, or in an
     /// existing directory. That directory is plain again once it has no snapshots and no size limit.
     Rm {
         #[command(flatten)]

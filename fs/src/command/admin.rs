@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use bramble_base::human::DAY_S;
-use bramble_base::tree::RoomRequest;
+use bramble_base::tree::SnapshotSpaceRequest;
 use bramble_daemon::control::socket::short_socket_path;
 use bramble_data_dir::layout::Identity;
 use bramble_data_dir::memory_dir::{MemoryDir, served_layout};
@@ -62,7 +62,7 @@ pub(crate) fn volume_timeout(action: &Action) -> Duration {
         | Action::HideSnapshots(_)
         | Action::Locate(_)
         | Action::Moments(_)
-        | Action::SnapshotRoom(_) => TIMEOUT,
+        | Action::SnapshotSpace(_) => TIMEOUT,
     }
 }
 
@@ -263,9 +263,9 @@ pub(crate) fn set_draining(store: &Path, on: bool) -> CommandResult {
     })
 }
 
-pub(crate) fn room_request(store: &Path) -> RoomRequest {
+pub(crate) fn snapshot_space_request(store: &Path) -> SnapshotSpaceRequest {
     let store = store.to_owned();
-    Box::new(move || ask_volumes(&store, Action::SnapshotRoom(Default::default())).unwrap_or(0))
+    Box::new(move || ask_volumes(&store, Action::SnapshotSpace(Default::default())).unwrap_or(0))
 }
 
 /// Commits what applications on this node have written.

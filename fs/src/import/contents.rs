@@ -5,12 +5,12 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
-use bramble_base::tree::RoomShortage;
+use bramble_base::tree::SpaceShortage;
 use rustix::fs::{Advice, FallocateFlags, SeekFrom};
 use rustix::io::Errno;
 
+use super::free_space::PassSpace;
 use super::listing::FileStamp;
-use super::room::PassRoom;
 
 const READ_BYTES_MAX: usize = 1 << 20;
 /// The unit that is compared and written. A smaller one would split the copy into more extents.
@@ -22,7 +22,7 @@ static ZEROS: [u8; PIECE_BYTES] = [0; PIECE_BYTES];
 pub(super) enum ContentsError {
     Original(io::Error),
     Copy(io::Error),
-    NoRoom(RoomShortage),
+    NoSpace(SpaceShortage),
 }
 
 /// What [`update`] has done.
@@ -48,7 +48,7 @@ pub(super) fn update(
     original: &File,
     stamp: &FileStamp,
     copy: &File,
-    room: Option<&PassRoom<'_>>,
+    space: Option<&PassSpace<'_>>,
 ) -> Result<ContentsUpdate, ContentsError> {
     let size = stamp.size_bytes;
     let old_size = copy.metadata().map_err(ContentsError::Copy)?.len();
@@ -81,14 +81,14 @@ pub(super) fn update(
         beyond
             .chunks_mut(PIECE_BYTES)
             .for_each(|piece| piece.copy_from_slice(&ZEROS[..piece.len()]));
-        let turn = room.filter(|_| old_length < length).map(PassRoom::turn);
-        let turn = turn.transpose().map_err(ContentsError::NoRoom)?;
+        let turn = space.filter(|_| old_length < length).map(PassSpace::turn);
+        let turn = turn.transpose().map_err(ContentsError::NoSpace)?;
         let written_before = done.written_bytes;
         done.write_differences(copy, offset, wanted, present)
             .map_err(ContentsError::Copy)?;
         if let Some(turn) = turn {
             turn.note_growth(done.written_bytes - written_before)
-                .map_err(ContentsError::NoRoom)?;
+                .map_err(ContentsError::NoSpace)?;
         }
         done.read_bytes += length as u64;
         offset += length as u64;

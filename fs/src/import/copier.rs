@@ -12,9 +12,9 @@ use rustix::io::Errno;
 use super::attributes::copied_xattrs;
 use super::contents::{self, ContentsError, ContentsUpdate};
 use super::error::{ImportError, ImportResult};
+use super::free_space::PassSpace;
 use super::listing::{FileStamp, find_listed, open_for_reading};
 use super::plan::CopyJob;
-use super::room::PassRoom;
 use super::writers;
 
 /// What the copier has read from an original, and done to its copy.
@@ -28,8 +28,8 @@ pub(super) struct CopyOutcome {
 pub(super) struct FileCopier<'a> {
     pub(super) source: &'a OpenTree,
     pub(super) target: &'a OpenTree,
-    pub(super) room: Option<&'a PassRoom<'a>>,
-    /// Whether a new copy on the filesystem of its original shares that file's bytes. Such a copy needs no room.
+    pub(super) space: Option<&'a PassSpace<'a>>,
+    /// Whether a new copy on the filesystem of its original shares that file's bytes. Such a copy needs no space.
     pub(super) shares_bytes: bool,
 }
 
@@ -111,9 +111,9 @@ impl FileCopier<'_> {
         if self.shares_bytes && self.writing(path, contents::share(&original, &job.stamp, &copy))? {
             return Ok(());
         }
-        outcome.contents = match contents::update(&original, &job.stamp, &copy, self.room) {
+        outcome.contents = match contents::update(&original, &job.stamp, &copy, self.space) {
             Ok(done) => done,
-            Err(ContentsError::NoRoom(shortage)) => {
+            Err(ContentsError::NoSpace(shortage)) => {
                 return Err(ImportError::NearlyFull {
                     shortage,
                     target: self.target.name.clone(),

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bramble_base::human::human_bytes;
-use bramble_base::tree::RoomShortage;
+use bramble_base::tree::SpaceShortage;
 use rustix::io::Errno;
 
 use super::listing::NAMES_MAX;
@@ -88,7 +88,7 @@ pub(crate) enum ImportError {
         human_bytes(*needed_bytes),
         human_bytes(*free_bytes)
     )]
-    NoRoom {
+    NoSpace {
         target: PathBuf,
         needed_bytes: u64,
         free_bytes: u64,
@@ -97,7 +97,10 @@ pub(crate) enum ImportError {
         "the import has stopped before the cluster is full: {shortage}.\nTo go on, delete files or snapshots, and repeat the \
          command. With --no-space-check, the import may fill the cluster, and cost snapshots that expire.\nTo give up, remove the copies in {target}"
     )]
-    NearlyFull { shortage: RoomShortage, target: PathBuf },
+    NearlyFull {
+        shortage: SpaceShortage,
+        target: PathBuf,
+    },
     #[error("{0} differs from what the import has written. Repeat the command")]
     Mismatch(PathBuf),
     #[error("the stack has not stopped: {0}")]

@@ -11,12 +11,12 @@ use raftstore::compression::DecodedSize;
 use super::attributes::xattrs_digest;
 use super::copier::{CopyOutcome, FileCopier};
 use super::error::{ImportError, ImportResult, unless_vanished};
+use super::free_space::{PassSpace, check_quota};
 use super::listing::FileStamp;
 use super::listing::{list_tree, present_stamp};
 use super::output::say;
 use super::plan::{CopyJob, PassPlan, Planner, Reread};
 use super::record::{CopyState, ImportRecord};
-use super::room::{PassRoom, check_quota};
 use super::source::SourceView;
 use super::target::ImportTarget;
 use super::{parallel, writers};
@@ -57,7 +57,7 @@ pub(super) struct CopyPass<'a> {
     /// Inode numbers of files that a process of this machine can write through a mapping.
     mapped: BTreeSet<u64>,
     report: PassReport,
-    room: Option<PassRoom<'a>>,
+    space: Option<PassSpace<'a>>,
 }
 
 impl<'a> CopyPass<'a> {
@@ -76,7 +76,7 @@ impl<'a> CopyPass<'a> {
             // A mapping that begins after this changes the ctime with its first write.
             mapped: writers::mapped_files().iter().map(|file| file.ino).collect(),
             report: PassReport::default(),
-            room: None,
+            space: None,
         }
     }
 
@@ -103,7 +103,7 @@ impl<'a> CopyPass<'a> {
         );
         check_quota(target, net_growth)?;
         self.remove(&plan)?;
-        self.room = (checks_space && net_growth.0 > 0).then(|| PassRoom::begin(target, growth));
+        self.space = (checks_space && net_growth.0 > 0).then(|| PassSpace::begin(target, growth));
         let directories: Vec<_> = plan
             .directories
             .iter()
@@ -124,7 +124,7 @@ impl<'a> CopyPass<'a> {
         FileCopier {
             source: &self.view.tree,
             target: &self.target.tree,
-            room: self.room.as_ref(),
+            space: self.space.as_ref(),
             shares_bytes: false,
         }
     }
@@ -178,9 +178,9 @@ impl<'a> CopyPass<'a> {
         while !rest.is_empty() {
             let mut bytes = 0_u64;
             let fitting = rest.iter().take(BATCH_FILES_MAX).take_while(|job| {
-                let has_room = bytes < BATCH_BYTES_MAX;
+                let has_capacity = bytes < BATCH_BYTES_MAX;
                 bytes = bytes.saturating_add(job.stamp.stored_bytes);
-                has_room
+                has_capacity
             });
             let batch;
             (batch, rest) = rest.split_at(fitting.count());

@@ -154,7 +154,7 @@ impl PathCopier {
         let copier = FileCopier {
             source: &source,
             target: &subtree(&draft.parent, Path::new(DRAFT_NAME))?,
-            room: None,
+            space: None,
             shares_bytes: true,
         };
         copy_all(&copier, &listing, meter)?;

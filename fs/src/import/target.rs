@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use bramble_base::tree::{OpenTree, RoomRequest};
+use bramble_base::tree::{OpenTree, SnapshotSpaceRequest};
 use bramble_proto::volume_request::Action;
 use bramble_proto::{VolumeCreate, VolumeList as ListRequest};
 use bramble_volumes::{VolumeList, VolumeStatus};
@@ -24,7 +24,7 @@ pub(super) struct ImportTarget {
     pub(super) filesystem: OpenTree,
     /// The target, relative to the mount point.
     pub(super) path: PathBuf,
-    pub(super) snapshot_room: RoomRequest,
+    pub(super) snapshot_space: SnapshotSpaceRequest,
 }
 
 impl ImportTarget {
@@ -49,7 +49,7 @@ impl ImportTarget {
                 .map_err(|error| ImportError::io("open", &name, error))?,
             filesystem,
             path,
-            snapshot_room: admin::room_request(store),
+            snapshot_space: admin::snapshot_space_request(store),
         })
     }
 

@@ -86,7 +86,7 @@ pub(super) struct SharedJournal {
     /// The preparer waits here for work.
     pub(super) prepare: Condvar,
     /// Appends wait here for `pending_bytes` to fall.
-    pub(super) room: Notify,
+    pub(super) capacity_freed: Notify,
     pub(super) segment_begun: Notify,
     pub(super) health: watch::Sender<Option<JournalError>>,
     pub(super) files: SegmentFiles,
@@ -100,7 +100,7 @@ impl SharedJournal {
             core: Mutex::new(core),
             work: Condvar::new(),
             prepare: Condvar::new(),
-            room: Notify::new(),
+            capacity_freed: Notify::new(),
             segment_begun: Notify::new(),
             health: watch::Sender::new(None),
             files,
@@ -149,7 +149,7 @@ impl SharedJournal {
         }
         self.work.notify_all();
         self.prepare.notify_all();
-        self.room.notify_waiters();
+        self.capacity_freed.notify_waiters();
     }
 }
 

@@ -63,7 +63,7 @@ pub enum JournalError {
         "the journal stopped after its device failed to {0}: check the device, then start the node again"
     )]
     Poisoned(String),
-    /// The current segment is full, and the device has no room for another one.
+    /// The current segment is full, and the device has no free space for another one.
     #[error("the journal is full and its device has no room for another segment ({0}): free some space")]
     Full(String),
     /// One record does not fit into a segment.

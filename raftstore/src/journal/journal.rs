@@ -113,7 +113,7 @@ impl Journal {
     }
 
     async fn append_encoded(&self, encoded: Vec<(Entry, Vec<u8>, Bytes)>) -> Result<(), JournalError> {
-        self.wait_for_room().await?;
+        self.wait_for_capacity().await?;
         let mut core = self.shared.lock();
         core.check_open()?;
         let mut bounds = *core.bounds();
@@ -149,7 +149,7 @@ impl Journal {
         let body = encode(&entry)?;
         put_payload(&mut entry, payload.clone());
         let bytes = record_bytes(body.len(), payload.len());
-        // A segment also needs room for its header, its seal, a frame header and the state record.
+        // A segment also needs space for its header, its seal, a frame header and the state record.
         let bytes_max = usize::try_from(self.shared.options.segment_bytes - 2 * BLOCK_BYTES)
             .unwrap_or(usize::MAX)
             - FRAME_HEADER_BYTES
@@ -160,9 +160,9 @@ impl Journal {
         Ok((entry, body, payload))
     }
 
-    async fn wait_for_room(&self) -> Result<(), JournalError> {
+    async fn wait_for_capacity(&self) -> Result<(), JournalError> {
         loop {
-            let mut freed = std::pin::pin!(self.shared.room.notified());
+            let mut freed = std::pin::pin!(self.shared.capacity_freed.notified());
             freed.as_mut().enable();
             {
                 let core = self.shared.lock();
@@ -342,8 +342,8 @@ impl Journal {
 
     /// How long appends have waited for free space on the device. Zero if none is waiting.
     #[must_use]
-    pub fn waited_for_room(&self) -> Duration {
-        self.shared.files.meter.waited_for_room()
+    pub fn waited_for_space(&self) -> Duration {
+        self.shared.files.meter.waited_for_space()
     }
 
     /// Durations of the syncs that appends have waited for since the journal was opened.
@@ -403,7 +403,7 @@ impl Journal {
         self.shared.lock().closing = true;
         self.shared.work.notify_all();
         self.shared.prepare.notify_all();
-        self.shared.room.notify_waiters();
+        self.shared.capacity_freed.notify_waiters();
         let threads = std::mem::take(&mut *self.threads.lock());
         for thread in threads {
             if thread.join().is_err() {

@@ -22,7 +22,7 @@ pub(super) struct Meter {
     /// progress.
     write_since: AtomicU64,
     /// The same for the current wait for free space.
-    no_room_since: AtomicU64,
+    no_space_since: AtomicU64,
 }
 
 /// Times a wait until it is dropped.
@@ -53,7 +53,7 @@ impl Meter {
             sync_ns: AtomicU64::new(0),
             sync_times: LatencyCounter::default(),
             write_since: AtomicU64::new(0),
-            no_room_since: AtomicU64::new(0),
+            no_space_since: AtomicU64::new(0),
         }
     }
 
@@ -63,8 +63,8 @@ impl Meter {
     }
 
     /// Starts to time a wait for free space.
-    pub(super) fn time_wait_for_room(&self) -> WaitTimer<'_> {
-        self.start_timer(&self.no_room_since)
+    pub(super) fn time_wait_for_space(&self) -> WaitTimer<'_> {
+        self.start_timer(&self.no_space_since)
     }
 
     fn start_timer<'a>(&self, since: &'a AtomicU64) -> WaitTimer<'a> {
@@ -79,8 +79,8 @@ impl Meter {
     }
 
     /// How long appends have waited for free space so far.
-    pub(super) fn waited_for_room(&self) -> Duration {
-        self.time_since(&self.no_room_since)
+    pub(super) fn waited_for_space(&self) -> Duration {
+        self.time_since(&self.no_space_since)
     }
 
     fn time_since(&self, since: &AtomicU64) -> Duration {

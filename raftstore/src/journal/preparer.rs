@@ -78,7 +78,7 @@ pub(super) fn run(shared: &SharedJournal) {
             Err(error) if is_full(&error) => {
                 tracing::warn!(%error, "the device has no room for another journal segment");
                 let mut core = shared.lock();
-                core.space = SpaceCondition::NoRoom {
+                core.space = SpaceCondition::NoSpace {
                     error: error.to_string(),
                 };
                 shared.work.notify_all();

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use crate::compression::{DecodedSize, StoredSize};
 
-/// Whether there is room for another segment.
+/// Whether there is free space for another segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SpaceCondition {
     /// A segment is ready or being prepared.
     Ok,
     /// The device is too full for another segment. Appends use up the existing segments, and then wait.
-    NoRoom {
+    NoSpace {
         /// The system's error.
         error: String,
     },
@@ -53,7 +53,7 @@ pub struct JournalStats {
     pub sync_latency: Duration,
     /// Number of reads that found a damaged record.
     pub damaged_reads: u64,
-    /// Whether the device has room for another segment.
+    /// Whether the device has free space for another segment.
     pub space: SpaceCondition,
 }
 

@@ -116,18 +116,20 @@ impl Writer {
             }
             shared.work.wait(&mut core);
         }
-        let mut room = self.tail.segment.frames_end() - self.tail.offset;
+        let mut bytes_left = self.tail.segment.frames_end() - self.tail.offset;
         let mut next = None;
-        if first_record_bytes(&core.queue).is_some_and(|bytes| (FRAME_HEADER_BYTES + bytes) as u64 > room) {
+        if first_record_bytes(&core.queue)
+            .is_some_and(|bytes| (FRAME_HEADER_BYTES + bytes) as u64 > bytes_left)
+        {
             let (guard, segment) = take_prepared(shared, core)?;
             core = guard;
-            room = segment.frame_bytes_max() - STATE_RECORD_BYTES_MAX as u64;
+            bytes_left = segment.frame_bytes_max() - STATE_RECORD_BYTES_MAX as u64;
             next = Some(segment);
         }
-        let room = usize::try_from(room)
+        let bytes_left = usize::try_from(bytes_left)
             .unwrap_or(usize::MAX)
             .saturating_sub(FRAME_HEADER_BYTES);
-        self.drain(&mut core, next, room.min(shared.options.batch_bytes_max))
+        self.drain(&mut core, next, bytes_left.min(shared.options.batch_bytes_max))
             .map(Some)
     }
 
@@ -323,10 +325,10 @@ impl Writer {
             self.shared.prepare.notify_all();
         }
         drop(core);
-        self.shared.room.notify_waiters();
+        self.shared.capacity_freed.notify_waiters();
     }
 
-    /// Writes the mark of a clean shutdown, if the segment has room for it. With the mark, recovery cannot
+    /// Writes the mark of a clean shutdown, if the segment has space for it. With the mark, recovery cannot
     /// take damage before it for a torn tail.
     fn close(&self) -> Result<(), FailedOperation> {
         let segment = &self.tail.segment;
@@ -405,7 +407,7 @@ fn take_prepared<'a>(
     shared: &'a SharedJournal,
     mut core: MutexGuard<'a, Core>,
 ) -> Result<(MutexGuard<'a, Core>, Arc<Segment>), JournalError> {
-    let mut without_room = None;
+    let mut without_space = None;
     loop {
         if let Some(failure) = &core.failure {
             return Err(failure.clone());
@@ -414,11 +416,11 @@ fn take_prepared<'a>(
             shared.prepare.notify_all();
             return Ok((core, next));
         }
-        if let SpaceCondition::NoRoom { error } = &core.space {
+        if let SpaceCondition::NoSpace { error } = &core.space {
             if core.closing {
                 return Err(JournalError::Full(error.clone()));
             }
-            without_room.get_or_insert_with(|| shared.files.meter.time_wait_for_room());
+            without_space.get_or_insert_with(|| shared.files.meter.time_wait_for_space());
         }
         shared.work.wait(&mut core);
     }

@@ -113,7 +113,7 @@ pub trait Engine: Read + 'static {
     fn snapshot(&self) -> Result<Arc<dyn Read>, KvError>;
     /// Makes all earlier writes durable. After [`KvError::Full`], they are still in memory.
     fn flush(&self) -> Result<(), KvError>;
-    /// Whether the engine keeps changes in memory because its device has no room for them.
+    /// Whether the engine keeps changes in memory because its device has no free space for them.
     fn lacks_space(&self) -> bool {
         false
     }

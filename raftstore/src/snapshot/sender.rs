@@ -15,7 +15,7 @@ use crate::raft::SnapshotMeta;
 pub struct SnapshotSender {
     stage: Stage,
     scan: Scan<'static>,
-    /// A pair that the last frame had no room for.
+    /// A pair that the last frame had no capacity for.
     left_over: Option<Pair>,
     number: u32,
     totals: Totals,

@@ -81,7 +81,7 @@ impl Losses {
         }
         for subject in inodes.into_iter().map(LossSubject::Inode) {
             if table.losses.len() >= INODES_MAX + COMMON_SUBJECTS && !table.losses.contains_key(&subject) {
-                table.make_room();
+                table.free_up_capacity();
             }
             table.set(subject, loss.clone());
         }
@@ -182,7 +182,7 @@ impl LossTable {
 
     /// Merges losses of inodes into that of the others: the reported ones, or all if less than half are reported.
     /// Afterwards an fsync may fail without need, but none succeeds that should fail.
-    fn make_room(&mut self) {
+    fn free_up_capacity(&mut self) {
         let inodes = self.losses.split_off(&LossSubject::Inode(0));
         let all = inodes.values().filter(|loss| loss.is_reported).count() < inodes.len() / 2;
         let (merged, kept): (Vec<_>, Vec<_>) =

@@ -19,15 +19,15 @@ pub struct ClusterSpace {
     pub is_presumed: bool,
     /// Chunks have arrived or lost bytes since the devices have reported. So the figures may be too low.
     pub is_estimated: bool,
-    /// Whether the reserve of the devices has room for small files.
+    /// Whether the reserve of the devices has free space for small files.
     pub takes_small_files: bool,
     /// The same for overwrites of other files.
     pub takes_overwrites: bool,
-    /// If not, the last room of the journals is for removals and truncations.
+    /// If not, the last space of the journals is for removals and truncations.
     pub takes_changes: bool,
     /// Exclusive locks stop last, because applications take them in order to remove files.
     pub takes_locks: bool,
-    /// The rate to which each node slows its overwrites, until the cleaner has made room.
+    /// The rate to which each node slows its overwrites, until the cleaner has freed up space.
     pub overwrite_limit_bytes_per_s: Option<u64>,
 }
 
@@ -52,7 +52,7 @@ impl ClusterSpace {
         }
     }
 
-    /// What applications can write while all snapshots stay. Reservations outlast an absence, so they do not count against the room of a handoff node.
+    /// What applications can write while all snapshots stay. Reservations outlast an absence, so they do not count against the space of a handoff node.
     #[must_use]
     pub fn free_bytes(&self, reserved_bytes: u64) -> u64 {
         self.available_bytes
@@ -60,7 +60,7 @@ impl ClusterSpace {
             .saturating_sub(self.uncommitted_bytes)
     }
 
-    /// What `df` offers: the expiring snapshots give way to a write that needs their room.
+    /// What `df` offers: the expiring snapshots give way to a write that needs their space.
     #[must_use]
     pub fn offered_bytes(&self, reserved_bytes: u64) -> u64 {
         let without_snapshots = Self {

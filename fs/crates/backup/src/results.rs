@@ -313,12 +313,17 @@ impl BackupResults {
                 self.failed_snapshots.splice(..0, failed_snapshot);
                 self.failed_snapshots.truncate(FAILED_SNAPSHOTS_MAX);
                 let failed = self.volumes.values().filter(|result| result.save_error.is_some());
-                let has_room = failed.count() < DETAILED_ERRORS_MAX;
+                let has_capacity = failed.count() < DETAILED_ERRORS_MAX;
                 let result = self.volumes.entry(name).or_default();
                 result.run = claim.run;
                 result.saved_at_s = saved.as_ref().ok().copied().or(result.saved_at_s);
-                result.save_error = error_of(saved.map(drop))
-                    .map(|error| if has_room { error } else { "restic failed".into() });
+                result.save_error = error_of(saved.map(drop)).map(|error| {
+                    if has_capacity {
+                        error
+                    } else {
+                        "restic failed".into()
+                    }
+                });
                 if let Some(trial) = trial {
                     result.proven_at_s = trial.is_ok().then_some(now_s).or(result.proven_at_s);
                     result.trial_error = error_of(trial);

@@ -2,7 +2,7 @@
 
 const SHORT_BYTES_MAX: u64 = 8 << 30;
 
-/// With fewer free bytes, the cleaner may need the room of expiring snapshots.
+/// With fewer free bytes, the cleaner may need the space of expiring snapshots.
 #[must_use]
 pub fn short_bytes(capacity_bytes: u64) -> u64 {
     (capacity_bytes / 10).min(SHORT_BYTES_MAX)

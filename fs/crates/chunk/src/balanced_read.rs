@@ -110,7 +110,7 @@ impl ChunkReplicator {
             return Ok(None);
         };
         let choice = self.balancer.choose(&among, len, urgency, || self.view.applied());
-        // The queue of a node that hangs gets no room.
+        // The queue of a node that hangs gets no capacity.
         let Ok(queued) = timeout(self.options.read_hedge_after, choice).await else {
             return Ok(None);
         };

@@ -44,7 +44,7 @@ const NODES_MAX: usize = 256;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Urgency {
     Now,
-    /// Read-ahead. It waits until a queue has room.
+    /// Read-ahead. It waits until a queue has capacity.
     Ahead,
 }
 
@@ -133,7 +133,7 @@ impl ReadQueue {
         Duration::ZERO
     }
 
-    fn has_room(&self, estimate: Duration) -> bool {
+    fn has_capacity(&self, estimate: Duration) -> bool {
         let reads_max = if self.sample_bytes == 0 {
             1
         } else {
@@ -178,7 +178,7 @@ impl BalancerState {
         let estimate = queue.estimate(work_bytes(len), now);
         // Read-ahead always has one slot here. Otherwise random readers could starve a sequential one.
         let has_own_slot = urgency == Urgency::Ahead && queue.ahead_reads == 0;
-        let accepts = has_own_slot || queue.reads == 0 || queue.has_room(estimate);
+        let accepts = has_own_slot || queue.reads == 0 || queue.has_capacity(estimate);
         // A remote read costs processor time on two nodes, so it must be clearly faster.
         let mut best = accepts.then_some((estimate * 3 / 4, among.nearest));
         for &node in &among.others {
@@ -187,13 +187,13 @@ impl BalancerState {
             let is_brief =
                 queue.reads == 0 && len <= BESIDE_SYNCS_BYTES_MAX && estimate <= BESIDE_SYNCS_TIME_MAX;
             let delays_syncs = are_syncs_likely && !is_brief;
-            let accepts = queue.has_room(estimate) && now >= queue.paused_until && !delays_syncs;
+            let accepts = queue.has_capacity(estimate) && now >= queue.paused_until && !delays_syncs;
             if accepts && best.is_none_or(|(shortest, _)| estimate < shortest) {
                 best = Some((estimate, node));
             }
         }
-        let without_room = (urgency == Urgency::Now).then_some(among.nearest);
-        best.map(|(_, node)| node).or(without_room)
+        let without_capacity = (urgency == Urgency::Now).then_some(among.nearest);
+        best.map(|(_, node)| node).or(without_capacity)
     }
 }
 

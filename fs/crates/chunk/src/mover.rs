@@ -105,7 +105,7 @@ impl Merger {
         });
         let mut moves = stream::iter(moves).buffer_unordered(CHUNKS_AT_A_TIME);
         let (mut all, mut failure) = (MovedData::default(), None);
-        // A move that has begun must finish. Otherwise its chunk would take room, and free none.
+        // A move that has begun must finish. Otherwise its chunk would take space, and free none.
         while let Some(moved) = moves.next().await {
             match moved {
                 Ok(moved) => {

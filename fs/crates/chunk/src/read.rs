@@ -91,7 +91,7 @@ impl ChunkReplicator {
     }
 
     /// Fetches a whole chunk that this node should store, returns the requested bytes, and writes the chunk
-    /// in the background. If there is no room for another copy, it fetches only the requested bytes and
+    /// in the background. If there is no free space for another copy, it fetches only the requested bytes and
     /// leaves the copy to repair.
     async fn read_and_restore(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
         let lost = BackendError::ChunkLost(id);
@@ -105,8 +105,8 @@ impl ChunkReplicator {
         {
             return Ok(bytes);
         }
-        let room = Arc::clone(&self.laggards).try_acquire_many_owned(permits_for(CHUNK_BYTES_MAX as usize));
-        let Some(room) = room.ok().filter(|_| !self.store.is_full()) else {
+        let permit = Arc::clone(&self.laggards).try_acquire_many_owned(permits_for(CHUNK_BYTES_MAX as usize));
+        let Some(permit) = permit.ok().filter(|_| !self.store.is_full()) else {
             drop(only_one);
             return self.read_elsewhere(id, offset, len).await;
         };
@@ -115,7 +115,7 @@ impl ChunkReplicator {
         let (store, counters, copy) = (Arc::clone(&self.store), Arc::clone(&self.counters), whole.clone());
         task::spawn(async move {
             store_repaired(&store, &counters, id, copy).await;
-            drop((arrival, room));
+            drop((arrival, permit));
         });
         slice(&whole, offset, len).ok_or(lost)
     }

@@ -112,7 +112,7 @@ impl<'a> Replication<'a> {
         let end = Instant::now() + self.replicator.options.put_hedge_after;
         self.begin(targets);
         while self.missing(targets) > 0 {
-            self.check_room(targets)?;
+            self.check_free_space(targets)?;
             self.ask_more(targets);
             let late = self.next_late().filter(|(at, _)| *at < end);
             tokio::select! {
@@ -185,7 +185,7 @@ impl<'a> Replication<'a> {
         targets.needed.saturating_sub(durable.count())
     }
 
-    fn check_room(&mut self, targets: &CopyTargets) -> Result<(), BackendError> {
+    fn check_free_space(&mut self, targets: &CopyTargets) -> Result<(), BackendError> {
         let waits_for_silent = self.begun.elapsed() < SILENT_REPLICA_WAIT;
         let may_store =
             |node| !self.unable.contains(&node) && (waits_for_silent || !targets.silent.contains(&node));

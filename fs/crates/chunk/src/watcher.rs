@@ -261,7 +261,7 @@ impl Observer for ChunkWatcher {
             self.count_wanted.notify_one();
         }
         drop(pending);
-        // An application may be waiting for this room, so `df` must show it together with the log entry.
+        // An application may be waiting for this space, so `df` must show it together with the log entry.
         if !dead.is_empty()
             && let Some(store) = self.store.get().and_then(Weak::upgrade)
         {

@@ -25,7 +25,7 @@ impl ChunkReplicator {
     /// the chunk has been answered. Waits while too few nodes can be reached; drop the future to give up.
     ///
     /// # Errors
-    /// [`BackendError::NoSpace`] if too few nodes have room. [`BackendError::Stopped`] if the chunk needs this
+    /// [`BackendError::NoSpace`] if too few nodes have free space. [`BackendError::Stopped`] if the chunk needs this
     /// node, whose own store has failed.
     pub async fn write(&self, namer: &Arc<ChunkNamer>, data: Bytes) -> Result<ChunkGuard, BackendError> {
         if data.is_empty() || data.len() > CHUNK_BYTES_MAX as usize {
@@ -33,7 +33,7 @@ impl ChunkReplicator {
         }
         let _foreground = self.foreground();
         let permits = permits_for(data.len());
-        let _room = self.inflight.acquire_many(permits).await.map_err(|_| closed())?;
+        let _permit = self.inflight.acquire_many(permits).await.map_err(|_| closed())?;
         Ok(self.replicate(namer, data, ChunkOrigin::Application).await?.0)
     }
 
@@ -84,10 +84,10 @@ impl ChunkReplicator {
             return;
         }
         match Arc::clone(&self.laggards).try_acquire_many_owned(permits_for(len)) {
-            Ok(room) => {
+            Ok(permit) => {
                 task::spawn(async move {
                     while copies.join_next().await.is_some() {}
-                    drop(room);
+                    drop(permit);
                 });
             }
             Err(_) => {

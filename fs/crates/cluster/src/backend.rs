@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bramble_backend::{Backend, BackendError, ChunkGuard, ClusterSpace, Propose, ReadSet, SyncWhat};
 use bramble_base::timing::{EARLY_KEEP_ALIVE_INTERVAL, OVERDUE_AFTER, RECONNECT_TIME, SESSION_TIMEOUT};
-use bramble_chunk::store::DeviceRoom;
+use bramble_chunk::store::DeviceFreeSpace;
 use bramble_chunk::{ChunkMaintenance, ChunkReplicator, roles};
 use bramble_proto::NodeStats;
 use bytes::Bytes;
@@ -92,7 +92,7 @@ impl NodeBackend {
         self.session.leave_to_successor();
     }
 
-    /// The room of the devices, as their nodes have reported it.
+    /// The free space of the devices, as their nodes have reported it.
     pub fn space_model(&self) -> Result<SpaceModel, KvError> {
         let (reader, store) = (self.meta.reader(), self.chunks.store());
         let reported = Arc::clone(&self.session.view().borrow());
@@ -125,7 +125,7 @@ impl NodeBackend {
                     capacity_bytes: stats.capacity_bytes,
                     available_bytes: stats.available_bytes.saturating_sub(share(new_bytes)),
                 };
-                store.options().room_beside_snapshots(
+                store.options().free_space_beside_snapshots(
                     space,
                     stats.garbage_bytes.saturating_add(share(freed_bytes)),
                     expiring_bytes_on(stats, own_stats.as_ref(), own_expiring_bytes),
@@ -156,7 +156,7 @@ impl NodeBackend {
         shrunk_at.is_some_and(|at| at.elapsed() < GARBAGE_REPORT_DELAY)
     }
 
-    /// Whether applications have just freed bytes, which the nodes' reports of their room still lack.
+    /// Whether applications have just freed bytes, which the nodes' reports of their free space still lack.
     fn has_unreported_garbage(&self) -> Result<bool, KvError> {
         Ok(self.has_new_garbage()
             || self.chunks.store().bytes_freed_after(0) > 0
@@ -164,7 +164,7 @@ impl NodeBackend {
     }
 
     /// Whether a chunk that the devices have refused should go on waiting for the cleaner.
-    fn may_get_room(&self, waited: Duration) -> Result<bool, KvError> {
+    fn may_get_space(&self, waited: Duration) -> Result<bool, KvError> {
         if waited < GARBAGE_REPORT_DELAY && self.has_unreported_garbage()? {
             return Ok(true);
         }
@@ -261,7 +261,7 @@ impl Backend for NodeBackend {
         let begun = Instant::now();
         loop {
             match self.chunks.write(&namer, data.clone()).await {
-                Err(BackendError::NoSpace) if self.may_get_room(begun.elapsed())? => {
+                Err(BackendError::NoSpace) if self.may_get_space(begun.elapsed())? => {
                     tokio::time::sleep(CLEANER_WAIT_STEP).await;
                 }
                 written => return written,
@@ -300,15 +300,15 @@ impl Backend for NodeBackend {
     }
 
     async fn limit_write_rate(&self, bytes: u64, overwrites: bool) {
-        let rate = |on_device: fn(&DeviceRoom) -> Option<u64>| {
-            let room = StoredSize(on_device(&self.space_model().ok()?.deciding()?)?);
-            Some(self.chunks.store().expected_to_fill(room).0)
+        let rate = |on_device: fn(&DeviceFreeSpace) -> Option<u64>| {
+            let space = StoredSize(on_device(&self.space_model().ok()?.deciding()?)?);
+            Some(self.chunks.store().expected_to_fill(space).0)
         };
         let write = self
             .write_limiter
-            .admit(bytes, || rate(DeviceRoom::write_bytes_per_s_max));
+            .admit(bytes, || rate(DeviceFreeSpace::write_bytes_per_s_max));
         if overwrites {
-            let rate = || rate(DeviceRoom::overwrite_bytes_per_s_max);
+            let rate = || rate(DeviceFreeSpace::overwrite_bytes_per_s_max);
             tokio::join!(write, self.overwrite_limiter.admit(bytes, rate));
         } else {
             write.await;

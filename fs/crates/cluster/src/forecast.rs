@@ -18,7 +18,7 @@ pub(crate) struct PlannedNode {
     pub(crate) keeps_data: bool,
     pub(crate) is_live: bool,
     /// The chunks that its device has, and those that still fit. `None` if it has not reported to this leader.
-    pub(crate) room_bytes: Option<u64>,
+    pub(crate) free_bytes: Option<u64>,
 }
 
 /// The nodes of a cluster as they are, or as they will be.
@@ -28,7 +28,7 @@ pub(crate) struct ClusterPlan {
     replicas: usize,
     /// One copy of all chunks.
     data_bytes: u64,
-    /// The same on the node that stores them in the least room. A new node compresses, so it needs no more.
+    /// The same on the node that stores them in the least space. A new node compresses, so it needs no more.
     compressed_bytes: u64,
     reserved_bytes: u64,
 }
@@ -88,13 +88,13 @@ impl ClusterPlan {
         let nodes = reports.into_iter().map(|(node, stats, groups)| PlannedNode {
             keeps_data: !without_data.contains(&node.name),
             is_live: liveness.may_be_live(node.id),
-            room_bytes: stats.map(|stats| {
+            free_bytes: stats.map(|stats| {
                 let pack_bytes = stats.pack_bytes.unwrap_or(data_bytes / all_groups * groups);
                 let space = Space {
                     capacity_bytes: stats.capacity_bytes,
                     available_bytes: stats.available_bytes,
                 };
-                options.room(space, pack_bytes, false).free_bytes()
+                options.free_space(space, pack_bytes, false).free_bytes()
             }),
             name: node.name,
         });
@@ -138,11 +138,11 @@ impl ClusterPlan {
 
     /// The data that fits with all its copies.
     fn space_bytes(&self) -> Option<u64> {
-        let rooms: Option<Vec<u64>> = self.data_nodes().map(|node| node.room_bytes).collect();
-        Some(fitting_bytes(rooms?, &(self.copies()..=self.copies())))
+        let free_spaces: Option<Vec<u64>> = self.data_nodes().map(|node| node.free_bytes).collect();
+        Some(fitting_bytes(free_spaces?, &(self.copies()..=self.copies())))
     }
 
-    /// How much of the data finds no room with all its copies.
+    /// How much of the data finds no free space with all its copies.
     pub(crate) fn missing_bytes(&self) -> u64 {
         self.space_bytes().map_or(0, |space| {
             self.data_bytes
@@ -151,7 +151,7 @@ impl ClusterPlan {
         })
     }
 
-    /// How much more room a joining node needs for its share. A shortage of the other devices does not count.
+    /// How much more space a joining node needs for its share. A shortage of the other devices does not count.
     pub(crate) fn lacking_bytes(mut self, newcomer: PlannedNode) -> u64 {
         self.data_bytes = self.compressed_bytes;
         if self.node(&newcomer.name).is_some() {
@@ -159,7 +159,7 @@ impl ClusterPlan {
             self.reserved_bytes = 0;
         }
         let ample = self.with(PlannedNode {
-            room_bytes: Some(u64::MAX),
+            free_bytes: Some(u64::MAX),
             ..newcomer.clone()
         });
         let unavoidable_bytes = ample
@@ -176,11 +176,11 @@ impl ClusterPlan {
     }
 
     pub(crate) fn small_third(&self) -> Option<&PlannedNode> {
-        let rooms: Option<Vec<_>> = self
+        let free_spaces: Option<Vec<_>> = self
             .data_nodes()
-            .map(|node| Some((node, node.room_bytes?)))
+            .map(|node| Some((node, node.free_bytes?)))
             .collect();
-        small_third(rooms?)
+        small_third(free_spaces?)
     }
 
     fn describe(&self) -> String {
@@ -234,7 +234,7 @@ mod tests {
             name: format!("pi{number}"),
             keeps_data: *gib > 0,
             is_live: true,
-            room_bytes: Some(gib << 30),
+            free_bytes: Some(gib << 30),
         };
         ClusterPlan {
             nodes: sizes_gib.iter().enumerate().map(node).collect(),

@@ -1,4 +1,4 @@
-//! The model of space: what the room of all devices means for `df`, writers and the cleaner.
+//! The model of space: what the free space of all devices means for `df`, writers and the cleaner.
 //!
 //! All functions are pure. docs/design/space.md gives the reasons.
 
@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use bramble_backend::ClusterSpace;
 use bramble_chunk::CleaningNeed;
-use bramble_chunk::store::{DeviceRoom, Shortage};
+use bramble_chunk::store::{DeviceFreeSpace, Shortage};
 use raftstore::meta::NodeId;
 
 /// Space that an unknown device is presumed to have: enough for the writes until its node reports.
@@ -18,16 +18,16 @@ const URGING_GARBAGE_PARTS: u64 = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DeviceReport {
-    Known(DeviceRoom),
+    Known(DeviceFreeSpace),
     /// The node or its leader has just started.
     Unknown,
     Absent,
 }
 
 impl DeviceReport {
-    fn room(self) -> Option<DeviceRoom> {
+    fn free_space(self) -> Option<DeviceFreeSpace> {
         match self {
-            Self::Known(room) => Some(room),
+            Self::Known(free_space) => Some(free_space),
             Self::Unknown | Self::Absent => None,
         }
     }
@@ -56,7 +56,13 @@ impl SpaceModel {
                     .filter(|(_, device)| *device != DeviceReport::Absent),
             )
         });
-        others.sort_by_key(|(_, device)| Reverse(device.room().map_or(u64::MAX, |room| room.free_bytes())));
+        others.sort_by_key(|(_, device)| {
+            Reverse(
+                device
+                    .free_space()
+                    .map_or(u64::MAX, |free_space| free_space.free_bytes()),
+            )
+        });
         others.truncate(self.copies.start().saturating_sub(takers.len()));
         takers.extend(others);
         takers
@@ -64,12 +70,14 @@ impl SpaceModel {
 
     #[must_use]
     pub fn space(&self) -> ClusterSpace {
-        let fitting = |nodes: &[(NodeId, DeviceReport)], bytes_of: fn(&DeviceRoom) -> u64| {
-            let known = nodes.iter().filter_map(|(_, device)| device.room());
-            let roomiest = known.map(|room| bytes_of(&room)).fold(PRESUMED_BYTES, u64::max);
+        let fitting = |nodes: &[(NodeId, DeviceReport)], bytes_of: fn(&DeviceFreeSpace) -> u64| {
+            let known = nodes.iter().filter_map(|(_, device)| device.free_space());
+            let most_bytes = known
+                .map(|free_space| bytes_of(&free_space))
+                .fold(PRESUMED_BYTES, u64::max);
             let sizes = nodes.iter().map(|(_, device)| match device {
-                DeviceReport::Known(room) => bytes_of(room),
-                DeviceReport::Unknown => roomiest,
+                DeviceReport::Known(free_space) => bytes_of(free_space),
+                DeviceReport::Unknown => most_bytes,
                 DeviceReport::Absent => u64::MAX,
             });
             fitting_bytes(sizes.collect(), &self.copies)
@@ -86,44 +94,46 @@ impl SpaceModel {
             &takers[..replicas]
         };
         let needed = takers.len().min(*self.copies.start());
-        let do_enough = |takes: fn(DeviceRoom) -> bool| {
+        let do_enough = |takes: fn(DeviceFreeSpace) -> bool| {
             let taking = takers
                 .iter()
-                .filter(|(_, device)| device.room().is_none_or(takes));
+                .filter(|(_, device)| device.free_space().is_none_or(takes));
             taking.count() >= needed
         };
-        let available_bytes = fitting(&takers, DeviceRoom::free_bytes);
-        let lasting_bytes = fitting(&self.replicas, DeviceRoom::free_bytes);
+        let available_bytes = fitting(&takers, DeviceFreeSpace::free_bytes);
+        let lasting_bytes = fitting(&self.replicas, DeviceFreeSpace::free_bytes);
         ClusterSpace {
-            capacity_bytes: fitting(sized, |room| room.capacity_bytes),
+            capacity_bytes: fitting(sized, |free_space| free_space.capacity_bytes),
             available_bytes,
             lasting_bytes,
-            expiring_bytes: fitting(&takers, DeviceRoom::offered_bytes) - available_bytes,
-            lasting_expiring_bytes: fitting(&self.replicas, DeviceRoom::offered_bytes) - lasting_bytes,
+            expiring_bytes: fitting(&takers, DeviceFreeSpace::offered_bytes) - available_bytes,
+            lasting_expiring_bytes: fitting(&self.replicas, DeviceFreeSpace::offered_bytes) - lasting_bytes,
             uncommitted_bytes: 0,
             is_presumed: self.ranked().len() < needed,
             is_estimated: self.is_estimated,
-            takes_small_files: do_enough(|room| room.takes_small_files),
-            takes_overwrites: do_enough(|room| room.takes_overwrites),
-            takes_changes: do_enough(|room| room.takes_changes),
-            takes_locks: do_enough(|room| room.takes_locks),
-            overwrite_limit_bytes_per_s: self.deciding().and_then(|room| room.overwrite_bytes_per_s_max()),
+            takes_small_files: do_enough(|free_space| free_space.takes_small_files),
+            takes_overwrites: do_enough(|free_space| free_space.takes_overwrites),
+            takes_changes: do_enough(|free_space| free_space.takes_changes),
+            takes_locks: do_enough(|free_space| free_space.takes_locks),
+            overwrite_limit_bytes_per_s: self
+                .deciding()
+                .and_then(|free_space| free_space.overwrite_bytes_per_s_max()),
         }
     }
 
-    /// The known takers, roomiest first.
-    fn ranked(&self) -> Vec<(NodeId, DeviceRoom)> {
+    /// The known takers, emptiest first.
+    fn ranked(&self) -> Vec<(NodeId, DeviceFreeSpace)> {
         let mut ranked = Vec::from_iter(
             self.takers()
                 .into_iter()
-                .filter_map(|(node, device)| Some((node, device.room()?))),
+                .filter_map(|(node, device)| Some((node, device.free_space()?))),
         );
-        ranked.sort_by_key(|(_, room)| Reverse((room.spare_bytes, room.garbage_bytes)));
+        ranked.sort_by_key(|(_, free_space)| Reverse((free_space.spare_bytes, free_space.garbage_bytes)));
         ranked
     }
 
     /// The fullest device that a new chunk cannot do without.
-    pub(super) fn deciding(&self) -> Option<DeviceRoom> {
+    pub(super) fn deciding(&self) -> Option<DeviceFreeSpace> {
         Some(self.ranked().iter().take(*self.copies.start()).next_back()?.1)
     }
 
@@ -135,36 +145,42 @@ impl SpaceModel {
             .iter()
             .any(|(node, _)| !self.replicas.iter().any(|(replica, _)| replica == node));
         if has_handoff_node {
-            // A replica that cleans moves old data to the handoff node. That gains room only while the replica is the fuller one.
+            // A replica that cleans moves old data to the handoff node. That gains space only while the replica is the fuller one.
             cleaners.drain(..cleaners.len() - 1);
         }
-        let urges = |rank: usize, room: &DeviceRoom| {
-            room.shortage() > Shortage::None
+        let urges = |rank: usize, free_space: &DeviceFreeSpace| {
+            free_space.shortage() > Shortage::None
                 && (rank < *self.copies.start()
-                    || room.garbage_bytes >= room.capacity_bytes / URGING_GARBAGE_PARTS)
+                    || free_space.garbage_bytes >= free_space.capacity_bytes / URGING_GARBAGE_PARTS)
         };
         let short = cleaners
             .iter()
             .enumerate()
-            .filter(|(rank, (_, room))| urges(*rank, room));
-        let short = Vec::from_iter(short.map(|(_, (_, room))| *room));
+            .filter(|(rank, (_, free_space))| urges(*rank, free_space));
+        let short = Vec::from_iter(short.map(|(_, (_, free_space))| *free_space));
         // A silent or full replica has the old chunks, but would not get the new ones.
         let loses_copies = has_handoff_node
-            || self
-                .replicas
-                .iter()
-                .any(|(_, device)| device.room().is_none_or(|room| room.spare_bytes == 0));
+            || self.replicas.iter().any(|(_, device)| {
+                device
+                    .free_space()
+                    .is_none_or(|free_space| free_space.spare_bytes == 0)
+            });
         if short.is_empty() && loses_copies {
             return None;
         }
         // A node knows only its own garbage. The order must seldom change, or two nodes would move the same bytes.
-        let wanted_bytes = short.iter().map(|room| room.garbage_bytes / 2).max().unwrap_or(0);
-        cleaners.sort_by_key(|(node, room)| {
-            let is_desperate =
-                short.contains(room) && room.shortage() == Shortage::Exhausted && room.is_worth_waiting();
+        let wanted_bytes = short
+            .iter()
+            .map(|free_space| free_space.garbage_bytes / 2)
+            .max()
+            .unwrap_or(0);
+        cleaners.sort_by_key(|(node, free_space)| {
+            let is_desperate = short.contains(free_space)
+                && free_space.shortage() == Shortage::Exhausted
+                && free_space.is_worth_waiting();
             (
                 !is_desperate,
-                room.garbage_bytes < wanted_bytes,
+                free_space.garbage_bytes < wanted_bytes,
                 *node != leader,
                 *node,
             )
@@ -174,10 +190,10 @@ impl SpaceModel {
             earlier_cleaners: cleaners.into_iter().map(|(node, _)| node).collect(),
             shortage: short
                 .iter()
-                .map(DeviceRoom::shortage)
+                .map(DeviceFreeSpace::shortage)
                 .max()
                 .unwrap_or(Shortage::None),
-            urgency: short.iter().map(DeviceRoom::urgency).fold(0.0, f64::max),
+            urgency: short.iter().map(DeviceFreeSpace::urgency).fold(0.0, f64::max),
             is_resting,
         })
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bramble_base::timing::SESSION_TIMEOUT;
-use bramble_chunk::store::DeviceRoom;
+use bramble_chunk::store::DeviceFreeSpace;
 use bramble_proto::{MemberState, NodeStats};
 use raftstore::clock::Moment;
 use raftstore::meta::NodeId;
@@ -71,14 +71,18 @@ impl ClusterView {
         Some(Duration::from_millis(self.report_of(node)?.silent_ms?) + now.since(self.at?))
     }
 
-    /// `room_of` judges the statistics of a node that answers.
-    pub(super) fn device_of(&self, node: NodeId, room_of: impl Fn(&NodeStats) -> DeviceRoom) -> DeviceReport {
+    /// `free_space_of` judges the statistics of a node that answers.
+    pub(super) fn device_of(
+        &self,
+        node: NodeId,
+        free_space_of: impl Fn(&NodeStats) -> DeviceFreeSpace,
+    ) -> DeviceReport {
         match self.report_of(node) {
             Some(report) if self.silence(report) >= Some(SESSION_TIMEOUT) => DeviceReport::Absent,
             report => report
                 .and_then(|report| self.stats_of(report))
                 .map_or(DeviceReport::Unknown, |stats| {
-                    DeviceReport::Known(room_of(&stats))
+                    DeviceReport::Known(free_space_of(&stats))
                 }),
         }
     }

@@ -17,11 +17,11 @@ use super::upkeep::storage::StorageError;
 /// A device that takes longer for a small file counts as failed.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Enough for a segment of the journal and a flush of the engine.
-const START_ROOM_BYTES: u64 = 64 << 20;
+const START_FREE_BYTES: u64 = 64 << 20;
 
 pub(super) fn is_full(store: &Layout) -> bool {
     let space = store.disk().space(store.root());
-    space.is_ok_and(|space| space.available_bytes < START_ROOM_BYTES)
+    space.is_ok_and(|space| space.available_bytes < START_FREE_BYTES)
 }
 
 /// Checks that the store can be read and written. Blocks for at most [`CHECK_TIMEOUT`]. A device that does not

@@ -133,7 +133,7 @@ impl MountedFilesystem {
             device: node.chunk_device(),
             report: Box::new(move |text| events.record(EventKind::Volume, text)),
         }));
-        vfs.set_room_maker(Arc::downgrade(&volumes) as Weak<Volumes>);
+        vfs.set_space_reclaimer(Arc::downgrade(&volumes) as Weak<Volumes>);
         *node.mount().vfs.lock() = Arc::downgrade(&vfs);
         node.mount().fill(
             write_behind::holder(&backend),
@@ -369,7 +369,7 @@ fn start_scheduler(node: &RunningNode, volumes: Arc<Volumes>) -> JoinSet<()> {
     let leadership = Arc::clone(&cluster.leadership);
     let mut tasks = JoinSet::new();
     tasks.spawn_boxed(Arc::clone(&volumes).watch_copies());
-    tasks.spawn_boxed(Arc::clone(&volumes).watch_room());
+    tasks.spawn_boxed(Arc::clone(&volumes).watch_free_space());
     let scheduler = SnapshotScheduler::new(volumes, Arc::clone(&cluster.clock), move || leadership.leads());
     tasks.spawn_boxed(scheduler.with_speed(node.schedule_speed).run());
     tasks

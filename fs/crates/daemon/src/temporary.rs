@@ -326,7 +326,7 @@ impl OwnDevice {
     async fn grants_retry(&self, failure: &DeviceFailure) -> bool {
         let (store, failure) = (self.memory.device_store(), failure.clone());
         let grant = move || {
-            // A lack of room is no defect of the device.
+            // A lack of free space is no defect of the device.
             !is_full(&store)
                 && (failure.was_full || Repairs::new(&store, &SystemClock).count(&failure.what).is_ok())
         };

@@ -87,7 +87,7 @@ impl Default for ResourceLimits {
 
 /// Least size of a journal segment, bytes: each log entry must fit into one, on every node.
 pub const SEGMENT_BYTES_MIN: u64 = 4 << 20;
-/// A journal must have room for this many segments.
+/// A journal must have free space for this many segments.
 pub const SEGMENTS_MIN: u64 = 4;
 
 impl ResourceLimits {

@@ -36,7 +36,7 @@ pub struct DeviceFailure {
     pub what: String,
     /// The device can be read and written all the same.
     pub answers: bool,
-    /// The device had too little room for a start.
+    /// The device had too little free space for a start.
     #[serde(default)]
     pub was_full: bool,
 }

@@ -136,15 +136,15 @@ impl Tasks {
         }
     }
 
-    pub(super) fn read_room(&self) -> ReadRoom {
-        ReadRoom(self.read_bytes.clone())
+    pub(super) fn read_budget(&self) -> ReadBudget {
+        ReadBudget(self.read_bytes.clone())
     }
 }
 
 /// Memory for the data of a read.
-pub(super) struct ReadRoom(Arc<Semaphore>);
+pub(super) struct ReadBudget(Arc<Semaphore>);
 
-impl ReadRoom {
+impl ReadBudget {
     /// Waits for this much memory. Dropping the permit frees it.
     pub(super) async fn take(self, bytes: u32) -> Option<OwnedSemaphorePermit> {
         self.0.acquire_many_owned(bytes.min(READ_BYTES_MAX)).await.ok()

@@ -64,7 +64,7 @@ impl WriteQueue {
             return QueuedWrite::Started((copy(), Some(turn)));
         }
         let waiting = match share(&self.waiting) {
-            Some(room) => WaitingData::Memory(copy(), Some(room)),
+            Some(permit) => WaitingData::Memory(copy(), Some(permit)),
             None => spill(data).unwrap_or_else(|error| {
                 tracing::debug!(%error, "a waiting write stays in memory, because {SPILL_DIRECTORY} refuses it");
                 WaitingData::Memory(copy(), None)
@@ -87,7 +87,7 @@ impl QueuedWrite {
             Self::Waiting(active, waiting) => (active, waiting),
         };
         match waiting {
-            WaitingData::Memory(data, _room) => {
+            WaitingData::Memory(data, _permit) => {
                 let turn = active.acquire_many_owned(permits(data.len())).await.ok();
                 Ok((data, turn))
             }

@@ -40,11 +40,11 @@ impl Vfs {
             earlier_size = inode.size;
             cut_bytes = change.size.map_or(0, |size| cut_bytes_max(&inode, size));
             if cut_bytes == 0 {
-                self.check_journal_room().await?;
+                self.check_journal_space().await?;
             }
             self.drop_capability(&inode).await?;
         } else {
-            self.check_journal_room().await?;
+            self.check_journal_space().await?;
         }
         let inode = self
             .submit_in_for_inode(session, Op::SetAttr { ino, change })

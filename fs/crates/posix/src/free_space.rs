@@ -3,7 +3,7 @@
 //! Bytes that a file has allocated and not written are *reserved*. They take no space on the devices, but only writes
 //! into their range may use that much.
 //!
-//! statfs also offers the bytes that only expiring snapshots hold. A call that needs them waits until the [`RoomMaker`] has
+//! statfs also offers the bytes that only expiring snapshots hold. A call that needs them waits until the [`SpaceReclaimer`] has
 //! removed these snapshots.
 //!
 //! On a full cluster, overwrites and small or truncated files *borrow* from the reserve of the devices. So databases go
@@ -35,12 +35,12 @@ const SMALL_FILE_BYTES_MAX: u64 = 256 << 10;
 const TRUNCATED_FILES_MAX: usize = 256;
 /// The files of a node can grow by this much on a full cluster.
 const BORROWED_BYTES_MAX: u64 = 4 << 20;
-/// Replaced bytes take room until the cleaner has freed them, and the devices report that seconds later. At this rate,
+/// Replaced bytes take space until the cleaner has freed them, and the devices report that seconds later. At this rate,
 /// three nodes do not use up the merger's part of the reserve meanwhile.
 const BORROWED_BYTES_PER_S: u64 = 512 << 10;
 /// What a new name or attribute borrows at least.
 const BORROWED_ENTRY_BYTES: u64 = 4096;
-/// Other writers can take the room that a flush has shown, so a call measures several times.
+/// Other writers can take the space that a flush has shown, so a call measures several times.
 const MEASUREMENTS_MAX: u32 = 32;
 /// With this pause, those measurements outlast the next reports of the devices.
 const SPACE_REPORT_WAIT: Duration = Duration::from_millis(150);
@@ -60,19 +60,19 @@ const BLOCK_BYTES_MAX: u32 = 1 << 20;
 const INODES_TOTAL: u64 = i32::MAX as u64;
 
 /// A call waits this long for snapshots to give way. With its last measurements, it ends within a minute.
-const ROOM_WAIT_MAX: Duration = Duration::from_secs(45);
+const SPACE_WAIT_MAX: Duration = Duration::from_secs(45);
 
 /// A copy out of a snapshot counts as over when it has shared no bytes for this time.
 const RESCUE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Removes expiring snapshots for a call that would fail with ENOSPC.
 #[async_trait::async_trait]
-pub trait RoomMaker: Send + Sync {
+pub trait SpaceReclaimer: Send + Sync {
     /// Returns whether the call may fit after another attempt. Pauses first in that case. Frees nothing if it cannot free
     /// `lacking_bytes`.
-    async fn make_room(&self, lacking_bytes: u64) -> bool;
+    async fn free_up_space(&self, lacking_bytes: u64) -> bool;
 
-    /// An application reads a file of this snapshot. Returns when no node would remove the snapshot for room.
+    /// An application reads a file of this snapshot. Returns when no node would remove the snapshot for space.
     async fn keep_snapshot(&self, snapshot: ProjectId);
 }
 
@@ -90,7 +90,7 @@ pub(super) struct SpaceAccount {
     borrowed_bytes: u64,
     /// When the borrowed writes so far would end at [`BORROWED_BYTES_PER_S`].
     limited_until: Moment,
-    /// What statfs offered at the last refusal, unless room has appeared since. Further calls do not wait for reports.
+    /// What statfs offered at the last refusal, unless space has appeared since. Further calls do not wait for reports.
     refused_at_bytes: Option<u64>,
     /// When an application of this node has last copied bytes out of a snapshot.
     rescued_at: Option<Moment>,
@@ -277,14 +277,14 @@ impl Vfs {
     }
 
     /// ENOSPC if only removals and truncations may use the journal. For a change that neither takes nor frees space.
-    pub(super) async fn check_journal_room(&self) -> Result<(), FsError> {
+    pub(super) async fn check_journal_space(&self) -> Result<(), FsError> {
         self.admit(0, |_| true).await
     }
 
-    /// The same for an exclusive lock, which commits if another node wants it next. It does not wait for room.
-    pub(super) async fn check_lock_room(&self) -> Result<(), FsError> {
-        let has_room = self.admits_at_once(|_| true) || self.measure_space().await?.devices.takes_locks;
-        has_room.then_some(()).ok_or(FsError::NoLocks)
+    /// The same for an exclusive lock, which commits if another node wants it next. It does not wait for free space.
+    pub(super) async fn check_lock_space(&self) -> Result<(), FsError> {
+        let has_free_space = self.admits_at_once(|_| true) || self.measure_space().await?.devices.takes_locks;
+        has_free_space.then_some(()).ok_or(FsError::NoLocks)
     }
 
     /// As [`Vfs::check_space`], for a write, which may use the space that its range has reserved.
@@ -406,11 +406,11 @@ impl Vfs {
             return Ok(());
         }
 
-        let deadline = Instant::now() + ROOM_WAIT_MAX;
+        let deadline = Instant::now() + SPACE_WAIT_MAX;
         while !self.admits_after_waits(&fits).await? {
             let space = *self.space.lock();
             let lacking_bytes = space.devices.lacking_bytes(space.claimed_bytes(), needed_bytes);
-            if self.make_room(lacking_bytes, deadline).await {
+            if self.free_up_space(lacking_bytes, deadline).await {
                 continue;
             }
 
@@ -425,12 +425,12 @@ impl Vfs {
     }
 
     /// Returns whether the call may fit after another attempt.
-    async fn make_room(&self, lacking_bytes: u64, deadline: Instant) -> bool {
-        let Some(maker) = self.room_maker.get().and_then(Weak::upgrade) else {
+    async fn free_up_space(&self, lacking_bytes: u64, deadline: Instant) -> bool {
+        let Some(maker) = self.space_reclaimer.get().and_then(Weak::upgrade) else {
             return false;
         };
         // In a box, because few calls need this large future.
-        let answer = Box::pin(timeout_at(deadline, maker.make_room(lacking_bytes))).await;
+        let answer = Box::pin(timeout_at(deadline, maker.free_up_space(lacking_bytes))).await;
         answer == Ok(true) && Instant::now() < deadline
     }
 
@@ -455,14 +455,14 @@ impl Vfs {
     /// Protects a snapshot that an application reads. Its files may be the only ones that are left.
     pub(super) async fn keep_snapshot(&self, snapshot: Option<ProjectId>) {
         if let Some(snapshot) = snapshot
-            && let Some(maker) = self.room_maker.get().and_then(Weak::upgrade)
+            && let Some(maker) = self.space_reclaimer.get().and_then(Weak::upgrade)
         {
             maker.keep_snapshot(snapshot).await;
         }
     }
 
-    pub fn set_room_maker(&self, maker: Weak<dyn RoomMaker>) {
-        let _ = self.room_maker.set(maker);
+    pub fn set_space_reclaimer(&self, maker: Weak<dyn SpaceReclaimer>) {
+        let _ = self.space_reclaimer.set(maker);
     }
 
     async fn admits_after_waits(&self, fits: impl Fn(&mut SpaceAccount) -> bool) -> Result<bool, FsError> {

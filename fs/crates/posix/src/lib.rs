@@ -54,7 +54,7 @@ mod xattr;
 
 pub use dir::DirEntry;
 pub use error::FsError;
-pub use free_space::RoomMaker;
+pub use free_space::SpaceReclaimer;
 pub use invalidate::Invalidations;
 pub use kernel_inodes::KernelInodes;
 pub use lock::LockRequest;

@@ -298,7 +298,7 @@ impl Vfs {
     async fn propose_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
         // A removal needs the lock of its exclusive volume, or that of PostgreSQL's file.
         if request.exclusive && ![VOLUME_HANDLE, PID_FILE_HANDLE].contains(&request.handle) {
-            self.check_lock_room().await?;
+            self.check_lock_space().await?;
         }
         if let Some(blocker) = self.shared_memory_blocker(request).await? {
             return Ok(Some(blocker));

@@ -64,7 +64,7 @@ impl Vfs {
         check_name_length(name)?;
         check_name_length(new_name)?;
         let session = self.call_session();
-        self.check_journal_room().await?;
+        self.check_journal_space().await?;
         let op = Op::Rename {
             parent,
             name: name.to_vec().into(),

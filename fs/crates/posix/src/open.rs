@@ -250,7 +250,7 @@ impl Vfs {
             return Ok(inode);
         }
         if inode.allocated_bytes == 0 {
-            self.check_journal_room().await?;
+            self.check_journal_space().await?;
         }
         self.drop_capability(&inode).await?;
         let ino = inode.ino;

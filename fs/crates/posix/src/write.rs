@@ -35,7 +35,7 @@ impl Vfs {
         // Until now, a reader could fetch the old bytes, because `fuse_direct_io` locks no page.
         self.invalidations().push_range(ino, range);
         self.expire_attributes(ino);
-        // The drop waits for locked pages, so asynchronous writes must leave room for the read of one (`flush_bg_queue`).
+        // The drop waits for locked pages, so asynchronous writes must leave capacity for the read of one (`flush_bg_queue`).
         // Without this wait, `fuse_cache_read_iter` still gets the new bytes: it first asks for the attributes, and that
         // answer waits for the drop.
         if let Ok(_waiting) = self.page_waits.try_acquire() {
@@ -192,8 +192,8 @@ impl Vfs {
             self.refresh(ReadSet::whole(&[request.ino])).await?;
         }
         let size = self.size(request.ino)?;
-        let room = usize::try_from(size.saturating_sub(request.offset)).unwrap_or(usize::MAX);
-        request.data.truncate(room);
+        let bytes_left = usize::try_from(size.saturating_sub(request.offset)).unwrap_or(usize::MAX);
+        request.data.truncate(bytes_left);
         Ok(())
     }
 

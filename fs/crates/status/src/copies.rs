@@ -10,13 +10,16 @@ impl MemberStatus {
         self.report.as_ref()?.copies
     }
 
-    pub(super) fn lacks_room(&self) -> bool {
-        self.lacks_space || self.copies_report().map_or(self.full, |report| report.lacks_room)
+    pub(super) fn lacks_free_space(&self) -> bool {
+        self.lacks_space
+            || self
+                .copies_report()
+                .map_or(self.full, |report| report.lacks_free_space)
     }
 
     /// Such a node never reports `full`, because it misses no chunks.
     pub(super) fn is_full_without_data(&self) -> bool {
-        self.without_data && self.lacks_room()
+        self.without_data && self.lacks_free_space()
     }
 }
 
@@ -75,7 +78,7 @@ impl ClusterStatus {
 
     /// Reachable nodes beyond those that an fsync needs. A leaving node takes no chunks, nor does a full one.
     pub(super) fn spare_nodes(&self) -> Option<usize> {
-        let staying = self.count_nodes(|node| node.reachable && !node.leaving && !node.lacks_room());
+        let staying = self.count_nodes(|node| node.reachable && !node.leaving && !node.lacks_free_space());
         Some(staying.saturating_sub(self.copies.as_ref()?.synced))
     }
 
@@ -94,8 +97,8 @@ impl ClusterStatus {
         (lacks_replica && absent > 0) || (lacks_source && absent >= copies.synced)
     }
 
-    /// Whether enough devices have room for the log and for chunks.
-    pub(super) fn has_room(&self) -> bool {
+    /// Whether enough devices have free space for the log and for chunks.
+    pub(super) fn has_free_space(&self) -> bool {
         let majority = self.count_nodes(MemberStatus::votes) / 2 + 1;
 
         self.count_nodes(|node| node.votes() && node.reachable && !node.lacks_space) >= majority

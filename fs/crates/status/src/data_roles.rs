@@ -52,10 +52,10 @@ impl ClusterStatus {
     /// The node with the smallest of three devices, if the cluster would protect more data without it.
     pub(super) fn proposed_witness(&self) -> Option<&MemberStatus> {
         let small = small_third(self.data_nodes().map(|node| (node, node.capacity_bytes)))?;
-        let has_more_room =
+        let has_more_space =
             |node: &MemberStatus| node.reachable && node.available_bytes > small.available_bytes;
         let mut others = self.data_nodes().filter(|node| node.id != small.id);
-        (small.capacity_bytes > 0 && others.all(has_more_room)).then_some(small)
+        (small.capacity_bytes > 0 && others.all(has_more_space)).then_some(small)
     }
 }
 
@@ -137,7 +137,7 @@ mod tests {
     fn a_witness_replaces_an_absent_device_while_it_has_room() {
         let full_replica = cluster("DDW", |status| status.cluster.free_bytes = Some(0));
         assert!(full_replica.headline().contains("no space for new data"));
-        let full_witness = cluster("DDW", |status| report(status, 2).lacks_room = true);
+        let full_witness = cluster("DDW", |status| report(status, 2).lacks_free_space = true);
         assert_shows(&full_witness, Urgency::Act, 0, "pi-3 keeps no data");
         for (left_s, words, has_alert) in [(10_800, "about 3 hours", true), (864_000, "about 10 days", false)]
         {

@@ -184,7 +184,7 @@ pub struct ClusterStatus {
     /// Bytes that applications can still write. `null` without a quorum or a mount.
     #[serde(default)]
     pub free_bytes: Option<u64>,
-    /// The rate to which each node slows overwrites, until the cleaner has made room. Mostly `null`.
+    /// The rate to which each node slows overwrites, until the cleaner has freed up space. Mostly `null`.
     #[serde(default, rename = "paced_bytes_per_s")]
     pub overwrite_limit_bytes_per_s: Option<u64>,
     /// Bytes that files have allocated and not written. `free_bytes` does not include them.

@@ -599,7 +599,7 @@ impl Inspector {
         if self.parts.meta.lacks_space() {
             warnings.push("no space: the metadata stays in memory until the device has room for it".into());
         }
-        if let SpaceCondition::NoRoom { error } = self.parts.journal.stats().space {
+        if let SpaceCondition::NoSpace { error } = self.parts.journal.stats().space {
             warnings.push(format!(
                 "no space: the device has no room for the journal ({error})"
             ));

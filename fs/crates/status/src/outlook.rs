@@ -75,7 +75,7 @@ impl ClusterStatus {
         let full = Vec::from_iter(
             self.nodes
                 .iter()
-                .filter(|node| node.reachable && node.lacks_room()),
+                .filter(|node| node.reachable && node.lacks_free_space()),
         );
         match (self.reachable_copies_min(), self.spare_nodes()) {
             (Some(0 | 1), _) => {
@@ -133,7 +133,7 @@ impl Status {
         } else {
             "The filesystem is"
         };
-        let usable = if cluster.has_room() && !self.snapshot_shortage.is_refusing {
+        let usable = if cluster.has_free_space() && !self.snapshot_shortage.is_refusing {
             "available and writable"
         } else {
             "available, but there is no space for new data"

@@ -7,6 +7,7 @@ mod adoption;
 mod copies;
 mod dissolution;
 mod docker_access;
+mod free_space;
 mod holders;
 mod moment;
 mod node_commits;
@@ -14,7 +15,6 @@ mod options;
 mod parts;
 mod request;
 mod restore;
-mod room;
 mod schedule;
 mod service;
 pub mod status;
@@ -25,6 +25,7 @@ mod undo;
 mod users;
 
 pub use docker_access::{ADOPTED_LABEL, DockerAccess};
+pub use free_space::{ChunkDevice, DeviceSpace, KeptSnapshot, SnapshotLoss, SnapshotShortage};
 pub use holders::EXCLUSIVE_LABEL;
 pub use moment::TakenSnapshots;
 pub use node_commits::{COMMIT_WAIT_MAX, CommitAnswer, CommitRequest, MissCause, MissedNode};
@@ -37,7 +38,6 @@ pub use parts::{
 };
 pub use request::NewVolume;
 pub use restore::{RestorePart, Restored};
-pub use room::{ChunkDevice, DeviceSpace, KeptSnapshot, SnapshotLoss, SnapshotShortage};
 pub use schedule::{
     INITIAL_SCHEDULE, ScheduleChoice, SnapshotScheduler, expiring_snapshots, initial_records,
     is_initial_schedule_record,

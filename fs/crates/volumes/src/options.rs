@@ -12,7 +12,7 @@ pub const ALL_VOLUMES_OPTION: &str = "all";
 
 /// Marks an option of a change as a label.
 pub const LABEL_OPTION_PREFIX: &str = "label:";
-/// A smaller size without a unit is a mistake: it has no room for one block.
+/// A smaller size without a unit is a mistake: it has no space for one block.
 const BARE_SIZE_BYTES_MIN: u64 = 4096;
 
 /// All options with their descriptions.

@@ -189,7 +189,7 @@ impl Volumes {
             self.lift_border(copy).await;
         }
 
-        // Until the next count, `df` would offer the room of the restored files as that of an expiring snapshot.
+        // Until the next count, `df` would offer the space of the restored files as that of an expiring snapshot.
         let _ = tokio::time::timeout(COUNT_WAIT_MAX, self.parts.cluster.count_space()).await;
 
         // Only the snapshot can tell that, because it also has what other nodes had not committed before.

@@ -22,10 +22,10 @@ use raftstore::meta::{
 };
 
 use super::copies::RunningCopies;
+use super::free_space::{ChunkDevice, SpaceSearch};
 use super::holders::{EXCLUSIVE_LABEL, HolderTurns, is_exclusive};
 use super::node_commits::{CommitAnswer, CommitRequest, MissedNode};
 use super::request::{NewVolume, below_mount};
-use super::room::{ChunkDevice, RoomSearch};
 use super::schedule::ScheduleTable;
 use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus};
 use super::users::{VolumeContainers, VolumeDisruption};
@@ -164,7 +164,7 @@ pub struct Volumes {
     pub(super) holder_turns: HolderTurns,
     /// Counts the pauses that this daemon has asked for.
     pub(super) pauses: AtomicU32,
-    pub(super) room: RoomSearch,
+    pub(super) space_search: SpaceSearch,
 }
 
 impl Volumes {
@@ -175,7 +175,7 @@ impl Volumes {
             copies: RunningCopies::default(),
             holder_turns: HolderTurns::default(),
             pauses: AtomicU32::default(),
-            room: RoomSearch::default(),
+            space_search: SpaceSearch::default(),
         }
     }
 

@@ -754,7 +754,7 @@ impl Backend for LeasedBackend {
 
     async fn space(&self) -> Result<ClusterSpace, BackendError> {
         let mut space = self.shared.inner.space().await?;
-        // The reports of the devices come late, and the journal has no room for an endless stream.
+        // The reports of the devices come late, and the journal has no free space for an endless stream.
         if self.refuses_chunks() {
             space.is_estimated |= space.available_bytes > 0;
             space.available_bytes = 0;

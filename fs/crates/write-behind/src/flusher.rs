@@ -77,22 +77,22 @@ impl LeasedBackend {
         tokio::select! {
             () = self.push_when_due() => {}
             () = self.watch_memory(resident_bytes) => {}
-            () = self.watch_room() => {}
+            () = self.watch_free_space() => {}
         }
     }
 
     /// Finds out when the devices take chunks again. Never returns.
-    async fn watch_room(&self) {
+    async fn watch_free_space(&self) {
         let shared = self.shared();
         loop {
             shared.wait_for_refusal().await;
             tokio::time::sleep(PROBE_INTERVAL).await;
-            let has_room = shared
+            let has_free_space = shared
                 .inner
                 .space()
                 .await
                 .is_ok_and(|space| space.available_bytes > 0);
-            if has_room && shared.inner.write_chunk(PROBE_CHUNK).await.is_ok() {
+            if has_free_space && shared.inner.write_chunk(PROBE_CHUNK).await.is_ok() {
                 tracing::info!("the devices take chunks again");
                 shared.refuses_chunks.send_replace(false);
             }

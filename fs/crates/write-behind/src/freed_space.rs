@@ -60,8 +60,13 @@ impl WriteBehindShared {
             () = self.inner.allow_for_reaping(REAP_TIMEOUT) => {}
         }
         let mut open = self.open_orphans.0.lock();
-        let room = ORPHANS_MAX.saturating_sub(open.len());
-        open.extend(orphans.into_iter().take(room).map(|ino| (ino, self.now())));
+        let capacity_left = ORPHANS_MAX.saturating_sub(open.len());
+        open.extend(
+            orphans
+                .into_iter()
+                .take(capacity_left)
+                .map(|ino| (ino, self.now())),
+        );
         Ok(false)
     }
 

@@ -499,7 +499,7 @@ impl WriteBehindState {
         if required.route == Route::Direct {
             return Ok(self.gate(session, keys, requested.now));
         }
-        if !self.has_room(requested) {
+        if !self.has_capacity(requested) {
             self.is_writer_waiting = true;
             return Ok(Attempt::Wait);
         }
@@ -600,7 +600,7 @@ impl WriteBehindState {
     }
 
     /// Whether the memory limits allow the change. A single write always fits if nothing else is pending.
-    fn has_room(&self, requested: &RequestedChange<'_>) -> bool {
+    fn has_capacity(&self, requested: &RequestedChange<'_>) -> bool {
         let fits = |waiting, bytes_max| waiting == 0 || waiting + requested.payload.len() <= bytes_max;
         let (sizes, options) = (self.pending.sizes(), &self.options);
         if let Op::Write { ino, .. } = requested.op

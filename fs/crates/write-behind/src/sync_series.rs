@@ -44,11 +44,11 @@ impl WriteBehindState {
         }
 
         // The call must not wait longer than for one batch of the background.
-        let mut room_bytes = self.options.background_bytes;
+        let mut budget_bytes = self.options.background_bytes;
         let (dirty_files, _) = self.pending.files_to_flush(&Files::All, u64::MAX);
         for (other, bytes) in dirty_files {
-            if bytes <= room_bytes && self.leases.is_synced(other) {
-                room_bytes -= bytes;
+            if bytes <= budget_bytes && self.leases.is_synced(other) {
+                budget_bytes -= bytes;
                 files.insert(other);
             }
         }

@@ -219,7 +219,7 @@ impl Publisher {
                 unit: unit.into(),
             }
         };
-        // The cluster may have less room than the quota, so statfs does not tell what the volume uses.
+        // The cluster may have less free space than the quota, so statfs does not tell what the volume uses.
         let [total_bytes, available_bytes] =
             [space.f_blocks, space.f_bavail].map(|blocks| blocks * space.f_frsize);
         Ok(vec![

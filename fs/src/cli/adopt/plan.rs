@@ -9,7 +9,7 @@ use bramble_base::human::printable;
 use bramble_volumes::{DirectoryUse, DockerAccess, PathSurvey, VolumeStatus};
 use raftstore::meta::{Ino, ProjectLimits};
 
-/// Leaves room for a number.
+/// Leaves space for a number.
 const NAME_CHARS_MAX: usize = 100;
 
 pub(super) struct PlannedVolume {

@@ -48,7 +48,7 @@ pub(super) struct RestoreArgs {
     /// Restore a copy with this name.
     #[arg(long = "as", value_name = "NAME")]
     name: Option<String>,
-    /// Replace the files that exist. A snapshot keeps them for a week, unless writes need its room.
+    /// Replace the files that exist. A snapshot keeps them for a week, unless writes need its space.
     #[arg(long)]
     replace: bool,
     /// Finish the restore without the files that cannot be read, and list them.
@@ -103,7 +103,7 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
         mount: &overview.mount,
         tree: &MountedTree::open(
             &overview.mount,
-            crate::command::admin::room_request(&args.source.store),
+            crate::command::admin::snapshot_space_request(&args.source.store),
         )?,
         catalog: &catalog,
         on_event: &|_| {},

@@ -159,7 +159,7 @@ fn a_full_device_stops_appends_but_poisons_nothing() {
     disk.set_capacity_bytes(100 << 10);
     let journal = open(&disk);
     eventually("the lack of room is told", || {
-        matches!(journal.stats().space, SpaceCondition::NoRoom { .. })
+        matches!(journal.stats().space, SpaceCondition::NoSpace { .. })
     });
     // There is room for these in the first segment.
     fill(&journal, 1, 1..6, 4000);
@@ -176,7 +176,7 @@ fn a_full_device_stops_appends_but_poisons_nothing() {
     assert!(journal.poisoned().borrow().is_none());
     assert!(journal.stats().pending_bytes > 0);
     eventually("the wait for room is timed", || {
-        !journal.waited_for_room().is_zero()
+        !journal.waited_for_space().is_zero()
     });
     assert!(journal.waited().is_zero(), "the device itself answers");
     assert_eq!(read(&journal, 0..100).unwrap().len(), 19);
@@ -186,7 +186,7 @@ fn a_full_device_stops_appends_but_poisons_nothing() {
         journal.stats().pending_bytes == 0
     });
     assert_eq!(journal.stats().space, SpaceCondition::Ok);
-    assert!(journal.waited_for_room().is_zero());
+    assert!(journal.waited_for_space().is_zero());
     drop(journal);
     assert_eq!(read(&open(&disk.crash(1)), 0..100).unwrap().len(), 19);
 }

@@ -113,7 +113,7 @@ impl Read for FjallEngine {
 
 impl Engine for FjallEngine {
     fn write(&self, batch: Batch) -> Result<(), KvError> {
-        self.workers.wait_for_room()?;
+        self.workers.wait_for_capacity()?;
         self.read_points.write(in_one_allocation(batch));
         self.workers.flush_if_full();
         Ok(())
@@ -132,7 +132,7 @@ impl Engine for FjallEngine {
     }
 
     fn must_wait(&self) -> bool {
-        !self.workers.has_room()
+        !self.workers.has_capacity()
     }
 
     fn memory_bytes(&self) -> u64 {

@@ -19,7 +19,7 @@ use crate::kv::written;
 /// Up to this size, the tree keeps its merged rows in one level. Each merge then drops the deleted rows, which slow scans.
 const ONE_LEVEL_BYTES_MAX: u64 = 16 << 20;
 const ONE_LEVEL_TABLE_BYTES: u64 = ONE_LEVEL_BYTES_MAX / 2;
-/// The first level has room for four tables, and every fourth flush rewrites all of it. So a larger tree needs small tables.
+/// The first level has capacity for four tables, and every fourth flush rewrites all of it. So a larger tree needs small tables.
 const LEVELED_TABLE_BYTES: u64 = 1 << 20;
 /// Writes wait while the memtables hold this many write buffers.
 const BUFFERS_MAX: u64 = 3;
@@ -219,7 +219,7 @@ impl Workers {
         Ok(())
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         let points = &self.shared.read_points;
         points.active_bytes() + points.sealed_bytes() <= BUFFERS_MAX * self.shared.write_buffer_bytes_max
     }
@@ -229,17 +229,17 @@ impl Workers {
         &self.shared.tree
     }
 
-    /// Waits until there is room in memory for changes. Fails if the full device prevents that.
-    pub(super) fn wait_for_room(&self) -> Result<(), KvError> {
+    /// Waits until there is capacity in memory for changes. Fails if the full device prevents that.
+    pub(super) fn wait_for_capacity(&self) -> Result<(), KvError> {
         let shared = &self.shared;
-        let has_room = || self.has_room();
-        if has_room() {
+        let has_capacity = || self.has_capacity();
+        if has_capacity() {
             return shared.work().outcome();
         }
-        let work = shared.wait(shared.work(), |work| work.full.is_none() && !has_room());
+        let work = shared.wait(shared.work(), |work| work.full.is_none() && !has_capacity());
         work.outcome()?;
         match &work.full {
-            Some(full) if !has_room() => Err(full.clone()),
+            Some(full) if !has_capacity() => Err(full.clone()),
             _ => Ok(()),
         }
     }

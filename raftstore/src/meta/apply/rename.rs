@@ -52,7 +52,7 @@ pub(super) fn rename(
         (RenameMode::Exchange, Some(found)) => exchange(step, from, moved, to, found)?,
         (_, Some(found)) => replace(step, from, moved, to, found)?,
         (_, None) => {
-            check_room_for(step, moved, from.0, to.0)?;
+            check_link_capacity(step, moved, from.0, to.0)?;
             step.remove_entry(from.0, from.1, moved)?;
             step.add_entry(to.0, to.1, moved.ino, moved.kind)?;
             move_directory(step, moved, from.0, to.0)?;
@@ -116,8 +116,8 @@ impl Step<'_, '_> {
     }
 }
 
-/// EMLINK if `to` has no room for another subdirectory.
-fn check_room_for(step: &mut Step<'_, '_>, moved: Dirent, from: Ino, to: Ino) -> Result<(), Fail> {
+/// EMLINK if `to` has no capacity for another subdirectory.
+fn check_link_capacity(step: &mut Step<'_, '_>, moved: Dirent, from: Ino, to: Ino) -> Result<(), Fail> {
     if moved.kind == FileKind::Directory && from != to && step.directory(to)?.nlink >= LINKS_MAX {
         return Err(Refusal::TooManyLinks.into());
     }
@@ -172,10 +172,10 @@ fn exchange(
         check_no_loop(step, found, from.0)?;
     }
     if found.kind != FileKind::Directory {
-        check_room_for(step, moved, from.0, to.0)?;
+        check_link_capacity(step, moved, from.0, to.0)?;
     }
     if moved.kind != FileKind::Directory {
-        check_room_for(step, found, to.0, from.0)?;
+        check_link_capacity(step, found, to.0, from.0)?;
     }
     // Watchers must see each inode leave its name.
     step.report_entry(from.0, from.1, moved, true);

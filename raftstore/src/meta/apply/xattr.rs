@@ -140,7 +140,7 @@ impl Step<'_, '_> {
         let (key, coded) = (keys::xattr(ino, name), value::encode(value)?);
         let old = self.txn.get(&key)?;
         if old.as_ref().is_none_or(|old| old.len() < coded.len()) {
-            self.check_xattr_room(ino, name, value)?;
+            self.check_xattr_capacity(ino, name, value)?;
         }
         let old_bytes = old.map_or(0, |old| tables::xattr_row_bytes(&key, &old));
         let new_bytes = tables::xattr_row_bytes(&key, &coded);
@@ -151,11 +151,11 @@ impl Step<'_, '_> {
         self.charge_metadata(&inode, signed(new_bytes) - signed(old_bytes))
     }
 
-    /// ENOSPC if an inode has no room for a new or a longer attribute.
+    /// ENOSPC if an inode has no capacity for a new or a longer attribute.
     ///
     /// Changes that a node has acknowledged are exempt from the limit on values. Attributes from before this
     /// limit can still be read, shortened and removed.
-    fn check_xattr_room(&self, ino: Ino, name: &[u8], value: &Bytes) -> Result<(), Fail> {
+    fn check_xattr_capacity(&self, ino: Ino, name: &[u8], value: &Bytes) -> Result<(), Fail> {
         let values_count = self.context.enforced && self.context.is_limited();
         let (mut list_bytes, mut value_bytes) = (name.len() + 1, value.len());
         let prefix = keys::xattr(ino, b"");

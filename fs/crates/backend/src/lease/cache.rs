@@ -357,7 +357,7 @@ impl LeaseCache {
 
     /// Whether the kernel can be made to forget another answer before its time is over.
     pub fn can_record_answer(&mut self, now: Moment) -> bool {
-        self.kernel_answers.has_room(now)
+        self.kernel_answers.has_capacity(now)
     }
 
     /// The kernel has received an answer, and may cache it for `time`. `recorded` is the answer if the kernel
@@ -406,7 +406,7 @@ impl LeaseCache {
         let Some(known) = self.held.get(&LeaseKey::of_inode(from)).map(|held| held.kernel) else {
             return;
         };
-        let has_room = self.kernel_answers.has_room(now);
+        let has_capacity = self.kernel_answers.has_capacity(now);
         let Some(held) = self.held.get_mut(&LeaseKey::of_inode(directory)) else {
             return;
         };
@@ -416,7 +416,7 @@ impl LeaseCache {
             return;
         }
         kernel.names_until = kernel.names_until.max(known.names_until);
-        if has_room {
+        if has_capacity {
             kernel.recorded_until = kernel.recorded_until.max(known.names_until);
             let entry = KernelEntry::Name(directory, name.clone());
             self.kernel_answers

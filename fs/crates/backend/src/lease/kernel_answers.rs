@@ -29,7 +29,7 @@ pub(crate) struct KernelAnswers {
 
 impl KernelAnswers {
     /// Whether another answer can be recorded.
-    pub(crate) fn has_room(&mut self, now: Moment) -> bool {
+    pub(crate) fn has_capacity(&mut self, now: Moment) -> bool {
         if self.len >= ENTRIES_MAX && now >= self.next_cleanup {
             self.next_cleanup = now + CLEANUP_INTERVAL;
             self.by_lease.retain(|_, entries| {
@@ -108,16 +108,16 @@ mod tests {
     fn the_list_is_bounded_and_forgets_what_is_outdated() {
         let mut answers = KernelAnswers::default();
         for ino in 0..ENTRIES_MAX as u64 {
-            assert!(answers.has_room(ms(0)));
+            assert!(answers.has_capacity(ms(0)));
             answers.record(
                 &[inode_key(ino)],
                 CachedAnswer::attributes(ino),
                 ms(100 + ino % 2),
             );
         }
-        assert!(!answers.has_room(ms(99)));
-        assert!(!answers.has_room(ms(100)), "it was searched a moment ago");
-        assert!(answers.has_room(ms(99) + CLEANUP_INTERVAL));
+        assert!(!answers.has_capacity(ms(99)));
+        assert!(!answers.has_capacity(ms(100)), "it was searched a moment ago");
+        assert!(answers.has_capacity(ms(99) + CLEANUP_INTERVAL));
         assert_eq!(answers.len, 0);
     }
 }

@@ -15,7 +15,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bramble_base::tree::RoomGuard;
+use bramble_base::tree::FreeSpaceGuard;
 use raftstore::clock::{Clock as _, SystemClock};
 use raftstore::compression::DecodedSize;
 
@@ -142,7 +142,7 @@ impl BackupDownload<'_> {
         }
         // If the repository fails here, the download that follows reports that, or waits for its return.
         if let Some(warning) = self
-            .room_guard()
+            .free_space_guard()
             .and_then(|guard| guard.warning(self.missing_size().ok()?))
         {
             (self.restorer.on_event)(DownloadEvent::Note(&warning));
@@ -153,7 +153,7 @@ impl BackupDownload<'_> {
         while !missing.0.is_empty() {
             attempts += 1;
             let (failed, cause) = match self.attempt(&missing, version) {
-                Err(error @ BackupError::NoRoom(_)) => return Err(self.stopped_for_room(&error, version)),
+                Err(error @ BackupError::NoSpace(_)) => return Err(self.stopped_for_space(&error, version)),
                 attempt => attempt?,
             };
             self.keep_whole(Path::new(""), &missing, &failed)?;
@@ -178,16 +178,16 @@ impl BackupDownload<'_> {
         Ok(None)
     }
 
-    fn room_guard(&self) -> Option<RoomGuard<'_>> {
+    fn free_space_guard(&self) -> Option<FreeSpaceGuard<'_>> {
         self.restorer
             .options
             .checks_space
-            .then(|| self.restorer.tree.room_guard())
+            .then(|| self.restorer.tree.free_space_guard())
     }
 
-    fn stopped_for_room(&self, error: &BackupError, version: (u32, u32)) -> BackupError {
+    fn stopped_for_space(&self, error: &BackupError, version: (u32, u32)) -> BackupError {
         if version < RESUMING_VERSION {
-            // The next attempt has no use for these files, and the sites need their room.
+            // The next attempt has no use for these files, and the sites need their space.
             let _ = remove_tree(&self.target());
         }
         BackupError::Refused(format!(
@@ -227,7 +227,7 @@ impl BackupDownload<'_> {
             if missing.covers(&path) && !self.unwanted.covers(&path) {
                 match self.fetch_sparse(&path, file, total) {
                     Ok(written_bytes) => total.0 = total.0.saturating_sub(written_bytes),
-                    Err(error @ BackupError::NoRoom(_)) => return Err(error),
+                    Err(error @ BackupError::NoSpace(_)) => return Err(error),
                     Err(error) => {
                         failed.0.insert(path.clone());
                         cause = Some(error);
@@ -279,7 +279,7 @@ impl BackupDownload<'_> {
             File::create(&path).map_err(BackupError::at(&path))?,
             AtomicBool::new(false),
         );
-        let (on_event, guard) = (self.restorer.on_event, self.room_guard());
+        let (on_event, guard) = (self.restorer.on_event, self.free_space_guard());
         let observer = ResticObserver {
             on_error: Some(&|line| {
                 is_cut.fetch_or((&errors).write_all(line).is_err(), Ordering::Relaxed);
@@ -289,7 +289,7 @@ impl BackupDownload<'_> {
                     done_bytes,
                     total_bytes: total.0,
                 }));
-                check_room(guard, total, done_bytes, || PausedRestic::new(restic))
+                check_free_space(guard, total, done_bytes, || PausedRestic::new(restic))
             }),
             ..ResticObserver::default()
         };
@@ -300,7 +300,7 @@ impl BackupDownload<'_> {
             .run_observed(command, &observer, |_| Ok(()))
         {
             Ok(()) => return Ok(None),
-            Err(error @ BackupError::NoRoom(_)) => return Err(error),
+            Err(error @ BackupError::NoSpace(_)) => return Err(error),
             Err(cause) => cause,
         };
         let named = File::open(&path)
@@ -335,7 +335,7 @@ impl BackupDownload<'_> {
                 done_bytes,
                 total_bytes: 0,
             }));
-            check_room(self.room_guard(), total, written_bytes, || ())
+            check_free_space(self.free_space_guard(), total, written_bytes, || ())
         };
         let written_bytes = binary.run(command, |bytes| write_with_holes(bytes, &target, on_bytes))?;
         self.restorer
@@ -397,15 +397,15 @@ impl BackupDownload<'_> {
 }
 
 /// `written_bytes` of `total` have arrived. `pause` holds up further ones.
-fn check_room<P>(
-    guard: Option<RoomGuard<'_>>,
+fn check_free_space<P>(
+    guard: Option<FreeSpaceGuard<'_>>,
     total: DecodedSize,
     written_bytes: u64,
     pause: impl FnOnce() -> P,
 ) -> Result<(), BackupError> {
     let rest = DecodedSize(total.0.saturating_sub(written_bytes));
     guard.map_or(Ok(()), |guard| {
-        guard.check(rest, pause).map_err(BackupError::NoRoom)
+        guard.check(rest, pause).map_err(BackupError::NoSpace)
     })
 }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bramble_base::human::{human_bytes, human_time, printable};
-use bramble_base::tree::RoomShortage;
+use bramble_base::tree::SpaceShortage;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -28,7 +28,7 @@ pub enum BackupError {
     #[error("restic needs more than {} of memory: raise the limit with `bramble backup to --memory`", human_bytes(*.0))]
     Memory(u64),
     #[error("the restore has stopped before the cluster is full: {0}")]
-    NoRoom(RoomShortage),
+    NoSpace(SpaceShortage),
     #[error(
         "its snapshot `bramble-backup` was removed during the run, by a command or because a write needed the room. The \
          earlier backups stay"

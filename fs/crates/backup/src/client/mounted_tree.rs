@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use bramble_base::human::printable;
-use bramble_base::tree::{FileAttributes, OpenTree, RoomGuard, RoomRequest, XattrSet};
+use bramble_base::tree::{FileAttributes, FreeSpaceGuard, OpenTree, SnapshotSpaceRequest, XattrSet};
 use rustix::fs::{AtFlags, FileType, OFlags};
 use rustix::io::Errno;
 
@@ -11,19 +11,19 @@ use super::error::BackupError;
 
 pub struct MountedTree {
     tree: OpenTree,
-    snapshot_room: RoomRequest,
+    snapshot_space: SnapshotSpaceRequest,
 }
 
 impl MountedTree {
-    pub fn open(mount: &Path, snapshot_room: RoomRequest) -> Result<Self, BackupError> {
+    pub fn open(mount: &Path, snapshot_space: SnapshotSpaceRequest) -> Result<Self, BackupError> {
         let tree = OpenTree::at(mount).map_err(BackupError::at(mount))?;
-        Ok(Self { tree, snapshot_room })
+        Ok(Self { tree, snapshot_space })
     }
 
-    pub(super) fn room_guard(&self) -> RoomGuard<'_> {
-        RoomGuard {
+    pub(super) fn free_space_guard(&self) -> FreeSpaceGuard<'_> {
+        FreeSpaceGuard {
             tree: &self.tree,
-            snapshot_room: &self.snapshot_room,
+            snapshot_space: &self.snapshot_space,
         }
     }
 

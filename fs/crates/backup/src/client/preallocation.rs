@@ -34,7 +34,7 @@ pub(super) fn refuse_fallocate(command: &mut Command) {
                 len: FALLOCATE_FILTER.len() as u16,
                 filter: FALLOCATE_FILTER.as_ptr().cast_mut(),
             };
-            // On a kernel without seccomp, the restore only needs more room.
+            // On a kernel without seccomp, the restore only needs more space.
             libc::prctl(
                 libc::PR_SET_SECCOMP,
                 libc::c_ulong::from(libc::SECCOMP_MODE_FILTER),

@@ -1,7 +1,7 @@
 //! Proves that a backup comes back.
 //!
 //! The trial takes the steps of a restore on a new cluster. But it writes only a sample of the files: a cluster may have no
-//! room for a second copy, and the daemon's sandbox forbids some kinds of files. All other bytes go through a pipe.
+//! free space for a second copy, and the daemon's sandbox forbids some kinds of files. All other bytes go through a pipe.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, FileType};

@@ -25,7 +25,7 @@ const LARGE_TIME_MIN: Duration = Duration::from_millis(250);
 /// Bytes of each part of a large write.
 const PIECE_BYTES: usize = 1 << 20;
 /// A measurement uses at most one part in this many of the free space.
-const ROOM_SHARE: u64 = 16;
+const FREE_SPACE_SHARE: u64 = 16;
 
 /// Measures the device with a file at `trial`, and removes that file. It writes at most 22 MiB, and much less
 /// on a slow device: 5 MiB within 1.5 seconds if the device does 60 requests and 10 MiB per second. Nothing
@@ -35,12 +35,14 @@ const ROOM_SHARE: u64 = 16;
 /// Those of the device; also `StorageFull` if there is too little space to measure anything.
 pub fn measure(disk: &dyn Disk, clock: &dyn Clock, trial: &Path) -> io::Result<DeviceSpeed> {
     let dir = trial.parent().unwrap_or(Path::new("."));
-    let room = disk.space(dir)?.available_bytes / ROOM_SHARE;
-    if room < LARGE_WRITES[0] as u64 {
+    let budget_bytes = disk.space(dir)?.available_bytes / FREE_SPACE_SHARE;
+    if budget_bytes < LARGE_WRITES[0] as u64 {
         return Err(io::ErrorKind::StorageFull.into());
     }
     let file = disk.open(trial, Open::Any)?;
-    let tried = file.set_len(0).and_then(|()| try_out(&*file, clock, room));
+    let tried = file
+        .set_len(0)
+        .and_then(|()| try_out(&*file, clock, budget_bytes));
     drop(file);
     // Remove the file after a failure too, since it takes space.
     let removed = disk.remove(trial);
@@ -48,7 +50,7 @@ pub fn measure(disk: &dyn Disk, clock: &dyn Clock, trial: &Path) -> io::Result<D
     removed.map(|()| device)
 }
 
-fn try_out(file: &dyn DiskFile, clock: &dyn Clock, room: u64) -> io::Result<DeviceSpeed> {
+fn try_out(file: &dyn DiskFile, clock: &dyn Clock, budget_bytes: u64) -> io::Result<DeviceSpeed> {
     let bytes = noise(PIECE_BYTES);
     file.write_all_at(&bytes[..RECYCLED_BYTES], 0)?;
     file.sync_data()?;
@@ -72,7 +74,10 @@ fn try_out(file: &dyn DiskFile, clock: &dyn Clock, room: u64) -> io::Result<Devi
 
     let mut write_bytes_per_s = 1;
     let mut offset = RECYCLED_BYTES as u64;
-    for large in LARGE_WRITES.into_iter().filter(|large| *large as u64 <= room) {
+    for large in LARGE_WRITES
+        .into_iter()
+        .filter(|large| *large as u64 <= budget_bytes)
+    {
         let took = timed(&|| {
             for done in (0..large).step_by(PIECE_BYTES) {
                 let piece = &bytes[..PIECE_BYTES.min(large - done)];

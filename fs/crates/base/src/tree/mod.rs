@@ -4,7 +4,7 @@
 //! and follows no link.
 
 mod attributes;
-mod room_guard;
+mod free_space_guard;
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
@@ -15,7 +15,7 @@ use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RenameFlags, ResolveFlag
 use rustix::io::{Errno, Result};
 
 pub use self::attributes::{FileAttributes, XattrSet, stat_of};
-pub use self::room_guard::{RoomGuard, RoomRequest, RoomShortage};
+pub use self::free_space_guard::{FreeSpaceGuard, SnapshotSpaceRequest, SpaceShortage};
 
 /// A path of an open file, for calls that do not accept a descriptor with O_PATH. If the file is a symbolic link, the
 /// path leads to the link itself.

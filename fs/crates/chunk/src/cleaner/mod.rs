@@ -17,11 +17,11 @@ use crate::rate_limit::Budget;
 use crate::store::{ChunkOrigin, Shortage};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// With room and under load, only nearly empty packs are worth the wear.
+/// With free space and under load, only nearly empty packs are worth the wear.
 const BUSY_USED_PERCENT_MAX: u32 = 6;
 /// At rest no more bytes die by themselves. This limits the store to twice its live bytes.
 const RESTING_USED_PERCENT_MAX: u32 = 50;
-/// With room and under load, the cleaner gets this part of the merge rate. At rest it gets the whole rate.
+/// With free space and under load, the cleaner gets this part of the merge rate. At rest it gets the whole rate.
 const BUSY_RATE_PARTS: f64 = 8.0;
 /// While cleaning can wait, the next plan begins after this many times the duration of planning.
 const PLAN_PAUSE_FACTOR: u32 = 50;
@@ -34,7 +34,7 @@ pub struct CleaningNeed {
     pub earlier_cleaners: Vec<NodeId>,
     /// The worst shortage of the devices.
     pub shortage: Shortage,
-    /// Their highest [urgency](crate::store::DeviceRoom::urgency).
+    /// Their highest [urgency](crate::store::DeviceFreeSpace::urgency).
     pub urgency: f64,
     /// No application has written for a while.
     pub is_resting: bool,

@@ -17,7 +17,7 @@ const PLAN_PARTS: u64 = 32;
 const PLAN_BYTES_MAX: u64 = 512 << 20;
 /// Limits the memory of a plan.
 const PLAN_CHUNKS_MAX: usize = 8192;
-/// Packs are emptied together until they have so many live bytes. Each such stage frees room for the next.
+/// Packs are emptied together until they have so many live bytes. Each such stage frees space for the next.
 const STAGE_BYTES: u64 = 4 << 20;
 
 /// The contents of the new chunks, in the order in which to write them. Blocks.
@@ -52,7 +52,7 @@ fn choose_chunks(
         let stage = bytes / STAGE_BYTES;
         for (id, StoredSize(used_bytes)) in pack {
             if groups.contains(&id.placement_group()) {
-                // The room may not last for a whole stage. Then each chunk must become empty before the next begins.
+                // The space may not last for a whole stage. Then each chunk must become empty before the next begins.
                 stages.insert(
                     id,
                     if need.shortage == Shortage::Exhausted {

@@ -7,7 +7,7 @@ use bramble_base::task;
 use raftstore::compression::StoredSize;
 use tokio::time::Instant;
 
-use super::{Maintainer, ROOM_CHECK_INTERVAL};
+use super::{Maintainer, SPACE_CHECK_INTERVAL};
 use crate::store::{ChunkStoreError, Shortage};
 
 /// Bytes that compaction copies before it waits for its rate limit.
@@ -18,9 +18,10 @@ impl Maintainer {
     pub(super) async fn compact_loop(self: Arc<Self>) {
         let (mut searched_at, mut has_failed) = (Instant::now(), false);
         loop {
-            task::next_round(ROOM_CHECK_INTERVAL).await;
+            task::next_round(SPACE_CHECK_INTERVAL).await;
             let store = Arc::clone(&self.replicator.store);
-            if searched_at.elapsed() < self.options.compact_every && store.room().shortage() == Shortage::None
+            if searched_at.elapsed() < self.options.compact_every
+                && store.free_space().shortage() == Shortage::None
             {
                 continue;
             }
@@ -39,8 +40,8 @@ impl Maintainer {
     pub(crate) async fn compact(&self) -> Result<(), ChunkStoreError> {
         let store = &self.replicator.store;
         loop {
-            let room = store.room();
-            if room.shortage() == Shortage::None {
+            let free_space = store.free_space();
+            if free_space.shortage() == Shortage::None {
                 self.yield_to_applications().await;
             }
             let step = store.compact_step(STEP_BYTES).await?;
@@ -51,7 +52,7 @@ impl Maintainer {
                 return Ok(());
             }
             self.compact_budget
-                .take_urgently(StoredSize(step.copied_bytes), room.urgency())
+                .take_urgently(StoredSize(step.copied_bytes), free_space.urgency())
                 .await;
         }
     }

@@ -11,7 +11,7 @@ use raftstore::kv::KvError;
 use raftstore::meta::{ChunkId, Keeper};
 use tokio::time::Instant;
 
-use super::{Maintainer, ROOM_CHECK_INTERVAL};
+use super::{Maintainer, SPACE_CHECK_INTERVAL};
 use crate::store::{MeasuredUses, UnmeasuredChunk};
 
 /// One read of the files' extents serves this many chunks.
@@ -27,7 +27,7 @@ const URGENT_FREE_PARTS: u64 = 32;
 impl Maintainer {
     pub(super) async fn measuring_loop(self: Arc<Self>) {
         loop {
-            task::next_round(ROOM_CHECK_INTERVAL).await;
+            task::next_round(SPACE_CHECK_INTERVAL).await;
             if !self.has_counted.load(Ordering::Relaxed) {
                 continue;
             }
@@ -80,9 +80,9 @@ impl Maintainer {
             return URGENT_PAUSE_FACTOR;
         }
         store.drop_inherited_garbage();
-        let room = store.room();
-        if store.unmeasured_bytes() > room.free_bytes() / URGENT_FREE_PARTS
-            || store.unmeasured_expiring_bytes() > room.offered_bytes() / URGENT_FREE_PARTS
+        let free_space = store.free_space();
+        if store.unmeasured_bytes() > free_space.free_bytes() / URGENT_FREE_PARTS
+            || store.unmeasured_expiring_bytes() > free_space.offered_bytes() / URGENT_FREE_PARTS
         {
             URGENT_PAUSE_FACTOR
         } else {

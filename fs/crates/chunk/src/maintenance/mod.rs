@@ -33,8 +33,8 @@ use super::watcher::ChunkWatcher;
 use bramble_base::device::DeviceSpeed;
 use bramble_base::task::SpawnBoxed as _;
 
-/// Time between two checks whether the device is short of room.
-const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two checks whether the device is short of free space.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Limits and intervals of [`ChunkMaintenance`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct MaintenanceOptions {
     pub repair_bytes_per_s_max: u64,
     /// Bytes that scrubbing reads per second.
     pub scrub_bytes_per_s_max: u64,
-    /// Bytes that compaction copies per second while the device has room.
+    /// Bytes that compaction copies per second while the device has free space.
     pub compact_bytes_per_s_max: u64,
     /// How long after its first reference a chunk may be missing here, since its copy may still be on its
     /// way.
@@ -56,7 +56,7 @@ pub struct MaintenanceOptions {
     pub walk_every: Duration,
     /// Time between two passes that read all chunks. Only time in which the daemon runs counts.
     pub scrub_every: Duration,
-    /// Time between two searches for packs to compact while the device has room.
+    /// Time between two searches for packs to compact while the device has free space.
     pub compact_every: Duration,
 }
 
@@ -118,7 +118,7 @@ pub(super) struct Maintainer {
     has_counted: AtomicBool,
     /// The counts include the changes up to this value of [`ChunkWatcher::use_changes`].
     counted_changes: watch::Sender<u64>,
-    /// An application waits for room that only a survey can find.
+    /// An application waits for free space that only a survey can find.
     is_survey_urgent: AtomicBool,
     /// Empty before the first count.
     keepers: Mutex<Option<Arc<Keepers>>>,
@@ -172,7 +172,8 @@ pub struct CopiesReport {
     /// No node that it can reach has some of the missing chunks.
     pub lacks_source: bool,
     /// Its device takes no new data.
-    pub lacks_room: bool,
+    #[serde(rename = "lacks_room")]
+    pub lacks_free_space: bool,
 }
 
 /// Repairs, reclaims, scrubs and compacts until it is dropped.
@@ -242,7 +243,7 @@ impl ChunkMaintenance {
             awaits_chunks: maintainer.awaits_chunks(),
             lacks_chunks: !self.is_clean(),
             lacks_source: maintainer.progress().has_lost(),
-            lacks_room: maintainer.replicator.store.is_full(),
+            lacks_free_space: maintainer.replicator.store.is_full(),
         }
     }
 
@@ -304,7 +305,7 @@ const DELAYED_CHUNKS_MAX: usize = 65_536;
 
 impl DelayedChunks {
     /// Adds chunks that are due after `wait`. All calls must use the same `wait`, since the queue is not
-    /// sorted. Returns false if there was no room.
+    /// sorted. Returns false if there was no capacity.
     fn add(&mut self, chunks: impl IntoIterator<Item = ChunkId>, wait: Duration) -> bool {
         let due = Instant::now() + wait;
         for id in chunks {

@@ -9,7 +9,7 @@ use raftstore::kv::KvError;
 use raftstore::meta::{ChunkId, NodeId};
 use tokio::time::Instant;
 
-use super::{DelayedChunks, Maintainer, ROOM_CHECK_INTERVAL, sleep_until};
+use super::{DelayedChunks, Maintainer, SPACE_CHECK_INTERVAL, sleep_until};
 use crate::store::Shortage;
 use crate::view::Fate;
 
@@ -18,7 +18,7 @@ const PAGE_CHUNKS: usize = 512;
 /// A walk that must be repeated pauses for this many times its own duration. A replica can be away for days.
 const WALK_PAUSE_FACTOR: u32 = 10;
 
-/// Replaces `dead_grace` on a device that is short of room. A late reader then reads the extents again.
+/// Replaces `dead_grace` on a device that is short of free space. A late reader then reads the extents again.
 const SHORT_GRACE: Duration = Duration::from_secs(2);
 
 /// Copies that this node can drop.
@@ -43,7 +43,7 @@ impl Maintainer {
         loop {
             let check_at = dead
                 .next_due()
-                .map(|due| due.min(checked_at + ROOM_CHECK_INTERVAL));
+                .map(|due| due.min(checked_at + SPACE_CHECK_INTERVAL));
             tokio::select! {
                 () = self.replicator.handoff.arrival.notified() => walk_at = walk_at.min(Instant::now() + pause),
                 changed = self.watcher.dead() => {
@@ -73,7 +73,7 @@ impl Maintainer {
     }
 
     pub(super) fn grace(&self) -> Duration {
-        match self.replicator.store.room().shortage() {
+        match self.replicator.store.free_space().shortage() {
             Shortage::None => self.options.dead_grace,
             _ => self.options.dead_grace.min(SHORT_GRACE),
         }

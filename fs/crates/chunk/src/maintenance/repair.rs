@@ -44,7 +44,7 @@ pub struct RepairProgress {
     pub failed: u64,
     /// New chunks whose copies are overdue here.
     pub late: u64,
-    /// The device has no room for the missing chunks.
+    /// The device has no free space for the missing chunks.
     pub full: bool,
     /// The number of the last walk during or after which no reachable node had some chunk.
     lost_in_walk: Option<u64>,
@@ -118,7 +118,7 @@ impl Maintainer {
             tokio::select! {
                 biased;
                 () = sleep_until(walk_at) => {
-                    let wait = if self.is_waiting_for_room() {
+                    let wait = if self.is_waiting_for_space() {
                         self.options.retry_after
                     } else {
                         self.walk_and_report().await
@@ -168,7 +168,7 @@ impl Maintainer {
     }
 
     /// Whether the device is still full. Another walk could not store anything either.
-    fn is_waiting_for_room(&self) -> bool {
+    fn is_waiting_for_space(&self) -> bool {
         self.progress().full && self.replicator.store.spare_bytes() < RESUME_BYTES
     }
 
@@ -363,14 +363,14 @@ impl Maintainer {
         }
         // Do not fetch a chunk that cannot be stored: it would be fetched again and again. Repair may use
         // half of the space that applications must leave free, so that acknowledged writes get all their copies.
-        let full = !self.replicator.store.has_room();
+        let full = !self.replicator.store.has_free_space();
         self.note(|progress| progress.full = full);
         if full {
             return None;
         }
         let live_bytes = self.replicator.view.live_bytes(id).unwrap_or(CHUNK_BYTES_MAX);
         let permits = permits_for(live_bytes as usize);
-        let _room = self.fetching.acquire_many(permits).await.ok()?;
+        let _permit = self.fetching.acquire_many(permits).await.ok()?;
         self.yield_to_applications().await;
         // The length is known only after the fetch, so the next chunk waits for it.
         self.repair_budget.take(StoredSize(0)).await;

@@ -10,7 +10,7 @@ use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, ChunkUse, Keeper, Keepers};
 use tokio::time::Instant;
 
 use super::expiring::{EarlierCount, LargestPart};
-use super::{Maintainer, ROOM_CHECK_INTERVAL};
+use super::{Maintainer, SPACE_CHECK_INTERVAL};
 use crate::store::Shortage;
 use crate::view::Fate;
 
@@ -21,9 +21,9 @@ const UNSETTLED_CHUNKS_MAX: usize = 8192;
 const SURVEY_CHUNKS_MAX: usize = 32_768;
 /// A survey reads all extents of the chunks' files. The next one waits for this many times its duration.
 const SURVEY_PAUSE_FACTOR: u32 = 200;
-/// The same on a device that is short of room.
+/// The same on a device that is short of free space.
 const SHORT_SURVEY_PAUSE_FACTOR: u32 = 20;
-/// The same while a write waits for room, or after an application has asked for the room of its deletion.
+/// The same while a write waits for free space, or after an application has asked for the space of its deletion.
 const URGENT_SURVEY_PAUSE_FACTOR: u32 = 2;
 /// A survey has one bit for this many bytes of a chunk.
 const SURVEY_UNIT_BYTES: u64 = 4096;
@@ -80,7 +80,7 @@ impl Maintainer {
         let (mut earlier_unsettled, mut compared_at) = (BTreeSet::new(), Instant::now());
         let store = &self.replicator.store;
         loop {
-            let pause_factor = || match store.room().shortage() {
+            let pause_factor = || match store.free_space().shortage() {
                 _ if self.is_survey_urgent.load(Ordering::Relaxed) => URGENT_SURVEY_PAUSE_FACTOR,
                 Shortage::None => SURVEY_PAUSE_FACTOR,
                 _ => SHORT_SURVEY_PAUSE_FACTOR,
@@ -129,7 +129,7 @@ impl Maintainer {
                 let _ = tokio::task::spawn_blocking(move || store.save_expiring_note()).await;
             }
             tokio::select! {
-                () = task::next_round(ROOM_CHECK_INTERVAL) => {}
+                () = task::next_round(SPACE_CHECK_INTERVAL) => {}
                 () = self.watcher.count_wanted.notified() => {}
             }
         }
@@ -229,8 +229,9 @@ impl Maintainer {
     }
 
     async fn keep_open(self: &Arc<Self>, found: OpenCounts, open: &mut OpenCounts) -> Result<(), KvError> {
-        let room = UNSETTLED_CHUNKS_MAX - open.unsettled.len();
-        open.unsettled.extend(found.unsettled.into_iter().take(room));
+        let capacity_left = UNSETTLED_CHUNKS_MAX - open.unsettled.len();
+        open.unsettled
+            .extend(found.unsettled.into_iter().take(capacity_left));
         open.shared.extend(found.shared);
         if open.shared.len() >= SURVEY_CHUNKS_MAX {
             self.survey(open).await?;

@@ -26,7 +26,7 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Leaves room for one more chunk, and little beyond. A `Vec` by itself doubles, and never shrinks.
+    /// Leaves capacity for one more chunk, and little beyond. A `Vec` by itself doubles, and never shrinks.
     fn fit(&mut self) {
         let len = self.offsets.len();
         let spare = (len / 8 + 4).min(BUCKET_CHUNKS_MAX as usize - len);

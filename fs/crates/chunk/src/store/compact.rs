@@ -83,7 +83,7 @@ impl ChunkStore {
 
     /// The best pack to compact; `None` if none is worth it.
     fn next_pack(&self, compaction: &mut Compaction) -> Option<u32> {
-        let shortage = self.room().shortage();
+        let shortage = self.free_space().shortage();
         let mut packs = self.victims(shortage, self.shared.options.compact_live_percent_max);
         let index = self.shared.index();
         compaction

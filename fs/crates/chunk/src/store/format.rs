@@ -24,7 +24,7 @@ const KIND_VOID: u32 = 3;
 const KIND_COMPRESSED_CHUNK: u32 = 4;
 const ENTRY_BYTES: usize = 24;
 
-/// Largest body of a directory record: as many blocks as its crc table has room for.
+/// Largest body of a directory record: as many blocks as its crc table has capacity for.
 const DIRECTORY_BYTES_MAX: usize = (BLOCK_BYTES - TABLE_AT) / 4 * BLOCK_BYTES;
 /// Most chunks that a pack may hold, so that its directory fits.
 pub const PACK_CHUNKS_MAX: usize = DIRECTORY_BYTES_MAX / ENTRY_BYTES;
@@ -124,7 +124,7 @@ pub struct RecordHeader {
     pub frames: Option<FrameTable>,
 }
 
-/// The length of a chunk, and the room that its record takes.
+/// The length of a chunk, and the space that its record takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordSize {
     /// Decoded length in bytes.

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::files::at_block;
 use super::format::body_blocks;
 use super::index::{Location, Pack};
-use super::{ChunkOrigin, ChunkStore, DeviceRoom, Shortage};
+use super::{ChunkOrigin, ChunkStore, DeviceFreeSpace, Shortage};
 
 /// Less than one part in this many of a chunk or pack is not worth moving the rest, and does not count as garbage.
 pub(super) const GARBAGE_PARTS_MAX: u32 = 32;
@@ -163,14 +163,14 @@ impl ChunkStore {
     #[must_use]
     pub fn garbage_bytes(&self) -> u64 {
         let space = self.shared.space();
-        // Other processes have taken the cleaner's own room. Writers must not wait for it, and fill the journal meanwhile.
+        // Other processes have taken the cleaner's own space. Writers must not wait for it, and fill the journal meanwhile.
         if space.available_bytes < self.shared.options.kept_bytes(space, ChunkOrigin::Cleaner) / 2 {
             return 0;
         }
         self.counted_garbage_bytes()
     }
 
-    /// As [`ChunkStore::garbage_bytes`], but also if the cleaner has no room to work.
+    /// As [`ChunkStore::garbage_bytes`], but also if the cleaner has no free space to work.
     #[must_use]
     pub fn counted_garbage_bytes(&self) -> u64 {
         self.found_garbage_bytes().max(self.inherited_garbage_bytes())
@@ -204,8 +204,8 @@ impl ChunkStore {
     }
 
     #[must_use]
-    pub fn room(&self) -> DeviceRoom {
-        self.shared.options.room_beside_snapshots(
+    pub fn free_space(&self) -> DeviceFreeSpace {
+        self.shared.options.free_space_beside_snapshots(
             self.steady_space(self.shared.space()),
             self.garbage_bytes(),
             self.expiring_bytes(),
@@ -223,7 +223,7 @@ impl ChunkStore {
     pub fn spare_bytes(&self) -> u64 {
         self.shared
             .options
-            .room_beside_snapshots(
+            .free_space_beside_snapshots(
                 self.steady_space(self.shared.space()),
                 0,
                 self.expiring_bytes(),

@@ -43,17 +43,17 @@ impl ChunkStore {
         self.shared.intake.lock().0.retain(|(_, id, _)| *id != refused);
     }
 
-    /// The room that new chunks have taken in the last `time`.
+    /// The space that new chunks have taken in the last `time`.
     #[must_use]
     pub fn stored_within(&self, time: Duration) -> StoredSize {
         self.shared.intake.lock().within(time).0
     }
 
-    /// An estimate for rates: the bytes of the present writers that take `room`.
+    /// An estimate for rates: the bytes of the present writers that take `space`.
     #[must_use]
-    pub fn expected_to_fill(&self, room: StoredSize) -> DecodedSize {
+    pub fn expected_to_fill(&self, space: StoredSize) -> DecodedSize {
         let (stored, decoded) = self.shared.intake.lock().within(SAMPLE_TIME);
         let factor = decoded.0 as f64 / stored.weighted(decoded).0.max(1) as f64;
-        DecodedSize((room.0 as f64 * factor.max(1.0)) as u64)
+        DecodedSize((space.0 as f64 * factor.max(1.0)) as u64)
     }
 }

@@ -17,6 +17,7 @@ mod expiring;
 mod files;
 mod format;
 mod frames;
+mod free_space;
 mod garbage;
 mod garbage_note;
 mod index;
@@ -25,7 +26,6 @@ mod measurement;
 mod page_cache;
 mod record_read;
 mod recover;
-mod room;
 mod sync_priority;
 mod writer;
 
@@ -51,11 +51,11 @@ pub use error::{ChunkStoreError, ReadError};
 use expiring::ExpiringNote;
 use files::{PackFiles, at_block};
 pub use format::StoreIdentity;
+pub use free_space::{ChunkOrigin, DeviceFreeSpace, Shortage};
 use garbage_note::GarbageNote;
 use index::{Index, Location};
 pub(crate) use measurement::{MeasuredUses, UnmeasuredChunk};
 use record_read::BadBlocks;
-pub use room::{ChunkOrigin, DeviceRoom, Shortage};
 use writer::{Job, Purpose, Writer, WriterQueue};
 
 /// Bytes for each permit of [`ChunkStore::pending`].
@@ -73,7 +73,7 @@ pub struct StoreOptions {
     pub pack_bytes: u64,
     /// Memory for chunks that wait to be written. Further puts wait.
     pub pending_bytes_max: usize,
-    /// Applications cannot write if less than this is free. The journal needs room too, and deleting must stay
+    /// Applications cannot write if less than this is free. The journal needs space too, and deleting must stay
     /// possible. Chunks are refused only at three quarters of it.
     pub reserve_bytes: u64,
     /// Applications cannot write if less than this percentage of the device is free. Chunks are refused only at
@@ -174,8 +174,8 @@ impl StoreInner {
         ChunkStoreError::Poisoned(self.poison.borrow().clone().unwrap_or_default())
     }
 
-    /// Whether the device has room for `bytes` more besides its reserve.
-    fn has_room_for(&self, bytes: u64, origin: ChunkOrigin) -> bool {
+    /// Whether the device has free space for `bytes` more besides its reserve.
+    fn has_space_for(&self, bytes: u64, origin: ChunkOrigin) -> bool {
         let space = self.space();
         space.available_bytes >= bytes + self.options.kept_bytes(space, origin)
     }
@@ -309,7 +309,7 @@ impl ChunkStore {
             return Err(self.shared.poison_error());
         }
         let units = data.len().div_ceil(PENDING_UNIT_BYTES) as u32;
-        let room = Arc::clone(&self.pending)
+        let permit = Arc::clone(&self.pending)
             .acquire_many_owned(units)
             .await
             .map_err(|_| ChunkStoreError::Closed)?;
@@ -320,7 +320,7 @@ impl ChunkStore {
             purpose,
             caching,
             done,
-            room,
+            permit,
         })?;
         answer.await.map_err(|_| ChunkStoreError::Closed)?
     }
@@ -387,11 +387,11 @@ impl ChunkStore {
         self.shared.index().is_good(id)
     }
 
-    /// Whether there is room for a chunk of any length.
+    /// Whether there is free space for a chunk of any length.
     #[must_use]
-    pub fn has_room(&self) -> bool {
+    pub fn has_free_space(&self) -> bool {
         self.shared
-            .has_room_for(u64::from(CHUNK_BYTES_MAX), ChunkOrigin::Application)
+            .has_space_for(u64::from(CHUNK_BYTES_MAX), ChunkOrigin::Application)
     }
 
     /// Whether there is a copy, damaged or not.

@@ -38,7 +38,7 @@ pub(super) enum Purpose {
 }
 
 impl Purpose {
-    /// The origin whose room the chunk may use. Compaction may use all room.
+    /// The origin whose space the chunk may use. Compaction may use all space.
     fn origin(self) -> Option<ChunkOrigin> {
         match self {
             Self::Store(origin) => Some(origin),
@@ -61,7 +61,7 @@ pub(super) struct Job {
     pub(super) caching: ChunkCaching,
     pub(super) done: oneshot::Sender<Result<(), ChunkStoreError>>,
     /// Its share of `pending_bytes_max`.
-    pub(super) room: OwnedSemaphorePermit,
+    pub(super) permit: OwnedSemaphorePermit,
 }
 
 /// Work for the writer thread.
@@ -261,9 +261,11 @@ impl Writer {
                 JobOutcome::SameAs(slot) => results[slot].clone(),
             };
             results.push(result.clone());
-            let Job { data, done, room, .. } = job;
+            let Job {
+                data, done, permit, ..
+            } = job;
             drop(data);
-            drop(room);
+            drop(permit);
             let _ = done.send(result);
         }
         let now = Instant::now();
@@ -360,14 +362,14 @@ impl Writer {
         };
         let blocks = record_blocks(body.len() as u32);
         if matches!(job.purpose, Purpose::Store(_)) {
-            // Also if this device is full: the other ones lose that room.
+            // Also if this device is full: the other ones lose that space.
             self.shared
                 .intake
                 .lock()
                 .add(job.id, RecordSize::of_body(body.len() as u32, frames));
         }
         if let Some(origin) = job.purpose.origin()
-            && !self.shared.has_room_for(at_block(blocks), origin)
+            && !self.shared.has_space_for(at_block(blocks), origin)
         {
             return JobOutcome::Failed(ChunkStoreError::NoSpace);
         }

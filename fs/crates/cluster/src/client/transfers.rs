@@ -1,5 +1,5 @@
 //! Tracks the snapshots that are being sent to other nodes. A receiver next needs the log entries after its
-//! snapshot, so they are kept meanwhile. No receiver keeps entries that the journal has no room for.
+//! snapshot, so they are kept meanwhile. No receiver keeps entries that the journal has no free space for.
 
 use std::sync::Arc;
 use std::time::Duration;

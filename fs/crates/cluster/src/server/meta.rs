@@ -65,7 +65,7 @@ pub trait MountChanges: Send + Sync + 'static {
     async fn commit(&self, request: CommitChangesRequest) -> Result<(), WireError>;
 
     /// Lets expiring snapshots give way to a write. Returns whether it may fit soon.
-    async fn make_room(&self, lacking_bytes: u64) -> bool;
+    async fn free_up_space(&self, lacking_bytes: u64) -> bool;
 }
 
 pub struct MetaService {
@@ -245,7 +245,7 @@ impl Meta for MetaService {
         &self,
         request: Request<MakeRoomRequest>,
     ) -> Result<Response<MakeRoomResponse>, Status> {
-        let may_fit = self.changes.make_room(request.get_ref().lacking_bytes).await;
+        let may_fit = self.changes.free_up_space(request.get_ref().lacking_bytes).await;
         Ok(Response::new(MakeRoomResponse { may_fit }))
     }
 

@@ -9,7 +9,7 @@ fn sized(capacity_mib: u64, spare_mib: u64, garbage_mib: u64) -> DeviceReport {
     let options = StoreOptions::default();
     let [capacity_bytes, available_bytes] =
         [capacity_mib, spare_mib].map(|mib| options.reserve_bytes + (mib << 20));
-    Known(options.room(
+    Known(options.free_space(
         Space {
             capacity_bytes,
             available_bytes,
@@ -155,7 +155,7 @@ proptest! {
     fn offered_bytes_fit_with_the_copies_that_fsync_needs(model in any_model()) {
         let (space, takers) = (model.space(), model.ranked());
         // A device holds at most one copy of each byte.
-        let held: u64 = takers.iter().map(|(_, room)| room.free_bytes().min(space.available_bytes)).sum();
+        let held: u64 = takers.iter().map(|(_, free_space)| free_space.free_bytes().min(space.available_bytes)).sum();
         prop_assert!(held >= space.available_bytes * takers.len().min(*model.copies.start()) as u64);
         prop_assert!(space.available_bytes <= space.capacity_bytes);
     }
@@ -171,8 +171,8 @@ proptest! {
     fn cleaning_does_not_change_the_space(mut model in any_model()) {
         let before = model.space();
         for (_, device) in model.replicas.iter_mut().chain(&mut model.without_data) {
-            if let Known(room) = *device {
-                *device = sized(room.capacity_bytes >> 20, room.free_bytes() >> 20, 0);
+            if let Known(free_space) = *device {
+                *device = sized(free_space.capacity_bytes >> 20, free_space.free_bytes() >> 20, 0);
             }
         }
         prop_assert_eq!(model.space(), ClusterSpace { overwrite_limit_bytes_per_s: None, ..before });
@@ -180,12 +180,12 @@ proptest! {
 
     #[test]
     fn if_only_garbage_is_offered_writers_wait_and_a_holder_cleans(model in any_model()) {
-        if let Some(deciding) = model.deciding().filter(|room| room.spare_bytes == 0) {
+        if let Some(deciding) = model.deciding().filter(|free_space| free_space.spare_bytes == 0) {
             prop_assert_eq!(model.space().available_bytes > 0, deciding.is_worth_waiting());
             let first = first_cleaners(&model);
             prop_assert_eq!(first.len(), 1);
-            let (_, room) = model.ranked().into_iter().find(|(node, _)| *node == first[0]).unwrap();
-            prop_assert!(room.is_worth_waiting() || !deciding.is_worth_waiting());
+            let (_, free_space) = model.ranked().into_iter().find(|(node, _)| *node == first[0]).unwrap();
+            prop_assert!(free_space.is_worth_waiting() || !deciding.is_worth_waiting());
         }
     }
 }

@@ -61,7 +61,7 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
         | Action::Release(_)
         | Action::Locate(_)
         | Action::Moments(_)
-        | Action::SnapshotRoom(_)
+        | Action::SnapshotSpace(_)
         | Action::Survey(_)
         | Action::TopDirectories(_) => return None,
     };

@@ -59,9 +59,9 @@ impl VolumesSlot {
 
 #[async_trait]
 impl MountChanges for VolumesSlot {
-    async fn make_room(&self, lacking_bytes: u64) -> bool {
+    async fn free_up_space(&self, lacking_bytes: u64) -> bool {
         match self.0.get() {
-            Some(volumes) => volumes.make_room_here(lacking_bytes).await,
+            Some(volumes) => volumes.free_up_space_here(lacking_bytes).await,
             // The daemon is starting.
             None => true,
         }
@@ -144,7 +144,7 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
                 .await
                 .map_err(refused)?,
         ),
-        Action::SnapshotRoom(_) => json(&volumes.snapshot_room().await.map_err(refused)?),
+        Action::SnapshotSpace(_) => json(&volumes.snapshot_space().await.map_err(refused)?),
         Action::Survey(request) => json(&volumes.survey(&request.path).await.map_err(refused)?),
         Action::TopDirectories(request) => {
             json(&volumes.top_directories(request.complete).await.map_err(refused)?)

@@ -170,9 +170,9 @@ fn start_merger(
             let free_bytes = backend
                 .space_model()
                 .map_or(u64::MAX, |model| model.space().available_bytes);
-            let for_room = early.target(&stats, free_bytes, clock.monotonic());
-            let last = purge_target(&stats, &limits).max(in_idle_time).max(for_room)?;
-            // While the other devices have room, or the cleaner can make some, a full one keeps its reserve.
+            let for_space = early.target(&stats, free_bytes, clock.monotonic());
+            let last = purge_target(&stats, &limits).max(in_idle_time).max(for_space)?;
+            // While the other devices have free space, or the cleaner can free some, a full one keeps its reserve.
             let origin = if free_bytes == 0 {
                 ChunkOrigin::Journal
             } else {

@@ -28,12 +28,12 @@ impl BackupHost for ThisHost {
         let view = self.session.view().borrow().clone();
         let own = view.nodes.iter().find(|report| report.node_id == self.cluster.id);
         let stats = own.and_then(|report| report.stats);
-        let lacks_room = stats.is_some_and(|stats| stats.available_bytes < AVAILABLE_BYTES_MIN);
+        let lacks_free_space = stats.is_some_and(|stats| stats.available_bytes < AVAILABLE_BYTES_MIN);
         let members = self.cluster.directory.members();
         HostCondition {
             is_mounted: self.mount.is_mounted(),
             leads: self.cluster.leadership.leads(),
-            is_last_choice: lacks_room || self.drain.is_on(),
+            is_last_choice: lacks_free_space || self.drain.is_on(),
             live_nodes: view
                 .live_nodes()
                 .filter_map(|report| Some(members.get(&report.node_id)?.name.clone()))

@@ -15,7 +15,7 @@ use raftstore::blocking;
 use raftstore::meta::SnapshotSpan;
 
 /// After this time, the caller chooses the node again.
-const MAKE_ROOM_TIMEOUT: Duration = Duration::from_secs(10);
+const FREE_UP_SPACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct LocalChunks {
     pub(crate) cluster: ClusterParts,
@@ -32,15 +32,15 @@ impl ChunkDevice for LocalChunks {
         if !maintenance.has_counted_garbage() {
             return None;
         }
-        let room = self.store.room();
+        let free_space = self.store.free_space();
         Some(DeviceSpace {
-            capacity_bytes: room.capacity_bytes,
-            free_bytes: room.free_bytes() + self.store.unmeasured_bytes(),
-            expiring_bytes: room.expiring_bytes,
-            history_bytes: room.history_bytes,
-            working_bytes: room.working_bytes(),
-            is_cleaner_short: room.shortage() > Shortage::None,
-            is_shared: room.is_shared,
+            capacity_bytes: free_space.capacity_bytes,
+            free_bytes: free_space.free_bytes() + self.store.unmeasured_bytes(),
+            expiring_bytes: free_space.expiring_bytes,
+            history_bytes: free_space.history_bytes,
+            working_bytes: free_space.working_bytes(),
+            is_cleaner_short: free_space.shortage() > Shortage::None,
+            is_shared: free_space.is_shared,
             lacks_copies: maintenance.repair_progress().full,
             written_at: maintenance.written_at(),
         })
@@ -59,7 +59,7 @@ impl ChunkDevice for LocalChunks {
         }
     }
 
-    async fn ask_for_room(&self, lacking_bytes: u64) -> bool {
+    async fn ask_for_space(&self, lacking_bytes: u64) -> bool {
         let view = self.session.view().borrow().clone();
         let holders = view.live_nodes().filter_map(|report| {
             let expiring_bytes = report.stats?.expiring_bytes;
@@ -71,7 +71,7 @@ impl ChunkDevice for LocalChunks {
         };
         match self
             .cluster
-            .call(node, MAKE_ROOM_TIMEOUT, MakeRoomRequest { lacking_bytes })
+            .call(node, FREE_UP_SPACE_TIMEOUT, MakeRoomRequest { lacking_bytes })
             .await
         {
             Ok(answer) => answer.may_fit,

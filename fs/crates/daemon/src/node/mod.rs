@@ -345,7 +345,7 @@ impl RunningNode {
     #[must_use]
     pub(super) fn lacks_space(&self) -> bool {
         let space = self.journal.stats().space;
-        self.meta.lacks_space() || matches!(space, SpaceCondition::NoRoom { .. })
+        self.meta.lacks_space() || matches!(space, SpaceCondition::NoSpace { .. })
     }
 
     #[cfg(test)]

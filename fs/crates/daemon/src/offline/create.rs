@@ -79,7 +79,7 @@ pub fn init(
 ) -> Result<JoinToken, CreateError> {
     config.validate()?;
     check_listen(&config.listen)?;
-    check_room(&*disk, store)?;
+    check_free_space(&*disk, store)?;
     let new = NewStore::prepare(disk, store)?;
     let cluster_id = random_hex()?;
     let authority = Authority::create(&cluster_id)?;
@@ -148,7 +148,7 @@ impl<'a> JoinAttempt<'a> {
             check_listen(&config.listen)?
         };
         let peer = peer.resolve(&SystemResolver)?;
-        let space = check_room(&*disk, store)?;
+        let space = check_free_space(&*disk, store)?;
         if peer == listen {
             return Err(CreateError::Refused(
                 "--peer and --listen are the same: --peer is the address of a node that runs already".into(),
@@ -178,7 +178,7 @@ impl<'a> JoinAttempt<'a> {
             node: self.config.name.clone(),
             keeps_data,
             token_secret: self.token.secret.clone(),
-            room_bytes: room_for_chunks(self.space, self.config.limits.reserve_percent),
+            free_bytes: space_for_chunks(self.space, self.config.limits.reserve_percent),
         };
         let answer = joiner::forecast(self.peer, tls::joiner_config(&self.authority_pem), request);
         tokio::time::timeout(FORECAST_TIMEOUT, answer).await.ok()?.ok()
@@ -210,7 +210,7 @@ impl<'a> JoinAttempt<'a> {
             csr_pem: request.request_pem,
             format_version: FORMAT_VERSION,
             feature_level: FEATURE_LEVEL,
-            room_bytes: room_for_chunks(space, config.limits.reserve_percent),
+            free_bytes: space_for_chunks(space, config.limits.reserve_percent),
             capacity_bytes: space.map_or(0, |space| space.capacity_bytes),
             keeps_data,
         };
@@ -278,7 +278,7 @@ fn explain(error: &WireError, peer: SocketAddr) -> String {
 
 /// Checks that the device has space for a store. Returns that space, or `None` if the device does not report
 /// it.
-fn check_room(disk: &dyn Disk, store: &Path) -> Result<Option<Space>, CreateError> {
+fn check_free_space(disk: &dyn Disk, store: &Path) -> Result<Option<Space>, CreateError> {
     // `NewStore::prepare` reports a missing parent directory.
     let Ok(space) = disk.space(files::parent(store)) else {
         return Ok(None);
@@ -293,13 +293,13 @@ fn check_room(disk: &dyn Disk, store: &Path) -> Result<Option<Space>, CreateErro
 }
 
 /// Space for chunks, for the join request. There 0 means unknown, so a full device reports one byte.
-fn room_for_chunks(space: Option<Space>, reserve_percent: u8) -> u64 {
+fn space_for_chunks(space: Option<Space>, reserve_percent: u8) -> u64 {
     space.map_or(0, |space| {
         StoreOptions {
             reserve_percent,
             ..StoreOptions::default()
         }
-        .room(space, 0, false)
+        .free_space(space, 0, false)
         .free_bytes()
         .max(1)
     })

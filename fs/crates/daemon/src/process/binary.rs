@@ -1,4 +1,4 @@
-//! Notices that another binary was installed, and makes room for it.
+//! Notices that another binary was installed, and makes way for it.
 
 use std::path::Path;
 use std::sync::Arc;

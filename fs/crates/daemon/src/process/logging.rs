@@ -39,6 +39,7 @@ const TARGETS: &[(&str, &str)] = &[
         "bramble::fuse::replay::programs",
     ),
     ("bramble_processes", "bramble::programs"),
+    ("bramble_volumes::free_space", "bramble::volumes::room"),
     ("bramble_", "bramble::"),
 ];
 

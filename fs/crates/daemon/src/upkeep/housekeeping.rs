@@ -118,7 +118,7 @@ impl Housekeeping {
         *low_watermark = payload_low_watermark(&self.meta, *low_watermark)?;
         self.journal.set_payload_low_watermark(*low_watermark);
         let stats = self.journal.stats();
-        let limits = limits_within(self.chunks.room().free_bytes(), &stats, &self.limits);
+        let limits = limits_within(self.chunks.free_space().free_bytes(), &stats, &self.limits);
         let Some(wanted) = purge_target(&stats, &limits) else {
             return Ok(());
         };
@@ -142,7 +142,7 @@ impl Housekeeping {
         Ok(())
     }
 
-    /// All journals are due together. A node waits only for its own clock, and only while its journal has room.
+    /// All journals are due together. A node waits only for its own clock, and only while its journal has free space.
     async fn await_flush_turn(&self, target: u64) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let turn = metrics
@@ -151,12 +151,12 @@ impl Housekeeping {
             .position(|id| id == metrics.id)
             .unwrap_or(0)
             % FLUSH_TURNS;
-        let has_room = |stats: JournalStats| {
+        let has_free_space = |stats: JournalStats| {
             stats.space == SpaceCondition::Ok && stats.weighted_bytes() < self.limits.journal_bytes_max
         };
         if turn > 0 && metrics.snapshot.map_or(0, |id| id.index) < target {
             let until_full = async {
-                while has_room(self.journal.stats()) {
+                while has_free_space(self.journal.stats()) {
                     self.journal.grown().await;
                 }
             };

@@ -16,9 +16,9 @@ use raftstore::disk::Disk;
 /// after a start.
 const KEPT_HOURS: u32 = 30 * 24;
 /// How often the device's space is checked.
-const ROOM_INTERVAL: Duration = Duration::from_secs(60);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Checks of the space in an hour.
-const ROOM_CHECKS: u32 = 60;
+const SPACE_CHECKS: u32 = 60;
 /// The size of a leftover includes directories down to this depth.
 const DEPTH_MAX: u32 = 8;
 
@@ -71,11 +71,11 @@ impl Leftovers {
             let leftovers = Arc::clone(&self);
             let _ = tokio::task::spawn_blocking(move || leftovers.scan(hours)).await;
             hours = 1;
-            for _ in 0..ROOM_CHECKS {
-                tokio::time::sleep(ROOM_INTERVAL).await;
+            for _ in 0..SPACE_CHECKS {
+                tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
                 let (leftovers, chunks) = (Arc::clone(&self), Arc::clone(&chunks));
                 let check = move || {
-                    if leftovers.can_make_room() && chunks.is_full() {
+                    if leftovers.can_free_up_space() && chunks.is_full() {
                         leftovers.remove(|_| true);
                     }
                 };
@@ -84,7 +84,7 @@ impl Leftovers {
         }
     }
 
-    fn can_make_room(&self) -> bool {
+    fn can_free_up_space(&self) -> bool {
         self.found().iter().any(|leftover| !leftover.stays)
     }
 
@@ -238,13 +238,13 @@ mod tests {
         let (disk, layout) = store();
         let leftovers = Leftovers::new(&layout);
         leftovers.scan(0);
-        assert!(leftovers.can_make_room());
+        assert!(leftovers.can_free_up_space());
         disk.corrupt(&layout.leftovers(), 0, b"garbage").unwrap();
         leftovers.scan(1);
         assert_eq!(leftovers.list().len(), 3);
         leftovers.remove(|_| true);
         assert_eq!(leftovers.list().len(), 1);
-        assert!(!leftovers.can_make_room());
+        assert!(!leftovers.can_free_up_space());
         assert!(
             disk.contents(Path::new("/store/chunks/damaged-0000000a"))
                 .is_err()

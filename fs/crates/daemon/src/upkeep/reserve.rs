@@ -87,7 +87,7 @@ impl SpaceReserve {
         loop {
             task::next_round(CHECK_INTERVAL).await;
             let lacks_space =
-                meta.lacks_space() || matches!(journal.stats().space, SpaceCondition::NoRoom { .. });
+                meta.lacks_space() || matches!(journal.stats().space, SpaceCondition::NoSpace { .. });
             checks = if lacks_space { 0 } else { checks + 1 };
             let reserve = Arc::clone(&reserve);
             let work = move || {

@@ -89,7 +89,7 @@ impl StallDetector {
     /// Whether the device is too full for metadata or for the journal.
     #[must_use]
     pub fn lacks_space(&self) -> bool {
-        self.meta.lacks_space() || !self.journal.waited_for_room().is_zero()
+        self.meta.lacks_space() || !self.journal.waited_for_space().is_zero()
     }
 
     /// For how long the device has lacked space.
@@ -110,7 +110,7 @@ impl StallDetector {
         *behind = is_behind.then_some((applied, since));
         let (journal, full) = (self.journal.waited(), self.full(now));
         let applying = now.since(since).min(journal.max(full));
-        let appending = journal.max(self.journal.waited_for_room());
+        let appending = journal.max(self.journal.waited_for_space());
         let stalled = applying >= APPLYING_STALL_MAX || (appending >= JOURNAL_STALL_MAX && !leads);
         if !self.stalled.swap(stalled, Ordering::Relaxed) && stalled {
             tracing::error!(

@@ -409,7 +409,7 @@ impl Filesystem for BrambleFilesystem {
         reader: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let room = self.tasks.read_room();
+        let budget = self.tasks.read_budget();
         // A read(2) has a lock owner. A read for the page cache has none.
         let for_pages = reader.is_none();
         self.serve(
@@ -420,15 +420,15 @@ impl Filesystem for BrambleFilesystem {
                 // A read that waits for another node's lease must not reserve memory that other reads could
                 // use.
                 vfs.await_contents(ino.0).await?;
-                let room = room.take(size).await;
+                let budget = budget.take(size).await;
                 let data = if for_pages {
                     vfs.read_pages(ino.0, offset, size).await?
                 } else {
                     vfs.read(ino.0, offset, size).await?
                 };
-                Ok((data, room))
+                Ok((data, budget))
             },
-            |reply, (data, _room)| reply.data(&data),
+            |reply, (data, _permit)| reply.data(&data),
         );
     }
 

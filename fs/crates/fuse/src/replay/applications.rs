@@ -50,25 +50,26 @@ impl Applications {
 
     pub(super) fn changed_watches(&mut self, processes: impl Iterator<Item = i32>) -> Option<WatchMasks> {
         let mut earlier = std::mem::take(&mut self.processes);
-        let (own, mut has_changed, mut room) = (std::process::id().cast_signed(), false, WATCHES_MAX);
+        let (own, mut has_changed, mut capacity_left) =
+            (std::process::id().cast_signed(), false, WATCHES_MAX);
         for id in processes.filter(|id| *id != own) {
             let mut process = earlier.remove(&id).unwrap_or_default();
             let processor_time = processor_time(id);
             if processor_time.is_none() || processor_time != process.processor_time {
-                let watches = self.watches_of(id, room).unwrap_or_default();
+                let watches = self.watches_of(id, capacity_left).unwrap_or_default();
                 has_changed |= watches != process.watches;
                 process = ProcessWatches {
                     processor_time,
                     watches,
                 };
             }
-            room = room.saturating_sub(process.watches.len());
+            capacity_left = capacity_left.saturating_sub(process.watches.len());
             self.processes.insert(id, process);
         }
         if !has_changed && earlier.values().all(|ended| ended.watches.is_empty()) {
             return None;
         }
-        if room == 0 {
+        if capacity_left == 0 {
             tracing::warn!(
                 "programs have over {WATCHES_MAX} inotify watches: some miss the changes of other nodes"
             );

@@ -12,7 +12,7 @@ use raftstore::meta::{NewInode, ProjectId};
 
 use super::*;
 use crate::LockRequest;
-use crate::RoomMaker;
+use crate::SpaceReclaimer;
 
 /// More than a batch carries in these tests.
 const LARGE: [u8; 5000] = [7; 5000];
@@ -242,8 +242,8 @@ async fn statfs_waits_once_and_for_two_seconds_for_a_stalled_count() {
 struct LateSearch(Arc<LocalCluster>);
 
 #[async_trait::async_trait]
-impl RoomMaker for LateSearch {
-    async fn make_room(&self, _lacking_bytes: u64) -> bool {
+impl SpaceReclaimer for LateSearch {
+    async fn free_up_space(&self, _lacking_bytes: u64) -> bool {
         self.0
             .set_space(ClusterSpace::of_device(CAPACITY_BYTES, CAPACITY_BYTES));
         false
@@ -265,7 +265,7 @@ async fn a_write_gets_the_room_that_another_node_has_freed_during_its_search() {
     let (cluster, one, _) = two_nodes();
     let ino = written(&one, "f", b"").await;
     let search = Arc::new(LateSearch(cluster.clone()));
-    one.set_room_maker(Arc::downgrade(&search) as _);
+    one.set_space_reclaimer(Arc::downgrade(&search) as _);
     cluster.set_space(full_of_snapshots());
     one.statfs(ROOT_INO).await.unwrap();
 

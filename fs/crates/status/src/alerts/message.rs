@@ -7,7 +7,7 @@ use bramble_base::human::calendar::shown_time;
 use crate::document::{AlertEvent, Status, Urgency};
 use crate::findings::FindingKind;
 
-/// Leaves room for the last lines within the 2,000 characters that chat services take.
+/// Leaves space for the last lines within the 2,000 characters that chat services take.
 const LIST_BYTES_MAX: usize = 1200;
 
 #[derive(Debug, Clone, PartialEq)]

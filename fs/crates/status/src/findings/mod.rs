@@ -93,7 +93,7 @@ impl Status {
         self.cluster.nodes.iter().filter_map(failures::fenced)
     }
 
-    /// Advice for a small third device that still has room. It is no finding, because all data has three copies.
+    /// Advice for a small third device that still has free space. It is no finding, because all data has three copies.
     pub(crate) fn witness_hint(&self) -> Option<String> {
         let small = self.cluster.proposed_witness()?;
         devices::full(self, small)

@@ -90,7 +90,7 @@ impl LoadView {
     /// Leaves out the quietest volumes to stay within `lines_max`.
     #[must_use]
     pub fn text(&self, lines_max: usize) -> String {
-        let room = lines_max
+        let capacity_left = lines_max
             .saturating_sub(FRAME_LINES + self.answer.len() + self.devices.len())
             .max(VOLUME_LINES_MIN);
         let mut parts = vec![self.answer.join("\n") + "\n"];
@@ -100,14 +100,14 @@ impl LoadView {
             ];
             parts.push(table(
                 header,
-                self.volumes.iter().take(room).map(VolumeLoad::cells),
+                self.volumes.iter().take(capacity_left).map(VolumeLoad::cells),
             ));
         }
         let header = ["NODE", "SYNC", "BUSY", "BRAMBLE WRITES", "OTHERS WRITE", ""];
         parts.push(table(header, self.devices.iter().map(DeviceLoad::cells)));
         if self.window_s > 0 {
             let more = match self.volumes.len() {
-                rows if rows > room => format!(" --json has all {rows} rows."),
+                rows if rows > capacity_left => format!(" --json has all {rows} rows."),
                 _ => String::new(),
             };
             parts.push(format!(

@@ -151,7 +151,7 @@ impl SpaceMeter {
             .ok()
     }
 
-    /// Whether a large write would need the room of a snapshot.
+    /// Whether a large write would need the space of a snapshot.
     pub(crate) fn is_full_beside_snapshots(&self) -> bool {
         let Some(vfs) = self.vfs() else { return false };
         let measured = tokio::task::unconstrained(vfs.bytes_beside_snapshots()).now_or_never();

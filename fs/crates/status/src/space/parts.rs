@@ -14,7 +14,7 @@ pub struct DeviceParts {
     pub internal_bytes: u64,
     /// Deleted and overwritten data that the cleaner can free.
     pub garbage_bytes: u64,
-    /// Data that only expiring snapshots use. They give way when its room is needed.
+    /// Data that only expiring snapshots use. They give way when its space is needed.
     pub expiring_bytes: u64,
     #[serde(rename = "other_programs_bytes")]
     pub other_processes_bytes: u64,

@@ -119,8 +119,9 @@ impl Status {
     /// Writes go on while one of three devices is full, but no other node can take its copies.
     fn note_on_copies(&self) -> Option<String> {
         let nodes: [_; 3] = Vec::from_iter(self.cluster.data_nodes()).try_into().ok()?;
-        let room = |node: &MemberStatus| Some((node.device_parts()?.available_bytes(), node.name.clone()));
-        let (bytes, name) = nodes.into_iter().filter_map(room).min()?;
+        let free_space =
+            |node: &MemberStatus| Some((node.device_parts()?.available_bytes(), node.name.clone()));
+        let (bytes, name) = nodes.into_iter().filter_map(free_space).min()?;
         let is_replica_of_all = self.cluster.copies.as_ref()?.reachable_replicas_min == nodes.len();
         (is_replica_of_all && bytes < self.cluster.free_bytes?)
             .then(|| format!("{name} fills up before the cluster does. New data then has no copy there."))

@@ -38,7 +38,7 @@ pub(super) async fn accept(listener: &TcpListener, cache: &Arc<StatusCache>) -> 
             Ok((stream, _)) => {
                 connections.retain(|connection| !connection.is_finished());
                 if connections.len() == CONNECTIONS_MAX {
-                    // The oldest connection makes room, so idle clients cannot lock others out.
+                    // The oldest connection gives way, so idle clients cannot lock others out.
                     connections.pop_front();
                 }
                 let connection = task::spawn(serve_connection(stream, Arc::clone(cache)));

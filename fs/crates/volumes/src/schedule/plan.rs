@@ -232,7 +232,7 @@ impl<'a> VolumePlan<'a> {
             let newer = &snapshots[index + 1..];
             let replaced_for_s = match newer.first() {
                 Some(successor) => Some(successor.age_s),
-                // If the ledger has had no room for the removal, the snapshot's own age counts.
+                // If the ledger has had no capacity for the removal, the snapshot's own age counts.
                 None if self.volume.is_removed => removed_for_s.or(Some(snapshot.age_s)),
                 None => None,
             };
@@ -267,17 +267,17 @@ impl<'a> VolumePlan<'a> {
         ledger: &mut SnapshotLedger,
     ) -> bool {
         let volume = self.volume;
-        let mut room = SNAPSHOTS_MAX.saturating_sub(volume.snapshots.len());
+        let mut capacity_left = SNAPSHOTS_MAX.saturating_sub(volume.snapshots.len());
         let mut is_complete = true;
         for period in SnapshotPeriod::ALL {
             if !volume.takes(period) || !self.is_due(period, due_rounds) {
                 continue;
             }
-            if room == 0 && (has_expired || self.displace(period)) {
+            if capacity_left == 0 && (has_expired || self.displace(period)) {
                 return false;
             }
 
-            // Without room the cluster refuses the snapshot, and the log then tells the administrator.
+            // Without free space the cluster refuses the snapshot, and the log then tells the administrator.
             let suffix = if volume.is_automatic { AUTOMATIC_SUFFIX } else { "" };
             let name = period.snapshot_name(self.input.wall_s) + suffix;
             let previous = self.of_period(period).pop().map(|snapshot| snapshot.name);
@@ -285,7 +285,7 @@ impl<'a> VolumePlan<'a> {
                 is_complete = false;
             } else if self.add(SnapshotAction::Take, &name, previous) {
                 ledger.entries.entry(name).or_insert(self.input.entry_now(period));
-                room = room.saturating_sub(1);
+                capacity_left = capacity_left.saturating_sub(1);
             }
         }
         is_complete

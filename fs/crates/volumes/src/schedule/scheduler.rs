@@ -20,8 +20,8 @@ use super::plan::{
     PlanInput, ScheduledVolume, SnapshotAction, SnapshotPlan, SnapshotStep, is_round_due, plan,
 };
 use super::records::ScheduleTable;
+use crate::free_space::SnapshotNotes;
 use crate::moment::WantedSnapshot;
-use crate::room::SnapshotNotes;
 use crate::{Volumes, VolumesError};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bramble_backend::ClusterSpace;
-use bramble_posix::{FsError, OpenFlags, RoomMaker};
+use bramble_posix::{FsError, OpenFlags, SpaceReclaimer};
 use raftstore::meta::record_names::SNAPSHOT_NOTES;
 use raftstore::meta::{Refusal, SnapshotSpan};
 use raftstore::testing::ManualClock;
@@ -34,7 +34,7 @@ impl ChunkDevice for FakeDevice {
 
     fn hurry_count(&self) {}
 
-    async fn ask_for_room(&self, lacking_bytes: u64) -> bool {
+    async fn ask_for_space(&self, lacking_bytes: u64) -> bool {
         self.asked_others.lock().push(lacking_bytes);
         std::mem::take(&mut self.will_others_fit.lock())
     }
@@ -63,7 +63,7 @@ impl RoomBench {
         }
 
         let volumes = Arc::new(bench.volumes);
-        bench.vfs.set_room_maker(Arc::downgrade(&volumes) as _);
+        bench.vfs.set_space_reclaimer(Arc::downgrade(&volumes) as _);
         let clock = ManualClock::at_wall(1_797_948_000);
         let mut made = Self {
             scheduler: SnapshotScheduler::new(volumes.clone(), clock.clone(), || true),
@@ -158,12 +158,12 @@ async fn an_undo_goes_in_its_first_day_only_for_a_write_and_status_says_so() {
     let bench = RoomBench::new(true).await;
     assert!(!bench.volumes.check_device(&bench.leave_free(1)).await.unwrap());
     assert!(
-        !bench.volumes.make_room(HELD_BYTES + 1).await,
+        !bench.volumes.free_up_space(HELD_BYTES + 1).await,
         "the call cannot fit"
     );
     assert!(bench.snapshot().is_some());
 
-    assert!(bench.volumes.make_room(HELD_BYTES).await);
+    assert!(bench.volumes.free_up_space(HELD_BYTES).await);
     assert!(bench.snapshot().is_none());
     assert!(bench.shortage().losses[0].is_undo);
 }
@@ -175,14 +175,14 @@ async fn a_snapshot_stays_for_a_day_after_its_last_read() {
     for _ in 0..2 {
         bench.read_film().await;
         bench.pass_hours(25).await;
-        assert!(!bench.volumes.make_room(1).await);
+        assert!(!bench.volumes.free_up_space(1).await);
         assert_eq!(bench.shortage().refused_for.unwrap().volume, "films");
         tokio::time::sleep(Duration::from_secs(60)).await;
     }
 
     bench.pass_hours(2).await;
     assert_eq!(bench.shortage().refused_for, None);
-    assert!(bench.volumes.make_room(1).await);
+    assert!(bench.volumes.free_up_space(1).await);
     assert!(bench.snapshot().is_none());
 }
 
@@ -220,7 +220,7 @@ async fn a_node_without_chunks_asks_another_one() {
     let bench = RoomBench::new(false).await;
     bench.leave_free(0);
     *bench.device.space.lock() = DeviceSpace::default();
-    assert!(!bench.volumes.make_room(7).await);
+    assert!(!bench.volumes.free_up_space(7).await);
     assert_eq!(*bench.device.asked_others.lock(), [7]);
 }
 
@@ -229,7 +229,7 @@ async fn only_a_removal_that_has_freed_bytes_delays_the_next_one() {
     for has_freed in [false, true] {
         let bench = RoomBench::new(false).await;
         bench.leave_free(0);
-        assert!(bench.volumes.make_room(1).await);
+        assert!(bench.volumes.free_up_space(1).await);
         assert!(bench.snapshot().is_none());
 
         // A snapshot of another history can have the same bytes, and the device then counts them for that one.
@@ -240,7 +240,7 @@ async fn only_a_removal_that_has_freed_bytes_delays_the_next_one() {
             bench.device.space.lock().expiring_bytes -= MIB;
         }
 
-        assert!(bench.volumes.make_room(1).await);
+        assert!(bench.volumes.free_up_space(1).await);
         assert_eq!(bench.snapshot().is_some(), has_freed);
     }
 }
@@ -272,14 +272,14 @@ async fn a_write_outlasts_the_reports_from_before_another_nodes_removal() {
     bench.device.space.lock().expiring_bytes = 0;
     bench.device.spans.lock().clear();
     assert!(
-        bench.volumes.make_room_here(MIB).await,
+        bench.volumes.free_up_space_here(MIB).await,
         "the asking node has a report from before the last count"
     );
 
     // One node has removed a snapshot. The next one that is asked finds nothing left to remove.
     *bench.device.will_others_fit.lock() = true;
-    assert!(bench.volumes.make_room(MIB).await);
-    assert!(bench.volumes.make_room(MIB).await);
+    assert!(bench.volumes.free_up_space(MIB).await);
+    assert!(bench.volumes.free_up_space(MIB).await);
     tokio::time::sleep(Duration::from_secs(4)).await;
-    assert!(!bench.volumes.make_room(MIB).await);
+    assert!(!bench.volumes.free_up_space(MIB).await);
 }

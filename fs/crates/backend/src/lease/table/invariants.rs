@@ -79,7 +79,7 @@ impl LeaseTable {
         Ok(())
     }
 
-    /// Each holder is known to be in the list of its session, so equal numbers leave room for nothing else.
+    /// Each holder is known to be in the list of its session, so equal numbers leave space for nothing else.
     fn check_sessions(&self) -> Result<(), BrokenInvariant> {
         for (id, session) in &self.sessions {
             let mut held = 0;

@@ -32,18 +32,18 @@ impl ClusterService {
         &self,
         name: &str,
         keeps_data: bool,
-        room_bytes: u64,
+        free_bytes: u64,
     ) -> Result<(), WireError> {
         match self
             .plan(name)?
-            .lacking_bytes(newcomer(name, keeps_data, room_bytes))
+            .lacking_bytes(newcomer(name, keeps_data, free_bytes))
         {
             0 => Ok(()),
             lacking_bytes => Err(WireError::Refused(format!(
                 "{name} cannot join: its device has room for {}, and its share of the data would be {}: use a larger device, \
                  free space on this one, or delete files first. Beside two nodes with data, it can join with --data none",
-                human_bytes(room_bytes),
-                human_bytes(room_bytes + lacking_bytes)
+                human_bytes(free_bytes),
+                human_bytes(free_bytes + lacking_bytes)
             ))),
         }
     }
@@ -56,7 +56,8 @@ impl ClusterService {
                 "{name} must keep data: --data none needs two other nodes that keep data and run. Add or start them first"
             )));
         }
-        check_room(now, &rest).map_err(|why| WireError::Refused(format!("{name} must keep data: {why}")))
+        check_free_space(now, &rest)
+            .map_err(|why| WireError::Refused(format!("{name} must keep data: {why}")))
     }
 
     pub(super) fn check_removal(&self, node: &NodeInfo, force: bool) -> Result<(), WireError> {
@@ -77,7 +78,7 @@ impl ClusterService {
         if force || !removed.is_live || node.leaving {
             return Ok(());
         }
-        check_room(&now, &rest).map_err(refused)
+        check_free_space(&now, &rest).map_err(refused)
     }
 
     pub(super) async fn forecast_here(
@@ -94,7 +95,7 @@ impl ClusterService {
             (NodeChange::Join, _) => now.with(newcomer(
                 name,
                 self.joins_with_data(name, request.keeps_data)?,
-                request.room_bytes,
+                request.free_bytes,
             )),
             (NodeChange::SetData, Some(node)) => now.with(PlannedNode {
                 keeps_data: request.keeps_data(),
@@ -131,7 +132,7 @@ impl ClusterService {
                     keeps_data: true,
                     ..node.clone()
                 });
-                check_room(&now, &after)
+                check_free_space(&now, &after)
                     .map_err(|why| WireError::Refused(format!("{name} cannot keep data: {why}")))?;
                 format!("node {name} keeps data, and copies its share of the chunks")
             }
@@ -154,18 +155,18 @@ impl ClusterService {
     }
 }
 
-/// `room_bytes` is 0 if the node has not reported it.
-fn newcomer(name: &str, keeps_data: bool, room_bytes: u64) -> PlannedNode {
+/// `free_bytes` is 0 if the node has not reported it.
+fn newcomer(name: &str, keeps_data: bool, free_bytes: u64) -> PlannedNode {
     PlannedNode {
         name: name.to_owned(),
         keeps_data,
         is_live: true,
-        room_bytes: Some(room_bytes).filter(|bytes| *bytes > 0),
+        free_bytes: Some(free_bytes).filter(|bytes| *bytes > 0),
     }
 }
 
-/// Refuses a change that leaves more data without room than before.
-fn check_room(now: &ClusterPlan, after: &ClusterPlan) -> Result<(), String> {
+/// Refuses a change that leaves more data without free space than before.
+fn check_free_space(now: &ClusterPlan, after: &ClusterPlan) -> Result<(), String> {
     if after.missing_bytes() <= now.missing_bytes() {
         return Ok(());
     }

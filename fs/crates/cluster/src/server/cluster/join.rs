@@ -102,7 +102,7 @@ impl ClusterService {
             )));
         }
         let keeps_data = self.joins_with_data(&request.name, request.keeps_data)?;
-        self.check_newcomer(&request.name, keeps_data, request.room_bytes)?;
+        self.check_newcomer(&request.name, keeps_data, request.free_bytes)?;
         if let Some(node) = nodes.iter().find(|node| node.name == request.name) {
             self.may_replace(node).await?;
         }

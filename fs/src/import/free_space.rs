@@ -1,6 +1,6 @@
 //! Keeps a pass from exceeding a quota, and from filling the cluster.
 
-use bramble_base::tree::{RoomGuard, RoomShortage};
+use bramble_base::tree::{FreeSpaceGuard, SpaceShortage};
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::compression::DecodedSize;
 
@@ -26,7 +26,7 @@ pub(super) fn check_quota(target: &ImportTarget, DecodedSize(needed_bytes): Deco
         own.capacity_bytes
     };
     if free_bytes < needed_bytes {
-        return Err(ImportError::NoRoom {
+        return Err(ImportError::NoSpace {
             target: target.tree.name.clone(),
             needed_bytes,
             free_bytes,
@@ -35,17 +35,17 @@ pub(super) fn check_quota(target: &ImportTarget, DecodedSize(needed_bytes): Deco
     Ok(())
 }
 
-pub(super) struct PassRoom<'a> {
-    guard: RoomGuard<'a>,
-    rest: Mutex<Result<DecodedSize, RoomShortage>>,
+pub(super) struct PassSpace<'a> {
+    guard: FreeSpaceGuard<'a>,
+    rest: Mutex<Result<DecodedSize, SpaceShortage>>,
 }
 
-impl<'a> PassRoom<'a> {
+impl<'a> PassSpace<'a> {
     /// Warns if `growth` may not fit.
     pub(super) fn begin(target: &'a ImportTarget, growth: DecodedSize) -> Self {
-        let guard = RoomGuard {
+        let guard = FreeSpaceGuard {
             tree: &target.filesystem,
-            snapshot_room: &target.snapshot_room,
+            snapshot_space: &target.snapshot_space,
         };
         if let Some(warning) = guard.warning(growth) {
             say(&warning);
@@ -57,7 +57,7 @@ impl<'a> PassRoom<'a> {
     }
 
     /// Call this before a copy grows. Fails if the pass has stopped.
-    pub(super) fn turn(&self) -> Result<GrowthTurn<'_>, RoomShortage> {
+    pub(super) fn turn(&self) -> Result<GrowthTurn<'_>, SpaceShortage> {
         let (guard, rest) = (self.guard, self.rest.lock());
         (*rest).map(|_| GrowthTurn { guard, rest })
     }
@@ -65,13 +65,13 @@ impl<'a> PassRoom<'a> {
 
 /// One thread at a time lets a copy grow. A check would miss the writes that other threads have begun.
 pub(super) struct GrowthTurn<'a> {
-    guard: RoomGuard<'a>,
-    rest: MutexGuard<'a, Result<DecodedSize, RoomShortage>>,
+    guard: FreeSpaceGuard<'a>,
+    rest: MutexGuard<'a, Result<DecodedSize, SpaceShortage>>,
 }
 
 impl GrowthTurn<'_> {
     /// Fails if the pass must stop.
-    pub(super) fn note_growth(mut self, bytes: u64) -> Result<(), RoomShortage> {
+    pub(super) fn note_growth(mut self, bytes: u64) -> Result<(), SpaceShortage> {
         let before = (*self.rest)?;
         let after = DecodedSize(before.0.saturating_sub(bytes));
         *self.rest = Ok(after);

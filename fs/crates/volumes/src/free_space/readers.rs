@@ -26,7 +26,7 @@ pub(super) type ReadChecks = Mutex<BTreeMap<ProjectId, Instant>>;
 impl Volumes {
     /// Returns when the snapshot has a recent note, or that has failed. The read goes on in both cases.
     pub(super) async fn protect_read(&self, snapshot: ProjectId) {
-        let checked_at = self.room.read_checks.lock().get(&snapshot).copied();
+        let checked_at = self.space_search.read_checks.lock().get(&snapshot).copied();
         if is_within(checked_at, READ_CHECK_INTERVAL) {
             return;
         }
@@ -35,7 +35,7 @@ impl Volumes {
             return;
         }
 
-        let mut checks = self.room.read_checks.lock();
+        let mut checks = self.space_search.read_checks.lock();
         checks.retain(|_, at| at.elapsed() < READ_CHECK_INTERVAL);
         checks.insert(snapshot, Instant::now());
     }

@@ -1,15 +1,15 @@
-//! Removes expiring snapshots early, when a write or the cleaner needs their room.
+//! Removes expiring snapshots early, when a write or the cleaner needs their space.
 //!
 //! **Problem.** Applications must not notice the snapshots that nobody has named. So `df` offers their space as free, and a
 //! write must then get it.
 //!
 //! **Method.** Each device counts the bytes that only such snapshots hold, by the snapshots that must go to free them. A
-//! node whose write lacks room chooses from these counts ([`choice`]). So does a node whose device is about to run out
+//! node whose write lacks free space chooses from these counts ([`choice`]). So does a node whose device is about to run out
 //! while applications write ([`demand`]), which spares most writes the wait. All nodes choose alike, so two of them remove the
 //! same snapshots, and not twice as many.
 //!
 //! **Invariants.**
-//! - Only this module removes a snapshot for its room, and never one that a person has named.
+//! - Only this module removes a snapshot for its space, and never one that a person has named.
 //! - A snapshot stays for a day after an application has opened or read one of its files ([`readers`]). That call first
 //!   commits a [note](notes), and a removal first catches up with the log.
 //! - A removal that costs an undo or the last day's history has a note before it happens, which `status` shows
@@ -29,7 +29,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bramble_base::human::DAY_S;
 use bramble_base::task;
-use bramble_posix::RoomMaker;
+use bramble_posix::SpaceReclaimer;
 use parking_lot::Mutex;
 use raftstore::blocking;
 use raftstore::meta::{ProjectId, Reader, SnapshotSpan, VolumeError};
@@ -53,7 +53,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(4);
 /// After a removal, the cleaner has this time for the new garbage, before its shortage counts again.
 const CLEANING_TIME: Duration = Duration::from_secs(180);
 
-/// The room of this node's device, by its own counts.
+/// The free space of this node's device, by its own counts.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DeviceSpace {
     pub capacity_bytes: u64,
@@ -61,15 +61,15 @@ pub struct DeviceSpace {
     pub free_bytes: u64,
     /// What the removal of all expiring snapshots would add to that.
     pub expiring_bytes: u64,
-    /// Expiring snapshots can hold this much without costing any room.
+    /// Expiring snapshots can hold this much without costing any space.
     pub history_bytes: u64,
     /// The free space that the cleaner needs in any case.
     pub working_bytes: u64,
-    /// The cleaner has too little room to wait for cheap garbage.
+    /// The cleaner has too little free space to wait for cheap garbage.
     pub is_cleaner_short: bool,
     /// Processes outside of the cluster use the device.
     pub is_shared: bool,
-    /// Repair waits for room.
+    /// Repair waits for free space.
     pub lacks_copies: bool,
     /// The index of the last log entry that has changed the contents of a file.
     pub written_at: u64,
@@ -87,29 +87,29 @@ pub trait ChunkDevice: Send + Sync + 'static {
     /// Lets the device count soon what a removed snapshot has left in chunks that several files share.
     fn hurry_count(&self);
 
-    /// Lets the node with most chunks run [`Volumes::make_room_here`].
-    async fn ask_for_room(&self, lacking_bytes: u64) -> bool;
+    /// Lets the node with most chunks run [`Volumes::free_up_space_here`].
+    async fn ask_for_space(&self, lacking_bytes: u64) -> bool;
 }
 
-/// What this node remembers between its searches for room.
+/// What this node remembers between its searches for free space.
 #[derive(Default)]
-pub(crate) struct RoomSearch {
+pub(crate) struct SpaceSearch {
     /// Lets one search run at a time. Has the last answer to a write.
-    turn: tokio::sync::Mutex<Option<RoomAnswer>>,
-    times: Mutex<RoomTimes>,
+    turn: tokio::sync::Mutex<Option<SpaceAnswer>>,
+    times: Mutex<SpaceTimes>,
     read_checks: ReadChecks,
 }
 
 #[derive(Clone, Copy)]
-struct RoomAnswer {
+struct SpaceAnswer {
     at: Instant,
     lacking_bytes: u64,
     may_fit: bool,
 }
 
 #[derive(Clone, Copy, Default)]
-struct RoomTimes {
-    /// When expiring snapshots have last taken room from applications.
+struct SpaceTimes {
+    /// When expiring snapshots have last taken space from applications.
     held_at: Option<Instant>,
     /// When this node has last removed a snapshot, or has seen a removed one still hold bytes.
     freeing_at: Option<Instant>,
@@ -148,48 +148,48 @@ fn candidates(reader: &Reader) -> Result<BTreeMap<ProjectId, Candidate>, Volumes
 }
 
 impl Volumes {
-    /// Frees room on this node's device before applications need it, until it is dropped.
-    pub async fn watch_room(self: Arc<Self>) {
+    /// Frees space on this node's device before applications need it, until it is dropped.
+    pub async fn watch_free_space(self: Arc<Self>) {
         let mut written_at = 0;
         loop {
             task::next_round(WATCH_INTERVAL).await;
             let Some(device) = self.parts.device.space() else {
                 continue;
             };
-            // Without writes, nobody needs the room.
+            // Without writes, nobody needs the space.
             let is_written = std::mem::replace(&mut written_at, device.written_at) != device.written_at;
             if device.expiring_bytes == 0 || !(is_written || device.lacks_copies) {
                 continue;
             }
 
-            let will_have_room = self.check_device(&device).await.unwrap_or_else(|error| {
+            let will_have_space = self.check_device(&device).await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot remove a snapshot whose room is needed");
                 false
             });
-            if !will_have_room {
+            if !will_have_space {
                 tokio::time::sleep(FAILED_SEARCH_PAUSE).await;
             }
         }
     }
 
-    /// Returns false if the device lacks room that no snapshot can give.
+    /// Returns false if the device lacks free space that no snapshot can give.
     pub(crate) async fn check_device(&self, device: &DeviceSpace) -> Result<bool, VolumesError> {
         let cluster = self.parts.cluster.space().await?;
         let reserved_bytes = self.parts.cluster.reader().claimed_bytes()?;
-        let is_cleaning = is_within(self.room.times.lock().freeing_at, CLEANING_TIME);
-        self.room.times.lock().held_at = Some(Instant::now());
+        let is_cleaning = is_within(self.space_search.times.lock().freeing_at, CLEANING_TIME);
+        self.space_search.times.lock().held_at = Some(Instant::now());
 
         let demand_of = |device: &DeviceSpace| device_demand(device, &cluster, reserved_bytes, is_cleaning);
         if demand_of(device).is_none() {
             return Ok(true);
         }
-        let _turn = self.room.turn.lock().await;
+        let _turn = self.space_search.turn.lock().await;
         self.give_way(demand_of).await
     }
 
-    /// Removes the snapshots whose room a write needs. Returns whether the write may fit soon.
-    pub async fn make_room_here(&self, lacking_bytes: u64) -> bool {
-        let mut last = self.room.turn.lock().await;
+    /// Removes the snapshots whose space a write needs. Returns whether the write may fit soon.
+    pub async fn free_up_space_here(&self, lacking_bytes: u64) -> bool {
+        let mut last = self.space_search.turn.lock().await;
         if let Some(last) = *last
             && last.at.elapsed() < ANSWER_LIFE
             && (last.may_fit || lacking_bytes >= last.lacking_bytes)
@@ -204,7 +204,7 @@ impl Volumes {
                 tracing::warn!(%error, "cannot remove a snapshot for a call that needs its room");
                 false
             });
-        *last = Some(RoomAnswer {
+        *last = Some(SpaceAnswer {
             at: Instant::now(),
             lacking_bytes,
             may_fit,
@@ -214,7 +214,7 @@ impl Volumes {
 
     async fn give_way_to_write(&self, lacking_bytes: u64) -> Result<bool, VolumesError> {
         let cluster = self.parts.cluster.space().await?;
-        let times = *self.room.times.lock();
+        let times = *self.space_search.times.lock();
         let Some(device) = self.parts.device.space() else {
             return Ok(true);
         };
@@ -243,18 +243,18 @@ impl Volumes {
         .await
     }
 
-    /// Only the node that has removed a snapshot knows that its room will follow. The next question can go to another one.
+    /// Only the node that has removed a snapshot knows that its space will follow. The next question can go to another one.
     async fn ask_others(&self, lacking_bytes: u64) -> bool {
-        let may_fit = self.parts.device.ask_for_room(lacking_bytes).await;
+        let may_fit = self.parts.device.ask_for_space(lacking_bytes).await;
 
-        let mut times = self.room.times.lock();
+        let mut times = self.space_search.times.lock();
         if may_fit {
             times.promised_at = Some(Instant::now());
         }
         is_within(times.promised_at, REPORT_DELAY)
     }
 
-    /// Returns whether the room will follow.
+    /// Returns whether the space will follow.
     async fn give_way(
         &self,
         demand_of: impl Fn(&DeviceSpace) -> Option<Demand>,
@@ -304,14 +304,14 @@ impl Volumes {
             }
         }
         self.parts.device.hurry_count();
-        let mut times = self.room.times.lock();
+        let mut times = self.space_search.times.lock();
         times.freeing_at = Some(Instant::now());
         times.expiring_bytes_then = device.map_or(0, |device| device.expiring_bytes);
         Ok(true)
     }
 
     /// The part of the free space in `df` that a large copy must leave, so that no snapshot goes for it.
-    pub async fn snapshot_room(&self) -> Result<u64, VolumesError> {
+    pub async fn snapshot_space(&self) -> Result<u64, VolumesError> {
         let cluster = self.parts.cluster.space().await?;
         if cluster.expiring_bytes == 0 {
             return Ok(0);
@@ -323,8 +323,8 @@ impl Volumes {
 }
 
 #[async_trait]
-impl RoomMaker for Volumes {
-    async fn make_room(&self, lacking_bytes: u64) -> bool {
+impl SpaceReclaimer for Volumes {
+    async fn free_up_space(&self, lacking_bytes: u64) -> bool {
         let expiring_bytes = self
             .parts
             .cluster
@@ -333,12 +333,12 @@ impl RoomMaker for Volumes {
             .map_or(0, |space| space.expiring_bytes);
         let may_fit = if expiring_bytes == 0 {
             // The last snapshot may just have gone, and the devices have not reported its garbage yet.
-            is_within(self.room.times.lock().held_at, REPORT_DELAY)
+            is_within(self.space_search.times.lock().held_at, REPORT_DELAY)
         } else {
-            self.room.times.lock().held_at = Some(Instant::now());
+            self.space_search.times.lock().held_at = Some(Instant::now());
             match self.parts.device.space() {
                 Some(device) if device.expiring_bytes == 0 => self.ask_others(lacking_bytes).await,
-                _ => self.make_room_here(lacking_bytes).await,
+                _ => self.free_up_space_here(lacking_bytes).await,
             }
         };
         if may_fit {

@@ -1,6 +1,6 @@
 //! Stops a large copy before it costs snapshots or fills the cluster, because the sites that still work need both.
 //!
-//! The size of files does not tell how much room they take. So a copy begins in any case, and watches the free space.
+//! The size of files does not tell how much space they take. So a copy begins in any case, and watches the free space.
 
 use std::fmt;
 
@@ -28,7 +28,7 @@ impl OpenTree {
 
 /// The rest of a copy fits only if it shrinks.
 #[derive(Debug, Clone, Copy)]
-pub struct RoomShortage {
+pub struct SpaceShortage {
     rest: DecodedSize,
     free: StoredSize,
     is_nearly_full: bool,
@@ -36,7 +36,7 @@ pub struct RoomShortage {
     has_snapshots: bool,
 }
 
-impl fmt::Display for RoomShortage {
+impl fmt::Display for SpaceShortage {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (rest, free) = (human_bytes(self.rest.0), human_bytes(self.free.0));
         write!(
@@ -51,22 +51,22 @@ impl fmt::Display for RoomShortage {
 }
 
 /// Asks the daemon for the part of the free space that a copy must leave, so that no snapshot goes early.
-pub type RoomRequest = Box<dyn Fn() -> u64 + Send + Sync>;
+pub type SnapshotSpaceRequest = Box<dyn Fn() -> u64 + Send + Sync>;
 
 /// Watches the cluster whose root is `tree`. `rest` is what the copy has not written yet.
 #[derive(Clone, Copy)]
-pub struct RoomGuard<'a> {
+pub struct FreeSpaceGuard<'a> {
     pub tree: &'a OpenTree,
-    pub snapshot_room: &'a RoomRequest,
+    pub snapshot_space: &'a SnapshotSpaceRequest,
 }
 
-impl RoomGuard<'_> {
-    fn shortage(self, rest: DecodedSize) -> Option<RoomShortage> {
+impl FreeSpaceGuard<'_> {
+    fn shortage(self, rest: DecodedSize) -> Option<SpaceShortage> {
         let space = self.tree.space()?;
-        let snapshot_bytes = (self.snapshot_room)();
+        let snapshot_bytes = (self.snapshot_space)();
         let free = StoredSize(space.available_bytes.saturating_sub(snapshot_bytes));
         let left_bytes = (space.capacity_bytes / LEFT_PARTS).min(LEFT_BYTES_MAX);
-        (rest.if_raw() > free).then_some(RoomShortage {
+        (rest.if_raw() > free).then_some(SpaceShortage {
             rest,
             free,
             is_nearly_full: space.available_bytes <= snapshot_bytes.max(left_bytes),
@@ -84,7 +84,7 @@ impl RoomGuard<'_> {
     }
 
     /// Fails if the copy must stop. `pause` must hold the copy up until its result is dropped.
-    pub fn check<P>(self, rest: DecodedSize, pause: impl FnOnce() -> P) -> Result<(), RoomShortage> {
+    pub fn check<P>(self, rest: DecodedSize, pause: impl FnOnce() -> P) -> Result<(), SpaceShortage> {
         let urgent = || self.shortage(rest).filter(|shortage| shortage.is_nearly_full);
         let Some(shortage) = urgent() else { return Ok(()) };
         let _paused = pause();

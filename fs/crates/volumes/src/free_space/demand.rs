@@ -1,4 +1,4 @@
-//! Decides how much room a device needs of the expiring snapshots before any write has asked. Pure functions.
+//! Decides how much space a device needs of the expiring snapshots before any write has asked. Pure functions.
 
 use bramble_backend::ClusterSpace;
 use bramble_base::space::short_bytes;
@@ -32,7 +32,7 @@ pub(super) fn device_demand(
     let lacking_bytes = (kept_bytes + own_reserved_bytes).saturating_sub(device.free_bytes);
 
     let (need, wanted_bytes, needed_bytes) = if free_bytes == 0 && cluster_free_bytes == 0 {
-        // Small writes go on in the reserve of the devices, and so do not ask for room themselves.
+        // Small writes go on in the reserve of the devices, and so do not ask for free space themselves.
         let overdrawn_bytes = own_reserved_bytes.saturating_sub(device.free_bytes);
         (Need::Write, overdrawn_bytes + 1, overdrawn_bytes + 1)
     } else if lacking_bytes > 0 && cluster_free_bytes < kept_bytes {
@@ -53,7 +53,7 @@ pub(super) fn device_demand(
     })
 }
 
-/// While a cluster of `capacity_bytes` has so much free beside its snapshots, no device demands their room.
+/// While a cluster of `capacity_bytes` has so much free beside its snapshots, no device demands their space.
 pub(super) fn undisturbed_bytes(capacity_bytes: u64, working_bytes: u64) -> u64 {
     let short_bytes = SUMMED_DEVICES_MAX * short_bytes(capacity_bytes / SUMMED_DEVICES_MAX);
 

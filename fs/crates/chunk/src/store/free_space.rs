@@ -1,4 +1,4 @@
-//! How much room a device has, and how urgently its garbage must go.
+//! How much free space a device has, and how urgently its garbage must go.
 
 use raftstore::disk::Space;
 
@@ -6,14 +6,14 @@ use super::StoreOptions;
 use super::files::at_block;
 use super::format::PACK_BLOCKS_MAX;
 
-/// A pack takes at most one part in this many of the device. Emptying a pack needs room for its live bytes first.
+/// A pack takes at most one part in this many of the device. Emptying a pack needs space for its live bytes first.
 const PACK_PARTS: u64 = 256;
 const PACK_BYTES_MIN: u64 = 4 << 20;
-/// A device is short of room when it has this many bytes of garbage for each spare byte.
+/// A device is short of free space when it has this many bytes of garbage for each spare byte.
 const SHORT_GARBAGE_FACTOR: f64 = 2.0;
 /// Here the cleaner reaches its full speed, and writers begin to slow down.
 const RATE_LIMIT_GARBAGE_FACTOR: f64 = 3.0;
-/// A device is also short of room when applications can write fewer packs than this.
+/// A device is also short of free space when applications can write fewer packs than this.
 const SHORT_PACKS: u64 = 4;
 const EXHAUSTED_PACKS: u64 = 2;
 /// Slowed writers would need this time to use up the spare bytes. Reports of other nodes are seconds old.
@@ -40,7 +40,7 @@ pub enum ChunkOrigin {
     Cleaner,
 }
 
-/// How urgently a device needs the room of its garbage.
+/// How urgently a device needs the space of its garbage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shortage {
     None,
@@ -49,9 +49,9 @@ pub enum Shortage {
     Exhausted,
 }
 
-/// The room of one device.
+/// The free space of one device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DeviceRoom {
+pub struct DeviceFreeSpace {
     /// Without the reserve.
     pub capacity_bytes: u64,
     /// Bytes that applications can write before any garbage is freed.
@@ -60,12 +60,12 @@ pub struct DeviceRoom {
     pub garbage_bytes: u64,
     /// Bytes that applications can write in addition once the expiring snapshots are gone, too.
     pub expiring_bytes: u64,
-    /// Expiring snapshots can hold this much in the reserve, where they cost no application any room. So a small site keeps its
+    /// Expiring snapshots can hold this much in the reserve, where they cost no application any space. So a small site keeps its
     /// history on a full cluster.
     pub history_bytes: u64,
     /// Whether other processes use the device.
     pub is_shared: bool,
-    /// Whether the reserve can spare room for small files. The journal and the cleaner need the rest.
+    /// Whether the reserve can spare space for small files. The journal and the cleaner need the rest.
     pub takes_small_files: bool,
     /// The same for overwrites. They stop earlier, because below a snapshot they free nothing, and have no other bound.
     pub takes_overwrites: bool,
@@ -79,21 +79,21 @@ pub struct DeviceRoom {
 }
 
 impl StoreOptions {
-    /// The room of a device whose store has these options. `is_shared` says that other processes use it, too.
+    /// The free space of a device whose store has these options. `is_shared` says that other processes use it, too.
     #[must_use]
-    pub fn room(&self, space: Space, garbage_bytes: u64, is_shared: bool) -> DeviceRoom {
-        self.room_beside_snapshots(space, garbage_bytes, 0, is_shared)
+    pub fn free_space(&self, space: Space, garbage_bytes: u64, is_shared: bool) -> DeviceFreeSpace {
+        self.free_space_beside_snapshots(space, garbage_bytes, 0, is_shared)
     }
 
     /// The same for a device on which only expiring snapshots hold `expiring_bytes`.
     #[must_use]
-    pub fn room_beside_snapshots(
+    pub fn free_space_beside_snapshots(
         &self,
         space: Space,
         garbage_bytes: u64,
         expiring_bytes: u64,
         is_shared: bool,
-    ) -> DeviceRoom {
+    ) -> DeviceFreeSpace {
         let reserve_bytes = self.reserve_share_bytes(space).max(self.reserve_bytes);
         let margin_bytes = reserve_bytes.saturating_sub(self.kept_bytes(space, ChunkOrigin::Application));
         let history_bytes = margin_bytes / HISTORY_MARGIN_PARTS;
@@ -109,7 +109,7 @@ impl StoreOptions {
             .saturating_sub(reserve_bytes);
         let courtesy_bytes = spare(space.capacity_bytes / COURTESY_PARTS)
             .min(free_bytes.saturating_sub(space.capacity_bytes / WORKING_PARTS));
-        DeviceRoom {
+        DeviceFreeSpace {
             capacity_bytes,
             spare_bytes,
             garbage_bytes: free_bytes - spare_bytes,
@@ -150,7 +150,7 @@ impl StoreOptions {
         match origin {
             // This is always less than the reserve, because the journal can grow after a node has accepted a write.
             ChunkOrigin::Application => (self.reserve_share_bytes(space) / 2).max(self.reserve_bytes / 4 * 3),
-            // The payload of small files must fit above this, and the cleaner must keep room of its own below it.
+            // The payload of small files must fit above this, and the cleaner must keep space of its own below it.
             ChunkOrigin::Journal => upkeep_bytes.midpoint(self.kept_bytes(space, ChunkOrigin::Cleaner)),
             // The rest is for the journal and for compaction, which frees nothing until it has moved a whole pack.
             ChunkOrigin::Cleaner => self.pack_bytes_on(space).clamp(upkeep_bytes / 2, upkeep_bytes),
@@ -158,7 +158,7 @@ impl StoreOptions {
     }
 }
 
-impl DeviceRoom {
+impl DeviceFreeSpace {
     /// Bytes that applications can write. Garbage counts as free.
     #[must_use]
     pub fn free_bytes(&self) -> u64 {
@@ -171,13 +171,13 @@ impl DeviceRoom {
         self.free_bytes() + self.expiring_bytes
     }
 
-    /// With fewer free bytes, the cleaner is short of room even after it has freed all garbage.
+    /// With fewer free bytes, the cleaner is short of free space even after it has freed all garbage.
     #[must_use]
     pub fn working_bytes(&self) -> u64 {
         SHORT_PACKS * self.pack_bytes
     }
 
-    /// 0 while the device is not short of room. Rises to 1, where cleaning has no rate limit.
+    /// 0 while the device is not short of free space. Rises to 1, where cleaning has no rate limit.
     #[must_use]
     pub fn urgency(&self) -> f64 {
         if self.spare_bytes < self.working_bytes() {
@@ -205,7 +205,7 @@ impl DeviceRoom {
     }
 
     /// The rate at which applications do not outrun the cleaner; `None` if they need no limit. It falls without a step, so
-    /// writers settle at the rate at which the cleaner frees room.
+    /// writers settle at the rate at which the cleaner frees space.
     #[must_use]
     pub fn write_bytes_per_s_max(&self) -> Option<u64> {
         self.rate_for(self.spare_bytes)
@@ -229,12 +229,12 @@ impl DeviceRoom {
 mod tests {
     use super::*;
 
-    fn room(available_mib: u64, garbage_mib: u64) -> DeviceRoom {
+    fn free_space(available_mib: u64, garbage_mib: u64) -> DeviceFreeSpace {
         let space = Space {
             capacity_bytes: 2 << 30,
             available_bytes: available_mib << 20,
         };
-        StoreOptions::default().room(space, garbage_mib << 20, false)
+        StoreOptions::default().free_space(space, garbage_mib << 20, false)
     }
 
     #[test]
@@ -246,7 +246,7 @@ mod tests {
                 available_bytes: 0,
             };
             space.available_bytes = options.kept_bytes(space, ChunkOrigin::Application) + (16 << 20);
-            assert_eq!(options.room(space, 0, false).free_bytes(), 0, "{space:?}");
+            assert_eq!(options.free_space(space, 0, false).free_bytes(), 0, "{space:?}");
         }
     }
 
@@ -258,8 +258,8 @@ mod tests {
                 capacity_bytes: 2 << 30,
                 available_bytes: available_mib << 20,
             };
-            let beside = options.room_beside_snapshots(space, 0, expiring_mib << 20, false);
-            let without = room(available_mib + expiring_mib, 0);
+            let beside = options.free_space_beside_snapshots(space, 0, expiring_mib << 20, false);
+            let without = free_space(available_mib + expiring_mib, 0);
             assert_eq!(beside.offered_bytes(), without.free_bytes());
             assert_eq!(beside.expiring_bytes == 0, expiring_mib == 3);
         }
@@ -278,24 +278,27 @@ mod tests {
             };
             let [merger_bytes, cleaner_bytes] = [ChunkOrigin::Journal, ChunkOrigin::Cleaner]
                 .map(|origin| options.kept_bytes(space(0), origin));
-            let room = options.room(space(merger_bytes + (7 << 20)), 0, false);
-            assert!(!room.takes_small_files && room.takes_changes, "{capacity_mib}");
+            let free_space = options.free_space(space(merger_bytes + (7 << 20)), 0, false);
+            assert!(
+                !free_space.takes_small_files && free_space.takes_changes,
+                "{capacity_mib}"
+            );
             assert!(merger_bytes > cleaner_bytes + (7 << 20), "{capacity_mib}");
         }
-        assert!(room(40, 0).takes_overwrites && !room(39, 0).takes_overwrites);
-        assert!(room(16, 0).takes_changes && !room(15, 0).takes_changes);
-        assert!(room(8, 0).takes_locks && !room(7, 0).takes_locks);
+        assert!(free_space(40, 0).takes_overwrites && !free_space(39, 0).takes_overwrites);
+        assert!(free_space(16, 0).takes_changes && !free_space(15, 0).takes_changes);
+        assert!(free_space(8, 0).takes_locks && !free_space(7, 0).takes_locks);
     }
 
     #[test]
     fn writers_slow_down_gradually_once_the_cleaner_is_at_full_speed() {
         let mut last = u64::MAX;
         for spare_mib in (0..=900).rev() {
-            let room = room(64 + spare_mib, 900 - spare_mib);
-            assert_eq!(room.shortage() > Shortage::None, spare_mib < 300);
-            assert_eq!(room.write_bytes_per_s_max().is_some(), spare_mib < 225);
-            if let Some(rate) = room.write_bytes_per_s_max() {
-                assert!(room.urgency() >= 1.0 && rate <= last);
+            let free_space = free_space(64 + spare_mib, 900 - spare_mib);
+            assert_eq!(free_space.shortage() > Shortage::None, spare_mib < 300);
+            assert_eq!(free_space.write_bytes_per_s_max().is_some(), spare_mib < 225);
+            if let Some(rate) = free_space.write_bytes_per_s_max() {
+                assert!(free_space.urgency() >= 1.0 && rate <= last);
                 assert!(rate > 100 << 20 || rate > last / 10 * 8, "from {last} to {rate}");
                 last = rate;
             }
@@ -311,7 +314,7 @@ mod tests {
                 available_bytes: available_gib << 30,
             };
             StoreOptions::default()
-                .room(space, garbage_gib << 30, is_shared)
+                .free_space(space, garbage_gib << 30, is_shared)
                 .overwrite_bytes_per_s_max()
         };
         for garbage_gib in 11..60 {
@@ -327,15 +330,15 @@ mod tests {
             capacity_bytes: 2 << 30,
             available_bytes: 250 << 20,
         };
-        let room = StoreOptions::default().room(space, 450 << 20, true);
-        assert!(room.urgency() >= 1.0);
-        assert_eq!(room.write_bytes_per_s_max(), None);
+        let free_space = StoreOptions::default().free_space(space, 450 << 20, true);
+        assert!(free_space.urgency() >= 1.0);
+        assert_eq!(free_space.write_bytes_per_s_max(), None);
     }
 
     #[test]
     fn no_writer_waits_on_a_device_that_cleaning_leaves_full() {
-        assert_eq!(room(64, 0).write_bytes_per_s_max(), None);
-        assert_eq!(room(30, 30).write_bytes_per_s_max(), None);
-        assert!(room(30, 40).is_worth_waiting());
+        assert_eq!(free_space(64, 0).write_bytes_per_s_max(), None);
+        assert_eq!(free_space(30, 30).write_bytes_per_s_max(), None);
+        assert!(free_space(30, 40).is_worth_waiting());
     }
 }

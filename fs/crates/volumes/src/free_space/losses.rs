@@ -1,4 +1,4 @@
-//! Notes what a lack of room has cost, so that `status` can report it.
+//! Notes what a lack of free space has cost, so that `status` can report it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

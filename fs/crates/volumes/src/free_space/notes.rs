@@ -44,7 +44,7 @@ pub struct SnapshotLoss {
     pub is_undo: bool,
     /// Seconds since 1970.
     pub at_s: i64,
-    /// For the files outside of volumes: the top directory whose old files took most of the room.
+    /// For the files outside of volumes: the top directory whose old files took most of the space.
     pub directory: Option<String>,
     /// How many earlier losses of the same schedule this one stands for.
     pub repeats: u64,
@@ -57,7 +57,7 @@ pub struct KeptSnapshot {
     pub name: String,
 }
 
-/// What a lack of room has done to the snapshots in the last two days.
+/// What a lack of free space has done to the snapshots in the last two days.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SnapshotShortage {

@@ -15,7 +15,7 @@ const NOTABLE_BYTES_MIN: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
     Write,
-    /// The cleaner lacks working room, so writes would soon have to wait.
+    /// The cleaner lacks working space, so writes would soon have to wait.
     Cleaner,
 }
 
@@ -26,7 +26,7 @@ pub(super) struct Demand {
     pub(super) wanted_bytes: u64,
     /// No snapshot goes unless this much can become free.
     pub(super) needed_bytes: u64,
-    /// Snapshots may keep this much, because it costs no room.
+    /// Snapshots may keep this much, because it costs no space.
     pub(super) history_bytes: u64,
 }
 
@@ -158,7 +158,7 @@ pub(super) fn choose(
     let gain_bytes = (freed_bytes + removable_bytes).saturating_sub(demand.history_bytes);
     if gain_bytes < demand.needed_bytes && freed_bytes < demand.needed_bytes {
         let all_bytes = freed_bytes + removable_bytes + read_bytes.values().sum::<u64>();
-        // A snapshot that would give only a little room is not the reason why the cluster is full.
+        // A snapshot that would give only a little space is not the reason why the cluster is full.
         let notable_bytes = demand.needed_bytes.max(demand.history_bytes);
         let would_fit = all_bytes.saturating_sub(demand.history_bytes) >= notable_bytes;
         let largest = read_bytes.into_iter().max_by_key(|(_, bytes)| *bytes);
