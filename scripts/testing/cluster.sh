@@ -87,7 +87,7 @@ start_groups() {
 finish_groups() {
     while [ -n "$running" ]; do
         finish_tests && continue
-        # A process that was killed names no failed tests, so nothing would be repeated for it.
+        # A process that was killed reports no failed tests, so nothing would be repeated for it.
         grep -q '^test result: FAILED' "$output" || die "the tests ended early: see $output"
         # --show-output adds the output of passed tests, which must not be judged.
         sed '/^successes:$/,/^failures:$/d' "$output" >>"$logs/failures"

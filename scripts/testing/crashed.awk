@@ -3,7 +3,7 @@
 #
 #   awk -f crashed.awk OUTPUT ARGUMENTS    ARGUMENTS has one on each line. The names of the tests follow `--exact`.
 #
-# With one thread, the output names the test that was running. With several, each test without a result is a suspect. A crash
+# With one thread, the output reports the test that was running. With several, each test without a result is a suspect. A crash
 # after the last result counts against all tests.
 
 function blame(name) {

@@ -1,5 +1,5 @@
 //! Settings of the machine that the administrator should change. They belong to other packages, so `bootstrap` only
-//! names them.
+//! reports them.
 
 use std::path::Path;
 

@@ -21,7 +21,7 @@ use crate::command::store_arg::StoreArg;
 
 /// Take snapshots of one moment. Their files appear in .snapshots/VOLUME/NAME, and cannot be changed.
 ///
-/// They have all that applications on any node have written. A warning names each node that did not answer.
+/// They have all that applications on any node have written. A warning reports each node that did not answer.
 #[derive(Debug, Args)]
 pub(super) struct SnapshotArgs {
     #[command(flatten)]

@@ -19,7 +19,7 @@ const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
 /// Show which volumes, applications and devices are busy.
 ///
-/// The first line names the likely reason for slow files. On a terminal, the screen refreshes until you press Ctrl-C.
+/// The first line reports the likely reason for slow files. On a terminal, the screen refreshes until you press Ctrl-C.
 /// Otherwise the command measures for six seconds, and prints once.
 #[derive(Debug, clap::Args)]
 pub(super) struct TopArgs {

@@ -338,7 +338,7 @@ fn warn_of_excess(uses: [(u64, u64); 2]) {
     }
 }
 
-/// Sets the default schedule, and names the volumes for which it does not hold.
+/// Sets the default schedule, and reports the volumes for which it does not hold.
 fn set_default(store: &Path, mut options: HashMap<String, String>) -> CommandResult {
     options.insert(ALL_VOLUMES_OPTION.into(), String::new());
     let name = String::new();

@@ -278,7 +278,7 @@ pub(crate) fn flush(store: &Path) -> CommandResult {
     })
 }
 
-/// Like [`check_health`], but names a missing majority. The two requests overlap, because keepalived waits only briefly.
+/// Like [`check_health`], but reports a missing majority. The two requests overlap, because keepalived waits only briefly.
 pub(crate) async fn explained_health(store: &Path) -> Result<Option<String>, DaemonError> {
     let failed = Notify::new();
     let failure = async {

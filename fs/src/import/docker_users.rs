@@ -1,4 +1,4 @@
-//! Names what still uses the source in Docker, on all nodes.
+//! Reports what still uses the source in Docker, on all nodes.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -18,7 +18,7 @@ type StoredNodes = Result<Vec<NodeId>, TransportError>;
 impl ChunkReplicator {
     /// Stores a chunk here, and at the same time passes it on along `chain`. A node that fails is skipped.
     /// Returns the nodes that have the chunk on their device, as soon as there are `enough` (0: all), or all
-    /// have been tried. If a node is late, the answer names fewer, so that the writer can ask a handoff node.
+    /// have been tried. If a node is late, the answer reports fewer, so that the writer can ask a handoff node.
     ///
     /// # Errors
     /// If no node could store the chunk.

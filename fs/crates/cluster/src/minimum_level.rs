@@ -10,7 +10,7 @@ use crate::view::ClusterView;
 pub const UPDATE_STEPS: &str = "install this version on all nodes, and restart them. Their stores then migrate. Remove a node \
     that is gone for good with `bramble node rm NAME`";
 
-/// Fails below the minimum level. With a `view`, the error names the nodes that hold the level back.
+/// Fails below the minimum level. With a `view`, the error reports the nodes that hold the level back.
 pub(crate) fn check(reader: &Reader, view: Option<&ClusterView>) -> Result<(), WireError> {
     if !reader.is_below_minimum_level()? {
         return Ok(());

@@ -15,7 +15,7 @@ pub(super) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, serde_j
             "it has a / outside of quotes: a path needs quotes, and a comment begins with //",
         ));
     }
-    // Comments became spaces. With their line breaks, an error names the right line.
+    // Comments became spaces. With their line breaks, an error reports the right line.
     for (byte, _) in plain.iter_mut().zip(original).filter(|(_, old)| *old == b'\n') {
         *byte = b'\n';
     }

@@ -120,7 +120,7 @@ impl Vfs {
         }
     }
 
-    /// Names the directories whose locks on this node conflict with those on another one.
+    /// Reports the directories whose locks on this node conflict with those on another one.
     #[must_use]
     pub fn directory_lock_warnings(&self) -> Vec<String> {
         let conflicts = self.directory_locks.conflicts.lock();

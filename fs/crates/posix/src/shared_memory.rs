@@ -133,7 +133,7 @@ struct MemoryWaiter {
     gives_way: bool,
 }
 
-/// `status` names the waiter until this is dropped.
+/// `status` reports the waiter until this is dropped.
 struct ListedWaiter<'a>(&'a MemoryFiles, (Ino, u64));
 
 impl Drop for ListedWaiter<'_> {
@@ -344,7 +344,7 @@ impl Vfs {
         }))
     }
 
-    /// Names the databases for which applications on this node wait. `describe` names a process of this machine.
+    /// Reports the databases for which applications on this node wait. `describe` names a process of this machine.
     #[must_use]
     pub fn shared_memory_warnings(&self, describe: impl Fn(u32) -> Option<String>) -> Vec<String> {
         let waiters = self.memory_files.waiters.lock().clone();

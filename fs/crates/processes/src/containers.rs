@@ -42,7 +42,7 @@ enum Ending {
     Kill,
     /// With its own signal and grace period.
     Stop,
-    /// Only `status` names it.
+    /// Only `status` reports it.
     Spare,
 }
 

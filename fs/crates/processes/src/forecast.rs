@@ -1,6 +1,6 @@
 //! Says what a restore will do to the applications of this machine, and changes nothing.
 //!
-//! **Problem.** The plan of a restore must name each application that gets a signal, and Docker knows only the mounts of its own
+//! **Problem.** The plan of a restore must report each application that gets a signal, and Docker knows only the mounts of its own
 //! containers. The kernel also drops each mount on a replaced directory, which would lift a sandbox's rule.
 //!
 //! **Method.** The forecast takes the files below the planned paths for replaced ones, and puts the questions of

@@ -9,7 +9,7 @@
 //! 4. It starts the containers and services that are down ([`restarts`]).
 //!
 //! The applications that have lost files to a restore end and start by the same rules ([`replaced`]), and the plan of a restore
-//! names them beforehand ([`forecast`]).
+//! reports them beforehand ([`forecast`]).
 //!
 //! Signals and mounts need privileges, so a [`helper`] makes these calls.
 

@@ -117,7 +117,7 @@ impl<'a> ProcessScan<'a> {
         answer.map_err(std::io::Error::other)?
     }
 
-    /// Call this before the end, because the daemon can end, too. `status` names a casualty until it has run again.
+    /// Call this before the end, because the daemon can end, too. `status` reports a casualty until it has run again.
     pub(crate) fn note_end(&self, name: &str, casualty: Option<&Supervised>, how: &str) {
         if self.ended.lock().insert(name.to_owned()) {
             tracing::warn!(program = name, "{how} a program that has lost {}", self.loss());

@@ -1,4 +1,4 @@
-//! Restarts the applications whose files a restore has replaced, and names those that keep a removed directory.
+//! Restarts the applications whose files a restore has replaced, and reports those that keep a removed directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! The one loop that starts applications.
 //!
 //! A container or a service gets one start for each end of a mount, if the daemon has ended it, or if it has failed on the
-//! mount. A job, a container without a restart policy, and an application that a person has stopped get none. `status` names each
+//! mount. A job, a container without a restart policy, and an application that a person has stopped get none. `status` reports each
 //! until it runs. A container that shares the network of such a container restarts after it.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -60,7 +60,7 @@ use super::store_device::StoreDevice;
 use super::warnings::{NodeWarning, WarningKinds};
 use super::wear::{DaemonCounters, WearRecorder};
 
-/// Damaged files that `status` names.
+/// Damaged files that `status` reports.
 const DAMAGED_FILES_SHOWN: usize = 8;
 
 /// What only the daemon and its mount know about this node.
@@ -684,7 +684,7 @@ fn member_status(
     }
 }
 
-/// Names the missing voters, if they are the reason.
+/// Reports the missing voters, if they are the reason.
 fn explain(why: &str, voters: &[NodeId], reachable: &[NodeId], nodes: &[MemberStatus]) -> String {
     let needed = voters.len() / 2 + 1;
     let (up, down): (Vec<NodeId>, Vec<NodeId>) = voters.iter().partition(|voter| reachable.contains(voter));

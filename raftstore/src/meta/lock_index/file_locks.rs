@@ -147,7 +147,7 @@ impl FileLocks {
         first.is_some_and(|(key, _)| key.session == session)
     }
 
-    /// The lock that keeps `wanted` from being granted. Of several, all nodes name the one with the first row.
+    /// The lock that keeps `wanted` from being granted. Of several, all nodes report the one with the first row.
     #[must_use]
     pub fn blocker(&self, wanted: &Lock) -> Option<Lock> {
         let blockers = self.near(wanted).filter(|held| {

@@ -17,7 +17,7 @@ pub struct BlockDevice {
 }
 
 impl BlockDevice {
-    /// The device under `path`. `None` if its filesystem names none, as btrfs and tmpfs do.
+    /// The device under `path`. `None` if its filesystem reports none, as btrfs and tmpfs do.
     #[must_use]
     pub fn under(path: &Path) -> Option<Self> {
         let number = fs::metadata(path).ok()?.dev();

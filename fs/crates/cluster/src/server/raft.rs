@@ -44,7 +44,7 @@ pub struct RaftService {
     append_bytes: Arc<Semaphore>,
     contacts: Arc<LeaderContacts>,
     /// The last node for which append requests arrived here by mistake. The leader repeats them, for example while
-    /// this is the temporary node of another one, but the log names that node only once.
+    /// this is the temporary node of another one, but the log reports that node only once.
     mistaken: Arc<AtomicU64>,
 }
 

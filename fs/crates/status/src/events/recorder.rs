@@ -209,7 +209,7 @@ impl EventRecorder {
                 .absences_of_day(&self.node, file.first_number.unwrap_or(0), self.clock.wall().sec);
         // Only a node that kept running can tell the length.
         let is_unseen = |event: &&NodeEvent| event.kind == EventKind::PowerLoss && event.away_s.is_none();
-        // A failed device looks like a crash until the other nodes have answered. An alert would name the wrong cause.
+        // A failed device looks like a crash until the other nodes have answered. An alert would report the wrong cause.
         let is_certain = |event: &&NodeEvent| state.is_start_explained || event.number != state.start_number;
         NodePresence {
             up_s: self.since_start_s(self.clock.monotonic()),

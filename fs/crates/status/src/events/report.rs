@@ -88,7 +88,7 @@ impl Status {
         }
     }
 
-    /// Names the nodes that are away, or else the most frequent absence of the last day, or of the last month.
+    /// Reports the nodes that are away, or else the most frequent absence of the last day, or of the last month.
     fn events_answer(&self, events: &[ListedEvent]) -> (String, &'static str) {
         let away = self
             .cluster

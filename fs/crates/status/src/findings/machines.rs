@@ -75,7 +75,7 @@ fn low_voltage(node: &MemberStatus) -> Option<Finding> {
     )
 }
 
-/// A clock counts as right if most clocks agree with it. So of two that differ, both are named.
+/// A clock counts as right if most clocks agree with it. So of two that differ, both are reported.
 fn wrong_clock(node: &MemberStatus, nodes: &[MemberStatus]) -> Option<Finding> {
     let (name, own_s) = (&node.name, node.machine?.clock_s);
     let clocks = nodes

@@ -33,7 +33,7 @@ impl Status {
     /// The most urgent first, also the acknowledged ones.
     pub(crate) fn all_findings(&self) -> Vec<Finding> {
         let mut findings: Vec<_> = cluster::no_quorum(self).into_iter().collect();
-        // Without a quorum, the first finding names the missing nodes, and explains missing mounts.
+        // Without a quorum, the first finding reports the missing nodes, and explains missing mounts.
         let has_quorum = findings.is_empty();
         findings.extend(cluster::split_cluster(self));
         if has_quorum {

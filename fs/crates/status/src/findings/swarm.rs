@@ -150,7 +150,7 @@ fn lost_machine(
 ) -> Option<Finding> {
     let finding = |text: String| Finding::new(FindingKind::SwarmDegraded, name, text);
     match node {
-        // Another finding names the cause.
+        // Another finding reports the cause.
         Some(node) if !node.reachable || of_docker(cluster, node).is_some() => None,
         Some(node) if node.is_starting() => {
             Some(finding(format!("{name} is starting, and Swarm does not reach it yet")).about("starting"))

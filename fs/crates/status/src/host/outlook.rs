@@ -143,7 +143,7 @@ impl ClusterStatus {
         self.nodes.iter().all(MemberStatus::is_in_no_swarm)
     }
 
-    /// Names what may stop if as many nodes fail as the files allow.
+    /// Reports what may stop if as many nodes fail as the files allow.
     #[must_use]
     pub fn unprotected_parts(&self) -> Vec<String> {
         let (failures, mut parts) = (self.nodes_may_fail(), Vec::new());

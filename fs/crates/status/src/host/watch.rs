@@ -347,7 +347,7 @@ fn noted_services(layout: &Layout) -> Option<Vec<String>> {
     Some(String::from_utf8_lossy(&note).lines().map(String::from).collect())
 }
 
-/// After a boot, only this note tells a broken Docker from one that nobody needs, and names the services that wait for it.
+/// After a boot, only this note tells a broken Docker from one that nobody needs, and reports the services that wait for it.
 fn note_docker_use(layout: &Layout, services: Option<Vec<String>>) {
     let (disk, path) = (&**layout.disk(), layout.docker_used());
     let noted = match services {

@@ -95,7 +95,7 @@ fn slow_device(status: &Status, view: &LoadView) -> Option<String> {
     Some(format!("The device of {name} is {slowness}."))
 }
 
-/// Names the volume with the largest share of the most costly kind of work.
+/// Reports the volume with the largest share of the most costly kind of work.
 fn busiest_volume(rows: &[VolumeLoad]) -> Option<String> {
     let total = |kind: &WorkKind| rows.iter().map(kind.rate).sum::<f64>();
     let kind = WORK_KINDS

@@ -53,7 +53,7 @@ pub struct DeviceCounts {
     pub sync_us: u64,
     pub busy_us: u64,
     pub bramble_bytes: u64,
-    /// An estimate. `null` if the kernel names no device for the store.
+    /// An estimate. `null` if the kernel reports no device for the store.
     pub others_bytes: Option<u64>,
 }
 

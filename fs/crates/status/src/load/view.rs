@@ -49,7 +49,7 @@ pub struct DeviceLoad {
     pub busy_percent: Option<u64>,
     pub bramble_bytes_per_s: Option<u64>,
     pub others_bytes_per_s: Option<u64>,
-    /// Names a problem, or the reason for missing figures. May be empty.
+    /// Reports a problem, or the reason for missing figures. May be empty.
     pub note: String,
 }
 

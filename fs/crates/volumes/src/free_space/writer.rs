@@ -1,4 +1,4 @@
-//! Finds the plain directory whose old files fill the snapshots, so that `status` can name it.
+//! Finds the plain directory whose old files fill the snapshots, so that `status` can report it.
 //!
 //! A file does not know its directory. So the search walks the snapshot, with a limit for each top directory.
 

@@ -31,7 +31,7 @@ impl StatusPage<'_> {
         self.chart(&chart::USED_SPACE);
         self.html.markup("</div>");
         report.notes.iter().for_each(|note| self.note(note));
-        // The page has no password, so it names no directory.
+        // The page has no password, so it reports no directory.
         if report
             .files
             .iter()
