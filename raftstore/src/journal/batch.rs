@@ -1,4 +1,9 @@
-//! Encodes records into a frame, and decodes them.
+//! Assembles the journal's frames from records, and splits them again. It also defines the bodies of the
+//! journal's own records.
+//!
+//! A *record* is one change of Raft's log, such as an entry or a vote. A *frame* is a group of records that
+//! is written and synced at once, into a reusable file, a *segment*. The writer thread builds frames, and
+//! recovery reads them. `format.rs` encodes the headers.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,8 +15,8 @@ use super::format::{
 use crate::compression::Encoder;
 use crate::raft::{LogId, Vote};
 
-/// First record of each segment: the state after all segments before it. With it, those segments can be
-/// reused.
+/// The first record of each segment: the state that all earlier segments have led to. Recovery can start from
+/// it, so the journal can reuse earlier segments once it needs none of their entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct HeadState {
     pub(super) bounds: Bounds,
@@ -26,11 +31,15 @@ pub(super) const STATE_RECORD_BYTES_MAX: usize = 256;
 /// Body of a purge record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PurgeBody {
+    /// The last entry that the purge removes.
     pub(super) upto: LogId,
-    /// Payload of purged entries below this index may be kept. All other payload of purged entries is void.
+    /// The purged entries below this index are known to be committed, so files may still use their payload
+    /// (their file data). The payload of the other purged entries is void: a snapshot has replaced those
+    /// entries, and the cluster may have committed different ones.
     pub(super) trusted_end: u64,
 }
 
+/// Body of a seal, the frame that ends a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SealBody {
     /// Generation of the segment that continues the log.
@@ -49,7 +58,7 @@ impl SealBody {
     }
 }
 
-/// Fields of a frame's header that do not follow from its records.
+/// The fields of a [`FrameHeader`] that do not follow from the frame's records.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FrameMeta {
     pub(super) kind: FrameKind,
@@ -59,13 +68,15 @@ pub(super) struct FrameMeta {
     pub(super) committed: Option<LogId>,
 }
 
-/// A record in a frame.
+/// Where [`FrameBuilder::push`] has put a record.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PushedRecord {
+    /// Offset from the beginning of the frame.
     pub(super) offset: usize,
     pub(super) stored_payload_bytes: u32,
 }
 
+/// A frame in memory. It begins with zeros in place of the header, which `finish` fills in.
 pub(super) struct FrameBuilder {
     bytes: Vec<u8>,
     records: u32,
@@ -95,11 +106,13 @@ impl FrameBuilder {
         payload: &[u8],
         encoder: Option<&mut Encoder>,
     ) -> PushedRecord {
-        let shrunk = encoder
-            .filter(|_| (1..=DECODED_BYTES_MAX).contains(&payload.len()))
-            .and_then(|encoder| encoder.shrink(payload));
-        let (stored, decoded_bytes) =
-            shrunk.map_or((payload, None), |shrunk| (shrunk, Some(payload.len() as u32)));
+        let shrunk = match encoder {
+            Some(encoder) if (1..=DECODED_BYTES_MAX).contains(&payload.len()) => encoder.shrink(payload),
+            _ => None,
+        };
+        let stored = shrunk.unwrap_or(payload);
+        let decoded_bytes = shrunk.is_some().then_some(payload.len() as u32);
+
         let offset = self.bytes.len();
         encode_record(
             &mut self.bytes,
@@ -135,6 +148,7 @@ impl FrameBuilder {
             records: self.records,
             committed: meta.committed.map(|id| (id.leader_id.term, id.index)),
         };
+
         self.bytes[..FRAME_HEADER_BYTES].copy_from_slice(&header.encode(self.seed));
         self.bytes
             .resize(self.bytes.len().next_multiple_of(BLOCK_BYTES as usize), 0);
@@ -142,8 +156,8 @@ impl FrameBuilder {
     }
 }
 
-/// Decodes the records of a frame's body, with their offsets in it. Returns `None` for a malformed one, and
-/// then ends.
+/// Decodes the records of a frame's body, with their offsets in it. If a record is malformed, or bytes are
+/// left after as many records as the header names, the iterator yields one `None` item and then ends.
 pub(super) fn records(
     header: FrameHeader,
     body: &[u8],
@@ -153,8 +167,12 @@ pub(super) fn records(
     let mut left = header.records;
     std::iter::from_fn(move || {
         if left == 0 {
-            return (std::mem::replace(&mut at, body.len()) != body.len()).then_some(None);
+            let has_stray_bytes = at != body.len();
+            // The next call ends the iteration.
+            at = body.len();
+            return has_stray_bytes.then_some(None);
         }
+
         left -= 1;
         let record = body.get(at..).and_then(|bytes| decode_record(bytes, seed));
         let offset = at;

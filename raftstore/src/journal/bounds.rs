@@ -1,4 +1,8 @@
-//! Where the log begins and ends.
+//! Where Raft's log begins and ends, and how its three changes move these bounds: an append extends the end,
+//! a truncation removes the newest entries, and a purge removes the oldest ones.
+//!
+//! The running journal and its recovery both use these rules, so replaying the same records gives the same
+//! bounds.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,15 +10,16 @@ use super::JournalError;
 use crate::raft::LogId;
 
 /// The log contains the indexes `first..next`. The journal keeps these bounds twice: as callers see the log,
-/// and as the device has it.
+/// with the changes that are still queued, and as the device has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct Bounds {
     /// Index of the first entry that was not purged.
     pub(super) first: u64,
     /// One past the last entry.
     pub(super) next: u64,
-    /// False if the log has never had an entry, or has lost all entries without a purge. Then the next entry
-    /// may have any index.
+    /// Whether the index of the next entry is fixed. False if the log has never had an entry, or if a
+    /// truncation has removed all entries and there has been no purge. Then the next entry may have any
+    /// index.
     pub(super) anchored: bool,
     /// The last purged entry.
     pub(super) purged: Option<LogId>,
@@ -25,11 +30,14 @@ impl Bounds {
         self.next == self.first
     }
 
-    /// Adds an appended entry.
+    /// Adds an appended entry. Fails unless it directly follows the last one.
     pub(super) fn push(&mut self, index: u64) -> Result<(), JournalError> {
         if !self.anchored {
-            (self.first, self.next, self.anchored) = (index, index, true);
+            self.first = index;
+            self.next = index;
+            self.anchored = true;
         }
+
         if index != self.next {
             return Err(JournalError::NotConsecutive {
                 expected: self.next,
@@ -44,16 +52,20 @@ impl Bounds {
     pub(super) fn truncate_after(&mut self, last: Option<u64>) {
         let next = last.map_or(0, |last| last.saturating_add(1)).max(self.first);
         self.next = self.next.min(next);
+
+        // No entry and no purge fixes the position of the log any more, so it is as good as new.
         if self.is_empty() && self.purged.is_none() {
             *self = Self::default();
         }
     }
 
-    /// Removes entries up to `upto`.
+    /// Removes entries up to `upto`. That may be beyond the log's end, as after a snapshot from another node.
+    /// The log is then empty, and continues after `upto`.
     pub(super) fn purge(&mut self, upto: LogId) {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return;
         }
+
         self.purged = Some(upto);
         self.first = upto.index + 1;
         self.next = self.next.max(self.first);

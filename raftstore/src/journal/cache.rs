@@ -1,4 +1,9 @@
-//! The newest entries, in memory.
+//! The journal's cache of the newest Raft entries. Replication and the state machine read an entry soon after
+//! it was appended, and find it here without a read of the device. An entry that is not written yet can be
+//! read only here.
+//!
+//! The cache has no gaps, so an entry's position follows from its index. It evicts nothing by itself:
+//! `Core::trim_cache` does that, because it knows which entries are on the device.
 
 use std::collections::VecDeque;
 
@@ -13,12 +18,14 @@ const ENTRY_OVERHEAD_BYTES: usize = 256;
 /// The newest entries of the log, without gaps up to its end.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
+    /// Each entry with the memory that `bytes` counts for it.
     entries: VecDeque<(Entry, usize)>,
     bytes: usize,
 }
 
 impl Cache {
-    /// Adds the next entry. `encoded_bytes` is its size in the journal.
+    /// Adds the next entry. `encoded_bytes` is its size in the journal. If it does not follow the last cached
+    /// entry, the cache starts again with it.
     pub(super) fn push(&mut self, entry: Entry, encoded_bytes: usize) {
         if self
             .entries
@@ -27,6 +34,7 @@ impl Cache {
         {
             self.clear();
         }
+
         let cost = encoded_bytes + ENTRY_OVERHEAD_BYTES + items_bytes(&entry);
         self.bytes += cost;
         self.entries.push_back((entry, cost));
@@ -69,7 +77,8 @@ impl Cache {
     }
 }
 
-/// Memory of the operations in a batch. An encoded operation can be four times smaller.
+/// Memory of the operations in a batch. It is counted in addition to the encoded size, because an operation
+/// can take four times as much in memory as it does encoded.
 fn items_bytes(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(proposal) => match &proposal.op {
@@ -80,7 +89,7 @@ fn items_bytes(entry: &Entry) -> usize {
     }
 }
 
-/// Takes the payload out of an entry's proposal.
+/// Takes the payload, the file data of small writes, out of an entry. The journal stores the two separately.
 pub(super) fn take_payload(entry: &mut Entry) -> bytes::Bytes {
     match &mut entry.payload {
         EntryPayload::Normal(proposal) => std::mem::take(&mut proposal.payload),
@@ -88,7 +97,7 @@ pub(super) fn take_payload(entry: &mut Entry) -> bytes::Bytes {
     }
 }
 
-/// Puts a payload into an entry's proposal.
+/// The inverse of [`take_payload`].
 pub(super) fn put_payload(entry: &mut Entry, payload: bytes::Bytes) {
     if let EntryPayload::Normal(proposal) = &mut entry.payload {
         proposal.payload = payload;

@@ -1,4 +1,22 @@
-//! State that the journal's threads and callers share.
+//! The state in memory that the journal's callers and its two threads share, under one lock. Callers add
+//! records to `Core::queue`. The *writer* thread writes and syncs them. The *preparer* thread provides empty
+//! segments (the journal's files) for the writer. Nobody holds the lock during a read, write or sync.
+//!
+//! A segment goes round three lists of `Core`:
+//!
+//! ```text
+//! prepared --the writer syncs a first frame--> live --a durable frame releases it--> free
+//!     ^---------------------the preparer writes a new header---------------------------'
+//! ```
+//!
+//! A *frame* is a group of records with one sync. A *generation* numbers one such round of a file, and a
+//! *slot* is the number in the file's name.
+//!
+//! Invariants:
+//!
+//! - An entry that is not on the device yet stays in the cache, because readers can find it nowhere else.
+//! - A free segment is not overwritten while a reader still holds it.
+//! - Once `Core::failure` is set, it stays, and all waiting and later changes fail with it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -49,7 +67,9 @@ pub(super) struct Core {
     /// The log as callers see it, including queued records.
     pub(super) log: Log,
     pub(super) cache: Cache,
+    /// The last vote, even if its record is still queued.
     pub(super) vote: Option<Vote>,
+    /// The last entry that is known to be committed. A later frame saves it.
     pub(super) committed: Option<LogId>,
     /// Number of the last frame that is on the device.
     pub(super) frames: u64,
@@ -57,15 +77,16 @@ pub(super) struct Core {
     pub(super) queue: VecDeque<Queued>,
     /// Bytes of the queued records, and of those being written.
     pub(super) pending_bytes: usize,
-    /// Number of queued truncations and purges. While there are any, `log` lacks entries that the device
-    /// still needs.
+    /// Number of queued *cuts*: truncations and purges. `log` has already dropped their entries, but a crash
+    /// would bring those back. So the writer releases no segment while this is above 0.
     pub(super) queued_cuts: usize,
+    /// The ticket of the next appended entry. It never falls, so it also shows whether anything was appended.
     pub(super) next_ticket: u64,
 
     /// Segments that are needed, or whose release is not durable yet, by generation. The writer appends to
     /// the last one.
     pub(super) live: BTreeMap<u64, Arc<Segment>>,
-    /// Segments that can be reused. It is durable that they are not needed.
+    /// Segments that can be reused, because a durable frame says that they are not needed.
     pub(super) free: VecDeque<Arc<Segment>>,
     /// Empty segments with a durable header for their next generation.
     pub(super) prepared: VecDeque<Arc<Segment>>,
@@ -73,7 +94,9 @@ pub(super) struct Core {
     pub(super) next_slot: u32,
     pub(super) space: SpaceCondition,
 
+    /// Why the journal has stopped. After a normal shutdown, this is [`JournalError::Closed`].
     pub(super) failure: Option<JournalError>,
+    /// A shutdown has begun: the writer still empties the queue, but no new change is accepted.
     pub(super) closing: bool,
     pub(super) damaged_reads: u64,
 }
@@ -87,10 +110,13 @@ pub(super) struct SharedJournal {
     pub(super) prepare: Condvar,
     /// Appends wait here for `pending_bytes` to fall.
     pub(super) capacity_freed: Notify,
+    /// Signalled when the writer has begun another segment.
     pub(super) segment_begun: Notify,
+    /// The first error that shows this node's log to be unreliable.
     pub(super) health: watch::Sender<Option<JournalError>>,
     pub(super) files: SegmentFiles,
     pub(super) options: JournalOptions,
+    /// Whether the writer compresses payloads.
     pub(super) compresses: AtomicBool,
 }
 
@@ -132,18 +158,19 @@ impl SharedJournal {
 
     /// Fails all waiting and future calls with `error`, or with an earlier error.
     pub(super) fn stop(&self, error: JournalError) {
-        let (failure, completions) = {
-            let mut core = self.lock();
-            let failure = core.failure.get_or_insert(error).clone();
-            core.pending_bytes = 0;
-            core.queued_cuts = 0;
-            (failure, core.queue.drain(..).collect::<Vec<_>>())
-        };
-        for queued in completions {
+        let mut core = self.lock();
+        let failure = core.failure.get_or_insert(error).clone();
+        core.pending_bytes = 0;
+        core.queued_cuts = 0;
+        let abandoned: Vec<Queued> = core.queue.drain(..).collect();
+        drop(core);
+
+        for queued in abandoned {
             if let Queued::Done(done) = queued {
                 done(Err(failure.clone()));
             }
         }
+
         if matches!(failure, JournalError::Poisoned(_)) {
             self.report(&failure);
         }
@@ -178,8 +205,8 @@ impl Core {
         self.queue.push_back(Queued::Record(record));
     }
 
-    /// Drops the oldest cached entries until the cache has at most `bytes_max` bytes. Entries that are not on
-    /// the device yet stay.
+    /// Drops purged entries from the cache, and then the oldest ones until it has at most `bytes_max` bytes.
+    /// Entries that are not on the device yet stay.
     pub(super) fn trim_cache(&mut self, bytes_max: usize) {
         while let Some(first) = self.cache.first() {
             let pending = self
@@ -210,8 +237,8 @@ impl Core {
 
     /// Takes a free segment of at least `bytes_min` bytes that nobody reads.
     pub(super) fn take_free(&mut self, bytes_min: u64) -> Option<Arc<Segment>> {
-        // Readers clone an `Arc<Segment>` only under the lock and only from `live`. So the count of a free
-        // one cannot rise.
+        // A count of 1 means that only this list holds the segment. Readers clone an `Arc<Segment>` only
+        // under the lock and only from `live`, so the count of a free one cannot rise again.
         let at = self
             .free
             .iter()
@@ -226,12 +253,15 @@ impl Core {
             .free
             .iter()
             .position(|segment| segment.capacity_bytes < options.segment_bytes);
+
+        // If there are too many, the one at position 0 goes, which has been free the longest.
         let surplus = (self.free.len() > options.free_segments_max).then_some(0);
         self.free.remove(small.or(surplus)?).map(|segment| segment.slot)
     }
 }
 
 impl QueuedRecord {
+    /// Whether this record removes entries from the log.
     pub(super) fn is_cut(&self) -> bool {
         matches!(self.change, LogChange::TruncateAfter(_) | LogChange::Purge(_))
     }

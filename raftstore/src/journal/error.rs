@@ -1,4 +1,5 @@
-//! Errors of the journal.
+//! Errors of the journal, the write-ahead log with Raft's entries and votes, and their conversion from and to
+//! `io::Error`. A *segment* is one of the journal's files.
 
 use std::io;
 
@@ -48,6 +49,7 @@ pub enum JournalError {
         "there is no journal in {0}, but this store had one: if it is lost, \
          let this node join again with an empty store"
     )]
+    /// The store must have a journal, but there is none in this directory.
     Missing(String),
     /// The device failed while the journal was opened or read.
     #[error("the journal cannot {what}: {error}")]
@@ -62,6 +64,8 @@ pub enum JournalError {
     #[error(
         "the journal stopped after its device failed to {0}: check the device, then start the node again"
     )]
+    /// This write or sync has failed earlier. Since then, the contents of the device are unknown. So the
+    /// journal accepts no more changes.
     Poisoned(String),
     /// The current segment is full, and the device has no free space for another one.
     #[error("the journal is full and its device has no room for another segment ({0}): free some space")]
@@ -105,8 +109,8 @@ impl JournalError {
         }
     }
 
-    /// Wraps an error of the device in a segment that is needed. If the device cannot read the bytes, they
-    /// are lost.
+    /// Wraps an error of the device in a segment that is needed. A bad sector there means that records are
+    /// lost, so it counts as damage. Other errors say nothing about the contents.
     pub(super) fn in_segment(segment: String, offset: u64, error: &io::Error) -> Self {
         if disk::is_unreadable(error) {
             return Self::Damaged {

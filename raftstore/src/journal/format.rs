@@ -1,13 +1,29 @@
-//! Encoding of segment headers, frames and records. docs/FORMAT.md describes the bytes.
+//! Encodes and decodes the three layers of the journal, Bramble's write-ahead log. The writer thread calls
+//! the encoders; recovery and reads call the decoders. docs/FORMAT.md has a table of the offsets in each
+//! header.
 //!
-//! All numbers are little-endian. This module does no I/O. Its decoders accept any bytes.
+//! ```text
+//! segment (a file):   header | zeros up to 4 KiB | frame | frame | ... | old data or zeros
+//! frame (one sync):   header | body: record, record, ... | zeros up to a multiple of 4 KiB
+//! record (a change):  header | body | payload | zeros up to a multiple of 8
+//! ```
+//!
+//! A record's *body* is a serialised Raft entry, vote or other change of the log. Its *payload* is the file
+//! data of small writes that an entry carries. The payload has a checksum of its own, and may be compressed.
+//!
+//! Segment files are overwritten in place without being cleared, so old frames lie behind the newest one. A
+//! file's *slot* is the number in its name, and each use of a file has a unique *generation*. Both go into
+//! the checksums of frames and records, so the leftovers of an earlier use fail their checks.
+//!
+//! All numbers are little-endian. This module does no I/O. Its decoders take any bytes without a panic.
 
 use serde::Serialize;
 
 use super::{JournalError, StoreIdentity};
 use crate::compression::CODEC_ZSTD;
 
-/// Frames start at multiples of this, so that a synced block is never written again.
+/// Frames start at multiples of this. So a new frame never shares a block with acknowledged records, which a
+/// power cut during its write could destroy.
 pub(super) const BLOCK_BYTES: u64 = 4096;
 /// The version that this release writes, and the newest one that it reads.
 pub(super) const FORMAT_VERSION: u32 = 1;
@@ -18,14 +34,15 @@ pub(super) const FRAMES_OFFSET: u64 = BLOCK_BYTES;
 pub(super) const FRAME_HEADER_BYTES: usize = 64;
 pub(super) const RECORD_HEADER_BYTES: usize = 32;
 pub(super) const CLUSTER_ID_BYTES_MAX: usize = 64;
-/// Only payloads up to this size are compressed. So no record makes its reader allocate more.
+/// Only payloads up to this size are compressed, and the decoder refuses a record that claims more. So no
+/// record can make its reader allocate a larger buffer.
 pub(super) const DECODED_BYTES_MAX: usize = 8 << 20;
 
 const SEGMENT_MAGIC: [u8; 8] = *b"BRMBLJNL";
 const FRAME_MAGIC: [u8; 4] = *b"BRJF";
 
-/// `len` rounded up to whole blocks.
-pub(super) fn blocks(len: u64) -> u64 {
+/// The smallest multiple of [`BLOCK_BYTES`] that is at least `len`, in bytes.
+pub(super) fn round_up_to_blocks(len: u64) -> u64 {
     len.next_multiple_of(BLOCK_BYTES)
 }
 
@@ -34,7 +51,7 @@ pub(super) fn record_bytes(body: usize, payload: usize) -> usize {
     (RECORD_HEADER_BYTES + body + payload).next_multiple_of(8)
 }
 
-/// The body of a record.
+/// Serialises `value` as the body of a record.
 pub(super) fn encode(value: &impl Serialize) -> Result<Vec<u8>, JournalError> {
     postcard::to_vec(value).map_err(|error| JournalError::Io {
         what: "encode a record".into(),
@@ -42,8 +59,8 @@ pub(super) fn encode(value: &impl Serialize) -> Result<Vec<u8>, JournalError> {
     })
 }
 
-/// Initial value of all checksums in one generation of a segment. With it, bytes of another store, file or
-/// generation are never valid.
+/// The initial value of all checksums in one generation of a segment. Bytes of another store, file or
+/// generation were written with another seed, so their checksums do not match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ChecksumSeed(u32);
 
@@ -57,6 +74,7 @@ impl ChecksumSeed {
         Self(hasher.finalize())
     }
 
+    /// The checksum of the concatenated `parts`.
     pub(super) fn crc(self, parts: &[&[u8]]) -> u32 {
         let mut hasher = crc32fast::Hasher::new_with_initial(self.0);
         for part in parts {
@@ -71,6 +89,7 @@ impl ChecksumSeed {
 pub(super) struct SegmentHeader {
     pub(super) version: u32,
     pub(super) generation: u64,
+    /// Length of the file.
     pub(super) capacity_bytes: u64,
     pub(super) slot: u32,
     pub(super) identity: StoreIdentity,
@@ -85,10 +104,12 @@ impl SegmentHeader {
         bytes[24..32].copy_from_slice(&self.capacity_bytes.to_le_bytes());
         bytes[32..36].copy_from_slice(&self.slot.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.identity.node_id.to_le_bytes());
+
         let name = self.identity.cluster_id.as_bytes();
         let len = name.len().min(CLUSTER_ID_BYTES_MAX);
         bytes[48] = len as u8;
         bytes[49..49 + len].copy_from_slice(&name[..len]);
+
         let crc = segment_crc(&bytes);
         bytes[12..16].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -100,8 +121,12 @@ impl SegmentHeader {
         if bytes[0..8] != SEGMENT_MAGIC || u32_at(bytes, 12)? != segment_crc(bytes) {
             return None;
         }
+
         let len = usize::from(bytes[48]);
-        let name = bytes.get(49..49 + len).filter(|_| len <= CLUSTER_ID_BYTES_MAX)?;
+        if len > CLUSTER_ID_BYTES_MAX {
+            return None;
+        }
+        let name = bytes.get(49..49 + len)?;
         Some(Self {
             version: u32_at(bytes, 8)?,
             generation: u64_at(bytes, 16)?,
@@ -115,6 +140,7 @@ impl SegmentHeader {
     }
 }
 
+/// The checksum of a segment header. It covers all bytes except its own field, bytes 12 to 15.
 fn segment_crc(bytes: &[u8; SEGMENT_HEADER_BYTES]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&bytes[..12]);
@@ -124,6 +150,7 @@ fn segment_crc(bytes: &[u8; SEGMENT_HEADER_BYTES]) -> u32 {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FrameKind {
+    /// An ordinary frame, whose body consists of records.
     Records,
     /// End of a segment. The log continues in another one, whose first frame is durable.
     Seal,
@@ -152,14 +179,16 @@ impl FrameKind {
 pub(super) struct FrameHeader {
     pub(super) kind: FrameKind,
     pub(super) generation: u64,
-    /// Number of the frame, counted since the journal was created. A seal has the number of the frame that
-    /// follows it in the next segment. All other numbers are unique.
+    /// Number of the frame, counted since the journal was created. A seal uses up no number: it is written
+    /// after the next segment's first frame, and repeats that frame's number. So the numbers have no gap,
+    /// whether or not a crash has prevented the seal.
     pub(super) sequence: u64,
-    /// Segments of lower generations are not needed.
+    /// Once this frame is durable, segments of lower generations are not needed and may be reused.
     pub(super) oldest_generation: u64,
     /// Size of the body, without the padding to the next block.
     pub(super) body_bytes: u32,
     pub(super) body_crc: u32,
+    /// Number of records in the body.
     pub(super) records: u32,
     /// Term and index of an entry that the cluster has committed.
     pub(super) committed: Option<(u64, u64)>,
@@ -168,7 +197,7 @@ pub(super) struct FrameHeader {
 impl FrameHeader {
     /// Size on the device, including padding.
     pub(super) fn total_bytes(&self) -> u64 {
-        blocks(FRAME_HEADER_BYTES as u64 + u64::from(self.body_bytes))
+        round_up_to_blocks(FRAME_HEADER_BYTES as u64 + u64::from(self.body_bytes))
     }
 
     pub(super) fn encode(&self, seed: ChecksumSeed) -> [u8; FRAME_HEADER_BYTES] {
@@ -186,6 +215,7 @@ impl FrameHeader {
             bytes[48..56].copy_from_slice(&term.to_le_bytes());
             bytes[56..64].copy_from_slice(&index.to_le_bytes());
         }
+
         let crc = seed.crc(&[&bytes[8..]]);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -198,10 +228,12 @@ impl FrameHeader {
         if bytes[0..4] != FRAME_MAGIC {
             return None;
         }
+
         let generation = u64_at(bytes, 8)?;
         if u32_at(bytes, 4)? != seed_of(generation).crc(&[&bytes[8..]]) {
             return None;
         }
+
         let committed = (u64_at(bytes, 48)?, u64_at(bytes, 56)?);
         Some(Self {
             kind: FrameKind::from_code(bytes[44])?,
@@ -218,14 +250,14 @@ impl FrameHeader {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RecordKind {
-    /// A Raft entry. The body is the entry without its proposal's payload. The payload follows.
+    /// A Raft entry. Its file data, if it has any, is not in the record's body but in its payload.
     Entry,
     Vote,
     /// Entries after an index are void.
     TruncateAfter,
     /// Entries up to a log id are no longer part of the log.
     Purge,
-    /// First record of a segment: the vote and the log's bounds at that point.
+    /// First record of a segment: the vote and the log's bounds as all earlier segments have left them.
     State,
 }
 
@@ -265,7 +297,8 @@ pub(super) struct RecordHeader {
     pub(super) index: u64,
 }
 
-/// Appends a record, padded to a multiple of 8, to `out`. With `decoded_bytes`, the payload is compressed.
+/// Appends a record, padded to a multiple of 8, to `out`. `payload` is stored as it is. If the caller has
+/// compressed it, `decoded_bytes` is its original length.
 pub(super) fn encode_record(
     out: &mut Vec<u8>,
     seed: ChecksumSeed,
@@ -285,8 +318,10 @@ pub(super) fn encode_record(
     bytes[12..16].copy_from_slice(&(payload.len() as u32).to_le_bytes());
     bytes[16..20].copy_from_slice(&seed.crc(&[payload]).to_le_bytes());
     bytes[24..32].copy_from_slice(&index.to_le_bytes());
+
     let crc = seed.crc(&[&bytes[4..], body]);
     bytes[0..4].copy_from_slice(&crc.to_le_bytes());
+
     out.extend_from_slice(&bytes);
     out.extend_from_slice(body);
     out.extend_from_slice(payload);
@@ -315,6 +350,7 @@ pub(super) fn decode_record(bytes: &[u8], seed: ChecksumSeed) -> Option<Record<'
         kind: RecordKind::from_code(head[4])?,
         body_bytes: u32_at(head, 8)?,
         payload_bytes: u32_at(head, 12)?,
+        // Byte 5 is the payload's codec, and 0 means that it is not compressed.
         decoded_bytes: match (head[5], u32_at(head, 20)?) {
             (0, _) => None,
             (CODEC_ZSTD, bytes) if bytes as usize <= DECODED_BYTES_MAX => Some(bytes),
@@ -322,9 +358,12 @@ pub(super) fn decode_record(bytes: &[u8], seed: ChecksumSeed) -> Option<Record<'
         },
         index: u64_at(head, 24)?,
     };
+
     let body_end = RECORD_HEADER_BYTES.checked_add(header.body_bytes as usize)?;
     let body = bytes.get(RECORD_HEADER_BYTES..body_end)?;
     let payload = bytes.get(body_end..body_end.checked_add(header.payload_bytes as usize)?)?;
+
+    // The first checksum covers the rest of the header and the body, and the second one the stored payload.
     let intact =
         u32_at(head, 0)? == seed.crc(&[&head[4..], body]) && u32_at(head, 16)? == seed.crc(&[payload]);
     intact.then_some(Record {

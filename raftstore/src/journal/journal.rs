@@ -1,4 +1,15 @@
-//! The journal's public interface.
+//! The interface of the journal, the write-ahead log with Raft's entries and votes. openraft changes the log
+//! through `LogStore`. The daemon reads the statistics, and says which payload (file data in an entry) is
+//! still needed. The methods that read entries are in `read.rs`.
+//!
+//! Each change takes the same path. Under one lock, it updates the log in memory and queues a record. Then it
+//! queues a completion, a callback that the writer thread calls once all records before it are synced. So:
+//!
+//! - Readers see a change at once, but its caller is told of success only when it is durable. The exception
+//!   is `purge`, because a lost purge is harmless.
+//! - Records reach the device in the order of the calls.
+//! - Appends wait while too many bytes are queued, so a slow device cannot fill the memory.
+//! - After a failed write or sync, the journal is *poisoned*: all waiting and later changes fail.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,7 +48,7 @@ pub struct Journal {
 
 impl Journal {
     /// Opens the journal in `dir`, or creates one if there is none. Blocks while it reads the whole journal.
-    /// Everything that it accepts is durable when it returns.
+    /// All entries and the vote that it has recovered are durable when it returns.
     ///
     /// # Errors
     /// [`JournalError::Damaged`] if acknowledged records may be lost. [`JournalError::NewerVersion`] if a
@@ -51,6 +62,7 @@ impl Journal {
         options: JournalOptions,
     ) -> Result<(Arc<Self>, Recovery), JournalError> {
         options.check(&identity)?;
+
         let meter = Arc::new(Meter::new(clock));
         let files = SegmentFiles {
             disk,
@@ -61,11 +73,13 @@ impl Journal {
         };
         let recovered = recovery::recover(&files, &options)?;
         let report = recovered.report.clone();
+
         let shared = Arc::new(SharedJournal::new(recovered.core, files, options));
         let journal = Self {
             shared: Arc::clone(&shared),
             threads: Mutex::new(Vec::new()),
         };
+
         let spawn = |name: &str, run: Box<dyn FnOnce() + Send>| {
             std::thread::Builder::new()
                 .name(name.to_owned())
@@ -81,6 +95,7 @@ impl Journal {
         Ok((Arc::new(journal), report))
     }
 
+    /// Remembers a thread, so that `shutdown` joins it.
     fn keep(&self, thread: JoinHandle<()>) {
         self.threads.lock().push(thread);
     }
@@ -100,6 +115,7 @@ impl Journal {
             Ok(encoded) => self.append_encoded(encoded).await,
             Err(error) => Err(error),
         };
+
         match result {
             Ok(()) => {
                 self.complete(done);
@@ -112,16 +128,22 @@ impl Journal {
         }
     }
 
+    /// Adds entries to the log in memory, and queues their records. Each tuple has an entry, its encoded body
+    /// and its payload.
     async fn append_encoded(&self, encoded: Vec<(Entry, Vec<u8>, Bytes)>) -> Result<(), JournalError> {
         self.wait_for_capacity().await?;
         let mut core = self.shared.lock();
         core.check_open()?;
+
+        // Check all indexes on a copy first, so that a gap leaves the log unchanged.
         let mut bounds = *core.bounds();
         for (entry, ..) in &encoded {
             bounds.push(entry.log_id.index)?;
         }
+
         for (entry, body, payload) in encoded {
-            let (index, term) = (entry.log_id.index, entry.log_id.leader_id.term);
+            let index = entry.log_id.index;
+            let term = entry.log_id.leader_id.term;
             let ticket = core.next_ticket;
             core.next_ticket += 1;
             let info = EntryInfo {
@@ -129,6 +151,7 @@ impl Journal {
                 location: RecordLocation::Pending(ticket),
                 body_bytes: length(body.len())?,
                 payload_bytes: length(payload.len())?,
+                // Known only once the writer has compressed the payload.
                 stored_payload_bytes: 0,
             };
             core.log.push(index, info)?;
@@ -148,6 +171,7 @@ impl Journal {
         let payload = take_payload(&mut entry);
         let body = encode(&entry)?;
         put_payload(&mut entry, payload.clone());
+
         let bytes = record_bytes(body.len(), payload.len());
         // A segment also needs space for its header, its seal, a frame header and the state record.
         let bytes_max = usize::try_from(self.shared.options.segment_bytes - 2 * BLOCK_BYTES)
@@ -160,8 +184,11 @@ impl Journal {
         Ok((entry, body, payload))
     }
 
+    /// Waits until fewer than `pending_bytes_max` bytes wait for the device. Fails if the journal has
+    /// stopped.
     async fn wait_for_capacity(&self) -> Result<(), JournalError> {
         loop {
+            // Register for the signal before the check, so that a signal between the two is not lost.
             let mut freed = std::pin::pin!(self.shared.capacity_freed.notified());
             freed.as_mut().enable();
             {
@@ -189,6 +216,8 @@ impl Journal {
                 Some(failure) => failure,
             }
         };
+
+        // The journal has stopped. The callback runs outside of the lock.
         done(Err(failure));
     }
 
@@ -239,8 +268,11 @@ impl Journal {
         .await
     }
 
-    /// Removes the entries up to `upto`. Payload at or above the payload low watermark stays. Waits for the device only if the log
-    /// lacks the entry `upto`, as after a snapshot from another node.
+    /// Removes the entries up to `upto` from the log. Their payload stays readable if it is at or above the
+    /// low watermark (see [`Journal::set_payload_low_watermark`]).
+    ///
+    /// Usually, this returns before the purge is durable. It waits for the device only if the log lacks the
+    /// entry `upto`, as after a snapshot from another node.
     pub async fn purge(&self, upto: LogId) -> Result<(), JournalError> {
         {
             let mut core = self.shared.lock();
@@ -256,9 +288,10 @@ impl Journal {
                 core.log.purge(upto, trusted_end);
                 core.trim_cache(self.shared.options.cache_bytes_max);
                 core.enqueue(record(LogChange::Purge(upto), body));
+
                 if has_entry {
-                    // Raft stands still during this call, so a stalled card would stop the node's applications. A crash that
-                    // undoes this removal leaves only a longer log.
+                    // Do not wait for the sync. Raft stands still during this call, so a stalled device would
+                    // stop the node's applications. A crash that undoes this purge only leaves a longer log.
                     self.shared.work.notify_one();
                     return Ok(());
                 }
@@ -290,8 +323,8 @@ impl Journal {
         self.shared.lock().vote
     }
 
-    /// Number of frames on the device, counted since the journal was created. If it is lower than before, the
-    /// files are an older copy of the journal.
+    /// Number of frames (synced groups of records) on the device, counted since the journal was created.
+    /// Nodes report it to each other: if it is lower than before, the files are an older copy of the journal.
     #[must_use]
     pub fn frames(&self) -> u64 {
         self.shared.lock().frames
@@ -304,12 +337,14 @@ impl Journal {
         (core.bounds().purged, core.log.last())
     }
 
-    /// Compresses the payloads of later entries. Releases without compression must never open the journal afterwards.
+    /// Compresses the payloads of later entries. A release that knows no compression could not read them, so
+    /// the caller must first make sure that no such release will open this store again.
     pub fn start_compression(&self) {
         self.shared.compresses.store(true, Ordering::Relaxed);
     }
 
-    /// Lets the journal drop payload below `index`. The low watermark only rises, and a restart resets it.
+    /// Tells the journal that no file uses the payload of an entry below `index`, so that it may drop such
+    /// payload once the entry is purged. The low watermark only rises, and a restart resets it to 0.
     pub fn set_payload_low_watermark(&self, index: u64) {
         self.shared.lock().log.set_low_watermark(index);
     }
@@ -333,8 +368,8 @@ impl Journal {
         self.shared.files.meter.waited()
     }
 
-    /// Whether more than half of the bytes that may wait for the device are waiting. When all are, appends wait,
-    /// too.
+    /// Whether more than half of `pending_bytes_max` waits for the device. This is an early warning: at the
+    /// full amount, appends wait, and Raft stands still on this node.
     #[must_use]
     pub fn has_backlog(&self) -> bool {
         self.shared.lock().pending_bytes > self.shared.options.pending_bytes_max / 2
@@ -352,7 +387,8 @@ impl Journal {
         self.shared.files.meter.sync_times.read()
     }
 
-    /// Bytes that the journal will take by itself, for the segments that it creates while it is idle.
+    /// Free space that the journal is going to take without any append: it creates segments while it is idle,
+    /// until it has `segments_min` or the `device` is nearly full.
     #[must_use]
     pub fn planned_bytes(&self, device: Space) -> u64 {
         let options = &self.shared.options;
@@ -367,13 +403,17 @@ impl Journal {
     pub fn stats(&self) -> JournalStats {
         let metered = self.shared.files.meter.read();
         let core = self.shared.lock();
+
         let bytes = |segments: &mut dyn Iterator<Item = &Arc<Segment>>| {
             segments.map(|segment| segment.capacity_bytes).sum::<u64>()
         };
         let live_bytes = bytes(&mut core.live.values());
-        let entries = !core.bounds().is_empty();
+        let has_entries = !core.bounds().is_empty();
         let oldest = core.log.oldest_generation();
-        let oldest_is_live = oldest.is_some() && oldest != core.live.keys().next_back().copied();
+
+        // The writer appends to the last of the live segments, which cannot be reused.
+        let oldest_is_finished = oldest.is_some() && oldest != core.live.keys().next_back().copied();
+
         JournalStats {
             live_segments: core.live.len(),
             free_segments: core.free.len() + core.prepared.len(),
@@ -381,11 +421,11 @@ impl Journal {
             decoded_bytes: core.log.decoded_bytes(),
             total_bytes: live_bytes + bytes(&mut core.free.iter().chain(&core.prepared)),
             oldest_retained_index: core.log.oldest_index(),
-            oldest_segment_last_index: oldest_is_live
+            oldest_segment_last_index: oldest_is_finished
                 .then(|| core.log.oldest_generation_last_index())
                 .flatten(),
-            first_index: entries.then_some(core.bounds().first),
-            last_index: entries.then(|| core.bounds().next - 1),
+            first_index: has_entries.then_some(core.bounds().first),
+            last_index: has_entries.then(|| core.bounds().next - 1),
             pending_bytes: core.pending_bytes,
             cache_bytes: core.cache.bytes(),
             written_bytes: metered.written_bytes,
@@ -404,6 +444,7 @@ impl Journal {
         self.shared.work.notify_all();
         self.shared.prepare.notify_all();
         self.shared.capacity_freed.notify_waiters();
+
         let threads = std::mem::take(&mut *self.threads.lock());
         for thread in threads {
             if thread.join().is_err() {
@@ -426,6 +467,7 @@ fn length(len: usize) -> Result<u32, JournalError> {
     })
 }
 
+/// A record that is not an entry, and so has no index and no payload.
 fn record(change: LogChange, body: Vec<u8>) -> QueuedRecord {
     QueuedRecord {
         change,

@@ -1,4 +1,19 @@
-//! In-memory index of the log's entries.
+//! The journal's index in memory: the term, size and location of each entry of Raft's log. It does no I/O.
+//! The running journal changes it with each call, and recovery rebuilds it with the same methods.
+//!
+//! It also decides which segments (the journal's files) are still needed. Each use of a segment is a
+//! *generation*, and the index counts the entries that it keeps in each one. Those before the oldest
+//! generation with an entry can be reused.
+//!
+//! An entry can carry *payload*, the data of small writes, which files refer to by the entry's index. A file
+//! may still do so when Raft purges the entry. So a purged entry is *retained*, and keeps its segment, until
+//! the *low watermark* passes it: the index below which no file uses payload.
+//!
+//! Invariants:
+//!
+//! - Only the payload of a committed entry is handed out or retained. An uncommitted entry may differ from
+//!   the one that the cluster has committed at that index, so a file would get wrong bytes.
+//! - `used` counts exactly those entries of `entries` and `retained` that are on the device.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,7 +28,9 @@ use crate::raft::LogId;
 /// Where an entry's record is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RecordLocation {
-    /// Not on the device yet. The ticket distinguishes entries that had the same index.
+    /// Not on the device yet. The number is a *ticket*, which is unique for each appended entry. A truncation
+    /// and an append can give the index to another entry while the writer still writes this one, and the
+    /// ticket keeps that entry from getting this one's location.
     Pending(u64),
     /// In the segment of this generation, at this byte.
     At { generation: u64, offset: u32 },
@@ -27,6 +44,7 @@ pub(super) struct EntryInfo {
     pub(super) body_bytes: u32,
     /// Size of the payload after decoding.
     pub(super) payload_bytes: u32,
+    /// Size of the payload on the device, where it may be compressed. 0 while the entry is pending.
     pub(super) stored_payload_bytes: u32,
 }
 
@@ -52,13 +70,14 @@ impl EntryInfo {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Log {
     bounds: Bounds,
-    /// Entries up to `bounds.next`. During recovery, the first ones may be missing because they were in an
-    /// older segment. A later purge then covers them, which [`Log::first_missing`] checks.
+    /// The entries that end at `bounds.next`. During recovery, the first ones of the log may be missing,
+    /// because their segment was reused. The replay must then reach a purge that covers them, which
+    /// [`Log::first_missing`] checks at its end.
     entries: VecDeque<EntryInfo>,
     /// Purged entries whose payload is kept, by ascending index.
     retained: VecDeque<(u64, EntryInfo)>,
-    /// Entries below this index are committed. By Raft's log matching property, this is certain if an entry
-    /// at or after them was committed under the term that it has here.
+    /// This log's entries below this index are committed. One committed entry with the term that it has here
+    /// proves that for all entries before it, by Raft's log matching property.
     committed_end: u64,
     /// Payload below this index is not needed.
     low_watermark: u64,
@@ -75,7 +94,8 @@ struct GenerationUse {
 }
 
 impl Log {
-    /// A log with these bounds. Its entries so far are in older segments, which are not available.
+    /// The log at the beginning of recovery's oldest segment. It has these bounds, but none of the entries
+    /// within them, because those were in older segments.
     pub(super) fn resume(bounds: Bounds, committed_end: u64) -> Self {
         Self {
             bounds,
@@ -101,6 +121,7 @@ impl Log {
         }
     }
 
+    /// The entry at `index`, unless it is purged.
     pub(super) fn info(&self, index: u64) -> Option<&EntryInfo> {
         if index < self.bounds.first || index >= self.bounds.next {
             return None;
@@ -116,9 +137,12 @@ impl Log {
         Ok(())
     }
 
+    /// Removes the entries after `last`, or all entries if it is `None`.
     pub(super) fn truncate_after(&mut self, last: Option<u64>) {
         let before = self.bounds.next;
         self.bounds.truncate_after(last);
+
+        // Bounds that are not anchored have been reset, because the truncation has left no entry.
         let dropped = if self.bounds.anchored {
             before - self.bounds.next
         } else {
@@ -129,13 +153,14 @@ impl Log {
             .len()
             .saturating_sub(usize::try_from(dropped).unwrap_or(usize::MAX));
         for info in self.entries.split_off(keep) {
-            self.unuse(&info);
+            self.uncount_use(&info);
         }
     }
 
-    /// Returns the index below which a purge up to `upto` may keep payload. If the log has exactly this
-    /// entry, all entries up to it are the cluster's. Otherwise a snapshot was installed over a log that is
-    /// behind or different. Then only entries that are known to be committed are the cluster's.
+    /// Returns the index below which a purge up to `upto` may retain payload. Raft purges only committed
+    /// entries. So if the log has exactly this entry, all entries up to it are committed. Otherwise a
+    /// snapshot was installed over a log that is behind or different, and only the entries known to be
+    /// committed can be trusted.
     pub(super) fn trusted_end(&self, upto: LogId) -> u64 {
         if self.has(upto) {
             upto.index + 1
@@ -159,10 +184,11 @@ impl Log {
             if info.payload_bytes > 0 && index < trusted_end && index >= self.low_watermark {
                 self.retained.push_back((index, info));
             } else {
-                self.unuse(&info);
+                self.uncount_use(&info);
             }
             index += 1;
         }
+
         self.bounds.purge(upto);
         self.committed_end = self.committed_end.max(self.bounds.first);
     }
@@ -176,13 +202,14 @@ impl Log {
         ours
     }
 
+    /// Raises the low watermark, and drops the retained entries below it.
     pub(super) fn set_low_watermark(&mut self, low_watermark: u64) {
         self.low_watermark = self.low_watermark.max(low_watermark);
         while let Some((index, info)) = self.retained.front().copied()
             && index < self.low_watermark
         {
             self.retained.pop_front();
-            self.unuse(&info);
+            self.uncount_use(&info);
         }
     }
 
@@ -195,14 +222,16 @@ impl Log {
         location: RecordLocation,
         stored_payload_bytes: u32,
     ) {
-        let live = index.checked_sub(self.bounds.next - self.entries.len() as u64);
-        let info = match live {
+        // An index before the first of `entries` was purged while the writer wrote it, and may be retained.
+        let position = index.checked_sub(self.bounds.next - self.entries.len() as u64);
+        let info = match position {
             Some(at) => usize::try_from(at).ok().and_then(|at| self.entries.get_mut(at)),
             None => match self.retained.binary_search_by_key(&index, |(index, _)| *index) {
                 Ok(at) => self.retained.get_mut(at).map(|(_, info)| info),
                 Err(_) => None,
             },
         };
+
         if let Some(info) = info
             && info.location == RecordLocation::Pending(ticket)
         {
@@ -218,6 +247,7 @@ impl Log {
         if index >= self.committed_end {
             return None;
         }
+
         match self.info(index) {
             Some(info) => Some(info),
             None => {
@@ -259,6 +289,7 @@ impl Log {
         self.used.values().map(|used| used.decoded_bytes).sum()
     }
 
+    /// Adds an entry to the use of its generation. A pending entry counts only once it has a location.
     fn count_use(&mut self, index: u64, info: &EntryInfo) {
         if let RecordLocation::At { generation, .. } = info.location {
             let used = self.used.entry(generation).or_default();
@@ -268,7 +299,8 @@ impl Log {
         }
     }
 
-    fn unuse(&mut self, info: &EntryInfo) {
+    /// Removes an entry from the use of its generation, and forgets a generation without entries.
+    fn uncount_use(&mut self, info: &EntryInfo) {
         if let RecordLocation::At { generation, .. } = info.location
             && let Some(used) = self.used.get_mut(&generation)
         {

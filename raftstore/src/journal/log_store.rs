@@ -1,4 +1,12 @@
-//! openraft's log storage on a [`Journal`].
+//! Implements openraft's log storage on a [`Journal`], Bramble's write-ahead log. Raft calls it to append,
+//! read and remove entries, and to save its vote.
+//!
+//! Most calls pass straight through. Raft's safety needs two things of them: `save_vote` returns only when
+//! the vote is durable, and the callback of `append` runs only when the entries are.
+//!
+//! The unusual part is `entries_stream`, from which openraft feeds the state machine. All entries of that
+//! stream are in memory at once, and they can carry file data. So the stream has only placeholders, and the
+//! state machine reads the real entries in small pieces with `read_committed_entries`.
 
 use std::fmt::Debug;
 use std::io;
@@ -37,7 +45,8 @@ impl LogStore {
         }
     }
 
-    /// Reads the first entries of a committed range: at least one, and about [`READ_BYTES_MAX`].
+    /// Reads the first entries of a committed range: at least one, and up to about [`READ_BYTES_MAX`] bytes.
+    /// Fails with [`JournalError::Lost`] if the journal lacks the first one.
     pub(crate) async fn read_committed_entries(&self, range: Range<u64>) -> Result<Vec<Entry>, JournalError> {
         let index = range.start;
         let entries = self.journal.read(range, READ_BYTES_MAX).await?;
@@ -48,6 +57,7 @@ impl LogStore {
     }
 }
 
+/// The same indexes as a half-open range.
 fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
@@ -74,8 +84,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.journal.read(start..end, READ_BYTES_MAX).await?)
     }
 
-    /// Returns proposals as blank entries. openraft keeps the whole stream in memory until the state machine has
-    /// applied it, so [`crate::StateMachine::with_log`] reads the contents itself.
+    /// Returns each proposal as a blank entry with the same log id. openraft keeps the whole stream in memory
+    /// until the state machine has applied it. So the state machine reads the contents itself, see
+    /// [`crate::StateMachine::with_log`].
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -84,20 +95,25 @@ impl RaftLogReader<TypeConfig> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let left = indexes(&range);
-        // If a committed entry is missing, the journal has lost it.
+
+        // Entries below this index are committed. If one of them is missing, the journal has lost it.
         let needed_end = left.end.min(self.committed_end.load(Ordering::Acquire));
+
+        // The stream's state: the journal, the indexes that are left, and entries that were read ahead.
         let start = (Arc::clone(&self.journal), left, Vec::new().into_iter());
         futures::stream::try_unfold(start, move |(journal, mut left, mut read)| async move {
             if read.as_slice().is_empty() {
                 read = journal.read(left.clone(), READ_BYTES_MAX).await?.into_iter();
             }
+
             let entry = read.next();
             let found = entry.as_ref().map(|entry| entry.log_id.index);
             if left.start < needed_end && found != Some(left.start) {
                 return Err(JournalError::Lost { index: left.start }.into());
             }
+
             let Some(mut entry) = entry else { return Ok(None) };
-            // A membership stays, because openraft builds its answer from it.
+            // Only proposals are blanked. A membership stays, because openraft builds its answer from it.
             if let EntryPayload::Normal(_) = entry.payload {
                 entry.payload = EntryPayload::Blank;
             }
@@ -130,7 +146,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(self.journal.save_vote(*vote).await?)
     }
 
-    /// The journal does not write this at once, but with the next frame. openraft needs it only as a hint.
+    /// The journal saves the commit index only with its next write. That is enough, because openraft needs it
+    /// only as a hint.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         if let Some(committed) = committed {
             self.committed_end

@@ -1,4 +1,8 @@
-//! Counts and times writes and syncs.
+//! Counts and times the writes and syncs of the journal (the write-ahead log), for `status` and the metrics.
+//!
+//! It also shows how long the current write, or the current wait for free space, has lasted so far. The
+//! daemon detects a hanging or full device by that, before the call returns. All values are atomics, so
+//! reading them never waits for the thread that hangs.
 
 use std::io;
 use std::sync::Arc;
@@ -15,17 +19,18 @@ pub(super) struct Meter {
     written_bytes: AtomicU64,
     writes: AtomicU64,
     syncs: AtomicU64,
-    /// Smoothed duration in nanoseconds. 0 before the first sync.
+    /// Smoothed duration of the syncs that appends wait for, in nanoseconds. 0 before the first one.
     sync_ns: AtomicU64,
+    /// A histogram of the same syncs.
     pub(super) sync_times: LatencyCounter,
-    /// Start of the current write and sync, in nanoseconds of the monotonic clock plus one. 0 if none is in
-    /// progress.
+    /// Start of the current write and sync, in nanoseconds of the monotonic clock. One is added to it, so
+    /// that 0 can mean that none is in progress.
     write_since: AtomicU64,
     /// The same for the current wait for free space.
     no_space_since: AtomicU64,
 }
 
-/// Times a wait until it is dropped.
+/// Marks a wait as in progress. Dropping it resets the wait's start to 0.
 pub(super) struct WaitTimer<'a>(&'a AtomicU64);
 
 impl Drop for WaitTimer<'_> {
@@ -90,6 +95,7 @@ impl Meter {
         }
     }
 
+    /// Writes to `file`. Counts the call, and its bytes if it succeeds.
     pub(super) fn write(&self, file: &dyn DiskFile, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.writes.fetch_add(1, Ordering::Relaxed);
         file.write_all_at(bytes, offset)?;
@@ -110,6 +116,7 @@ impl Meter {
         let result = self.sync(sync);
         let took = self.clock.monotonic().since(start);
         self.sync_times.add(took);
+
         let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX).max(1);
         let old = self.sync_ns.load(Ordering::Relaxed);
         // The new value has a weight of 1/8, so the result covers about the last ten syncs.

@@ -1,4 +1,5 @@
-//! The identity of the journal's store, and the journal's options.
+//! The parameters of opening a journal: whose store it belongs to, and the limits of its files and its
+//! memory.
 
 use std::fmt;
 use std::time::Duration;
@@ -23,7 +24,7 @@ impl fmt::Display for StoreIdentity {
     }
 }
 
-/// Sizes and limits of a journal.
+/// Sizes and limits of a journal. A *segment* is one of its files, which it prepares in advance and reuses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JournalOptions {
     /// Size of new segments: a multiple of 4 KiB from 64 KiB to 1 GiB. Existing segments keep their size.
@@ -41,9 +42,11 @@ pub struct JournalOptions {
     pub free_segments_max: usize,
     /// Minimum number of segments, in use or not. The journal creates missing ones while nothing is appended.
     pub segments_min: usize,
-    /// A burst can take more segments than this. The journal deletes the free ones of them while nothing is appended.
+    /// Maximum number of segments of an idle journal. A burst of appends can take more. The journal deletes
+    /// the excess once it is free and nothing is appended.
     pub segments_max: usize,
-    /// How long the journal must be idle before it creates or deletes a segment for these two limits.
+    /// How long nothing must be appended before the journal creates a segment for `segments_min`, or deletes
+    /// one for `segments_max`.
     pub quiet: Duration,
     /// Fail instead of creating a journal if there is none. For a store that is known to have one.
     pub must_exist: bool,

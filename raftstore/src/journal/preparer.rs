@@ -1,5 +1,20 @@
-//! The thread that prepares segments in advance, so that no append has to wait until a file is filled with
-//! zeros.
+//! The journal's preparer thread, which keeps empty segments ready for the writer thread.
+//!
+//! A *segment* is a file that the journal overwrites in place. A new one must first be filled with zeros,
+//! which is slow, and no append should wait for that. Even a reused one needs a synced header with a new
+//! *generation*, the number that tells its new frames from the old ones. A *slot* is the number in the file's
+//! name.
+//!
+//! The thread does the first of these tasks that is due:
+//!
+//! 1. If fewer than `spare_segments` are prepared, it reuses a free segment, or else creates one.
+//! 2. It deletes a free segment that is too small, or beyond `free_segments_max`.
+//! 3. Only while nothing is appended, it creates segments up to `segments_min`, so that a later burst finds
+//!    them, or deletes free ones down to `segments_max`.
+//!
+//! On a full device, it reports that through `Core::space` and tries again each second. It retires a file
+//! with a bad sector and takes another one. Any other error, or too many bad files in a row, *poisons* the
+//! journal, which then refuses all changes.
 
 use std::cell::Cell;
 use std::io;
@@ -25,30 +40,25 @@ const UNWRITABLE_MAX: u32 = 3;
 
 enum Task {
     /// Reuse a free segment.
-    Reuse {
-        segment: Arc<Segment>,
-        generation: u64,
-    },
-    Create {
-        slot: u32,
-        generation: u64,
-    },
+    Reuse { segment: Arc<Segment>, generation: u64 },
+    /// Create a segment that is needed now, without pauses.
+    Create { slot: u32, generation: u64 },
     /// Create a segment that is not needed yet, while the journal is idle and the device has plenty of space.
     CreateAhead,
     /// Delete a surplus segment.
-    Discard {
-        slot: u32,
-    },
+    Discard { slot: u32 },
 }
 
 /// Runs until the journal stops.
 pub(super) fn run(shared: &SharedJournal) {
+    // The number of tasks in a row that have met a bad sector.
     let mut unwritable = 0;
     while let Some(task) = next_task(shared) {
         let reused = match &task {
             Task::Reuse { segment, .. } => Some(segment.slot),
             _ => None,
         };
+
         let (what, result) = match task {
             Task::Reuse { segment, generation } => (
                 format!("prepare {}", segment.name()),
@@ -65,6 +75,7 @@ pub(super) fn run(shared: &SharedJournal) {
             ),
         };
         shared.files.unfinished_bytes.store(0, Ordering::Relaxed);
+
         match result {
             Ok(prepared) => {
                 unwritable = 0;
@@ -92,7 +103,8 @@ pub(super) fn run(shared: &SharedJournal) {
                     "the device cannot write a journal segment; the journal will not use this file again"
                 );
                 unwritable += 1;
-                // `SegmentFiles::create` renames a new segment that it cannot write.
+
+                // Only a reused file is left to retire. `SegmentFiles::create` has retired a new one.
                 if let Some(Err(error)) = reused.map(|slot| shared.files.set_aside(slot)) {
                     return shared.poison(format!("{what}: {error}"));
                 }
@@ -102,6 +114,7 @@ pub(super) fn run(shared: &SharedJournal) {
     }
 }
 
+/// Waits until a task is due. Returns `None` once the journal has stopped.
 fn next_task(shared: &SharedJournal) -> Option<Task> {
     let mut core = shared.lock();
     loop {
@@ -116,20 +129,25 @@ fn next_task(shared: &SharedJournal) -> Option<Task> {
             let slot = core.take_slot();
             return Some(Task::Create { slot, generation });
         }
+
         if let Some(slot) = core.take_surplus(&shared.options) {
             return Some(Task::Discard { slot });
         }
+
         let is_short = core.segments() < shared.options.segments_min;
         let has_excess = core.segments() > shared.options.segments_max && !core.free.is_empty();
         if !(is_short || has_excess) || core.closing {
             shared.prepare.wait(&mut core);
             continue;
         }
+
+        // The wait releases the lock. If the writer has taken a spare meanwhile, its replacement comes first.
         if wait_quietly(shared, &mut core) && core.prepared.len() >= shared.options.spare_segments {
             if is_short {
                 return Some(Task::CreateAhead);
             }
-            // A busy journal keeps its excess, because it would fill the same segments with zeros again.
+
+            // Only an idle journal gets here. A busy one would soon have to create the same segments again.
             if let Some(segment) = core.free.pop_front() {
                 return Some(Task::Discard { slot: segment.slot });
             }
@@ -150,8 +168,9 @@ fn wait_quietly(shared: &SharedJournal, core: &mut MutexGuard<'_, Core>) -> bool
     waited.timed_out() && core.next_ticket == before && core.queue.is_empty()
 }
 
-/// Interrupts the creation of an extra segment while appends need the device, except if a segment is needed
-/// soon. `seen` is the next ticket as of the last check.
+/// Runs between two pieces of an extra segment, and waits while appends use the device. It returns at once if
+/// the writer lacks a spare segment, because this thread must get on to that task. `seen` is
+/// `Core::next_ticket`, which counts appended entries, as of the last check.
 fn let_appends_pass(shared: &SharedJournal, seen: &Cell<u64>) {
     let mut core = shared.lock();
     loop {
@@ -160,6 +179,7 @@ fn let_appends_pass(shared: &SharedJournal, seen: &Cell<u64>) {
         if needed || quiet || core.closing || core.failure.is_some() {
             return;
         }
+
         seen.set(core.next_ticket);
         wait_quietly(shared, &mut core);
     }
@@ -183,28 +203,28 @@ fn create(shared: &SharedJournal, slot: u32, generation: u64, pause: &dyn Fn()) 
     shared.files.begin(file, slot, capacity_bytes, generation)
 }
 
+/// The free space that extra segments may take: all but the share of the device that must stay free.
 pub(super) fn bytes_for_extra_segments(device: Space) -> u64 {
     device
         .available_bytes
         .saturating_sub(device.capacity_bytes / AHEAD_FREE_PART)
 }
 
-/// Creates an extra segment, with pauses for appends. On a device that is too full, it only waits. It then
-/// uses no slot and no generation.
+/// Creates an extra segment, with pauses for appends, and adds it to the free ones. So it never returns a
+/// prepared segment. On a device that is too full, it only waits, and uses up no slot and no generation.
 fn create_ahead(shared: &SharedJournal) -> io::Result<Option<Arc<Segment>>> {
     let space = shared.files.disk.space(&shared.files.dir)?;
     if bytes_for_extra_segments(space) == 0 {
         retry_later(shared, shared.lock());
         return Ok(None);
     }
-    let (slot, generation, seen) = {
-        let mut core = shared.lock();
-        (
-            core.take_slot(),
-            core.take_generation(),
-            Cell::new(core.next_ticket),
-        )
-    };
+
+    let mut core = shared.lock();
+    let slot = core.take_slot();
+    let generation = core.take_generation();
+    let seen = Cell::new(core.next_ticket);
+    drop(core);
+
     let segment = create(shared, slot, generation, &|| let_appends_pass(shared, &seen))?;
     shared.lock().free.push_back(segment);
     Ok(None)

@@ -1,4 +1,13 @@
-//! Reads entries from memory or from the device while the journal runs.
+//! Reads from the running journal: Raft entries for replication and the state machine, and an entry's
+//! *payload* (the data of small writes) for reads of files.
+//!
+//! A read has two steps, so that a slow device never blocks the journal's lock. Under the lock, it *finds*
+//! each entry: in the cache, or at an offset in a segment file. Without the lock, it *fetches* the bytes and
+//! verifies their checksums. In between it holds an `Arc` of the segment, and the journal does not reuse a
+//! segment that is held. So a purge between the two steps is harmless.
+//!
+//! Damage in an entry that Raft wants makes the node's log unreliable, which [`Journal::poisoned`] reports.
+//! Damage that a read of a payload finds is only counted and returned, because other nodes have that payload.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -36,6 +45,7 @@ impl Journal {
         if found.iter().all(|found| matches!(found, Found::Cached(_))) {
             return self.fetch(found);
         }
+
         let shared = Arc::clone(&self.shared);
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) => runtime
@@ -45,10 +55,12 @@ impl Journal {
                     what: "read".into(),
                     error: error.to_string(),
                 })?,
+            // Without a runtime, there are no other tasks that this thread could delay.
             Err(_) => self.fetch(found),
         }
     }
 
+    /// The first step of [`Journal::read`]: locates the entries under the lock, without I/O.
     pub(super) fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<Found> {
         let core = self.shared.lock();
         let mut found = Vec::new();
@@ -90,6 +102,7 @@ impl Journal {
             }
             core.stored(index, info)
         };
+
         let Some(Found::Stored {
             index,
             info,
@@ -120,6 +133,7 @@ impl Journal {
 }
 
 impl Core {
+    /// The payload of an entry that is cached and not purged. The caller checks that it is committed.
     fn cached_payload(&self, index: u64) -> Option<Bytes> {
         self.log.info(index)?;
         match &self.cache.get(index)?.payload {
@@ -143,6 +157,7 @@ impl Core {
     }
 }
 
+/// The second step of [`Journal::read`]: reads and decodes the entries that are not cached. Blocks.
 fn fetch(shared: &SharedJournal, found: Vec<Found>) -> Result<Vec<Entry>, JournalError> {
     let entry = |found| match found {
         Found::Cached(entry) => Ok(*entry),
@@ -162,6 +177,7 @@ fn fetch(shared: &SharedJournal, found: Vec<Found>) -> Result<Vec<Entry>, Journa
             Ok(entry)
         }),
     };
+
     let result = found.into_iter().map(entry).collect();
     count_damage(shared, &result);
     if let Err(error @ JournalError::Damaged { .. }) = &result {
@@ -170,6 +186,7 @@ fn fetch(shared: &SharedJournal, found: Vec<Found>) -> Result<Vec<Entry>, Journa
     result
 }
 
+/// Logs and counts `result` if it is damage.
 fn count_damage<T>(shared: &SharedJournal, result: &Result<T, JournalError>) {
     if let Err(error @ JournalError::Damaged { .. }) = result {
         tracing::error!(%error, "a record of the journal is damaged");

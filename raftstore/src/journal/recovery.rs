@@ -1,7 +1,24 @@
-//! Opens a journal, and repairs what a crash has left incomplete.
+//! Opens the journal (the write-ahead log) at a node's start: recovers it after a shutdown or a crash, or
+//! creates a new one.
 //!
-//! Recovery first checks all segments. Then it replays the needed ones in the order of their generations. It
-//! changes files only after it has found everything intact.
+//! The journal's directory has *segments*, files that are overwritten in place. A file's *slot* is the number
+//! in its name and says nothing about order. Each use of a file has a higher *generation*, which is in its
+//! header. A segment holds *frames*, groups of records with one sync each, and ends with a *seal*, a frame
+//! that names the next generation. Recovery has four steps:
+//!
+//! 1. **Survey** all files by their header and their first frame.
+//! 2. **Select** the needed ones. The last intact frame of the newest generation names the oldest needed
+//!    generation. Older segments are free.
+//! 3. **Replay** the needed segments in order (`replay.rs`). That rebuilds the log, and tells a last frame
+//!    that a crash has torn from damage.
+//! 4. **Repair**: make the last frame durable, and remove the files that cannot be reused.
+//!
+//! Invariants:
+//!
+//! - No file changes before all needed segments are found intact. So a refused journal can still be salvaged.
+//! - Whatever recovery returns is durable, because Raft will acknowledge it to other nodes.
+//! - If the files suggest that there was a journal, a blank one never replaces it. The node would forget its
+//!   vote and the entries that it has acknowledged.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -28,8 +45,8 @@ use crate::raft::{LogId, Vote};
 pub struct Recovery {
     /// There was no journal, so this is a new one.
     pub blank: bool,
-    /// The last run ended during a write, and recovery removed the incomplete frame. The journal had not
-    /// confirmed it to any caller.
+    /// The last run ended during a write, and recovery has dropped the incomplete frame. The journal had not
+    /// acknowledged it to any caller.
     pub torn_tail: Option<TornTail>,
     /// Frames that were replayed.
     pub frames: u64,
@@ -41,7 +58,7 @@ pub struct Recovery {
     pub last: Option<LogId>,
 }
 
-/// Position of an incomplete frame that was removed.
+/// Position of an incomplete last frame. The next frame overwrites it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TornTail {
     /// File name of the segment.
@@ -57,7 +74,7 @@ pub(super) struct Recovered {
     pub(super) report: Recovery,
 }
 
-/// A segment file and its type.
+/// An open segment file, and what its header says.
 struct Candidate {
     slot: u32,
     len: u64,
@@ -71,7 +88,7 @@ enum Head {
     Blank,
     /// With a valid header of this store.
     Segment(Arc<Segment>),
-    /// With something else.
+    /// With something else. The text says what is wrong.
     Bad(&'static str),
 }
 
@@ -82,15 +99,18 @@ struct Survey {
     used: BTreeMap<u64, Arc<Segment>>,
     /// Segments with a valid header, but without frames.
     unused: Vec<Arc<Segment>>,
-    /// Slots of files without a usable header, each with its frame of the newest generation, if it has any.
+    /// Slots of files without a usable header. If a file has frames, the offset and header of one of its
+    /// newest generation show whether it is needed.
     bad: Vec<(u32, Option<(u64, FrameHeader)>)>,
     /// Files that were never used.
     blank: Vec<u32>,
     /// Slots of files that the device cannot read. If one of them is needed, the replay finds its generation
-    /// missing. That always works, because a segment names the next one before any frame there is
-    /// acknowledged.
+    /// missing. That also holds for the newest segment, because the seal of its predecessor names it before
+    /// any of its frames is acknowledged.
     unreadable: Vec<u32>,
+    /// Above all generations that were found.
     next_generation: u64,
+    /// Above all slots that were found.
     next_slot: u32,
 }
 
@@ -103,10 +123,11 @@ pub(super) fn recover(files: &SegmentFiles, options: &JournalOptions) -> Result<
         .map_err(at("create its directory"))?;
     let survey = survey(files)?;
     let Some((_, newest)) = survey.used.last_key_value() else {
-        return start(files, options, survey);
+        return create_journal(files, options, survey);
     };
+
     let oldest = oldest_generation(newest)?;
-    refuse_bad(&survey, oldest)?;
+    refuse_needed_bad_files(&survey, oldest)?;
     let live = survey
         .used
         .range(oldest..)
@@ -122,6 +143,7 @@ pub(super) fn recover(files: &SegmentFiles, options: &JournalOptions) -> Result<
         .map(|(_, segment)| Arc::clone(segment));
     let free = freed.chain(survey.unused.iter().cloned()).collect();
     discard_unusable(files, &survey).map_err(at("remove unused files"))?;
+
     let report = Recovery {
         blank: false,
         torn_tail: replay.torn_tail.clone(),
@@ -137,12 +159,13 @@ pub(super) fn recover(files: &SegmentFiles, options: &JournalOptions) -> Result<
             "cut off a write that a crash interrupted"
         );
     }
+
     let tail = replay.tail();
     let live = live
         .into_iter()
         .map(|segment| (segment.generation, segment))
         .collect();
-    let mut core = core(replay.log, replay.vote, replay.committed, live, free, &survey);
+    let mut core = new_core(replay.log, replay.vote, replay.committed, live, free, &survey);
     core.frames = tail.sequence - 1;
     Ok(Recovered { core, tail, report })
 }
@@ -153,6 +176,7 @@ fn survey(files: &SegmentFiles) -> Result<Survey, JournalError> {
         .disk
         .list(&files.dir)
         .map_err(|error| JournalError::io("list its directory", &error))?;
+
     let mut survey = Survey {
         next_generation: 1,
         ..Survey::default()
@@ -173,12 +197,14 @@ fn survey(files: &SegmentFiles) -> Result<Survey, JournalError> {
 }
 
 impl Survey {
-    /// Adds one segment file. The outer error is from the device.
+    /// Adds one segment file. The outer error is from the device, and the inner one refuses the whole
+    /// journal.
     fn add(&mut self, files: &SegmentFiles, slot: u32) -> io::Result<Result<(), JournalError>> {
         let candidate = match open_segment(files, slot)? {
             Ok(candidate) => candidate,
             Err(error) => return Ok(Err(error)),
         };
+
         match candidate.head {
             Head::Blank => self.blank.push(slot),
             Head::Bad(detail) => {
@@ -195,6 +221,7 @@ impl Survey {
                 if scan::frame_at(&segment, FRAMES_OFFSET)?.is_some() {
                     self.used.insert(segment.generation, segment);
                 } else if let Some((offset, _)) = scan::find_later(&segment, FRAMES_OFFSET + 1, 0)? {
+                    // A second frame is written only after the first is durable, so no crash has torn the first.
                     let detail = format!("the first frame is not intact, but there is one at byte {offset}");
                     return Ok(Err(segment.damaged(FRAMES_OFFSET, detail)));
                 } else {
@@ -206,12 +233,13 @@ impl Survey {
     }
 }
 
-/// Opens a segment file and reads its header.
+/// Opens a segment file and reads its header. The two errors are those of [`Survey::add`].
 fn open_segment(files: &SegmentFiles, slot: u32) -> io::Result<Result<Candidate, JournalError>> {
     let file = files
         .disk
         .open(&files.dir.join(segment_name(slot)), Open::Existing)?;
     let len = file.len()?;
+
     let mut bytes = [0; SEGMENT_HEADER_BYTES];
     let head = if len < FRAMES_OFFSET {
         Head::Bad("it is too short")
@@ -220,10 +248,10 @@ fn open_segment(files: &SegmentFiles, slot: u32) -> io::Result<Result<Candidate,
         match SegmentHeader::decode(&bytes) {
             None if bytes.iter().all(|byte| *byte == 0) => Head::Blank,
             None => Head::Bad("its header is not intact"),
-            Some(header) => match header.check(files, slot, len) {
+            Some(header) => match header.describes(files, slot, len) {
                 Err(error) => return Ok(Err(error)),
-                Ok(None) => Head::Bad("its header belongs to another file"),
-                Ok(Some(())) => Head::Segment(Arc::new(Segment {
+                Ok(false) => Head::Bad("its header belongs to another file"),
+                Ok(true) => Head::Segment(Arc::new(Segment {
                     slot,
                     generation: header.generation,
                     capacity_bytes: header.capacity_bytes,
@@ -233,6 +261,7 @@ fn open_segment(files: &SegmentFiles, slot: u32) -> io::Result<Result<Candidate,
             },
         }
     };
+
     Ok(Ok(Candidate {
         slot,
         len,
@@ -242,9 +271,9 @@ fn open_segment(files: &SegmentFiles, slot: u32) -> io::Result<Result<Candidate,
 }
 
 impl SegmentHeader {
-    /// Checks that this is the header of this store's segment `slot`. Returns `None` if it belongs to another
-    /// file.
-    fn check(&self, files: &SegmentFiles, slot: u32, len: u64) -> Result<Option<()>, JournalError> {
+    /// Whether this is the header of segment `slot`, whose file has `len` bytes. Fails if the header is from
+    /// a later version or from another store.
+    fn describes(&self, files: &SegmentFiles, slot: u32, len: u64) -> Result<bool, JournalError> {
         use super::format::FORMAT_VERSION;
         if self.version > FORMAT_VERSION {
             return Err(JournalError::NewerVersion {
@@ -253,11 +282,14 @@ impl SegmentHeader {
             });
         }
         if self.identity != files.identity {
-            let (found, expected) = (self.identity.clone(), files.identity.clone());
-            return Err(JournalError::OtherStore { found, expected });
+            return Err(JournalError::OtherStore {
+                found: self.identity.clone(),
+                expected: files.identity.clone(),
+            });
         }
+
         let sound = self.slot == slot && self.capacity_bytes == len && self.version > 0;
-        Ok((sound && super::options::is_segment_size(len)).then_some(()))
+        Ok(sound && super::options::is_segment_size(len))
     }
 }
 
@@ -272,7 +304,10 @@ fn newest_frame(files: &SegmentFiles, candidate: &Candidate) -> io::Result<Optio
             header.generation > older
         })?;
         match found {
-            Some((offset, _)) => (newest, from) = (found, offset + 1),
+            Some((offset, _)) => {
+                newest = found;
+                from = offset + 1;
+            }
             None => return Ok(newest),
         }
     }
@@ -289,13 +324,14 @@ fn oldest_generation(newest: &Segment) -> Result<u64, JournalError> {
     Ok(oldest)
 }
 
+/// Reads the frame at `offset` of a needed segment. `None` if there is no intact one.
 pub(super) fn read_frame(segment: &Segment, offset: u64) -> Result<Option<JournalFrame>, JournalError> {
     scan::frame_at(segment, offset).map_err(|error| segment.failed(offset, &error))
 }
 
-/// Fails if a file without a usable header contains frames that are needed. If it has none, the power failed
-/// while the header for another generation was being written.
-fn refuse_bad(survey: &Survey, oldest: u64) -> Result<(), JournalError> {
+/// Fails if a file without a usable header has frames of generation `oldest` or later. A file without such
+/// frames is harmless: the power may have failed while its header was rewritten for a reuse.
+fn refuse_needed_bad_files(survey: &Survey, oldest: u64) -> Result<(), JournalError> {
     for (slot, found) in &survey.bad {
         if let Some((offset, header)) = found
             && header.generation >= oldest
@@ -312,8 +348,10 @@ fn refuse_bad(survey: &Survey, oldest: u64) -> Result<(), JournalError> {
     Ok(())
 }
 
-/// Makes the replayed frames durable. The last one may only be in the kernel's cache, even after a failed
-/// sync. So this writes it again, and also the seal before it, which may be missing.
+/// Makes the replayed frames durable. After a killed process or a failed sync, the last frame may be only in
+/// the kernel's cache. A sync alone would not do, because the kernel treats the pages of a failed sync as
+/// clean. So this writes the frame again. If it is the first of its segment, the previous segment's seal may
+/// be missing or unsynced, too, and is also written again.
 fn repair(files: &SegmentFiles, live: &[Arc<Segment>], replay: &Replay) -> io::Result<()> {
     let meter = &files.meter;
     let segment = &replay.end.segment;
@@ -323,6 +361,7 @@ fn repair(files: &SegmentFiles, live: &[Arc<Segment>], replay: &Replay) -> io::R
         replay.end.last_frame_offset,
     )?;
     meter.sync(|| segment.file.sync_data())?;
+
     let previous = live.iter().rev().nth(1);
     if let (Some(previous), Some(offset)) = (previous, replay.end.reseal_at) {
         let meta = FrameMeta {
@@ -343,11 +382,13 @@ fn discard_unusable(files: &SegmentFiles, survey: &Survey) -> io::Result<()> {
     if names.iter().any(|name| name == UNFINISHED_NAME) {
         files.disk.remove(&files.dir.join(UNFINISHED_NAME))?;
     }
-    // The name of a file without a header may not be durable, so the file is not reused. A file gets its
-    // header only after its name is durable.
+
+    // Files without a header are deleted and not reused. Only a header proves that the file's name is
+    // durable, because it is written after the sync of the directory.
     for slot in survey.blank.iter().chain(survey.bad.iter().map(|(slot, _)| slot)) {
         files.discard(*slot)?;
     }
+
     for slot in &survey.unreadable {
         if let Err(error) = files.set_aside(*slot) {
             // The next start tries again.
@@ -360,13 +401,14 @@ fn discard_unusable(files: &SegmentFiles, survey: &Survey) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a new journal.
-fn start(
+/// Creates a new journal, since no segment has a frame. Fails if a bad or unreadable file may have been the
+/// journal, or if the options say that there must be one.
+fn create_journal(
     files: &SegmentFiles,
     options: &JournalOptions,
     mut survey: Survey,
 ) -> Result<Recovered, JournalError> {
-    refuse_bad(&survey, 0)?;
+    refuse_needed_bad_files(&survey, 0)?;
     if let Some((slot, _)) = survey.bad.first() {
         return Err(JournalError::Damaged {
             segment: segment_name(*slot),
@@ -384,6 +426,7 @@ fn start(
     if options.must_exist {
         return Err(JournalError::Missing(files.dir.display().to_string()));
     }
+
     let at = |error: io::Error| {
         if is_full(&error) {
             JournalError::Full(error.to_string())
@@ -392,6 +435,7 @@ fn start(
         }
     };
     discard_unusable(files, &survey).map_err(at)?;
+
     let slot = survey.next_slot;
     let generation = survey.next_generation;
     survey.next_slot += 1;
@@ -400,6 +444,8 @@ fn start(
     let segment = files
         .begin(file, slot, options.segment_bytes, generation)
         .map_err(at)?;
+
+    // The first frame has only the state of an empty log.
     let state = HeadState::default();
     let head = encode(&state)?;
     let mut frame = FrameBuilder::new(segment.seed);
@@ -417,6 +463,7 @@ fn start(
         .write(&*segment.file, &bytes, FRAMES_OFFSET)
         .map_err(at)?;
     files.meter.sync(|| segment.file.sync_data()).map_err(at)?;
+
     let tail = Tail {
         segment: Arc::clone(&segment),
         offset: FRAMES_OFFSET + bytes.len() as u64,
@@ -434,7 +481,7 @@ fn start(
         last: None,
     };
     let free = std::mem::take(&mut survey.unused).into();
-    let core = core(
+    let core = new_core(
         Log::default(),
         None,
         None,
@@ -445,7 +492,8 @@ fn start(
     Ok(Recovered { core, tail, report })
 }
 
-fn core(
+/// The shared state of a journal that has just been opened: nothing is cached, queued or prepared.
+fn new_core(
     log: Log,
     vote: Option<Vote>,
     committed: Option<LogId>,

@@ -1,4 +1,21 @@
-//! Replays the needed segments.
+//! The middle step of the journal's recovery: replays the needed segments (its files) to rebuild Raft's log
+//! and vote in memory, and decides whether the journal is damaged. It only reads.
+//!
+//! A segment has *frames*, groups of records with one sync each, which are numbered across all segments. Its
+//! first record is the state that earlier segments have left, so the replay can start at any segment. It ends
+//! with a *seal*, a frame that names the next segment by its *generation*, a number that rises with each use
+//! of a file.
+//!
+//! A frame that is not intact is either a *torn tail*, which a crash has interrupted and nobody has
+//! acknowledged, or damage to acknowledged records. The order of the writer's steps tells them apart:
+//!
+//! - The writer begins a frame only after it has synced the previous one. So a bad frame is damage if the
+//!   header of a later frame exists.
+//! - It seals a segment after the next segment's first frame is durable, and before it writes a second. So a
+//!   seal without that segment is damage. A missing seal is damage unless only that one frame follows.
+//!
+//! Damage to the very last frame looks like a torn tail, and goes unnoticed. After a clean shutdown, that
+//! frame has no records.
 
 use std::sync::Arc;
 
@@ -32,8 +49,8 @@ pub(super) struct LogEnd {
     pub(super) offset: u64,
     pub(super) last_frame: JournalFrame,
     pub(super) last_frame_offset: u64,
-    /// Offset of the previous segment's seal, if the seal may not be durable. That is so while only one frame
-    /// follows it.
+    /// Offset at which recovery must write the previous segment's seal again. `None` if there is no previous
+    /// segment, or if the newest one has a second frame, which proves that the seal is durable.
     pub(super) reseal_at: Option<u64>,
 }
 
@@ -44,6 +61,7 @@ struct SegmentEnd {
     /// The generation that follows, if the segment ends with a seal.
     sealed: Option<u64>,
     frames: u64,
+    /// The last frame before the seal or the end, with its offset.
     last: Option<(u64, JournalFrame)>,
 }
 
@@ -59,11 +77,13 @@ impl Replay {
                 format!("the segment before it (generation {oldest}) is missing"),
             ));
         }
+
         let mut state = ReplayState::begin(first)?;
         let mut reseal_at = None;
         for (at, segment) in live.iter().enumerate() {
-            let end = state.replay_segment(segment, at == 0)?;
+            let end = state.replay_segment(segment)?;
             let Some(next) = live.get(at + 1) else {
+                // This is the newest segment, so the log ends here.
                 let (last_frame_offset, last_frame) = end
                     .last
                     .ok_or_else(|| segment.damaged(FRAMES_OFFSET, "it holds no frame"))?;
@@ -81,7 +101,7 @@ impl Replay {
                 };
                 return state.finish(newest, torn_tail, end);
             };
-            state.check_transition(segment, next, &end, at + 2 == live.len())?;
+            state.check_transition(segment, next, &end, newest)?;
             reseal_at = Some(end.offset);
         }
         Err(newest.damaged(0, "the segments do not follow one another"))
@@ -130,6 +150,7 @@ impl ReplayState {
                     "the segment does not begin with the journal's state",
                 )
             })?;
+
         let head: HeadState = decode(first, FRAMES_OFFSET, &head.1)?;
         Ok(Self {
             log: Log::resume(head.bounds, head.committed_end),
@@ -141,7 +162,7 @@ impl ReplayState {
     }
 
     /// Replays frames up to a seal, or until there is no intact one.
-    fn replay_segment(&mut self, segment: &Segment, is_first: bool) -> Result<SegmentEnd, JournalError> {
+    fn replay_segment(&mut self, segment: &Segment) -> Result<SegmentEnd, JournalError> {
         let mut end = SegmentEnd {
             offset: FRAMES_OFFSET,
             sealed: None,
@@ -156,13 +177,15 @@ impl ReplayState {
                 );
                 return Err(segment.damaged(end.offset, detail));
             }
+
             if frame.header.kind == FrameKind::Seal {
                 let seal = SealBody::decode(frame.body())
                     .ok_or_else(|| segment.damaged(end.offset, "the seal is malformed"))?;
                 end.sealed = Some(seal.next_generation);
                 break;
             }
-            self.replay_frame(segment, end.offset, &frame, is_first && end.frames == 0)?;
+
+            self.replay_frame(segment, end.offset, &frame)?;
             let next = end.offset + frame.header.total_bytes();
             end.last = Some((end.offset, frame));
             end.offset = next;
@@ -173,19 +196,20 @@ impl ReplayState {
         Ok(end)
     }
 
+    /// Applies the records of the frame at `offset`, and then the commit index in its header.
     fn replay_frame(
         &mut self,
         segment: &Segment,
         offset: u64,
         frame: &JournalFrame,
-        is_first: bool,
     ) -> Result<(), JournalError> {
         let base = offset + FRAME_HEADER_BYTES as u64;
         for found in records(frame.header, frame.body(), segment.seed) {
             let (at, record) =
                 found.ok_or_else(|| segment.damaged(offset, "the frame's records are malformed"))?;
-            self.replay_record(segment, base + at as u64, &record, is_first)?;
+            self.replay_record(segment, base + at as u64, &record)?;
         }
+
         if let Some((term, index)) = frame.header.committed {
             let id = log_id(term, index);
             if self.log.note_committed(id) {
@@ -200,7 +224,6 @@ impl ReplayState {
         segment: &Segment,
         offset: u64,
         record: &Record<'_>,
-        is_first: bool,
     ) -> Result<(), JournalError> {
         match record.header.kind {
             RecordKind::Entry => {
@@ -228,7 +251,8 @@ impl ReplayState {
             }
             RecordKind::State => {
                 let head: HeadState = decode(segment, offset, record)?;
-                if !is_first && (head.bounds != *self.log.bounds() || head.vote != self.vote) {
+                // The replay has started from the state in its first frame. Each later state must match.
+                if self.frames > 0 && (head.bounds != *self.log.bounds() || head.vote != self.vote) {
                     return Err(segment.damaged(
                         offset,
                         "the state here differs from that of the segments before it",
@@ -245,7 +269,7 @@ impl ReplayState {
         segment: &Segment,
         next: &Segment,
         end: &SegmentEnd,
-        next_is_newest: bool,
+        newest: &Segment,
     ) -> Result<(), JournalError> {
         if let Some(generation) = end.sealed {
             if generation != next.generation {
@@ -254,20 +278,24 @@ impl ReplayState {
             }
             return Ok(());
         }
-        // There is no seal. That is fine if the power failed after the next segment's first frame. But then
-        // that segment cannot have a second frame.
+
+        // There is no seal. That is fine only if the power failed between the next segment's first frame and
+        // the seal. Then that frame has the next number, and nothing follows it.
         let first = read_frame(next, FRAMES_OFFSET)?;
         let first = first.ok_or_else(|| next.damaged(FRAMES_OFFSET, "the first frame is not intact"))?;
         let second_at = FRAMES_OFFSET + first.header.total_bytes();
         let second = find_later(next, second_at, first.header.sequence + 1)?;
+        let next_is_newest = next.generation == newest.generation;
         if next_is_newest && second.is_none() && first.header.sequence == self.next_sequence {
             return Ok(());
         }
+
         let detail = format!("a frame is not intact, but the log continues in {}", next.name());
         Err(segment.damaged(end.offset, detail))
     }
 
-    /// Checks that the log ends at `offset` in the newest segment, and is not damaged there.
+    /// Checks that the log really ends at `offset` of the newest segment, where the intact frames end.
+    /// Returns the torn tail, if an incomplete frame has left a valid header.
     fn check_tail(
         &self,
         segment: &Segment,
@@ -278,9 +306,13 @@ impl ReplayState {
             let detail = format!("the segment that follows (generation {generation}) is missing");
             return Err(segment.damaged(offset, detail));
         }
+
+        // Without the header of any further frame, the log simply ends.
         let Some((mut later, mut header)) = find_later(segment, offset, self.next_sequence)? else {
             return Ok(None);
         };
+
+        // This is the header of the bad frame itself. That frame is torn, unless yet another one follows.
         if header.sequence == self.next_sequence {
             match find_later(segment, later + 1, self.next_sequence + 1)? {
                 Some(found) => (later, header) = found,
@@ -301,6 +333,7 @@ impl ReplayState {
         Err(segment.damaged(offset, detail))
     }
 
+    /// Ends the replay. Fails if the log's bounds include an entry that no replayed segment had.
     fn finish(
         self,
         newest: &Segment,

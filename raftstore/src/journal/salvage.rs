@@ -1,4 +1,12 @@
-//! Reads the intact entries of a damaged journal.
+//! Reads what is still intact in a damaged journal (the write-ahead log), for the offline recovery of files
+//! from a store. A running node never uses this.
+//!
+//! Normal recovery refuses a journal with a gap. This module instead tries every block of every segment file,
+//! and keeps each Raft entry of a *frame* (a group of records that was written at once) whose checksums are
+//! right. It skips a file without a valid header of this store, and it writes nothing.
+//!
+//! It ignores the records of truncations and purges, and does not know what was committed. If an index occurs
+//! twice, the entry that was written later counts, because Raft has replaced the earlier one with it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -47,6 +55,7 @@ impl Salvage {
         Ok(salvage)
     }
 
+    /// Adds the entries of the segment file with the number `slot`.
     fn read_segment(
         &mut self,
         disk: &dyn Disk,
@@ -61,6 +70,7 @@ impl Salvage {
         let Some(header) = header.filter(|header| header.identity == *identity && header.slot == slot) else {
             return Ok(());
         };
+
         let segment = Arc::new(Segment {
             slot,
             generation: header.generation,
@@ -68,6 +78,7 @@ impl Salvage {
             seed: ChecksumSeed::new(identity, slot, header.generation),
             file,
         });
+
         let mut offset = FRAMES_OFFSET;
         while offset + BLOCK_BYTES <= segment.capacity_bytes {
             // If there is no intact frame here, one may start at the next block.
@@ -82,6 +93,7 @@ impl Salvage {
         Ok(())
     }
 
+    /// Adds the entries of an intact frame, except those that a later frame has replaced.
     fn add_entries(&mut self, segment: &Arc<Segment>, frame_offset: u64, frame: &JournalFrame) {
         let sequence = frame.header.sequence;
         for (at, record) in records(frame.header, frame.body(), segment.seed).flatten() {
@@ -92,6 +104,7 @@ impl Salvage {
             let Ok(entry) = postcard::from_bytes::<Entry>(record.body) else {
                 continue;
             };
+
             let index = record.header.index;
             if self
                 .entries
@@ -100,6 +113,7 @@ impl Salvage {
             {
                 continue;
             }
+
             let location = RecordLocation::At {
                 generation: segment.generation,
                 offset,

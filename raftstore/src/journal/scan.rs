@@ -1,9 +1,17 @@
-//! Finds frames in segments, which may contain any bytes.
+//! Finds frames in the journal's segment files, for recovery and salvage. The files may contain any bytes.
+//!
+//! A *frame* is a group of records that was written at once, and begins at a multiple of 4 KiB. Files are
+//! reused, so they also contain old frames. Each use has a number, its *generation*, which is in each frame's
+//! header and in the seed of its checksums.
+//!
+//! `frame_at` reads one frame and verifies all of it. `find_header` and `find_later` try each block, and
+//! verify only headers. Recovery uses them behind a bad frame: the header of a later frame proves that the
+//! bad one had been synced, and so is damaged and not merely torn by a crash.
 
 use std::io;
 
 use super::format::{
-    BLOCK_BYTES, ChecksumSeed, FRAME_HEADER_BYTES, FRAMES_OFFSET, FrameHeader, FrameKind, blocks,
+    BLOCK_BYTES, ChecksumSeed, FRAME_HEADER_BYTES, FRAMES_OFFSET, FrameHeader, FrameKind, round_up_to_blocks,
 };
 use super::segment::Segment;
 use crate::disk::DiskFile;
@@ -35,11 +43,14 @@ pub(super) fn frame_at(segment: &Segment, offset: u64) -> io::Result<Option<Jour
     if offset + BLOCK_BYTES > segment.capacity_bytes {
         return Ok(None);
     }
+
     let mut bytes = vec![0; BLOCK_BYTES as usize];
     segment.file.read_exact_at(&mut bytes, offset)?;
     let Some(header) = FrameHeader::decode(&bytes, |_| segment.seed) else {
         return Ok(None);
     };
+
+    // The last block of a segment is reserved for its seal, the frame that ends it.
     let total = header.total_bytes();
     let end = if header.kind == FrameKind::Seal {
         segment.capacity_bytes
@@ -49,6 +60,7 @@ pub(super) fn frame_at(segment: &Segment, offset: u64) -> io::Result<Option<Jour
     if header.generation != segment.generation || offset + total > end {
         return Ok(None);
     }
+
     bytes.resize(usize::try_from(total).map_err(io::Error::other)?, 0);
     if total > BLOCK_BYTES {
         segment
@@ -59,8 +71,8 @@ pub(super) fn frame_at(segment: &Segment, offset: u64) -> io::Result<Option<Jour
     Ok((segment.seed.crc(&[frame.body()]) == header.body_crc).then_some(frame))
 }
 
-/// Finds the first frame header at or after `from` that `wanted` accepts. `seed_of` returns the seed for a
-/// generation.
+/// Finds the first valid frame header at or after byte `from` that `wanted` accepts, and returns it with its
+/// offset. `len` is the file's length. `seed_of` returns the checksum seed for a generation.
 pub(super) fn find_header(
     file: &dyn DiskFile,
     len: u64,
@@ -69,8 +81,9 @@ pub(super) fn find_header(
     wanted: impl Fn(&FrameHeader) -> bool,
 ) -> io::Result<Option<(u64, FrameHeader)>> {
     let end = len - len % BLOCK_BYTES;
-    let mut offset = blocks(from.max(FRAMES_OFFSET));
+    let mut offset = round_up_to_blocks(from.max(FRAMES_OFFSET));
     let mut window = Vec::new();
+
     while offset < end {
         window.resize(
             usize::try_from((end - offset).min(WINDOW_BYTES)).map_err(io::Error::other)?,

@@ -1,4 +1,15 @@
-//! Segment files: creation, reuse and removal.
+//! The journal's segment files: creating, reusing and removing them, and reading an entry from one.
+//!
+//! A segment is a file of a fixed size, which the journal overwrites in place, so that a sync never has to
+//! save a new length or new blocks. Its *slot* is the number in its name. Each use of the file is a
+//! *generation*. The preparer thread and recovery take a file through these steps:
+//!
+//! 1. `create` fills it with zeros under the name `unfinished`, syncs it, and renames it. So a file with a
+//!    segment's name is always complete.
+//! 2. `begin` writes and syncs a header with a new generation. The old frames stay in the file, but are
+//!    invalid from then on, because their checksums depend on the generation. Each reuse repeats only this
+//!    step.
+//! 3. `discard` deletes a surplus file, and `set_aside` retires one with a bad sector.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,8 +29,8 @@ use crate::disk::{Disk, DiskFile, Open, is_unreadable};
 /// A new file is filled with zeros in pieces of this size, so that a concurrent append waits for one piece at
 /// most.
 const ZEROS_BYTES: usize = 1 << 20;
-/// Size of each write within a piece. The kernel may cache a file in folios as large as the writes that have filled it, and
-/// each append then walks through all blocks of its folio.
+/// Size of each write within a piece. The kernel may cache a file in folios (groups of pages) as large as the
+/// writes that have filled it. Each append walks through all blocks of its folio, so large ones slow it down.
 const FOLIO_BYTES_MAX: usize = 64 << 10;
 
 /// One generation of a segment file: from the writing of its header until the file is reused. Readers keep an
@@ -38,7 +49,8 @@ impl Segment {
         segment_name(self.slot)
     }
 
-    /// End of the space for frames. The last block is reserved for the seal.
+    /// End of the space for frames. The last block is reserved for the seal, the frame that ends a segment
+    /// and names the next one.
     pub(super) fn frames_end(&self) -> u64 {
         self.capacity_bytes - BLOCK_BYTES
     }
@@ -61,7 +73,9 @@ impl Segment {
         JournalError::in_segment(self.name(), offset, error)
     }
 
-    /// Reads and verifies the record of an entry, and passes it to `decode`.
+    /// Reads the record of entry `index` at `offset`, and passes it to `decode` together with its
+    /// decompressed payload. A record that fails its checksums, or has another index or other sizes than
+    /// `info`, is damage.
     pub(super) fn read_entry<T>(
         &self,
         index: u64,
@@ -77,6 +91,7 @@ impl Segment {
                 io::ErrorKind::UnexpectedEof => self.damaged(offset, "the file is shorter than it was"),
                 _ => self.failed(offset, &error),
             })?;
+
         let bytes = bytes::Bytes::from(bytes);
         let record = decode_record(&bytes, self.seed)
             .filter(|record| {
@@ -84,6 +99,7 @@ impl Segment {
                     && EntryInfo::of_record(info.term, info.location, &record.header) == *info
             })
             .ok_or_else(|| self.damaged(offset, format!("the record of entry {index} is not intact")))?;
+
         let Some(decoded_bytes) = record.header.decoded_bytes else {
             return decode(record, bytes.slice_ref(record.payload));
         };
@@ -104,7 +120,7 @@ fn unreadable_name(slot: u32) -> String {
     format!("unreadable-{slot:08}")
 }
 
-/// Returns the slot in a segment's file name.
+/// Returns the slot in a segment's file name. `None` unless `name` is exactly what [`segment_name`] returns.
 pub(super) fn slot_of(name: &str) -> Option<u32> {
     let digits = name.strip_prefix("segment-")?;
     (digits.len() >= 8)
@@ -122,7 +138,8 @@ pub(super) struct SegmentFiles {
     pub(super) dir: PathBuf,
     pub(super) identity: StoreIdentity,
     pub(super) meter: Arc<Meter>,
-    /// The length of a new segment that the journal does not count yet.
+    /// Bytes written so far to the segment that is being created. The device's free space already lacks them,
+    /// but the journal does not count that segment yet.
     pub(super) unfinished_bytes: AtomicU64,
 }
 
@@ -142,6 +159,8 @@ impl SegmentFiles {
             self.meter.sync(|| self.disk.sync_dir(&self.dir))?;
             Ok(file)
         });
+
+        // A file with a bad sector stays under another name, so that no other file gets its blocks.
         match &result {
             Err(error) if is_unreadable(error) => {
                 let _ = self
@@ -155,9 +174,11 @@ impl SegmentFiles {
         result
     }
 
+    /// Writes `capacity_bytes` zeros to `path`, and syncs them.
     fn fill(&self, path: &Path, capacity_bytes: u64, pause: &dyn Fn()) -> io::Result<Arc<dyn DiskFile>> {
         let file = self.disk.open(path, Open::Any)?;
         file.set_len(0)?;
+
         let zeros = vec![0; FOLIO_BYTES_MAX];
         let mut offset = 0;
         while offset < capacity_bytes {
@@ -171,13 +192,17 @@ impl SegmentFiles {
                     offset + start as u64,
                 )?;
             }
+
             self.unfinished_bytes
                 .store(offset + take as u64, Ordering::Relaxed);
+
+            // Send the piece to the device now, so that the final sync does not block other writes for long.
             // A sync after each piece would make the filesystem commit its own journal each time.
             file.write_back(offset, take as u64)?;
             offset += take as u64;
             pause();
         }
+
         self.meter.sync(|| file.sync_data())?;
         Ok(file)
     }
@@ -200,6 +225,7 @@ impl SegmentFiles {
         };
         self.meter.write(&*file, &header.encode(), 0)?;
         self.meter.sync(|| file.sync_data())?;
+
         let seed = ChecksumSeed::new(&self.identity, slot, generation);
         Ok(Arc::new(Segment {
             slot,

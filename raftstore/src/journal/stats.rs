@@ -1,4 +1,8 @@
-//! Statistics of the journal.
+//! The statistics of the journal (the write-ahead log). `status` shows them, and the daemon decides by them
+//! when to purge Raft's log and when to move payload into chunks.
+//!
+//! A *segment* is one of the journal's reusable files. *Payload* is the data of small writes in a log entry.
+//! The journal keeps it even after the entry's purge, until the *low watermark* says that no file uses it.
 
 use std::time::Duration;
 
@@ -23,7 +27,7 @@ pub struct JournalStats {
     pub live_segments: usize,
     /// Number of segments that are free or prepared.
     pub free_segments: usize,
-    /// Total size of the needed segments.
+    /// Total size of the needed segments, including their unwritten parts.
     pub live_bytes: u64,
     /// Size of the entries and payloads in them, after decoding.
     pub decoded_bytes: u64,
@@ -58,7 +62,8 @@ pub struct JournalStats {
 }
 
 impl JournalStats {
-    /// The size that the journal's limit counts.
+    /// The size that the journal's limit counts: that of the needed segments, but at least a quarter of the
+    /// decoded bytes. Those still cross the network, however well they shrink on the device.
     #[must_use]
     pub fn weighted_bytes(&self) -> u64 {
         StoredSize(self.live_bytes)

@@ -1,4 +1,22 @@
-//! The thread that writes and syncs frames (group commit).
+//! The journal's writer thread, which makes queued records durable by group commit.
+//!
+//! A sync is slow, so concurrent callers must share one. In each round, the thread takes the records that
+//! have queued up, writes them as one *frame* (a checksummed run of whole blocks), syncs once, and calls the
+//! *completions*, the callbacks of the waiting callers. It holds the shared lock only to take the records and
+//! to publish the result.
+//!
+//! Frames go into *segments*, files that another thread has prepared. Each use of such a file has a number,
+//! its *generation*. If the next record does not fit, the writer begins a new segment with a record of the
+//! log's state, and then writes a *seal* into the old one: a frame that names its successor.
+//!
+//! Recovery relies on these invariants:
+//!
+//! - A frame is written only after the previous one is durable. So only the last one can be torn.
+//! - A seal is written after the new segment's first frame is durable, and before that frame is acknowledged.
+//!   So recovery notices a lost segment with acknowledged records, and a power cut never looks like one.
+//! - Each frame names the oldest generation that is still needed. Older segments become free only after that
+//!   frame's sync.
+//! - A failed write or sync is never repeated. It *poisons* the journal: all waiting and later changes fail.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,6 +49,7 @@ pub(super) struct Tail {
     pub(super) state: HeadState,
 }
 
+/// The state of the writer thread.
 pub(super) struct Writer {
     shared: Arc<SharedJournal>,
     tail: Tail,
@@ -61,8 +80,31 @@ struct WrittenEntry {
     stored_payload_bytes: u32,
 }
 
-/// Names the operation that the device failed to do.
-type FailedOperation = String;
+/// What the writer has failed to do. Its text completes the message of [`JournalError::Poisoned`].
+#[derive(Debug, thiserror::Error)]
+enum FailedOperation {
+    #[error("encode: {0}")]
+    Encode(String),
+    /// A record's offset does not fit into 32 bits.
+    #[error("address a record")]
+    Address,
+    #[error("{what} {segment}: {error}")]
+    Device {
+        what: &'static str,
+        segment: String,
+        error: String,
+    },
+}
+
+impl FailedOperation {
+    fn device(what: &'static str, segment: &Segment, error: &std::io::Error) -> Self {
+        Self::Device {
+            what,
+            segment: segment.name(),
+            error: error.to_string(),
+        }
+    }
+}
 
 impl Writer {
     pub(super) fn new(shared: Arc<SharedJournal>, tail: Tail) -> Self {
@@ -73,6 +115,7 @@ impl Writer {
         }
     }
 
+    /// Writes frames until the journal is shut down or fails.
     pub(super) fn run(mut self) {
         let shared = Arc::clone(&self.shared);
         loop {
@@ -81,25 +124,32 @@ impl Writer {
                 Ok(None) => {
                     match self.close() {
                         Ok(()) => shared.stop(JournalError::Closed),
-                        Err(what) => shared.poison(what),
+                        Err(failed) => shared.poison(failed.to_string()),
                     }
                     return;
                 }
                 Err(error) => return shared.stop(error),
             };
+
+            // Completions without records need no sync: all records before them are in earlier frames.
             let done = std::mem::take(&mut drained.done);
             let result = if drained.records.is_empty() {
                 Ok(())
             } else {
                 self.write(drained)
             };
-            if let Err(what) = result {
+
+            if let Err(failed) = result {
+                let what = failed.to_string();
                 shared.poison(what.clone());
-                done.into_iter()
-                    .for_each(|done| done(Err(JournalError::Poisoned(what.clone()))));
+                for completion in done {
+                    completion(Err(JournalError::Poisoned(what.clone())));
+                }
                 return;
             }
-            done.into_iter().for_each(|done| done(Ok(())));
+            for completion in done {
+                completion(Ok(()));
+            }
         }
     }
 
@@ -116,6 +166,8 @@ impl Writer {
             }
             shared.work.wait(&mut core);
         }
+
+        // If not even the first record fits into the current segment, the frame begins a new one.
         let mut bytes_left = self.tail.segment.frames_end() - self.tail.offset;
         let mut next = None;
         if first_record_bytes(&core.queue)
@@ -126,6 +178,7 @@ impl Writer {
             bytes_left = segment.frame_bytes_max() - STATE_RECORD_BYTES_MAX as u64;
             next = Some(segment);
         }
+
         let bytes_left = usize::try_from(bytes_left)
             .unwrap_or(usize::MAX)
             .saturating_sub(FRAME_HEADER_BYTES);
@@ -141,8 +194,10 @@ impl Writer {
         next: Option<Arc<Segment>>,
         bytes_max: usize,
     ) -> Result<Drained, JournalError> {
-        let (mut records, mut done) = (Vec::new(), Vec::new());
-        let (mut bytes, mut pending_bytes) = (0, 0);
+        let mut records = Vec::new();
+        let mut done = Vec::new();
+        let mut bytes = 0;
+        let mut pending_bytes = 0;
         let mut state = self.tail.state;
         while let Some(front) = core.queue.pop_front() {
             let record = match front {
@@ -157,23 +212,31 @@ impl Writer {
                 core.queue.push_front(Queued::Record(record));
                 break;
             }
+
             state.apply(&record)?;
             core.queued_cuts -= usize::from(record.is_cut());
             pending_bytes += record.body.len() + record.payload.len();
             bytes += size;
             records.push(record);
         }
+
         let mut oldest_generation = self.tail.oldest_generation;
-        // While truncations or purges are queued, `core.log` lacks entries that the device still needs.
+
+        // `core.log` already shows the truncations and purges that are still queued. A crash right after this
+        // frame would undo them, and recovery would need the segments of their entries. So the frame releases
+        // segments only if no such record is queued.
         if core.queued_cuts == 0 {
             let present = next.as_ref().unwrap_or(&self.tail.segment).generation;
             oldest_generation = core.log.oldest_generation().unwrap_or(present);
             state.committed_end = core.log.committed_end().min(state.bounds.next);
         }
+
+        // A frame can call an entry committed only if that entry is in this frame or in an earlier one.
         let committed = core
             .committed
             .filter(|id| id.index < state.bounds.next)
             .or(self.tail.committed);
+
         Ok(Drained {
             records,
             done,
@@ -195,18 +258,22 @@ impl Writer {
         } else {
             self.tail.offset
         };
+
         let mut frame = FrameBuilder::new(segment.seed);
         frame.reserve(drained.records_bytes);
         if drained.next.is_some() {
-            let head = postcard::to_vec(&self.tail.state).map_err(|error| format!("encode: {error}"))?;
+            let head = postcard::to_vec(&self.tail.state)
+                .map_err(|error| FailedOperation::Encode(error.to_string()))?;
             frame.push(RecordKind::State, 0, &head, &[], None);
         }
         let pushed = self.push_records(&mut frame, &drained);
+
+        // Note where each entry will be on the device. Readers learn that only after the sync.
         let mut written = Vec::new();
         for (record, pushed) in drained.records.iter().zip(pushed) {
             if let LogChange::Entry(ticket) = record.change {
-                let offset = u32::try_from(offset + pushed.offset as u64)
-                    .map_err(|_| "address a record".to_owned())?;
+                let offset =
+                    u32::try_from(offset + pushed.offset as u64).map_err(|_| FailedOperation::Address)?;
                 written.push(WrittenEntry {
                     index: record.index,
                     ticket,
@@ -218,6 +285,7 @@ impl Writer {
                 });
             }
         }
+
         let meta = FrameMeta {
             kind: FrameKind::Records,
             generation: segment.generation,
@@ -226,7 +294,9 @@ impl Writer {
             committed: drained.committed,
         };
         let bytes = frame.finish(meta);
-        let failed = |what: &str, error: &std::io::Error| format!("{what} {}: {error}", segment.name());
+
+        let failed =
+            |what: &'static str, error: &std::io::Error| FailedOperation::device(what, &segment, error);
         let timer = meter.time_write();
         meter
             .write(&*segment.file, &bytes, offset)
@@ -235,11 +305,13 @@ impl Writer {
             .timed_sync(|| segment.file.sync_data())
             .map_err(|error| failed("sync", &error))?;
         drop(timer);
+
         if drained.next.is_some() {
             // Only after the sync: recovery takes a seal as proof that the next segment's first frame is
             // durable.
             self.seal(segment.generation)?;
         }
+
         self.tail = Tail {
             offset: offset + bytes.len() as u64,
             sequence: self.tail.sequence + 1,
@@ -252,10 +324,13 @@ impl Writer {
         Ok(())
     }
 
+    /// Adds the records to `frame`. Each payload (file data in an entry) is compressed as a whole, because it
+    /// is also read as a whole.
     fn push_records(&mut self, frame: &mut FrameBuilder, drained: &Drained) -> Vec<PushedRecord> {
-        // A frame takes a whole block, however small it is.
+        // A frame takes a whole block, however small it is. So compression saves nothing if it fits into one.
         let can_shrink = (FRAME_HEADER_BYTES + drained.records_bytes) as u64 > BLOCK_BYTES;
         let compresses = can_shrink && self.shared.compresses.load(Ordering::Relaxed);
+
         let push = |record: &QueuedRecord| {
             let encoder = compresses.then_some(&mut self.encoder);
             frame.push(
@@ -269,7 +344,7 @@ impl Writer {
         drained.records.iter().map(push).collect()
     }
 
-    /// Ends the current segment.
+    /// Ends the current segment with a seal, which says that the log continues in `next_generation`.
     fn seal(&self, next_generation: u64) -> Result<(), FailedOperation> {
         let meta = FrameMeta {
             kind: FrameKind::Seal,
@@ -281,7 +356,7 @@ impl Writer {
         self.shared
             .files
             .write_seal(&self.tail.segment, self.tail.offset, meta, next_generation)
-            .map_err(|error| format!("seal {}: {error}", self.tail.segment.name()))
+            .map_err(|error| FailedOperation::device("seal", &self.tail.segment, &error))
     }
 
     /// Updates the state in memory after a frame is durable.
@@ -293,6 +368,7 @@ impl Writer {
             self.shared.segment_begun.notify_one();
             Arc::clone(segment)
         });
+
         for entry in written {
             core.log.set_location(
                 entry.index,
@@ -301,9 +377,12 @@ impl Writer {
                 entry.stored_payload_bytes,
             );
         }
-        // A failure empties the queue, and resets its bytes.
+
+        // `SharedJournal::stop` has set `pending_bytes` to 0 if there was a failure.
         if core.failure.is_none() {
             core.pending_bytes -= pending_bytes;
+
+            // No record is queued, so the device must have all that the callers are about to be told.
             if first_record_bytes(&core.queue).is_none() {
                 debug_assert_eq!(core.pending_bytes, 0);
                 let durable = (self.tail.state.vote, self.tail.state.bounds.next);
@@ -314,7 +393,10 @@ impl Writer {
                 );
             }
         }
+
         core.trim_cache(self.shared.options.cache_bytes_max);
+
+        // The frame has made it durable that older generations are not needed, so their files may be reused.
         while let Some(entry) = core.live.first_entry()
             && *entry.key() < self.tail.oldest_generation
         {
@@ -328,13 +410,15 @@ impl Writer {
         self.shared.capacity_freed.notify_waiters();
     }
 
-    /// Writes the mark of a clean shutdown, if the segment has space for it. With the mark, recovery cannot
-    /// take damage before it for a torn tail.
+    /// Writes an empty last frame as the mark of a clean shutdown, if the segment has space for it. Recovery
+    /// takes a bad last frame for a write that a crash has interrupted. After this mark, no frame with
+    /// records is the last one, so recovery reports damage in any of them.
     fn close(&self) -> Result<(), FailedOperation> {
         let segment = &self.tail.segment;
         if self.tail.offset >= segment.frames_end() {
             return Ok(());
         }
+
         let committed = self
             .shared
             .lock()
@@ -347,11 +431,12 @@ impl Writer {
             oldest_generation: self.tail.oldest_generation,
             committed: committed.or(self.tail.committed),
         });
+
         let meter = &self.shared.files.meter;
         meter
             .write(&*segment.file, &bytes, self.tail.offset)
             .and_then(|()| meter.sync(|| segment.file.sync_data()))
-            .map_err(|error| format!("write the closing mark to {}: {error}", segment.name()))
+            .map_err(|error| FailedOperation::device("write the closing mark to", segment, &error))
     }
 }
 
@@ -395,6 +480,7 @@ impl QueuedRecord {
     }
 }
 
+/// The size in a frame of the first queued record. `None` if the queue has only completions, or nothing.
 fn first_record_bytes(queue: &VecDeque<Queued>) -> Option<usize> {
     queue.iter().find_map(|queued| match queued {
         Queued::Record(record) => Some(record_bytes(record.body.len(), record.payload.len())),
@@ -402,11 +488,12 @@ fn first_record_bytes(queue: &VecDeque<Queued>) -> Option<usize> {
     })
 }
 
-/// Waits for a prepared segment.
+/// Waits for a prepared segment. On a full device, this goes on until there is space, but a shutdown ends it.
 fn take_prepared<'a>(
     shared: &'a SharedJournal,
     mut core: MutexGuard<'a, Core>,
 ) -> Result<(MutexGuard<'a, Core>, Arc<Segment>), JournalError> {
+    // A timer that runs until this function returns. It lets the daemon see that appends wait for space.
     let mut without_space = None;
     loop {
         if let Some(failure) = &core.failure {
