@@ -1,10 +1,19 @@
-//! Catches the panics of engine libraries. Some of them panic on damaged files instead of returning an error.
+//! Catches the panics of the libraries behind the key-value engines. Some of them panic on damaged files
+//! instead of returning an error.
+//!
+//! Any other panic is a defect of Bramble, and aborts the daemon. But after damage, the daemon must live long
+//! enough to mark its store, so that the next start replaces the metadata with that of another node. So calls
+//! of an engine run inside `contain`, which sets a mark on the thread. The panic hook lets a panic unwind
+//! only on a thread with that mark, or on one of an engine's own threads.
 
 use std::any::Any;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use super::KvError;
+
 thread_local! {
+    /// The number of nested calls of `contain` that this thread is in.
     static DEPTH: Cell<u32> = const { Cell::new(0) };
 }
 
@@ -33,21 +42,35 @@ pub fn abort_on_other_panics() {
     }));
 }
 
+/// A caught panic, with its message.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Panicked(String);
+
+impl Panicked {
+    /// An engine's panic counts as damage of its files.
+    pub(super) fn into_damage(self) -> KvError {
+        KvError::Damaged(self.0)
+    }
+}
+
 /// Runs `call`. If it panics, returns the panic's message as an error.
-pub(super) fn contain<T>(call: impl FnOnce() -> T) -> Result<T, String> {
+pub(super) fn contain<T>(call: impl FnOnce() -> T) -> Result<T, Panicked> {
+    /// Lowers `DEPTH` again, also while a panic unwinds.
     struct Leave;
     impl Drop for Leave {
         fn drop(&mut self) {
             DEPTH.set(DEPTH.get() - 1);
         }
     }
+
     // Unwinding is safe here, because the caller does not use the engine after a panic.
     catch_unwind(AssertUnwindSafe(|| {
         DEPTH.set(DEPTH.get() + 1);
         let _leave = Leave;
         call()
     }))
-    .map_err(|panic| message(&*panic))
+    .map_err(|panic| Panicked(message(&*panic)))
 }
 
 fn message(panic: &(dyn Any + Send)) -> String {
@@ -71,7 +94,7 @@ mod tests {
             assert!(panic_is_contained());
             panic!("page {} is bad", 7)
         });
-        assert_eq!(caught, Err("page 7 is bad".to_owned()));
+        assert_eq!(caught, Err(Panicked("page 7 is bad".to_owned())));
         assert!(!panic_is_contained());
         assert_eq!(contain(|| 5), Ok(5));
     }

@@ -1,4 +1,18 @@
-//! The file `CURRENT`, which names the current generation of a store.
+//! Formats and parses the file `CURRENT` in the directory of a node's metadata.
+//!
+//! That directory can hold several *generations*, each a complete key-value engine, for example while a
+//! snapshot from another node arrives. `CURRENT` says which one counts, and which kind of engine has written
+//! it:
+//!
+//! ```text
+//! bramble-metadata 1
+//! engine fjall
+//! generation 7
+//! crc32 (eight hex digits, of the lines above)
+//! ```
+//!
+//! The parser must tell two cases apart. A damaged store is replaced with another node's state. A store of a
+//! later version is intact, and this binary must not touch it.
 
 use super::{EngineKind, KvError};
 
@@ -26,17 +40,19 @@ impl CurrentFile {
         ))
     }
 
-    /// A file of a later version begins with the title and a higher number. It is not damage, unless it has a
-    /// wrong checksum.
+    /// Accepts only the exact text that `to_text` writes. A file whose first line has a higher version is
+    /// [`KvError::Unsupported`], whatever follows, unless it has a wrong checksum. All else is damage.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, KvError> {
         let damaged = || KvError::Damaged("its file CURRENT is malformed".into());
         let text = std::str::from_utf8(bytes).map_err(|_| damaged())?;
-        // The checksum comes first, because a flipped bit can raise the version.
+
+        // Check the checksum before the version, because a flipped bit can raise the version.
         if let Some((body, _)) = text.rsplit_once("crc32 ")
             && with_checksum(body) != text
         {
             return Err(damaged());
         }
+
         let mut lines = text.lines();
         let mut field = |name: &str| -> Result<&str, KvError> {
             let (found, value) = lines
@@ -51,9 +67,13 @@ impl CurrentFile {
                 "it has format version {version}, but this one knows versions up to {VERSION}"
             )));
         }
+
         let kind = field("engine")?.parse().map_err(|_| damaged())?;
         let generation = field("generation")?.parse().map_err(|_| damaged())?;
         let current = Self { kind, generation };
+
+        // The comparison also refuses a missing checksum and any extra text. `u64::MAX` is refused because
+        // the next generation needs a higher number.
         if version == VERSION && generation < u64::MAX && current.to_text() == text {
             Ok(current)
         } else {

@@ -1,4 +1,13 @@
-//! A wrapper for every engine. It turns panics into errors, and refuses all calls after a failure.
+//! The outermost wrapper of every key-value engine. It makes sure that nobody goes on using an engine that
+//! has failed, whose state is then unknown.
+//!
+//! Each call that can fail, also of a snapshot or a scan, goes through `Poison::run`:
+//!
+//! - A panic of the engine's library becomes [`KvError::Damaged`], because some libraries panic on damaged
+//!   files.
+//! - The first failure *poisons* the engine: all later calls return it without reaching the engine. A full
+//!   device and an expired snapshot are no failures.
+//! - A callback hears of that failure exactly once. Through it, the daemon learns that it must end.
 
 use std::sync::{Arc, OnceLock};
 
@@ -16,13 +25,14 @@ pub(super) struct Guarded {
     poison: Arc<Poison>,
 }
 
-/// The first failure, and its callback.
+/// The first failure, and the callback for it. An engine shares this with its snapshots and scans.
 struct Poison {
     first: OnceLock<KvError>,
     on_failure: OnFailure,
 }
 
 impl Poison {
+    /// Fails with the first failure, if there has been one.
     fn check(&self) -> Result<(), KvError> {
         self.first.get().cloned().map_or(Ok(()), Err)
     }
@@ -30,7 +40,8 @@ impl Poison {
     /// Runs `call`, except after a failure. Records the call's own failure.
     fn run<T>(&self, call: impl FnOnce() -> Result<T, KvError>) -> Result<T, KvError> {
         self.check()?;
-        let outcome = contain(call).unwrap_or_else(|panic| Err(KvError::Damaged(panic)));
+
+        let outcome = contain(call).unwrap_or_else(|panic| Err(panic.into_damage()));
         if let Err(error) = &outcome
             && error.is_final()
             && self.first.set(error.clone()).is_ok()
@@ -116,6 +127,7 @@ impl Read for GuardedSnapshot {
     }
 }
 
+/// Guards both the start of a scan and each of its steps. A scan that cannot start yields only its error.
 fn guarded_scan<'a>(poison: &Arc<Poison>, start: impl FnOnce() -> Scan<'a>) -> Scan<'a> {
     match poison.run(|| Ok(start())) {
         Ok(scan) => Box::new(GuardedScan {
@@ -128,6 +140,7 @@ fn guarded_scan<'a>(poison: &Arc<Poison>, start: impl FnOnce() -> Scan<'a>) -> S
 
 /// Ends after the first error.
 struct GuardedScan<'a> {
+    /// `None` after the end or an error.
     scan: Option<Scan<'a>>,
     poison: Arc<Poison>,
 }

@@ -1,4 +1,5 @@
-//! The kinds of engines, and their limits.
+//! The choice of the key-value engine that holds a node's metadata, and the limits of its memory. The
+//! engine's name stands in the node's configuration, and in the file `CURRENT` of its store.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,10 +7,10 @@ use std::str::FromStr;
 /// The available engines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum EngineKind {
-    /// A log-structured merge tree. It needs little memory and writes few bytes.
+    /// The log-structured merge tree of the library fjall. It needs little memory and writes few bytes.
     #[default]
     Fjall,
-    /// A log-structured B-tree.
+    /// The library sled, a log-structured B-tree.
     Sled,
     /// For simulations and tests. It keeps everything in memory, and writes it to a file at each flush.
     Memory,

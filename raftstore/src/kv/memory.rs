@@ -1,5 +1,10 @@
-//! The in-memory engine for simulations and tests. Its map shares structure between versions, so a snapshot
-//! is a clone of the root.
+//! A key-value engine in memory, for simulations and tests. Its map shares structure between versions, so a
+//! snapshot is only a clone of the root. A batch is applied under one lock, so readers see all of it or
+//! nothing.
+//!
+//! With a directory, the engine is also durable: each flush writes the whole map to one checksummed file, the
+//! *image*, and replaces the previous one with a rename. A crash therefore returns to the last flush. Unlike
+//! the other engines, it writes through the `Disk` trait, so it also works on a simulated disk.
 
 use std::io;
 use std::ops::Bound;
@@ -24,6 +29,7 @@ const IMAGE_DRAFT: &str = "image.tmp";
 #[derive(Default)]
 pub struct MemoryEngine {
     newest: RwLock<MapState>,
+    /// `None` if the engine has no directory. A flush then does nothing.
     image: Option<Mutex<Image>>,
     /// The last flush failed because the device was full.
     lacks_space: AtomicBool,
@@ -33,6 +39,7 @@ pub struct MemoryEngine {
 #[derive(Clone, Default)]
 struct MapState {
     map: Map,
+    /// Total size of the keys and values.
     bytes: u64,
 }
 
@@ -53,6 +60,7 @@ impl MemoryEngine {
     pub(super) fn open(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Self, KvError> {
         let io = |error: io::Error| super::io_error(&error);
         disk.create_dir_all(dir).map_err(io)?;
+
         let mut view = MapState::default();
         match disk.open(&dir.join(IMAGE), Open::Existing) {
             Ok(file) => {
@@ -65,6 +73,7 @@ impl MemoryEngine {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(io(error)),
         }
+
         let image = Mutex::new(Image {
             disk: disk.clone(),
             dir: dir.to_owned(),
@@ -76,6 +85,7 @@ impl MemoryEngine {
         })
     }
 
+    /// A snapshot of the newest state.
     fn view(&self) -> MapState {
         self.newest.read().clone()
     }
@@ -118,6 +128,7 @@ impl Engine for MemoryEngine {
         let image = image.lock();
         let bytes = encode(&self.view().map);
         let written = image.write(&bytes).map_err(|error| super::io_error(&error));
+
         let is_full = matches!(written, Err(KvError::Full(_)));
         self.lacks_space.store(is_full, Ordering::Relaxed);
         written
@@ -170,6 +181,7 @@ impl Read for MapState {
 }
 
 impl Image {
+    /// Replaces the image atomically and durably.
     fn write(&self, bytes: &[u8]) -> io::Result<()> {
         let draft = self.dir.join(IMAGE_DRAFT);
         let file = self.disk.open(&draft, Open::Any)?;
@@ -181,7 +193,8 @@ impl Image {
     }
 }
 
-/// The pairs, each as lengths (u32, little-endian) and bytes, and the crc32 of all that.
+/// Encodes an image. Each pair is the lengths of its key and value (u32, little-endian), the key and the
+/// value. The crc32 of all pairs follows at the end.
 fn encode(map: &Map) -> Vec<u8> {
     let mut image = Vec::new();
     for (key, value) in map {
@@ -191,6 +204,7 @@ fn encode(map: &Map) -> Vec<u8> {
         image.extend_from_slice(key);
         image.extend_from_slice(value);
     }
+
     let crc = crc32fast::hash(&image);
     image.extend_from_slice(&crc.to_le_bytes());
     image
@@ -202,6 +216,7 @@ fn decode(image: &[u8]) -> Result<Vec<Pair>, KvError> {
     if crc32fast::hash(rest) != u32::from_le_bytes(*crc) {
         return Err(damaged());
     }
+
     let mut pairs = Vec::new();
     while !rest.is_empty() {
         let (key_len, value_len, after) = split_lengths(rest).ok_or_else(damaged)?;

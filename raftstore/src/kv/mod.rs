@@ -1,7 +1,20 @@
-//! Key-value engines for the metadata state machine.
+//! The key-value engines that hold a node's metadata as sorted rows, and the traits that they share. The
+//! state machine is the only writer: it writes the changes of Raft's log entries as a [`Batch`]. Any thread
+//! may [`Read`].
 //!
-//! An fsync never waits for an engine. So a power cut may remove an engine's newest batches, which the state
-//! machine then replays from the journal. It never removes a batch in the middle, or half of one.
+//! An fsync never waits for an engine. The journal already has each change, so the engine is only a copy that
+//! a node can rebuild, and flushes in the background. That needs these rules:
+//!
+//! - A power cut may remove an engine's newest batches, which the state machine then applies again from the
+//!   journal. It never removes a batch in the middle, or a part of one.
+//! - A full device changes nothing, and the same call succeeds later. (Only `sled` cannot go on.)
+//! - After any other error, except for an expired snapshot, the engine refuses all calls, and the daemon
+//!   ends.
+//!
+//! [`open`] stacks three layers: `guarded.rs` enforces the last rule, `row_cache.rs` caches rows, and below
+//! them is one of the engines. `fjall/` is the default, an LSM tree. `sled.rs` keeps the traits independent
+//! of one library, and `memory.rs` serves tests. All three pass the tests in `conformance.rs`. `store_dir.rs`
+//! manages the engine's directory, and replaces a whole engine when another node sends its state.
 
 use std::io;
 use std::ops::Bound;
@@ -58,8 +71,8 @@ pub enum KvError {
 }
 
 impl KvError {
-    /// Whether the engine refuses all later calls, so that the daemon must end. Also true for a row that cannot be
-    /// decoded, although the engine does not notice that.
+    /// Whether the daemon must end after this error. An engine that has returned it refuses all later calls.
+    /// The error can also come from a reader that cannot decode a row, which the engine does not notice.
     #[must_use]
     pub const fn is_final(&self) -> bool {
         !matches!(self, Self::SnapshotExpired | Self::Full(_))
@@ -89,8 +102,8 @@ pub trait Read: Send + Sync {
     {
         Box::new(scan::PagedScan::new(self, range, reverse))
     }
-    /// The committed state at this moment, for several reads that must fit together. `None` if this source serves
-    /// that purpose itself: it is a snapshot, or the caller is the only writer.
+    /// Takes a snapshot of the committed state, for several reads that must fit together. `None` if this
+    /// source needs none: it is a snapshot itself, or the caller is its only writer.
     fn pin_committed(&self) -> Result<Option<Arc<dyn Read>>, KvError> {
         Ok(None)
     }
@@ -144,8 +157,8 @@ pub fn open(
     Ok(Arc::new(guarded::Guarded::new(Arc::new(cached), on_failure)))
 }
 
-/// Missing, truncated, malformed and unreadable files are damage. A full device is neither damage nor a
-/// failure.
+/// Classifies an error of an engine's files. Missing, truncated, malformed and unreadable files are damage,
+/// which another node's state can repair. A full device is neither damage nor a failure.
 fn io_error(error: &io::Error) -> KvError {
     if disk::is_full(error) {
         return KvError::Full(error.to_string());
@@ -166,6 +179,8 @@ fn io_error(error: &io::Error) -> KvError {
 /// The range of all keys that start with `prefix`.
 #[must_use]
 pub fn prefix_range(prefix: &[u8]) -> KeyRange {
+    // The range ends at the prefix with its last byte raised by one. Trailing bytes of 0xff cannot be raised
+    // and are dropped. If nothing is left, the range has no end.
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < u8::MAX {

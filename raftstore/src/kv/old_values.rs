@@ -1,8 +1,17 @@
-//! Snapshots for an engine that has none. This keeps the old values of changed keys for open snapshots.
+//! Snapshots for sled, a key-value engine that has none. A snapshot here is a view of the rows that later
+//! writes do not change. This module is an undo log: while snapshots are open, it keeps the old values of
+//! changed keys.
 //!
-//! Before the only writer changes a key, it records the old value here. A snapshot reads the engine first and
-//! then this record. If the key was changed after the snapshot was taken, the recorded value counts, whatever
-//! the engine returned. So reads and writes need no common lock.
+//! Batches are numbered, and a snapshot has the number of the last batch before it, its *version*. For a
+//! snapshot, a key's value is the one that the first later batch has replaced. If no later batch has changed
+//! the key, it is the engine's value.
+//!
+//! Reads and writes need no common lock, because of their order. The only writer records the old value here
+//! *before* it changes the engine. A snapshot reads the engine first, and this record *afterwards*. So if it
+//! has got a value that is too new, it also finds the old one.
+//!
+//! Memory is bounded: if the old values exceed their limit, they are dropped, and all open snapshots fail
+//! with `KvError::SnapshotExpired` from then on.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -64,7 +73,8 @@ impl OldValues {
         }
     }
 
-    /// Starts a batch that changes `keys`. `get` reads the engine's current values.
+    /// Records the old values for a batch that changes `keys`. Call it before the engine changes. `get` reads
+    /// the engine's current values.
     pub(super) fn begin<'a>(
         &self,
         keys: impl Iterator<Item = &'a Bytes>,
@@ -73,9 +83,11 @@ impl OldValues {
         let mut inner = self.inner();
         inner.version += 1;
         let version = inner.version;
+
         let Some(newest) = inner.open.keys().next_back().copied() else {
             return Ok(());
         };
+
         for key in keys {
             // If a change after the newest snapshot is recorded, all open snapshots use its old value or an
             // earlier one. They do not need the present one.
@@ -87,6 +99,7 @@ impl OldValues {
             if last.is_some_and(|last| last > newest) {
                 continue;
             }
+
             let before = get(key)?;
             inner.bytes += cost(key, before.as_ref());
             inner
@@ -95,6 +108,7 @@ impl OldValues {
                 .or_default()
                 .push((version, before));
         }
+
         if inner.bytes > self.bytes_max {
             inner.expired = Some(newest);
             inner.changes.clear();
@@ -109,12 +123,14 @@ impl OldValues {
     }
 }
 
-/// Estimated memory of a recorded value, including the containers.
+/// Estimated memory of a recorded value. The constant stands for its share of the map and the list.
 fn cost(key: &Bytes, before: Option<&Bytes>) -> u64 {
     (key.len() + before.map_or(0, Bytes::len) + 96) as u64
 }
 
 impl Inner {
+    /// The value of a key for a snapshot of `version`, given the key's `changes`. `None` if none of them is
+    /// later than the snapshot, and `Some(None)` if the key did not exist then.
     fn seen_by(&self, version: Version, changes: &[(Version, Option<Bytes>)]) -> Option<Option<Bytes>> {
         changes
             .iter()
@@ -122,6 +138,7 @@ impl Inner {
             .map(|(_, before)| before.clone())
     }
 
+    /// Closes one snapshot of `version`, and drops the values that no open snapshot needs any more.
     fn close(&mut self, version: Version) {
         let was_oldest = self.open.keys().next() == Some(&version);
         if let Some(count) = self.open.get_mut(&version) {
@@ -130,6 +147,7 @@ impl Inner {
                 self.open.remove(&version);
             }
         }
+
         let Some(oldest) = self.open.keys().next().copied() else {
             self.changes.clear();
             self.bytes = 0;
@@ -158,8 +176,8 @@ impl Inner {
 }
 
 impl OpenSnapshot {
-    /// Returns the key's value in this snapshot, if the key was changed since. Otherwise returns `None`, and
-    /// the engine's value counts.
+    /// Returns the key's value in this snapshot, if the key was changed since: `Some(None)` if it did not
+    /// exist. Otherwise returns `None`, and the engine's value counts.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Option<Bytes>>, KvError> {
         let inner = self.live()?;
         Ok(inner
@@ -178,6 +196,7 @@ impl OpenSnapshot {
             .collect())
     }
 
+    /// Locks the old values. Fails if this snapshot has expired.
     fn live(&self) -> Result<MutexGuard<'_, Inner>, KvError> {
         let inner = self.values.inner();
         if inner.expired.is_some_and(|expired| self.version <= expired) {

@@ -1,7 +1,17 @@
-//! A wrapper for every engine. It keeps rows in memory that were read lately.
+//! A cache of recently read rows, in front of every key-value engine, of 2 MiB by default. It also remembers
+//! that a row does not exist.
 //!
-//! An engine looks a row up in several tables, and each step waits for memory. One page of a website reads hundreds of
-//! rows, with other applications running in between.
+//! An engine looks a row up in several sorted files, and each step misses the processor's cache. One page of
+//! a website reads hundreds of rows. Only reads of single rows use this cache: snapshots go to the engine,
+//! and a scan can use neither this cache nor the filters of those files.
+//!
+//! The cache must never return a value that is older than the engine's, although readers run beside the one
+//! writer. Two rules ensure that:
+//!
+//! - The writer removes a batch's keys from the cache before the engine changes, and puts their new values in
+//!   afterwards. In between, readers of those keys ask the engine.
+//! - A reader caches what it has read only if no batch was in progress at any time during its read. A counter
+//!   shows that, as in a seqlock.
 
 use std::sync::Arc;
 
@@ -22,7 +32,8 @@ pub(super) struct RowCache {
     engine: Arc<dyn Engine>,
     /// `None` means that the engine has no such row.
     rows: Cache<Bytes, Option<Bytes>, RowWeighter>,
-    /// Grows before and after each batch, so it is odd while the engine may show a part of one.
+    /// Grows by one before and after each batch, so it is odd while one is in progress. Its lock also keeps a
+    /// batch from beginning between a reader's check of the counter and its insertion.
     writes: RwLock<u64>,
 }
 
@@ -57,10 +68,12 @@ impl Read for RowCache {
         if let Some(value) = self.rows.get(key) {
             return Ok(value);
         }
+
         let before = *self.writes.read();
         let value = self.engine.get(key)?;
         let writes = self.writes.read();
-        // A batch that was written meanwhile may have changed the row.
+
+        // If a batch has overlapped with the read, the value may be outdated already. Do not cache it.
         if *writes == before && before.is_multiple_of(2) {
             self.store(key, value.as_ref());
         }
@@ -78,11 +91,13 @@ impl Read for RowCache {
 
 impl Engine for RowCache {
     fn write(&self, batch: Batch) -> Result<(), KvError> {
+        // The new values of those rows that were cached. A write adds no other row to the cache.
         let mut changed = Vec::new();
         {
             let mut writes = self.writes.write();
             *writes += 1;
-            // From the end, because the last change of a key counts.
+
+            // From the end: only the first removal of a key finds it, and the key's last change must count.
             for (key, value) in batch.changes.iter().rev() {
                 changed.extend(
                     self.rows
@@ -91,6 +106,7 @@ impl Engine for RowCache {
                 );
             }
         }
+
         let written = self.engine.write(batch);
         let mut writes = self.writes.write();
         *writes += 1;

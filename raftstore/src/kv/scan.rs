@@ -1,4 +1,8 @@
-//! Scans that own their source.
+//! Helpers for scans of a key-value engine.
+//!
+//! An ordinary scan borrows its source, so it cannot be stored beside it or moved to another thread on its
+//! own. `PagedScan` owns its source instead, and is the default of `Read::scan_owned`. It holds no borrow
+//! between calls: it copies a page of pairs with a short scan, and begins the next one after the last key.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -7,7 +11,7 @@ use bytes::Bytes;
 
 use super::{KeyRange, KvError, Pair, Read};
 
-/// Maximum size of a page.
+/// Maximum number of pairs in a page.
 const PAGE_PAIRS_MAX: usize = 128;
 
 /// A scan in pages. Each page is a separate scan that continues where the last one ended. All pages show the
@@ -17,8 +21,9 @@ pub(super) struct PagedScan<R: ?Sized> {
     /// The rest of the range, or `None` at the end.
     rest: Option<KeyRange>,
     reverse: bool,
-    /// The current page, in reverse order.
+    /// The rest of the current page. It is in reverse order, so that `pop` returns the next pair.
     page: Vec<Pair>,
+    /// Number of pairs that the next page asks for. It grows with each page.
     page_pairs: usize,
 }
 
@@ -34,6 +39,8 @@ impl<R: Read + ?Sized> PagedScan<R> {
         }
     }
 
+    /// Reads the first page of `range`. The caller has taken `rest`, which stays `None` if this is the last
+    /// page.
     fn fetch(&mut self, range: KeyRange) -> Result<(), KvError> {
         let page: Result<Vec<Pair>, KvError> = self
             .read
@@ -41,12 +48,15 @@ impl<R: Read + ?Sized> PagedScan<R> {
             .take(self.page_pairs)
             .collect();
         self.page = page?;
+
+        // Only a full page can have more pairs behind it.
         if self.page.len() == self.page_pairs {
             self.rest = self
                 .page
                 .last()
                 .map(|(last, _)| rest_after(range, last, self.reverse));
         }
+
         self.page.reverse();
         self.page_pairs = (self.page_pairs * 4).min(PAGE_PAIRS_MAX);
         Ok(())

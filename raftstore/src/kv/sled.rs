@@ -1,5 +1,12 @@
-//! The second engine: sled 0.34, a log-structured B-tree. Bramble adds the snapshots, see
-//! [`super::old_values`].
+//! An alternative key-value engine for the metadata: sled 0.34, a log-structured B-tree. It is not the
+//! default, but keeps the engines' traits independent of one library.
+//!
+//! sled has atomic batches, but no snapshots: views that later writes do not change. Each scan needs one,
+//! too. So Bramble adds them with an undo log ([`super::old_values`]). Before a batch changes sled, the
+//! writer records the values that it replaces. A snapshot reads sled's newest state first, and then corrects
+//! it with the recorded values. In this order, it finds the old value of each change that it may have seen.
+//!
+//! A scan does the same for one page of pairs at a time, so its memory is bounded.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -12,14 +19,15 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sled::{Db, IVec, Mode};
 
-use super::contain::contain;
+use super::contain::{Panicked, contain};
 use super::old_values::{OldValues, OpenSnapshot};
 use super::scan::rest_after;
 use super::{Batch, Engine, EngineOptions, KeyRange, KvError, Pair, Read, Scan, is_empty_range, written};
 
 /// Maximum number of pairs in a page of a scan.
 const PAGE_PAIRS_MAX: usize = 128;
-/// Interval between attempts to get sled's lock.
+/// Interval between attempts to get the lock of sled's files. With the next constant, they go on for 5
+/// seconds.
 const LOCK_POLL: Duration = Duration::from_millis(20);
 const LOCK_POLLS_MAX: u32 = 250;
 
@@ -41,8 +49,9 @@ impl SledEngine {
             .mode(Mode::LowSpace)
             // No flushes in the background, so that an idle node writes nothing.
             .flush_every_ms(None);
+
         let db = contain(|| open_when_unlocked(&config))
-            .map_err(KvError::Damaged)?
+            .map_err(Panicked::into_damage)?
             .map_err(to_kv)?;
         Ok(Self {
             db,
@@ -52,6 +61,7 @@ impl SledEngine {
         })
     }
 
+    /// Opens a snapshot, between two batches.
     fn view(&self) -> SledSnapshot {
         let _writing = self.writing.lock();
         SledSnapshot {
@@ -81,6 +91,7 @@ impl Engine for SledEngine {
         let _writing = self.writing.lock();
         self.old
             .begin(batch.changes.iter().map(|(key, _)| key), |key| get(&self.db, key))?;
+
         let mut writes = sled::Batch::default();
         for (key, value) in batch.changes {
             match value {
@@ -104,6 +115,7 @@ impl Engine for SledEngine {
     }
 }
 
+/// The state at one moment: sled's newest state, and the values that have been replaced since.
 struct SledSnapshot {
     db: Db,
     old_values: OpenSnapshot,
@@ -136,9 +148,12 @@ impl Read for SledSnapshot {
 }
 
 impl SledSnapshot {
-    /// Returns the first pairs of `range` in scan order, and the rest of the range.
+    /// Returns the first pairs of `range` in scan order, and the rest of the range, if there is any. The page
+    /// can be empty although the range goes on: all its keys may be newer than the snapshot.
     fn page(&self, range: KeyRange, reverse: bool) -> Result<(Vec<Pair>, Option<KeyRange>), KvError> {
         let newest = self.newest(&range, reverse)?;
+
+        // A full page covers the range only up to its last key.
         let mut covered = range.clone();
         let mut rest = None;
         if newest.len() == PAGE_PAIRS_MAX
@@ -148,6 +163,8 @@ impl SledSnapshot {
             let end = Bound::Included(last.to_vec());
             if reverse { covered.0 = end } else { covered.1 = end }
         }
+
+        // Undo the later changes in that part: restore changed and deleted rows, and remove added ones.
         let mut pairs: BTreeMap<Bytes, Bytes> = newest.into_iter().collect();
         for (key, before) in self.old_values.range(covered)? {
             match before {
@@ -155,6 +172,7 @@ impl SledSnapshot {
                 None => pairs.remove(&key),
             };
         }
+
         let mut page: Vec<Pair> = pairs.into_iter().collect();
         if reverse {
             page.reverse();
@@ -177,7 +195,7 @@ impl SledSnapshot {
     }
 }
 
-/// A scan of a snapshot.
+/// A scan of a snapshot. `S` is a reference to the snapshot or an `Arc` of it.
 struct SledScan<S> {
     snapshot: S,
     rest: Option<KeyRange>,
@@ -230,10 +248,12 @@ fn to_bytes(bytes: &IVec) -> Bytes {
     Bytes::copy_from_slice(bytes)
 }
 
+/// Classifies an error of sled.
 fn to_kv(error: sled::Error) -> KvError {
     match error {
         sled::Error::Io(error) => match super::io_error(&error) {
-            // After any error of its device, sled refuses all calls. So a full device is a failure here.
+            // After any error of its device, sled refuses all calls. So unlike the other engines, it cannot
+            // wait for free space, and a full device is a failure.
             KvError::Full(why) => KvError::Io(why),
             other => other,
         },

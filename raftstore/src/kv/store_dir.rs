@@ -1,8 +1,20 @@
-//! The directory of a node's engine. It contains generations of the engine, and a file that names the current
-//! one.
+//! The directory of a node's metadata, in which one key-value engine can replace another atomically.
 //!
-//! A received snapshot becomes a new generation, and replaces the current one with a single rename. So a
-//! crash at any moment leaves one complete state. The next start removes all other generations.
+//! A node replaces all its metadata when it installs a Raft snapshot from another node, or converts to
+//! another kind of engine. That takes long, and a crash must not leave a mix. So each engine is a
+//! *generation* with a directory `gen-N`, and the file `CURRENT` names the one that counts. A new generation
+//! is filled beside the current one and flushed. Then one rename replaces `CURRENT`. The metadata store
+//! (`meta/store.rs`) is the caller.
+//!
+//! Invariants:
+//!
+//! - `CURRENT` only ever names a complete and durable generation.
+//! - The files of a generation stay while `CURRENT` may name it. Those of any other generation go with its
+//!   last handle, or at the next start. If `CURRENT` is damaged, the start removes no generation.
+//! - Each engine has a row with its generation's number. So an engine that has lost its files, and would open
+//!   as an empty one, is recognised as damaged.
+//! - Damage that is found while the node runs leaves a marker file `damaged-N`. So the next start has the
+//!   state replaced, and does not run into the same damage again.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,7 +31,7 @@ use crate::disk::{self, Disk, Open};
 
 /// First byte of the keys that belong to this node's store and not to the replicated state.
 pub const STORE_PREFIX: u8 = 0;
-/// Key of the generation's number. An engine without it has lost its files.
+/// Key of the row with the generation's number. Its first byte is [`STORE_PREFIX`].
 const GENERATION_KEY: &[u8] = b"\0generation";
 /// A damage marker contains this version. Another version of the binary ignores the marker, because the
 /// cause may have been a defect of this one.
@@ -50,17 +62,26 @@ impl StoreOptions {
     }
 }
 
-/// A directory of generations. Without a location, they are only in memory.
+/// A directory of generations.
 pub(crate) struct StoreDir {
+    /// `None` for a store that is only in memory.
     location: Option<StoreLocation>,
     /// The next generation's number.
     next: Mutex<u64>,
     failure: watch::Sender<Option<KvError>>,
 }
 
-/// The current generation, or how it is damaged.
-pub(crate) type CurrentGeneration = Result<Arc<Generation>, KvError>;
+/// The current generation, or the [`KvError::Damaged`] that keeps it from being opened.
+pub(crate) type GenerationOrDamage = Result<Arc<Generation>, KvError>;
 
+/// Whether `CURRENT` names a generation at the time when it is opened.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum GenerationRole {
+    Current,
+    Inactive,
+}
+
+/// The directory on the device, and the operations on its small files.
 struct StoreLocation {
     disk: Arc<dyn Disk>,
     options: StoreOptions,
@@ -74,7 +95,7 @@ pub(crate) struct Generation {
     number: u64,
     /// Whether this is the current generation, or could be after a crash. If so, its failure is reported as
     /// the node's, and its files stay.
-    is_current: Arc<AtomicBool>,
+    may_be_current: Arc<AtomicBool>,
     dir: Arc<StoreDir>,
 }
 
@@ -88,27 +109,31 @@ impl StoreDir {
         })
     }
 
-    /// Opens or creates `options.root`. Also returns the current generation, or how it is damaged. An error
-    /// means that not even a repair is possible.
+    /// Opens or creates `options.root`, and removes what crashes have left there. If the current generation
+    /// is damaged, this still succeeds, so that the caller can receive a replacement into the directory. The
+    /// outer error means that not even such a repair is possible.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         options: StoreOptions,
-    ) -> Result<(Arc<Self>, CurrentGeneration), KvError> {
+    ) -> Result<(Arc<Self>, GenerationOrDamage), KvError> {
         let location = StoreLocation { disk, options };
         location
             .disk
             .create_dir_all(&location.options.root)
             .map_err(|error| location.error("create", &error))?;
+
         let current = location.read_current();
         if let Err(error @ (KvError::Unsupported(_) | KvError::Io(_) | KvError::Full(_))) = current {
             return Err(error);
         }
+
         let next = location.clean(current.as_ref().ok().and_then(Option::as_ref))?;
         let dir = Arc::new(Self {
             location: Some(location),
             next: Mutex::new(next),
             failure: watch::Sender::new(None),
         });
+
         let generation = match current {
             Ok(None) => Ok(dir.create()?),
             Ok(Some(current)) => dir.reopen(&current),
@@ -126,7 +151,8 @@ impl StoreDir {
         self.failure.subscribe()
     }
 
-    /// Call this when the generation that has failed is closed, and before another one becomes the current one.
+    /// Forgets the failure, so that a repaired store does not report it. Call this when the generation that
+    /// has failed is closed, and before another one becomes the current one.
     pub(crate) fn clear_failure(&self) {
         self.failure.send_replace(None);
     }
@@ -145,6 +171,7 @@ impl StoreDir {
             *next += 1;
             *next - 1
         };
+
         if let Some(location) = &self.location {
             let path = location.path(number);
             location
@@ -156,54 +183,62 @@ impl StoreDir {
                 .create_dir_all(&path)
                 .map_err(|error| location.error("create", &error))?;
         }
+
         let kind = self
             .location
             .as_ref()
             .map_or(EngineKind::Memory, |location| location.options.kind);
-        let generation = self.generation(kind, number, false)?;
+        let generation = self.generation(kind, number, GenerationRole::Inactive)?;
         let value = Bytes::copy_from_slice(&number.to_le_bytes());
         let changes = vec![(Bytes::from_static(GENERATION_KEY), Some(value))];
         generation.engine()?.write(Batch { changes })?;
         Ok(generation)
     }
 
+    /// Opens the engine of generation `number`, or creates it if its directory is empty.
     fn generation(
         self: &Arc<Self>,
         kind: EngineKind,
         number: u64,
-        is_current: bool,
+        role: GenerationRole,
     ) -> Result<Arc<Generation>, KvError> {
-        let is_current = Arc::new(AtomicBool::new(is_current));
+        let may_be_current = Arc::new(AtomicBool::new(role == GenerationRole::Current));
         let engine: Arc<dyn Engine> = match &self.location {
             None => Arc::new(MemoryEngine::new()),
             Some(location) => {
                 let path = location.path(number);
-                let on_failure = self.on_failure(number, is_current.clone());
+                let on_failure = self.on_failure(number, may_be_current.clone());
                 super::open(kind, &location.disk, &path, &location.options.engine, on_failure)?
             }
         };
         Ok(Arc::new(Generation {
             engine: Some(engine),
             number,
-            is_current,
+            may_be_current,
             dir: self.clone(),
         }))
     }
 
     /// Returns a callback that reports a failure through [`StoreDir::failure`], and marks damage for the next
     /// start.
-    fn on_failure(self: &Arc<Self>, number: u64, is_current: Arc<AtomicBool>) -> OnFailure {
+    fn on_failure(self: &Arc<Self>, number: u64, may_be_current: Arc<AtomicBool>) -> OnFailure {
         let dir = Arc::downgrade(self);
         Box::new(move |error| {
-            let Some(dir) = dir.upgrade().filter(|_| is_current.load(Ordering::Acquire)) else {
+            let Some(dir) = dir.upgrade() else {
                 return;
             };
+            // The failure of another generation, such as a half received snapshot, does not harm the node.
+            if !may_be_current.load(Ordering::Acquire) {
+                return;
+            }
+
             tracing::error!(%error, "the metadata store has failed");
             if let (Some(location), KvError::Damaged(_)) = (&dir.location, error)
                 && let Err(error) = location.mark_damaged(number, &error.to_string())
             {
                 tracing::error!(%error, "cannot mark the metadata store as damaged");
             }
+
             dir.failure.send_if_modified(|failure| {
                 let first = failure.is_none();
                 failure.get_or_insert_with(|| error.clone());
@@ -212,6 +247,8 @@ impl StoreDir {
         })
     }
 
+    /// Opens the generation that `CURRENT` names, unless it is marked as damaged. If the options ask for
+    /// another kind of engine, copies it into a new generation of that kind, and switches to that.
     fn reopen(self: &Arc<Self>, current: &CurrentFile) -> Result<Arc<Generation>, KvError> {
         let Some(location) = &self.location else {
             return self.create();
@@ -221,6 +258,7 @@ impl StoreDir {
         if current.kind == location.options.kind {
             return Ok(generation);
         }
+
         tracing::info!(from = %current.kind, to = %location.options.kind, "converting the metadata store");
         let converted = self.create_inactive()?;
         copy(&**generation.engine()?, &**converted.engine()?)?;
@@ -228,8 +266,9 @@ impl StoreDir {
         Ok(converted)
     }
 
+    /// Opens the generation that `CURRENT` names, and checks that its engine has the row with that number.
     fn open_generation(self: &Arc<Self>, current: &CurrentFile) -> Result<Arc<Generation>, KvError> {
-        let generation = self.generation(current.kind, current.generation, true)?;
+        let generation = self.generation(current.kind, current.generation, GenerationRole::Current)?;
         let number = generation.engine()?.get(GENERATION_KEY)?;
         if number.as_deref() != Some(&current.generation.to_le_bytes()[..]) {
             return Err(KvError::Damaged(
@@ -239,13 +278,15 @@ impl StoreDir {
         Ok(generation)
     }
 
-    /// Opens the current generation although it is marked as damaged. Reads all of it, and fails if a row is
-    /// unreadable.
+    /// Opens the current generation, also for writing, although it is marked as damaged. This is for a node
+    /// that gets no state from another one. Reads all rows, and fails if one is unreadable. Otherwise removes
+    /// the marker.
     pub(crate) fn reopen_readable(self: &Arc<Self>) -> Result<Arc<Generation>, KvError> {
         let nothing = || KvError::Damaged("there is no store to read".into());
         let location = self.location.as_ref().ok_or_else(nothing)?;
         let current = location.read_current()?.ok_or_else(nothing)?;
         let generation = self.open_generation(&current)?;
+
         let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
         for pair in generation.engine()?.scan(all, false) {
             pair?;
@@ -259,8 +300,10 @@ impl StoreDir {
     /// Makes `new` durable, and then makes it the current generation in place of `old`.
     pub(crate) fn switch_to(&self, old: Option<&Generation>, new: &Generation) -> Result<(), KvError> {
         new.engine()?.flush()?;
-        // From here on, either of them may be the current one after a crash or an error.
-        new.is_current.store(true, Ordering::Release);
+
+        // After a crash or an error in the next step, `CURRENT` may name either generation. So both keep
+        // their files until that step has succeeded.
+        new.may_be_current.store(true, Ordering::Release);
         if let Some(location) = &self.location {
             let current = CurrentFile {
                 kind: location.options.kind,
@@ -270,8 +313,9 @@ impl StoreDir {
                 .write_current(&current)
                 .map_err(|error| location.error("switch", &error))?;
         }
+
         if let Some(old) = old {
-            old.is_current.store(false, Ordering::Release);
+            old.may_be_current.store(false, Ordering::Release);
         }
         Ok(())
     }
@@ -281,7 +325,7 @@ impl StoreDir {
     /// Removes all generations except `current`. The caller must know that nobody uses the others.
     pub(crate) fn remove_others(&self, current: &Generation) -> Result<(), KvError> {
         assert!(
-            current.is_current.load(Ordering::Acquire),
+            current.may_be_current.load(Ordering::Acquire),
             "the current generation would be removed"
         );
         let Some(location) = &self.location else {
@@ -296,10 +340,10 @@ impl StoreDir {
 }
 
 impl Generation {
-    /// Marks the generation as damaged although its files are readable, so that the next start rebuilds the
-    /// state.
+    /// Reports the generation as failed and marks it as damaged, although its files are readable. So the next
+    /// start replaces the state.
     pub(crate) fn condemn(&self, why: String) {
-        self.dir.on_failure(self.number, self.is_current.clone())(&KvError::Damaged(why));
+        self.dir.on_failure(self.number, self.may_be_current.clone())(&KvError::Damaged(why));
     }
 
     pub(crate) fn engine(&self) -> Result<&Arc<dyn Engine>, KvError> {
@@ -315,9 +359,10 @@ impl Generation {
 
 impl Drop for Generation {
     fn drop(&mut self) {
+        // Close the engine before its files are removed.
         self.engine = None;
         if let Some(location) = &self.dir.location
-            && !self.is_current.load(Ordering::Acquire)
+            && !self.may_be_current.load(Ordering::Acquire)
             && let Err(error) = location.disk.remove_dir_all(&location.path(self.number))
         {
             tracing::warn!(
@@ -348,6 +393,7 @@ impl StoreLocation {
         }
     }
 
+    /// Reads `CURRENT` or a marker. `None` if the file does not exist.
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
         let file = match self.disk.open(path, Open::Existing) {
             Ok(file) => file,
@@ -360,6 +406,7 @@ impl StoreLocation {
         Ok(Some(bytes))
     }
 
+    /// Replaces a small file atomically.
     fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         crate::disk::replace_through(&*self.disk, &path.with_extension("tmp"), path, bytes, None)
     }
@@ -371,6 +418,7 @@ impl StoreLocation {
     }
 
     fn write_current(&self, current: &CurrentFile) -> io::Result<()> {
+        // The names of the generation's files and of its directory must be durable before `CURRENT` is.
         self.disk.sync_dir(&self.path(current.generation))?;
         self.disk.sync_dir(&self.options.root)?;
         self.write(&self.options.root.join(CURRENT), current.to_text().as_bytes())
@@ -388,6 +436,7 @@ impl StoreLocation {
         }
     }
 
+    /// Fails if this version of the binary has marked the generation as damaged, or if its directory is gone.
     fn check_not_damaged(&self, generation: u64) -> Result<(), KvError> {
         let marker = self
             .read(&self.marker(generation))
@@ -404,19 +453,24 @@ impl StoreLocation {
                 "another version marked the metadata store as damaged; this version tries to open it"
             );
         }
+
         match self.disk.list(&self.path(generation)) {
             Ok(_) => Ok(()),
             Err(error) => Err(super::io_error(&error)),
         }
     }
 
-    /// Removes what crashes have left behind, and returns the next generation's number. If the current
-    /// generation is unknown, all generations stay, because they may help with an investigation.
+    /// Removes temporary files, and all generations and markers except those of `current`. Returns a number
+    /// for the next generation, above all that it has seen.
+    ///
+    /// `current` is `None` in two cases. If there is no file `CURRENT`, no generation counts, and all are
+    /// removed. If that file is damaged, all stay, because they may help with an investigation.
     fn clean(&self, current: Option<&CurrentFile>) -> Result<u64, KvError> {
         let root = &self.options.root;
         let names = self.disk.list(root).map_err(|error| self.error("read", &error))?;
-        let known = current.is_some() || !names.iter().any(|name| name == CURRENT);
+        let current_is_damaged = current.is_none() && names.iter().any(|name| name == CURRENT);
         let mut next = current.map_or(1, |current| current.generation + 1);
+
         for name in names {
             if name.ends_with(".tmp") {
                 self.disk
@@ -424,6 +478,7 @@ impl StoreLocation {
                     .map_err(|error| self.error("clean", &error))?;
                 continue;
             }
+
             let number = |prefix: &str| name.strip_prefix(prefix)?.parse::<u64>().ok();
             let generation = number("gen-");
             let Some(found) = generation.or_else(|| number("damaged-")) else {
@@ -433,9 +488,10 @@ impl StoreLocation {
                 continue;
             }
             next = next.max(found.saturating_add(1));
-            if !known {
+            if current_is_damaged {
                 continue;
             }
+
             let path = root.join(&name);
             let removed = if generation.is_some() {
                 self.disk.remove_dir_all(&path)

@@ -1,4 +1,9 @@
-//! Counts the bytes that the engines write to the device, because the engines do not.
+//! Estimates the bytes that the metadata's key-value engines write to the device. The status adds them to
+//! those of the journal and the chunks, to report the device's wear.
+//!
+//! The libraries do not count their writes, so there are two ways. sled and the memory engine count the keys
+//! and values of each batch. The LSM tree writes only during flushes and merges, so it asks the kernel how
+//! much its thread has written meanwhile.
 
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +14,7 @@ use super::Batch;
 /// would not be enough.
 static COUNTED_BYTES: AtomicU64 = AtomicU64::new(0);
 
-/// Counts a batch that goes to an engine's own log.
+/// Counts the keys and values of a batch as written.
 pub(super) fn count(batch: &Batch) {
     let bytes = |(key, value): &(bytes::Bytes, Option<bytes::Bytes>)| {
         key.len() + value.as_ref().map_or(0, bytes::Bytes::len)

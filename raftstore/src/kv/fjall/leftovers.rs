@@ -1,11 +1,21 @@
-//! Removes table files that are incomplete because the device was full. The tree would remove them only when
-//! it is opened, and until then they would occupy the missing space.
+//! Removes the incomplete tables (sorted files) that a failed flush or merge of the metadata's LSM tree
+//! leaves behind. The tree would remove them only when it is next opened. On a full device, they would until
+//! then take the very space that another attempt needs.
+//!
+//! The tree does not say which files a failed call has created, but it numbers its tables in rising order. So
+//! this module notes the next number when a flush or merge begins while no other one runs. When none is
+//! running any more and one has failed, it deletes each file from that number on that has never belonged to
+//! the tree.
+//!
+//! It must not delete earlier: the other thread may still be writing a table that is not in the tree yet.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use lsm_tree::{AbstractTree, AnyTree, TableId};
 use parking_lot::{Mutex, MutexGuard};
+
+use crate::kv::KvError;
 
 /// Keeps track of flushes and merges, and removes the incomplete files of failed ones.
 pub(super) struct Leftovers {
@@ -28,6 +38,7 @@ struct LeftoversState {
 }
 
 impl LeftoversState {
+    /// Adds the tree's present tables to `used`.
     fn note_used(&mut self, tree: &AnyTree) {
         let tables = tree.current_version();
         let tables = tables.iter_tables().map(lsm_tree::Table::id);
@@ -62,14 +73,15 @@ impl Leftovers {
 
     /// Must be called after each flush and merge. Once none is running, this removes the files of failed
     /// ones.
-    pub(super) fn end(&self, tree: &AnyTree, succeeded: bool) {
+    pub(super) fn end<T>(&self, tree: &AnyTree, outcome: &Result<T, KvError>) {
         let mut state = self.state();
         state.note_used(tree);
-        state.failed |= !succeeded;
+        state.failed |= outcome.is_err();
         state.writers -= 1;
         if state.writers > 0 || !state.failed {
             return;
         }
+
         for table in (state.first..tree.next_table_id()).filter(|table| !state.used.contains(table)) {
             // Most of these ids never had a file.
             let _ = std::fs::remove_file(self.dir.join(table.to_string()));

@@ -1,9 +1,19 @@
-//! The default engine: the log-structured merge tree of fjall 3 (crate `lsm-tree`).
+//! The default key-value engine for the metadata: the log-structured merge tree of fjall 3 (crate
+//! `lsm-tree`). A batch of changes goes into the *memtable*, a sorted map in memory. A *flush* writes a
+//! memtable to a *table*, a sorted file, and *merges* combine tables.
 //!
-//! Bramble does not use fjall itself, because fjall keeps a journal of its own. That journal would write each
-//! change a second time. It is also synced at each flush, and blocks writes during that sync. Bramble does
-//! not need it: flushed changes are in sorted files, and the state machine replays the rest from Raft's log.
+//! Bramble uses only the tree, without fjall's own journal. That journal would write each change a second
+//! time. It is also synced at each flush, and blocks writes during that sync. Bramble does not need it:
+//! flushed changes are in tables, and after a crash the state machine applies the rest again from Raft's log.
 //! A flush starts between two batches, so a power cut never leaves half a batch.
+//!
+//! This file configures the tree, and connects these parts:
+//!
+//! - `read_points.rs` writes batches, and gives readers a consistent state.
+//! - `parts.rs` reads memtables and tables without the tree's lock, so that no flush delays a reader.
+//! - `workers.rs` has the threads that flush and merge, and makes writes wait if they fall behind.
+//! - `table_list.rs` verifies the list of tables at the start, and `leftovers.rs` cleans up after a full
+//!   device.
 
 mod leftovers;
 mod parts;
@@ -23,10 +33,10 @@ use lsm_tree::{Cache, CompressionType, Config, DescriptorTable, SequenceNumberCo
 
 use self::read_points::ReadPoints;
 use self::workers::Workers;
-use super::contain::contain;
+use super::contain::{Panicked, contain};
 use super::{Batch, Engine, EngineOptions, KeyRange, KvError, Read, Scan};
 
-/// Maximum number of open table files. A million files take about 100 tables.
+/// Maximum number of open table files. The metadata of a million files takes about 100 tables.
 const OPEN_FILES_MAX: usize = 256;
 
 /// A tree, with the threads that flush and merge it.
@@ -40,9 +50,11 @@ impl FjallEngine {
     /// Opens or creates a tree in `dir`.
     pub(super) fn open(dir: &Path, options: &EngineOptions) -> Result<Self, KvError> {
         table_list::verify(dir)?;
+
         let cache = Arc::new(Cache::with_capacity_bytes(options.cache_bytes_max));
         let open = || config(dir, &cache).open();
-        let tree = contain(open).map_err(KvError::Damaged)?.map_err(to_kv)?;
+        let tree = contain(open).map_err(Panicked::into_damage)?.map_err(to_kv)?;
+
         let read_points = Arc::new(ReadPoints::new(&tree));
         Ok(Self {
             workers: Workers::start(
@@ -57,14 +69,15 @@ impl FjallEngine {
     }
 }
 
-/// Copies all keys and values into one buffer. Three small allocations for each row of a memtable would take more memory
-/// than the row, and would fragment the heap.
+/// Copies all keys and values of a batch into one buffer, which they then share. Three small allocations for
+/// each row of a memtable would take more memory than the row, and would fragment the heap.
 fn in_one_allocation(mut batch: Batch) -> Batch {
     let sizes = batch
         .changes
         .iter()
         .map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
     let mut buffer = BytesMut::with_capacity(sizes.sum());
+
     for (key, value) in &mut batch.changes {
         for part in std::iter::once(key).chain(value) {
             buffer.extend_from_slice(part);
@@ -77,6 +90,8 @@ fn in_one_allocation(mut batch: Batch) -> Batch {
 /// fjall's configuration with two differences. All levels are compressed. And from the second level on,
 /// filters and indexes are partitioned: an unpartitioned filter is read as a whole for each access to a file,
 /// and takes much of the cache.
+///
+/// Each list below has one value for each level of the tree. Its last value also holds for all deeper levels.
 fn config(dir: &Path, cache: &Arc<Cache>) -> Config {
     let seldom_wrong = FilterPolicyEntry::Bloom(BloomConstructionPolicy::FalsePositiveRate(0.0001));
     let small = FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(10.0));
@@ -140,6 +155,7 @@ impl Engine for FjallEngine {
     }
 }
 
+/// Classifies an error of the tree. All but I/O errors and unknown versions are damage.
 fn to_kv(error: lsm_tree::Error) -> KvError {
     match error {
         lsm_tree::Error::Io(error) => super::io_error(&error),

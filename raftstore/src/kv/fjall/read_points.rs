@@ -1,4 +1,21 @@
-//! Writes batches into the memtable, and gives readers the state after the last complete one.
+//! Writes batches into the metadata's LSM tree, and gives each reader a state that has only whole batches and
+//! never changes.
+//!
+//! A batch goes into the *active* memtable, a sorted map in memory. For a flush, that memtable is *sealed*
+//! and a new one takes its place. All changes of a batch have one sequence number. A `ReadPoint` is such a
+//! number together with references to the memtables and tables (sorted files), and sees only changes with
+//! lower numbers. The writer inserts a batch first, and then publishes a read point that includes it.
+//!
+//! A database can take the same lock a thousand times a second. With a new number for each batch, the
+//! memtable would keep all versions of that row, and each scan would have to pass them. So if no reader can
+//! see the last batch's number, the next batch uses it again, and its changes replace the old versions.
+//!
+//! Invariants:
+//!
+//! - What a read point shows never changes while a reader holds it.
+//! - A batch goes into one memtable as a whole, so a flush never writes a part of one.
+//! - Neither readers nor batches call the tree, whose lock can be held during syncs. Only the threads that
+//!   flush and merge do, through `seal`, `note_flush` and `note_merge`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,11 +27,13 @@ use parking_lot::Mutex;
 use super::parts::TreeParts;
 use crate::kv::{Batch, KeyRange, KvError, Read, Scan, is_empty_range};
 
-/// A change that a later one has replaced takes no memory, but a start after a crash replays it. So it counts with one
-/// part in this many.
+/// A replaced change takes no memory, but a start after a crash must apply it again. So a memtable counts as
+/// at least a quarter of all its changes. A flush then starts at the latest when the changes amount to four
+/// write buffers, which limits that replay.
 const REPLACED_CHANGE_PARTS: u64 = 4;
 
-/// A state of the tree, which later batches do not change. It keeps only its own memtables and tables.
+/// A state of the tree, which later batches do not change. It keeps only its own memtables and tables alive,
+/// not later ones. The count of the `Arc` tells the writer whether anyone reads this state.
 #[derive(Clone)]
 pub(super) struct ReadPoint(Arc<NumberedParts>);
 
@@ -29,12 +48,14 @@ impl ReadPoint {
         Self(Arc::new(NumberedParts { seqno, parts }))
     }
 
+    /// Scans `range` in this state.
     pub(super) fn pairs(self, range: KeyRange, reverse: bool) -> Scan<'static> {
         if is_empty_range(&range) {
             return Box::new(std::iter::empty());
         }
         let pairs = self.0.parts.scan(range, self.0.seqno, reverse);
-        // The scan is a reader until it is dropped.
+
+        // The closure owns this read point, so that the writer sees a reader until the scan is dropped.
         Box::new(pairs.inspect(move |_| {
             let _reader = &self;
         }))
@@ -55,15 +76,18 @@ impl Read for ReadPoint {
     }
 }
 
+/// What the writer remembers of earlier batches.
 #[derive(Default)]
 struct BatchHistory {
     /// Changes of the active memtable, including those that later ones have replaced.
     changes: u64,
-    /// The last batch wrote into the present parts. So only the newest read point can see its sequence number.
+    /// No flush or merge has published new parts since the last batch. Publishing makes a second read point
+    /// with the same number, and a reader of the first one would not show in the count of the newest.
     has_same_parts: bool,
 }
 
-/// The locks are taken in the order of the fields. Only the first one is held during a call of the tree.
+/// The newest read point, and the means to advance it. The locks are taken in the order of the fields. Only
+/// the first one is held during a call of the tree, and readers and batches never take it.
 pub(super) struct ReadPoints {
     sealed: Mutex<Option<Arc<Memtable>>>,
     batches: Mutex<BatchHistory>,
@@ -98,21 +122,29 @@ impl ReadPoints {
         self.sealed_bytes.load(Ordering::Relaxed)
     }
 
+    /// Inserts a batch into the active memtable. Readers see all of it when this returns, and no part of it
+    /// before.
     pub(super) fn write(&self, batch: Batch) {
         let mut batches = self.batches.lock();
         batches.changes += batch.changes.len() as u64;
+
         let mut newest = self.newest.lock();
-        let (seqno, parts) = (newest.0.seqno, Arc::clone(&newest.0.parts));
+        let seqno = newest.0.seqno;
+        let parts = Arc::clone(&newest.0.parts);
         if batches.has_same_parts && Arc::get_mut(&mut newest.0).is_some() {
-            // With the last batch's number, a change replaces the row's previous one. Otherwise each scan would pass
-            // all changes of a lock that a database takes a thousand times a second. New readers wait meanwhile.
+            // No reader can see the last batch's number, so use it again. `newest` stays locked, so that no
+            // new reader sees a part of this batch.
             insert_batch(&parts.active, batch, seqno - 1);
         } else {
+            // No read point sees the new number yet, so readers can go on during the insertion.
             drop(newest);
             insert_batch(&parts.active, batch, seqno);
             *self.newest.lock() = ReadPoint::new(seqno + 1, Arc::clone(&parts));
             batches.has_same_parts = true;
         }
+
+        // The memtable's size includes replaced changes. What it really holds is estimated as the average
+        // size of a change times its number of rows.
         let changed_bytes = parts.active.size();
         let held_bytes = changed_bytes / batches.changes.max(1) * parts.active.len() as u64;
         self.active_bytes.store(
@@ -121,9 +153,11 @@ impl ReadPoints {
         );
     }
 
-    /// Begins a new memtable, so that the next flush writes all earlier batches. Returns false, and does nothing, if the
-    /// last flush has failed. Only the thread that flushes may call this: batches still write into the old memtable
-    /// until this returns.
+    /// Begins a new memtable, so that the next flush writes all earlier batches. Returns false, and does
+    /// nothing, if a sealed memtable is left over from a failed flush.
+    ///
+    /// Batches still write into the old memtable until this returns, so its flush must not begin earlier.
+    /// That is why only the thread that flushes may call this.
     pub(super) fn seal(&self, tree: &AnyTree) -> bool {
         let mut sealed = self.sealed.lock();
         if sealed.is_some() {
@@ -134,6 +168,7 @@ impl ReadPoints {
         true
     }
 
+    /// Publishes the tree after a flush, whose new table takes the place of the sealed memtable.
     pub(super) fn note_flush(&self, tree: &AnyTree) {
         let mut sealed = self.sealed.lock();
         *sealed = None;
@@ -141,11 +176,13 @@ impl ReadPoints {
         self.sealed_bytes.store(0, Ordering::Relaxed);
     }
 
+    /// Publishes the tree after a merge, so that new readers use the merged tables.
     pub(super) fn note_merge(&self, tree: &AnyTree) {
         let sealed = self.sealed.lock();
         self.publish(TreeParts::of(tree, sealed.clone()));
     }
 
+    /// Makes `parts` those of the newest read point, between two batches. The visible rows stay the same.
     fn publish(&self, parts: TreeParts) {
         let mut batches = self.batches.lock();
         let old = self.newest();
@@ -154,14 +191,18 @@ impl ReadPoints {
             self.sealed_bytes
                 .store(self.active_bytes.swap(0, Ordering::Relaxed), Ordering::Relaxed);
         }
+
         batches.has_same_parts = false;
         *self.newest.lock() = ReadPoint::new(old.0.seqno, Arc::new(parts));
-        // The end of `old` can delete files, and no batch may wait for that.
+
+        // Unlock before `old` is dropped. That can delete the files of merged tables, and no batch may wait
+        // for it.
         drop(batches);
     }
 }
 
-/// If a key occurs twice, the later change replaces the other one.
+/// Inserts all changes with one sequence number. So if a key occurs twice, the later change replaces the
+/// other.
 fn insert_batch(memtable: &Memtable, batch: Batch, seqno: SeqNo) {
     for (key, value) in batch.changes {
         memtable.insert(match value {

@@ -1,4 +1,9 @@
-//! Verifies the tree's list of tables. `lsm-tree` writes a checksum of the list, but never compares it.
+//! Verifies the list of tables (sorted files) of the metadata's LSM tree, before the tree is opened.
+//!
+//! The crate `lsm-tree` saves that list in a file `vN`. Its file `current` has the number N and a checksum of
+//! the list, but the crate never compares that checksum. With a damaged list, the tree could open with rows
+//! missing, and would delete the tables that the list no longer names. This check reports damage instead, so
+//! that the node replaces its metadata with that of another node.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -15,9 +20,11 @@ pub(super) fn verify(dir: &Path) -> Result<(), KvError> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         current => current.map_err(|error| io_error(&error))?,
     };
+
     let (version, checksum) = version_and_checksum(&current)
         .ok_or_else(|| KvError::Damaged("the file that names its list of tables is too short".into()))?;
     let list = std::fs::read(dir.join(format!("v{version}"))).map_err(|error| io_error(&error))?;
+
     if xxh3_128(&list) != checksum {
         return Err(KvError::Damaged(format!(
             "its list of tables, v{version}, has a wrong checksum"
@@ -26,6 +33,7 @@ pub(super) fn verify(dir: &Path) -> Result<(), KvError> {
     Ok(())
 }
 
+/// Parses the file `current`: the list's number (8 bytes) and its checksum (16 bytes), both little-endian.
 fn version_and_checksum(current: &[u8]) -> Option<(u64, u128)> {
     let (version, rest) = current.split_first_chunk()?;
     Some((

@@ -1,4 +1,16 @@
-//! The threads that write table files: one flushes memtables, the other merges tables.
+//! The two background threads of the metadata's LSM tree. One *flushes*: it writes the memtable (recent
+//! changes, in memory) to a table (a sorted file). It does so when the memtable exceeds the write buffer's
+//! size, or when a caller asks for durability. The other *merges* tables after each flush, so that reads have
+//! few to search.
+//!
+//! Callers and threads communicate through `Work`, under one lock with one condition variable.
+//!
+//! - `Workers::flush` returns `Ok` only when all earlier batches are in tables. Raft purges its log on the
+//!   strength of that.
+//! - Memory is bounded: if the flushes fall behind, writes wait.
+//! - A full device is no failure. The changes stay in memory, the flush is tried again each second, and
+//!   callers that would have to wait for it get [`KvError::Full`].
+//! - Any other error or a panic ends both threads, and all later writes and flushes fail with it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,20 +28,25 @@ use crate::kv::KvError;
 use crate::kv::contain::contain;
 use crate::kv::written;
 
-/// Up to this size, the tree keeps its merged rows in one level. Each merge then drops the deleted rows, which slow scans.
+/// Up to this size, the tree keeps all merged rows in one level. Each merge can then drop the markers of
+/// deleted rows, which slow scans down.
 const ONE_LEVEL_BYTES_MAX: u64 = 16 << 20;
+/// The size of tables in such a small tree. A level takes four tables, so the whole tree fits into the first.
 const ONE_LEVEL_TABLE_BYTES: u64 = ONE_LEVEL_BYTES_MAX / 2;
-/// The first level has capacity for four tables, and every fourth flush rewrites all of it. So a larger tree needs small tables.
+/// The size of tables in a larger tree, which keeps its first level at 4 MiB. Every fourth flush rewrites
+/// that whole level. If it were large, the merges would fall behind, and each scan would have to search many
+/// tables.
 const LEVELED_TABLE_BYTES: u64 = 1 << 20;
 /// Writes wait while the memtables hold this many write buffers.
 const BUFFERS_MAX: u64 = 3;
-/// A new table needs only the newest change of each row, because earlier readers keep their own tables.
+/// Tells the tree that no reader needs an old version of a row, so a new table gets only the newest one. That
+/// is safe because readers of earlier states keep their own references to the old memtables and tables.
 const OLDEST_NEEDED: SeqNo = SeqNo::MAX;
 /// Maximum number of merges after a flush. The rest follows after the next flush.
 const MERGES_MAX: usize = 8;
 /// Minimum number of merges that are tried after a flush. One merge may make the next one worthwhile.
 const MERGES_MIN: usize = 2;
-/// Number of flushed tables from which on the strategy merges them.
+/// The tree's strategy merges flushed tables once there are this many.
 const UNMERGED_MAX: usize = 4;
 /// Interval between attempts to flush to a full device.
 const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,12 +66,17 @@ struct WorkerShared {
     changed: Condvar,
 }
 
+/// Requests to the threads, and their results.
 #[derive(Default)]
 struct Work {
+    /// The number of calls of [`Workers::flush`] so far.
     flushes_requested: u64,
+    /// The number of those calls whose batches are durable.
     flushes_done: u64,
+    /// The merging thread has work to look for.
     merge: bool,
     stop: bool,
+    /// The error that has ended a thread.
     failed: Option<KvError>,
     /// The error of the last flush, if the device was full. Its changes are still in memory.
     full: Option<KvError>,
@@ -78,10 +100,11 @@ impl WorkerShared {
         work
     }
 
-    /// Repeats `call` until it returns false or fails.
+    /// The loop of a thread. Repeats `call` until it returns false or fails, and tells all waiters of a
+    /// failure.
     fn run(&self, call: impl Fn(&Self) -> Result<bool, KvError>) {
         let failed = loop {
-            match contain(|| call(self)).unwrap_or_else(|panic| Err(KvError::Damaged(panic))) {
+            match contain(|| call(self)).unwrap_or_else(|panic| Err(panic.into_damage())) {
                 Ok(true) => {}
                 Ok(false) => return,
                 Err(error) => break error,
@@ -95,7 +118,8 @@ impl WorkerShared {
         self.read_points.active_bytes() > self.write_buffer_bytes_max
     }
 
-    /// Waits for a request or a full buffer, and flushes the memtable. Returns false once the thread must end.
+    /// Waits for a request or a full buffer, and flushes the memtable. After a flush that has met a full
+    /// device, it tries again without either. Returns false once the thread must end.
     fn flush(&self) -> Result<bool, KvError> {
         let requested = {
             let work = self.wait(self.work(), |work| {
@@ -109,6 +133,9 @@ impl WorkerShared {
             }
             work.flushes_requested
         };
+
+        // After a full device, this flush only writes the memtable that was left over. Newer batches are not
+        // in it, so the requests stay open for the next round.
         let has_all_batches = self.read_points.seal(&self.tree);
         let flush = || self.tree.flush(&self.tree.get_flush_lock(), OLDEST_NEEDED);
         match self.write_tables(flush) {
@@ -119,6 +146,7 @@ impl WorkerShared {
             }
             Err(error) => return Err(error),
         }
+
         let mut work = self.work();
         if work.full.take().is_some() {
             tracing::info!("the device has space for the metadata again");
@@ -135,7 +163,7 @@ impl WorkerShared {
     fn write_tables<T>(&self, write: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, KvError> {
         self.leftovers.begin(&self.tree);
         let written = written::count_during(write).map_err(to_kv);
-        self.leftovers.end(&self.tree, written.is_ok());
+        self.leftovers.end(&self.tree, &written);
         written
     }
 
@@ -160,6 +188,7 @@ impl WorkerShared {
             }
             work.merge = false;
         }
+
         let table_bytes = if self.tree.disk_space() <= ONE_LEVEL_BYTES_MAX {
             ONE_LEVEL_TABLE_BYTES
         } else {
@@ -167,7 +196,8 @@ impl WorkerShared {
         };
         let strategy = Arc::new(Leveled::default().with_table_target_size(table_bytes));
         for merges in 0..MERGES_MAX {
-            if merges >= MERGES_MIN && self.tree.l0_run_count() < UNMERGED_MAX || self.work().stop {
+            let has_caught_up = merges >= MERGES_MIN && self.tree.l0_run_count() < UNMERGED_MAX;
+            if has_caught_up || self.work().stop {
                 break;
             }
             let strategy = strategy.clone();
@@ -219,6 +249,7 @@ impl Workers {
         Ok(())
     }
 
+    /// Whether the memtables are small enough for a write to go ahead without waiting.
     pub(super) fn has_capacity(&self) -> bool {
         let points = &self.shared.read_points;
         points.active_bytes() + points.sealed_bytes() <= BUFFERS_MAX * self.shared.write_buffer_bytes_max
@@ -236,6 +267,7 @@ impl Workers {
         if has_capacity() {
             return shared.work().outcome();
         }
+
         let work = shared.wait(shared.work(), |work| work.full.is_none() && !has_capacity());
         work.outcome()?;
         match &work.full {
@@ -249,10 +281,12 @@ impl Workers {
         self.shared.work().full.clone()
     }
 
+    /// Wakes the flushing thread if the write buffer is full. Does not wait for the flush.
     pub(super) fn flush_if_full(&self) {
-        // After a flush, the thread looks at the buffer by itself.
         if self.shared.is_buffer_full() {
+            // With the lock, the signal cannot fall between the thread's check and its wait.
             let _work = self.shared.work();
+            // A sealed memtable means that a flush is running. After it, the thread checks the buffer itself.
             if self.shared.read_points.sealed_bytes() == 0 {
                 self.shared.changed.notify_all();
             }
@@ -265,6 +299,7 @@ impl Workers {
         work.flushes_requested += 1;
         let requested = work.flushes_requested;
         self.shared.changed.notify_all();
+
         let is_pending = |work: &Work| work.flushes_done < requested;
         let work = self
             .shared
