@@ -1,4 +1,9 @@
-//! Calls that may wait for the device.
+//! Lets an async task make a call that may wait for the device, without stopping the other tasks of its
+//! thread.
+//!
+//! The daemon's tasks, including Raft's heartbeats, share a thread, and a device can stall for seconds.
+//! Unlike `spawn_blocking`, [`in_place`] keeps the call on the caller's thread, so the call can borrow local
+//! variables.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -8,7 +13,7 @@ pub fn in_place<T>(call: impl FnOnce() -> T) -> T {
     let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
     match flavor {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(call),
-        // There is no other thread.
+        // Outside of a runtime, no task needs this thread. In one with a single thread, none can take over.
         _ => call(),
     }
 }

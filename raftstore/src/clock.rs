@@ -1,5 +1,9 @@
-//! The source of time that the rest of the code gets as a parameter. No decision uses the wall clock, because
-//! a Raspberry Pi has no clock battery. The wall clock only sets file times.
+//! The source of time. Code takes a [`Clock`] as a parameter, so that tests can move the time.
+//!
+//! There are two kinds of time, with types that cannot be mixed up. A [`Moment`] is from the monotonic clock,
+//! by which leases and timeouts expire. A [`Timestamp`] is from the wall clock, which sets file times and
+//! starts schedules. No lease may rest on the wall clock, because a Raspberry Pi has no clock battery and can
+//! boot with a wrong date.
 
 use std::ops::{Add, AddAssign};
 use std::time::Duration;
@@ -56,7 +60,7 @@ impl Moment {
         Self(self.0.saturating_sub(time))
     }
 
-    /// For a record or a log line. `Moment::START + time` is the inverse.
+    /// The moment as a plain duration, to store or to log it. `Moment::START + time` is the inverse.
     #[must_use]
     pub const fn since_start(self) -> Duration {
         self.0
@@ -80,7 +84,7 @@ impl AddAssign<Duration> for Moment {
 
 /// A source of time.
 pub trait Clock: Send + Sync + 'static {
-    /// The wall clock. Use it only for file times.
+    /// The wall clock. It may be wrong and may jump, so never use it to measure a lease or a timeout.
     fn wall(&self) -> Timestamp;
     /// This clock never goes back, and it also runs while the machine is suspended.
     fn monotonic(&self) -> Moment;
@@ -103,7 +107,8 @@ impl Clock for SystemClock {
     }
 }
 
-/// Asks the C library, which the simulation replaces. rustix would bypass it.
+/// Reads a clock through the C library, because the simulation of a cluster replaces that library's calls.
+/// rustix would ask the kernel directly, and so get the real time.
 fn read_clock(clock: ClockId) -> Timestamp {
     #[expect(clippy::expect_used, reason = "each supported kernel has both clocks")]
     let now = clock.now().expect("the kernel has this clock");

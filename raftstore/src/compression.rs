@@ -1,23 +1,39 @@
-//! Compresses file data for the journal and the packs. docs/design/compression.md gives the reasons.
+//! Compresses file data with zstd, for the journal (the write-ahead log) and the packs (the files of the
+//! chunk store). Flash wears by the byte and is slower than the codec, so fewer bytes are worth the
+//! processor's time.
+//!
+//! Only the form on the device changes: each node encodes and decodes for itself. [`DecodedSize`] and
+//! [`StoredSize`] keep the two sizes of the same data apart. docs/design/compression.md says how the stores
+//! use them.
+//!
+//! - Data that will not shrink, such as a photo, costs almost nothing: [`looks_random`] recognises it by
+//!   samples. It judges each piece, so a text behind a photo still shrinks. It is wrong about data that
+//!   repeats only over long distances, which then stays raw.
+//! - The result depends only on the data, never on the clock or the load. So the same data takes the same
+//!   space on each node.
+//! - [`expand`] accepts any bytes, and fails unless they decode to exactly the expected length.
 
 use parking_lot::Mutex;
 use zstd_safe::{CCtx, DCtx};
 
-/// The number of zstd in the formats. It is the only codec.
+/// The number that stands for zstd in the stored formats. It is the only codec.
 pub const CODEC_ZSTD: u8 = 1;
 const ZSTD_LEVEL: i32 = 1;
 
 /// [`looks_random`] judges pieces of this size.
 pub const PROBE_BYTES: usize = 4096;
-/// It is odd, so that the samples do not hit the same field in all rows of a table.
+/// The distance between two sampled bytes of a piece. It is odd, so that the samples do not hit the same
+/// field in all rows of a table.
 const SAMPLE_DISTANCE_BYTES: usize = 17;
-/// The 241 samples of random bytes have 156 different values, give or take 5.
+/// A piece looks random if its samples have at least this many different values. The 241 samples of random
+/// bytes have 156, give or take 5.
 const RANDOM_VALUES_MIN: usize = 135;
 
-/// Limits count at least one part in this many of the decoded bytes. These bytes still cross the network.
+/// See [`StoredSize::weighted`].
 const DECODED_BYTES_PARTS: u64 = 4;
 
-/// Reads share these, so that no read creates a decoder, and no thread keeps one.
+/// A pool of decoders for all threads. So a read seldom has to create one, and no idle thread keeps one in
+/// memory.
 static IDLE_DECODERS: Mutex<[Option<DCtx<'static>>; 4]> = Mutex::new([const { None }; 4]);
 
 /// A size as applications see it. Quotas, memory and the network count these bytes.
@@ -37,14 +53,16 @@ impl DecodedSize {
 }
 
 impl StoredSize {
-    /// What a limit of size or rate counts for data with both sizes.
+    /// What a limit of size or rate counts for this data: its stored size, but at least a quarter of its
+    /// `decoded` size. However well the data shrinks, all decoded bytes still cross the network.
     #[must_use]
     pub fn weighted(self, decoded: DecodedSize) -> Self {
         Self(self.0.max(decoded.0 / DECODED_BYTES_PARTS))
     }
 }
 
-/// Whether samples say that no part of `data` shrinks, as with photos and encrypted files.
+/// Whether samples say that no part of `data` shrinks, as with photos and encrypted files. Only whole pieces
+/// of [`PROBE_BYTES`] are sampled, and shorter data never looks random.
 #[must_use]
 pub fn looks_random(data: &[u8]) -> bool {
     data.len() >= PROBE_BYTES
@@ -66,11 +84,13 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// The compressed form of `data`, if it is shorter.
+    /// The compressed form of `data`. `None` if that is not shorter, if the data looks random, or if zstd
+    /// fails. The caller then stores the data raw.
     pub fn shrink(&mut self, data: &[u8]) -> Option<&[u8]> {
         if looks_random(data) {
             return None;
         }
+
         if self.context.is_none() {
             self.context = CCtx::try_create();
         }
@@ -89,14 +109,17 @@ impl Encoder {
 #[error("the compressed bytes cannot be decoded")]
 pub struct Undecodable;
 
-/// Fills `data` exactly. Takes no further memory, whatever `stored` asks for.
+/// Decompresses `stored` into `data`, which must have exactly the decoded length. Allocates no buffer of its
+/// own, whatever size the bytes claim to have.
 pub fn expand(stored: &[u8], data: &mut [u8]) -> Result<(), Undecodable> {
     let idle = IDLE_DECODERS.lock().iter_mut().find_map(Option::take);
     let mut decoder = idle.unwrap_or_else(DCtx::create);
     let len = decoder.decompress(data, stored);
+
     if let Some(slot) = IDLE_DECODERS.lock().iter_mut().find(|slot| slot.is_none()) {
         *slot = Some(decoder);
     }
+
     (len == Ok(data.len())).then_some(()).ok_or(Undecodable)
 }
 

@@ -1,19 +1,24 @@
-//! Checks the invariants of a whole structure after its changes, in the simulation and in unit tests.
+//! Checks the invariants of a whole data structure after its changes, in the simulation (which runs a cluster
+//! in one process) and in unit tests. Without that, a broken invariant would show only by some later effect.
 //!
-//! A check walks through the whole structure, which no daemon can afford, not even with debug assertions. So the checks are
-//! off until a binary calls [`turn_on`].
+//! A structure implements [`Invariants`], and its owner keeps it in a [`Checked`]. That gives mutable access
+//! only through a guard, whose drop runs the check and panics if it fails.
+//!
+//! A check walks through the whole structure, which no daemon can afford, not even with debug assertions. So
+//! the checks are off until a binary calls [`turn_on`].
 
 use std::fmt::Debug;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// 0 while the checks are off.
+/// The argument of [`turn_on`]. 0 while the checks are off.
 static PARTS_PER_CHANGE: AtomicUsize = AtomicUsize::new(0);
 
 /// Turns the checks on for all structures that this process creates from now on.
 ///
-/// A structure of up to `parts_per_change` parts is checked after each change. One of ten times that size is checked after
-/// each tenth change, or the time to fill it would grow with the square of its size.
+/// `parts_per_change` limits their average cost. A structure of up to that many parts is checked after each
+/// change, and one of ten times that size after each tenth change. Otherwise the time to fill a structure
+/// would grow with the square of its size.
 pub fn turn_on(parts_per_change: usize) {
     PARTS_PER_CHANGE.store(parts_per_change, Ordering::Relaxed);
 }
@@ -32,7 +37,7 @@ pub trait Invariants {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("broken invariant: {rule} Found: {found}")]
 pub struct BrokenInvariant {
-    /// The sentence that stands above the structure.
+    /// The broken rule, in the words of the structure's documentation.
     pub rule: &'static str,
     /// The parts that break it.
     pub found: String,
@@ -64,7 +69,7 @@ pub struct Checked<T> {
 }
 
 impl<T: Invariants> Checked<T> {
-    /// Counts as the first change.
+    /// Wraps `structure`. Its creation counts as a change, so its first state is checked, too.
     pub fn new(structure: T) -> Self {
         Self::at_rate(structure, PARTS_PER_CHANGE.load(Ordering::Relaxed))
     }
@@ -79,19 +84,20 @@ impl<T: Invariants> Checked<T> {
         checked
     }
 
-    /// The invariants must hold again when the guard is dropped.
+    /// Begins a change. The invariants may be broken during it, and must hold again when the guard is
+    /// dropped.
     pub fn change(&mut self) -> ChangeGuard<'_, T> {
         ChangeGuard(self)
     }
 
-    /// Ends the checks.
+    /// Unwraps the structure, whose later changes are not checked.
     pub fn into_inner(self) -> T {
         self.structure
     }
 
     #[expect(clippy::panic, reason = "only the simulation and tests turn the checks on")]
     fn end_change(&mut self) {
-        // A panic leaves its change half done, and a second one would hide its message.
+        // No check during a panic: the change is only half done, and a second panic would hide the first.
         if self.parts_per_change == 0 || std::thread::panicking() {
             return;
         }

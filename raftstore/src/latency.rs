@@ -1,11 +1,13 @@
-//! Histograms of durations with fixed buckets, in the form that monitoring systems read.
+//! Histograms of durations with fixed buckets, in the form that monitoring systems read. Code that times a
+//! call, such as a sync of the journal, adds to a [`LatencyCounter`]. The status reads it as [`Latencies`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The inclusive upper bounds of all buckets but the last. Nodes store and exchange the counts, so these never change.
+/// The inclusive upper bounds of all buckets but the last, in microseconds. Nodes store and exchange the
+/// counts without these bounds, so the bounds must never change.
 pub const BUCKET_BOUNDS_US: [u64; 9] = [
     100, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 10_000_000,
 ];
@@ -19,7 +21,7 @@ pub struct LatencyCounter {
 }
 
 impl LatencyCounter {
-    /// Takes no lock.
+    /// Counts one duration. Takes no lock.
     pub fn add(&self, time: Duration) {
         let time_us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let bucket = BUCKET_BOUNDS_US.partition_point(|bound| *bound < time_us);
@@ -53,7 +55,8 @@ impl Latencies {
         self.buckets.into_iter().fold(0, u64::saturating_add)
     }
 
-    /// Adds the durations that a counter has got between two readings.
+    /// Adds to this histogram what a counter has counted between its readings `before` and `after`. A count
+    /// that has fallen adds nothing.
     pub fn add_between(&mut self, before: &Self, after: &Self) {
         let add =
             |sum: &mut u64, before: u64, after: u64| *sum = sum.saturating_add(after.saturating_sub(before));

@@ -1,4 +1,6 @@
-//! Bramble's types for openraft.
+//! The types with which Bramble instantiates openraft, and short names for the types that follow from them. A
+//! log entry carries a [`Proposal`], a change of the filesystem's metadata, and applying it gives an
+//! [`Answer`].
 
 use openraft::impls::leader_id_std::LeaderId;
 use serde::{Deserialize, Serialize};
@@ -20,7 +22,8 @@ impl std::fmt::Display for Member {
     }
 }
 
-/// The state machine's reply to an entry. It is `None` for Raft's own entries.
+/// The state machine's reply to an entry: the result of its proposal, or why that was refused. It is `None`
+/// for Raft's own entries, which are blank or change the membership.
 pub type Answer = Option<Result<Reply, MetaError>>;
 
 openraft::declare_raft_types!(

@@ -1,4 +1,6 @@
-//! A clock and a disk for the tests of all crates.
+//! A clock and a disk for the tests of all crates. [`ManualClock`] moves only when the test says so.
+//! [`HookedDisk`] lets a test run its own code around each sync of a simulated disk, for example to delay or
+//! to count it.
 
 use std::io;
 use std::path::Path;
@@ -17,7 +19,7 @@ pub fn at_s(seconds: u64) -> Moment {
     Moment::START + Duration::from_secs(seconds)
 }
 
-/// As [`at_s`].
+/// The reading of a [`ManualClock`] after `ms` milliseconds.
 #[must_use]
 pub fn at_ms(ms: u64) -> Moment {
     Moment::START + Duration::from_millis(ms)
@@ -27,7 +29,9 @@ pub fn at_ms(ms: u64) -> Moment {
 #[derive(Default)]
 pub struct ManualClock {
     now: Mutex<Moment>,
+    /// How far the wall clock is ahead of `now`.
     wall_offset_s: AtomicI64,
+    /// The time that passes with each reading of the monotonic clock.
     step: Duration,
 }
 
@@ -85,7 +89,8 @@ impl Clock for ManualClock {
 
 /// What a test does around each sync of a [`HookedDisk`].
 pub trait SyncHook: Send + Sync + 'static {
-    /// Must call `sync`, which makes `bytes` of a file durable, or a directory.
+    /// Runs in place of a sync, and must call `sync` to perform it. `bytes` were written through this handle
+    /// of the file since its last sync. For a directory, that is 0.
     fn around(&self, bytes: u64, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()>;
 }
 
@@ -93,7 +98,7 @@ pub trait SyncHook: Send + Sync + 'static {
 pub struct HookedDisk<H> {
     /// The disk without the hook.
     pub sim: SimDisk,
-    /// The open files share it.
+    /// The hook, which all open files share.
     pub hook: Arc<H>,
 }
 

@@ -1,4 +1,6 @@
-//! Classifies errors of the device.
+//! Classifies the errors of a device, because the stores react differently to each class. A full device harms
+//! no data, so the call can be repeated later. An unreadable sector means that one file is damaged, while the
+//! others may be fine.
 
 use std::io;
 

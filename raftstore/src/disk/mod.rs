@@ -1,9 +1,11 @@
-//! The storage device that the rest of the code gets as a parameter: [`RealDisk`] in a node, [`SimDisk`] in
-//! crash tests.
+//! The traits through which Bramble uses the files on a node's device. Code takes a [`Disk`] as a parameter:
+//! [`RealDisk`] in a node, and [`SimDisk`] in tests, which can then cut the power at any moment.
 //!
-//! The traits promise no more than ext4 on a card that honours flushes. Bytes are durable after
-//! [`DiskFile::sync_data`] has returned `Ok`. A file's name is durable after [`Disk::sync_dir`] of its
-//! directory. A power cut may lose or reorder everything else, or tear it at any byte.
+//! The traits promise no more than ext4 does on a device that honours flushes:
+//!
+//! - A file's bytes are durable after [`DiskFile::sync_data`] has returned `Ok`.
+//! - A file's name is durable after [`Disk::sync_dir`] of its directory.
+//! - A power cut may lose or reorder everything else, or tear it at any byte.
 
 use std::io;
 use std::ops::Range;
@@ -18,8 +20,9 @@ pub use fault::{is_full, is_unreadable};
 pub use real::RealDisk;
 pub use sim::{CrashMode, SimCounters, SimDisk};
 
-/// Replaces the file `path` through `draft`, which is in the same directory. After a power cut, the file has either the
-/// old or the new contents.
+/// Replaces the file `path` atomically: writes `bytes` to the temporary file `draft` in the same directory,
+/// syncs it, and renames it. After a power cut, the file has either the old or the new contents. `mode` gives
+/// its permission bits; with `None`, it has those that `draft` gets by default.
 pub fn replace_through(
     disk: &dyn Disk,
     draft: &Path,
@@ -28,17 +31,20 @@ pub fn replace_through(
     mode: Option<u32>,
 ) -> io::Result<()> {
     let file = disk.open(draft, Open::Any)?;
-    // The mode comes first: other users must never be able to read a key.
-    mode.map_or(Ok(()), |mode| disk.set_mode(draft, mode))?;
+    // The mode comes before the contents, which may be a secret key that other users must never read.
+    if let Some(mode) = mode {
+        disk.set_mode(draft, mode)?;
+    }
     file.set_len(0)?;
     file.write_all_at(bytes, 0)?;
     file.sync_data()?;
     drop(file);
+
     disk.rename(draft, path)?;
     disk.sync_dir(parent(path))
 }
 
-/// The directory that `path` is in.
+/// The directory that `path` is in. For a bare file name, that is `.`.
 #[must_use]
 pub fn parent(path: &Path) -> &Path {
     let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty());
@@ -113,9 +119,10 @@ pub trait DiskFile: Send + Sync + 'static {
     /// Makes the file's contents and length durable (fdatasync). After an error, the state of earlier writes
     /// is unknown. So the caller must stop using the file, and must not sync again.
     fn sync_data(&self) -> io::Result<()>;
-    /// Writes these bytes to the device and waits for that, without making them durable. Use it for a file
-    /// that is written over a long time. Its only sync at the end then does not block other files for long.
-    /// An error is as final as one of [`DiskFile::sync_data`], which will not report it again.
+    /// Writes these bytes to the device and waits for that, without making them durable. Use it for a large
+    /// file that is synced only once, at its end. That sync then has little left to write, and does not block
+    /// other files for long. An error is as final as one of [`DiskFile::sync_data`], and a later sync will
+    /// not report it again.
     fn write_back(&self, offset: u64, len: u64) -> io::Result<()>;
     /// Allocates space for the file's first `bytes` bytes, in one piece if possible. The file's length stays
     /// the same. This is a hint: it has no effect if there is no space, or if the filesystem does not support

@@ -1,4 +1,8 @@
-//! The machine's filesystem.
+//! Implements [`Disk`] and [`DiskFile`] on the machine's filesystem, as a running node uses them.
+//!
+//! Most methods are one system call. The longer ones deal with the kernel's page cache: they evict bytes so
+//! that a read really tests the device, or read only what is cached so that the caller never waits for the
+//! device. These are hints. Their errors are ignored, and no promise of durability rests on them.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSliceMut};
@@ -14,11 +18,13 @@ use rustix::io::ReadWriteFlags;
 
 use super::{Disk, DiskFile, Open, Space};
 
+/// The unit of `st_blocks`, whatever the filesystem's block size is.
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// Of a longer range, the kernel may prefetch only the beginning.
+/// The longest range of one request to prefetch. Of a longer one, the kernel may read only the beginning.
 const PREFETCH_BYTES_MAX: u64 = 128 << 10;
-/// The largest unit of the page cache that the store's reads and writes create.
+/// The largest folio that the store's reads and writes create. A folio is the unit of the page cache: one
+/// page, or a power of two of them.
 const FOLIO_BYTES_MAX: u64 = 4 << 20;
 
 /// The machine's filesystem.
@@ -43,7 +49,9 @@ impl Disk for RealDisk {
             reason = "this is the disk that is injected elsewhere"
         )]
         let file = options.open(path)?;
-        // A new access time would make a read from memory wait for the filesystem's journal. Only the owner may turn it off.
+
+        // Updating the access time would make even a cached read wait for the filesystem's journal. Only the
+        // file's owner may turn that off, so a failure is ignored.
         let _ = rustix::fs::fcntl_setfl(&file, OFlags::NOATIME);
         Ok(Arc::new(RealFile(file)))
     }
@@ -51,7 +59,7 @@ impl Disk for RealDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(dir)? {
-            // Bramble's file names are UTF-8, so this is another process's file.
+            // Skip a name that is not UTF-8. All of Bramble's names are, so another process has created it.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }
@@ -64,11 +72,13 @@ impl Disk for RealDisk {
         if dir.as_os_str().is_empty() || dir.is_dir() {
             return Ok(());
         }
+
         let parent = match dir.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => Path::new("."),
         };
         self.create_dir_all(parent)?;
+
         match fs::create_dir(dir) {
             Ok(()) => self.sync_dir(parent),
             // Another thread has created it. This call must still make its name durable.
@@ -128,6 +138,8 @@ impl Disk for RealDisk {
             found if found.dev() != device => Ok(0),
             found => Ok(found.blocks() * STAT_BLOCK_BYTES + self.tree_bytes(&entry.path())?),
         };
+
+        // A file that is deleted during the walk counts as empty.
         fs::read_dir(dir)?
             .map(|entry| match entry.and_then(entry_bytes) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
@@ -162,7 +174,9 @@ impl DiskFile for RealFile {
 
     fn write_back(&self, offset: u64, len: u64) -> io::Result<()> {
         let signed = |number: u64| i64::try_from(number).map_err(io::Error::other);
-        let (offset, len) = (signed(offset)?, signed(len)?);
+        let offset = signed(offset)?;
+        let len = signed(len)?;
+
         let all = libc::SYNC_FILE_RANGE_WAIT_BEFORE
             | libc::SYNC_FILE_RANGE_WRITE
             | libc::SYNC_FILE_RANGE_WAIT_AFTER;
@@ -187,12 +201,18 @@ impl DiskFile for RealFile {
     }
 
     fn drop_cached(&self, offset: u64, len: u64) {
-        // The kernel drops only folios that lie wholly in the range. A folio is one page or several, and the kernel does
-        // not tell its size. So the range grows until both ends have left the cache.
-        let (end, mut folio_bytes) = (offset + len, rustix::param::page_size() as u64);
+        // The kernel drops only folios that lie wholly in the range, and does not tell their size. So widen
+        // the range to ever larger folios, until its first and last byte have left the cache.
+        let end = offset + len;
+        let mut folio_bytes = rustix::param::page_size() as u64;
         while folio_bytes <= FOLIO_BYTES_MAX {
             let start = offset - offset % folio_bytes;
-            let widened = NonZeroU64::new(end.next_multiple_of(folio_bytes) - start).filter(|_| len > 0);
+            // `None` means up to the end of the file, as a `len` of 0 does.
+            let widened = if len > 0 {
+                NonZeroU64::new(end.next_multiple_of(folio_bytes) - start)
+            } else {
+                None
+            };
             let _ = rustix::fs::fadvise(&self.0, start, widened, Advice::DontNeed);
             if len == 0 || !(self.is_cached(offset..offset + 1) || self.is_cached(end - 1..end)) {
                 return;
@@ -202,7 +222,7 @@ impl DiskFile for RealFile {
     }
 
     fn is_cached(&self, bytes: Range<u64>) -> bool {
-        // For cachestat(2), the length 0 means the rest of the file.
+        // An empty range must not reach cachestat(2), for which the length 0 means the rest of the file.
         if bytes.is_empty() {
             return true;
         }
@@ -213,13 +233,14 @@ impl DiskFile for RealFile {
     }
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> bool {
-        // On a miss, RWF_NOWAIT would start the device's read, although another node may deliver the bytes.
+        // Ask the cache first. On a miss, a read with RWF_NOWAIT would start to read from the device, which
+        // is wasted if the caller then gets the bytes from another node.
         let len = buf.len();
         if !self.is_cached(offset..offset.saturating_add(len as u64)) {
             return false;
         }
 
-        // The pages can still be on their way from the device, or leave the cache now.
+        // RWF_NOWAIT is still needed: the pages can be on their way from the device, or leave the cache now.
         let buffers = &mut [IoSliceMut::new(buf)];
         rustix::io::preadv2(&self.0, buffers, offset, ReadWriteFlags::NOWAIT) == Ok(len)
     }
@@ -234,10 +255,11 @@ impl DiskFile for RealFile {
 
 /// How many of the pages with these bytes are in the page cache. `None` if the kernel refuses to tell.
 fn cached_pages(file: &File, bytes: Range<u64>) -> Option<u64> {
-    /// The same on all architectures. libc lacks it for most of them.
+    /// The number of cachestat(2), which is the same on all architectures. libc lacks it for most of them.
     const SYS_CACHESTAT: libc::c_long = 451;
 
-    // `struct cachestat_range` has an offset and a length. `struct cachestat` has five counts, and begins with that of cached pages.
+    // `struct cachestat_range` has an offset and a length. `struct cachestat` has five counts, and the first
+    // is that of the cached pages.
     let range = [bytes.start, bytes.end - bytes.start];
     let mut counts = [0_u64; 5];
     #[expect(unsafe_code, reason = "cachestat has no safe wrapper")]

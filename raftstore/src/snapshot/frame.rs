@@ -1,4 +1,11 @@
-//! Encoding of frames: the numbered pieces of a snapshot, with checksums.
+//! Encodes and decodes the frames of a Raft snapshot, in which one node sends all its metadata to another.
+//!
+//! A snapshot is a header frame, any number of frames with key-value pairs, and an end frame with totals.
+//! Each frame is `kind (1 byte) | number (4) | body | crc32 of all that (4)`, with little-endian numbers. The
+//! checksum detects a changed frame, and the number a lost, repeated or reordered one.
+//!
+//! The decoder takes any bytes without a panic. The receiver (`receiver.rs`) checks what spans several
+//! frames: the order of their kinds, the order of the keys, and the totals.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -26,11 +33,11 @@ const LENGTHS_BYTES: usize = 8;
 /// Contents of a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SnapshotFrame {
-    /// Always the first.
+    /// Always the first frame: the last log id and the membership of the state.
     Header(Box<SnapshotMeta>),
-    /// In ascending order, also from one frame to the next.
+    /// Rows in ascending order of their keys, also from one frame to the next.
     Pairs(Vec<Pair>),
-    /// Always the last.
+    /// Always the last frame.
     End(Totals),
 }
 
@@ -60,6 +67,7 @@ pub(super) fn fits(bytes: usize) -> bool {
 }
 
 impl SnapshotFrame {
+    /// Encodes this as frame `number` of its snapshot, counted from 0.
     pub(super) fn encode(&self, number: u32) -> Result<Bytes, SnapshotError> {
         let mut frame = BytesMut::new();
         frame.put_u8(match self {
@@ -68,6 +76,7 @@ impl SnapshotFrame {
             Self::End(_) => KIND_END,
         });
         frame.put_u32_le(number);
+
         match self {
             Self::Header(meta) => {
                 frame.put_slice(&MAGIC);
@@ -93,6 +102,7 @@ impl SnapshotFrame {
                 frame.put_u64_le(totals.bytes);
             }
         }
+
         let crc = crc32fast::hash(&frame);
         frame.put_u32_le(crc);
         Ok(frame.freeze())
@@ -103,16 +113,19 @@ impl SnapshotFrame {
         if !(OVERHEAD_BYTES..=ACCEPTED_BYTES_MAX).contains(&frame.len()) {
             return Err(SnapshotError::Malformed("a frame of an impossible length"));
         }
+
         let mut body = frame.slice(..frame.len() - 4);
         let crc = (&frame[frame.len() - 4..]).get_u32_le();
         if crc32fast::hash(&body) != crc {
             return Err(SnapshotError::Corrupted(expected));
         }
+
         let kind = body.get_u8();
         let found = body.get_u32_le();
         if found != expected {
             return Err(SnapshotError::OutOfOrder { expected, found });
         }
+
         match kind {
             KIND_HEADER => decode_header(body),
             KIND_PAIRS => decode_pairs(body),
@@ -125,6 +138,7 @@ impl SnapshotFrame {
     }
 }
 
+/// The body is the magic (4 bytes), the version (2 bytes), and the metadata, with nothing after it.
 fn decode_header(mut body: Bytes) -> Result<SnapshotFrame, SnapshotError> {
     if body.len() < 6 || body.split_to(4) != MAGIC[..] {
         return Err(SnapshotError::Malformed("it is not a snapshot"));
@@ -136,12 +150,14 @@ fn decode_header(mut body: Bytes) -> Result<SnapshotFrame, SnapshotError> {
             known: VERSION,
         });
     }
+
     match postcard::take_from_bytes::<SnapshotMeta>(&body) {
         Ok((meta, [])) => Ok(SnapshotFrame::Header(Box::new(meta))),
         _ => Err(SnapshotError::Malformed("unreadable metadata")),
     }
 }
 
+/// The body repeats: length of the key (4 bytes), length of the value (4 bytes), key, value.
 fn decode_pairs(mut body: Bytes) -> Result<SnapshotFrame, SnapshotError> {
     const SHORT: SnapshotError = SnapshotError::Malformed("a pair longer than its frame");
     let mut pairs = Vec::new();
@@ -150,7 +166,8 @@ fn decode_pairs(mut body: Bytes) -> Result<SnapshotFrame, SnapshotError> {
             return Err(SHORT);
         }
         let mut len = || usize::try_from(body.get_u32_le()).map_err(|_| SHORT);
-        let (key_len, value_len) = (len()?, len()?);
+        let key_len = len()?;
+        let value_len = len()?;
         if key_len.checked_add(value_len).is_none_or(|len| len > body.len()) {
             return Err(SHORT);
         }

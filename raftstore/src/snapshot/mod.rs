@@ -1,8 +1,17 @@
-//! Transfer of the whole replicated state to another node. The sender reads it from the running engine, and
-//! sends it as frames with checksums. The receiver writes them to a new engine next to its current one, until
-//! the state is complete.
+//! Raft snapshots: the transfer of all metadata to another node. (The snapshots of volumes are something
+//! else.) A node needs one if it lacks entries that the leader has purged from its log, or if its own
+//! metadata is damaged.
 //!
-//! The stream does not depend on the engine. `docs/FORMAT.md` describes the bytes.
+//! A snapshot is never a file. The sender takes a consistent view of its running key-value engine
+//! ([`LiveSnapshot`]), and cuts the rows into numbered *frames* with checksums. The receiver writes them into
+//! a new engine beside its current one ([`receive`]). So neither node needs the whole state in memory.
+//!
+//! - The receiver's current state stays untouched until the new one is complete, verified and durable. Only
+//!   then is there a [`ReceivedSnapshot`] to install.
+//! - The frames do not depend on the kind of engine, and the same rows always give the same frames. So nodes
+//!   also use them to compare their states by a checksum.
+//!
+//! `docs/FORMAT.md` describes the bytes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -65,8 +74,9 @@ pub enum SnapshotError {
     Transfer(String),
 }
 
-/// A consistent view of the state, ready to be sent. It keeps the engine's files and all later write buffers
-/// until it is dropped. Its frames need only the files, so drop it before a long transfer.
+/// A consistent view of the state, ready to be sent. Until it is dropped, it keeps the engine from freeing
+/// the files and the memory that it reads. A sender or a stream of frames keeps what it needs by itself, so
+/// drop this before a long transfer.
 #[derive(Clone)]
 pub struct LiveSnapshot {
     meta: SnapshotMeta,
@@ -103,6 +113,7 @@ impl LiveSnapshot {
                 }
             }
         });
+
         Box::pin(futures::stream::unfold(queue, |mut queue| async {
             Some((queue.recv().await?, queue))
         }))
@@ -116,9 +127,12 @@ impl LiveSnapshot {
         // Skip the header, which describes Raft's log and not the state.
         let mut frames = self.frames().skip(1);
         drop(self);
+
         let mut sum = 0_u64;
         while let Some(frame) = frames.next().await {
             let frame = frame?;
+
+            // Each frame ends with the checksum of its contents. The sum depends on the order of the frames.
             let crc = frame.last_chunk::<4>().copied().map_or(0, u32::from_le_bytes);
             sum = (sum.rotate_left(5) ^ u64::from(crc)).wrapping_mul(SUM_FACTOR);
             tokio::time::sleep(pause).await;

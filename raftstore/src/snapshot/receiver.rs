@@ -1,4 +1,15 @@
-//! Receives a snapshot.
+//! The receiving side of a Raft snapshot: builds a copy of another node's metadata from a stream of frames.
+//!
+//! The rows go into a new *generation*: a key-value engine in a directory of its own, beside the node's
+//! current one. So a failed transfer or a crash never affects the current state. Dropping the generation
+//! removes its files.
+//!
+//! The receiver returns a [`ReceivedSnapshot`], which the metadata store can then install, only if all of
+//! this holds:
+//!
+//! - Each frame had the right checksum and number. The header came first, and the end frame last.
+//! - The keys rose strictly, and the sender's totals match what has arrived.
+//! - The new engine is flushed, together with the log id and the membership that its state belongs to.
 
 use std::sync::Arc;
 
@@ -15,9 +26,11 @@ use crate::raft::SnapshotMeta;
 pub struct SnapshotReceiver {
     generation: Arc<Generation>,
     meta: Option<SnapshotMeta>,
+    /// Number of the next frame.
     number: u32,
     totals: Totals,
     last_key: Bytes,
+    /// The end frame has arrived, with the right totals.
     ended: bool,
 }
 
@@ -52,12 +65,15 @@ impl SnapshotReceiver {
         if self.ended {
             return Err(SnapshotError::Malformed("a frame after the last one"));
         }
+
         match (frame, &self.meta) {
             (SnapshotFrame::Header(meta), None) => self.meta = Some(*meta),
             (SnapshotFrame::Header(_), Some(_)) => return Err(SnapshotError::Malformed("a second header")),
             (_, None) => return Err(SnapshotError::Malformed("no header")),
             (SnapshotFrame::Pairs(pairs), Some(_)) => {
                 for pair in &pairs {
+                    // `last_key` starts empty, so the first test also refuses an empty key. Keys that begin
+                    // with `STORE_PREFIX` belong to a node's own store, and are never sent.
                     if pair.0 <= self.last_key || pair.0[0] == STORE_PREFIX {
                         return Err(SnapshotError::Malformed("keys out of order"));
                     }
@@ -76,21 +92,26 @@ impl SnapshotReceiver {
                 self.ended = true;
             }
         }
+
         self.number += 1;
         Ok(())
     }
 
     /// Ends the stream. Checks that the snapshot is complete, and makes it durable.
     pub fn finish(self) -> Result<ReceivedSnapshot, SnapshotError> {
-        let Some(meta) = self.meta.filter(|_| self.ended) else {
-            return Err(SnapshotError::Truncated(self.number));
+        let meta = match self.meta {
+            Some(meta) if self.ended => meta,
+            _ => return Err(SnapshotError::Truncated(self.number)),
         };
+
+        // From these two rows, the store knows after a restart which log entries its state includes.
         let applied = AppliedState::from_meta(&meta);
         let records = [applied.last_record()?, applied.membership_record()?];
         let changes = records
             .into_iter()
             .map(|(key, value)| (key, Some(value)))
             .collect();
+
         let engine = self.generation.engine()?;
         engine.write(Batch { changes })?;
         engine.flush()?;
@@ -108,7 +129,8 @@ impl ReceivedSnapshot {
         &self.meta
     }
 
-    /// Returns the parts of the snapshot for the store in `dir`, which must be the one that received it.
+    /// Returns the snapshot's position in the log and its engine, to install them in the store in `dir`.
+    /// Fails unless that store has received the snapshot.
     pub(crate) fn parts(&self, dir: &Arc<StoreDir>) -> Result<(AppliedState, Arc<Generation>), KvError> {
         if !Arc::ptr_eq(self.generation.dir(), dir) {
             return Err(KvError::Io("the snapshot was received for another store".into()));

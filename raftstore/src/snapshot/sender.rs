@@ -1,4 +1,9 @@
-//! Sends a snapshot.
+//! The sending side of a Raft snapshot: turns a consistent view of the metadata into numbered frames, for a
+//! node that cannot catch up from the log.
+//!
+//! One scan reads all rows in the order of their keys. The sender yields a header, then frames with as many
+//! rows as fit, and last the totals, by which the receiver knows that it has everything. Where a frame ends
+//! depends only on the rows, so nodes with the same state produce the same frames.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -15,12 +20,14 @@ use crate::raft::SnapshotMeta;
 pub struct SnapshotSender {
     stage: Stage,
     scan: Scan<'static>,
-    /// A pair that the last frame had no capacity for.
+    /// A pair that did not fit into the last frame. It begins the next one.
     left_over: Option<Pair>,
+    /// Number of the next frame.
     number: u32,
     totals: Totals,
 }
 
+/// What the sender yields next. `Pairs` includes the end frame.
 enum Stage {
     Header(Box<SnapshotMeta>),
     Pairs,
@@ -29,7 +36,8 @@ enum Stage {
 
 impl SnapshotSender {
     pub(super) fn new(meta: &SnapshotMeta, read: Arc<dyn Read>) -> Self {
-        // Skip the records of this node's store. The header contains their information.
+        // Skip the keys that begin with `STORE_PREFIX`. They describe this node's own store and are not
+        // replicated. The receiver needs only the last log id and the membership, which are in the header.
         let range = (Bound::Included(vec![STORE_PREFIX + 1]), Bound::Unbounded);
         Self {
             stage: Stage::Header(Box::new(meta.clone())),
@@ -40,6 +48,7 @@ impl SnapshotSender {
         }
     }
 
+    /// Returns `None` after the end frame. An error leaves the stage at `Done`, so nothing follows it.
     fn next_frame(&mut self) -> Result<Option<SnapshotFrame>, SnapshotError> {
         match std::mem::replace(&mut self.stage, Stage::Done) {
             Stage::Header(meta) => {
@@ -58,6 +67,7 @@ impl SnapshotSender {
         }
     }
 
+    /// The pairs of the next frame: at least one, however large it is, or none at the end of the scan.
     fn next_pairs(&mut self) -> Result<Vec<Pair>, SnapshotError> {
         let mut pairs = Vec::new();
         let mut bytes = 0;

@@ -1,5 +1,12 @@
-//! Comparison of replicas. Every node computes a checksum of its state right after the same log entry
-//! ([`Op::Checkpoint`](crate::meta::Op::Checkpoint)). It continues to apply later entries meanwhile.
+//! Lets nodes find out whether their metadata has diverged. All nodes apply the same log, so their states
+//! must be equal after the same entry. The leader proposes an entry that marks such a point, a *checkpoint*
+//! ([`Op::Checkpoint`](crate::meta::Op::Checkpoint)), and each node computes a checksum of its state there.
+//! The crate `cluster` compares the checksums.
+//!
+//! Reading the whole state is slow, and must not hold up later entries. So the state machine only takes a
+//! consistent view right after the checkpoint, and hands it to a background task through [`Checkpoints`]. If
+//! that task is not waiting, the node skips the checkpoint. So views, which keep old files of the key-value
+//! engine alive, cannot pile up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -49,6 +56,7 @@ pub struct Checkpoints(Arc<CheckpointSlot>);
 struct CheckpointSlot {
     /// Whether a task waits for the next checkpoint. If not, the state machine does not keep it.
     is_wanted: AtomicBool,
+    /// The checkpoint that the waiting task has not fetched yet.
     taken: Mutex<Option<Checkpoint>>,
     changed: Notify,
 }
@@ -58,6 +66,7 @@ impl Checkpoints {
     pub async fn next(&self) -> Checkpoint {
         self.0.is_wanted.store(true, Ordering::Release);
         loop {
+            // Register for the signal before the check, so that an offer between the two is not missed.
             let changed = self.0.changed.notified();
             let taken = self.0.taken.lock().take();
             if let Some(checkpoint) = taken {
@@ -67,7 +76,8 @@ impl Checkpoints {
         }
     }
 
-    /// Keeps the result of `state`, if a task waits for it.
+    /// The state machine calls this right after it has applied the checkpoint at `log_index`. If a task
+    /// waits, it gets the view that `state` returns. Otherwise `state` is not called.
     pub(super) fn offer<E>(
         &self,
         log_index: u64,
@@ -76,6 +86,7 @@ impl Checkpoints {
         if !self.0.is_wanted.swap(false, Ordering::AcqRel) {
             return Ok(());
         }
+
         let state = state()?;
         let checkpoint = Checkpoint { log_index, state };
         *self.0.taken.lock() = Some(checkpoint);

@@ -1,9 +1,19 @@
-//! openraft's state machine, implemented with the metadata store.
+//! Implements openraft's state machine on the metadata store. Raft calls it to apply committed log entries,
+//! to take a snapshot of the metadata, and to install one from another node. What an entry does is up to
+//! [`MetaStore::apply`]. This module decides in which groups and on which thread entries are applied.
 //!
-//! The engine's calls may block on the device: a read may miss the cache, and a write may wait for a merge.
-//! So large changes run on tokio's blocking threads. A small batch runs on the thread of its task, if no write
-//! has to wait. Then a read may still delay this thread by one access to the device, and the other threads
-//! continue.
+//! The store's key-value engine may block on the device: a read may miss the cache, and a write may wait for
+//! a flush. So entries are usually applied on tokio's blocking threads. That costs switches between threads,
+//! so a few small entries are applied on the task's own thread, if no write has to wait. A read may then
+//! still delay that thread by one access to the device.
+//!
+//! Invariants:
+//!
+//! - An entry is answered only after readers can see its changes.
+//! - A full device is never an error, because openraft treats every error as final. Calls wait and try again.
+//! - The engine flushes in the background, but Raft purges its log up to a snapshot that it takes for
+//!   durable. So `build_snapshot` flushes first, and so does `get_current_snapshot` during Raft's start.
+//! - A group of entries ends at a *checkpoint*, an entry after which all nodes compare their states.
 
 use std::collections::VecDeque;
 use std::io;
@@ -33,8 +43,10 @@ pub use checkpoint::{Checkpoint, Checkpoints, StateSum};
 const GROUP_ENTRIES_MAX: usize = 256;
 /// Maximum number of entries that are applied on the thread of their task.
 const QUICK_ENTRIES_MAX: usize = 8;
-/// Maximum number of changes, and of written ranges, in each of them. `apply` never reads the bytes of a payload.
+/// Maximum number of changes in each of those entries.
 const QUICK_ITEMS_MAX: usize = 32;
+/// Maximum number of written ranges in each of them. Their length does not matter, because `apply` never
+/// reads the written bytes.
 const QUICK_PIECES_MAX: usize = 32;
 /// Interval between attempts on a full device.
 const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,11 +60,12 @@ pub type RaftSnapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 #[derive(Clone)]
 pub struct StateMachine {
     store: Arc<MetaStore>,
+    /// See [`StateMachine::with_log`].
     log: Option<LogStore>,
     checkpoints: Checkpoints,
     /// The last log id and the membership that were on the device when the store was opened.
     state_at_open: SnapshotMeta,
-    set_raft_running: Arc<AtomicBool>,
+    is_raft_running: Arc<AtomicBool>,
 }
 
 impl StateMachine {
@@ -64,12 +77,12 @@ impl StateMachine {
             store,
             log: None,
             checkpoints: Checkpoints::default(),
-            set_raft_running: Arc::default(),
+            is_raft_running: Arc::default(),
         }
     }
 
-    /// Lets this state machine read each blank entry again from `log`. A Raft that runs needs this, because [`LogStore`]
-    /// gives it only the ids of the proposals that it applies.
+    /// Lets this state machine read the contents of entries from `log`. A running Raft needs this: to save
+    /// memory, [`LogStore`] hands openraft blank placeholders for the proposals that are to be applied.
     #[must_use]
     pub fn with_log(mut self, log: LogStore) -> Self {
         self.log = Some(log);
@@ -79,7 +92,7 @@ impl StateMachine {
     /// Must be called once Raft has read its state. After that, Raft requests snapshots only to send them to
     /// other nodes, so they need not be durable on this node.
     pub fn set_raft_running(&self) {
-        self.set_raft_running.store(true, Ordering::Release);
+        self.is_raft_running.store(true, Ordering::Release);
     }
 
     /// Returns the checkpoints by which replicas are compared.
@@ -88,6 +101,7 @@ impl StateMachine {
         &self.checkpoints
     }
 
+    /// Runs `call` on one of tokio's blocking threads.
     async fn blocking<T: Send + 'static>(
         &self,
         call: impl FnOnce(&MetaStore) -> Result<T, KvError> + Send + 'static,
@@ -99,7 +113,8 @@ impl StateMachine {
             .map_err(Failure::from)
     }
 
-    /// Returns the first entries of `due` with their contents: as many as are applied together.
+    /// Returns the first entries of `due` that are applied together: at least one. If any of them is blank,
+    /// it may be a placeholder, so they are read from the log.
     async fn next_group(&self, due: &VecDeque<EntryResponder<TypeConfig>>) -> Result<Vec<Entry>, io::Error> {
         let entries = due.iter().take(GROUP_ENTRIES_MAX).map(|(entry, _)| entry);
         let mut group = match &self.log {
@@ -114,6 +129,8 @@ impl StateMachine {
             }
             _ => entries.cloned().collect(),
         };
+
+        // The checksum needs the state right after the checkpoint, so no later entry may be in its group.
         if let Some(at) = group.iter().position(is_checkpoint) {
             group.truncate(at + 1);
         }
@@ -127,9 +144,10 @@ impl StateMachine {
 
     /// Applies all entries of `group`. Waits while the device is full.
     async fn apply_group(&self, mut group: Vec<Entry>) -> Result<Vec<Answer>, io::Error> {
-        if self.set_raft_running.load(Ordering::Acquire) {
+        if self.is_raft_running.load(Ordering::Acquire) {
             check_order(self.store.applied_state().last.as_ref(), &group)?;
         }
+
         let mut answers = Vec::with_capacity(group.len());
         loop {
             let is_quick = self.is_quick(&group);
@@ -139,12 +157,15 @@ impl StateMachine {
                     Err(KvError::Full(_)) => Vec::new(),
                     answers => answers?,
                 };
+
+                // A full device leaves entries without an answer. `group` keeps those that were applied.
                 let rest = group.split_off(answers.len());
                 if let Some(last) = group.last().filter(|last| is_checkpoint(last)) {
                     checkpoints.offer(last.log_id.index, || store.view())?;
                 }
                 Ok((answers, rest))
             };
+
             let applied = if is_quick {
                 apply(&self.store).map_err(Failure::from)
             } else {
@@ -161,7 +182,8 @@ impl StateMachine {
     }
 }
 
-/// Whether an entry has few changes of names, attributes and ranges of files.
+/// Whether an entry is a batch with few changes and few written ranges, so that applying it takes little
+/// time.
 fn is_small_batch(entry: &Entry) -> bool {
     let EntryPayload::Normal(proposal) = &entry.payload else {
         return false;
@@ -169,6 +191,7 @@ fn is_small_batch(entry: &Entry) -> bool {
     let Op::Batch { items } = &proposal.op else {
         return false;
     };
+
     let pieces = items.iter().map(|item| match &item.op {
         Op::Flush { pieces, .. } => pieces.len(),
         _ => 0,
@@ -272,6 +295,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 "the snapshot's metadata is not its contents'",
             ));
         }
+
         let received = Arc::new(received);
         loop {
             let snapshot = Arc::clone(&received);
@@ -289,10 +313,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if self.store.applied_state().last.is_none() {
             return Ok(None);
         }
+
         let mut snapshot = to_snapshot(self.blocking(MetaStore::view).await?);
-        if !self.set_raft_running.load(Ordering::Acquire) {
-            // Raft assumes that the state which it finds at its start is durable, and may purge its log up to
-            // there.
+        if !self.is_raft_running.load(Ordering::Acquire) {
+            // During its start, Raft takes this snapshot for durable, and may purge its log up to there. If a
+            // full device prevents the flush, report only what was durable when the store was opened.
             match self.blocking(MetaStore::flush).await {
                 Err(Failure::Full(_)) => snapshot.meta = self.state_at_open.clone(),
                 flushed => flushed?,
@@ -303,6 +328,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 }
 
 impl StateMachine {
+    /// Copies the snapshot of another store in this process, through the same frames that the network
+    /// carries.
     async fn receive_live(
         &self,
         live: &LiveSnapshot,

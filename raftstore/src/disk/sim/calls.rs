@@ -1,4 +1,11 @@
-//! Implements [`Disk`] and [`DiskFile`] for the simulated disk.
+//! Implements [`Disk`] and [`DiskFile`] for `SimDisk`, the disk in memory of crash tests.
+//!
+//! A call changes what the running system sees, and leaves an unsynced change that a simulated power cut may
+//! lose. Only the syncs and `create_dir_all` make changes durable. Each change of names gets a *group*
+//! number, and the changes of one group survive together or not at all, which makes a rename atomic.
+//!
+//! The calls also produce the faults that a test has planned: no power, a full device, bad sectors, and a
+//! failing write or sync. As on Linux, the changes of a failed sync stay visible but never become durable.
 
 use std::io;
 use std::path::{Component, Path};
@@ -18,15 +25,19 @@ impl Disk for SimDisk {
             (Some(inode), _) => inode,
             (None, Open::Existing | Open::Read) => return Err(io::ErrorKind::NotFound.into()),
             (None, _) => {
-                let (inode, group) = (state.new_inode(), state.new_group());
+                let inode = state.new_inode();
+                let group = state.new_group();
                 state.files.insert(inode, SimInode::default());
                 state.change(dir, group, name, Some(inode))?;
                 inode
             }
         };
+
         if !state.files.contains_key(&inode) {
             return Err(not_a_file());
         }
+
+        // No file has this last byte. So only a file whose whole range `0..u64::MAX` is bad fails to open.
         state.check_readable(inode, &(u64::MAX - 1..u64::MAX))?;
         Ok(Arc::new(SimFile {
             disk: self.clone(),
@@ -59,7 +70,8 @@ impl Disk for SimDisk {
             at = match known {
                 Some(inode) => inode,
                 None => {
-                    let (inode, group) = (state.new_inode(), state.new_group());
+                    let inode = state.new_inode();
+                    let group = state.new_group();
                     state.dirs.insert(inode, SimDir::default());
                     state.change(at, group, name, Some(inode))?;
                     state.sync_dir(at)?;
@@ -67,6 +79,7 @@ impl Disk for SimDisk {
                 }
             };
         }
+
         if state.dirs.contains_key(&at) {
             Ok(())
         } else {
@@ -106,6 +119,8 @@ impl Disk for SimDisk {
         if (from_dir, from_name) == (to_dir, to_name) {
             return Ok(());
         }
+
+        // Only a file can replace an existing name, and only that of another file.
         let target = state
             .dirs
             .get(&to_dir)
@@ -118,6 +133,7 @@ impl Disk for SimDisk {
         {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
+
         let group = state.new_group();
         state.change(from_dir, group, from_name, None)?;
         state.change(to_dir, group, to_name, Some(inode))
@@ -154,6 +170,7 @@ impl Disk for SimDisk {
     }
 }
 
+/// An open file. It refers to its inode, so it stays usable after a rename or a removal.
 struct SimFile {
     disk: SimDisk,
     inode: u64,
@@ -166,6 +183,7 @@ impl SimFile {
         let used_bytes = state.used_bytes();
         let capacity_bytes = state.capacity_bytes;
         let file = state.files.get_mut(&self.inode).ok_or(io::ErrorKind::NotFound)?;
+
         let growth = grown_len.saturating_sub(file.current.len());
         if growth > 0 && used_bytes + growth > capacity_bytes {
             return Err(io::ErrorKind::StorageFull.into());
@@ -187,6 +205,7 @@ impl DiskFile for SimFile {
         let mut state = self.disk.powered()?;
         state.counters.reads += 1;
         state.check_readable(self.inode, &(offset..offset + buf.len() as u64))?;
+
         let file = state.files.get(&self.inode).ok_or(io::ErrorKind::NotFound)?;
         if file.current.read(buf, offset) {
             Ok(())
@@ -206,6 +225,7 @@ impl DiskFile for SimFile {
         if fails {
             return Err(eio());
         }
+
         self.change(offset + buf.len() as u64, |file| file.write(buf, offset))?;
         self.disk.powered()?.counters.written_bytes += buf.len() as u64;
         Ok(())

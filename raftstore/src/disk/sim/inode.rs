@@ -1,5 +1,9 @@
-//! Files and directories of a simulated disk. Each has a durable state, a current state that the running
-//! system sees, and the unsynced changes between the two.
+//! The files and directories of the simulated disk of crash tests, and what a power cut does to them.
+//!
+//! Each has a durable state, a current state that the running system sees, and a list of the unsynced changes
+//! between the two. A sync applies that list to the durable state. A power cut (`crashed`) applies a random
+//! part of it: a later change can survive without an earlier one, and a write can be torn into sectors. What
+//! was durable before is changed only by those surviving changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,6 +49,7 @@ enum ContentChange {
     SetLen(u64),
 }
 
+/// A regular file.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SimInode {
     /// Contents that survive any power cut.
@@ -124,7 +129,7 @@ impl SimInode {
     }
 }
 
-/// Writes all, none or some sectors of `data`, and returns the number of bytes written.
+/// Applies what a power cut leaves of one write, and returns the number of bytes that survive.
 fn tear(
     target: &mut SimContents,
     data: &[u8],
@@ -132,6 +137,7 @@ fn tear(
     survival: Survival,
     rng: &mut impl RngExt,
 ) -> usize {
+    // Half of the writes survive or vanish as a whole. The others are decided sector by sector.
     if rng.random_bool(0.5) {
         if survival.keeps(rng) {
             target.write(data, offset);
@@ -139,7 +145,9 @@ fn tear(
         }
         return 0;
     }
-    let (mut done, mut kept_bytes) = (0, 0);
+
+    let mut done = 0;
+    let mut kept_bytes = 0;
     while done < data.len() {
         let at = offset + done as u64;
         let in_sector = SECTOR_BYTES - (at % SECTOR_BYTES as u64) as usize;
@@ -164,6 +172,7 @@ pub(super) struct NameChange {
     pub(super) inode: Option<u64>,
 }
 
+/// A directory: its names, each with an inode number.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SimDir {
     durable: BTreeMap<String, u64>,
@@ -201,6 +210,7 @@ impl SimDir {
         self.unsynced.retain(|change| !groups.contains(&change.group));
     }
 
+    /// Simulates a failed sync: the changes stay visible, but never become durable.
     pub(super) fn lose_unsynced(&mut self) {
         self.unsynced.clear();
     }
@@ -210,7 +220,7 @@ impl SimDir {
         self.unsynced.iter().map(|change| change.group)
     }
 
-    /// Returns the directory after a power cut which only the changes of the groups in `survived` survive.
+    /// Returns the directory after a power cut. Of its unsynced changes, it keeps the groups in `survived`.
     pub(super) fn crashed(&self, survived: &BTreeSet<u64>) -> Self {
         let mut durable = self.durable.clone();
         for change in self

@@ -1,4 +1,12 @@
-//! A simulated disk that may lose, tear and reorder unsynced changes.
+//! A disk in memory, with which tests check that Bramble's stores survive power cuts and failing devices.
+//!
+//! Each file and directory has a durable state, the state that the running system sees, and a list of the
+//! unsynced changes between them (`inode.rs`). A sync makes those changes durable. A simulated power cut
+//! keeps a random part of them, chosen by a seed, so a failing test can be repeated. What was synced always
+//! survives.
+//!
+//! This file has the state and the controls of a test: power cuts, failing calls, bad sectors and corruption.
+//! `calls.rs` implements the calls of the code under test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,7 +32,7 @@ const ROOT: u64 = 0;
 pub enum CrashMode {
     /// The sync has no effect.
     Before,
-    /// The sync takes effect, but the application gets an error.
+    /// The sync takes effect, but its caller gets an error.
     After,
 }
 
@@ -75,27 +83,30 @@ pub struct SimCounters {
 #[derive(Clone, Default)]
 pub struct SimDisk {
     state: Arc<Mutex<SimState>>,
-    /// A test locks this to block syncs.
+    /// A test locks this to block the syncs and write-backs of files.
     gate: Arc<Mutex<()>>,
     /// A test locks this to block reads.
     read_gate: Arc<Mutex<()>>,
 }
 
+/// The whole disk. Files and directories are found by their inode numbers.
 #[derive(Clone)]
 struct SimState {
     files: BTreeMap<u64, SimInode>,
     dirs: BTreeMap<u64, SimDir>,
     next_inode: u64,
+    /// A *group* numbers changes of names that survive a power cut together, such as both halves of a rename.
     next_group: u64,
     counters: SimCounters,
+    /// The value of `counters.syncs` at which a sync fails. The next two fields work alike.
     fail_sync: Option<u64>,
     fail_write: Option<u64>,
     crash_sync: Option<(u64, CrashMode)>,
     capacity_bytes: u64,
     power: bool,
-    /// Bytes of files that the device cannot read.
+    /// Inodes and their byte ranges that the device cannot read.
     bad: Vec<(u64, Range<u64>)>,
-    /// Bytes of files that the device can read, but not write.
+    /// Inodes and their byte ranges that the device can read, but not write.
     unwritable: Vec<(u64, Range<u64>)>,
 }
 
@@ -141,7 +152,9 @@ impl SimDisk {
     pub fn fork(&self) -> Self {
         let mut state = self.lock().clone();
         state.power = true;
-        (state.fail_sync, state.fail_write, state.crash_sync) = (None, None, None);
+        state.fail_sync = None;
+        state.fail_write = None;
+        state.crash_sync = None;
         Self {
             state: Arc::new(Mutex::new(state)),
             gate: Arc::default(),
@@ -157,12 +170,15 @@ impl SimDisk {
         let mut rng = StdRng::seed_from_u64(seed);
         let state = self.lock();
         let survival = Survival::pick(&mut rng);
+
+        // Decide once for each group of name changes, because a rename can concern two directories.
         let groups: BTreeSet<u64> = state.dirs.values().flat_map(SimDir::unsynced_groups).collect();
         let survived: BTreeSet<u64> = groups
             .iter()
             .copied()
             .filter(|_| survival.keeps(&mut rng))
             .collect();
+
         let mut lost_bytes = 0;
         let mut crashed = SimState {
             files: state
@@ -182,6 +198,7 @@ impl SimDisk {
             unwritable: state.unwritable.clone(),
             ..SimState::default()
         };
+
         crashed.counters.lost_bytes = lost_bytes;
         crashed.counters.lost_names = (groups.len() - survived.len()) as u64;
         Self {
@@ -312,6 +329,7 @@ impl SimState {
         Ok((self.resolve(path.parent().unwrap_or(Path::new("")))?, name))
     }
 
+    /// The inode that `path` names, as the running system sees it.
     fn resolve(&self, path: &Path) -> io::Result<u64> {
         let mut at = ROOT;
         for component in path.components() {
@@ -347,6 +365,7 @@ impl SimState {
         self.next_group - 1
     }
 
+    /// Points `name` in `dir` to `inode`, or removes it if that is `None`. The change is not synced yet.
     fn change(&mut self, dir: u64, group: u64, name: &str, inode: Option<u64>) -> io::Result<()> {
         self.dirs
             .get_mut(&dir)
@@ -377,6 +396,7 @@ impl SimState {
             Some((at, CrashMode::After)) if at == now => return Ok(SyncFate::ThenPowerOff),
             _ => {}
         }
+
         if self.fail_sync == Some(now) {
             Ok(SyncFate::Fail)
         } else {
@@ -384,6 +404,7 @@ impl SimState {
         }
     }
 
+    /// The result of a sync for its caller, after its effect has been applied.
     fn end_sync(&mut self, fate: SyncFate) -> io::Result<()> {
         match fate {
             SyncFate::Succeed => Ok(()),
@@ -395,6 +416,7 @@ impl SimState {
         }
     }
 
+    /// Makes the changes of `dir` durable, and with them the other half of each rename from or to it.
     fn sync_dir(&mut self, dir: u64) -> io::Result<()> {
         let groups = self
             .dirs
@@ -417,6 +439,7 @@ impl SimState {
                 .collect(),
             None => Vec::new(),
         };
+
         for (child, child_inode) in children {
             self.remove_tree(inode, &child, child_inode)?;
         }
@@ -433,6 +456,7 @@ enum SyncFate {
     ThenPowerOff,
 }
 
+/// Whether one of the `bad` ranges of this inode overlaps `bytes`.
 fn has_any_of(bad: &[(u64, Range<u64>)], inode: u64, bytes: &Range<u64>) -> bool {
     bad.iter()
         .any(|(file, range)| *file == inode && range.start < bytes.end && bytes.start < range.end)

@@ -1,4 +1,8 @@
-//! Contents of a simulated file, in copy-on-write pages that make copies of a disk cheap.
+//! The contents of a file on the simulated disk of tests. Crash tests copy the whole disk for each power cut,
+//! so a copy must be cheap: the contents are pages that copies share until one of them writes.
+//!
+//! A page of zeros need not exist. The bytes behind the file's end in its last page are always zeros, so a
+//! file that grows again never shows old data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,6 +47,8 @@ impl SimContents {
             let (page, at) = locate(offset + done as u64);
             let take = (PAGE_BYTES - at).min(data.len() - done);
             let source = &data[done..done + take];
+
+            // Zeros that are written to a missing page change nothing, so they get no memory.
             if self.pages.contains_key(&page) || source != &[0; PAGE_BYTES][..take] {
                 let bytes = self
                     .pages
@@ -58,6 +64,7 @@ impl SimContents {
     /// Truncates, or extends with zeros.
     pub(super) fn set_len(&mut self, len: u64) {
         if len < self.len {
+            // Drop the pages that lie wholly behind the new end, and clear the rest of the last one.
             let (page, at) = locate(len);
             self.pages.split_off(&(page + u64::from(at > 0)));
             if let Some(bytes) = self.pages.get_mut(&page) {
