@@ -1,4 +1,19 @@
-//! Gives the POSIX layer access to the cluster.
+//! The cluster as the filesystem sees it: [`NodeBackend`] implements the trait [`Backend`].
+//!
+//! This backend holds no change back. The crate `write-behind` wraps it, and adds leases and changes in
+//! memory. Here, each kind of call goes its own way:
+//!
+//! - A change goes to the [`Proposer`], which returns once the change is committed and this node has applied
+//!   it. So `sync` has nothing left to write.
+//! - A read uses this node's copy of the metadata. Before it, `refresh` asks the leader for Raft's read
+//!   index, and waits until this node has applied the log that far. That makes the read linearizable.
+//! - File data goes to the [`ChunkReplicator`], which stores it on several nodes as immutable chunks.
+//!
+//! The rest of the file is about free space. Each node reports its device with its keep-alives, and the
+//! leader passes the reports on, so they are seconds old. [`NodeBackend::space_model`] corrects them by what
+//! this node has seen since. Overwritten data stays on the devices as *garbage* until the *cleaner* frees it.
+//! So writers slow down when they would outrun the cleaner, and a chunk that the devices refuse waits for the
+//! cleaner before it fails with ENOSPC.
 
 use std::cell::Cell;
 use std::sync::{Arc, OnceLock};
@@ -30,10 +45,11 @@ use super::session::{SessionKeeper, SessionState};
 use super::space::SpaceModel;
 use super::write_limiter::WriteRateLimiter;
 
-/// A chunk waits for the cleaner for at most this time.
-const CLEANER_WAIT_MAX: Duration = Duration::from_secs(60);
+/// A chunk that the devices refuse waits at most this long for the cleaner to free space.
+const CLEANER_WAIT_MAX: Duration = Duration::from_mins(1);
 /// After this time, the nodes' reports show the garbage of an overwrite.
 const GARBAGE_REPORT_DELAY: Duration = Duration::from_secs(4);
+/// Time between two attempts to store a refused chunk.
 const CLEANER_WAIT_STEP: Duration = Duration::from_millis(500);
 
 /// Implements [`Backend`] on Raft, the metadata store and the chunks.
@@ -42,15 +58,20 @@ pub struct NodeBackend {
     session: Arc<SessionKeeper>,
     meta: Arc<MetaStore>,
     chunks: Arc<ChunkReplicator>,
+    /// The error with which this node's journal has failed, if it has.
     journal_poison: watch::Receiver<Option<JournalError>>,
     cluster: ClusterParts,
     opens: Arc<OpenRecord>,
     maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
+    /// Limits all writes.
     write_limiter: WriteRateLimiter,
+    /// Also limits the writes that replace bytes. Only these make garbage, so their limit can be lower.
     overwrite_limiter: WriteRateLimiter,
+    /// Lets concurrent reads share one request for the read index.
     reads: Coalescer<Result<u64, WireError>>,
 }
 
+/// The arguments of [`NodeBackend::new`].
 pub struct NodeBackendParts {
     pub cluster: ClusterParts,
     pub opens: Arc<OpenRecord>,
@@ -70,8 +91,9 @@ impl NodeBackend {
         let leader = parts.leader;
         let reads = Coalescer::spawn(move || {
             let leader = Arc::clone(&leader);
-            async move { until_answered(&leader).await }
+            async move { read_index_with_retries(&leader).await }
         });
+
         Self {
             proposer: parts.proposer,
             session: parts.session,
@@ -87,23 +109,33 @@ impl NodeBackend {
         }
     }
 
-    /// From now on, no call reports the end of the session. Only a daemon that is about to end may call this.
+    /// Called before the session moves to another node id, which looks like its end to this daemon. From now
+    /// on, no call reports the end of the session, and the next daemon finds out whether it goes on. Only a
+    /// daemon that is about to end may call this.
     pub fn leave_session_to_successor(&self) {
         self.session.leave_to_successor();
     }
 
-    /// The free space of the devices, as their nodes have reported it.
+    /// The free space of all devices: their last reports, corrected by an estimate of what has happened
+    /// since.
+    ///
+    /// The reports are seconds old, but an application that writes or deletes a file asks at once. This node
+    /// knows which chunks have arrived in its own store since a report, and which have lost their last
+    /// reference. It assumes the same for each other device, in proportion to the number of placement groups
+    /// that the two nodes store.
     pub fn space_model(&self) -> Result<SpaceModel, KvError> {
-        let (reader, store) = (self.meta.reader(), self.chunks.store());
+        let reader = self.meta.reader();
+        let store = self.chunks.store();
         let reported = Arc::clone(&self.session.view().borrow());
-        // Reports are seconds old, and an application that writes or deletes a file asks at once. So this counts the chunks that
-        // have arrived or died here since each report, in proportion to the placement groups of the two nodes.
+
+        // If no chunk has arrived or died lately, there is nothing to scale, and the table need not be read.
         let table = if store.bytes_freed_after(0) > 0 || store.stored_within(SESSION_TIMEOUT).0 > 0 {
             reader.placement_table()?
         } else {
             Vec::new()
         };
         let groups = |node| table.iter().filter(|replicas| replicas.contains(&node)).count() as u64;
+
         let is_estimated = Cell::new(self.has_new_garbage());
         let own_stats = reported
             .report_of(self.cluster.id)
@@ -116,11 +148,13 @@ impl NodeBackend {
                         .checked_div(groups(self.cluster.id))
                         .unwrap_or(0)
                 };
+
                 let age = reported.age_of(node, self.cluster.clock.monotonic());
                 let StoredSize(new_bytes) = store.stored_within(age.unwrap_or_default());
                 // A faster device may have reported some of these chunks already, so they can count twice.
                 is_estimated.set(is_estimated.get() || new_bytes > 0);
                 let freed_bytes = store.bytes_freed_after(stats.garbage_log_index);
+
                 let space = Space {
                     capacity_bytes: stats.capacity_bytes,
                     available_bytes: stats.available_bytes.saturating_sub(share(new_bytes)),
@@ -133,6 +167,7 @@ impl NodeBackend {
                 )
             })
         };
+
         let witnesses = roles::nodes_without_data(&reader)?;
         let staying = reader
             .nodes()?
@@ -141,6 +176,7 @@ impl NodeBackend {
         let (without_data, replicas) = staying
             .map(|node| (node.id, device(node.id)))
             .partition(|(node, _)| witnesses.contains(node));
+
         let copies_max = reader.cluster()?.map_or(1, |cluster| cluster.replicas as usize);
         Ok(SpaceModel {
             replicas,
@@ -150,13 +186,15 @@ impl NodeBackend {
         })
     }
 
+    /// Whether a chunk has lost some of its bytes so recently that the reports cannot show that yet.
     fn has_new_garbage(&self) -> bool {
         let maintenance = self.maintenance.get();
         let shrunk_at = maintenance.and_then(|maintenance| maintenance.shrunk_at());
         shrunk_at.is_some_and(|at| at.elapsed() < GARBAGE_REPORT_DELAY)
     }
 
-    /// Whether applications have just freed bytes, which the nodes' reports of their free space still lack.
+    /// Whether applications have just freed bytes that the reports still count as used: parts of chunks,
+    /// whole chunks, or orphans (deleted files that the leader has not freed yet).
     fn has_unreported_garbage(&self) -> Result<bool, KvError> {
         Ok(self.has_new_garbage()
             || self.chunks.store().bytes_freed_after(0) > 0
@@ -168,13 +206,15 @@ impl NodeBackend {
         if waited < GARBAGE_REPORT_DELAY && self.has_unreported_garbage()? {
             return Ok(true);
         }
-        let deciding = self.space_model()?.deciding();
-        Ok(waited < CLEANER_WAIT_MAX && deciding.is_some_and(|device| device.is_worth_waiting()))
+
+        let bottleneck = self.space_model()?.bottleneck();
+        Ok(waited < CLEANER_WAIT_MAX && bottleneck.is_some_and(|device| device.is_worth_waiting()))
     }
 
     /// Whether the leader may wait for a silent node whose session it has not suspended yet.
     fn has_overdue_session(&self) -> Result<bool, KvError> {
-        let (reader, reported) = (self.meta.reader(), Arc::clone(&self.session.view().borrow()));
+        let reader = self.meta.reader();
+        let reported = Arc::clone(&self.session.view().borrow());
         for session in reader.sessions()? {
             let age = reported.age_of(session.node, self.cluster.clock.monotonic());
             if age.is_none_or(|age| age >= OVERDUE_AFTER) && reader.suspension(session.id)?.is_none() {
@@ -184,6 +224,7 @@ impl NodeBackend {
         Ok(false)
     }
 
+    /// Waits until this node has applied every change that was committed before this call.
     async fn caught_up(&self) -> Result<(), BackendError> {
         let index = self.reads.ask().await;
         let index = index.unwrap_or_else(|| Err(WireError::Stopped("the daemon is shutting down".into())));
@@ -193,10 +234,12 @@ impl NodeBackend {
     }
 }
 
-/// The bytes that only expiring snapshots hold on the device that has sent `stats`.
+/// The bytes that only expiring snapshots hold on the device that has sent `stats`. `df` offers them as free,
+/// because those snapshots are removed when a write needs their space.
 ///
-/// An application that has deleted a file asks before the next report. So a node with a comparable share of the chunks takes its
-/// own present count, in proportion to the data of the two nodes.
+/// The deletion of a file raises this figure, and the application asks before the next report. So if this
+/// node stores more than half as much data as the other, it scales its own present count to the other's data.
+/// Otherwise it uses the reported figure.
 fn expiring_bytes_on(stats: &NodeStats, own_stats: Option<&NodeStats>, own_expiring_bytes: u64) -> u64 {
     let data_bytes_of = |stats: &NodeStats| stats.pack_bytes.unwrap_or(0).saturating_sub(stats.garbage_bytes);
     let data_bytes = data_bytes_of(stats);
@@ -204,12 +247,14 @@ fn expiring_bytes_on(stats: &NodeStats, own_stats: Option<&NodeStats>, own_expir
     if own_data_bytes <= data_bytes / 2 {
         return stats.expiring_bytes;
     }
+
     let bytes = u128::from(own_expiring_bytes) * u128::from(data_bytes) / u128::from(own_data_bytes);
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-/// Asks until a leader answers. A repeated question is still newer than all calls that wait for its answer.
-async fn until_answered(leader: &LeaderClient) -> Result<u64, WireError> {
+/// Asks for the read index until a leader answers. A retry is sent after all waiting reads began, like the
+/// first attempt, so its answer is valid for them.
+async fn read_index_with_retries(leader: &LeaderClient) -> Result<u64, WireError> {
     loop {
         match leader.read_index().await {
             Err(error @ (WireError::Stopped(_) | WireError::Removed)) => return Err(error),
@@ -242,6 +287,7 @@ impl Backend for NodeBackend {
     fn session(&self) -> SessionId {
         match *self.session.state().borrow() {
             SessionState::Open(session) => session,
+            // While no session is open, this is the last one.
             _ => self.session.numbers().session(),
         }
     }
@@ -258,6 +304,7 @@ impl Backend for NodeBackend {
     async fn write_chunk(&self, data: Bytes) -> Result<ChunkGuard, BackendError> {
         self.session.open_session().await.map_err(BackendError::stopped)?;
         let namer = self.session.numbers().namer();
+
         let begun = Instant::now();
         loop {
             match self.chunks.write(&namer, data.clone()).await {
@@ -274,6 +321,9 @@ impl Backend for NodeBackend {
     }
 
     async fn allow_for_reaping(&self, time: Duration) {
+        // The leader frees removed files only after each node has said that it does not use them. A node that
+        // is just falling silent holds that up until its session is suspended. So `time` starts again while
+        // there is such a node, but only for as long as the suspension can take.
         let mut end = Instant::now() + time;
         let latest = end + SESSION_TIMEOUT + RECONNECT_TIME;
         while Instant::now() < end {
@@ -300,10 +350,13 @@ impl Backend for NodeBackend {
     }
 
     async fn limit_write_rate(&self, bytes: u64, overwrites: bool) {
+        // The device's limit counts stored bytes, which may be compressed. The limiter counts the bytes that
+        // applications write, so the limit is converted.
         let rate = |on_device: fn(&DeviceFreeSpace) -> Option<u64>| {
-            let space = StoredSize(on_device(&self.space_model().ok()?.deciding()?)?);
+            let space = StoredSize(on_device(&self.space_model().ok()?.bottleneck()?)?);
             Some(self.chunks.store().expected_to_fill(space).0)
         };
+
         let write = self
             .write_limiter
             .admit(bytes, || rate(DeviceFreeSpace::write_bytes_per_s_max));
@@ -335,7 +388,8 @@ impl Backend for NodeBackend {
         if let Some(error) = self.journal_poison.borrow().as_ref() {
             return Err(BackendError::stopped(error.clone()));
         }
-        // If only the chunk store has failed, a majority of the other nodes has the data that was written
+
+        // A failed chunk store is no reason for an error: other nodes have taken the data that was written
         // since.
         Ok(())
     }
@@ -349,6 +403,7 @@ impl Backend for NodeBackend {
                 .await
                 .map_err(|_| BackendError::stopped("shutting down"))?,
         );
+
         Ok(self.space_model()?.space())
     }
 }

@@ -1,9 +1,16 @@
-//! Compares the replicas of the metadata.
+//! Detects that this node's metadata differs from that of the other nodes.
 //!
-//! After the log was cut, the leader proposes a checkpoint. Every node computes a checksum of its state at
-//! that log entry, and reports it with its keep-alives. The leader sends all reports to all nodes. So a node
-//! can detect that its state differs from the state that more than half of the nodes have. It then replaces
-//! its state by theirs.
+//! All nodes apply the same log, so their states must be equal at each log index. Raft itself never checks
+//! that. Each node runs the three loops of [`MetaChecksums::run`]:
+//!
+//! 1. The leader proposes a *checkpoint*, an entry that changes nothing, after it has cut (purged) its log.
+//! 2. Each node computes a checksum of its state right after that entry, and reports it with its keep-alives.
+//!    The leader's answers carry all reports to all nodes.
+//! 3. Each node compares its checksum with the others. `status` reports any difference.
+//!
+//! A node acts on a difference only if more than half of all members agree on another checksum. It then marks
+//! its state as damaged, and its next start replaces the state with a peer's. Only checksums of the same log
+//! entry, from binaries of the same version, are compared.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,26 +28,27 @@ use tokio::time::Instant;
 use super::leader::leadership::Leadership;
 use super::session::SessionKeeper;
 
-/// Time between two checkpoints of one leader.
-const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
+/// The shortest time between two checkpoints of one leader.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_mins(10);
 /// A leader proposes a checkpoint after this time even if the log was not cut. Only a checkpoint finds damage
 /// in metadata that nobody uses.
-const IDLE_INTERVAL: Duration = Duration::from_secs(12 * 3600);
+const IDLE_INTERVAL: Duration = Duration::from_hours(12);
 /// How often the metadata is read from the device itself instead of the kernel's memory. This slows down
 /// applications, because they have to wait for the device, too.
-const DEVICE_READ_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// Levels of directories below that of the metadata.
+const DEVICE_READ_INTERVAL: Duration = Duration::from_hours(24);
+/// How deep to search the metadata's directory for files whose cached pages must be dropped.
 const DEPTH_MAX: u32 = 8;
 /// Pause after each 256 KiB of metadata. So the checksum takes a few percent of a small machine's processor,
 /// and little of its device's time.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Checksums to keep, because other nodes may be slower.
+/// How many of its own checksums a node keeps. A slower node may still report an older checkpoint.
 const SUMS_MAX: usize = 4;
 
 /// This node's checksums, and how they compare with those of the other nodes.
 #[derive(Default)]
 pub struct MetaChecksums {
     state: Mutex<ChecksumState>,
+    /// Wakes the loop that proposes checkpoints.
     log_cut: Notify,
 }
 
@@ -74,7 +82,8 @@ pub struct ChecksumParts {
     pub session: Arc<SessionKeeper>,
     /// Proposes checkpoints while this node leads.
     pub leadership: Arc<Leadership>,
-    /// Whether this node may replace its state by that of the others.
+    /// Whether this node may replace its state by that of the others. The daemon limits how often it repairs
+    /// its store.
     pub may_rebuild: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
@@ -108,16 +117,22 @@ impl MetaChecksums {
 
     /// Runs until the node stops.
     pub async fn run(self: Arc<Self>, parts: ChecksumParts) {
-        tokio::join!(self.propose(&parts), self.sum(&parts), self.compare(&parts));
+        tokio::join!(
+            self.propose_checkpoints(&parts),
+            self.compute_sums(&parts),
+            self.compare_sums(&parts)
+        );
     }
 
-    /// Proposes a checkpoint after a cut of the log, but neither too often nor too rarely.
-    async fn propose(&self, parts: &ChecksumParts) {
+    /// While this node leads, proposes a checkpoint after each cut of the log, or after [`IDLE_INTERVAL`]
+    /// without one.
+    async fn propose_checkpoints(&self, parts: &ChecksumParts) {
         loop {
             let _ = tokio::time::timeout(IDLE_INTERVAL, self.log_cut.notified()).await;
             if !parts.leadership.leads() {
                 continue;
             }
+
             match parts.leadership.propose_system(Op::Checkpoint).await {
                 Ok(_) => tokio::time::sleep(CHECKPOINT_INTERVAL).await,
                 Err(error) => tracing::debug!(%error, "cannot make a checkpoint"),
@@ -125,13 +140,16 @@ impl MetaChecksums {
         }
     }
 
-    async fn sum(&self, parts: &ChecksumParts) {
-        let mut from_device: Option<Instant> = None;
+    /// Computes the checksum of each checkpoint that this node applies.
+    async fn compute_sums(&self, parts: &ChecksumParts) {
+        let mut device_read_at: Option<Instant> = None;
         loop {
             let checkpoint = parts.checkpoints.next().await;
             let began = Instant::now();
-            if from_device.is_none_or(|at| at.elapsed() >= DEVICE_READ_INTERVAL) {
-                from_device = Some(began);
+
+            // Without the kernel's cached pages, the checksum reads the device, and so finds damage there.
+            if device_read_at.is_none_or(|at| at.elapsed() >= DEVICE_READ_INTERVAL) {
+                device_read_at = Some(began);
                 let layout = parts.layout.clone();
                 let drop_cached = move || {
                     let disk = &**layout.disk();
@@ -141,6 +159,7 @@ impl MetaChecksums {
                 };
                 let _ = tokio::task::spawn_blocking(drop_cached).await;
             }
+
             match checkpoint.sum(PAUSE).await {
                 Ok(sum) => {
                     tracing::info!(
@@ -155,14 +174,14 @@ impl MetaChecksums {
                         state.sums.pop_front();
                     }
                 }
-                // Damaged metadata is detected and repaired elsewhere.
+                // Finding and repairing unreadable metadata is not the job of this module.
                 Err(error) => tracing::warn!(%error, "cannot compute the checksum of the metadata"),
             }
         }
     }
 
     /// Compares the checksums each time the leader sends new ones.
-    async fn compare(&self, parts: &ChecksumParts) {
+    async fn compare_sums(&self, parts: &ChecksumParts) {
         let mut view = parts.session.view();
         while view.changed().await.is_ok() {
             let nodes = view.borrow_and_update().nodes.clone();
@@ -177,6 +196,7 @@ impl MetaChecksums {
                 state.difference = found;
                 state.difference.clone()
             };
+
             let Some(difference) = found else {
                 tracing::info!("all nodes have the same metadata again");
                 continue;
@@ -207,8 +227,9 @@ impl std::fmt::Display for Difference {
     }
 }
 
-/// Compares this node with others of its version, at the newest log entry for which this node and another one
-/// have a checksum. Returns `None` if there is no such entry.
+/// Compares this node with the others of its version, at the newest log entry for which this node and another
+/// one have a checksum. Returns `None` if there is no such entry, and `Some(None)` if all checksums of that
+/// entry are equal.
 fn compare(node: NodeId, sums: &VecDeque<StateSum>, reports: &[MemberState]) -> Option<Option<Difference>> {
     let others = reports.iter().filter(|report| report.node_id != node);
     let reported: Vec<(NodeId, StateSum)> = others
@@ -222,8 +243,11 @@ fn compare(node: NodeId, sums: &VecDeque<StateSum>, reports: &[MemberState]) -> 
             Some((report.node_id, sum))
         })
         .collect();
+
     let is_reported = |own: &&StateSum| reported.iter().any(|(_, sum)| sum.log_index == own.log_index);
     let own = sums.iter().rev().find(is_reported)?;
+
+    // Finds the nodes that differ from this one, and counts how many of them share each checksum.
     let mut others = Vec::new();
     let mut agreeing = BTreeMap::<u64, usize>::new();
     for (node, sum) in &reported {
@@ -232,6 +256,7 @@ fn compare(node: NodeId, sums: &VecDeque<StateSum>, reports: &[MemberState]) -> 
             *agreeing.entry(sum.sum).or_default() += 1;
         }
     }
+
     let most = agreeing.values().max().copied().unwrap_or(0);
     let difference = Difference {
         log_index: own.log_index,

@@ -1,5 +1,12 @@
-//! Merges concurrent questions into one. A caller only gets the answer to a question that was sent after its
-//! call began. This makes a shared read index linearizable.
+//! Lets concurrent callers share one question and its answer.
+//!
+//! A linearizable read needs Raft's read index, which costs a round trip to a majority. Many reads can share
+//! that round trip. But a read must not join a question that is already on its way: that answer could miss a
+//! change that was committed just before the read began.
+//!
+//! So callers wait in a queue. A task takes all callers from the queue, only then sends one question, and
+//! gives each of them the answer. The invariant: **a caller only gets the answer to a question that was sent
+//! after its call began.**
 
 use std::future::Future;
 use std::sync::Arc;
@@ -15,6 +22,7 @@ const QUESTIONS_MAX: usize = 4;
 
 /// Merges concurrent questions.
 pub struct Coalescer<T> {
+    /// The queue. Each caller is the channel for its answer.
     callers: mpsc::Sender<oneshot::Sender<T>>,
 }
 
@@ -32,10 +40,13 @@ impl<T: Clone + Send + 'static> Coalescer<T> {
                 let Ok(slot) = Arc::clone(&slots).acquire_owned().await else {
                     return;
                 };
+
+                // More callers may have arrived during the wait for a slot.
                 let mut served = vec![first];
                 while let Ok(next) = waiting.try_recv() {
                     served.push(next);
                 }
+
                 // All callers in `served` came before this question is sent.
                 let answer = ask();
                 task::spawn(async move {

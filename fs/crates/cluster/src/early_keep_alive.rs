@@ -1,6 +1,18 @@
-//! Keeps a session open while its node starts, and returns the leases that it can do without.
+//! Keeps a session open while a restarted daemon is still opening its store.
 //!
-//! On a slow device, a node may need longer to start than a silent session lasts.
+//! A new daemon can continue the mount and the session of the last one, so that applications keep their open
+//! files and locks. But on a slow device, the start can take longer than the leader waits for a silent
+//! session. So the daemon runs [`keep_alive`] as a task from early in its start, and aborts that task once
+//! the node runs. `session.rs` then takes over.
+//!
+//! The task does not know the leader, so it sends keep-alives to all other members. It also gives up the last
+//! daemon's *clean* leases, those without uncommitted changes, so that other nodes need not wait for these
+//! files. It does so by reporting only the other, *dirty* leases to the leader.
+//!
+//! - These keep-alives preserve the session, but do not extend its leases.
+//! - No lease is given up while the kernel may still answer from what it has cached under that lease.
+//! - A start that hangs must not keep its locks for ever. So the keep-alives pause when the process has done
+//!   almost no I/O for [`START_STALL_MAX`]. A long replay of the log does I/O, and keeps the session.
 
 use std::time::Duration;
 
@@ -23,8 +35,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Fewer bytes of I/O are no progress: a waiting process also writes log lines and reads its counters.
 const PROGRESS_BYTES_MIN: u64 = 256 << 10;
 
-/// Sends keep-alives for the session of `node` to all `others`, of which one may lead. Pauses while `io_bytes`, the I/O
-/// of this process, stands still.
+/// Sends keep-alives for the `earlier` session of `node` to the addresses in `others`, until the caller drops
+/// this future. `io_bytes` returns how many bytes of I/O this process has done so far.
 pub async fn keep_alive(
     node: NodeId,
     earlier: EarlierSession,
@@ -40,37 +52,50 @@ pub async fn keep_alive(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         ..KeepAliveRequest::default()
     };
-    let send = async |listen: &str| {
+
+    let send_once = async |listen: &str| {
         let held = leases_to_report(&earlier.leases, &clock);
         let answer = peers.call(listen, ANSWER_TIMEOUT, request.clone()).await;
-        // Only a leader that a majority confirms knows all changes that were made under the returned leases.
+
+        // The next holder of a lease must see all changes that were committed under it. The report names no
+        // log index for that, so its receiver must have the whole log. `alive` proves this: a node answers so
+        // only after a majority has confirmed that it leads.
         if answer.ok()?.alive {
             let client = MetaClient::new(peers.channel(listen, Lane::Urgent).ok()?);
             report_leases(earlier.session, &held?, |messages| open_leases(client, messages)).await;
         }
         Some(())
     };
-    let keep = async |listen: &str| {
+
+    let keep_sending = async |listen: &str| {
         let mut progress = StartProgress {
             bytes: 0,
             at: Instant::now(),
         };
         loop {
             if !progress.has_stalled(io_bytes()) {
-                send(listen).await;
+                send_once(listen).await;
             }
             tokio::time::sleep(EARLY_KEEP_ALIVE_INTERVAL).await;
         }
     };
-    futures::future::join_all(others.iter().map(|listen| keep(listen))).await;
+
+    futures::future::join_all(others.iter().map(|listen| keep_sending(listen))).await;
 }
 
-/// Gives up the clean leases and returns the others, once the kernel has forgotten the answers of the last daemon.
+/// Gives up the clean leases of the last daemon. The result lists the dirty leases, which this node keeps.
+///
+/// The result is `None` while the kernel may still use what it has cached under the leases, and after the
+/// mount has taken the leases over.
 pub(super) fn leases_to_report(leases: &EarlierLeases, clock: &dyn Clock) -> Option<Vec<Lease>> {
     let now = clock.monotonic();
+    // `valid_until` is a fixed moment: the end of the leases, as the last daemon has recorded it. The
+    // argument is only an upper bound, and that of the first call stands in for a missing record. The
+    // kernel's cache can outlast that moment by `CACHE_DELAY_MAX`.
     if now < leases.valid_until(now + LEASE_VALIDITY) + CACHE_DELAY_MAX {
         return None;
     }
+
     Some(leases.keep_only_dirty()?.iter().map(Lease::logged).collect())
 }
 
@@ -81,11 +106,13 @@ struct StartProgress {
 }
 
 impl StartProgress {
-    /// If the kernel does not count the I/O, no start counts as stalled.
+    /// Takes the present count of I/O, and returns whether it has hardly grown for [`START_STALL_MAX`]. If
+    /// the kernel does not count the I/O, no start counts as stalled.
     fn has_stalled(&mut self, io_bytes: Option<u64>) -> bool {
         let Some(bytes) = io_bytes else { return false };
         if bytes >= self.bytes + PROGRESS_BYTES_MIN {
-            (self.bytes, self.at) = (bytes, Instant::now());
+            self.bytes = bytes;
+            self.at = Instant::now();
         }
         self.at.elapsed() >= START_STALL_MAX
     }

@@ -1,4 +1,17 @@
-//! Computes the space and the safety of a cluster, before a command changes its nodes.
+//! Predicts the space and the fault tolerance of a cluster, before a command changes its nodes.
+//!
+//! `join`, `node rm` and `node set` can leave a cluster too small for its data. So the leader first builds a
+//! [`ClusterPlan`] of the present nodes, from their last keep-alives. It derives a second plan with the
+//! change, and asks both how much data fits and how many nodes may fail. It then refuses the command, or
+//! shows the forecast to the administrator.
+//!
+//! The data *fits* if the devices can hold all copies of the live chunks and of the space that files have
+//! reserved. Garbage and expiring snapshots do not count, because they give way. If a device with data has
+//! not reported its size, the space is unknown, and no bytes count as missing.
+//!
+//! Chunks are spread evenly over the placement groups, and each node stores whole groups. So the size of all
+//! data is estimated as one node's bytes per group, times the number of groups. A *witness* is a node that
+//! votes, but keeps no data.
 
 use bramble_base::human::human_bytes;
 use bramble_chunk::roles::{self, DATA_NODES_MIN};
@@ -12,12 +25,14 @@ use crate::leader::liveness::Liveness;
 use crate::leader::membership::voters_wanted;
 use crate::space::fitting_bytes;
 
+/// One node of a [`ClusterPlan`].
 #[derive(Debug, Clone)]
 pub(crate) struct PlannedNode {
     pub(crate) name: String,
     pub(crate) keeps_data: bool,
     pub(crate) is_live: bool,
-    /// The chunks that its device has, and those that still fit. `None` if it has not reported to this leader.
+    /// The space that its device has for chunks, including the chunks that it stores now. `None` if the node
+    /// has not reported to this leader.
     pub(crate) free_bytes: Option<u64>,
 }
 
@@ -25,18 +40,21 @@ pub(crate) struct PlannedNode {
 #[derive(Debug, Clone)]
 pub(crate) struct ClusterPlan {
     nodes: Vec<PlannedNode>,
+    /// How many copies a chunk should have.
     replicas: usize,
-    /// One copy of all chunks.
+    /// The size of one copy of all live chunks.
     data_bytes: u64,
     /// The same on the node that stores them in the least space. A new node compresses, so it needs no more.
     compressed_bytes: u64,
+    /// Space that files have reserved, but not written yet.
     reserved_bytes: u64,
 }
 
-/// Of exactly three devices with data: the one that is less than half as large as each other. Every chunk belongs on it,
-/// so the cluster protects more data if its node is a witness.
+/// Takes the devices with data and their sizes. If there are exactly three, returns the one that is less than
+/// half as large as each other. With three devices, every chunk belongs on each of them. So the small one
+/// limits how much data gets all its copies, and the cluster protects more data if that node is a witness.
 pub fn small_third<T: Copy>(devices: impl IntoIterator<Item = (T, u64)>) -> Option<T> {
-    let mut devices = Vec::from_iter(devices);
+    let mut devices: Vec<(T, u64)> = devices.into_iter().collect();
     devices.sort_by_key(|(_, bytes)| *bytes);
     match devices[..] {
         [(node, smallest), (_, second), _] if smallest < second / 2 => Some(node),
@@ -45,13 +63,19 @@ pub fn small_third<T: Copy>(devices: impl IntoIterator<Item = (T, u64)>) -> Opti
 }
 
 impl ClusterPlan {
-    /// Leaves out the nodes that are leaving, except `subject`.
+    /// The cluster as it is now. Leaves out temporary nodes, and the nodes that are being removed. `subject`,
+    /// the node that the command is about, stays even if it is being removed.
     pub(crate) fn present(reader: &Reader, liveness: &Liveness, subject: &str) -> Result<Self, KvError> {
-        let (table, without_data) = (reader.placement_table()?, roles::names_without_data(reader)?);
+        let table = reader.placement_table()?;
+        let without_data = roles::names_without_data(reader)?;
+
+        // Measures the live bytes of one placement group on each node. The largest figure counts, because a
+        // node without compression stores the data in that size. Nodes that have all their chunks (complete)
+        // are kept apart from those that may lack some (partial).
+        let mut complete_group_bytes: Option<u64> = None;
+        let mut partial_group_bytes: Option<u64> = None;
+        let mut least_group_bytes = u64::MAX;
         let mut reports = Vec::new();
-        // By the nodes that may lack chunks, and by those that have all. The largest figure counts, because a node
-        // without compression stores the data in that size.
-        let (mut group_bytes, mut least_group_bytes) = ([None; 2], u64::MAX);
         for node in reader.nodes()?.into_iter().filter(|node| !node.is_temporary()) {
             let stats = liveness
                 .last_keep_alive(node.id)
@@ -61,25 +85,31 @@ impl ClusterPlan {
                 .iter()
                 .filter(|replicas| replicas.contains(&node.id))
                 .count() as u64;
-            if let Some(stats) = stats.filter(|_| groups > 0 && liveness.may_be_live(node.id))
+            if let Some(stats) = stats
+                && groups > 0
+                && liveness.may_be_live(node.id)
                 && let Some(pack_bytes) = stats.pack_bytes
             {
-                let largest = &mut group_bytes[usize::from(stats.chunks_complete)];
                 let reusable_bytes = stats.garbage_bytes.saturating_add(stats.expiring_bytes);
                 let bytes = pack_bytes.saturating_sub(reusable_bytes) / groups;
-                *largest = Some(bytes).max(*largest);
                 if stats.chunks_complete {
+                    complete_group_bytes = complete_group_bytes.max(Some(bytes));
                     least_group_bytes = least_group_bytes.min(bytes);
+                } else {
+                    partial_group_bytes = partial_group_bytes.max(Some(bytes));
                 }
             }
             reports.push((node, stats, groups));
         }
-        // The sum of the files lacks snapshots, and counts clones twice. But a starting node does not report its packs.
+
+        // A starting node does not report its packs (the files that hold its chunks). If no node has, the sum
+        // of the files stands in, although it lacks snapshots and counts clones twice.
         let all_groups = u64::from(PLACEMENT_GROUPS);
-        let data_bytes = match group_bytes[1].or(group_bytes[0]) {
+        let data_bytes = match complete_group_bytes.or(partial_group_bytes) {
             Some(bytes) => bytes.saturating_mul(all_groups),
             None => reader.usage()?.allocated_bytes,
         };
+
         let options = StoreOptions {
             reserve_percent: ResourceLimits::default().reserve_percent,
             ..StoreOptions::default()
@@ -94,10 +124,12 @@ impl ClusterPlan {
                     capacity_bytes: stats.capacity_bytes,
                     available_bytes: stats.available_bytes,
                 };
+                // Passing all packs as garbage makes the present chunks count as free.
                 options.free_space(space, pack_bytes, false).free_bytes()
             }),
             name: node.name,
         });
+
         Ok(Self {
             nodes: nodes.collect(),
             replicas: reader.cluster()?.map_or(1, |cluster| cluster.replicas as usize),
@@ -117,6 +149,7 @@ impl ClusterPlan {
         plan
     }
 
+    /// This plan with `node`, which replaces any node of the same name.
     pub(crate) fn with(&self, node: PlannedNode) -> Self {
         let mut plan = self.without(&node.name);
         plan.nodes.push(node);
@@ -127,7 +160,7 @@ impl ClusterPlan {
         self.nodes.iter().filter(|node| node.keeps_data)
     }
 
-    /// Whether a witness would have to keep the second copy of everything.
+    /// Whether so few nodes keep data that a witness would have to keep the second copy of everything.
     pub(crate) fn lacks_data_nodes(&self) -> bool {
         self.data_nodes().count() < DATA_NODES_MIN.min(self.nodes.len())
     }
@@ -136,13 +169,13 @@ impl ClusterPlan {
         self.replicas.min(self.data_nodes().count())
     }
 
-    /// The data that fits with all its copies.
+    /// How much data fits with all its copies. `None` if the size of a device is unknown.
     fn space_bytes(&self) -> Option<u64> {
         let free_spaces: Option<Vec<u64>> = self.data_nodes().map(|node| node.free_bytes).collect();
         Some(fitting_bytes(free_spaces?, &(self.copies()..=self.copies())))
     }
 
-    /// How much of the data finds no free space with all its copies.
+    /// How much of the data and the reservations does not fit with all its copies. 0 if the space is unknown.
     pub(crate) fn missing_bytes(&self) -> u64 {
         self.space_bytes().map_or(0, |space| {
             self.data_bytes
@@ -151,13 +184,16 @@ impl ClusterPlan {
         })
     }
 
-    /// How much more space a joining node needs for its share. A shortage of the other devices does not count.
+    /// How much more space a joining node needs for its share of the data. The newcomer is not blamed for
+    /// bytes that would be missing even if its device were unlimited, or if it did not join.
     pub(crate) fn lacking_bytes(mut self, newcomer: PlannedNode) -> u64 {
         self.data_bytes = self.compressed_bytes;
         if self.node(&newcomer.name).is_some() {
-            // Bytes that nobody has written must not keep a dead node from being replaced.
+            // The newcomer replaces a dead node of its name. Reservations must not prevent that, because the
+            // real data needs its copies first.
             self.reserved_bytes = 0;
         }
+
         let ample = self.with(PlannedNode {
             free_bytes: Some(u64::MAX),
             ..newcomer.clone()
@@ -170,11 +206,13 @@ impl ClusterPlan {
             .saturating_sub(unavoidable_bytes)
     }
 
+    /// How many nodes may fail at once, so that a majority of the voters and one copy of each chunk remain.
     fn failures_max(&self) -> usize {
         let voters = voters_wanted(self.nodes.len(), self.data_nodes().count());
         (voters.saturating_sub(1) / 2).min(self.copies().saturating_sub(1))
     }
 
+    /// The node that had better be a witness, by the rule of the function `small_third` above.
     pub(crate) fn small_third(&self) -> Option<&PlannedNode> {
         let free_spaces: Option<Vec<_>> = self
             .data_nodes()
@@ -192,6 +230,7 @@ impl ClusterPlan {
             1 => "one copy".into(),
             copies => format!("{copies} copies"),
         };
+
         let away = self.nodes.iter().filter(|node| !node.is_live).count();
         let failures = match self.failures_max().saturating_sub(away) {
             0 => "No node may fail".into(),
@@ -209,6 +248,7 @@ impl ClusterPlan {
             self.describe(),
             after.describe()
         );
+
         if let Some(small) = after.small_third() {
             let witness = after.with(PlannedNode {
                 keeps_data: false,

@@ -1,4 +1,12 @@
-//! After `bramble recover`: finds former members that have continued the cluster, too. Then two clusters take writes.
+//! Detects a split cluster after `bramble recover`.
+//!
+//! `bramble recover` makes one node the only member, for the case that the majority is lost for good. If the
+//! other nodes were only away, they can return and go on without that node, or be recovered themselves. Then
+//! two clusters with the same identity take writes, and Raft cannot notice it.
+//!
+//! So the recovery saves the removed nodes in a file of the store, and the daemon keeps calling their
+//! addresses. It only reports what it finds, in the log and through `bramble status`. It stops neither
+//! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,13 +31,14 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct FormerMembers(BTreeMap<NodeId, Member>);
 
 impl FormerMembers {
+    /// Reads the list from the store. A missing or unreadable file counts as an empty list.
     #[must_use]
     pub fn load(layout: &Layout) -> Self {
         let bytes = files::read(&**layout.disk(), &layout.former_members()).unwrap_or_default();
         Self(serde_json::from_slice(&bytes).unwrap_or_default())
     }
 
-    /// Adds `nodes` to the list in the store.
+    /// Adds `nodes` to the list in the store. Each replaces an older entry with the same address.
     ///
     /// # Errors
     /// If the list cannot be written.
@@ -49,20 +58,25 @@ impl FormerMembers {
         save_json(layout, &layout.former_members(), &former)
     }
 
-    /// Keeps asking the former members, and records in `directory` which of them are in another cluster.
+    /// Keeps asking the former members, and records in `directory` which of them run another cluster. Returns
+    /// at once if there are none.
     pub async fn watch(self, directory: Arc<Directory>, peers: Arc<Peers>) {
-        let mut before = BTreeSet::new();
+        let mut found_before = BTreeSet::new();
         while !self.0.is_empty() {
-            let (members, mut found) = (directory.members(), BTreeSet::new());
+            let members = directory.members();
+            let mut found = BTreeSet::new();
             for (id, Member { name, listen }) in &self.0 {
+                // A machine that has joined this cluster again is no former member any more.
                 let has_joined = members.values().any(|member| member.listen == *listen);
                 let check = tokio::time::timeout(ANSWER_TIMEOUT, runs_split_cluster(&peers, *id, listen));
                 if !has_joined && check.await == Ok(true) {
                     found.insert(format!("{name} ({listen})"));
                 }
             }
-            // Old nodes may run for a moment, until they learn of their removal.
-            let split_nodes: Vec<String> = found.intersection(&before).cloned().collect();
+
+            // A node counts only if two rounds in a row have found it. The old nodes may run for a moment,
+            // until they learn of their removal.
+            let split_nodes: Vec<String> = found.intersection(&found_before).cloned().collect();
             if !split_nodes.is_empty() && split_nodes != directory.split_nodes() {
                 tracing::error!(
                     ?split_nodes,
@@ -70,13 +84,17 @@ impl FormerMembers {
                 );
             }
             directory.set_split_nodes(split_nodes);
-            before = found;
+
+            found_before = found;
             task::next_round(ASK_INTERVAL).await;
         }
     }
 }
 
-/// Whether node `id` leads a majority of the old cluster, or has removed this node, as a recovery does.
+/// Whether the former member `id` belongs to a working second cluster. There are two signs:
+///
+/// - It calls itself the leader, and gives a read index. That needs a majority of its cluster.
+/// - It refuses this node as removed, which it does after a recovery of its own.
 async fn runs_split_cluster(peers: &Peers, id: NodeId, listen: &str) -> bool {
     match peers.call(listen, ANSWER_TIMEOUT, MembersRequest {}).await {
         Ok(known) if known.leader == id => peers

@@ -1,4 +1,5 @@
-//! Messages and certificates of other machines.
+//! Fuzzes the decoders of what other machines send: messages, certificates, and requests for certificates. No
+//! input may cause a panic.
 
 use bramble_data_dir::tls::{self, Authority, KeyRequest};
 use bramble_fuzz::{postcard, protobuf, run};
@@ -13,7 +14,8 @@ use crate::client::raft_wire::{WireAppendAnswer, WireVoteRequest};
 use crate::client::wire::WireError;
 use crate::leader::leadership::Decided;
 
-/// prost generates all these decoders. The other messages have no further kinds of fields.
+/// prost generates all these decoders. The messages that are left out have no other kinds of fields than
+/// these.
 #[test]
 fn grpc() {
     protobuf(|request: proto::LeaseRequest| FromHolder::try_from(request).is_ok());

@@ -1,4 +1,20 @@
-//! Connects this node's lease holder with the leader, and reconnects it whenever another node leads.
+//! Connects this node's lease holder with the leader.
+//!
+//! A lease lets a node use an inode without asking. The *holder* is the part of this node that uses leases:
+//! the crate `write-behind`. The leader keeps its table of leases only in memory, so a new leader must learn
+//! from each node what it holds.
+//!
+//! [`LeaseClient::run`] therefore keeps one stream, the *link*, open to the current leader, and opens a new
+//! one after each failure or election. Each link begins with a *hello*, which lists all leases that the
+//! holder has. Then the holder's requests and releases flow to the leader, and the leader's *orders* (grants
+//! and recalls) flow back. The client also tells the holder until when the keep-alives have made its leases
+//! valid, and when its session has ended.
+//!
+//! - Each message carries the log index that this node has applied. The leader passes it on in its grants, so
+//!   the next holder of a lease sees all changes that were committed under it.
+//! - Once a leader has welcomed this node, the node takes no order from the leader of an earlier term.
+//! - A daemon that inherits leases from the last one sends no hello before its holder is set. An empty hello
+//!   would let the leader give those leases away.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,7 +36,7 @@ use super::client::wire::WireError;
 use super::raft::{self, Raft};
 use super::session::{SessionKeeper, SessionState};
 
-/// Messages that may wait between the link and the connection.
+/// Messages that may wait to be sent to the leader.
 const OUTGOING_MAX: usize = 16;
 /// Leases in one message of the hello.
 const HELLO_PART_LEASES: usize = 4096;
@@ -29,15 +45,16 @@ const HELLO_PART_LEASES: usize = 4096;
 /// no leases.
 pub struct LeaseHolderSlot {
     holder: watch::Sender<Option<Arc<dyn LeaseHolder>>>,
-    /// The holder will have leases from the beginning, so this node must not report that it has none.
-    has_leases: AtomicBool,
+    /// The holder will inherit the leases of an earlier daemon, so this node must not report that it has
+    /// none.
+    expects_leases: AtomicBool,
 }
 
 impl Default for LeaseHolderSlot {
     fn default() -> Self {
         Self {
             holder: watch::Sender::new(None),
-            has_leases: AtomicBool::new(false),
+            expects_leases: AtomicBool::new(false),
         }
     }
 }
@@ -48,9 +65,9 @@ impl LeaseHolderSlot {
         self.holder.send_replace(Some(holder));
     }
 
-    /// The holder that will be set continues the work of an earlier daemon, and has its leases.
+    /// Announces that the holder will continue the work of an earlier daemon, and have its leases.
     pub fn expect_leases(&self) {
-        self.has_leases.store(true, Ordering::Relaxed);
+        self.expects_leases.store(true, Ordering::Relaxed);
     }
 
     /// The leases that this node holds now.
@@ -61,7 +78,8 @@ impl LeaseHolderSlot {
     }
 }
 
-/// Reports that this node holds no leases. A new leader waits for a report from every session.
+/// Stands in for the holder until the filesystem is mounted, and reports no leases. A new leader grants
+/// nothing until every session has reported.
 struct NoLeases;
 
 impl LeaseHolder for NoLeases {
@@ -115,8 +133,9 @@ impl LeaseClient {
             tokio::select! {
                 biased;
                 _ = over => {}
-                () = self.keep(session) => {}
+                () = self.serve_session(session) => {}
             }
+
             let holder = self.holder.holder.borrow().clone();
             if let Some(holder) = holder {
                 holder.session_over(session);
@@ -124,14 +143,16 @@ impl LeaseClient {
         }
     }
 
-    async fn keep(&self, session: SessionId) {
+    /// Keeps the holder linked to the leader, and starts again when the holder is set. Never returns.
+    async fn serve_session(&self, session: SessionId) {
         let mut slot = self.holder.holder.subscribe();
         loop {
             let holder = slot.borrow_and_update().clone();
-            if holder.is_none() && self.holder.has_leases.load(Ordering::Relaxed) {
+            if holder.is_none() && self.holder.expects_leases.load(Ordering::Relaxed) {
                 let _ = slot.changed().await;
                 continue;
             }
+
             self.session.end_start();
             let holder = holder.unwrap_or_else(|| Arc::new(NoLeases));
             tokio::select! {
@@ -143,6 +164,7 @@ impl LeaseClient {
         }
     }
 
+    /// Tells the holder of each keep-alive that extends the leases of `session`. Never returns.
     async fn forward_validity(&self, session: SessionId, holder: &dyn LeaseHolder) {
         let mut validity = self.session.validity();
         loop {
@@ -158,10 +180,13 @@ impl LeaseClient {
         }
     }
 
+    /// Opens one link after the other. Never returns.
     async fn stay_linked(&self, session: SessionId, holder: &dyn LeaseHolder) {
         loop {
             if let Err(error) = self.leader.remember_leader(self.link(session, holder).await) {
                 tracing::debug!(%error, "cannot open a lease connection");
+                // The leader has bypassed this session while it was silent, and granted one of the reported
+                // leases to another node. The holder must give up what it can before the next hello.
                 if matches!(error, WireError::Refused(_)) {
                     holder.bypassed();
                 }
@@ -170,11 +195,12 @@ impl LeaseClient {
         }
     }
 
-    /// Runs one connection to the leader until it ends.
+    /// Runs one link until it fails, or until another node leads.
     async fn link(&self, session: SessionId, holder: &dyn LeaseHolder) -> Result<(), WireError> {
         let (to_leader, outgoing) = mpsc::channel(OUTGOING_MAX);
         let leader = raft::leader(&self.raft);
         let mut orders = self.leader.leases(outgoing).await?;
+
         let (link, messages) = LeaseLink::new(LINK_MESSAGES_MAX);
         let grants = messages.grants();
         let held = holder.connected(session, link);
@@ -185,7 +211,8 @@ impl LeaseClient {
         }
     }
 
-    /// Sends the holder's messages. Returns if one cannot be sent.
+    /// Sends the hello with the `held` leases, and then the holder's messages. Returns if one cannot be sent,
+    /// or if the link is down.
     async fn send_messages(
         &self,
         session: SessionId,
@@ -200,17 +227,20 @@ impl LeaseClient {
             let log_index = *applied.borrow();
             to_leader.send(FromHolder { log_index, message }).await.is_ok()
         };
+
         for part in hello_parts(session, &held) {
             if !send(part).await {
                 return;
             }
         }
         drop(held);
+
         while let Some((message, grants_seen)) = messages.recv().await {
             if !send(LeaseMessage::Message { message, grants_seen }).await {
                 return;
             }
         }
+
         if !messages.is_down() {
             // The holder will send nothing more, but it still receives orders.
             std::future::pending().await
@@ -235,6 +265,8 @@ impl LeaseClient {
                 }
                 ToHolder::Granted { id, log_index } => {
                     holder.granted(id, log_index);
+                    // The holder's messages carry this count, so the leader can tell which grants a release
+                    // has seen.
                     grants.taken_in();
                 }
                 ToHolder::Recalled(leases) => holder.recalled(leases),
@@ -245,8 +277,9 @@ impl LeaseClient {
     }
 }
 
-/// Reports the leases of a session whose node is starting, so that the leader can grant all others. `connect` opens a
-/// lease connection. The report may fail, so the caller repeats it.
+/// Sends only a hello, for a node that is starting and cannot take orders yet. The leader can then grant all
+/// leases that are not in `held`. `connect` opens the stream. A failure is only logged, so the caller repeats
+/// the report.
 pub(super) async fn report_leases<F>(
     session: SessionId,
     held: &[Lease],
@@ -268,6 +301,7 @@ pub(super) async fn report_leases<F>(
         }
         orders.next().await
     };
+
     let answer = tokio::time::timeout(LEASE_REPORT_TIMEOUT, report).await;
     tracing::debug!(
         ?answer,

@@ -1,4 +1,18 @@
-//! Below the feature level of the previous release, a node serves nothing. This module says why.
+//! Keeps a node from serving a cluster whose feature level is too old for this binary.
+//!
+//! The *feature level* is a number in the replicated state. It says by which rules all nodes apply the log,
+//! and the leader raises it once every node supports a higher one. This binary works only beside the previous
+//! release, whose level is the *minimum level*, [`LEVEL_MIN`]. A store of an older cluster still opens. It
+//! migrates when all nodes run this version, and the leader commits the higher level. Until then, these rules
+//! hold:
+//!
+//! - The node uses no session, so it has no mount and writes no chunk. It still reports its level with
+//!   keep-alives, because the leader waits for that. It decides this only after it has caught up with the
+//!   log, because a blank store begins at level 0 (`session.rs`).
+//! - It proposes only changes of the members and of the placement, which each release knows. It still repairs
+//!   chunks, because `node rm` waits for that.
+//!
+//! This module has the check that those callers use, and its message for the administrator.
 
 use bramble_base::human::human_list;
 use raftstore::meta::{LEVEL_MIN, MetaStore, NodeId, Reader};
@@ -10,20 +24,23 @@ use crate::view::ClusterView;
 pub const UPDATE_STEPS: &str = "install this version on all nodes, and restart them. Their stores then migrate. Remove a node \
     that is gone for good with `bramble node rm NAME`";
 
-/// Fails below the minimum level. With a `view`, the error reports the nodes that hold the level back.
+/// Fails while the cluster is below the minimum level. With a `view`, the error lists the nodes that are not
+/// upgraded yet.
 pub(crate) fn check(reader: &Reader, view: Option<&ClusterView>) -> Result<(), WireError> {
     if !reader.is_below_minimum_level()? {
         return Ok(());
     }
+
     let nodes = reader.nodes()?;
     if nodes.is_empty() {
         // A blank store knows nothing about its cluster.
         return Ok(());
     }
-    let late = nodes
+
+    let not_upgraded = nodes
         .iter()
         .filter(|node| view.is_some_and(|view| view.holds_level_back(node.id)));
-    let awaited = match human_list(late.map(|node| &node.name)) {
+    let awaited = match human_list(not_upgraded.map(|node| &node.name)) {
         names if names.is_empty() => names,
         names => format!(". It waits for {names}"),
     };
@@ -33,7 +50,8 @@ pub(crate) fn check(reader: &Reader, view: Option<&ClusterView>) -> Result<(), W
     )))
 }
 
-/// Ends when this node has applied the minimum level.
+/// Returns once this node has applied the log entry that reaches the minimum level. Never returns if the node
+/// stops before.
 pub async fn reached(meta: &MetaStore) {
     let mut applied = meta.applied();
     while meta.reader().is_below_minimum_level().unwrap_or(true) {
@@ -44,7 +62,8 @@ pub async fn reached(meta: &MetaStore) {
 }
 
 impl ClusterView {
-    /// Whether the leader has not heard this version from the node. Without a leader, that holds for nobody.
+    /// Whether the leader's report shows `node` with another version than this binary's, or with none yet.
+    /// False for all nodes until a leader has sent reports.
     #[must_use]
     pub fn holds_level_back(&self, node: NodeId) -> bool {
         self.report_of(node)

@@ -1,5 +1,23 @@
-//! Remembers which files the applications of this node have lately locked or opened for writing, for the
-//! [resumption](super::leader::resumption) of other nodes' sessions.
+//! Keeps an application on this node from writing beside one on a node that returns from silence.
+//!
+//! While a node is silent, Swarm may start its database again on another node. If the silent node then
+//! returns and just goes on, two instances write the same files. Leases and locks do not always reveal that,
+//! because an idle database may hold neither. So before the leader resumes the session
+//! (`leader/resumption.rs`), it sends the other nodes the files that the returning node, the *writer*, has
+//! open for writing. This module answers on each of those nodes:
+//!
+//! - It records when applications here have last locked a file, or opened it for writing. If that may have
+//!   happened to one of the writer's files during its absence, the leader ends the writer's session.
+//! - Otherwise it *guards* those files for [`GUARD_TIME`], because the second instance may start just after
+//!   the writer has returned. An open of a guarded file waits until the writer has closed the file, or the
+//!   guard has expired.
+//!
+//! The invariants:
+//!
+//! - The record is bounded, but never denies a use that it has forgotten. For a time that it does not cover,
+//!   it answers that the files may have been used.
+//! - An open for writing that races with the leader's question is either found by the question, or waits for
+//!   the guard.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -12,13 +30,17 @@ use raftstore::meta::{Ino, NodeId};
 
 use super::ClusterParts;
 
-/// The record has the last files in two generations of this size. It fills a table of 16,384 buckets.
+/// The record keeps the latest files in two generations of this size, and forgets the older one when the
+/// newer is full. This number just fills a hash table of 16,384 buckets.
 const GENERATION_FILES_MAX: usize = 14_336;
-/// Swarm can start a successor just after a node has returned. It stops the old container within this time.
+/// Swarm can start a second instance of a service just after a node has returned. It often stops the old
+/// container within this time.
 const GUARD_TIME: Duration = Duration::from_secs(15);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a waiting open asks the writer whether it has closed the file.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// This node's recent locks and opens for writing, and the files that it guards for other nodes.
 pub struct OpenRecord {
     clock: Arc<dyn Clock>,
     state: Mutex<RecordedOpens>,
@@ -26,16 +48,16 @@ pub struct OpenRecord {
 
 #[derive(Default)]
 struct RecordedOpens {
-    /// When each file was last used in that way. The newer generation comes first.
+    /// When each file was last locked or opened for writing. The newer generation comes first.
     generations: [HashMap<Ino, Moment>; 2],
     /// No use after this moment is missing.
     complete_since: Moment,
-    /// The files that nodes had open for writing when they returned, and the end of that guard.
+    /// For each writer that has just returned: its guarded files, and when the guard expires.
     guards: BTreeMap<NodeId, (HashSet<Ino>, Moment)>,
 }
 
 impl OpenRecord {
-    /// An earlier daemon may have opened any file until now.
+    /// The record is complete only from now on, because an earlier daemon may have opened any file.
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         let state = Mutex::new(RecordedOpens {
@@ -45,9 +67,11 @@ impl OpenRecord {
         Self { clock, state }
     }
 
-    /// See [`bramble_backend::Backend::note_conflicting_use`].
+    /// Records that an application does more with the file than read it: it locks it, or may write it.
     pub(super) fn note(&self, ino: Ino) {
-        let (state, now) = (&mut *self.state.lock(), self.clock.monotonic());
+        let state = &mut *self.state.lock();
+        let now = self.clock.monotonic();
+
         let [newer, older] = &mut state.generations;
         if newer.len() >= GENERATION_FILES_MAX {
             let forgotten = older.drain().map(|(_, at)| at);
@@ -57,22 +81,29 @@ impl OpenRecord {
         newer.insert(ino, now);
     }
 
-    /// Records an open. Returns a node that guards the file.
+    /// Records the open if it `writes`. Returns the writer for which the file is guarded, if there is one.
     fn note_open(&self, ino: Ino, writes: bool) -> Option<NodeId> {
-        // First, so that a question of the leader either finds this open, or has set its guard.
+        // The record comes before the check of the guards. So a concurrent call of `guard` either finds this
+        // open, or has set its guard by the time of the check.
         if writes {
             self.note(ino);
         }
-        let (state, now) = (&mut *self.state.lock(), self.clock.monotonic());
+
+        let state = &mut *self.state.lock();
+        let now = self.clock.monotonic();
         state.guards.retain(|_, (_, end)| now < *end);
         let mut guards = state.guards.iter();
         guards.find_map(|(writer, (files, _))| files.contains(&ino).then_some(*writer))
     }
 
-    /// Returns whether an application may have used one of the files during the writer's absence. If not, guards them.
+    /// Answers the leader: may an application here have locked one of the files, or opened it for writing,
+    /// during the writer's absence? If not, guards the files.
     pub(super) fn guard(&self, request: GuardFilesRequest) -> bool {
-        let (state, now) = (&mut *self.state.lock(), self.clock.monotonic());
-        // The writer's clock may run a tenth too slow, and this one a tenth too fast.
+        let state = &mut *self.state.lock();
+        let now = self.clock.monotonic();
+
+        // The absence counts a quarter longer: the writer's clock may run a tenth too slow, and this one a
+        // tenth too fast.
         let since = now.minus(Duration::from_millis(request.absent_ms).saturating_mul(5) / 4);
         let is_recent = |ino: &Ino| {
             state
@@ -81,14 +112,15 @@ impl OpenRecord {
                 .any(|opens| opens.get(ino) >= Some(&since))
         };
         let was_opened = since < state.complete_since || request.inodes.iter().any(is_recent);
+
         if !was_opened {
-            let files = HashSet::from_iter(request.inodes);
+            let files: HashSet<Ino> = request.inodes.into_iter().collect();
             state.guards.insert(request.writer, (files, now + GUARD_TIME));
         }
         was_opened
     }
 
-    /// See [`bramble_backend::Backend::announce_open`].
+    /// Called before an application opens a file. Records the open, and waits while the file is guarded.
     pub(super) async fn announce(&self, ino: Ino, writes: bool, cluster: &ClusterParts) {
         // A reader waits too: a database reads its files before it opens them for writing.
         while let Some(writer) = self.note_open(ino, writes) {

@@ -1,4 +1,18 @@
-//! Commits each proposal exactly once, even if the leader changes meanwhile.
+//! Commits each of this node's proposals exactly once, even if the leader changes meanwhile.
+//!
+//! If a connection breaks or a leader dies, the node cannot know whether its proposal is in the log. So each
+//! proposal carries the node's session and a sequence number. The [`Proposer`] sends it again and again with
+//! the same number, until a leader answers. The state machine remembers its answers for each session, and
+//! answers a repeat with the first answer. The backend calls [`Proposer::submit`] for each change.
+//!
+//! - A caller gets its answer only after this node has applied the entry. So its next read sees the change.
+//! - If the session has expired, the op moves to the next session only if it certainly was not applied, and
+//!   relies on nothing of the old session.
+//! - While the session is suspended because the node was silent, the proposal waits until it resumes or ends.
+//! - The mount log, which outlives the daemon, notes the proposals that the next daemon must know. If this
+//!   daemon ends before the answer, the next one asks the cluster for the outcome (`session.rs`).
+//! - The proposals in flight are limited in number and bytes. A caller that gives up before its proposal is
+//!   admitted leaves nothing behind. After that, the proposal runs to its end.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -50,33 +64,43 @@ impl Proposer {
         }
     }
 
-    /// See [`bramble_backend::Backend::submit_within`]. If the caller goes away after its proposal was admitted (an
-    /// interrupted system call), the proposal is committed anyway. If the caller goes away earlier, nothing is
-    /// proposed.
+    /// Commits `op`, and returns its answer once this node has applied it. With a `required_session`, the op
+    /// commits under that session or not at all.
+    ///
+    /// If the caller goes away after its proposal was admitted (an interrupted system call), the proposal is
+    /// committed anyway. If the caller goes away earlier, nothing is proposed.
     pub async fn submit(
         self: &Arc<Self>,
-        only: Option<SessionId>,
+        required_session: Option<SessionId>,
         op: Op,
         payload: Bytes,
     ) -> Result<Reply, BackendError> {
         let this = Arc::clone(self);
         self.in_flight
             .run(payload.len(), move || async move {
-                this.drive(only, op, payload).await
+                this.drive(required_session, op, payload).await
             })
             .await
     }
 
-    async fn drive(&self, only: Option<SessionId>, op: Op, payload: Bytes) -> Result<Reply, BackendError> {
+    /// Takes one op to its answer. Each pass of the loop proposes it under one session.
+    async fn drive(
+        &self,
+        required_session: Option<SessionId>,
+        op: Op,
+        payload: Bytes,
+    ) -> Result<Reply, BackendError> {
         loop {
             let session = self.session.open_session().await.map_err(BackendError::stopped)?;
-            if let Some(gone) = only.filter(|only| *only != session) {
+            if let Some(gone) = required_session.filter(|required| *required != session) {
                 return Err(BackendError::Meta(MetaError::SessionExpired(gone)));
             }
-            let Some(proposal) = self.number(session, op.clone(), payload.clone()) else {
+
+            let Some(proposal) = self.numbered_proposal(session, op.clone(), payload.clone()) else {
                 // The session has changed meanwhile.
                 continue;
             };
+
             let seq = proposal.seq;
             let is_logged = self.log.proposed(seq, &op);
             let (decided, attempt) = self.until_decided(&proposal).await;
@@ -85,22 +109,28 @@ impl Proposer {
                 // stay undecided.
                 return Err(error);
             }
+
             if is_logged {
                 let reply = decided.as_ref().ok().and_then(|(_, answer)| answer.as_ref().ok());
                 self.log.decided(seq, reply);
             }
             self.session.numbers().proposal_done(session, seq);
+
             let (index, answer) = decided?;
             if answer == Err(MetaError::SessionExpired(session)) {
                 self.session.session_lost(session);
-                if only.is_none() && may_repropose(attempt, &op, session) {
+                if required_session.is_none() && may_repropose(attempt, &op, session) {
                     continue;
                 }
             }
+
             self.wait_applied(index).await?;
+
+            // Refusals such as ENOENT are ordinary answers, and so is the end of a required session. Other
+            // errors deserve a warning.
             if let Err(error) = &answer
                 && !matches!(error, MetaError::Refused(_) | MetaError::Volume(_))
-                && !(only.is_some() && matches!(error, MetaError::SessionExpired(_)))
+                && !(required_session.is_some() && matches!(error, MetaError::SessionExpired(_)))
             {
                 tracing::warn!(%error, ?attempt, %op, "the cluster rejected a change");
             }
@@ -108,11 +138,13 @@ impl Proposer {
         }
     }
 
-    fn number(&self, session: SessionId, op: Op, payload: Bytes) -> Option<Proposal> {
+    /// Gives the op the next number of `session`. `None` if another session has replaced that one.
+    fn numbered_proposal(&self, session: SessionId, op: Op, payload: Bytes) -> Option<Proposal> {
         let mut numbers = self.session.numbers();
         if numbers.session() != session {
             return None;
         }
+
         let (seq, ack_low_watermark, chunk_low_watermark) = numbers.next_proposal();
         Some(Proposal {
             session,
@@ -131,7 +163,8 @@ impl Proposer {
         let mut attempt = ProposalAttempt::First;
         loop {
             match self.leader.propose(proposal).await {
-                // This process ends within seconds, and the next daemon asks for the outcome.
+                // The session is moving to another node id, so it may not have ended at all. This process
+                // ends within seconds, and the next daemon asks for the outcome.
                 Ok((_, Err(MetaError::SessionExpired(_)))) if self.session.is_left() => {
                     std::future::pending().await
                 }
@@ -172,6 +205,7 @@ struct InFlightLimit {
     count: Arc<Semaphore>,
     /// One permit for each [`BYTES_PER_PERMIT`] of payload.
     bytes: Arc<Semaphore>,
+    /// All permits of `bytes`.
     bytes_permits: u32,
 }
 
@@ -204,7 +238,9 @@ impl InFlightLimit {
     async fn admit(&self, payload_bytes: usize) -> Result<[OwnedSemaphorePermit; 2], BackendError> {
         let stopped = |_| BackendError::stopped("the daemon is shutting down");
         let permits = u64::try_from(payload_bytes).unwrap_or(u64::MAX) / BYTES_PER_PERMIT + 1;
+        // A payload above the limit takes all permits. Otherwise it would wait for ever.
         let permits = u32::try_from(permits).unwrap_or(u32::MAX).min(self.bytes_permits);
+
         let count = Arc::clone(&self.count).acquire_owned().await.map_err(stopped)?;
         let bytes = Arc::clone(&self.bytes)
             .acquire_many_owned(permits)

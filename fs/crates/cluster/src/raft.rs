@@ -1,4 +1,7 @@
-//! Configures Raft.
+//! Configures openraft, and answers questions about this node's role in it: who leads, in which term, and who
+//! the members are.
+//!
+//! Tasks that wait for a change of those roles use [`until`]. It needs the task that [`watch_roles`] starts.
 
 use std::sync::Arc;
 
@@ -33,9 +36,10 @@ pub fn config(cluster_id: &str) -> Result<Arc<Config>, ConfigError> {
         heartbeat_min_interval: Some(HEARTBEAT_SKIPPED_WITHIN.as_millis() as u64),
         election_timeout_min: ELECTION_TIMEOUT_MIN.as_millis() as u64,
         election_timeout_max: ELECTION_TIMEOUT_MAX.as_millis() as u64,
-        // So an election needs a majority that has missed the leader's heartbeats.
+        // With pre-vote, an election needs a majority that has missed the leader's heartbeats.
         enable_pre_vote: Some(true),
-        // A leader that restarts must ask first (pre-vote). A higher term would depose its successor.
+        // A leader that restarts must win a new election, and so begins with a pre-vote. A higher term would
+        // depose its successor.
         enable_leader_restore: Some(false),
         max_payload_entries: APPEND_ENTRIES_MAX,
         max_append_entries: Some(256),
@@ -44,8 +48,8 @@ pub fn config(cluster_id: &str) -> Result<Arc<Config>, ConfigError> {
         notification_channel_size: Some(4096),
         state_machine_channel_size: Some(256),
         install_snapshot_timeout: 600_000,
-        // Housekeeping cuts the log by its size, and keeps all entries that the engine has not written to the
-        // device yet.
+        // The daemon's housekeeping purges the log, and openraft must not. It goes by the log's size, and
+        // keeps all entries whose effects the metadata engine has not written to the device yet.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,
@@ -92,13 +96,15 @@ pub async fn another_leads(raft: &Raft, before: Option<NodeId>) {
 #[derive(Clone, Default)]
 struct RoleChanges(watch::Sender<()>);
 
-/// Serves [`until`] until Raft ends. openraft's own signal would wake every watcher for each append request.
+/// Starts the task that wakes the callers of [`until`]. Call it once for each Raft. openraft's own signal
+/// would wake them for each append request, so this task passes on only the changes of roles.
 pub fn watch_roles(raft: &Raft) {
     let RoleChanges(changes) = raft.extension();
     let mut metrics = raft.server_metrics();
     task::spawn(async move {
         let mut known = None;
         loop {
+            // `last_leader_contact` changes with each message of the leader, so the comparison omits it.
             let roles = Some(RaftServerMetrics {
                 last_leader_contact: None,
                 ..metrics.borrow_and_update().clone()

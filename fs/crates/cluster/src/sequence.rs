@@ -1,4 +1,16 @@
-//! Numbers the proposals and chunks of one session. Low watermarks tell the cluster which old numbers it can forget.
+//! Numbers the proposals and the chunks of one session.
+//!
+//! The state machine remembers its answer to each numbered proposal, so that it can recognise a repeat. The
+//! nodes keep each stored chunk, because a proposal may yet refer to it. Neither can go on for ever. So each
+//! proposal carries two *low watermarks*, each the lowest number that the session still uses:
+//!
+//! - Below the acknowledgement low watermark, this node has all answers. The state machine forgets them, and
+//!   refuses repeats.
+//! - Below the chunk low watermark, no further proposal will refer to a new chunk. The nodes may drop those
+//!   that no file uses.
+//!
+//! A session can outlive its daemon. Each daemon then counts in a range of its own, above those of the
+//! earlier ones, so no number is used twice.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,7 +18,8 @@ use std::sync::Arc;
 use bramble_chunk::ChunkNamer;
 use raftstore::meta::SessionId;
 
-/// No daemon uses as many numbers as these bits can count.
+/// The low bits of a number count within one daemon, which never uses them up. The bits above count the
+/// earlier daemons of the session.
 const RUN_BITS: u32 = 40;
 
 /// The sequence numbers of one session.
@@ -25,7 +38,7 @@ struct Counter {
 }
 
 impl Counter {
-    fn from(next: u64) -> Self {
+    fn starting_at(next: u64) -> Self {
         Self {
             next,
             in_use: BTreeSet::new(),
@@ -49,19 +62,19 @@ impl SequenceNumbers {
     /// For a session that has proposed nothing yet.
     #[must_use]
     pub fn new(session: SessionId) -> Self {
-        Self::from(session, 1)
+        Self::starting_at(session, 1)
     }
 
     /// For a session that `runs` earlier daemons have used. Their numbers are lower.
     #[must_use]
     pub fn after_runs(session: SessionId, runs: u64) -> Self {
-        Self::from(session, (runs << RUN_BITS) + 1)
+        Self::starting_at(session, (runs << RUN_BITS) + 1)
     }
 
-    fn from(session: SessionId, next: u64) -> Self {
+    fn starting_at(session: SessionId, next: u64) -> Self {
         Self {
             session,
-            proposals: Counter::from(next),
+            proposals: Counter::starting_at(next),
             chunks: ChunkNamer::new(session, next),
         }
     }

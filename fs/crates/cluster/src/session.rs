@@ -1,4 +1,30 @@
 //! Keeps this node's session alive, and opens a new one if the cluster has ended it.
+//!
+//! A node's leases, file locks and proposals belong to its *session*, a record in the replicated state. If
+//! the node dies, the leader must be able to give the leases to others, and the node must have stopped using
+//! them by then. So [`SessionKeeper::run`], a task of each daemon, sends the leader a *keep-alive* every
+//! second. Each confirmed one makes the leases valid for [`LEASE_VALIDITY`] more. The leader waits longer
+//! than that before it *suspends* a silent session, which then keeps its locks but cannot commit, or before
+//! it ends the session. Keep-alives also carry this node's statistics, and the answers carry those of all
+//! nodes.
+//!
+//! # Continuing a session
+//!
+//! A restarted daemon can continue the mount and the session of the last one. That daemon may have left
+//! proposals *undecided*: sent, but without an answer. The new daemon proposes a harmless placeholder under
+//! the number of each. The state machine applies a number only once. So either the old op's answer comes
+//! back, or the placeholder takes the number, and the old op can never commit.
+//!
+//! # Invariants
+//!
+//! - Validity counts from when the keep-alive was sent, on this node's monotonic clock. The leader counts
+//!   from its arrival, which is later. So a delayed answer cannot make the leases last too long.
+//! - The keep-alives of a daemon that has not taken over the last one's leases yet preserve the session, but
+//!   extend no lease.
+//! - A node that cannot return its leases in time, because its device hangs or its log lags, sends no
+//!   keep-alives. The leader then treats it as silent, and the other nodes go on.
+//! - A session counts as open only after this node has applied its opening, and only if the cluster's feature
+//!   level is high enough for this binary (`minimum_level.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,13 +56,15 @@ use super::minimum_level;
 use super::sequence::SequenceNumbers;
 use super::view::ClusterView;
 
-/// A call checks for that end at this interval.
+/// A call that waits for the end of a silent node's session checks at this interval, and at most
+/// [`OVERDUE_STEPS_MAX`] times.
 const OVERDUE_STEP: Duration = Duration::from_millis(100);
 const OVERDUE_STEPS_MAX: u32 = 40;
 
 /// A stopping node waits no longer than this for the end of its session.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Whether this node has a session under which it can propose.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SessionState {
     /// No session is open. The text says what the node is waiting for.
@@ -54,12 +82,13 @@ pub struct EarlierSession {
     pub runs: u64,
     /// The proposals whose outcome the last daemon did not learn.
     pub undecided: Vec<u64>,
+    /// The leases that the last daemon held.
     pub leases: Arc<EarlierLeases>,
-    /// The log that lists these proposals.
+    /// The mount log: the records in memory that outlive a daemon. It lists the undecided proposals.
     pub log: Arc<MountLog>,
 }
 
-/// The outcome of each undecided proposal. `None` if it was not committed, and never will be.
+/// The number of each undecided proposal, with its answer. `None` if it was not committed, and never will be.
 pub type Outcomes = Vec<(u64, Option<Result<Reply, MetaError>>)>;
 
 /// Provides the memory and device statistics for keep-alives.
@@ -87,30 +116,44 @@ pub struct SessionKeeper {
     stats: Arc<dyn StatsSource>,
     numbers: Mutex<SequenceNumbers>,
     state: watch::Sender<SessionState>,
+    /// The reports about all nodes, from the last answer to a keep-alive.
     view: watch::Sender<Arc<ClusterView>>,
     validity: watch::Sender<Option<Validity>>,
     /// Until when an earlier daemon could use its leases.
     inherited_validity: Moment,
     fail_slow: Arc<FailSlowDetector>,
+    /// The user of this node's leases. It knows for how long a recall has been waiting.
     holder: OnceLock<Arc<LeaseHolderSlot>>,
-    /// At the last keep-alive, another node waited for a lease, and this node was far behind the log.
+    /// At the last keep-alive, another node waited for a lease, and this node was far behind the log. Kept
+    /// only so that the warning is logged once.
     is_late: AtomicBool,
     /// Asks for a keep-alive at once.
     wake: Notify,
-    /// Open sessions of other nodes that the next keep-alive reports as wanted.
+    /// Sessions of other nodes whose locks or open files hold up an application here. The next keep-alive
+    /// reports them, and the leader ends those that are silent.
     wanted: Mutex<BTreeSet<u64>>,
     /// This daemon continues a session, and has not taken over its leases yet.
     is_starting: AtomicBool,
     /// See [`SessionKeeper::leave_to_successor`].
     is_left: AtomicBool,
     is_mounted: Arc<AtomicBool>,
+    /// The session to continue, until `run` takes it.
     earlier: Mutex<Option<EarlierSession>>,
+    /// Set if the earlier session goes on.
     continued: OnceLock<Outcomes>,
 }
 
 /// The session that a leader last confirmed, and the moment until which its leases are valid, on this node's
 /// monotonic clock.
 pub type Validity = (SessionId, Moment);
+
+/// Why a keep-alive is sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeepAlivePurpose {
+    Ordinary,
+    /// The cluster's feature level is too low for this binary, and the leader must learn the binary's level.
+    ReportLevel,
+}
 
 impl SessionKeeper {
     /// For a node that listens on `listen`; [`SessionKeeper::run`] opens the session.
@@ -151,12 +194,13 @@ impl SessionKeeper {
         }
     }
 
-    /// Once a session is open: the outcomes of the proposals that an earlier daemon has left undecided, if its session
-    /// goes on.
+    /// The outcomes of the proposals that an earlier daemon has left undecided. `None` unless this daemon has
+    /// continued that daemon's session. The result is final once a session is open.
     pub fn continued(&self) -> Option<&Outcomes> {
         self.continued.get()
     }
 
+    /// Whether this daemon continues a session, and has not taken over its leases yet.
     pub(super) fn is_starting(&self) -> bool {
         self.is_starting.load(Ordering::Acquire)
     }
@@ -201,12 +245,14 @@ impl SessionKeeper {
             .validity
             .borrow()
             .map_or(self.inherited_validity, |(_, until)| until);
+        // That keep-alive was sent `LEASE_VALIDITY` before `until`.
         (self.clock.monotonic() + LEASE_VALIDITY).since(until)
     }
 
-    /// Waits until `session` may have resumed or ended.
+    /// Waits until the suspended `session` may have resumed or ended, but at most for [`SUSPENDED_PAUSE`].
     pub(super) async fn until_resumed(&self, session: SessionId) {
-        let (mut validity, mut state) = (self.validity.subscribe(), self.state.subscribe());
+        let mut validity = self.validity.subscribe();
+        let mut state = self.state.subscribe();
         tokio::select! {
             _ = validity.changed() => {}
             _ = state.wait_for(|state| *state != SessionState::Open(session)) => {}
@@ -218,7 +264,9 @@ impl SessionKeeper {
         let _ = self.holder.set(holder);
     }
 
-    /// Whether other nodes may wait for leases that this node cannot return in time.
+    /// Whether other nodes may wait for leases that this node cannot return in time: its device hangs, or it
+    /// is far behind the log while a recall has been waiting. To return a lease with changes, it would have
+    /// to commit and apply them.
     fn holds_others_up(&self) -> bool {
         let oldest_recall = || self.holder.get()?.status().oldest_recall;
         let is_late = self.fail_slow.is_far_behind(self.meta.applied_index())
@@ -228,6 +276,7 @@ impl SessionKeeper {
                 "this node stops its heartbeats, so that other nodes get its files: it is far behind the log"
             );
         }
+
         is_late || self.stats.is_stalled()
     }
 
@@ -247,17 +296,19 @@ impl SessionKeeper {
         }
     }
 
-    /// Called before the session moves to another node id. For this daemon, that looks like the session's end. So only
-    /// the next daemon may decide whether it has ended.
+    /// Called before the session moves to another node id, as between a temporary node and its original node.
+    /// For this daemon, the move looks like the session's end. So it ignores any end from now on, and the
+    /// next daemon finds out whether the session goes on.
     pub(super) fn leave_to_successor(&self) {
         self.is_left.store(true, Ordering::Relaxed);
     }
 
+    /// Whether [`SessionKeeper::leave_to_successor`] was called.
     pub(super) fn is_left(&self) -> bool {
         self.is_left.load(Ordering::Relaxed)
     }
 
-    /// Called when the cluster has ended `session`.
+    /// Called when the cluster has ended `session`. If that is the current one, `run` opens the next.
     pub fn session_lost(&self, session: SessionId) {
         let was_open = self.state.send_if_modified(|state| {
             let lost = *state == SessionState::Open(session) && !self.is_left();
@@ -266,6 +317,7 @@ impl SessionKeeper {
             }
             lost
         });
+
         if was_open {
             tracing::warn!(
                 session = session.0,
@@ -275,12 +327,15 @@ impl SessionKeeper {
         }
     }
 
-    /// See [`bramble_backend::Backend::end_if_silent`].
+    /// Called when a lock or an open file of the session `other` holds up an application. Reports that to the
+    /// leader, which ends the session if its node is silent. Waits only if the node seems silent. Returns
+    /// true if the session has ended meanwhile.
     pub(super) async fn end_if_silent(&self, other: SessionId) -> Result<bool, KvError> {
         let node = self.meta.reader().session(other)?.map(|session| session.node);
         let Some(node) = node.filter(|node| *node != self.node) else {
             return Ok(false);
         };
+
         for _ in 0..OVERDUE_STEPS_MAX {
             // Also for a node that seems healthy: its silence may have just begun.
             self.wanted.lock().insert(other.0);
@@ -289,6 +344,7 @@ impl SessionKeeper {
             if silence < Some(OVERDUE_AFTER) && self.meta.reader().suspension(other)?.is_none() {
                 break;
             }
+
             self.wake.notify_one();
             tokio::time::sleep(OVERDUE_STEP).await;
             if self.meta.reader().session(other)?.is_none() {
@@ -323,16 +379,19 @@ impl SessionKeeper {
             let session = match state {
                 SessionState::Removed => return,
                 SessionState::Open(session) => session,
+                // Without a session, the keep-alive only tells the leader that this node is alive.
                 SessionState::Opening(_) => SessionId::SYSTEM,
             };
-            let confirmed = self.send_keep_alive(session).await;
+
+            let is_answered = self.send_keep_alive(session).await;
             if matches!(*self.state.borrow(), SessionState::Opening(_)) {
                 if !self.open().await {
                     self.leader.pause().await;
                 }
                 continue;
             }
-            if !confirmed {
+
+            if !is_answered {
                 // Retry soon: without a confirmed keep-alive, the leases are valid only for a short time.
                 self.leader.long_pause().await;
                 continue;
@@ -350,19 +409,26 @@ impl SessionKeeper {
         minimum_level::check(&self.meta.reader(), Some(&view))
     }
 
-    /// Reports this binary's level until all nodes have done so, or until this one is removed. Returns whether it has waited.
-    /// The node must have caught up, because each store begins at level 0.
+    /// While the cluster's feature level is too low for this binary, keeps reporting the binary's level. The
+    /// leader raises the cluster's level once all nodes have done so. Also returns if this node is removed.
+    /// Returns whether it had to wait.
+    ///
+    /// The node must have caught up with the log, because each store begins at level 0.
     async fn await_minimum_level(&self) -> bool {
         let mut logged = None;
         while let Err(why) = self.check_minimum_level() {
             self.set_opening_reason(why.to_string());
-            if self.send_report(SessionId::SYSTEM, true).await {
+            if self
+                .send_keep_alive_for(SessionId::SYSTEM, KeepAlivePurpose::ReportLevel)
+                .await
+            {
                 let _ = tokio::time::timeout(KEEP_ALIVE_INTERVAL, minimum_level::reached(&self.meta)).await;
             } else if *self.state.borrow() == SessionState::Removed {
                 return true;
             } else {
                 self.leader.long_pause().await;
             }
+
             if logged.as_ref() != Some(&why) {
                 tracing::warn!("the filesystem stays unmounted: {why}");
             }
@@ -374,6 +440,8 @@ impl SessionKeeper {
     /// Continues the session of an earlier daemon, unless it has ended.
     async fn continue_earlier(&self, earlier: &EarlierSession) {
         self.set_opening_reason("continuing the session of the last daemon".into());
+        // Until the outcomes are known, this does what `early_keep_alive.rs` has done so far: it keeps the
+        // session, and gives up the leases without uncommitted changes.
         let keep_alive = async {
             loop {
                 if self.send_keep_alive(earlier.session).await
@@ -384,10 +452,12 @@ impl SessionKeeper {
                 tokio::time::sleep(EARLY_KEEP_ALIVE_INTERVAL).await;
             }
         };
+
         let decided = tokio::select! {
-            decided = self.decide(earlier) => decided,
+            decided = self.settle_undecided(earlier) => decided,
             () = keep_alive => None,
         };
+
         let session = earlier.session;
         let Some((outcomes, numbers)) = decided else {
             tracing::warn!(
@@ -397,23 +467,29 @@ impl SessionKeeper {
             self.end_start();
             return;
         };
+
         let _ = self.continued.set(outcomes);
         *self.numbers() = numbers;
         self.state.send_replace(SessionState::Open(session));
         tracing::info!(session = session.0, "session continued");
     }
 
-    /// Learns the outcomes of undecided proposals, and waits until this node has applied them. `None` if the session has
-    /// ended.
-    async fn decide(&self, earlier: &EarlierSession) -> Option<(Outcomes, SequenceNumbers)> {
+    /// Learns the outcomes of the undecided proposals, and waits until this node has applied them. Also
+    /// returns the sequence numbers with which this daemon goes on. `None` if the session has ended.
+    async fn settle_undecided(&self, earlier: &EarlierSession) -> Option<(Outcomes, SequenceNumbers)> {
         let mut outcomes = Outcomes::new();
         for number in &earlier.undecided {
-            let (_, answer) = self.propose_again(earlier.session, *number, 1).await?;
+            // With a low watermark of 1, the cluster forgets none of its answers.
+            let (_, answer) = self.propose_placeholder(earlier.session, *number, 1).await?;
             let outcome = match answer {
+                // This is the placeholder's own answer, so the old op was not committed.
                 Ok(Reply::Reserved { .. }) => None,
                 answer => Some(answer),
             };
-            // The proposal below makes the cluster forget its answers, and this daemon may end before its own log counts.
+
+            // The next step makes the cluster forget its answers, and this daemon may end too before its own
+            // mount log counts. So the old mount log gets each outcome now. `Stale` tells nothing: the
+            // cluster has forgotten that answer already.
             match &outcome {
                 Some(Err(MetaError::Stale)) => {}
                 Some(Ok(reply)) => earlier.log.decided(*number, Some(reply)),
@@ -421,12 +497,14 @@ impl SessionKeeper {
             }
             outcomes.push((*number, outcome));
         }
-        // From this proposal on, the cluster refuses all earlier ones.
+
+        // One more placeholder, under this daemon's first number, raises the low watermark. From then on, the
+        // cluster refuses all proposals of earlier daemons that may still be on their way.
         let mut numbers = SequenceNumbers::after_runs(earlier.session, earlier.runs);
         loop {
             let (number, ack_low_watermark, _) = numbers.next_proposal();
             let (index, _) = self
-                .propose_again(earlier.session, number, ack_low_watermark)
+                .propose_placeholder(earlier.session, number, ack_low_watermark)
                 .await?;
             numbers.proposal_done(earlier.session, number);
             self.meta
@@ -434,30 +512,41 @@ impl SessionKeeper {
                 .wait_for(|applied| *applied >= index)
                 .await
                 .ok()?;
-            // The session can end during this wait.
+
+            // The session can end during a wait for the minimum level. So after a wait, another placeholder
+            // checks it.
             if !self.await_minimum_level().await {
                 return Some((outcomes, numbers));
             }
         }
     }
 
-    /// Proposes a harmless op under a number that another op may have. If the cluster has applied that one, its answer
-    /// comes back. If not, it never will. `None` if the session has ended.
-    async fn propose_again(&self, session: SessionId, seq: u64, ack_low_watermark: u64) -> Option<Decided> {
+    /// Proposes a harmless op under the number `seq`, which an op of an earlier daemon may have. If the
+    /// cluster has applied that op, its answer comes back. If not, the cluster never will apply it. `None` if
+    /// the session has ended, or this node stops.
+    async fn propose_placeholder(
+        &self,
+        session: SessionId,
+        seq: u64,
+        ack_low_watermark: u64,
+    ) -> Option<Decided> {
         let proposal = Proposal {
             session,
             seq,
             ack_low_watermark,
+            // 0 lets the nodes drop no chunk of the session.
             chunk_low_watermark: 0,
             time: self.clock.wall(),
-            // No application waits for an answer like that of this op.
+            // No application waits for an answer like that of this op, so the two cannot be confused.
             op: Op::ReserveInodes { count: 1 },
             payload: Bytes::new(),
         };
+
         loop {
             match self.leader.propose(&proposal).await {
                 Ok((_, Err(MetaError::SessionExpired(_)))) => return None,
-                // A starting daemon gets no answer that tells of the resumption.
+                // This polls, because the answers to a starting daemon's keep-alives do not show that its
+                // session has resumed.
                 Ok((_, Err(MetaError::SessionSuspended))) => {
                     tokio::time::sleep(EARLY_KEEP_ALIVE_INTERVAL).await
                 }
@@ -473,26 +562,35 @@ impl SessionKeeper {
 
     /// Returns true if a leader has answered.
     async fn send_keep_alive(&self, session: SessionId) -> bool {
-        self.send_report(session, false).await
+        self.send_keep_alive_for(session, KeepAlivePurpose::Ordinary)
+            .await
     }
 
-    async fn send_report(&self, session: SessionId, awaits_minimum_level: bool) -> bool {
+    /// Sends one keep-alive, and acts on the answer. Returns true if a leader has answered, even if it says
+    /// that the session has ended.
+    async fn send_keep_alive_for(&self, session: SessionId, purpose: KeepAlivePurpose) -> bool {
         if self.holds_others_up() {
-            // Its leases must run out.
+            // Without keep-alives, this node's leases run out, and the leader can grant them to others.
             return false;
         }
+
+        let awaits_minimum_level = purpose == KeepAlivePurpose::ReportLevel;
         let is_starting = self.is_starting.load(Ordering::Relaxed) && !awaits_minimum_level;
-        // Before its mount, the binary may fail, and the old one must be able to come back. Below the minimum level, nobody mounts.
+        // A binary reports its level only once it has mounted. Until then it may fail, and the old binary
+        // must be able to come back, which a raised level would prevent. Below the minimum level, no node
+        // mounts, so the report cannot wait for that.
         let reports_level = self.is_mounted.load(Ordering::Relaxed) || awaits_minimum_level;
         let wanted = std::mem::take(&mut *self.wanted.lock());
         let stays_valid = self.validity.borrow().is_some_and(|(confirmed, until)| {
             confirmed == session && until >= self.clock.monotonic() + AMPLE_VALIDITY
         });
+
         let request = KeepAliveRequest {
             node_id: self.node,
             session: session.0,
             applied_index: self.meta.applied_index(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            // The leader recognises a starting daemon by the missing statistics.
             stats: (!is_starting).then(|| self.stats.stats()),
             progress: (!is_starting).then(|| self.fail_slow.report(self.meta.applied_index())),
             listen: self.listen.clone(),
@@ -501,9 +599,12 @@ impl SessionKeeper {
             } else {
                 0
             },
+            // Allows the leader to delay its answer until its next heartbeat, which saves messages.
             can_wait: stays_valid && wanted.is_empty(),
             wanted_sessions: wanted.into_iter().collect(),
         };
+
+        // Read before the call, because the leases are valid from this moment.
         let sent = self.clock.monotonic();
         tracing::trace!(rule = "keep-alive sent", session = session.0, is_starting);
         let call = self.leader.unless_replaced(self.leader.keep_alive(&request));
@@ -513,13 +614,15 @@ impl SessionKeeper {
                 self.leader.renew_connection();
                 Err(WireError::NotNow("no answer in time".into()))
             });
-        let confirmed = answer.is_ok();
+
+        let is_answered = answer.is_ok();
         match answer {
             Ok(response) => {
                 tracing::trace!(rule = "keep-alive answered", is_alive = response.alive);
                 let view = self.view.borrow().updated(response.nodes, self.clock.monotonic());
                 self.fail_slow.note_view(&view);
                 self.view.send_replace(Arc::new(view));
+
                 if response.alive && !is_starting {
                     self.validity.send_replace(Some((session, sent + LEASE_VALIDITY)));
                 } else if !response.alive && session != SessionId::SYSTEM {
@@ -537,7 +640,7 @@ impl SessionKeeper {
                 }
             }
         }
-        confirmed
+        is_answered
     }
 
     /// Opens a session. Returns true once this node has applied that.
@@ -545,7 +648,8 @@ impl SessionKeeper {
         let proposal = system_proposal(Op::OpenSession { node: self.node }, &*self.clock);
         match self.leader.propose(&proposal).await {
             Ok((index, Ok(Reply::Session(session)))) => {
-                // After a wait for the minimum level, this session has been silent.
+                // No keep-alive renews the session during a wait for the minimum level. So after such a wait,
+                // the caller opens another one.
                 if !self.wait_applied(index, session).await || self.await_minimum_level().await {
                     return false;
                 }
@@ -582,8 +686,10 @@ impl SessionKeeper {
         }
     }
 
+    /// Records what the node is waiting for, if it has no open session.
     fn set_opening_reason(&self, reason: String) {
-        // An older leader may be unable to send its log, and the next step is the same in any case.
+        // A feature level that is too low replaces any other reason. An older leader may be unable to send
+        // its log, and the administrator must upgrade the nodes in any case.
         let reason = self
             .check_minimum_level()
             .err()

@@ -1,18 +1,26 @@
-//! Reads and changes shared records whose values are JSON.
+//! Reads and changes *shared records*: small named JSON values in the replicated state, in which services
+//! such as backups and alerts keep what all nodes must know.
+//!
+//! A caller takes a copy of a record, changes its value, and commits it. Each record has a version, and the
+//! state machine refuses a write unless it follows the version that it has. So no writer replaces a value
+//! that it has not read.
 
 use raftstore::meta::{MetaError, RecordCopy, RecordValue, SharedRecord};
 
 use super::client::wire::WireError;
 use super::system_changes::SystemChanges;
 
+/// Access to the shared records. Callers use the typed methods on `dyn SharedRecords` below.
 #[async_trait::async_trait]
 pub trait SharedRecords: Send + Sync + 'static {
-    /// Reads this node's copy, which needs no quorum.
+    /// Reads this node's copy. That needs no quorum, but the copy may be out of date.
     fn read(&self, name: &str) -> Result<SharedRecord, WireError>;
 
     /// Brings this node's copy up to date.
     async fn refresh(&self) -> Result<(), WireError>;
 
+    /// Proposes a new version. The outer error says that no answer came, and the inner one that the state
+    /// machine has refused the write.
     async fn write(&self, name: &str, record: SharedRecord) -> Result<Result<(), MetaError>, WireError>;
 }
 
@@ -32,6 +40,7 @@ impl SharedRecords for SystemChanges {
 }
 
 impl dyn SharedRecords {
+    /// Decodes this node's copy of the record, for reading or changing.
     pub fn copy<T: RecordValue>(&self, name: &'static str) -> Result<RecordCopy<T>, WireError> {
         Ok(RecordCopy::decode(name, self.read(name)?)?)
     }

@@ -1,5 +1,8 @@
-//! Lets the kernel close connections to machines that have stopped answering. It sends the probes itself, so idle
-//! connections never wake the daemon.
+//! Sets the TCP options with which the kernel closes a connection to a machine that has stopped answering.
+//!
+//! A machine that loses power or its link sends no reset, so its connections would seem open for a long time.
+//! TCP keep-alive finds that out on an idle connection, and `TCP_USER_TIMEOUT` on one with unacknowledged
+//! data. The kernel sends the probes itself, so idle connections never wake the daemon.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -15,14 +18,14 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The kernel closes a connection whose other end has acknowledged neither data nor probes for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// Applies to each connection that `connector` opens.
+/// Sets the options for each connection that `connector` will open. Closes nothing now.
 pub fn close_opened<R>(connector: &mut HttpConnector<R>) {
     connector.set_keepalive(Some(PROBE_AFTER));
     connector.set_keepalive_interval(Some(PROBE_INTERVAL));
     connector.set_tcp_user_timeout(Some(SILENCE_MAX));
 }
 
-/// Applies to a connection that this node has accepted.
+/// Sets the options for a connection that this node has accepted. Closes nothing now.
 pub fn close_accepted(socket: impl AsFd) -> io::Result<()> {
     sockopt::set_socket_keepalive(&socket, true)?;
     sockopt::set_tcp_keepidle(&socket, PROBE_AFTER)?;

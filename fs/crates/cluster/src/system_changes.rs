@@ -1,4 +1,9 @@
 //! Commits changes that belong to no session, such as those of an administrator, from any node.
+//!
+//! Unlike the proposals of `proposer.rs`, these have no sequence number. A retry can therefore apply an op
+//! twice, so each op must be harmless to repeat. And they do not wait for a majority for ever: after
+//! [`CHANGE_TIMEOUT`], the caller gets an error, although an attempt that has reached a leader may still
+//! commit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +18,7 @@ use super::leader::leadership::system_proposal;
 /// A change is given up after this time.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Sends such changes to whichever node leads.
 pub struct SystemChanges {
     pub leader: Arc<LeaderClient>,
     pub meta: Arc<MetaStore>,
@@ -28,6 +34,7 @@ impl SystemChanges {
     /// Like [`SystemChanges::commit`], for a caller that needs to know why the state machine refused.
     pub(crate) async fn answer_to(&self, op: Op) -> Result<Result<(), MetaError>, WireError> {
         crate::minimum_level::check(&self.meta.reader(), None)?;
+
         let proposal = system_proposal(op, &*self.clock);
         let propose = async {
             loop {
@@ -38,6 +45,7 @@ impl SystemChanges {
                 }
             }
         };
+
         let answer = tokio::time::timeout(CHANGE_TIMEOUT, propose).await;
         answer.map_err(|_| no_quorum())?
     }
@@ -58,6 +66,7 @@ impl SystemChanges {
     }
 }
 
+/// The error for the administrator when no leader has answered in time.
 #[must_use]
 pub fn no_quorum() -> WireError {
     WireError::Refused(

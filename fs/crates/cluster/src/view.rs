@@ -1,4 +1,15 @@
-//! What the leader reports about all nodes.
+//! What this node knows about all nodes: the reports in the leader's last answer to its keep-alive.
+//!
+//! Each node sends its statistics with its keep-alives. The leader answers with the latest ones of all
+//! members, and with how long each member has been silent. `session.rs` turns each answer into a new
+//! [`ClusterView`], from which `status`, `df` and others read.
+//!
+//! A new leader begins with empty reports, which say nothing about whether a node is alive. So each view
+//! carries two things over from the one before:
+//!
+//! - The last statistics of a node that was answering. So an election does not make its free space unknown.
+//! - Since when the reports have shown no keep-alive of a node. So a node that died before the election
+//!   counts as silent, too, once enough time has passed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,10 +31,11 @@ const DOWN_AFTER_MS: u64 = 6000;
 pub struct ClusterView {
     /// One report for each member.
     pub nodes: Vec<MemberState>,
+    /// The nodes and links that are too slow, judged by these reports.
     pub fail_slow: FailSlowVerdict,
-    /// When they arrived; `None` before the first answer.
+    /// When the reports arrived; `None` before the first answer.
     pub at: Option<Moment>,
-    /// Since when the reports say that the leader has never heard from a node.
+    /// For each node from which the leader has had no keep-alive: since when the reports have said so.
     unheard_since: BTreeMap<NodeId, Moment>,
     /// The last statistics of the nodes that have not reported to a new leader yet.
     earlier_stats: BTreeMap<NodeId, NodeStats>,
@@ -32,8 +44,11 @@ pub struct ClusterView {
 impl ClusterView {
     /// The view after new reports.
     pub(super) fn updated(&self, nodes: Vec<MemberState>, now: Moment) -> Self {
-        let (mut unheard_since, mut earlier_stats) = (BTreeMap::new(), BTreeMap::new());
-        // After an outage, the other nodes need their time to reach the leader again.
+        let mut unheard_since = BTreeMap::new();
+        let mut earlier_stats = BTreeMap::new();
+
+        // Nothing is carried over from an old view. After an outage, the other nodes need their time to reach
+        // the leader again.
         let is_recent = self.at.is_some_and(|at| now < at + SESSION_TIMEOUT);
         for node in &nodes {
             if node.stats.is_none()
@@ -43,11 +58,16 @@ impl ClusterView {
             {
                 earlier_stats.extend(self.stats_of(earlier).map(|stats| (node.node_id, stats)));
             }
+
             if node.silent_ms.is_none() {
-                let since = self.unheard_since.get(&node.node_id).filter(|_| is_recent);
-                unheard_since.insert(node.node_id, since.copied().unwrap_or(now));
+                let since = match self.unheard_since.get(&node.node_id) {
+                    Some(since) if is_recent => *since,
+                    _ => now,
+                };
+                unheard_since.insert(node.node_id, since);
             }
         }
+
         Self {
             fail_slow: FailSlowVerdict::of(&nodes),
             nodes,
@@ -71,7 +91,8 @@ impl ClusterView {
         Some(Duration::from_millis(self.report_of(node)?.silent_ms?) + now.since(self.at?))
     }
 
-    /// `free_space_of` judges the statistics of a node that answers.
+    /// The node's device for the model of space: absent if the node is silent, unknown if it has reported no
+    /// statistics, and otherwise what `free_space_of` makes of them.
     pub(super) fn device_of(
         &self,
         node: NodeId,
@@ -100,11 +121,13 @@ impl ClusterView {
         self.nodes.iter().filter(is_live)
     }
 
-    /// For how long the leader had not heard from the node when it sent the report.
+    /// For how long the leader had not heard from the node when it sent the report. If the leader has never
+    /// heard from it, this counts from the first report that said so.
     #[must_use]
     pub fn silence(&self, node: &MemberState) -> Option<Duration> {
         let unheard = || {
-            let (at, since) = (self.at?, *self.unheard_since.get(&node.node_id)?);
+            let at = self.at?;
+            let since = *self.unheard_since.get(&node.node_id)?;
             (at >= since).then(|| at.since(since))
         };
         node.silent_ms.map(Duration::from_millis).or_else(unheard)

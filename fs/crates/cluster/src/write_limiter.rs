@@ -1,26 +1,41 @@
-//! Slows this node's writers to a rate that changes while they wait.
+//! Slows this node's writers down, so that they do not fill the devices faster than the cleaner frees
+//! garbage.
+//!
+//! The backend calls [`WriteRateLimiter::admit`] before it acknowledges a write. The limiter is a token
+//! bucket that can go into debt: bytes pass first, and the next turn waits until the rate has paid for them.
+//! Two things set it apart from a plain bucket:
+//!
+//! - The rate follows the free space, and can change or end while a writer waits. So the limiter asks for it
+//!   again every [`RATE_AGE_MAX`], and never sleeps longer than that.
+//! - A large write passes in many short turns, and queues again for each. So a small write does not wait for
+//!   the whole of a large one.
 
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// A rate is valid for this time. After a pause, the bytes of this time pass at once.
+/// A rate is valid for this time. It is also the size of the bucket: after a pause, as many bytes pass at
+/// once as the rate allows in this time.
 const RATE_AGE_MAX: Duration = Duration::from_millis(200);
 /// Slowed writers take turns of this length, so a small write does not pay for a large one.
 const TURN_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 pub(super) struct WriteRateLimiter {
-    /// The lock is fair, so writers get their turns in order.
+    /// `None` before the first write. A writer holds the lock while it sleeps. The lock is fair, so writers
+    /// get their turns in order.
     state: Mutex<Option<LimiterState>>,
 }
 
 struct LimiterState {
+    /// The last known rate; `None` for no limit.
     bytes_per_s: Option<u64>,
+    /// When the limiter asked for that rate.
     rate_at: Instant,
-    /// Bytes that have passed ahead of the rate.
+    /// Bytes that have passed ahead of the rate. Negative after a pause.
     debt_bytes: f64,
+    /// When the debt was last computed.
     debt_at: Instant,
 }
 
@@ -33,7 +48,8 @@ impl WriteRateLimiter {
         }
     }
 
-    /// Returns how many of `bytes` have passed.
+    /// Waits until the debt is paid, and then lets one turn's part of `bytes` pass. Returns the size of that
+    /// part.
     async fn take_turn(&self, bytes: u64, bytes_per_s: impl Fn() -> Option<u64>) -> u64 {
         let mut state = self.state.lock().await;
         loop {
@@ -44,15 +60,19 @@ impl WriteRateLimiter {
                 debt_bytes: 0.0,
                 debt_at: now,
             });
+
             if now - state.rate_at >= RATE_AGE_MAX {
-                (state.bytes_per_s, state.rate_at) = (bytes_per_s(), now);
+                state.bytes_per_s = bytes_per_s();
+                state.rate_at = now;
             }
             let Some(rate) = state.bytes_per_s.map(|rate| rate as f64) else {
                 return bytes;
             };
+
             let paid_bytes = rate * (now - state.debt_at).as_secs_f64();
             state.debt_bytes = (state.debt_bytes - paid_bytes).max(-rate * RATE_AGE_MAX.as_secs_f64());
             state.debt_at = now;
+
             if state.debt_bytes < 1.0 {
                 let passed_bytes = bytes.min((rate * TURN_TIME.as_secs_f64()).ceil() as u64);
                 state.debt_bytes += passed_bytes as f64;

@@ -102,7 +102,9 @@ fn a_small_witness_limits_only_the_writes_of_an_absence() {
 /// The shortage for which the cleaner works, and whether writers slow down.
 fn judge(replicas: [DeviceReport; 3]) -> (Option<Shortage>, bool) {
     let model = model(&replicas, &[]);
-    let rate = model.deciding().and_then(|device| device.write_bytes_per_s_max());
+    let rate = model
+        .bottleneck()
+        .and_then(|device| device.write_bytes_per_s_max());
     (
         model.cleaning_need(2, 2, false).map(|need| need.shortage),
         rate.is_some(),
@@ -153,7 +155,7 @@ proptest! {
 
     #[test]
     fn offered_bytes_fit_with_the_copies_that_fsync_needs(model in any_model()) {
-        let (space, takers) = (model.space(), model.ranked());
+        let (space, takers) = (model.space(), model.emptiest_first());
         // A device holds at most one copy of each byte.
         let held: u64 = takers.iter().map(|(_, free_space)| free_space.free_bytes().min(space.available_bytes)).sum();
         prop_assert!(held >= space.available_bytes * takers.len().min(*model.copies.start()) as u64);
@@ -180,11 +182,11 @@ proptest! {
 
     #[test]
     fn if_only_garbage_is_offered_writers_wait_and_a_holder_cleans(model in any_model()) {
-        if let Some(deciding) = model.deciding().filter(|free_space| free_space.spare_bytes == 0) {
+        if let Some(deciding) = model.bottleneck().filter(|free_space| free_space.spare_bytes == 0) {
             prop_assert_eq!(model.space().available_bytes > 0, deciding.is_worth_waiting());
             let first = first_cleaners(&model);
             prop_assert_eq!(first.len(), 1);
-            let (_, free_space) = model.ranked().into_iter().find(|(node, _)| *node == first[0]).unwrap();
+            let (_, free_space) = model.emptiest_first().into_iter().find(|(node, _)| *node == first[0]).unwrap();
             prop_assert!(free_space.is_worth_waiting() || !deciding.is_worth_waiting());
         }
     }
