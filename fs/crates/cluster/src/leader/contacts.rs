@@ -1,10 +1,19 @@
 //! Remembers when this node last had contact with the leaders of earlier terms.
 //!
-//! A leader confirms a keep-alive only after a majority has acknowledged a message that the leader sent
-//! later. The voters that elect a new leader acknowledge nothing from earlier leaders any more, and any two
-//! majorities have a voter in common. So the latest contact that a majority of the voters reports to a new
-//! leader is not earlier than the last keep-alive that an earlier leader confirmed. Leases are valid only for
-//! a limited time after that.
+//! A new leader must not give away the leases of a silent node before they have run out. They run out a fixed
+//! time after the last keep-alive that an earlier leader has confirmed, but the new leader does not know when
+//! that was. Counting from the election would be safe, but would make each failover seconds longer.
+//!
+//! So each node notes when it hears from a leader, and a leader notes each keep-alive. A new leader asks the
+//! voters for their last contact before its term, and takes the latest among the answers of a majority
+//! (`sessions.rs`). That moment is not earlier than the last confirmed keep-alive:
+//!
+//! 1. A leader confirms a keep-alive only after a majority has acknowledged a message that the leader sent
+//!    after the keep-alive arrived.
+//! 2. Any two majorities share a voter. So one of the voters that answer has received that message, or was
+//!    that leader.
+//! 3. A voter answers only once it is in the new term. From then on, it acknowledges nothing from earlier
+//!    leaders.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,9 +41,9 @@ impl LeaderContacts {
     /// Contacts from before this process started are not known. They count as if they took place now.
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>) -> Self {
-        let (term, at) = (0, clock.monotonic());
+        let at = clock.monotonic();
         let last = ContactTimes {
-            term,
+            term: 0,
             at,
             earlier: at,
         };
@@ -53,6 +62,7 @@ impl LeaderContacts {
     pub fn note(&self, term: u64) {
         let mut last = self.last();
         let now = self.clock.monotonic();
+
         if term > last.term {
             last.earlier = last.at.max(last.earlier);
             last.term = term;
@@ -60,6 +70,7 @@ impl LeaderContacts {
         if term == last.term {
             last.at = now;
         } else {
+            // The sender does not know yet that a later leader has replaced it.
             last.earlier = now;
         }
     }

@@ -1,4 +1,5 @@
-//! Errors that end a round of the leader's periodic work.
+//! The error with which one round of the leader's periodic tasks ends early. The task only logs it, because
+//! the next round begins again from the replicated state.
 
 use raftstore::kv::KvError;
 

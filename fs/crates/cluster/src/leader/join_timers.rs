@@ -1,7 +1,15 @@
-//! Ends join tokens, and joins that were never confirmed, when their time is over.
+//! Decides when join tokens expire, and when a join that was never completed is undone.
 //!
-//! No wall clock decides this. Each node counts with its monotonic clock, so a new leader continues the count. The
-//! leader also commits the remaining time of tokens, so the count survives a restart of all nodes.
+//! A token admits one new machine for a limited time. A join then has two steps: the leader registers a
+//! *pending* node, and the machine confirms that it has written its store. Both need a timeout, but the wall
+//! clock of a machine may be wrong. So the timers count running time, on monotonic clocks:
+//!
+//! - Each node counts, not only the leader. So a new leader continues the count.
+//! - The replicated state holds each token's remaining seconds, and the leader lowers that figure now and
+//!   then. So a restart of all nodes extends a token by at most a tenth of its time, and by at most 10
+//!   minutes.
+//!
+//! `reconcile.rs` calls [`JoinTimers::update`] in each round, and proposes the result if this node leads.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,31 +19,41 @@ use raftstore::kv::KvError;
 use raftstore::meta::{JoinOp, NodeId, Op, Reader};
 
 /// A new node that has neither confirmed its join nor started is removed after this time.
-pub const CONFIRM_WITHIN: Duration = Duration::from_secs(300);
+pub const CONFIRM_WITHIN: Duration = Duration::from_mins(5);
 /// The remaining time of a token is committed when a tenth of it has passed, and at least this often. Each commit writes
 /// to all devices.
 const COMMIT_INTERVAL_S_MAX: u64 = 600;
 
+/// The deadlines on this node's monotonic clock.
 #[derive(Default)]
 pub struct JoinTimers {
+    /// By the hash of the token.
     tokens: BTreeMap<[u8; 32], Moment>,
+    /// By the id of the pending node.
     joins: BTreeMap<NodeId, Moment>,
 }
 
 impl JoinTimers {
-    /// Starts the timers of new tokens and joins. Returns what the leader must propose now.
+    /// Starts the timers of new tokens and joins, and drops those that the state no longer has. Returns the
+    /// ops that are due. `has_started` says whether the daemon of a pending node has shown up.
     pub fn update(
         &mut self,
         reader: &Reader,
         now: Moment,
         has_started: impl Fn(NodeId) -> bool,
     ) -> Result<Vec<Op>, KvError> {
-        let (tokens, joins) = (reader.tokens()?, reader.pending_joins()?);
-        let (before, mut due) = (std::mem::take(self), Vec::new());
+        let tokens = reader.tokens()?;
+        let joins = reader.pending_joins()?;
+        let before = std::mem::take(self);
+        let mut due = Vec::new();
+
         for (hash, committed_s) in tokens {
+            // The token ends by this node's own count, or by the committed time if that is shorter.
             let latest = now + Duration::from_secs(committed_s);
             let end = before.tokens.get(&hash).map_or(latest, |end| latest.min(*end));
             self.tokens.insert(hash, end);
+
+            // The time that has passed, and that the committed figure still includes.
             let passed_s = latest.since(end).as_secs();
             if end <= now {
                 due.push(Op::ExpireToken { hash });
@@ -44,9 +62,11 @@ impl JoinTimers {
                 due.push(Op::Join(JoinOp::ShortenToken { hash, valid_s }));
             }
         }
+
         for node in joins.into_iter().map(|join| join.node) {
             let end = before.joins.get(&node).copied().unwrap_or(now + CONFIRM_WITHIN);
             self.joins.insert(node, end);
+            // A node that has started completes its join at once. Any other fails at the deadline.
             let failed = !has_started(node);
             if !failed || end <= now {
                 due.push(Op::Join(JoinOp::Finish { node, failed }));

@@ -1,4 +1,23 @@
-//! Serves the requests that nodes send to the leader, including those of this node.
+//! Serves the three basic requests that nodes send to the leader, including those of this node.
+//!
+//! - A *proposal* goes into Raft's log unchecked, except for its size. The state machine judges it.
+//! - A *read index* is a log index that covers all changes answered so far. A node that has applied it can
+//!   read its own state linearizably.
+//! - A *keep-alive* renews a node's session. If the leader confirms it, the node may use its leases for some
+//!   more seconds without asking.
+//!
+//! The danger is a node that still believes that it leads, while the others have elected a successor. Raft
+//! protects proposals against that. For the other two requests, these rules hold:
+//!
+//! - The leader gives a read index, or confirms a keep-alive, only after a majority has acknowledged a
+//!   message that it sent after the request arrived. It does not rely on openraft's leader lease.
+//! - A new leader handles no keep-alive until it is *ready*: it has applied all that earlier leaders
+//!   committed, and so knows each session that they have suspended or ended.
+//! - It extends no leases of a session that is suspended, that it has decided to suspend or end, or whose
+//!   node it is about to remove.
+//!
+//! [`Leadership`] also owns what the leader keeps in memory: the last keep-alives ([`Liveness`]) and the
+//! leases ([`LeaseManager`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,8 +44,9 @@ use crate::raft::{self, Raft};
 /// Largest encoded proposal, bytes. It must fit into every node's journal, even one with the smallest
 /// segments. The rest of the segment is for the journal's own records.
 const PROPOSAL_BYTES_MAX: u64 = SEGMENT_BYTES_MIN - (64 << 10);
-/// Up to this number of nodes, each keep-alive causes heartbeats to all of them, and gets its answer at once. Their number
-/// grows with the square of the nodes, so keep-alives in larger clusters share the periodic heartbeats.
+/// Up to this number of nodes, each keep-alive causes its own heartbeats to all of them, and gets its answer
+/// at once. The number of those heartbeats grows with the square of the nodes. So in larger clusters,
+/// keep-alives wait for Raft's periodic heartbeats.
 const PROMPT_NODES_MAX: usize = 3;
 
 /// The index of a proposal's log entry, and the answer to the proposal.
@@ -42,10 +62,12 @@ pub struct Leadership {
     liveness: Liveness,
     contacts: Arc<LeaderContacts>,
     leases: Arc<LeaseManager>,
-    /// The term in which this node has applied everything that earlier leaders committed.
+    /// The last term in which this node, as the leader, has caught up with all that earlier leaders
+    /// committed.
     ready_term: AtomicU64,
     /// Proposals so far, without those that only move data.
     proposals: AtomicU64,
+    /// Lets concurrent requests share one read index.
     reads: Coalescer<Result<u64, WireError>>,
 }
 
@@ -58,11 +80,14 @@ impl Leadership {
         directory: Arc<Directory>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let shared = (raft.clone(), Arc::clone(&directory));
+        let reads_raft = raft.clone();
+        let reads_directory = Arc::clone(&directory);
         let reads = Coalescer::spawn(move || {
-            let (raft, directory) = shared.clone();
+            let raft = reads_raft.clone();
+            let directory = Arc::clone(&reads_directory);
             async move { read_index(&raft, &directory, Heartbeats::Own).await }
         });
+
         let leases = LeaseManager::new(Arc::clone(&meta));
         Self {
             id,
@@ -102,7 +127,8 @@ impl Leadership {
         self.ready_term.store(term, Ordering::Release);
     }
 
-    /// Returns the number of proposals so far, without those that only move data.
+    /// The number of proposals so far. It omits those that only move data between the journal and chunks, so
+    /// it shows whether the cluster is idle.
     #[must_use]
     pub fn proposals(&self) -> u64 {
         self.proposals.load(Ordering::Relaxed)
@@ -146,12 +172,14 @@ impl Leadership {
     /// [`WireError::Unknown`] if it may be, [`WireError::Malformed`] if it is too large for any journal.
     pub async fn propose(&self, proposal: Proposal) -> Result<Decided, WireError> {
         check_size(&proposal)?;
+
         if !matches!(
             proposal.op,
             Op::Merge { .. } | Op::MergeFiles { .. } | Op::Relocate { .. }
         ) {
             self.proposals.fetch_add(1, Ordering::Relaxed);
         }
+
         match self.raft.client_write(proposal).await {
             Ok(done) => {
                 let index = done.log_id.index;
@@ -168,7 +196,7 @@ impl Leadership {
         }
     }
 
-    /// Proposes in the name of the cluster.
+    /// Proposes an op that belongs to no session.
     ///
     /// # Errors
     /// Like [`Leadership::propose`]. If the state machine refuses the op, [`WireError::Refused`].
@@ -208,19 +236,24 @@ impl Leadership {
         reached.map_err(|_| WireError::Stopped("shutting down".into()))
     }
 
-    /// Handles a node's keep-alive.
+    /// Records a node's keep-alive. Answers whether its session is still open, and with the reports of all
+    /// nodes.
     pub async fn keep_alive(&self, request: &KeepAliveRequest) -> Result<KeepAliveResponse, WireError> {
         // Read first: the keep-alive must not count for a later term than the one in which `check_leader`
         // succeeds.
         let term = self.term();
         self.check_leader()?;
+
         if self.directory.was_removed(request.node_id) {
             return Err(WireError::Removed);
         }
+
         // Recorded before any waiting, because the caller's leases are valid from when it sent the
         // keep-alive.
         self.contacts.note(term);
         self.liveness.record_keep_alive(request);
+
+        // A node that has no session sends `SYSTEM` in its place.
         let alive = request.session != SessionId::SYSTEM.0 && self.is_alive(request).await?;
         let nodes = self.reports();
         Ok(KeepAliveResponse { alive, nodes })
@@ -231,31 +264,46 @@ impl Leadership {
         self.liveness.report(self.directory.members().keys().copied())
     }
 
-    /// Whether the caller's session is open. A majority still followed this leader after the call arrived. So
-    /// any later leader counts the session's silence from a later moment.
+    /// Whether the caller's session is open. True also confirms the keep-alive, which extends the caller's
+    /// leases. That is safe because a majority still followed this leader after the call arrived: any later
+    /// leader counts the session's silence from a later moment.
+    ///
+    /// Fails if the session is open, but its leases must not be extended.
     async fn is_alive(&self, request: &KeepAliveRequest) -> Result<bool, WireError> {
-        // Also before the wait, so that a slow majority does not make the session look silent.
+        // Restarts the session's timer before the wait too, so that a slow majority does not make the session
+        // look silent.
         let is_kept = self.keep_session(request)?;
+
+        // Confirms with a majority. If the caller can wait, its keep-alive shares the next periodic heartbeat
+        // with those of other nodes.
         let shares = is_kept && request.can_wait && self.directory.members().len() > PROMPT_NODES_MAX;
         let alive = if shares && self.next_heartbeat_confirms().await {
-            // The node may have died meanwhile, so this wait must not extend its session.
+            // The node may have died during this wait, so the timer does not restart again.
             self.has_session(request)?
         } else {
             let index = self.read_index().await?;
             if !self.has_session(request)? {
+                // The entry that opens the session may be committed, but not applied here yet.
                 self.wait_applied(index).await?;
             }
             self.keep_session(request)?
         };
+
         let session = SessionId(request.session);
-        // In this order, because a verdict ends only after its suspension is applied. The answer to a starting daemon
-        // extends no lease, and that daemon must report its leases before the session can resume.
+        // A session is condemned from the leader's decision until its suspension is applied. So if the two
+        // are read in this order, at least one of them shows.
+        //
+        // A starting daemon, which sends no statistics, gets an answer despite a suspension. That answer
+        // extends no lease, and the daemon needs it to report its leases, without which the session cannot
+        // resume.
         if self.liveness.is_condemned(session)
             || (request.stats.is_some() && self.meta.reader().suspension(session)?.is_some())
         {
             return Err(WireError::NotNow("the session is suspended".into()));
         }
-        // Checked after `keep_session`: a later ban then waits for this keep-alive too.
+
+        // The node is about to be removed (`renewal_ban.rs`). This check comes after the restart of the
+        // timer: a ban that begins later then waits for the leases of this keep-alive too.
         if alive && self.liveness.is_banned(request.node_id) {
             return Err(WireError::NotNow("the node is being removed".into()));
         }
@@ -274,7 +322,7 @@ impl Leadership {
         Ok(session.is_some_and(|session| session.node == request.node_id))
     }
 
-    /// Returns false if the caller has no such session.
+    /// Restarts the timer of the caller's session. Returns false if the caller has no such session.
     fn keep_session(&self, request: &KeepAliveRequest) -> Result<bool, WireError> {
         let is_own = self.has_session(request)?;
         if is_own {
@@ -297,7 +345,8 @@ fn check_size(proposal: &Proposal) -> Result<(), WireError> {
     Ok(())
 }
 
-/// Creates a proposal that is harmless to repeat.
+/// Creates a proposal that belongs to no session. It has no sequence number, so the state machine cannot
+/// recognise a repeat: `op` must be harmless to repeat.
 #[must_use]
 pub fn system_proposal(op: Op, clock: &dyn Clock) -> Proposal {
     Proposal {
@@ -311,20 +360,23 @@ pub fn system_proposal(op: Op, clock: &dyn Clock) -> Proposal {
     }
 }
 
-/// The heartbeats that confirm a read index, unless entries do so earlier.
+/// Which heartbeats confirm a read index. Acknowledged log entries do so too, if they come earlier.
 enum Heartbeats {
+    /// Raft sends heartbeats for this request at once.
     Own,
+    /// The request waits for the next regular ones.
     Periodic,
 }
 
 /// Confirms with a majority that this node leads. openraft's leader lease is not enough: a voter that
 /// restarts forgets that it has granted one, so another leader may be elected before the lease ends.
 async fn read_index(raft: &Raft, directory: &Directory, heartbeats: Heartbeats) -> Result<u64, WireError> {
-    let (sends, wait) = match heartbeats {
+    let (sends_heartbeats, wait) = match heartbeats {
         Heartbeats::Own => (true, CONFIRMATION_WAIT_MAX),
         Heartbeats::Periodic => (false, HEARTBEAT_WAIT_MAX),
     };
-    let option = LinearizerOption::new(Some(Duration::ZERO), sends).with_wait_timeout(wait);
+    // With an age of zero, no earlier acknowledgement counts.
+    let option = LinearizerOption::new(Some(Duration::ZERO), sends_heartbeats).with_wait_timeout(wait);
     match raft.get_read_linearizer(option).await {
         Ok(linearizer) => Ok(linearizer.read_log_id().index()),
         Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
@@ -337,7 +389,8 @@ async fn read_index(raft: &Raft, directory: &Directory, heartbeats: Heartbeats) 
     }
 }
 
-/// Converts openraft's answer to a request for another leader.
+/// Converts openraft's referral to another leader. The directory's address of that leader is preferred to the
+/// one in Raft's membership.
 fn forwarded_error(forward: ForwardToLeader<TypeConfig>, directory: &Directory) -> WireError {
     let named = forward.leader_id.and_then(|id| Some((id, directory.listen(id)?)));
     let node = forward.leader_node.map(|node| node.listen);

@@ -1,4 +1,28 @@
-//! Keeps the leader's lease table, and its connections to the lease holders.
+//! Owns the leader's table of leases, and connects it with the nodes that hold them.
+//!
+//! The rules for granting and recalling are in [`LeaseTable`], which does no I/O. This module feeds the table
+//! with each node's messages, and sends the table's *orders* (grants and recalls) back. `lease_server.rs`
+//! calls it for each node's stream, the *link*. The table is only in memory. So each link begins with a
+//! *hello*, in which the node reports the leases that it holds.
+//!
+//! # Bypassed sessions
+//!
+//! A silent node can neither report nor return its leases. Once they have run out and its session is
+//! suspended, `sessions.rs` *bypasses* the session: the table grants leases without asking it, and records
+//! them. If the node returns, its hello is checked against that record:
+//!
+//! - If another node has got one of the leases as an exclusive one, the hello is refused. The node then gives
+//!   up all leases that it can. If the conflict remains, the session must end.
+//! - If other nodes have only read under it, the returning node *reclaims* the lease: the table recalls it
+//!   from the readers, before the node may commit its late changes.
+//!
+//! # Invariants
+//!
+//! - A new leader grants nothing until each session has reported its leases, is bypassed, or has ended.
+//! - Each grant carries a log index that covers all changes made under earlier leases. The new holder applies
+//!   the log that far before it uses the lease.
+//! - A session has at most one link, and messages from its earlier links are ignored.
+//! - A broken link frees no lease, because the node may still use it.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -20,20 +44,21 @@ use crate::client::wire::WireError;
 /// starts again.
 pub const ORDERS_MAX: usize = 4096;
 
-/// A session ends after this many reports with a lease that another session has taken. The first refusal makes its node
-/// give up all leases that it can. The second one allows for a lost answer.
+/// A session must end once this many of its hellos have listed a lease that another session has taken. The
+/// first refusal makes its node give up all leases that it can, and the second allows for a lost answer.
 const REFUSED_REPORTS_MAX: u32 = 3;
 
 /// Sends orders to a lease holder.
 pub type Orders = mpsc::Sender<Result<ToHolder, WireError>>;
 
-/// A holder's complete hello.
+/// The report with which a node opens its link, put together from all its parts.
 #[derive(Debug)]
 pub struct Hello {
     pub session: SessionId,
     /// The leases that it holds.
     pub held: Vec<Lease>,
-    /// The log index that its node has applied, or [`REPORT_ONLY`].
+    /// The log index that the node has applied. [`REPORT_ONLY`] if the node is starting: it then only reports
+    /// its leases, and gets no link.
     pub log_index: u64,
 }
 
@@ -41,15 +66,17 @@ pub struct Hello {
 #[derive(Debug, Clone, Copy)]
 pub struct HelloSender {
     pub node: NodeId,
+    /// Its daemon continues the session of an earlier one, and has not taken over the leases yet.
     pub is_starting: bool,
     /// It is not silent, and its daemon has opened its store.
     pub can_commit: bool,
 }
 
-/// A lease connection that the lease manager knows.
+/// The handle with which the task of a stream refers to its link.
 #[derive(Debug)]
 pub struct HolderLink {
     session: SessionId,
+    /// Tells this link from earlier and later ones of the same session.
     number: u64,
     /// Cancelled when the lease manager closes the link.
     pub ended: CancellationToken,
@@ -61,6 +88,8 @@ pub struct BlockingSession {
     pub session: SessionId,
     /// Without a link, the session cannot return leases.
     pub has_link: bool,
+    /// The oldest request that waits for it. If two snapshots of this struct are equal, that request has made
+    /// no progress.
     oldest_request: QueuePosition,
 }
 
@@ -71,8 +100,9 @@ pub(super) enum LeaseKnowledge {
     Awaited,
     /// The leader grants leases without that report.
     Bypassed,
-    /// The session cannot do without this lease, which another session has got meanwhile.
+    /// The session cannot do without this lease, which another session has got meanwhile. So it must end.
     Taken(LeaseKey),
+    /// The session has reported its leases, and the table has them.
     Reported,
 }
 
@@ -86,12 +116,16 @@ pub struct LeaseManager {
 struct LeaseState {
     /// `None` while this node does not lead.
     table: Option<Checked<LeaseTable>>,
+    /// The term of `table`.
     term: u64,
-    /// The table of an earlier term. The next leader asks for its records of bypassed sessions.
+    /// The last table that has ended, with its term. The next leader asks for its records of bypassed
+    /// sessions.
     ended: Option<(u64, LeaseTable)>,
     links: BTreeMap<SessionId, Outgoing>,
-    /// For bypassed sessions: a taken lease of their last report, and the number of such reports.
+    /// For each bypassed session whose hello was refused: a lease in conflict, and how many hellos have
+    /// listed a lease that another session has taken. The count is 0 if other sessions have only read.
     taken_from: BTreeMap<SessionId, (LeaseKey, u32)>,
+    /// The number of the next link.
     next_number: u64,
     /// Log index that covers all changes made under released leases. This node may not have applied it yet,
     /// if a newer leader committed them.
@@ -99,6 +133,7 @@ struct LeaseState {
 }
 
 impl LeaseState {
+    /// Stops granting, and closes all links.
     fn end_table(&mut self) {
         self.links.clear();
         if let Some(table) = self.table.take() {
@@ -106,7 +141,8 @@ impl LeaseState {
         }
     }
 
-    /// Checks the report of a session against what others have got while it was bypassed.
+    /// Checks the hello of a session against the leases that others have got while it was bypassed. Any other
+    /// session passes.
     fn admit(
         &mut self,
         sender: HelloSender,
@@ -115,28 +151,39 @@ impl LeaseState {
     ) -> Result<(), WireError> {
         let session = hello.session;
         let table = self.table.as_mut().ok_or_else(not_leading)?;
+
+        // The log says that the session is bypassed, but this table has not bypassed it. The record of the
+        // earlier leader is missing, so there is nothing to check against yet.
         if suspension.is_some_and(Suspension::is_bypassed) && table.awaited().contains(&session) {
             return Err(WireError::NotNow(
                 "an earlier leader has bypassed the session".into(),
             ));
         }
+
         let refusal = || WireError::Refused("another node has got a lease of this session".into());
+        // `looked_at` has the exclusive leases of the hello under which others have only read.
         let looked_at = table.looked_at(session, &hello.held);
+
+        // Another session may have changed a file that this one still has a lease of.
         if let Some(lease) = table.taken_from(session, &hello.held) {
             let reports = self.taken_from.get(&session).map_or(0, |(_, reports)| *reports);
             self.taken_from
                 .insert(session, (lease, reports.saturating_add(1)));
             return Err(refusal());
         }
+
         let Some(&lease) = looked_at.first() else {
             return Ok(());
         };
         if let Entry::Vacant(first_report) = self.taken_from.entry(session) {
-            // The node then gives up the leases without changes, and their readers keep them.
+            // The first hello is refused, so that the node gives up its leases without changes. The readers
+            // of those files are then not disturbed.
             first_report.insert((lease, 0));
             return Err(refusal());
         }
-        // From here on, the readers wait for this node.
+
+        // Takes the remaining leases back from the readers. From here on they wait for this node, so it must
+        // be able to commit. The node repeats its hello until all readers have returned their leases.
         if sender.can_commit && table.change().reclaim(session, &looked_at) {
             return Ok(());
         }
@@ -150,6 +197,7 @@ fn not_leading() -> WireError {
     WireError::NotNow("this node does not lead now".into())
 }
 
+/// The lease manager's end of a link. Dropping it closes the link.
 struct Outgoing {
     number: u64,
     orders: Orders,
@@ -183,6 +231,7 @@ impl LeaseManager {
         let mut state = self.state();
         state.end_table();
         state.taken_from.clear();
+
         let sessions = self.meta.reader().sessions()?;
         let table = LeaseTable::begin(sessions.into_iter().map(|session| session.id));
         state.table = Some(Checked::new(table));
@@ -206,6 +255,7 @@ impl LeaseManager {
         state.end_table();
     }
 
+    /// The sessions whose leases, or whose report of them, other sessions wait for.
     #[must_use]
     pub fn blocking(&self) -> Vec<BlockingSession> {
         let state = self.state();
@@ -219,6 +269,7 @@ impl LeaseManager {
             .collect()
     }
 
+    /// What this leader knows about the leases of `session`.
     pub(super) fn knowledge(&self, session: SessionId) -> LeaseKnowledge {
         let state = self.state();
         if let Some(&(lease, REFUSED_REPORTS_MAX..)) = state.taken_from.get(&session) {
@@ -232,8 +283,8 @@ impl LeaseManager {
         }
     }
 
-    /// What this node has granted as the leader of `term` without asking `session`. `None` if it does not remember that. A
-    /// later term must have begun.
+    /// Answers a later leader: what has this node granted, as the leader of `term`, without asking `session`?
+    /// `None` if it does not remember that. A later term must have begun.
     pub(crate) fn taken_leases(&self, session: SessionId, term: u64) -> Option<TakenLeases> {
         let mut state = self.state();
         if state.term == term {
@@ -244,7 +295,8 @@ impl LeaseManager {
         table.taken_leases(session)
     }
 
-    /// See [`LeaseTable::knows`].
+    /// False if the table has neither a report of the session's leases nor a record of what it has granted
+    /// without one. A leader that restarts can keep its term, but loses the record.
     pub(super) fn knows(&self, session: SessionId) -> bool {
         self.state()
             .table
@@ -252,15 +304,19 @@ impl LeaseManager {
             .is_none_or(|table| table.knows(session))
     }
 
-    /// Continues the record of an earlier leader, if this node still leads in `term`.
+    /// Continues an earlier leader's record of what others have got while `session` was bypassed, if this
+    /// node still leads in `term`.
     pub(super) fn inherit(&self, session: SessionId, term: u64, earlier: TakenLeases) {
         let state = &mut *self.state();
-        if let Some(table) = state.table.as_mut().filter(|_| state.term == term) {
+        if state.term == term
+            && let Some(table) = state.table.as_mut()
+        {
             table.change().inherit(session, earlier);
         }
     }
 
-    /// The files with late changes or locks of `session` of which other nodes have had shared leases.
+    /// The files whose leases `session` has taken back from readers. It has uncommitted changes or locks of
+    /// them.
     pub(super) fn reclaimed(&self, session: SessionId) -> Vec<Ino> {
         let state = self.state();
         state
@@ -283,7 +339,9 @@ impl LeaseManager {
     pub(super) fn bypass(&self, session: SessionId, term: u64) {
         let mut guard = self.state();
         let state = &mut *guard;
-        if let Some(table) = state.table.as_mut().filter(|_| state.term == term) {
+        if state.term == term
+            && let Some(table) = state.table.as_mut()
+        {
             // Its node must report its leases again.
             state.links.remove(&session);
             table.change().bypass(session);
@@ -291,7 +349,7 @@ impl LeaseManager {
         }
     }
 
-    /// Opens a link to a session of the `sender`, and closes the session's earlier one.
+    /// Accepts the report of a session's leases. Opens a link to the session, and closes its earlier one.
     ///
     /// # Errors
     /// [`WireError::NotNow`] if this node does not lead, has no such session, or must first recall leases for it.
@@ -299,22 +357,28 @@ impl LeaseManager {
     pub fn hello(&self, sender: HelloSender, hello: Hello, orders: Orders) -> Result<HolderLink, WireError> {
         let mut guard = self.state();
         let state = &mut *guard;
+
         let session = self.meta.reader().session(hello.session)?;
         if session.is_none_or(|session| session.node != sender.node) {
             return Err(WireError::NotNow("this node has no such session".into()));
         }
+
         let table = state.table.as_ref().ok_or_else(not_leading)?;
-        let is_report = hello.log_index == REPORT_ONLY;
+        let is_report_only = hello.log_index == REPORT_ONLY;
         let expects_report = table.awaited().contains(&hello.session)
             || (sender.is_starting && !state.links.contains_key(&hello.session));
-        if is_report && !expects_report {
-            // The report may be late, and lack leases that the session got since.
+        if is_report_only && !expects_report {
+            // A report of a starting node may arrive late, and would then lack leases that the session has
+            // got since.
             return Err(WireError::NotNow("the session has reported its leases".into()));
         }
+
         let admitted = state.admit(sender, &hello, self.meta.reader().suspension(hello.session)?);
-        // The session has no link yet, so it gets no order about the leases that it reclaims.
+        // Even a refused hello may have caused recalls. The session has no link yet, so it gets no order
+        // about the leases that it reclaims.
         self.dispatch(state);
         admitted?;
+
         let table = state.table.as_mut().ok_or_else(not_leading)?;
         let number = state.next_number;
         state.next_number += 1;
@@ -326,9 +390,10 @@ impl LeaseManager {
             orders,
             _ended: ended.clone().drop_guard(),
         };
-        if !is_report {
+        if !is_report_only {
             state.links.insert(hello.session, outgoing);
         }
+
         state.taken_from.remove(&hello.session);
         table.change().hello(hello.session, hello.held);
         self.dispatch(state);
@@ -339,7 +404,8 @@ impl LeaseManager {
         })
     }
 
-    /// Handles a message of a lease holder.
+    /// Passes a message of a lease holder to the table. `log_index` is what the holder's node had applied
+    /// when it sent the message, and `grants_seen` how many grants of this link it had received.
     ///
     /// # Errors
     /// [`WireError::Malformed`] if the holder asks for more than it may. The caller must then close the link.
@@ -360,6 +426,7 @@ impl LeaseManager {
             // The message was sent before a later hello, or to this node as an earlier leader.
             return Ok(());
         }
+
         state.log_low_watermark = state.log_low_watermark.max(log_index);
         match message {
             ToLeader::Acquire { id, leases } => table
@@ -385,6 +452,7 @@ impl LeaseManager {
         if !state.links.get(&link.session).is_some_and(is_current) {
             return;
         }
+
         state.links.remove(&link.session);
         if let Some(table) = &mut state.table {
             table.change().link_down(link.session);
@@ -392,11 +460,14 @@ impl LeaseManager {
         self.dispatch(state);
     }
 
+    /// Frees the leases of a session that the log entry at `index` has ended. Later grants cover that entry,
+    /// and so all changes of the session.
     fn session_over(&self, session: SessionId, index: u64) {
         let mut guard = self.state();
         let state = &mut *guard;
         state.links.remove(&session);
         state.taken_from.remove(&session);
+
         let Some(table) = &mut state.table else { return };
         state.log_low_watermark = state.log_low_watermark.max(index);
         table.change().session_over(session);
@@ -430,6 +501,7 @@ impl LeaseManager {
                 let Some(outgoing) = state.links.get(&session) else {
                     continue;
                 };
+                // An order must not get lost on a link that stays open. So a full queue closes the link.
                 if outgoing.orders.try_send(Ok(order)).is_err() {
                     state.links.remove(&session);
                     table.change().link_down(session);

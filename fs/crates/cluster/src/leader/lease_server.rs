@@ -1,4 +1,11 @@
-//! Serves the lease connections of the nodes, on the leader.
+//! Serves the stream on which one node asks the leader for leases.
+//!
+//! Each stream has its own task. The node first sends a *hello*, in one or more parts, which lists the leases
+//! that it holds. If the lease manager accepts that, the stream becomes the session's *link*: the task passes
+//! each request and release to the lease manager, which sends its *orders* (grants and recalls) back.
+//!
+//! The task ends if the node disconnects or breaks the protocol, if this node stops leading, or if the lease
+//! manager closes the link. The node keeps its leases in each case, and reports them again on a new stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +24,8 @@ use crate::client::wire::WireError;
 
 /// A node that takes longer to report its leases is disconnected.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// Leases that a session may report. It may have more than the leader lets it keep, because it needs no grant
-/// for inodes that it has created: it only claims them.
+/// The most leases that a hello may list. This is more than the leader grants to one session, because a node
+/// needs no grant for the inodes that it has created.
 const HELLO_LEASES_MAX: usize = 1 << 20;
 
 /// Messages of a lease holder.
@@ -26,7 +33,8 @@ pub type FromHolders = BoxStream<'static, Result<FromHolder, WireError>>;
 /// Orders to a lease holder.
 pub type ToHolders = ReceiverStream<Result<ToHolder, WireError>>;
 
-/// Serves a lease connection of the node `caller` while this node leads.
+/// Starts the task for a stream of the node `caller`, and returns the orders for that node. Fails unless this
+/// node is a ready leader.
 pub fn serve(
     leadership: &Arc<Leadership>,
     caller: NodeId,
@@ -46,11 +54,13 @@ async fn run(leadership: Arc<Leadership>, caller: NodeId, mut messages: FromHold
             return;
         }
     };
+
     let end = tokio::select! {
         () = link.ended.cancelled() => Ok(()),
         () = orders.closed() => Ok(()),
         end = receive_messages(&leadership, &link, &mut messages) => end,
     };
+
     leadership.leases().closed(&link);
     if let Err(error) = end {
         tracing::debug!(%error, caller, "a lease connection ended");
@@ -58,6 +68,7 @@ async fn run(leadership: Arc<Leadership>, caller: NodeId, mut messages: FromHold
     }
 }
 
+/// Receives the hello, and registers the link with the lease manager.
 async fn open(
     leadership: &Leadership,
     caller: NodeId,
@@ -67,7 +78,9 @@ async fn open(
     let hello = tokio::time::timeout(HELLO_TIMEOUT, receive_hello(messages)).await;
     let hello =
         hello.map_err(|_| WireError::NotNow("the node did not report its leases in time".into()))??;
+    // Checked again, because the hello may have taken seconds.
     leadership.check_leader()?;
+
     let sender = HelloSender {
         node: caller,
         is_starting: leadership.liveness().is_starting(caller),
@@ -101,6 +114,7 @@ async fn receive_hello(messages: &mut FromHolders) -> Result<Hello, WireError> {
     malformed("the lease connection ended before the hello was complete")
 }
 
+/// Passes the node's messages to the lease manager, until the stream ends.
 async fn receive_messages(
     leadership: &Leadership,
     link: &HolderLink,

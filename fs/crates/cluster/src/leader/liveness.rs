@@ -1,5 +1,21 @@
-//! Remembers the keep-alives that the leader receives. They are only in memory: with a new leader, all
-//! timeouts start again.
+//! The leader's memory of keep-alives: which nodes and sessions are alive, and what each node has last
+//! reported.
+//!
+//! Each node sends the leader a keep-alive every second, and `leadership.rs` records it here in two ways:
+//!
+//! - For the *node*: its statistics, version and address. The leader's decisions about voters, placement and
+//!   feature levels read them, and [`Liveness::report`] passes them on to all nodes.
+//! - For its *session*: a timer. `sessions.rs` regularly asks for the [`Liveness::verdicts`] of those timers:
+//!   which sessions it must suspend or end.
+//!
+//! The invariants:
+//!
+//! - Nothing here is replicated, so a new leader knows nothing. It counts silence from its election, and so
+//!   never overestimates it. Only [`Liveness::inherit`] starts timers earlier, from a moment that a majority
+//!   of the voters has reported.
+//! - A verdict is final. The session is *condemned* until this node has applied its suspension or its end,
+//!   and meanwhile the leader confirms none of its keep-alives. Otherwise the node would go on using leases
+//!   that the leader is about to give away.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +28,10 @@ use raftstore::clock::{Clock, Moment};
 use raftstore::meta::{NodeId, SessionId};
 
 use super::placement::StorageNode;
-use super::session_timer::{JudgedSession, SessionTimer, SessionVerdict};
+use super::session_timer::{DaemonStage, JudgedSession, ProbeOutcome, SessionTimer, SessionVerdict};
 
 /// A node that is silent for this long may not come back, so its chunks are copied to other nodes.
-const LOST_AFTER: Duration = Duration::from_secs(3600);
+const LOST_AFTER: Duration = Duration::from_hours(1);
 
 /// The last keep-alive of a node.
 #[derive(Debug, Clone)]
@@ -31,8 +47,9 @@ pub struct LastKeepAlive {
     pub version: String,
     /// Memory and device, as last reported. The capacity is 0 if the node has reported nothing.
     pub stats: NodeStats,
+    /// How well the node keeps up: its lag behind the log, and the speed of its links.
     pub progress: Option<NodeProgress>,
-    /// The address on which it listens.
+    /// The address on which it listens. Empty if another live node has reported the same one.
     pub listen: String,
     /// The highest feature level that its binary supports. 0 until that binary has mounted the filesystem.
     pub feature_level: u32,
@@ -42,26 +59,26 @@ pub struct LastKeepAlive {
 pub struct Liveness {
     clock: Arc<dyn Clock>,
     state: Mutex<LivenessState>,
-    /// A node is in it once for each [`super::renewal_ban::RenewalBan`] that has it.
+    /// The nodes that are about to be removed, and whose keep-alives the leader must not confirm. A node is
+    /// listed once for each [`super::renewal_ban::RenewalBan`] that has it.
     banned: Mutex<Vec<NodeId>>,
 }
 
 #[derive(Default)]
 struct LivenessState {
-    /// When this leader began to receive keep-alives.
+    /// When this leader began to count: at its election, or at the last restart of all timeouts.
     since: Moment,
     /// When this leader last registered a node.
     last_join: Moment,
     nodes: BTreeMap<NodeId, LastKeepAlive>,
     sessions: BTreeMap<SessionId, SessionTimer>,
-    /// Sessions that are being suspended or ended. They get no keep-alives confirmed: that would let a node use its
-    /// leases for a while.
+    /// The verdicts that are not applied yet. The leader confirms no keep-alive of these sessions.
     condemned: BTreeMap<SessionId, SessionVerdict>,
 }
 
 impl LivenessState {
     /// Whether a live node other than `node` listens on this address.
-    fn is_taken(&self, listen: &str, node: NodeId, now: Moment) -> bool {
+    fn is_address_taken(&self, listen: &str, node: NodeId, now: Moment) -> bool {
         let mut others = self.nodes.iter().filter(|(id, _)| **id != node);
         others.any(|(_, last)| last.listen == listen && now.since(last.at) < SILENT_AFTER)
     }
@@ -94,9 +111,9 @@ impl Liveness {
         };
     }
 
-    /// Takes over the sessions that were open when this leader was elected. `last_contact` is the last moment
-    /// at which an earlier leader can have confirmed a keep-alive. If that is long ago, the nodes could not
-    /// reach each other, and each session gets the full time.
+    /// Starts the timers of the sessions that were open when this leader was elected, at `last_contact`: the
+    /// last moment at which an earlier leader can have confirmed a keep-alive. If that is long ago, the
+    /// network was down and all nodes may be healthy. Each session then gets the full time from now.
     pub fn inherit(&self, sessions: impl IntoIterator<Item = SessionId>, last_contact: Moment) {
         let now = self.clock.monotonic();
         if now.since(last_contact) >= SILENT_AFTER {
@@ -111,8 +128,8 @@ impl Liveness {
         }
     }
 
-    /// Starts all timeouts again, because this node was suspended, or had no majority for a while. Sessions
-    /// keep their verdicts, which may be in the log already.
+    /// Starts all timeouts again, because this process has stood still, or had no majority for a while.
+    /// Healthy nodes could not reach it then. Sessions keep their verdicts, which may be in the log already.
     pub fn restart(&self) {
         let mut state = self.state();
         *state = LivenessState {
@@ -124,28 +141,31 @@ impl Liveness {
 
     /// Records what a keep-alive says about its node.
     pub fn record_keep_alive(&self, request: &KeepAliveRequest) {
-        let (now, is_starting) = (self.clock.monotonic(), request.stats.is_none());
+        let now = self.clock.monotonic();
+        let is_starting = request.stats.is_none();
         let mut state = self.state();
         let before = state.nodes.get(&request.node_id);
         let known_level = before.map_or(0, |last| last.feature_level);
-        let is_taken = state.is_taken(&request.listen, request.node_id, now);
+        let is_address_taken = state.is_address_taken(&request.listen, request.node_id, now);
+
         let last = LastKeepAlive {
             at: now,
             is_starting,
             applied_index: request.applied_index,
             version: request.version.clone(),
             stats: request.stats.unwrap_or(NodeStats {
-                // A node that starts serves no chunks.
+                // A starting daemon sends no statistics, so the last ones stay. But it serves no chunks yet.
                 chunks_complete: false,
                 ..before.map(|last| last.stats).unwrap_or_default()
             }),
             progress: request.progress.clone(),
-            listen: if is_taken {
+            listen: if is_address_taken {
                 String::new()
             } else {
                 request.listen.clone()
             },
             feature_level: match request.feature_level {
+                // 0 means that the daemon does not report its level yet.
                 0 => known_level,
                 level => level,
             },
@@ -153,14 +173,21 @@ impl Liveness {
         state.nodes.insert(request.node_id, last);
     }
 
-    /// Records a keep-alive for the session that it names. The session must belong to the sender.
+    /// Restarts the timer of the session that the keep-alive names. That session must belong to the sender.
     pub fn keep_session(&self, request: &KeepAliveRequest) {
         let now = self.clock.monotonic();
         let mut state = self.state();
+        let stage = if request.stats.is_none() {
+            DaemonStage::Starting
+        } else {
+            DaemonStage::Running
+        };
         let timer = state.sessions.entry(SessionId(request.session));
         timer
             .or_insert(SessionTimer::new(now))
-            .note_keep_alive(now, request.stats.is_none());
+            .note_keep_alive(now, stage);
+
+        // The sender also lists the sessions whose locks or open files hold up its applications.
         for wanted in &request.wanted_sessions {
             if let Some(timer) = state.sessions.get_mut(&SessionId(*wanted)) {
                 timer.note_lock_wanted();
@@ -179,7 +206,8 @@ impl Liveness {
         self.state().nodes.get(&node).cloned()
     }
 
-    /// For the placement of chunks: the node with the part of its device that no other process uses.
+    /// The node with its weight for the placement of chunks: the part of its device that no other process
+    /// uses.
     #[must_use]
     pub fn weighted_node(&self, node: NodeId) -> StorageNode {
         let weight_bytes = self.last_keep_alive(node).map(|last| last.stats.weight_bytes);
@@ -242,8 +270,9 @@ impl Liveness {
         self.is_live(node) || self.clock.monotonic().since(began) < SILENT_AFTER
     }
 
-    /// Returns the sessions that must be suspended or ended. `sessions` must have all open sessions. One that this leader
-    /// has not seen before gets the full time. Later keep-alives do not change a verdict.
+    /// Returns the sessions that must be suspended or ended, and marks them as condemned. Later keep-alives
+    /// do not change a verdict. `sessions` must list all open sessions. One that this leader has not seen
+    /// before gets the full time.
     #[must_use]
     pub fn verdicts(&self, sessions: &[JudgedSession]) -> BTreeMap<SessionId, SessionVerdict> {
         let now = self.clock.monotonic();
@@ -252,8 +281,11 @@ impl Liveness {
         let is_open = |id: &SessionId| sessions.iter().any(|session| session.id == *id);
         state.sessions.retain(|id, _| is_open(id));
         state.condemned.retain(|id, _| is_open(id));
+
         for session in sessions {
             let timer = state.sessions.entry(session.id).or_insert(SessionTimer::new(now));
+            // Just after an election, the nodes have not repeated their lease requests yet. The lack of a
+            // request then does not show that no node waits for the session.
             if !session.is_blocking && now >= state.since + REQUESTS_REPEATED_WITHIN {
                 timer.note_unwanted(now);
             }
@@ -261,10 +293,12 @@ impl Liveness {
                 state.condemned.entry(session.id).or_insert(verdict);
             }
         }
+
         state.condemned.clone()
     }
 
-    /// Called once this node has applied the suspension. From then on, that withholds the session's leases.
+    /// Called once this node has applied the session's suspension. From then on the suspension keeps the
+    /// leader from extending the leases, so the verdict is not needed any more.
     pub fn note_suspended(&self, session: SessionId) {
         self.state().condemned.remove(&session);
     }
@@ -280,13 +314,13 @@ impl Liveness {
     }
 
     /// Records whether the node of a silent session has answered.
-    pub fn record_probe(&self, session: SessionId, has_answered: bool) {
+    pub fn record_probe(&self, session: SessionId, outcome: ProbeOutcome) {
         if let Some(timer) = self.state().sessions.get_mut(&session) {
-            timer.note_probe(self.clock.monotonic(), has_answered);
+            timer.note_probe(self.clock.monotonic(), outcome);
         }
     }
 
-    /// See [`LastKeepAlive::is_starting`].
+    /// Whether the node's daemon continues a session, and does not serve its mount yet.
     #[must_use]
     pub fn is_starting(&self, node: NodeId) -> bool {
         self.state().nodes.get(&node).is_some_and(|last| last.is_starting)
@@ -296,6 +330,7 @@ impl Liveness {
     #[must_use]
     pub fn can_commit(&self, node: NodeId) -> bool {
         let now = self.clock.monotonic();
+        // A daemon reports the applied index 0 until it has opened its store.
         let is_working = |last: &LastKeepAlive| now < last.at + SUSPECT_AFTER && last.applied_index > 0;
         self.state().nodes.get(&node).is_some_and(is_working)
     }
@@ -335,7 +370,8 @@ impl Liveness {
         timer.invalid_at().since(self.clock.monotonic())
     }
 
-    /// Returns the reports for `status` and statfs on every node.
+    /// What each of the `members` has last reported, and how long ago. The leader sends this to all nodes,
+    /// for `status` and `df`.
     #[must_use]
     pub fn report(&self, members: impl Iterator<Item = NodeId>) -> Vec<MemberState> {
         let now = self.clock.monotonic();
@@ -349,6 +385,7 @@ impl Liveness {
                 node_id: node,
                 applied_index: last.applied_index,
                 version: last.version.clone(),
+                // A starting daemon has statistics only if this leader has kept earlier ones.
                 stats: Some(last.stats).filter(|stats| !last.is_starting || stats.capacity_bytes > 0),
                 progress: last.progress.clone(),
                 silent_ms: u64::try_from(now.since(last.at).as_millis()).ok(),

@@ -1,5 +1,20 @@
-//! Decides which nodes vote and which only learn. A pure function: the leader carries out one change at a
-//! time.
+//! Decides which nodes vote in Raft, and which are learners that only receive the log. All functions are
+//! pure.
+//!
+//! There are two lists of nodes. Joins and removals change the *registered* nodes in the replicated state.
+//! Raft's own membership follows them: in each round, `reconcile.rs` builds a [`MembershipView`], asks for
+//! the [`next_change`], and carries that one change out.
+//!
+//! Five nodes vote if the cluster has five, and four of them keep data. Otherwise up to three vote. If there
+//! is a choice, a node that has been silent for 5 minutes has the weakest *claim* to a vote, and a node
+//! without data comes next. If a learner has a better claim than a voter, the two swap in one joint change.
+//!
+//! - Voters are removed, demoted or swapped only while a majority of the old voters and one of the new voters
+//!   follow the leader. A change that cannot commit would block all later entries.
+//! - A learner gets a vote only if it is live, and has nearly all of the log.
+//! - A temporary node never votes, because its journal is only in memory.
+//! - Silence can cost a node its vote, but never its membership. Only an administrator knows whether it comes
+//!   back.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,7 +22,7 @@ use std::time::Duration;
 use raftstore::meta::NodeId;
 
 /// A voter that is silent for this long gives its vote to a learner. A reboot takes less.
-pub const VOTE_MOVES_AFTER: Duration = Duration::from_secs(300);
+pub const VOTE_MOVES_AFTER: Duration = Duration::from_mins(5);
 
 /// What the leader knows about the members when it decides.
 #[derive(Debug, Clone, Default)]
@@ -30,6 +45,7 @@ pub struct MembershipView {
     pub learners: BTreeSet<NodeId>,
     /// Members that have nearly all of the log.
     pub caught_up: BTreeSet<NodeId>,
+    /// Nodes that keep no chunks: witnesses and workers.
     pub without_data: BTreeSet<NodeId>,
     /// Nodes that have been silent for [`VOTE_MOVES_AFTER`].
     pub long_silent: BTreeSet<NodeId>,
@@ -41,25 +57,25 @@ pub enum MembershipChange {
     /// Finish a change that another leader began. Its second half is a separate log entry, and that leader
     /// may have died before it.
     Finish,
-    /// The leader itself was removed: another voter must lead, and remove it.
+    /// The leader itself is no longer registered. This voter must lead, and remove it from Raft.
     TransferLeadership(NodeId),
-    /// Remove from the voters (not left as learners).
+    /// Remove voters that are no longer registered. They do not stay as learners.
     RemoveVoters(BTreeSet<NodeId>),
+    /// Remove learners that are no longer registered.
     RemoveLearners(BTreeSet<NodeId>),
+    /// Add a registered node to Raft. Each node begins as a learner.
     AddLearner(NodeId),
     /// Turn learners into voters.
     Promote(BTreeSet<NodeId>),
     /// Turn a voter into a learner.
     Demote(NodeId),
     /// The two exchange their roles.
-    Swap {
-        voter: NodeId,
-        learner: NodeId,
-    },
+    Swap { voter: NodeId, learner: NodeId },
 }
 
 impl MembershipView {
-    /// Nodes with a higher value get a vote first, and lose it last.
+    /// Nodes with a higher value get a vote first, and lose it last. The first part says that the node has
+    /// not been silent for long, and the second that it keeps data.
     fn claim_to_vote(&self, node: NodeId) -> (bool, bool) {
         (
             !self.long_silent.contains(&node),
@@ -103,8 +119,9 @@ pub enum NotRemovable {
     },
 }
 
-/// Returns how many of `nodes` members should vote. Above two, an even number only makes the quorum larger.
-/// More than five voters only make it slower. With five, fsync needs three devices, so four nodes must keep data.
+/// Returns how many of `nodes` members should vote. Above two, an even number only makes the quorum larger,
+/// and more than five voters only make it slower. With five voters, an fsync needs its chunks on three
+/// devices. So four nodes must keep data, for one of them to be able to fail.
 #[must_use]
 pub fn voters_wanted(nodes: usize, data_nodes: usize) -> usize {
     if nodes >= 5 && data_nodes >= 4 {
@@ -114,13 +131,14 @@ pub fn voters_wanted(nodes: usize, data_nodes: usize) -> usize {
     }
 }
 
-/// Returns the next change towards the wanted membership, if any. A silent member is never removed: only an
-/// administrator knows whether it comes back.
+/// Returns the most urgent change towards the wanted membership, if one is needed and possible.
 #[must_use]
 pub fn next_change(view: &MembershipView) -> Option<MembershipChange> {
     if view.joint {
         return Some(MembershipChange::Finish);
     }
+
+    // Nodes that are no longer registered leave Raft, beginning with the leader itself.
     let gone = |members: &BTreeSet<NodeId>| -> BTreeSet<NodeId> { members - &view.registered };
     if !view.registered.contains(&view.leader) {
         let target = view
@@ -139,6 +157,8 @@ pub fn next_change(view: &MembershipView) -> Option<MembershipChange> {
     if !gone_learners.is_empty() {
         return Some(MembershipChange::RemoveLearners(gone_learners));
     }
+
+    // A newly registered node enters Raft once it has sent a keep-alive.
     let members: BTreeSet<NodeId> = &view.voters | &view.learners;
     if let Some(newcomer) = view
         .live
@@ -147,20 +167,27 @@ pub fn next_change(view: &MembershipView) -> Option<MembershipChange> {
     {
         return Some(MembershipChange::AddLearner(*newcomer));
     }
+
+    // Too many voters: the weakest one that the quorum can spare becomes a learner.
     let lasting = &members - &view.temporary;
     let wanted = voters_wanted(lasting.len(), (&lasting - &view.without_data).len());
-    let others = view
+    let other_voters = view
         .voters
         .iter()
         .rev()
         .copied()
         .filter(|voter| *voter != view.leader);
     if view.voters.len() > wanted {
-        let candidates = others.filter(|voter| view.could_remove(&BTreeSet::from([*voter])));
+        let candidates = other_voters.filter(|voter| view.could_remove(&BTreeSet::from([*voter])));
         let weakest = candidates.min_by_key(|voter| (view.live.contains(voter), view.claim_to_vote(*voter)));
         return weakest.map(MembershipChange::Demote);
     }
-    let mut ready = Vec::from_iter(&(&(&view.learners & &view.caught_up) & &view.live) - &view.temporary);
+
+    // Too few voters: the learners with the best claims get a vote.
+    let is_ready = |learner: &NodeId| {
+        view.caught_up.contains(learner) && view.live.contains(learner) && !view.temporary.contains(learner)
+    };
+    let mut ready: Vec<NodeId> = view.learners.iter().copied().filter(is_ready).collect();
     ready.sort_by_key(|learner| std::cmp::Reverse(view.claim_to_vote(*learner)));
     let missing = wanted.saturating_sub(view.voters.len());
     // From three voters directly to five: four would tolerate no more failures than three.
@@ -172,7 +199,9 @@ pub fn next_change(view: &MembershipView) -> Option<MembershipChange> {
     if step > 0 && ready.len() >= step {
         return Some(MembershipChange::Promote(ready.into_iter().take(step).collect()));
     }
-    let voter = others.min_by_key(|voter| view.claim_to_vote(*voter))?;
+
+    // Otherwise the weakest voter swaps with the best learner, if that one has a better claim.
+    let voter = other_voters.min_by_key(|voter| view.claim_to_vote(*voter))?;
     let learner = ready
         .into_iter()
         .find(|learner| view.following.contains(learner))?;
@@ -181,7 +210,8 @@ pub fn next_change(view: &MembershipView) -> Option<MembershipChange> {
     (is_better && view.could_decide(&view.voters)).then_some(MembershipChange::Swap { voter, learner })
 }
 
-/// Checks that the cluster can still decide without `node`.
+/// Checks that an administrator may remove `node`: another node remains, and a majority of the remaining
+/// voters follows the leader.
 pub fn may_remove(view: &MembershipView, node: NodeId) -> Result<(), NotRemovable> {
     if (&view.registered - &view.temporary).len() <= 1 && !view.temporary.contains(&node) {
         return Err(NotRemovable::Last);
@@ -189,6 +219,7 @@ pub fn may_remove(view: &MembershipView, node: NodeId) -> Result<(), NotRemovabl
     if !view.voters.contains(&node) {
         return Ok(());
     }
+
     // Voters that were removed before will leave as well.
     let mut rest = &view.voters & &view.registered;
     rest.remove(&node);

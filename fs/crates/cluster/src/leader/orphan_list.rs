@@ -1,7 +1,16 @@
-//! Tells the leader which inodes it may be able to free.
+//! Lists the *orphans* for the leader: files that have lost their last name, and that it may free once no
+//! node has them open. `reaper.rs` takes them from here in pages.
 //!
-//! The list comes from the events of `apply`. A scan of the orphans' table passes the deleted rows of all files that
-//! were freed lately, so only a new leader scans, or one whose list has overflowed.
+//! The replicated state has a table of all orphans. But a scan of it is slow, because it must pass the
+//! deleted rows of all files that were freed lately. So this list follows the events of `apply` in memory.
+//! Only a new leader scans the table, or one whose list has overflowed.
+//!
+//! The list also remembers the *likely users* of each orphan. The reaper cannot ask a silent node what it has
+//! open, so it keeps the orphans that the node is likely to use.
+//!
+//! - Each orphan is in the list, or a scan will reach it. So none stays for ever.
+//! - Pages go round the list, so orphans that stay open do not hide the others.
+//! - If the users of an orphan are unknown, all sessions count as likely users.
 
 use std::collections::BTreeMap;
 
@@ -12,32 +21,35 @@ use raftstore::kv::KvError;
 use raftstore::meta::{Event, Ino, Observer, Reader, SessionId};
 use tokio::time::Instant;
 
+/// The most orphans in memory. Scans find the others.
 const LISTED_MAX: usize = 16_384;
-/// Orphans that a page takes from the list, and from a scan. One log entry frees a page.
+/// A page takes up to this many orphans from the list, and as many from a scan. One log entry frees a page.
 pub(super) const PAGE_ORPHANS: usize = 512;
 
+/// The orphans that this node knows. It observes `apply` on every node, because each may lead next.
 #[derive(Default)]
 pub struct OrphanList(Mutex<ListedOrphans>);
 
 #[derive(Default)]
 struct ListedOrphans {
-    /// Each with the time at which this node has learned its users. Some of them may be freed already.
+    /// The orphans, each with its likely users and the time at which this node has learned them. Some may be
+    /// freed already.
     listed: BTreeMap<Ino, (LikelyUsers, Instant)>,
     /// The next page begins here, so that open orphans do not hide the others.
     next_listed: Ino,
-    /// The lowest orphan that the list may lack.
+    /// The lowest orphan that the list may lack. The next scan begins here.
     missed: Option<Ino>,
     /// Where the running scan continues.
     next_scanned: Option<Ino>,
-    /// Those of all orphans that the list lacks.
+    /// The likely users of all orphans that the list lacks, taken together.
     missed_users: LikelyUsers,
 }
 
-/// The sessions for which an orphan stays while they cannot answer: the one that has removed it, and those that have
-/// last called it open. That covers the nameless temporary file of a database.
+/// The sessions for which an orphan stays while they cannot answer: the one that has removed it, or those
+/// that have last reported it as open. That covers the nameless temporary file of a database.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum LikelyUsers {
-    /// Only an earlier leader has asked.
+    /// The users are unknown, because only an earlier leader has asked the nodes about this orphan.
     #[default]
     All,
     These(Vec<SessionId>),
@@ -53,10 +65,12 @@ impl LikelyUsers {
 }
 
 impl ListedOrphans {
+    /// Whether the list has all orphans, so that no scan is running or due.
     fn is_complete(&self) -> bool {
         self.missed.is_none() && self.next_scanned.is_none()
     }
 
+    /// Notes that the full list has no entry for `ino`, so that a scan finds it.
     fn miss(&mut self, ino: Ino) {
         self.missed = Some(self.missed.map_or(ino, |missed| missed.min(ino)));
     }
@@ -77,6 +91,8 @@ impl ListedOrphans {
                 .insert(ino, (LikelyUsers::These(users), Instant::now()));
             return;
         }
+
+        // The list is full. The users join those of the other unlisted orphans, if there are any.
         if self.is_complete() {
             self.missed_users = LikelyUsers::These(users);
         } else if let LikelyUsers::These(known) = &mut self.missed_users {
@@ -89,9 +105,12 @@ impl ListedOrphans {
 }
 
 impl OrphanList {
-    /// Begins with a scan of all orphans. Keeps the newest ones, about which a leader that has just died may not have asked.
+    /// Forgets what may be out of date, and schedules a scan of all orphans. Called in each round while
+    /// another node leads, because only the leader learns who has an orphan open. The newest orphans keep
+    /// their users: a leader that has just died may not have asked about them at all.
     pub(super) fn reset(&self) {
-        let (mut state, now) = (self.0.lock(), Instant::now());
+        let mut state = self.0.lock();
+        let now = Instant::now();
         let mut listed = std::mem::take(&mut state.listed);
         listed.retain(|_, (_, at)| now - *at < SESSION_TIMEOUT);
         *state = ListedOrphans {
@@ -101,6 +120,7 @@ impl OrphanList {
         };
     }
 
+    /// Whether there is certainly no orphan.
     pub(super) fn is_empty(&self) -> bool {
         let state = self.0.lock();
         state.listed.is_empty() && state.is_complete()
@@ -119,7 +139,8 @@ impl OrphanList {
         self.0.lock().set_users(ino, users);
     }
 
-    /// The next orphans, in order. Each orphan returns in later pages until it is freed.
+    /// The next orphans from the list, and from the scan if one is due, in ascending order. Each orphan
+    /// returns in later pages until it is freed.
     pub(super) fn next_page(&self, reader: &Reader) -> Result<Vec<Ino>, KvError> {
         let (mut page, scan_from) = {
             let mut state = self.0.lock();
@@ -129,16 +150,21 @@ impl OrphanList {
                 .take(PAGE_ORPHANS)
                 .map(|(ino, _)| *ino)
                 .collect();
+            // After the last page, the next one begins at the start again.
             state.next_listed = next_after(&page).unwrap_or(0);
             state.next_scanned = state.next_scanned.or_else(|| state.missed.take());
             (page, state.next_scanned)
         };
         self.forget_freed(reader, &mut page)?;
+
         if let Some(from) = scan_from {
+            // `orphans` returns the inodes above its argument, and `from` itself is wanted too.
             let scanned = blocking::in_place(|| reader.orphans(from.saturating_sub(1), PAGE_ORPHANS))?;
             let mut state = self.0.lock();
             state.next_scanned = next_after(&scanned);
-            scanned.iter().for_each(|ino| state.add_scanned(*ino));
+            for ino in &scanned {
+                state.add_scanned(*ino);
+            }
             page.extend(scanned);
             page.sort_unstable();
             page.dedup();
@@ -146,7 +172,7 @@ impl OrphanList {
         Ok(page)
     }
 
-    /// Removes the freed ones of `inodes` from there, and from the list.
+    /// Removes the inodes that are no orphans any more, both from `inodes` and from the list.
     pub(super) fn forget_freed(&self, reader: &Reader, inodes: &mut Vec<Ino>) -> Result<(), KvError> {
         for ino in std::mem::take(inodes) {
             if reader.is_orphan(ino)? {
@@ -159,7 +185,7 @@ impl OrphanList {
     }
 }
 
-/// `None` after the last page.
+/// Where the page after this one begins. `None` if this page is not full, and so is the last.
 fn next_after(page: &[Ino]) -> Option<Ino> {
     page.get(PAGE_ORPHANS - 1).map(|last| last + 1)
 }

@@ -1,22 +1,39 @@
-//! Decides which nodes hold which placement group. A pure function. Each node's part of the groups matches
-//! its device's part of the cluster's capacity, and as few replicas as possible move.
+//! Decides which nodes store which chunks. All functions are pure.
+//!
+//! A chunk's name selects one of a fixed number of *placement groups*, and a table in the replicated state
+//! lists the nodes of each group, its *replicas*. `reconcile.rs` asks for the [`changes`] of that table, and
+//! commits them. The nodes then copy the chunks.
+//!
+//! Each node should hold a *share* of the groups that matches the size of its device, so that all devices
+//! fill up at about the same time. But each change moves data. So the plan begins with the present table, and
+//! changes as little as it can:
+//!
+//! 1. It removes the nodes that may not hold chunks any more.
+//! 2. It brings each group to the wanted number of replicas. It adds the nodes that are furthest below their
+//!    shares, or removes those furthest above.
+//! 3. It moves single replicas from nodes above their shares to nodes below, while that gains enough.
+//! 4. A new chunk travels along its group's nodes as a chain. In the groups that change anyway, the plan
+//!    spreads the first position of the chains evenly.
+//!
+//! No group has a node twice. With the same nodes and sizes, a second run changes nothing.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use raftstore::meta::NodeId;
 
-/// Groups and shares are counted in thousandths of a group.
+/// One whole group. Shares are counted in thousandths of a group.
 const GROUP: i64 = 1000;
-/// A replica moves only if that brings two nodes nearer to each other by more than one group, and by more
-/// than the rounding error of a share.
+/// A replica moves only if its node's excess is this much above that of the receiving node. With a difference
+/// of one group, the move would only swap their roles. The further tenth covers the rounding of shares.
 const GAIN_MIN: i64 = GROUP + GROUP / 10;
 
 /// A node that may hold chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StorageNode {
     pub node: NodeId,
-    /// Size of its device; `None` while it has not reported that to this leader.
+    /// The size of its device, less what other processes use. `None` while the node has not reported that to
+    /// this leader.
     pub capacity_bytes: Option<u64>,
 }
 
@@ -60,17 +77,20 @@ pub fn changes(
     if wanted == 0 {
         return BTreeMap::new();
     }
+
     let stays = |node: &NodeId| candidates.iter().any(|candidate| candidate.node == *node);
     let groups = table
         .iter()
         .map(|nodes| nodes.iter().copied().filter(stays).collect());
     let mut plan = PlacementPlan::new(groups.collect(), candidates, wanted);
+
     for group in 0..plan.groups.len() {
         plan.fill(group, wanted);
     }
     plan.balance();
     let mut groups = plan.groups;
     balance_heads(&mut groups, table, candidates);
+
     let changed = groups
         .into_iter()
         .enumerate()
@@ -80,7 +100,9 @@ pub fn changes(
         .collect()
 }
 
+/// The table while it is being changed.
 struct PlacementPlan {
+    /// The nodes of each group.
     groups: Vec<Vec<NodeId>>,
     /// How much more each node holds than its share; negative if it holds less.
     excess: BTreeMap<NodeId, i64>,
@@ -105,6 +127,7 @@ impl PlacementPlan {
         self.excess.get(&node).copied().unwrap_or(0)
     }
 
+    /// Counts that `node` has got this many groups, or lost them if the number is negative.
     fn add(&mut self, node: NodeId, groups: i64) {
         *self.excess.entry(node).or_default() += groups * GROUP;
     }
@@ -118,15 +141,17 @@ impl PlacementPlan {
             let gone = self.groups[group].remove(heaviest.unwrap_or(0));
             self.add(gone, -1);
         }
+
         while self.groups[group].len() < wanted {
             let nodes = &self.groups[group];
-            let free = self.excess.iter().enumerate();
-            let free = free.filter(|(_, (node, _))| !nodes.contains(node));
-            // Ties are broken differently in each group.
+            let outside = self.excess.iter().enumerate();
+            let outside = outside.filter(|(_, (node, _))| !nodes.contains(node));
+            // Of equal nodes, each group prefers another one, so that the same nodes do not always end up
+            // together.
             let turn = |position: usize| {
                 (position + self.excess.len() - group % self.excess.len()) % self.excess.len()
             };
-            let lightest = free.min_by_key(|(position, (_, excess))| (**excess, turn(*position)));
+            let lightest = outside.min_by_key(|(position, (_, excess))| (**excess, turn(*position)));
             let Some((_, (node, _))) = lightest else { break };
             let node = *node;
             self.groups[group].push(node);
@@ -162,8 +187,9 @@ impl PlacementPlan {
     }
 }
 
-/// Returns how much of the `groups` groups each node should hold, if each group has `copies` copies. A node
-/// whose device size is unknown keeps what it has, as long as the others can take the rest.
+/// Returns each node's share, in thousandths of a group. `groups` is the number of all groups in that unit,
+/// and each has `copies` replicas. A node whose device size is unknown keeps what it has `held`, as long as
+/// the others can take the rest.
 fn shares(
     candidates: &[StorageNode],
     held: &BTreeMap<NodeId, i64>,
@@ -177,6 +203,9 @@ fn shares(
     let unknown: Vec<(NodeId, u64)> = unknown.map(|candidate| (candidate.node, 1)).collect();
     let kept = |node: &NodeId| held.get(node).copied().unwrap_or(0);
     let kept_by_all: i64 = unknown.iter().map(|(node, _)| kept(node)).sum();
+
+    // A node can hold each group only once. If the known nodes cannot take the rest, they get all groups, and
+    // the unknown nodes share what is left equally.
     let known_max = groups * count(known.len());
     let rest = groups * copies - kept_by_all;
     if rest > known_max {
@@ -184,6 +213,7 @@ fn shares(
         shares.extend(known.iter().map(|(node, _)| (*node, groups)));
         return shares;
     }
+
     let mut shares = split(rest, &known, groups);
     shares.extend(unknown.iter().map(|(node, _)| (*node, kept(node))));
     shares
@@ -198,7 +228,9 @@ fn weights(candidates: &[StorageNode]) -> Vec<(NodeId, u64)> {
         .filter_map(|candidate| Some((candidate.node, candidate.capacity_bytes?.max(1))));
     let mut known: Vec<(NodeId, u64)> = known.collect();
     known.sort_by_key(|(node, bytes)| (*bytes, *node));
+
     let mut alike = 0;
+    // Each size within a tenth of the last distinct size, `alike`, is rounded down to that.
     for (_, bytes) in &mut known {
         if *bytes - alike >= alike / 10 {
             alike = *bytes;
@@ -211,13 +243,9 @@ fn weights(candidates: &[StorageNode]) -> Vec<(NodeId, u64)> {
 /// Splits `total` by weight. `weights` must be in ascending order, and no node gets more than `max`.
 fn split(total: i64, weights: &[(NodeId, u64)], max: i64) -> BTreeMap<NodeId, i64> {
     let mut shares = BTreeMap::new();
-    let (mut left, mut weight_left) = (
-        total,
-        weights
-            .iter()
-            .map(|(_, weight)| u128::from(*weight))
-            .sum::<u128>(),
-    );
+    let mut left = total;
+    let mut weight_left: u128 = weights.iter().map(|(_, weight)| u128::from(*weight)).sum();
+
     // The largest comes first: what exceeds its maximum goes to the others.
     for (node, weight) in weights.iter().rev() {
         let weight = u128::from(*weight);
@@ -234,10 +262,12 @@ fn count(n: usize) -> i64 {
     i64::try_from(n).unwrap_or(i64::MAX)
 }
 
-/// Distributes the first nodes of the chains evenly, but only in groups that change anyway.
+/// Rotates the nodes of each group that differs from `table`, so that all nodes are first in about as many
+/// chains. The other groups stay as they are, and only count.
 fn balance_heads(plan: &mut [Vec<NodeId>], table: &[Vec<NodeId>], candidates: &[StorageNode]) {
     let mut heads: BTreeMap<NodeId, usize> = candidates.iter().map(|candidate| (candidate.node, 0)).collect();
     let unchanged = |group: usize, nodes: &Vec<NodeId>| table[group] == *nodes;
+
     for (group, nodes) in plan.iter().enumerate() {
         if unchanged(group, nodes)
             && let Some(count) = nodes.first().and_then(|head| heads.get_mut(head))
@@ -245,6 +275,7 @@ fn balance_heads(plan: &mut [Vec<NodeId>], table: &[Vec<NodeId>], candidates: &[
             *count += 1;
         }
     }
+
     for (group, nodes) in plan.iter_mut().enumerate() {
         if unchanged(group, nodes) {
             continue;

@@ -1,7 +1,20 @@
-//! Frees unlinked files that no node has open.
+//! Frees deleted files once no node has them open.
 //!
-//! It waits for the answers of other nodes, so it has its own task. A new node can answer only after the leader's
-//! periodic work has added it to Raft.
+//! POSIX keeps an unlinked file, an *orphan*, alive while a process has it open. Opens are not replicated, so
+//! only each node knows its own. The leader's [`Reaper`] therefore takes a page of orphans, asks the nodes
+//! which of them they use, and proposes `Op::Reap` for the others.
+//!
+//! - A node answers only after it has applied the unlinks, and opens no orphan that it has called unused. So
+//!   its answer stays true until the proposal commits.
+//! - The reaper needs an answer from each node that has a session or may be alive. A node without a session
+//!   still has its files open, and may be about to open another session. If an answer is missing, the round
+//!   frees nothing.
+//! - The exception is a silent node whose session is suspended, because it may stay away for minutes. The
+//!   reaper keeps only the orphans that this session has removed itself, or has last reported as open
+//!   (`orphan_list.rs`).
+//!
+//! The reaper has its own task, because it waits for other nodes. A new node can answer only after the
+//! leader's periodic work has added it to Raft, so that work must not wait for the reaper.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +22,7 @@ use std::time::Duration;
 
 use bramble_base::task;
 use bramble_proto::OpenInodesRequest;
-use raftstore::meta::{Ino, NodeId, Op};
+use raftstore::meta::{Ino, NodeId, Op, SessionId};
 
 use super::error::RoundError;
 use super::orphan_list::{OrphanList, PAGE_ORPHANS};
@@ -18,13 +31,15 @@ use crate::client::wire::WireError;
 use crate::server::meta::OpenFiles;
 use crate::{ClusterParts, raft};
 
-/// A round begins no further page of unlinked inodes after this time.
+/// A round begins no further page of orphans after this time.
 const REAP_TIME: Duration = Duration::from_millis(200);
 /// A node that does not report its open inodes within this time is asked again in the next round.
 const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The task that frees orphans. It runs on each node, and acts while that node leads.
 pub struct Reaper {
     parts: ClusterParts,
+    /// The files that are open on this node.
     open_files: Arc<dyn OpenFiles>,
     orphans: Arc<OrphanList>,
 }
@@ -56,38 +71,45 @@ impl Reaper {
         }
     }
 
+    /// Frees one page after the other, while there is time and the pages are worth it: a page that frees few
+    /// orphans shows that most are open, or that few are left.
     async fn reap(&self) -> Result<(), RoundError> {
         let end = self.parts.clock.monotonic() + REAP_TIME;
-        while !self.orphans.is_empty()
-            && self.reap_page().await? >= PAGE_ORPHANS / 2
-            && self.parts.clock.monotonic() < end
-        {}
+        while !self.orphans.is_empty() {
+            let freed = self.reap_page().await?;
+            if freed < PAGE_ORPHANS / 2 || self.parts.clock.monotonic() >= end {
+                break;
+            }
+        }
         Ok(())
     }
 
-    /// Frees unlinked inodes that no node uses. The nodes are asked after the inodes were unlinked. A node opens none
-    /// that it has called unused, so the answers stay true. A node without a session is asked too: it still
-    /// has its files open, and may be about to open another session. A silent node whose session is suspended or
-    /// has ended is not asked. Returns the number of inodes in the proposal.
+    /// Frees those orphans of the next page that no node uses. Returns how many it has proposed to free.
     async fn reap_page(&self) -> Result<usize, RoundError> {
         let reader = self.parts.meta.reader();
         let orphans = self.orphans.next_page(&reader)?;
         if orphans.is_empty() {
             return Ok(0);
         }
+
+        // Asks the nodes. The index is read after the page, so it covers the unlinks of all its orphans.
         let index = self.parts.meta.applied_state().index();
         let sessions = reader.sessions()?;
-        let mut nodes = BTreeSet::from_iter(sessions.iter().map(|session| session.node));
+        let mut nodes: BTreeSet<NodeId> = sessions.iter().map(|session| session.node).collect();
         let registered = reader.nodes()?.into_iter().map(|node| node.id);
         nodes.extend(registered.filter(|node| self.parts.leadership.liveness().may_be_live(*node)));
-        let mut answers = BTreeMap::new();
+        let mut answers: BTreeMap<NodeId, BTreeSet<Ino>> = BTreeMap::new();
         for node in nodes {
             tokio::select! {
                 biased;
                 suspended = self.until_suspended(node) => suspended?,
-                open = self.open_on(node, index, &orphans) => drop(answers.insert(node, BTreeSet::from_iter(open?))),
+                open = self.open_on(node, index, &orphans) => {
+                    answers.insert(node, open?.into_iter().collect());
+                }
             }
         }
+
+        // A session without an answer is suspended, and counts as a user if it is a likely one.
         let mut free = Vec::new();
         for ino in orphans {
             let likely = self.orphans.likely_users(ino);
@@ -97,13 +119,15 @@ impl Reaper {
                     Some(open) => open.contains(&ino),
                     None => likely.contains(session.id),
                 });
-            let users = Vec::from_iter(users.map(|session| session.id));
+            let users: Vec<SessionId> = users.map(|session| session.id).collect();
+            // `users` covers only the nodes with a session, so the other answers are checked too.
             if users.is_empty() && !answers.values().any(|open| open.contains(&ino)) {
                 free.push(ino);
             } else {
                 self.orphans.set_users(ino, users);
             }
         }
+
         let count = free.len();
         if count > 0 {
             self.parts
@@ -115,9 +139,10 @@ impl Reaper {
         Ok(count)
     }
 
-    /// Returns when another node is silent, and its newest session is suspended.
+    /// Returns once `node` is silent, and its newest session is suspended. Never returns for this node.
     async fn until_suspended(&self, node: NodeId) -> Result<(), RoundError> {
-        let (reader, liveness) = (self.parts.meta.reader(), self.parts.leadership.liveness());
+        let reader = self.parts.meta.reader();
+        let liveness = self.parts.leadership.liveness();
         loop {
             if node != self.parts.id
                 && !liveness.is_live(node)
@@ -130,10 +155,12 @@ impl Reaper {
         }
     }
 
+    /// Asks `node` which of the `inodes` it uses. It answers once it has applied the log up to `log_index`.
     async fn open_on(&self, node: NodeId, log_index: u64, inodes: &[Ino]) -> Result<Vec<Ino>, RoundError> {
         if node == self.parts.id {
             return Ok(self.open_files.open_of(inodes));
         }
+
         let request = OpenInodesRequest {
             log_index,
             inodes: inodes.to_vec(),

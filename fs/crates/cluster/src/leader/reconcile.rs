@@ -1,5 +1,17 @@
-//! Does the leader's periodic work, twice a second. It ends old join tokens, and corrects the
-//! membership and the placement table.
+//! The leader's periodic work: it compares the cluster with what it should be, and proposes the difference.
+//!
+//! Much must happen that no node asks for. Raft's membership must follow the registered nodes, chunks must
+//! get their replicas, join tokens expire, and large deletions go on in small steps. The [`Reconciler`] runs
+//! on every node. While that node leads, it does a *round* of these steps twice a second.
+//!
+//! - Each step derives its work from the replicated state and the last keep-alives. So a failed round or a
+//!   change of the leader loses nothing: the next round finds the same work again.
+//! - Each step does a bounded amount of work in one round, because all changes wait while a node applies an
+//!   entry.
+//! - A new leader decides nothing before it has applied all that earlier leaders committed. This task waits
+//!   for that after each election, and only then marks the leader as *ready* to serve keep-alives and leases.
+//!
+//! The decisions themselves are in `membership.rs`, `placement.rs`, `join_timers.rs` and `temporary.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +44,7 @@ use crate::raft::{self, Raft};
 pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// A learner that lacks no more than this many log entries may vote.
 const CAUGHT_UP_ENTRIES: u64 = 256;
-/// Placement groups that change in one round.
+/// Placement groups that move to other nodes in one round. Groups that lack copies do not count.
 const PLACEMENTS_PER_ROUND: usize = 16;
 /// Directory entries of removed volumes and snapshots that one proposal removes, and the number of such
 /// proposals in one round.
@@ -41,7 +53,7 @@ const PRUNES_PER_ROUND: usize = 4;
 /// Rows of removed snapshots that one proposal handles, and the number of such proposals in one round.
 const SCAN_ROWS: u32 = 1024;
 const SCAN_STEPS_PER_ROUND: usize = 4;
-/// Names and extents that one round counts.
+/// Names and extents that one round adds to the use of their projects.
 const RECOUNT_ROWS: u32 = 2048;
 /// Log entries of one round that free locks of expired sessions.
 const RELEASES_PER_ROUND: usize = 16;
@@ -60,8 +72,8 @@ pub struct Reconciler {
     join_timers: JoinTimers,
     /// When this leader first saw each temporary node.
     temporary_since: BTreeMap<NodeId, Moment>,
-    /// State in which the placement table was last found correct: the applied index, and the nodes that get
-    /// chunks.
+    /// The inputs with which the placement table was last found correct: the applied index, and the nodes
+    /// that get chunks. While they stay the same, a round need not compute the placement again.
     placed: Option<(u64, Vec<StorageNode>)>,
 }
 
@@ -84,41 +96,45 @@ impl Reconciler {
 
     /// Runs until the node stops.
     pub async fn run(mut self) {
-        let mut led = None;
+        // The term for which this node has prepared itself as the leader.
+        let mut ready_term = None;
         loop {
             tokio::select! {
                 () = task::next_round(ROUND_INTERVAL) => {}
-                () = self.elected(led) => {}
+                () = self.elected(ready_term) => {}
             }
             let Some(term) = raft::leading_term(&self.raft) else {
-                led = None;
-                // This node may lead next, so it counts too. Only the leader proposes what is due.
+                ready_term = None;
+                // This node may lead next, so it keeps the timers of tokens and joins running too. Only the
+                // leader proposes what is due.
                 let _ = self
                     .join_timers
                     .update(&self.meta.reader(), self.clock.monotonic(), |_| false);
                 continue;
             };
-            if led != Some(term) {
+
+            if ready_term != Some(term) {
                 if let Err(error) = self.become_leader(term).await {
                     tracing::debug!(%error, "this leader is not ready yet");
                     tokio::time::sleep(CATCH_UP_INTERVAL).await;
                     continue;
                 }
-                led = Some(term);
+                ready_term = Some(term);
             }
+
             if let Err(error) = self.round().await {
                 tracing::debug!(%error, "the leader's periodic work stopped early");
             }
         }
     }
 
-    /// Returns once this node leads in a term other than `led`. Other nodes wait for the new leader's first
-    /// round, so it must not wait for the next interval.
-    async fn elected(&self, led: Option<u64>) {
+    /// Returns once this node leads in a term other than `ready_term`. All nodes wait for a new leader to
+    /// become ready, so it must not sleep until the next round.
+    async fn elected(&self, ready_term: Option<u64>) {
         let term = || raft::leading_term(&self.raft);
         loop {
             raft::until(&self.raft, || {
-                self.leadership.leads() && term().is_none_or(|term| Some(term) != led)
+                self.leadership.leads() && term().is_none_or(|term| Some(term) != ready_term)
             })
             .await;
             if term().is_some() {
@@ -129,8 +145,8 @@ impl Reconciler {
         }
     }
 
-    /// Makes sure that this node has applied everything that earlier leaders committed, before it decides
-    /// anything.
+    /// Prepares this node to lead in `term`. It catches up with all that earlier leaders committed, starts
+    /// the timers of the open sessions, and begins an empty table of leases. Only then is it ready.
     async fn become_leader(&mut self, term: u64) -> Result<(), RoundError> {
         self.leadership.liveness().become_leader();
         self.temporary_since.clear();
@@ -148,14 +164,17 @@ impl Reconciler {
         self.leadership
             .liveness()
             .retain(|id| nodes.iter().any(|node| node.id == id));
+
         self.release_locks().await?;
         self.raise_feature_level(&nodes).await?;
-        // Below the minimum level, this step can be refused. The removal of a node must go on.
+        // Below the minimum feature level, this step can be refused. Its error is kept for later, because the
+        // steps that remove a node must work even then.
         let expired = self.expire_tokens_and_joins().await;
         self.follow_addresses(&nodes).await?;
         self.remove_temporary(&nodes).await?;
         self.change_membership(&nodes).await?;
         self.assign_groups(&nodes).await?;
+
         expired?;
         self.prune().await?;
         self.scan_rows().await?;
@@ -176,7 +195,7 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Moves or deletes some rows of removed snapshots.
+    /// Continues the pass that moves or deletes the saved rows of removed snapshots.
     async fn scan_rows(&self) -> Result<(), RoundError> {
         for _ in 0..SCAN_STEPS_PER_ROUND {
             if !self.meta.reader().has_row_scans()? {
@@ -188,7 +207,8 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Charges projects for some of the names and extents that their use does not contain yet.
+    /// Continues to count the use of projects (directory trees with a quota) whose figures do not contain all
+    /// their names and extents yet.
     async fn recount(&self) -> Result<(), RoundError> {
         if self.meta.reader().has_recounts()? {
             let op = Op::Volume(VolumeOp::Recount {
@@ -230,6 +250,7 @@ impl Reconciler {
         if reached >= FEATURE_LEVEL {
             return Ok(());
         }
+
         let ids = nodes.iter().map(|node| node.id);
         let level = self
             .leadership
@@ -246,7 +267,7 @@ impl Reconciler {
     }
 
     /// Records the new addresses of nodes that have moved. The node's own report is enough, because its
-    /// certificate proves who it is.
+    /// certificate proves who it is. An empty address means that another live node has reported the same one.
     async fn follow_addresses(&self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
         for node in nodes {
             let last = self.leadership.liveness().last_keep_alive(node.id);
@@ -268,7 +289,9 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Removes temporary nodes that have ended without saying so, for example because their machines lost power.
+    /// Removes temporary nodes that have ended without saying so, for example because their machines lost
+    /// power. A temporary node has its store in memory, and continues the mount of a node whose device has
+    /// failed.
     async fn remove_temporary(&mut self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
         let now = self.clock.monotonic();
         let temporary = || nodes.iter().filter(|node| node.is_temporary());
@@ -277,27 +300,32 @@ impl Reconciler {
         for node in temporary() {
             self.temporary_since.entry(node.id).or_insert(now);
         }
+
         let liveness = self.leadership.liveness();
         let silent = |node| {
             let last = liveness.last_keep_alive(node).map(|last| last.at);
             let since = self.temporary_since.get(&node).copied();
             now.since(last.max(since).unwrap_or(now))
         };
-        let over = temporary::over(nodes, |node| liveness.is_live(node), silent);
-        for node in over {
+        let unneeded = temporary::unneeded(nodes, |node| liveness.is_live(node), silent);
+        for node in unneeded {
             tracing::info!(node, "removing a temporary node that is not needed any more");
             renewal_ban::remove_temporary(&self.leadership, &self.meta, node).await?;
         }
         Ok(())
     }
 
+    /// Carries out the next change of Raft's membership, if one is due.
     async fn change_membership(&self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
         let view = membership_view(&self.raft, &self.meta, self.leadership.liveness())?;
         let Some(step) = membership::next_change(&view) else {
             return Ok(());
         };
+
         tracing::info!(?step, "changing the membership");
-        let (change, retain) = match step {
+        // The flag says whether the nodes that lose their votes stay in Raft as learners.
+        let (change, keep_as_learners) = match step {
+            // An empty change makes openraft leave the joint configuration.
             MembershipChange::Finish => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
             MembershipChange::TransferLeadership(to) => {
                 let done = self.raft.trigger().transfer_leader(to).await;
@@ -317,11 +345,13 @@ impl Reconciler {
             MembershipChange::Promote(ids) => (ChangeMembers::AddVoterIds(ids), true),
             MembershipChange::Demote(id) => (ChangeMembers::RemoveVoters(BTreeSet::from([id])), true),
             MembershipChange::Swap { voter, learner } => (
+                // The symmetric difference takes the voter out, and puts the learner in.
                 ChangeMembers::ReplaceAllVoters(&view.voters ^ &BTreeSet::from([voter, learner])),
                 true,
             ),
         };
-        let changed = self.raft.change_membership(change, retain).await;
+
+        let changed = self.raft.change_membership(change, keep_as_learners).await;
         changed
             .map(drop)
             .map_err(|error| RoundError::Membership(error.to_string()))
@@ -339,17 +369,21 @@ impl Reconciler {
             .collect();
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
         let is_being_removed = |id| nodes.iter().any(|node| node.id == id && node.leaving);
+        // A node gives its groups up if it is being removed, or has been silent for an hour.
         let leaving = |node| is_being_removed(node) || (node != self.id && liveness.is_lost(node));
         let eligible = placement::eligible(&candidates, leaving, replicas as usize);
+
         let current = (self.meta.applied_index(), eligible.clone());
         if self.placed.as_ref() == Some(&current) {
             return Ok(());
         }
+
         let table = reader.placement_table()?;
         let changes = placement::changes(&table, &eligible, replicas as usize);
         if changes.is_empty() {
             self.placed = Some(current);
         }
+
         // Groups that get more copies change at once, because their data may be on one node only. The others
         // move slowly.
         let (urgent, moves): (Vec<_>, Vec<_>) = changes
@@ -371,7 +405,7 @@ fn members_of(raft: &Raft) -> BTreeSet<NodeId> {
     stored.membership().nodes().map(|(id, _)| *id).collect()
 }
 
-/// Returns what the leader knows about the members.
+/// Gathers what the leader knows about the members, from the replicated state, Raft and the keep-alives.
 ///
 /// # Errors
 /// If this node's state cannot be read.
@@ -383,17 +417,19 @@ pub fn membership_view(
     let nodes = meta.reader().nodes()?;
     let registered: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
     let temporary = nodes.iter().filter(|node| node.is_temporary());
+
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let membership = metrics.membership_config.membership();
     let last = metrics.last_log_index.unwrap_or(0);
-    let has_most = |id: &NodeId| {
+    let is_caught_up = |id: &NodeId| {
         let matched = metrics
             .replication
             .as_ref()
             .and_then(|progress| progress.get(id).cloned().flatten());
         matched.is_some_and(|matched| matched.index + CAUGHT_UP_ENTRIES >= last)
     };
+
     let learners: BTreeSet<NodeId> = membership.non_write_voter_ids().collect();
     let mut live: BTreeSet<NodeId> = registered
         .iter()
@@ -403,12 +439,14 @@ pub fn membership_view(
     if registered.contains(&metrics.id) {
         live.insert(metrics.id);
     }
+
     let acknowledged = metrics.heartbeat.iter().flatten();
     let mut following: BTreeSet<NodeId> = acknowledged
         .filter(|(_, at)| at.is_some_and(|at| at.elapsed() < FOLLOWS_WITHIN))
         .map(|(id, _)| *id)
         .collect();
     following.insert(metrics.id);
+
     let is_long_silent =
         |id: &NodeId| !following.contains(id) && liveness.silence(*id) >= membership::VOTE_MOVES_AFTER;
     Ok(MembershipView {
@@ -421,7 +459,11 @@ pub fn membership_view(
         following,
         voters: membership.voter_ids().collect(),
         joint: membership.get_joint_config().len() > 1,
-        caught_up: membership.nodes().map(|(id, _)| *id).filter(has_most).collect(),
+        caught_up: membership
+            .nodes()
+            .map(|(id, _)| *id)
+            .filter(is_caught_up)
+            .collect(),
         learners,
     })
 }

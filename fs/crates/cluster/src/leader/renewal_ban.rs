@@ -1,7 +1,18 @@
 //! Lets the leases of a node run out before the leader removes the node.
 //!
-//! A removal ends the node's session, and each leader then gives its leases to others at once. So the wait must come
-//! before the proposal: a later leader cannot know for how long it would have to wait.
+//! A removal ends the node's session, and the leader then gives its leases to others at once. But the removed
+//! node may still run, and use those leases until they expire. The same holds when a new node takes the name
+//! of another. So the leader first imposes a [`RenewalBan`]:
+//!
+//! 1. It confirms no more keep-alives of the node, so the leases are not extended. The node still answers
+//!    recalls, and commits its changes.
+//! 2. It waits until the leases of the last keep-alive have certainly run out.
+//! 3. It proposes the removal, but only if it still leads in the same term. Another leader may have extended
+//!    the leases meanwhile.
+//!
+//! The wait must come before the proposal, because a later leader could not know how long it would have to
+//! wait. So the ban needs no record in the log. If a later leader has the removal, it applies that before it
+//! confirms any keep-alive. Otherwise the node keeps its session.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,11 +24,12 @@ use raftstore::meta::{MetaError, MetaStore, NodeId, NodeInfo, Op, Reader, Reply}
 use super::leadership::Leadership;
 use crate::client::wire::WireError;
 
-/// While it exists, this leader confirms no keep-alive of its nodes. If it is dropped unused, they go on with their
-/// sessions.
+/// While it exists, this leader confirms no keep-alive of its nodes. If it is dropped without a proposal,
+/// they go on with their sessions.
 pub struct RenewalBan {
     leadership: Arc<Leadership>,
     nodes: Vec<NodeId>,
+    /// The term in which the ban began.
     term: u64,
 }
 
@@ -34,13 +46,15 @@ impl RenewalBan {
     ) -> Result<Self, WireError> {
         let term = leadership.term();
         leadership.check_leader()?;
+
         leadership.liveness().ban(&nodes);
         let ban = Self {
             leadership: Arc::clone(leadership),
             nodes,
             term,
         };
-        // Read once the ban stands, because a node can open a session at any time.
+
+        // The sessions are read after the ban has begun, because a node can open one at any time.
         let sessions = meta.reader().sessions()?.into_iter();
         let sessions = sessions.filter(|session| ban.nodes.contains(&session.node));
         let wait = sessions.map(|session| leadership.liveness().until_invalid(session.id));
@@ -87,7 +101,8 @@ impl Drop for RenewalBan {
     }
 }
 
-/// Removes a temporary node.
+/// Removes a temporary node: one with its store in memory, which has continued the mount of an *original*
+/// node whose device had failed. The removal needs a ban only if it ends the session.
 ///
 /// # Errors
 /// As [`RenewalBan::commit`].
@@ -98,7 +113,7 @@ pub async fn remove_temporary(
 ) -> Result<(), WireError> {
     let op = Op::RemoveTemporaryNode { node };
     if original_takes_session(&meta.reader(), node)? {
-        // The session keeps its leases, and the applications on its mount should not wait.
+        // The session goes on with its leases, so they need not run out, and its applications need not wait.
         return leadership.propose_system(op).await.map(drop);
     }
     RenewalBan::impose(leadership, meta, vec![node])
@@ -107,14 +122,16 @@ pub async fn remove_temporary(
         .await
 }
 
+/// Whether the original node of `temporary` is registered and has no session of its own. The removal then
+/// moves the temporary node's session to it.
 fn original_takes_session(reader: &Reader, temporary: NodeId) -> Result<bool, KvError> {
     let nodes = reader.nodes()?;
-    let busy: BTreeSet<NodeId> = reader.sessions()?.iter().map(|session| session.node).collect();
+    let with_session: BTreeSet<NodeId> = reader.sessions()?.iter().map(|session| session.node).collect();
     let original = nodes
         .iter()
         .find(|node| node.id == temporary)
         .and_then(NodeInfo::original);
     Ok(nodes
         .iter()
-        .any(|node| Some(node.name.as_str()) == original && !busy.contains(&node.id)))
+        .any(|node| Some(node.name.as_str()) == original && !with_session.contains(&node.id)))
 }

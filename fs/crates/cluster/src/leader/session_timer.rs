@@ -1,4 +1,21 @@
-//! Decides when the leader suspends or ends a session. All times are on the leader's monotonic clock.
+//! Decides when the leader suspends or ends one session. It does no I/O, and all times are on the leader's
+//! monotonic clock.
+//!
+//! Other nodes must not wait long for the leases and locks of a dead node. But a node that is only cut off
+//! for a while should keep its session, because its applications end with it. So a silent session loses only
+//! what another node wants. After about 6 seconds without a keep-alive, its [`SessionVerdict`] is one of
+//! these:
+//!
+//! - *Suspend*, if no node wants anything. The session cannot commit, but keeps its locks, and can resume.
+//! - *Bypass*, if other nodes wait for its leases. It is suspended, and the leader grants those leases
+//!   without asking it.
+//! - *End*, if another node waits for one of its locks, or after 3 minutes of silence.
+//!
+//! `liveness.rs` keeps one [`SessionTimer`] for each session, and `sessions.rs` carries the verdicts out.
+//!
+//! The invariant: **a session that is not suspended yet gets no verdict while its node may still use a
+//! lease.** Each deadline is at least [`INVALID_AFTER`] after the last keep-alive that may have extended the
+//! leases.
 
 use bramble_base::timing::{
     BLOCKING_MAX, INVALID_AFTER, RECONNECT_TIME, SESSION_TIMEOUT, SILENT_RECALL_MAX, SUSPECT_AFTER,
@@ -14,24 +31,40 @@ const TIME_OVER: SessionVerdict = SessionVerdict::End("it has been silent for 3 
 /// What this leader last learned about a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SessionPhase {
-    /// Nothing.
+    /// Nothing. The timer counts from when the leader first saw the session.
     Unheard,
-    /// Only when an earlier leader can last have heard from it.
+    /// Only the last moment at which an earlier leader can have heard from it. The timer counts from then.
     Inherited,
-    /// Its daemon is starting, and uses no lease.
+    /// Its last keep-alive came from a starting daemon, and extended no lease.
     Starting,
+    /// Its last keep-alive was an ordinary one.
     Running,
-    /// It is silent, and its node has not answered a probe.
+    /// It is silent, and its node has not answered a probe: a call that only tests whether the node answers.
     Unreachable,
     /// It is silent, but its node answers again.
     Reconnecting,
+}
+
+/// The state of the daemon that has sent a keep-alive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DaemonStage {
+    /// It continues the session of an earlier daemon, and uses no lease yet.
+    Starting,
+    Running,
+}
+
+/// The result of a call that only tests whether the node of a silent session answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProbeOutcome {
+    Answered,
+    Failed,
 }
 
 /// An open session, as the leader sees it now.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct JudgedSession {
     pub id: SessionId,
-    /// Another node waits for it, and it does not answer.
+    /// Another node waits for one of its leases, and it does not return that lease.
     pub is_blocking: bool,
     /// It has not reported its leases to this leader.
     pub is_awaited: bool,
@@ -45,10 +78,11 @@ pub enum SessionVerdict {
     Suspend,
     /// As `Suspend`, but other nodes wait for its leases, or for its report of them.
     Bypass,
-    /// With the reason.
+    /// The session ends, for the reason given.
     End(&'static str),
 }
 
+/// The moments from which the deadlines of one session count.
 #[derive(Debug)]
 pub(super) struct SessionTimer {
     phase: SessionPhase,
@@ -56,7 +90,8 @@ pub(super) struct SessionTimer {
     heard_at: Moment,
     /// The last keep-alive that may have extended the leases.
     renewed_at: Moment,
-    /// The last moment at which no other node waited for the session.
+    /// The last moment at which no other node waited for a lease of the session. So the present wait began
+    /// then.
     unwanted_at: Moment,
     /// Another node has wanted a lock of the session since the last keep-alive.
     is_lock_wanted: bool,
@@ -82,20 +117,30 @@ impl SessionTimer {
         }
     }
 
-    pub(super) fn note_keep_alive(&mut self, now: Moment, is_starting: bool) {
-        (self.heard_at, self.is_lock_wanted) = (now, false);
-        if is_starting {
-            self.phase = SessionPhase::Starting;
-        } else {
-            (self.phase, self.renewed_at) = (SessionPhase::Running, now);
+    pub(super) fn note_keep_alive(&mut self, now: Moment, stage: DaemonStage) {
+        self.heard_at = now;
+        self.is_lock_wanted = false;
+        match stage {
+            DaemonStage::Starting => self.phase = SessionPhase::Starting,
+            DaemonStage::Running => {
+                self.phase = SessionPhase::Running;
+                self.renewed_at = now;
+            }
         }
     }
 
-    pub(super) fn note_probe(&mut self, now: Moment, has_answered: bool) {
-        self.phase = match (self.phase, has_answered) {
-            (SessionPhase::Running, false) if self.is_suspect(now) => SessionPhase::Unreachable,
-            (SessionPhase::Unreachable | SessionPhase::Inherited, true) => SessionPhase::Reconnecting,
-            // A node that answers all the time is silent on purpose: its device hangs.
+    /// A node that was unreachable and answers again gets extra time, because it may have to find the leader
+    /// first.
+    pub(super) fn note_probe(&mut self, now: Moment, outcome: ProbeOutcome) {
+        self.phase = match (self.phase, outcome) {
+            (SessionPhase::Running, ProbeOutcome::Failed) if self.is_suspect(now) => {
+                SessionPhase::Unreachable
+            }
+            (SessionPhase::Unreachable | SessionPhase::Inherited, ProbeOutcome::Answered) => {
+                SessionPhase::Reconnecting
+            }
+            // A node that has answered all the time gets no extra time. It withholds its keep-alives on
+            // purpose, for example because its device hangs.
             (phase, _) => phase,
         };
     }
@@ -108,14 +153,19 @@ impl SessionTimer {
         self.unwanted_at = now;
     }
 
+    /// Whether the session has missed a keep-alive.
     pub(super) fn is_suspect(&self, now: Moment) -> bool {
         now >= self.heard_at + SUSPECT_AFTER
     }
 
+    /// What the leader must do with the session now, if anything.
     pub(super) fn verdict(&self, now: Moment, session: &JudgedSession) -> Option<SessionVerdict> {
-        // A node that is back can commit only once its session has resumed. A new bypass would undo the steps to that.
+        // `patience` is how long a lease request waits before the session is bypassed. A node that is back
+        // gets longer: it can commit and return leases only once its session has resumed, and a new bypass
+        // would undo the steps towards that.
         let is_back = session.is_suspended && !self.is_suspect(now);
         let patience = if is_back { BLOCKING_MAX } else { SILENT_RECALL_MAX };
+
         let verdict = if now >= self.heard_at + SUSPENSION_MAX {
             return Some(TIME_OVER);
         } else if self.is_lock_wanted {
@@ -125,19 +175,23 @@ impl SessionTimer {
         } else {
             SessionVerdict::Suspend
         };
-        // A suspended session has no valid lease, so no node needs to wait for it.
+
+        // A session that is suspended already has no valid lease. So its bypass or its end need not wait for
+        // the deadline.
         let is_due = now >= self.deadline(session.is_blocking)
             || (session.is_suspended && verdict != SessionVerdict::Suspend);
         is_due.then_some(verdict)
     }
 
-    /// Until then, other nodes wait for the session.
+    /// When the session gets its verdict, unless another keep-alive arrives.
     fn deadline(&self, is_blocking: bool) -> Moment {
         let silent = self.heard_at + SESSION_TIMEOUT;
         let deadline = match self.phase {
             SessionPhase::Unheard => silent,
+            // All nodes wait for this session's report to the new leader, so it counts as blocking.
             SessionPhase::Inherited => self.heard_at + BLOCKING_MAX,
             SessionPhase::Reconnecting => silent + RECONNECT_TIME,
+            // Keep-alives do not let a session block others for ever, as those of a slow start would.
             _ if is_blocking => silent.min(self.unwanted_at + BLOCKING_MAX),
             _ => silent,
         };

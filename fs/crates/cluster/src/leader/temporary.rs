@@ -1,4 +1,10 @@
-//! Decides which temporary nodes are not needed any more. A pure function.
+//! Decides which temporary nodes the leader removes. A pure function, which `reconcile.rs` calls in each
+//! round.
+//!
+//! If a node's device fails, its machine goes on as a *temporary node*, with its store in memory, and
+//! continues the mount of that *original node*. A temporary node normally asks for its own removal. But if
+//! its machine loses power, the store is gone and it never returns. So the leader removes those that can be
+//! of no more use.
 
 use std::time::Duration;
 
@@ -6,28 +12,31 @@ use raftstore::meta::{NodeId, NodeInfo};
 
 /// If a temporary node is silent for this long while its original node is back, its process has ended.
 const ENDED_AFTER: Duration = Duration::from_secs(10);
-/// Without its original node, a temporary node may be silent for this long.
-const LOST_AFTER: Duration = Duration::from_secs(3600);
+/// While its original node is not back, a temporary node may be silent for this long.
+const LOST_AFTER: Duration = Duration::from_hours(1);
 
-/// Returns the temporary nodes that are not needed any more: their original node was removed or is back, or they have been
-/// silent for an hour. `silent` says for how long this leader has not heard from a temporary node.
+/// Returns the temporary nodes that are not needed any more: their original node was removed, or they are
+/// silent while it is back, or they have been silent for an hour. `silent` says for how long this leader has
+/// not heard from a temporary node.
 #[must_use]
-pub fn over(
+pub fn unneeded(
     nodes: &[NodeInfo],
     is_live: impl Fn(NodeId) -> bool,
     silent: impl Fn(NodeId) -> Duration,
 ) -> Vec<NodeId> {
-    let is_over = |node: &&NodeInfo| {
+    let is_unneeded = |node: &&NodeInfo| {
         let Some(original) = node.original() else {
+            // This is no temporary node.
             return false;
         };
         let Some(original) = nodes.iter().find(|other| other.name == original) else {
+            // The original node was removed.
             return true;
         };
         let silent = silent(node.id);
         silent >= LOST_AFTER || (silent >= ENDED_AFTER && is_live(original.id))
     };
-    nodes.iter().filter(is_over).map(|node| node.id).collect()
+    nodes.iter().filter(is_unneeded).map(|node| node.id).collect()
 }
 
 #[cfg(test)]
@@ -51,7 +60,7 @@ mod tests {
             original.clone(),
             node(4, &original.temporary_name()),
         ];
-        for (original_is_live, silent_s, is_over) in [
+        for (original_is_live, silent_s, is_unneeded) in [
             (false, 0, false),
             // While the temporary node starts, its machine still uses the original node's id.
             (true, 2, false),
@@ -59,14 +68,14 @@ mod tests {
             (false, 3600, true),
             (true, 10, true),
         ] {
-            let found = over(
+            let found = unneeded(
                 &nodes,
                 |node| node != 3 || original_is_live,
                 |_| Duration::from_secs(silent_s),
             );
-            assert_eq!(found == [4], is_over, "{original_is_live} {silent_s}");
+            assert_eq!(found == [4], is_unneeded, "{original_is_live} {silent_s}");
         }
         let [first, _, temporary] = nodes;
-        assert_eq!(over(&[first, temporary], |_| true, |_| Duration::ZERO), [4]);
+        assert_eq!(unneeded(&[first, temporary], |_| true, |_| Duration::ZERO), [4]);
     }
 }

@@ -1,4 +1,12 @@
-//! Hands over leadership, so that the other nodes need no election.
+//! Hands leadership over to another voter, so that the cluster need not wait for an election timeout.
+//!
+//! The daemon calls [`LeadershipTransfer::step_down`] before it stops. It also calls
+//! [`LeadershipTransfer::review`] regularly, which replaces a leader that would slow the cluster: its device
+//! hangs or is full, it is being drained, it is fail-slow, or it is a witness. `ranking.rs` has the order of
+//! those faults, and limits how often leadership moves.
+//!
+//! This module only chooses the successor. Raft's own transfer of leadership does the rest, so a bad choice
+//! or a failed attempt costs time, but no safety.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -19,6 +27,7 @@ use crate::{ClusterParts, raft};
 pub struct OwnFitness {
     /// Its device hangs or is full.
     pub is_failing: bool,
+    /// Its machine is handing its work over, as before a reboot.
     pub is_draining: bool,
 }
 
@@ -44,7 +53,9 @@ impl LeadershipTransfer {
     /// Hands leadership to the best other voter, if this node leads.
     pub async fn step_down(&self) {
         let (_, candidates) = self.ranks();
-        if let Some((target, _)) = candidates.first().filter(|_| self.leads()) {
+        if let Some((target, _)) = candidates.first()
+            && self.leads()
+        {
             self.transfer_to(*target).await;
         }
     }
@@ -56,12 +67,14 @@ impl LeadershipTransfer {
         };
         let now = self.parts.clock.monotonic();
         self.brake.lock().note_leading(term, now);
+
         let (own, candidates) = self.ranks();
         let own = LeaderRank {
             is_failing: fitness.is_failing,
             is_draining: fitness.is_draining,
             ..own
         };
+
         let better = candidates.into_iter().find_map(|(node, rank)| {
             let advantage = rank.advantage_over(own)?;
             self.is_ready(node, advantage).then_some((node, advantage))
@@ -74,7 +87,9 @@ impl LeadershipTransfer {
         }
     }
 
-    /// The rank of this node, and the voters that can take over. The best one with the most log entries comes first.
+    /// Returns the rank of this node, and the other voters that can take over with their ranks. The best
+    /// comes first, and of equal ones that with the most log entries. This node's rank lacks its
+    /// [`OwnFitness`].
     fn ranks(&self) -> (LeaderRank, Vec<(NodeId, LeaderRank)>) {
         let ClusterParts {
             id,
@@ -83,7 +98,8 @@ impl LeadershipTransfer {
             leadership,
             ..
         } = &self.parts;
-        let (liveness, fail_slow) = (leadership.liveness(), FailSlowVerdict::of(&leadership.reports()));
+        let liveness = leadership.liveness();
+        let fail_slow = FailSlowVerdict::of(&leadership.reports());
         let without_data = roles::nodes_without_data(&meta.reader()).unwrap_or_default();
         let rank = |node| LeaderRank {
             is_slow: fail_slow.slow_nodes.contains_key(&node),
@@ -91,6 +107,7 @@ impl LeadershipTransfer {
             is_without_data: without_data.contains(&node),
             ..LeaderRank::default()
         };
+
         let candidate = |node| {
             let last = liveness.last_keep_alive(node)?;
             let can_lead =
@@ -106,20 +123,18 @@ impl LeadershipTransfer {
                 )
             })
         };
+
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let matched = |node: &NodeId| Some((*metrics.replication.as_ref()?.get(node)?)?.index);
-        let mut candidates = Vec::from_iter(
-            metrics
-                .membership_config
-                .membership()
-                .voter_ids()
-                .filter_map(candidate),
-        );
+        let voters = metrics.membership_config.membership().voter_ids();
+        let mut candidates: Vec<(NodeId, LeaderRank)> = voters.filter_map(candidate).collect();
         candidates.sort_by_key(|(node, rank)| (*rank, Reverse(matched(node))));
         (rank(*id), candidates)
     }
 
+    /// Whether `node` can take over now. Unless the hand-over is urgent, the node must follow this leader and
+    /// have nearly all of the log, and no change of the voters may be under way.
     fn is_ready(&self, node: NodeId, advantage: Advantage) -> bool {
         let liveness = self.parts.leadership.liveness();
         let follows = || {
