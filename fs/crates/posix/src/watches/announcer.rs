@@ -1,4 +1,24 @@
-//! Decides which changes the watchers get, and when.
+//! The thread that decides which changes of other nodes become inotify events on this node, and when. The
+//! `EventMaker` then makes each event by *replaying* the change as a system call on this mount.
+//!
+//! It works in rounds. A round
+//!
+//! 1. makes the kernel follow the directories that other nodes have renamed;
+//! 2. searches `/proc` for inotify watches, if there may be new ones. Queued changes wait for that search, so
+//!    it finds every watch that is older than they are;
+//! 3. announces the queued changes of names in their order. For changes of bytes and attributes, it only
+//!    notes the events that each inode is *owed*, which merges them, and then *pays* those that are due;
+//! 4. evicts removed files from the kernel's cache;
+//! 5. takes the leases of watched files that other nodes are changing, so that those nodes commit now. Other
+//!    files keep their long batches.
+//!
+//! The Raft log has no closes. So IN_CLOSE_WRITE stays owed until the writer's node says that the file is
+//! *finished*: closed and committed.
+//!
+//! The queue has a *gap* if it lacks changes: after an overflow, a Raft snapshot, a failed round, or a
+//! restart of the daemon with events outstanding. The announcer then searches the watched directories for
+//! recent ctimes. So events may be merged or repeated, but the last state of a file gets one. The mount log
+//! records how far the watchers are, for the next daemon.
 
 mod names;
 
@@ -25,9 +45,11 @@ use super::writers::WriterQuestions;
 use super::{EntryPath, MountHost, RemoteChanges, RemoteWriters, Replay};
 use crate::Vfs;
 
-/// Changes within this time are merged.
+/// The pause before a round that has news. Changes within this time are merged.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
+/// The time between rounds without news, while events are owed or a search for watches is due.
 const WATCHED_INTERVAL: Duration = Duration::from_millis(400);
+/// The same time otherwise.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before the announcer repeats events that it could not make.
 const MISSED_PAUSE: Duration = Duration::from_secs(10);
@@ -41,7 +63,9 @@ const WRITE_EVENTS: u32 = IN_MODIFY | IN_CLOSE_WRITE;
 /// The events that an inode has not got yet.
 #[derive(Clone, Copy, Default)]
 struct OwedEvents {
+    /// An inotify mask.
     events: u32,
+    /// The session to ask whether the file is closed. [`SessionId::SYSTEM`] means that all must be asked.
     writer: SessionId,
 }
 
@@ -57,11 +81,14 @@ pub struct Announcer {
     new_directories: NewDirectories,
     logs: GrowingLogs,
     owed: BTreeMap<Ino, OwedEvents>,
+    /// How far the watchers are, as the mount log has it.
     announced: Announced,
     paused_until: Moment,
 }
 
 impl Announcer {
+    /// Continues where the mount log says that an earlier daemon has stopped. Without `writers`, watchers get
+    /// no events.
     pub fn new(
         vfs: Arc<Vfs>,
         changes: Arc<RemoteChanges>,
@@ -77,12 +104,16 @@ impl Announcer {
             time_s: vfs.clock.wall().sec,
             owes_events: false,
         });
+
+        // A new mount has no watchers that could have missed anything. On a continued one, they have if the
+        // last daemon still owed events, or had not reached the log entry at which this queue begins.
         queue.has_gap = earlier.is_some()
             && (queue.has_gap || announced.owes_events || announced.log_index < queue.start_index);
         queue
             .changes
             .retain(|change| change.log_index > announced.log_index);
         drop(queue);
+
         log.set_announced(announced);
         Self {
             writers: writers.map(|writers| WriterQuestions::new(Arc::clone(&vfs), writers, runtime.clone())),
@@ -106,27 +137,29 @@ impl Announcer {
                 tracing::debug!(%error, "cannot read the changes that watchers wait for");
                 self.changes.lock().has_gap = true;
             }
-            let is_idle = self.owed.is_empty() && self.schedule.is_current(self.vfs.clock.monotonic(), false);
-            if self.new_directories.is_waiting()
-                || self
-                    .changes
-                    .wait(if is_idle { IDLE_INTERVAL } else { WATCHED_INTERVAL })
-            {
+
+            let is_idle = self.owed.is_empty() && self.schedule.knows_new_watches();
+            let interval = if is_idle { IDLE_INTERVAL } else { WATCHED_INTERVAL };
+            if self.new_directories.is_waiting() || self.changes.wait(interval) {
                 std::thread::sleep(ROUND_PAUSE);
             }
         }
     }
 
     pub(crate) fn round(&mut self) -> Result<(), KvError> {
-        // An eviction ends the watches of its inode, so it must follow the changes that are queued now.
+        // An eviction ends the watches of its inode, so it must follow the inode's last events. Take the
+        // evictions before the changes, and carry them out afterwards.
         let mut evictions = std::mem::take(&mut self.changes.lock().evictions);
-        // The leader asks for these again after their close.
+        // An open file stays anyway. After its close, the leader's next question requests its eviction again.
         evictions.retain(|ino| !self.vfs.open.is_open(*ino));
+
         self.maker.follow_moves()?;
         let is_done = self.announce_queue()?;
+
         for ino in evictions {
             if is_done || !self.maker.index.is_watched(ino) {
                 self.maker.update_cache(ino, &Replay::Evict(ino))?;
+                // Cached names below a removed directory can still hold it.
                 if self.vfs.kernel_has(ino)
                     && self
                         .vfs
@@ -141,24 +174,32 @@ impl Announcer {
                 self.changes.request_eviction(ino);
             }
         }
+
         self.hasten_commits()
     }
 
-    /// Returns false if changes must wait for the next search for watches.
+    /// Announces the changes that are queued now. Returns false if some must wait: for the next search for
+    /// watches, for the watch of a new directory, or for the pause after a failure.
     fn announce_queue(&mut self) -> Result<bool, KvError> {
         let queue = self.changes.lock();
-        let (mut count, log_index, last_ino) = (queue.changes.len(), queue.last_index, queue.last_ino);
+        let mut count = queue.changes.len();
+        let log_index = queue.last_index;
+        let last_ino = queue.last_ino;
         drop(queue);
         // The search comes after the changes, so it finds each watch that is older than they are.
         if self.vfs.clock.monotonic() < self.paused_until || !self.update_watches()? {
             return Ok(false);
         }
+
+        // The time from which a search after a later gap would begin: that of the newest change, but never
+        // one in this node's future.
         let mut time_s = self.announced.time_s;
         if log_index != self.announced.log_index
             && let Some(inode) = self.vfs.backend.reader().inode(last_ino)?
         {
             time_s = inode.ctime.sec.min(self.vfs.clock.wall().sec);
         }
+
         let has_gap = std::mem::take(&mut self.changes.lock().has_gap);
         self.maker.has_missed = false;
         self.new_directories
@@ -176,15 +217,20 @@ impl Announcer {
                 break;
             }
         }
+
         let held = self.new_directories.end_round(self.vfs.clock.monotonic());
         let is_done = held.is_empty();
         let log_index = held
             .first()
             .map_or(log_index, |first| first.log_index.saturating_sub(1));
         self.changes.lock().end_round(log_index, held);
+
         if has_gap {
             self.announce_by_ctime()?;
         }
+
+        // If the replaying process was unavailable, the progress is not recorded, and a search by ctime
+        // follows.
         if self.maker.has_missed {
             self.changes.lock().has_gap = true;
             self.paused_until = self.vfs.clock.monotonic() + MISSED_PAUSE;
@@ -199,22 +245,26 @@ impl Announcer {
         Ok(is_done)
     }
 
-    /// Returns whether the index has all watches.
+    /// Searches for watches if that is due and allowed. Returns whether the index now has all watches.
     fn update_watches(&mut self) -> Result<bool, KvError> {
         let now = self.vfs.clock.monotonic();
         if self.vfs.replay.has_path_walk.swap(false, Ordering::Relaxed) {
             self.schedule.note_path_walk(now);
         }
-        if self.writers.is_none() || self.schedule.is_current(now, !self.maker.index.is_empty()) {
+        let may_have_ended_watches = !self.maker.index.is_empty() && self.schedule.is_old(now);
+        let is_current = self.schedule.knows_new_watches() && !may_have_ended_watches;
+        if self.writers.is_none() || is_current {
             return Ok(true);
         }
-        if !(self.schedule.allows_scan(now, false)
-            || self.schedule.allows_scan(now, true) && self.is_urgent()?)
-        {
-            // A close needs no search.
+
+        let may_scan = self.schedule.allows_routine_scan(now)
+            || (self.schedule.allows_urgent_scan(now) && self.is_urgent()?);
+        if !may_scan {
+            // Events that are owed already, such as a close, need no search.
             self.announce(Vec::new())?;
             return Ok(false);
         }
+
         let (watches, cost) = self.maker.host.find_watches();
         self.schedule.scanned(now, cost);
         if let Some(watches) = watches {
@@ -226,7 +276,8 @@ impl Announcer {
 
     /// Whether the queue fills up, or has a change for a known watcher.
     fn is_urgent(&self) -> Result<bool, KvError> {
-        let (queue, index) = (self.changes.lock(), &self.maker.index);
+        let queue = self.changes.lock();
+        let index = &self.maker.index;
         let is_filling_up = queue.has_gap || queue.changes.len() > CHANGES_MAX / 2;
         if is_filling_up || index.is_empty() {
             return Ok(is_filling_up);
@@ -234,11 +285,13 @@ impl Announcer {
         if self.new_directories.is_waiting() || queue.changes.iter().any(|change| self.is_watched(change)) {
             return Ok(true);
         }
+
         let inodes = queue.changes.iter().map(|change| change.ino).collect();
         drop(queue);
         Ok(!index.names_of(&inodes)?.is_empty())
     }
 
+    /// Whether the change's inode, or a directory whose names it changes, has a watch.
     fn is_watched(&self, change: &CommittedChange) -> bool {
         let mut inodes = change.paths().map(|path| path.parent).chain([change.ino]);
         inodes.any(|ino| self.maker.index.is_watched(ino))
@@ -246,19 +299,22 @@ impl Announcer {
 
     /// Makes other nodes commit the changes that watchers wait for.
     fn hasten_commits(&mut self) -> Result<(), KvError> {
-        let (Some(writers), index) = (&mut self.writers, &self.maker.index) else {
+        let Some(writers) = &mut self.writers else {
             return Ok(());
         };
+        let index = &self.maker.index;
         if index.is_empty() {
             writers.stop_polls();
             return Ok(());
         }
+
         let reported = std::mem::take(&mut self.changes.lock().uncommitted);
         let names = index.names_of(&reported.keys().copied().collect())?;
-        let (mut wanted, now) = (Vec::new(), self.vfs.clock.monotonic());
+        let mut wanted = Vec::new();
+        let now = self.vfs.clock.monotonic();
         self.logs.forget_quiet(now);
         for (ino, is_open) in reported {
-            // A subdirectory mostly changes by its entries, which its parent's watcher does not see.
+            // A subdirectory mostly changes by its entries, for which its parent's watcher gets no event.
             let is_wanted = |(path, kind): &(EntryPath, FileKind)| {
                 *kind != FileKind::Directory && index.wants(path.parent, any_change(*kind))
             };
@@ -269,6 +325,7 @@ impl Announcer {
                 wanted.push(ino);
             }
         }
+
         writers.recall(wanted);
         writers.poll(&self.changes)
     }
@@ -279,11 +336,15 @@ impl Announcer {
             self.owed.clear();
             return Ok(());
         }
+
+        // The index must learn all new names, also those that this node's applications have made.
         for name in batch.iter().filter_map(CommittedChange::name) {
             if let Some(to) = &name.to {
                 self.maker.index.add_name(to.parent, name.entry)?;
             }
         }
+
+        // Keep the changes of inodes that a watcher can see, or may see after a rename that is still queued.
         let mut batch = self.due_changes(batch)?;
         let inodes = batch.iter().map(|change| change.ino).collect();
         let mut watched: BTreeSet<Ino> = self.maker.index.names_of(&inodes)?.into_keys().collect();
@@ -298,6 +359,7 @@ impl Announcer {
         if batch.is_empty() && self.owed.is_empty() {
             return Ok(());
         }
+
         let finished = self.finished_files(&batch)?;
         for (position, change) in batch.iter().enumerate() {
             match &change.kind {
@@ -316,16 +378,21 @@ impl Announcer {
                 }
             }
         }
+
         self.pay(&finished)
     }
 
-    /// Leaves out the calls of this node's applications, and the changes that wait for the watch of a new directory.
+    /// Leaves out the calls of this node's applications, and the changes that wait for the watch of a new
+    /// directory.
     fn due_changes(&mut self, batch: Vec<CommittedChange>) -> Result<Vec<CommittedChange>, KvError> {
-        let (own, index, mut due) = (self.vfs.backend.session(), &self.maker.index, Vec::new());
+        let own = self.vfs.backend.session();
+        let index = &self.maker.index;
+        let mut due = Vec::new();
         for change in batch.into_iter().filter(|change| change.by != own) {
             let Some(change) = self.new_directories.pass(change, index) else {
                 continue;
             };
+            // A watcher will get the event of a directory that has no watch yet, and may want to add one.
             if let Some(NameChange {
                 entry, to: Some(to), ..
             }) = change.name()
@@ -361,10 +428,12 @@ impl Announcer {
             .map(|change| (change.ino, change.by))
             .chain(owed)
             .collect();
+
         let mut unfinished = match &self.writers {
             Some(writers) => writers.unfinished(&files)?,
             None => BTreeSet::new(),
         };
+        // A file with further queued changes is not finished either.
         unfinished.extend(self.waiting_inodes(|_| true));
         let inodes = files.into_iter().map(|(ino, _)| ino);
         Ok(inodes
@@ -372,6 +441,7 @@ impl Announcer {
             .collect())
     }
 
+    /// Notes events for an inode. If two sessions have written to it, its writer becomes unknown.
     fn owe(&mut self, ino: Ino, events: u32, by: SessionId) {
         let owed = self.owed.entry(ino).or_default();
         if events & IN_CLOSE_WRITE != 0 {
@@ -381,10 +451,12 @@ impl Announcer {
         owed.events |= events;
     }
 
-    /// A file that is written, closed and then renamed has only one event under its new name.
+    /// Before the rename of a finished file, makes its owed events under the old name, with a phantom in its
+    /// place. As on a local disk, a file that is written, closed and then renamed has only one event under
+    /// its new name.
     fn pay_under_old_name(&mut self, name: &NameChange) -> Result<(), KvError> {
         let ino = name.entry.ino;
-        // The file's own watchers, and those of its other links, would not get these events.
+        // A phantom's events would not reach the file's own watchers, or those of its other links.
         let has_links = self
             .vfs
             .backend
@@ -404,11 +476,14 @@ impl Announcer {
         Ok(())
     }
 
+    /// Makes the owed events that are due, under each watched name of their inode. The others stay owed.
     fn pay(&mut self, finished: &BTreeSet<Ino>) -> Result<(), KvError> {
         let mut names = self.maker.index.names_of(&self.owed.keys().copied().collect())?;
-        let (renamed, now) = (self.renamed_inodes(), self.vfs.clock.monotonic());
+        let renamed = self.renamed_inodes();
+        let now = self.vfs.clock.monotonic();
         for (ino, owed) in std::mem::take(&mut self.owed) {
             let mut paths = names.remove(&ino).unwrap_or_default();
+            // Without a name in a watched directory, only the inode's own watchers get the events.
             if paths.is_empty()
                 && self.maker.index.is_watched(ino)
                 && let Some(inode) = self.vfs.backend.reader().inode(ino)?
@@ -416,6 +491,9 @@ impl Announcer {
             {
                 paths.push((EntryPath::itself(ino), inode.kind));
             }
+
+            // The mask of the events that may be made now: none before a queued change of the inode's names,
+            // and all once the file is finished.
             let due = if renamed.contains(&ino) {
                 0
             } else if finished.contains(&ino) {
@@ -423,18 +501,24 @@ impl Announcer {
             } else {
                 self.logs.early_events(ino, now)
             };
-            let mut events = owed.events & !due;
+            let mut still_owed = owed.events & !due;
             for (path, _) in paths {
                 if !self.maker.touch(ino, &path, owed.events & due)?
                     && !path.name.is_empty()
                     && !self.maker.is_at(ino, &path)?
                 {
-                    // The file has just got another name.
-                    events = owed.events;
+                    // The file has just got another name, under which a later round makes the events.
+                    still_owed = owed.events;
                 }
             }
-            if events != 0 && self.owed.len() < UNFINISHED_MAX {
-                self.owed.insert(ino, OwedEvents { events, ..owed });
+            if still_owed != 0 && self.owed.len() < UNFINISHED_MAX {
+                self.owed.insert(
+                    ino,
+                    OwedEvents {
+                        events: still_owed,
+                        ..owed
+                    },
+                );
             }
         }
         Ok(())
@@ -442,9 +526,11 @@ impl Announcer {
 
     /// Announces the present state of all that may have changed during a gap. Removed names are not known.
     fn announce_by_ctime(&mut self) -> Result<(), KvError> {
-        let (reader, since_s) = (self.vfs.backend.reader(), self.announced.time_s - CTIME_MARGIN_S);
+        let reader = self.vfs.backend.reader();
+        let since_s = self.announced.time_s - CTIME_MARGIN_S;
         let changed = |ino| Ok::<_, KvError>(reader.inode(ino)?.filter(|inode| inode.ctime.sec >= since_s));
         self.maker.index.rebuild()?;
+
         let mut found = 0;
         for parent in self.maker.index.watched() {
             if let Some(inode) = changed(parent)? {
@@ -456,6 +542,7 @@ impl Announcer {
                     let Some(inode) = changed(entry.ino)? else {
                         continue;
                     };
+                    // The inode was probably created during the gap.
                     if inode.btime.sec >= since_s {
                         let to = Some(EntryPath { parent, name });
                         self.maker.name_change(NameChange {
@@ -466,6 +553,7 @@ impl Announcer {
                     }
                     self.owe(entry.ino, any_change(entry.kind), SessionId::SYSTEM);
                     found += 1;
+                    // Pay in between, so that the owed events stay few.
                     if found % BATCH_CHANGES_MAX == 0 {
                         self.announce(Vec::new())?;
                     }

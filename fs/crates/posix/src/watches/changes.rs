@@ -1,4 +1,17 @@
-//! The queue between the thread that applies the log and the announcer.
+//! The queue of changes that inotify watchers have not got yet. The thread that applies the log fills it, and
+//! the announcer's thread empties it.
+//!
+//! The applying thread must never wait for watchers. So it only translates the store's events into changes of
+//! data, attributes and names. If the queue is full, it notes a *gap*, and the announcer later finds the
+//! changes by their ctime. The kernel has made the events for this node's own calls already, so most of those
+//! are left out.
+//!
+//! The same mutex guards the announcer's other work: the renamed directories that the kernel has yet to
+//! follow, the orphans to *evict* from the kernel's cache, and the files that other nodes report as
+//! uncommitted.
+//!
+//! A reader of the metadata can see a new name a moment before the queue has its change. Code that compares
+//! the two uses [`RemoteChanges::settled`], which waits for that moment.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -11,9 +24,11 @@ use super::moves::DirectoryMoves;
 
 /// After an overflow, the announcer finds the changes by their ctime.
 pub(super) const CHANGES_MAX: usize = 32_768;
-/// The leader's questions bring the others.
+/// Further requests are dropped. The leader keeps asking about each orphan, which requests its eviction
+/// again.
 const EVICTIONS_MAX: usize = 16_384;
-/// After this time, the store's write of some names counts as failed.
+/// [`RemoteChanges::settled`] waits this long for a log entry that is being applied. Then the store's write
+/// counts as failed.
 const APPLY_TIME_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone)]
@@ -59,7 +74,7 @@ pub(super) struct ChangeQueue {
     pub(super) changes: VecDeque<CommittedChange>,
     pub(super) evictions: BTreeSet<Ino>,
     pub(super) moves: DirectoryMoves,
-    /// The log index of each move that watchers have not got yet.
+    /// For each inode that another node has renamed, the log index of that move, until watchers have got it.
     unannounced_moves: BTreeMap<Ino, u64>,
     /// Other nodes have reported uncommitted changes of these inodes, and whether they are open for writing.
     pub(super) uncommitted: BTreeMap<Ino, bool>,
@@ -67,39 +82,44 @@ pub(super) struct ChangeQueue {
     pub(super) has_gap: bool,
     /// The queue began after this log entry.
     pub(super) start_index: u64,
+    /// The last applied log entry.
     pub(super) last_index: u64,
-    /// The inode that any node has changed last.
+    /// The inode that any node has changed last. Its ctime says up to which time the queue reaches.
     pub(super) last_ino: Ino,
     pub(super) has_watches: bool,
     pub(super) is_closed: bool,
     own_session: Option<SessionId>,
+    /// The announcer should begin a round.
     has_news: bool,
-    /// Readers may see names that the queue lacks.
+    /// The store is applying a change of names, so readers may see names that the queue lacks.
     is_applying: bool,
 }
 
 impl ChangeQueue {
+    /// Queues a change that the session `by` has made, unless the announcer has no use for it.
     fn push(&mut self, ino: Ino, mut by: SessionId, kind: ChangeKind) {
-        match (&kind, self.own_session == Some(by)) {
-            (ChangeKind::Name(name), false) => {
+        let is_own = self.own_session == Some(by);
+        if let ChangeKind::Name(name) = &kind {
+            if !is_own {
                 self.has_news |= self.moves.note(name);
                 if name.from.is_some() && name.to.is_some() && self.unannounced_moves.len() < CHANGES_MAX {
                     self.unannounced_moves.insert(ino, self.last_index);
                 }
+            } else if !self.has_watches || name.to.is_none() {
+                // Of this node's changes of names, only new names matter: the index of watched names needs
+                // them.
+                return;
             }
-            (_, false) => {}
-            // The index of watched names needs this node's new names, too.
-            (ChangeKind::Name(name), true) => {
-                if !self.has_watches || name.to.is_none() {
-                    return;
-                }
+        } else if is_own {
+            if self.unannounced_moves.remove(&ino).is_none() {
+                return;
             }
-            // The late move makes a mirror replace the file with its older copy, so the change needs another event.
-            (_, true) if self.unannounced_moves.remove(&ino).is_some() => {
-                by = SessionId::SYSTEM;
-            }
-            (_, true) => return,
+            // A local application has changed a file whose move by another node is not announced yet. The
+            // late event of that move makes a watcher that keeps a mirror replace the file with its older
+            // copy. So the change needs another event, which it gets if it does not count as this node's.
+            by = SessionId::SYSTEM;
         }
+
         if self.changes.len() < CHANGES_MAX {
             let log_index = self.last_index;
             self.changes.push_back(CommittedChange {
@@ -114,9 +134,12 @@ impl ChangeQueue {
         self.has_news |= self.has_watches || self.changes.len() > CHANGES_MAX / 2;
     }
 
+    /// Translates the events of one log entry, or of one uncommitted change, into changes.
     fn record(&mut self, events: &[Event]) {
-        // A change of names also sets the times of these inodes. A local disk gives no event for that.
-        let (mut implied, mut is_after_entry) = (Vec::new(), false);
+        // A change of names also sets the times of its directories, and of a renamed inode. A local disk
+        // gives no event for that, so the next `Event::Attr` of each of these inodes is skipped.
+        let mut implied = Vec::new();
+        let mut is_after_entry = false;
         let mut events = events.iter().peekable();
         while let Some(event) = events.next() {
             match *event {
@@ -126,18 +149,31 @@ impl ChangeQueue {
                     by,
                     ..
                 } => {
-                    let completes_rename = |next: &&Event| matches!(next, Event::Entry { entry: new, is_removed: false, .. } if new.ino == entry.ino);
+                    // A removal that is directly followed by a new name of the same inode is a rename.
+                    let completes_rename = |next: &&Event| match next {
+                        Event::Entry {
+                            entry: new,
+                            is_removed: false,
+                            ..
+                        } => new.ino == entry.ino,
+                        _ => false,
+                    };
                     let (from, to) = if is_removed {
                         (path_of(event), events.next_if(completes_rename).and_then(path_of))
                     } else {
                         (None, path_of(event))
                     };
-                    // An exchange changes several names before it sets any time.
+
+                    // An exchange changes several names before it sets any time, so the list lasts across
+                    // them.
                     if !is_after_entry {
                         implied.clear();
                     }
                     implied.extend(from.iter().chain(&to).map(|(path, _)| path.parent));
-                    implied.extend(from.is_some().then_some(entry.ino).filter(|_| to.is_some()));
+                    if from.is_some() && to.is_some() {
+                        implied.push(entry.ino);
+                    }
+
                     let name = NameChange {
                         entry: to.as_ref().map_or(entry, |(_, entry)| *entry),
                         from: from.map(|(path, _)| path),
@@ -154,7 +190,11 @@ impl ChangeQueue {
                     self.push(ino, by, ChangeKind::Data);
                     self.last_ino = ino;
                 }
-                Event::Reset => (self.has_gap, self.has_news) = (true, true),
+                // A Raft snapshot has replaced the state, without events for its changes.
+                Event::Reset => {
+                    self.has_gap = true;
+                    self.has_news = true;
+                }
                 _ => {}
             }
             is_after_entry = matches!(event, Event::Entry { .. });
@@ -164,9 +204,9 @@ impl ChangeQueue {
     /// Watchers have all changes up to `log_index`. The `held` ones come first in the next round.
     pub(super) fn end_round(&mut self, log_index: u64, held: Vec<CommittedChange>) {
         self.unannounced_moves.retain(|_, moved_at| *moved_at > log_index);
-        held.into_iter()
-            .rev()
-            .for_each(|change| self.changes.push_front(change));
+        for change in held.into_iter().rev() {
+            self.changes.push_front(change);
+        }
         self.changes.shrink_to_fit();
     }
 
@@ -177,7 +217,8 @@ impl ChangeQueue {
     }
 }
 
-/// Collects the changes that this node applies. It must observe the store before the node catches up with the log.
+/// Collects the changes that this node applies. It must observe the store before the node catches up with the
+/// log.
 pub struct RemoteChanges {
     queue: Mutex<ChangeQueue>,
     news: Condvar,
@@ -185,6 +226,7 @@ pub struct RemoteChanges {
 }
 
 impl RemoteChanges {
+    /// A queue for the changes after this log entry.
     #[must_use]
     pub fn after(log_index: u64) -> Self {
         Self {
@@ -211,6 +253,7 @@ impl RemoteChanges {
         self.wake_with(|queue| queue.add_eviction(ino));
     }
 
+    /// Changes the queue, and wakes the announcer.
     pub(super) fn wake_with(&self, change: impl FnOnce(&mut ChangeQueue)) {
         let mut queue = self.lock();
         change(&mut queue);
@@ -231,17 +274,25 @@ impl RemoteChanges {
         queue
     }
 
-    /// Takes changes that are not committed yet.
+    /// Takes changes that were made on this node and are not committed yet.
     pub(crate) fn changed_here(&self, events: &[Event]) {
         let mut queue = self.lock();
-        // Other nodes cannot have changed a new file.
-        let is_new_name = matches!(events.first(), Some(Event::Entry { by, is_removed: false, .. }) if *by != SessionId::SYSTEM);
+        // Other nodes cannot have changed a file that an application has just created, so the index need not
+        // learn its name before the commit.
+        let is_new_name = match events.first() {
+            Some(Event::Entry {
+                by,
+                is_removed: false,
+                ..
+            }) => *by != SessionId::SYSTEM,
+            _ => false,
+        };
         if !is_new_name {
             queue.record(events);
         }
     }
 
-    /// Returns whether there is news.
+    /// Waits for news, or until the timeout. Returns whether there is news.
     pub(super) fn wait(&self, timeout: Duration) -> bool {
         let mut queue = self.lock();
         if !queue.has_news {

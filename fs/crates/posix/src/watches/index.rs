@@ -1,7 +1,18 @@
-//! The watched inodes, and the names that files have in the watched directories.
+//! The inodes that have inotify watches on this node, and a way from an inode to its names in watched
+//! directories.
 //!
-//! A write names only its inode, and the metadata has no index from inodes to names. Files that were made together have
-//! neighbouring numbers and cookies, so one row of this index covers many of them.
+//! **Problem.** When another node writes to a file, the watcher of its directory needs an event with the
+//! file's name. But the change names only the inode, and the metadata has no index from inodes to names. A
+//! full index of all watched names would take much memory.
+//!
+//! **Method.** A *cookie* is the position of a name in its directory. Files that were made together have
+//! neighbouring inode numbers and neighbouring cookies. So a [`Row`] says only: some inode of this group of
+//! 32 numbers may have a name among these 32 cookies of this directory. [`WatchIndex::names_of`] reads those
+//! few entries from the metadata, and keeps the ones that match.
+//!
+//! **Invariant.** The rows cover every name in a watched directory, up to [`ROWS_MAX`]. For that, the
+//! announcer passes each new name to [`WatchIndex::add_name`]. Rows of removed names do no harm, and stay
+//! until the next rebuild.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,22 +21,53 @@ use raftstore::meta::{DirItem, Dirent, FileKind, Ino, Reader};
 
 use super::{EntryPath, WatchMasks};
 
-const BLOCK_INODES: u64 = 32;
-const PAGE_COOKIES: u64 = 32;
-/// About 12 MB. Files beyond the limit get events only for their names.
+const GROUP_INODES: u64 = 32;
+const GROUP_COOKIES: u64 = 32;
+/// About 12 MB. Reading directories stops at this limit. The files beyond it get events when they are
+/// created, renamed or removed, but none for writes or changed attributes.
 const ROWS_MAX: usize = 262_144;
-/// Rows of removed names stay until the index has doubled, and has grown by this much.
+/// The index is rebuilt, which drops the rows of removed names, when it has twice the rows that were read
+/// from directories, plus this many.
 const GROWTH_ROWS_MIN: usize = 16_384;
 const LIST_ITEMS_MAX: usize = 256;
 
 /// For each inode, its names in watched directories.
 pub(super) type WatchedNames = BTreeMap<Ino, Vec<(EntryPath, FileKind)>>;
 
+/// A hint where the names of some inodes are. The order of the fields sorts the rows by inode.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Row {
+    /// The inode number, divided by [`GROUP_INODES`].
+    inode_group: u64,
+    directory: Ino,
+    /// The cookie, divided by [`GROUP_COOKIES`].
+    cookie_group: u64,
+}
+
+impl Row {
+    fn of(directory: Ino, entry: Dirent) -> Self {
+        Self {
+            inode_group: entry.ino / GROUP_INODES,
+            directory,
+            cookie_group: entry.cookie / GROUP_COOKIES,
+        }
+    }
+
+    /// The lowest possible row of a group of inodes.
+    fn first_of(inode_group: u64) -> Self {
+        Self {
+            inode_group,
+            directory: 0,
+            cookie_group: 0,
+        }
+    }
+}
+
 pub(super) struct WatchIndex {
     reader: Reader,
     masks: WatchMasks,
-    /// A block of inode numbers, a directory, and a page of its cookies.
-    rows: BTreeSet<(u64, Ino, u64)>,
+    rows: BTreeSet<Row>,
+    /// With this many rows, the next new name causes a rebuild.
     rebuild_at_rows: usize,
 }
 
@@ -56,20 +98,26 @@ impl WatchIndex {
         self.masks.keys().copied().collect()
     }
 
+    /// Takes the result of a search for watches. Drops the rows of ended watches, and reads the newly watched
+    /// directories.
     pub(super) fn set_watches(&mut self, masks: WatchMasks) -> Result<(), KvError> {
         let added: Vec<Ino> = masks
             .keys()
             .copied()
             .filter(|ino| !self.is_watched(*ino))
             .collect();
-        if masks.len() - added.len() < self.masks.len() {
-            self.rows
-                .retain(|(_, directory, _)| masks.contains_key(directory));
+        let kept_watches = masks.len() - added.len();
+        let has_ended_watches = kept_watches < self.masks.len();
+        if has_ended_watches {
+            self.rows.retain(|row| masks.contains_key(&row.directory));
         }
+
         self.masks = masks;
         self.read_directories(&added)
     }
 
+    /// Reads all watched directories again. Afterwards no row is stale, and none is missing after a gap in
+    /// the queue of changes.
     pub(super) fn rebuild(&mut self) -> Result<(), KvError> {
         self.rows.clear();
         self.rebuild_at_rows = GROWTH_ROWS_MIN;
@@ -84,40 +132,46 @@ impl WatchIndex {
                 && let Some(items) = next_items(&self.reader, *directory, &mut cookie)?
             {
                 self.rows
-                    .extend(items.iter().map(|item| row(*directory, item.entry)));
+                    .extend(items.iter().map(|item| Row::of(*directory, item.entry)));
             }
         }
+
         if rows_before < ROWS_MAX && self.rows.len() >= ROWS_MAX {
             tracing::warn!(
                 "the watched directories have too many files: inotify misses other nodes' writes to some"
             );
         }
+
         let grown = self.rebuild_at_rows + 2 * (self.rows.len() - rows_before);
         self.rebuild_at_rows = grown.min(ROWS_MAX + GROWTH_ROWS_MIN);
         Ok(())
     }
 
+    /// Notes a new name. This may exceed [`ROWS_MAX`], but only by [`GROWTH_ROWS_MIN`], when a rebuild
+    /// follows.
     pub(super) fn add_name(&mut self, directory: Ino, entry: Dirent) -> Result<(), KvError> {
         if self.rows.len() >= self.rebuild_at_rows {
             self.rebuild()?;
         }
         if self.is_watched(directory) {
-            self.rows.insert(row(directory, entry));
+            self.rows.insert(Row::of(directory, entry));
         }
         Ok(())
     }
 
+    /// The present names of these inodes in watched directories.
     pub(super) fn names_of(&self, inodes: &BTreeSet<Ino>) -> Result<WatchedNames, KvError> {
-        let blocks: BTreeSet<u64> = inodes.iter().map(|ino| ino / BLOCK_INODES).collect();
-        let rows = blocks
+        let inode_groups: BTreeSet<u64> = inodes.iter().map(|ino| ino / GROUP_INODES).collect();
+        let rows = inode_groups
             .iter()
-            .flat_map(|block| self.rows.range((*block, 0, 0)..(block + 1, 0, 0)));
-        let pages: BTreeSet<(Ino, u64)> = rows.map(|(_, directory, page)| (*directory, *page)).collect();
+            .flat_map(|group| self.rows.range(Row::first_of(*group)..Row::first_of(*group + 1)));
+        let candidates: BTreeSet<(Ino, u64)> = rows.map(|row| (row.directory, row.cookie_group)).collect();
+
         let mut names = WatchedNames::new();
-        for (parent, page) in pages {
-            let after = (page * PAGE_COOKIES).saturating_sub(1);
-            for DirItem { name, entry } in self.reader.list(parent, after, PAGE_COOKIES as usize)? {
-                if entry.cookie / PAGE_COOKIES == page && inodes.contains(&entry.ino) {
+        for (parent, cookie_group) in candidates {
+            let after = (cookie_group * GROUP_COOKIES).saturating_sub(1);
+            for DirItem { name, entry } in self.reader.list(parent, after, GROUP_COOKIES as usize)? {
+                if entry.cookie / GROUP_COOKIES == cookie_group && inodes.contains(&entry.ino) {
                     names
                         .entry(entry.ino)
                         .or_default()
@@ -129,11 +183,8 @@ impl WatchIndex {
     }
 }
 
-fn row(directory: Ino, entry: Dirent) -> (u64, Ino, u64) {
-    (entry.ino / BLOCK_INODES, directory, entry.cookie / PAGE_COOKIES)
-}
-
-/// The entries after `cookie`, which moves on. `None` at the end.
+/// The next entries of a directory, or `None` at its end. `cookie` starts at 0 and moves on. `u64::MAX` in it
+/// says that the last entries were returned.
 pub(super) fn next_items(
     reader: &Reader,
     directory: Ino,

@@ -1,4 +1,10 @@
-//! Recognises files that keep growing. A commit for each of their events would wear the devices.
+//! Recognises log files, which keep growing, so that an inotify watcher of them does not wear the devices.
+//!
+//! When another node changes a watched file, this node normally makes it commit at once, so that the event is
+//! prompt. For a log, that would be a commit in every round of the announcer. So this table counts the
+//! commits in a row during which a file was open or has grown. After a few, the file counts as a log: its
+//! writer keeps its usual batches, and watchers get an event only every few seconds. The first writes and the
+//! close of a log stay prompt.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,7 +14,8 @@ use raftstore::meta::{Ino, Inode};
 
 /// A file that stays open is a log after this many commits.
 const OPEN_COMMITS: u32 = 2;
-/// PHP opens its log for each line. A configuration file can also grow several times in a row.
+/// A file that is closed between its writes is a log after this many commits. PHP opens its log for each
+/// line. The number is higher, because a configuration file can also grow several times in a row.
 const REOPENED_COMMITS: u32 = 16;
 /// A log's events come as seldom as its writer's batches, because each event takes its lease.
 const LOG_EVENT_PAUSE: Duration = Duration::from_secs(5);
@@ -17,6 +24,7 @@ const LOG_QUIET_TIME: Duration = Duration::from_secs(5);
 /// Further files are never taken for logs.
 const LOGS_MAX: usize = 4096;
 
+/// `data_version` and `size` are those of the committed inode at the writer's last report.
 #[derive(Default)]
 struct FileGrowth {
     data_version: u64,
@@ -31,12 +39,12 @@ struct FileGrowth {
 
 impl FileGrowth {
     fn is_log(&self) -> bool {
-        self.commits
-            >= if self.is_open {
-                OPEN_COMMITS
-            } else {
-                REOPENED_COMMITS
-            }
+        let commits_min = if self.is_open {
+            OPEN_COMMITS
+        } else {
+            REOPENED_COMMITS
+        };
+        self.commits >= commits_min
     }
 }
 
@@ -54,10 +62,12 @@ impl GrowingLogs {
         if self.0.len() >= LOGS_MAX && !self.0.contains_key(&committed.ino) {
             return true;
         }
+
         let growth = self.0.entry(committed.ino).or_insert(FileGrowth {
             data_version: committed.data_version,
             ..FileGrowth::default()
         });
+        // A new version means that the writer has committed since its last report.
         if growth.data_version != committed.data_version {
             let goes_on = is_open || committed.size > growth.size;
             growth.commits = if goes_on {
@@ -66,13 +76,17 @@ impl GrowingLogs {
                 0
             };
         }
+
         let has_closed = growth.is_open && !is_open;
-        (growth.data_version, growth.size) = (committed.data_version, committed.size);
-        (growth.is_open, growth.reported_at) = (is_open, now);
+        growth.data_version = committed.data_version;
+        growth.size = committed.size;
+        growth.is_open = is_open;
+        growth.reported_at = now;
         has_closed || !growth.is_log()
     }
 
-    /// The events that a file may get now, although its writer has not finished.
+    /// The inotify mask of the events that a file may get now, although its writer has not finished. That is
+    /// all but IN_CLOSE_WRITE, and for a log nothing between its pauses.
     pub(super) fn early_events(&mut self, ino: Ino, now: Moment) -> u32 {
         let Some(log) = self.0.get_mut(&ino).filter(|growth| growth.is_log()) else {
             return !libc::IN_CLOSE_WRITE;
@@ -80,8 +94,10 @@ impl GrowingLogs {
         if now < log.next_event_at {
             return 0;
         }
+
         log.next_event_at = now + LOG_EVENT_PAUSE;
-        // A busy log that is opened for each line always has uncommitted bytes, so it never finishes.
+        // A busy log that is opened for each line always has uncommitted bytes, so it never counts as
+        // finished. It gets IN_CLOSE_WRITE with its other events.
         if log.is_open {
             !libc::IN_CLOSE_WRITE
         } else {

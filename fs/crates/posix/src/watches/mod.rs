@@ -1,7 +1,23 @@
 //! Gives inotify watchers on this node the changes of other nodes.
 //!
-//! The kernel makes events only for calls on its own mount. So a process of the daemon *replays* each change there, and
-//! the daemon confirms the call without changing anything. See docs/design/watchers.md.
+//! The kernel makes events only for calls on its own mount, and FUSE cannot inject any. So a helper process
+//! of the daemon *replays* each change of another node as a system call on this mount: a mkdir, an unlink, a
+//! rename. The daemon recognises that process, and confirms its calls without changing anything. The kernel
+//! then notifies the watchers as usual. Where a call needs an inode that does not exist any more, or must not
+//! disturb the real one, the daemon invents a *phantom* inode for it.
+//!
+//! The same process keeps the kernel's cached names right: it moves renamed directories, and evicts the names
+//! of removed files. That happens even without watchers.
+//!
+//! A change passes these files in order:
+//!
+//! 1. `changes.rs` queues it when this node applies its log entry.
+//! 2. `announcer.rs` decides whether and when watchers get it. It uses `scan_schedule.rs` and `index.rs` to
+//!    know the watches, `writers.rs` and `logs.rs` for open files, and `new_directories.rs`.
+//! 3. `events.rs` and `moves.rs` choose calls that are safe, and give them to the [`MountHost`].
+//! 4. `replay.rs` answers the requests that the kernel sends for these calls.
+//!
+//! The process itself is in the crate `fuse`. docs/design/watchers.md describes what spans both crates.
 
 mod announcer;
 mod changes;
@@ -65,23 +81,30 @@ pub enum Replay {
         from: EntryPath,
         to: EntryPath,
     },
+    /// Sets the mtime, for IN_MODIFY.
     Modify(EntryPath),
+    /// Removes an extended attribute, for IN_ATTRIB.
     Attrib(EntryPath),
+    /// Opens the file for writing and closes it, for IN_CLOSE_WRITE.
     CloseWrite(EntryPath),
-    /// As `CloseWrite`, while a phantom has the name.
+    /// As `CloseWrite`, while a phantom has the name. So the real file is never open for writing.
     ClosePhantom(EntryPath),
     /// Makes the kernel ask for a name that it has cached.
     Revalidate(EntryPath),
     /// Makes the kernel drop a cached name of an orphan. The orphan's watchers get IN_DELETE_SELF.
     Evict(Ino),
-    /// Makes the kernel drop the unused names below a removed directory that has no name there any more.
+    /// Makes the kernel drop the unused names below a removed directory. A name that was in use when the
+    /// directory lost its own stays cached, and no path leads to it. So the directory gets a name for one
+    /// lookup. When the kernel drops that name, it drops the unused ones below it.
     Prune(Ino),
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
+    /// This call has failed. Another attempt may succeed.
     #[error("the call has failed: {0}")]
     Failed(std::io::Error),
+    /// The replaying process cannot work at all, as without root.
     #[error("cannot make calls on the mount: {0}")]
     Unavailable(std::io::Error),
 }
@@ -91,9 +114,10 @@ pub trait MountHost: Send + 'static {
     /// Returns the present watches if they have changed, and the processor time of the search.
     fn find_watches(&mut self) -> (Option<WatchMasks>, Duration);
 
-    /// The paths in this filesystem that are bound elsewhere or have a mount on them, as the kernel has cached them.
-    /// `None` if they are unknown.
+    /// The paths in this filesystem that are bound elsewhere or have a mount on them, as the kernel has
+    /// cached them. `None` if they are unknown.
     fn mounted_paths(&mut self) -> Option<Vec<String>>;
 
+    /// Has the replaying process make this call, and waits for its end.
     fn call(&mut self, replay: &Replay) -> Result<(), ReplayError>;
 }

@@ -1,8 +1,15 @@
-//! Keeps the kernel's cached directories in their places.
+//! Makes the kernel's cached directories follow the renames of other nodes, without losing the mounts below
+//! them.
 //!
-//! If a lookup contradicts a cached name, the kernel drops the name with all mounts below it. But if a lookup finds a
-//! cached directory under another name, the kernel moves it there with its mounts. So a directory that is in the way is
-//! *parked* under a name of its own for a moment.
+//! If a lookup contradicts a cached name, the kernel drops the name with all mounts below it. But if a lookup
+//! finds a cached directory under another name, the kernel moves it there with its mounts. So after another
+//! node has renamed a directory, the process that replays calls for inotify looks up the new name, before any
+//! of its calls can look up the old one. Until then, the old name is *vacated*, and that process gets EBUSY
+//! for it.
+//!
+//! A directory can also be in the way: of another directory's move, or of a replayed call that needs an
+//! invented answer for its name. It is then *parked* for a moment: the process looks up a temporary name, for
+//! which the daemon returns that directory. A lookup of the real name puts it back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +31,8 @@ pub(super) struct DirectoryMoves {
 }
 
 impl DirectoryMoves {
-    /// Returns whether a directory has moved.
+    /// Notes a change of names by another node. Returns whether a directory now has a new name for the kernel
+    /// to follow.
     pub(super) fn note(&mut self, NameChange { entry, from, to }: &NameChange) -> bool {
         if let Some(from) = from
             && entry.kind == FileKind::Directory
@@ -33,6 +41,7 @@ impl DirectoryMoves {
             self.vacated.insert(from.clone());
             self.targets.insert(entry.ino, None);
         }
+
         let Some(target) = self.targets.get_mut(&entry.ino) else {
             return false;
         };
@@ -40,7 +49,8 @@ impl DirectoryMoves {
         to.is_some()
     }
 
-    /// The caller has followed all earlier moves.
+    /// Takes the next directory to move, with its present name. The caller has followed all earlier moves, so
+    /// the vacated names end when none is left.
     fn next_target(&mut self) -> Option<(Ino, EntryPath)> {
         while let Some((ino, target)) = self.targets.pop_first() {
             if let Some(target) = target {
@@ -52,8 +62,9 @@ impl DirectoryMoves {
     }
 }
 
-/// The birth time keeps users from guessing the name. The kernel stores a name of this length outside of the cached entry,
-/// so a request that is on its way keeps the real name.
+/// The temporary name of a parked directory. The birth time in it keeps users from guessing it. Its length
+/// matters, too: the kernel stores so long a name outside of the cached entry. So parking does not overwrite
+/// the real name there, which a request that is on its way may still use.
 pub(super) fn parking_name(directory: &Inode) -> Bytes {
     let Inode { ino, btime, .. } = directory;
     format!("{SCRATCH_NAME}-{ino:016x}-{:08x}{:08x}", btime.sec, btime.nsec).into()
@@ -61,6 +72,7 @@ pub(super) fn parking_name(directory: &Inode) -> Bytes {
 
 /// The directory whose [`parking_name`] this is.
 pub(crate) fn parked_directory(reader: &Reader, name: &[u8]) -> Result<Option<Inode>, KvError> {
+    // The inode's number is in the 16 hexadecimal digits after the prefix and its dash.
     let number = name
         .strip_prefix(SCRATCH_NAME.as_bytes())
         .and_then(|rest| str::from_utf8(rest.get(1..17)?).ok());
@@ -92,7 +104,8 @@ impl EventMaker {
         Ok(())
     }
 
-    /// Returns false if a directory is left to [`EventMaker::follow_moves`].
+    /// Moves directories that may be parked to their real names. Returns false if one has failed, and is
+    /// queued again for [`EventMaker::follow_moves`].
     pub(super) fn put_back(&mut self, directories: Vec<(Ino, EntryPath)>) -> Result<bool, KvError> {
         let mut is_done = true;
         for (ino, path) in directories {
@@ -104,17 +117,21 @@ impl EventMaker {
         Ok(is_done)
     }
 
-    /// Returns whether it has parked the directory.
+    /// Moves a cached directory to `target`, or parks it if that fails. Returns whether it has parked it.
     fn move_or_park(&mut self, ino: Ino, target: &EntryPath) -> Result<bool, KvError> {
         let reader = self.vfs.backend.reader();
         let Some(name) = reader.inode(ino)?.as_ref().map(parking_name) else {
             return Ok(false);
         };
+
         for attempt in 0..REPLAY_TRIES {
             if self.look_up(target.clone()) || self.is_unavailable() {
                 break;
             }
-            // The way to the new parent can have a vacated name, too. Higher directories come late, because `..` is wrong there.
+
+            // Park it in its new parent. The way there can have a vacated name too, so each attempt tries
+            // twice as many ancestors. They come late, because the directory's `..` is wrong while it is
+            // parked there.
             let mut parent = target.parent;
             for _ in 0..1 << attempt {
                 if self.look_up(EntryPath {
@@ -124,10 +141,12 @@ impl EventMaker {
                     return Ok(true);
                 }
                 match reader.inode(parent)? {
+                    // A removed directory has the parent 0, and the root is its own parent.
                     Some(inode) if ![0, parent].contains(&inode.parent) => parent = inode.parent,
                     _ => break,
                 }
             }
+
             // The kernel moves no directory while an application changes its old parent.
             std::thread::sleep(REPLAY_PAUSE * (1 << attempt));
         }

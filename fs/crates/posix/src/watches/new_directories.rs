@@ -1,4 +1,12 @@
-//! Holds back the changes in a new directory, until a recursive watcher has had the time to watch it.
+//! Holds back the changes in a new directory, until a recursive inotify watcher has had the time to watch it.
+//!
+//! Such a watcher adds a watch when it gets the event of a new directory. Another node's mkdir and its first
+//! files often arrive in one batch, so their events would be made before that watch exists. So changes in the
+//! directory wait until the announcer has found its watch, or for half a second.
+//!
+//! Later changes of the same inodes and names wait as well, so that they keep their order. At the end of each
+//! of the announcer's rounds, the held changes return to the front of its queue, and the next round decides
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,6 +25,7 @@ const REACTION_TIME: Duration = Duration::from_millis(500);
 pub(super) struct NewDirectories {
     /// When the wait for each directory's watch ends.
     deadlines: BTreeMap<Ino, Moment>,
+    /// The changes that this round has held back, in their order.
     pub(super) held: Vec<CommittedChange>,
     /// Later changes of these inodes and names must not overtake the held ones.
     inodes: BTreeSet<Ino>,
@@ -28,12 +37,14 @@ impl NewDirectories {
         !self.deadlines.is_empty()
     }
 
+    /// Ends the wait for the directories that have got their watch, or have had their time.
     pub(super) fn begin_round(&mut self, index: &WatchIndex, now: Moment) {
         self.deadlines
             .retain(|ino, deadline| now < *deadline && !index.is_watched(*ino));
     }
 
-    /// The directory gets its event in this round.
+    /// The directory gets its event in this round. Its time starts when the round ends, so it has no deadline
+    /// yet.
     pub(super) fn add(&mut self, ino: Ino) {
         if self.deadlines.len() < CHANGES_MAX {
             self.deadlines.insert(ino, Moment::NEVER);
@@ -42,15 +53,19 @@ impl NewDirectories {
 
     /// Returns the change unless it must wait.
     pub(super) fn pass(&mut self, change: CommittedChange, index: &WatchIndex) -> Option<CommittedChange> {
+        // A directory is new while it waits for its watch, and also while it is unwatched and its own event
+        // is held.
         let is_new =
             |ino| self.deadlines.contains_key(&ino) || self.inodes.contains(&ino) && !index.is_watched(ino);
-        if !self.inodes.contains(&change.ino)
-            && !change
+        let must_wait = self.inodes.contains(&change.ino)
+            || change
                 .paths()
-                .any(|path| is_new(path.parent) || self.paths.contains(path))
-        {
+                .any(|path| is_new(path.parent) || self.paths.contains(path));
+        if !must_wait {
             return Some(change);
         }
+
+        // Later changes of a watched parent itself, such as its removal, must also stay behind this one.
         let watched_parents = change
             .paths()
             .map(|path| path.parent)
@@ -61,7 +76,7 @@ impl NewDirectories {
         None
     }
 
-    /// Returns the changes for the next round.
+    /// Starts the time of this round's new directories. Returns the held changes, for the next round.
     pub(super) fn end_round(&mut self, now: Moment) -> Vec<CommittedChange> {
         for deadline in self.deadlines.values_mut() {
             *deadline = (*deadline).min(now + REACTION_TIME);

@@ -1,6 +1,19 @@
-//! Answers the requests of replayed calls. No function here changes the filesystem.
+//! Answers the kernel's requests for replayed calls. No function here changes the filesystem.
 //!
-//! The kernel may cache none of these answers, so every other application asks again and gets the truth.
+//! To make an inotify event for a change of another node, a helper process repeats that change as a system
+//! call on this mount: a *replay*. `fuse` recognises that process, and passes its requests here. The metadata
+//! already shows the state after the change, so the lookups get *invented* answers: a name that the call
+//! removes still exists, and one that it adds is missing. The inode under such a name is mostly a *phantom*,
+//! which exists only in these answers. The [`ReplayStage`] says which call is in progress.
+//!
+//! **Invariants.**
+//!
+//! - The kernel may cache none of these answers, so every other application asks again and gets the truth.
+//! - An invented answer makes the kernel drop the real name, with all mounts below it. So it is given only if
+//!   the kernel lacks the real inode, has *parked* it under a temporary name (`moves.rs`), or if a check has
+//!   just found no mounts. Otherwise the call gets EBUSY, which leaves the cache alone.
+//! - A change of names is confirmed only if all its names have got invented answers.
+//! - The size of a real file is read under its lease, because the kernel uses it for all applications.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -16,7 +29,7 @@ use crate::{FsError, Vfs};
 
 /// A phantom is an inode that only replayed calls see. All files share this one.
 pub const PHANTOM_FILE: Ino = Ino::MAX - 1;
-/// The kernel allows a directory only one name, so each gets its own number from here on.
+/// The kernel allows a directory only one name, so each phantom directory gets its own number above this one.
 pub(super) const FIRST_PHANTOM: Ino = 0xffff << 48;
 
 /// The replay in progress.
@@ -27,6 +40,7 @@ pub(super) struct ReplayStage {
     pub(super) subject: Ino,
     /// The kernel may drop its names of these inodes, because they had no mounts a moment ago.
     pub(super) droppable: Vec<Ino>,
+    /// When that check for mounts becomes too old.
     pub(super) droppable_until: Moment,
     /// The kernel has these directories under their parking names.
     parked: Vec<Ino>,
@@ -48,7 +62,7 @@ impl ReplayStage {
 }
 
 impl Replay {
-    /// The names that the call takes from their inodes, and adds.
+    /// The name that the call takes from its real inode, and the name that it adds.
     pub(super) fn changed_paths(&self) -> [Option<&EntryPath>; 2] {
         match self {
             Self::Create { path, .. } => [None, Some(path)],
@@ -58,6 +72,7 @@ impl Replay {
         }
     }
 
+    /// The name of the file whose bytes or attributes the call pretends to change.
     fn touched_path(&self) -> Option<&EntryPath> {
         match self {
             Self::Modify(path) | Self::Attrib(path) | Self::CloseWrite(path) => Some(path),
@@ -65,19 +80,23 @@ impl Replay {
         }
     }
 
+    /// All names for which the call makes events.
     pub(super) fn paths(&self) -> impl Iterator<Item = &EntryPath> {
         let paths = self.changed_paths().into_iter().chain([self.touched_path()]);
         paths.flatten().filter(|path| !path.name.is_empty())
     }
 }
 
+/// What the announcer's thread shares with the tasks that answer the kernel.
 #[derive(Default)]
 pub(crate) struct ReplayState {
     pub(super) stage: Mutex<Option<ReplayStage>>,
     /// The file whose size a replayed call is giving to the kernel.
     pub(super) sized: watch::Sender<Option<Ino>>,
-    /// The kernel finds no path to this directory, so it appears once under [`SCRATCH_NAME`].
+    /// A removed directory whose `..` the last lookup has asked for. The kernel opens a directory only if it
+    /// finds a path to it, so the next lookup finds this one under [`SCRATCH_NAME`].
     removed_directory: Mutex<Option<Ino>>,
+    /// An application has resolved a path since the announcer last checked, so it may have added a watch.
     pub(super) has_path_walk: AtomicBool,
 }
 
@@ -93,7 +112,8 @@ impl ReplayState {
         paths.any(|path| answer.is_of_name(path.parent, &path.name))
     }
 
-    /// An application gets an answer about a directory. With the directory's name, the kernel ends its parking.
+    /// An application gets an answer about a directory. If that has the directory's real name, the kernel
+    /// moves the directory back, so it no longer counts as parked.
     pub(crate) fn note_named(&self, ino: Ino, answer: &CachedAnswer) {
         if let Some(stage) = &mut *self.stage.lock()
             && stage
@@ -105,7 +125,8 @@ impl ReplayState {
         }
     }
 
-    /// The kernel takes the size from the reply to a setattr even if it knows a newer one. So newer ones wait.
+    /// Waits while the reply to a replayed setattr of this file is on its way. The kernel takes the size from
+    /// that reply even if it knows a newer one, so answers with a newer size must come after it.
     pub(crate) async fn wait_for_size(&self, ino: Ino) {
         if *self.sized.borrow() == Some(ino) {
             let _ = self.sized.subscribe().wait_for(|sized| *sized != Some(ino)).await;
@@ -114,7 +135,8 @@ impl ReplayState {
 }
 
 impl Vfs {
-    /// `None` calls the name missing. After an error, the kernel must keep the name that it has cached.
+    /// Answers a lookup of the replaying process. `None` calls the name missing. After an error, the kernel
+    /// must keep the name that it has cached.
     pub async fn replay_lookup(&self, path: EntryPath) -> Result<Option<Inode>, FsError> {
         match self.replayed_ino(path)? {
             Some(ino) => self.replay_getattr(ino).await.map(Some),
@@ -122,6 +144,7 @@ impl Vfs {
         }
     }
 
+    /// Decides which inode the replaying process finds under a name.
     fn replayed_ino(&self, path: EntryPath) -> Result<Option<Ino>, FsError> {
         let reader = self.backend.reader();
         let removed = self.replay.removed_directory.lock().take();
@@ -135,43 +158,58 @@ impl Vfs {
             name if name == SCRATCH_NAME.as_bytes() && removed.is_some() => return Ok(removed),
             _ => {}
         }
+
+        // `cached` is the name's real inode, if the kernel has it.
         let entry = reader.lookup(path.parent, &path.name)?;
         let cached = entry.map(|entry| entry.ino).filter(|ino| self.kernel_has(*ino));
+
+        // The kernel may still have a renamed directory under this name. Any answer would drop it.
         if self
             .remote_changes()
             .is_some_and(|changes| changes.settled().moves.vacated.contains(&path))
         {
             return Err(Refusal::Busy.into());
         }
-        let parked = parked_directory(&reader, &path.name)?.filter(|_| entry.is_none());
+
+        let parked = parked_directory(&reader, &path.name)?;
         let mut stage = self.replay.stage.lock();
         let stage = stage.as_mut().ok_or(Refusal::Busy)?;
-        if let Some(directory) = parked {
+        // The lookup of a parking name makes the kernel move the directory there.
+        if let Some(directory) = parked
+            && entry.is_none()
+        {
             stage.parked.push(directory.ino);
             return Ok(Some(directory.ino));
         }
+
+        // A removed directory gets a free name for one lookup: see `Replay::Prune`.
         if matches!(stage.replay, Replay::Prune(_)) && entry.is_none() && stage.invented.is_empty() {
             stage.invented.push(path);
             return Ok(Some(stage.subject));
         }
+
         let [is_removed, is_added] = stage.replay.changed_paths().map(|changed| changed == Some(&path));
         if is_removed || is_added {
             // An invented answer makes the kernel drop the real name, with all mounts below it.
             let is_checked = self.clock.monotonic() <= stage.droppable_until;
-            if !cached
-                .is_none_or(|ino| stage.parked.contains(&ino) || is_checked && stage.droppable.contains(&ino))
-            {
+            let is_safe = cached.is_none_or(|ino| {
+                stage.parked.contains(&ino) || (is_checked && stage.droppable.contains(&ino))
+            });
+            if !is_safe {
                 return Err(Refusal::Busy.into());
             }
             stage.invented.push(path);
             return Ok(is_removed.then_some(stage.subject));
         }
-        // A file that the kernel lacks would only cost a lease.
+
+        // Other names get their real inode, except for a file that the kernel lacks. That would only cost a
+        // lease, so it is called missing, or a phantom stands in for it.
         let directory = entry.filter(|entry| entry.kind == FileKind::Directory);
         let real = cached.or(directory.map(|entry| entry.ino));
         if stage.replay.touched_path() != Some(&path) {
             return Ok(real);
         }
+
         // The event must not go to a name that its inode has just lost.
         if entry.map_or(PHANTOM_FILE, |entry| entry.ino) != stage.subject {
             return Err(Refusal::Busy.into());
@@ -179,6 +217,7 @@ impl Vfs {
         Ok(real.or(Some(PHANTOM_FILE)))
     }
 
+    /// The attributes of a phantom or of a real inode, for the replaying process.
     pub async fn replay_getattr(&self, ino: Ino) -> Result<Inode, FsError> {
         let reader = self.backend.reader();
         if ino >= FIRST_PHANTOM {
@@ -196,22 +235,26 @@ impl Vfs {
                 ..present(&reader, ROOT_INO)?
             });
         }
+
         let mut inode = present(&reader, ino)?;
-        // An old size would cut the reads of other applications. A directory's lease would cost its writer a commit for
-        // each event, and a removed file that is not open has no readers.
+        // Take a file's lease, because an old size would cut the reads of other applications short. A removed
+        // file that is not open has no readers. A directory's lease would cost its writer a commit for each
+        // event.
         if inode.kind == FileKind::Regular && (inode.nlink > 0 || self.open.is_open(ino)) {
             inode = self.getattr(ino).await?;
         }
         Ok(self.for_kernel(inode).await)
     }
 
+    /// Confirms a setattr without a change. Other answers about the file wait until the call has ended.
     pub async fn replay_setattr(&self, ino: Ino) -> Result<Inode, FsError> {
         let inode = self.replay_getattr(ino).await?;
         self.replay.sized.send_replace(Some(ino));
         Ok(self.backend.reader().inode(ino)?.unwrap_or(inode))
     }
 
-    /// Confirms a change of names, and returns its inode. Fails if the kernel would act on a name from its cache.
+    /// Confirms a change of names, and returns its inode. Fails if the kernel would act on a name from its
+    /// cache.
     pub fn replay_name_change(&self) -> Result<Ino, FsError> {
         let stage = self.replay.stage.lock();
         let is_invented =

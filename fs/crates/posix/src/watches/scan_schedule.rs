@@ -1,4 +1,12 @@
-//! When to search for watches. The kernel does not tell a filesystem about them.
+//! Decides when the announcer searches `/proc` for inotify watches. The kernel does not tell a filesystem
+//! about them, and a search costs processor time.
+//!
+//! A new watch needs a path, so searches are needed only for some seconds after an application has resolved
+//! one on this mount. While there are watches, a rare search also finds those that have ended.
+//!
+//! Each search adds a *debt* of a thousand times its cost, which passing time pays off. A *routine* search
+//! waits while the debt exceeds a credit, so these take about 0.1 % of a core. An *urgent* search, for which
+//! a known watcher waits, ignores the debt and may take 5 %.
 
 use std::time::Duration;
 
@@ -6,21 +14,25 @@ use raftstore::clock::Moment;
 
 /// A new watch needs a path. The kernel can answer that from its cache for this long after its last request.
 const CACHED_TIME: Duration = Duration::from_secs(5);
-/// The end of a watch needs no request.
+/// A watch ends without a request. So while there are watches, a search is due after this time in any case.
 const QUIET_PAUSE: Duration = Duration::from_secs(60);
-/// Searches take one part in this many of a core's time. A quiet node saves up for [`CREDIT_TIME`].
+/// Routine searches take one part in this many of a core's time.
 const ROUTINE_PARTS: u32 = 1000;
+/// Debt up to this time delays no search. So a node that was quiet can search often for a while.
 const CREDIT_TIME: Duration = Duration::from_secs(200);
 const ROUTINE_PAUSE_MIN: Duration = Duration::from_millis(400);
+/// The debt is capped, so that it delays a search by at most this time.
 const ROUTINE_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// While a known watcher waits for an event, searches take one part in this many.
 const URGENT_PARTS: u32 = 20;
 
 pub(super) struct ScanSchedule {
     scanned_at: Moment,
+    /// The processor time of the last search.
     cost: Duration,
     /// The time that has to pass to pay for the searches so far.
     debt: Duration,
+    /// Until then, an application can add a watch without a further request.
     may_change_until: Moment,
 }
 
@@ -39,21 +51,30 @@ impl ScanSchedule {
         self.may_change_until = now + CACHED_TIME;
     }
 
-    /// Whether the last search still has all watches.
-    pub(super) fn is_current(&self, now: Moment, has_watches: bool) -> bool {
-        self.scanned_at > self.may_change_until && !(has_watches && now > self.scanned_at + QUIET_PAUSE)
+    /// Whether no watch can have been added since the last search.
+    pub(super) fn knows_new_watches(&self) -> bool {
+        self.scanned_at > self.may_change_until
     }
 
-    pub(super) fn allows_scan(&self, now: Moment, is_urgent: bool) -> bool {
-        let routine = self.debt.saturating_sub(CREDIT_TIME).max(ROUTINE_PAUSE_MIN);
-        let waited = now.since(self.scanned_at);
-        waited >= self.cost * URGENT_PARTS && (is_urgent || waited >= routine)
+    /// Whether it is time to search for watches that have ended.
+    pub(super) fn is_old(&self, now: Moment) -> bool {
+        now > self.scanned_at + QUIET_PAUSE
+    }
+
+    pub(super) fn allows_urgent_scan(&self, now: Moment) -> bool {
+        now.since(self.scanned_at) >= self.cost * URGENT_PARTS
+    }
+
+    pub(super) fn allows_routine_scan(&self, now: Moment) -> bool {
+        let pause = self.debt.saturating_sub(CREDIT_TIME).max(ROUTINE_PAUSE_MIN);
+        self.allows_urgent_scan(now) && now.since(self.scanned_at) >= pause
     }
 
     pub(super) fn scanned(&mut self, now: Moment, cost: Duration) {
         let debt = self.debt.saturating_sub(now.since(self.scanned_at)) + cost * ROUTINE_PARTS;
         self.debt = debt.min(CREDIT_TIME + ROUTINE_PAUSE_MAX);
-        (self.scanned_at, self.cost) = (now, cost);
+        self.scanned_at = now;
+        self.cost = cost;
     }
 }
 
@@ -72,7 +93,7 @@ mod tests {
                 if is_busy {
                     schedule.note_path_walk(now);
                 }
-                if !schedule.is_current(now, false) && schedule.allows_scan(now, false) {
+                if !schedule.knows_new_watches() && schedule.allows_routine_scan(now) {
                     schedule.scanned(now, Duration::from_millis(4));
                     count += 1;
                 }

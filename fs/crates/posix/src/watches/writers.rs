@@ -1,4 +1,12 @@
-//! Asks other nodes about their writes. The log has no closes, and gets a change only after some seconds.
+//! Asks other nodes about their writes, for the inotify watchers on this node. The announcer's thread calls
+//! it.
+//!
+//! The Raft log is not enough for two reasons. It gets a change only after some seconds, when its writer
+//! commits. So while this node has watches, a task *polls* each other node for its uncommitted inodes, and
+//! the announcer *recalls* the leases of the watched ones, which makes their writer commit. And the log has
+//! no closes. So before IN_CLOSE_WRITE, the announcer asks the writer's node whether the file is
+//! *unfinished*: still open for writing, or uncommitted. If that node does not answer, the file counts as
+//! unfinished until its session ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,13 +28,14 @@ use crate::Vfs;
 const QUESTION_INODES_MAX: usize = 4096;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Both methods return `None` if the node does not answer.
+/// The calls to another node. Both return `None` if it does not answer.
 #[async_trait]
 pub trait RemoteWriters: Send + Sync + 'static {
     /// Waits some time until the node has uncommitted changes, and returns its [`Vfs::uncommitted_inodes`].
     async fn uncommitted(&self, node: NodeId) -> Option<Vec<(Ino, bool)>>;
 
-    /// The node's [`Vfs::unfinished_among`]. This node has then applied its changes of the other files.
+    /// The node's [`Vfs::unfinished_among`]. When this returns, this node has applied that node's changes of
+    /// the finished files.
     async fn unfinished(&self, node: NodeId, inodes: &[Ino]) -> Option<Vec<Ino>>;
 }
 
@@ -35,6 +44,7 @@ pub(super) struct WriterQuestions {
     writers: Arc<dyn RemoteWriters>,
     runtime: Handle,
     polls: BTreeMap<SessionId, AbortOnDropHandle<()>>,
+    /// The last recall. Only one runs at a time.
     recall: Option<AbortOnDropHandle<()>>,
 }
 
@@ -55,7 +65,7 @@ impl WriterQuestions {
         Ok(others.map(|session| (session.id, session.node)).collect())
     }
 
-    /// Makes each other node report its uncommitted changes to `changes`.
+    /// Keeps one task for each other session, which reports that node's uncommitted inodes to `changes`.
     pub(super) fn poll(&mut self, changes: &Arc<RemoteChanges>) -> Result<(), KvError> {
         let sessions = self.other_sessions()?;
         self.polls.retain(|session, _| sessions.contains_key(session));
@@ -76,27 +86,31 @@ impl WriterQuestions {
     /// Makes other nodes commit their changes of these inodes, as a stat would. Does not wait.
     pub(super) fn recall(&mut self, inodes: Vec<Ino>) {
         if !inodes.is_empty() && self.recall.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
-            let (vfs, _context) = (Arc::clone(&self.vfs), self.runtime.enter());
+            let vfs = Arc::clone(&self.vfs);
+            let _context = self.runtime.enter();
             // After a failure, the nodes report the inodes again.
             let recall = async move { drop(vfs.refresh(ReadSet::attributes(&inodes)).await) };
             self.recall = Some(AbortOnDropHandle::new(task::spawn(recall)));
         }
     }
 
-    /// Returns the files that their writers may not have closed. [`SessionId::SYSTEM`] stands for an unknown writer.
+    /// Returns the files that their writers may not have closed. Each file comes with its writer's session.
+    /// For [`SessionId::SYSTEM`], the writer is unknown, and all nodes are asked. Blocks.
     pub(super) fn unfinished(&self, files: &BTreeSet<(Ino, SessionId)>) -> Result<BTreeSet<Ino>, KvError> {
         let mut unfinished = BTreeSet::new();
         if files.is_empty() {
             return Ok(unfinished);
         }
-        // The files of an ended session take no more writes.
+
+        // Only existing sessions are asked. The files of an ended one take no more writes.
         for (session, node) in self.other_sessions()? {
             let written = files
                 .iter()
                 .filter(|(_, by)| [session, SessionId::SYSTEM].contains(by));
             let inodes: Vec<Ino> = written.map(|(ino, _)| *ino).collect();
             for part in inodes.chunks(QUESTION_INODES_MAX) {
-                let (writers, asked) = (Arc::clone(&self.writers), part.to_vec());
+                let writers = Arc::clone(&self.writers);
+                let asked = part.to_vec();
                 let answer = wait_on(
                     &self.runtime,
                     async move { writers.unfinished(node, &asked).await },
