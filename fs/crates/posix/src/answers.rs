@@ -1,4 +1,17 @@
-//! Names and attributes as the kernel gets them, with the time for which it may cache them.
+//! Answers the kernel's lookup, getattr and readdirplus requests, and decides how long it may cache each
+//! answer. `fuse` calls this for the requests of applications.
+//!
+//! **Caching.** The kernel uses a cached answer without asking, so the answer must rest on a lease, whose
+//! recall invalidates it. Each method takes a *stamp* before it reads the metadata, and afterwards asks the
+//! backend for a *permit*: the time for which the kernel may cache what was read since that stamp. Attributes
+//! reach the kernel only after it has dropped the file's stale pages ([`Vfs::for_kernel`]).
+//!
+//! **Renames that race.** The kernel looks up both names before it renames. If they lead to one inode, it
+//! reports success and sends no request. Suppose that another node makes the same rename between the two
+//! lookups: both callers would succeed, although one must get ENOENT. So if the lookup of a renaming thread
+//! may have met such a race, the node answers ESTALE, and the kernel repeats the whole call once. If the race
+//! recurs in that second attempt, the node calls the target missing, which makes the kernel send the rename.
+//! `path_walks.rs` follows these attempts for each thread.
 
 use std::time::Duration;
 
@@ -12,12 +25,12 @@ use super::vfs::FoundName;
 use super::watches::parked_directory;
 use super::{DirEntry, FsError, Vfs};
 
-/// For this time after a refused lookup, the kernel may not cache attributes of directories.
+/// For this time after a lookup was answered with ESTALE, the kernel may cache no answer about a directory.
 const UNCACHED_TIME: Duration = Duration::from_millis(250);
 
 impl Vfs {
-    /// Looks a name up for a calling thread. `None` if it does not exist. `is_renaming` says whether the thread
-    /// waits in a rename; few lookups need to know that.
+    /// Looks a name up for a calling thread. `None` if it does not exist. `is_renaming` says whether the
+    /// thread waits in a rename. It reads `/proc`, so only the few lookups that may have met a race await it.
     pub async fn answer_lookup(
         &self,
         thread: u32,
@@ -27,16 +40,16 @@ impl Vfs {
     ) -> Result<(Option<Inode>, CachePermit), FsError> {
         self.replay.note_path_walk();
         let (last, is_repeated) = self.walks.next_request(thread, Some((parent, &name)));
-        // If the kernel knew the name, it discards an error and asks again at once.
-        match last
-            .as_ref()
-            .filter(|last| last.is_of(parent, &name))
-            .map(|last| last.outcome)
-        {
+
+        // If the kernel had the name in its cache, it takes ESTALE or "missing" only as a reason to drop the
+        // name, and asks again at once. That request must get the same answer.
+        let last_of_this_name = last.as_ref().filter(|last| last.is_of(parent, &name));
+        match last_of_this_name.map(|last| last.outcome) {
             Some(LookupOutcome::Refused) => return Err(Refusal::Stale.into()),
             Some(LookupOutcome::Hidden) => return Ok((None, CachePermit::none())),
             _ => {}
         }
+
         let note = |outcome| {
             let name = name.clone();
             self.walks.answered(
@@ -50,7 +63,9 @@ impl Vfs {
         };
         let stamp = self.stamp();
         let Some(FoundName { inode, is_new }) = self.find_name(parent, &name).await? else {
-            // A path walk can have found the directory just before it was parked. "Missing" would drop its mounts.
+            // A replay for inotify can *park* a directory: the kernel then has it under a temporary name. A
+            // path walk that has found the directory just before asks for that name. After "missing", the
+            // kernel would drop the directory with the mounts below it.
             if let Some(parked) =
                 parked_directory(&self.backend.reader(), &name)?.filter(|parked| parked.parent == parent)
             {
@@ -62,9 +77,11 @@ impl Vfs {
                 self.cache_permit(CachedAnswer::missing(parent, name), stamp),
             ));
         };
-        // If both names of a rename lead to one inode, the kernel reports success without a request. That is wrong
-        // if another node has just made this rename. In a first attempt, the kernel may have the old name from its
-        // cache: then this node learns of the new one only during this lookup.
+
+        // Two signs of a rename that another node has just made. Either this thread's previous lookup found
+        // the same inode under a name that it no longer has (`has_moved`). Or this node has learned of the
+        // name only now (`is_new`). That counts in a first attempt, in which the kernel may have taken the
+        // old name from its cache, without a lookup.
         let has_moved = last.is_some_and(|last| {
             last.outcome == LookupOutcome::Found(inode.ino)
                 && !last.is_of(parent, &name)
@@ -75,12 +92,15 @@ impl Vfs {
                 note(LookupOutcome::Hidden);
                 return Ok((None, CachePermit::none()));
             }
-            // The second attempt then asks for the directory first. So it differs from a kernel that asks again.
+
+            // Make the second attempt begin with a request for the directory's attributes. That request tells
+            // it apart from the kernel's immediate repeat of this lookup, which is handled above.
             *self.uncached_until.lock() = self.clock.monotonic() + UNCACHED_TIME;
             self.forget(vec![KernelEntry::Attributes(parent)]).await;
             note(LookupOutcome::Refused);
             return Err(Refusal::Stale.into());
         }
+
         note(LookupOutcome::Found(inode.ino));
         self.listings.note_lookup(thread, parent);
         let inode = self.for_kernel(inode).await;
@@ -88,16 +108,19 @@ impl Vfs {
         Ok((Some(inode), permit))
     }
 
+    /// Returns the attributes of an inode for a calling thread.
     pub async fn answer_getattr(&self, thread: u32, ino: Ino) -> Result<(Inode, CachePermit), FsError> {
         self.replay.note_path_walk();
         self.walks.next_request(thread, None);
+
         let stamp = self.stamp();
         let inode = self.for_kernel(self.getattr(ino).await?).await;
         let permit = self.permit_for(&inode, CachedAnswer::attributes(ino), stamp);
         Ok((inode, permit))
     }
 
-    /// As [`Vfs::read_dir`], with those attributes that the kernel may cache. It has no use for others.
+    /// As [`Vfs::read_dir`], with the attributes of those entries that the kernel may cache. It has no use
+    /// for the attributes of other entries.
     pub async fn answer_listing(
         &self,
         thread: u32,
@@ -108,17 +131,19 @@ impl Vfs {
     ) -> Result<Vec<(DirEntry, Option<(Inode, CachePermit)>)>, FsError> {
         let mut stamp = self.stamp();
         let mut entries = self.read_dir(ino, handle, cookie, entries_max).await?;
+
         let wanted = self.listings.next_page(thread, ino, handle, entries.len());
         if wanted == ListedAttributes::All {
             let inodes: Vec<Ino> = entries.iter().map(|entry| entry.ino).collect();
             if !self.backend.is_fresh(ReadSet::attributes(&inodes)) {
                 self.refresh(ReadSet::attributes(&inodes)).await?;
-                // The kernel may cache only what was read under the new leases. After a page without attributes, it would
-                // ask for each of the following files alone.
+                // Read the page again, because the kernel may cache only what was read under the new leases.
+                // After a page without attributes, it would ask for each of the following files alone.
                 stamp = self.stamp();
                 entries = self.read_dir(ino, handle, cookie, entries_max).await?;
             }
         }
+
         let reader = self.backend.reader();
         let mut inodes = Vec::with_capacity(entries.len());
         for entry in &entries {
@@ -134,7 +159,8 @@ impl Vfs {
                 inodes.push(None);
             }
         }
-        // Permits pin leases, so they come after all waits.
+
+        // A permit keeps this node from returning its lease, so the permits are taken after all waits.
         let with_permit = |(entry, inode): (DirEntry, Option<Inode>)| {
             let cached = inode.and_then(|inode| {
                 let answer = CachedAnswer::name(ino, entry.name.clone(), inode.ino);
@@ -146,20 +172,24 @@ impl Vfs {
         Ok(entries.into_iter().zip(inodes).map(with_permit).collect())
     }
 
-    /// Attributes show the kernel the changes of other nodes. So this first makes it drop the pages that these
-    /// changes made stale. Otherwise, an application could see a new mtime and old contents.
+    /// Prepares attributes for a reply. They show the kernel the changes of other nodes, so this first waits
+    /// until it has dropped the pages that these changes made stale. Otherwise, an application could see a
+    /// new mtime and old contents.
     pub async fn for_kernel(&self, mut inode: Inode) -> Inode {
         let ino = inode.ino;
         if inode.allocated_bytes == 0 && self.may_have_changed_pages(ino) {
-            // tar takes a file without blocks for one hole. With a block, it asks lseek.
+            // A mapping may have filled the file without a request. tar would take a file without blocks for
+            // one hole, and skip it. If the file has a block, tar asks lseek, which collects the changed
+            // pages.
             inode.allocated_bytes = inode.size.min(1);
         }
+
         self.invalidations().wait_delivered(ino).await;
         self.replay.wait_for_size(ino).await;
         inode
     }
 
-    /// A request of this thread has failed.
+    /// A request of this thread has failed. After ESTALE, the kernel begins the second attempt of the call.
     pub fn note_failure(&self, thread: u32, error: &FsError) {
         if matches!(error, FsError::Refused(Refusal::Stale)) {
             self.walks.begin_repeat(thread);
@@ -171,6 +201,7 @@ impl Vfs {
         self.walks.end(thread);
     }
 
+    /// As [`Vfs::cache_permit`], but without caching in the cases where a lease is not enough.
     fn permit_for(&self, inode: &Inode, answer: CachedAnswer, stamp: CacheStamp) -> CachePermit {
         let may_cache = match inode.kind {
             FileKind::Directory => {

@@ -1,4 +1,6 @@
-//! Changing attributes.
+//! setattr: chmod, chown, utimes and truncate. One op makes the change. This file adds what the op cannot do
+//! itself: it checks for free space and running binaries, removes file capabilities, and notes the space that
+//! a truncation frees.
 
 use bramble_backend::ReadSet;
 use raftstore::meta::{AttrChange, FILE_BYTES_MAX, FileKind, Ino, Inode, Op, Refusal};
@@ -22,16 +24,21 @@ impl Vfs {
         if change.size.is_some_and(|size| size > FILE_BYTES_MAX) {
             return Err(Refusal::TooLarge.into());
         }
+
         let session = self.call_session();
-        // A later write-back would replace the time. During a truncation, the kernel holds write-backs up.
+        // Write changed mapped pages back first, or their write-back would replace the new mtime. That is not
+        // possible in a truncation, during which the kernel holds write-backs up.
         if change.mtime.is_some() && change.size.is_none() {
             self.collect_changed_pages(ino).await;
         }
+
         let changes_owner = change.uid.is_some() || change.gid.is_some();
-        let (mut earlier_size, mut cut_bytes) = (0, 0);
+        let mut earlier_size = 0;
+        let mut cut_bytes = 0;
         if changes_owner || change.size.is_some() {
             self.refresh(ReadSet::whole(&[ino])).await?;
             let inode = present(&self.backend.reader(), ino)?;
+            // truncate(2) needs no open, which would have made this check.
             if change.size.is_some() && handle.is_none() {
                 self.check_not_running(&inode).await?;
             }
@@ -39,6 +46,7 @@ impl Vfs {
             change.kill_suid_sgid |= changes_owner && inode.kind != FileKind::Directory;
             earlier_size = inode.size;
             cut_bytes = change.size.map_or(0, |size| cut_bytes_max(&inode, size));
+            // A truncation that frees space is allowed even when the journals are nearly full.
             if cut_bytes == 0 {
                 self.check_journal_space().await?;
             }
@@ -46,9 +54,11 @@ impl Vfs {
         } else {
             self.check_journal_space().await?;
         }
+
         let inode = self
             .submit_in_for_inode(session, Op::SetAttr { ino, change })
             .await?;
+
         self.removals.note_truncation(ino, cut_bytes);
         self.repay_truncation(ino, earlier_size, cut_bytes);
         Ok(inode)

@@ -1,8 +1,10 @@
-//! Listing directories.
+//! Listing directories (readdir).
 //!
-//! A name keeps its cookie while it exists in the directory, and new names get higher cookies. So a listing
-//! needs no snapshot: a name that exists during the whole listing is returned exactly once. A listing leaves out newer
-//! names, because it would never end for an application that creates a name for each one that it reads.
+//! Each name has a *cookie*, its position in the directory, after which the kernel asks for the next page. A
+//! name keeps its cookie while it exists, and new names get higher cookies. So a listing needs no snapshot: a
+//! name that exists during the whole listing is returned exactly once. A listing leaves out names that are
+//! newer than its first page. Otherwise it would never end for an application that creates a name for each
+//! one that it reads.
 
 use bramble_backend::ReadSet;
 use bytes::Bytes;
@@ -40,11 +42,13 @@ impl Vfs {
         self.refresh(ReadSet::whole(&[ino])).await?;
         let reader = self.backend.reader();
         let dir = directory(&reader, ino)?;
-        let end = self.listings.read(&dir, handle, cookie);
+        let first_new_cookie = self.listings.read(&dir, handle, cookie);
         let mut entries = Vec::new();
+        // A removed directory has no entries, not even `.` and `..`.
         if dir.nlink == 0 {
             return Ok(entries);
         }
+
         for (dot_cookie, name, ino) in [
             (SELF_COOKIE, &b"."[..], dir.ino),
             (PARENT_COOKIE, &b".."[..], dir.parent),
@@ -58,11 +62,13 @@ impl Vfs {
                 });
             }
         }
+
         let after = cookie.max(FIRST_COOKIE - 1);
         let len_max = entries_max.max(entries.len() + 1);
-        // One more, because a page with only the hidden name would end the listing.
+        // Read one entry more than fits. The root can hide the name of the snapshots' directory, and a page
+        // with only that name would be empty, which ends the listing.
         let items = reader.list(ino, after, len_max - entries.len() + 1)?.into_iter();
-        for item in items.take_while(|item| item.entry.cookie < end) {
+        for item in items.take_while(|item| item.entry.cookie < first_new_cookie) {
             if entries.len() == len_max || reader.is_hidden(ino, &item.name)? {
                 continue;
             }

@@ -4,6 +4,7 @@ use bramble_backend::BackendError;
 use raftstore::kv::KvError;
 use raftstore::meta::{MetaError, Refusal, Reply};
 
+/// Why a request failed. [`FsError::errno`] is what the application gets.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum FsError {
     /// The filesystem's rules do not allow it.
@@ -30,10 +31,10 @@ pub enum FsError {
     /// EINTR: a signal came while the request waited.
     #[error("interrupted by a signal")]
     Interrupted,
-    /// ETXTBSY.
+    /// ETXTBSY: a process on another node runs the binary that the caller wants to change.
     #[error("another node runs this file as a program")]
     Running,
-    /// EBUSY.
+    /// EBUSY: a running PostgreSQL holds the lock of the `postmaster.pid` that the caller wants to remove.
     #[error("a running PostgreSQL has created the postmaster.pid of this directory: stop that server first")]
     PidFileInUse,
     /// ENXIO: there is no data (or no hole) at or after this offset.
@@ -48,7 +49,7 @@ pub enum FsError {
     /// EIO: the file changed faster than it could be read.
     #[error("the file kept changing while it was read")]
     Unstable,
-    /// EIO.
+    /// EIO: the bytes of a queued write were moved to a temporary file, and cannot be read back.
     #[error("the data of a waiting write cannot be read from its temporary file: {0}")]
     Spill(std::io::ErrorKind),
 }
@@ -61,8 +62,8 @@ impl FsError {
             Self::Backend(error) => backend_errno(error),
             Self::Lost(cause) => match backend_errno(cause) {
                 errno @ (libc::ENOSPC | libc::EDQUOT) => errno,
-                // The cluster may have refused a name, for example with EEXIST. An application that calls fsync
-                // cannot interpret that.
+                // The cluster may have refused a name, for example with EEXIST. An application that calls
+                // fsync cannot interpret that.
                 _ => libc::EIO,
             },
             Self::WouldBlock => libc::EAGAIN,

@@ -1,4 +1,9 @@
-//! Protects running binaries from writers on other nodes. Each kernel protects them on its own node.
+//! Keeps other nodes from changing a binary that runs on this node (ETXTBSY). Each kernel does that only for
+//! the writers on its own node.
+//!
+//! When the kernel opens an ELF file to run it, the node takes a shared lock of the kind `Execution` on it,
+//! which conflicts with no flock or fcntl lock. This *mark* ends with the handle or the session. An open for
+//! writing and a truncation fail if they find the mark of another session.
 
 use std::time::Duration;
 
@@ -7,7 +12,8 @@ use raftstore::meta::{Ino, Inode, LockKind};
 use super::{FsError, LockRange, LockRequest, Vfs};
 
 pub(super) const ELF_MAGIC: &[u8] = b"\x7fELF";
-/// The kernel reports the end of a binary in the background. So a writer checks a few times before it fails.
+/// The kernel releases the handle of a binary in the background, so a mark can outlast its process for a
+/// moment. A writer therefore checks this many times before it fails.
 const BUSY_CHECKS_MAX: u32 = 5;
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -18,6 +24,7 @@ impl Vfs {
         if self.read(ino, 0, 4).await? != ELF_MAGIC {
             return Ok(());
         }
+
         let request = LockRequest {
             ino,
             handle,
@@ -36,7 +43,8 @@ impl Vfs {
 
     /// ETXTBSY if another node runs the file.
     pub(super) async fn check_not_running(&self, inode: &Inode) -> Result<(), FsError> {
-        // The search for marks recalls all leases of the file. So it spares the many data files with the mode 777.
+        // The search for marks recalls all leases of the file. Only executable ELF files can have marks, so
+        // spare the others, such as the many data files with the mode 777.
         let is_data = async || {
             self.read(inode.ino, 0, 4)
                 .await
@@ -45,6 +53,7 @@ impl Vfs {
         if inode.mode & 0o111 == 0 || Box::pin(is_data()).await {
             return Ok(());
         }
+
         for _ in 0..BUSY_CHECKS_MAX {
             self.backend.refresh_shared_locks(inode.ino).await?;
             let session = self.backend.session();
@@ -55,6 +64,8 @@ impl Vfs {
             else {
                 return Ok(());
             };
+
+            // If that node is silent, the end of its session removes the mark.
             self.backend.end_if_silent(runner.session).await?;
             tokio::time::sleep(BUSY_CHECK_INTERVAL).await;
         }

@@ -1,13 +1,26 @@
-//! How much space is free: for statfs, and for the calls that need some.
+//! Decides whether a change fits on the cluster's devices, and answers statfs.
 //!
-//! Bytes that a file has allocated and not written are *reserved*. They take no space on the devices, but only writes
-//! into their range may use that much.
+//! **Problem.** A write is acknowledged before it commits, and must not be refused afterwards. So the node
+//! has to decide on ENOSPC beforehand, from figures that the devices report late and that other nodes use up
+//! at the same time.
 //!
-//! statfs also offers the bytes that only expiring snapshots hold. A call that needs them waits until the [`SpaceReclaimer`] has
-//! removed these snapshots.
+//! **Method.** The node keeps its last measurement in a [`SpaceAccount`], and subtracts each write that it
+//! admits. A measurement admits changes for a second, but only a new one refuses them. Before a refusal, the
+//! call tries what could still make it fit: it commits this node's changes, which may shrink when they are
+//! stored; it waits for this node's removals, and for new reports; and it asks the [`SpaceReclaimer`] to
+//! remove expiring snapshots. statfs *offers* the bytes that only such snapshots hold, in addition to the
+//! *free* ones.
 //!
-//! On a full cluster, overwrites and small or truncated files *borrow* from the reserve of the devices. So databases go
-//! on, and applications can still save their settings. When the devices are nearly exhausted, only the calls that free space succeed.
+//! Three kinds of calls have rules of their own:
+//!
+//! - Bytes that a file has allocated and not written are *reserved*. They take no space on the devices, but
+//!   only writes into their range may use that much.
+//! - The devices keep a *reserve* that statfs never shows. On a full cluster, overwrites and small or just
+//!   truncated files *borrow* from it, with limits on their growth and rate. So databases go on, and
+//!   applications can still save their settings. When the reserve is nearly exhausted too, only the calls
+//!   that free space succeed.
+//! - A *rescue* is a copy out of a snapshot. It shares the snapshot's chunks and needs space only for names,
+//!   so it may use the reserve as well.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -26,28 +39,31 @@ use tokio::time::{Instant, timeout_at};
 use super::removals::RemovalWait;
 use super::{FileSystemSpace, FsError, Vfs};
 
-/// A new name or attribute only requires that any space is left. Its size on the devices depends on the
-/// engine.
+/// The space that a new name or attribute asks for. Its real size on the devices depends on the metadata
+/// engine, so it only requires that any space is left.
 pub(super) const ENTRY_BYTES: u64 = 1;
-/// On a full cluster, a file can reach this length, in addition to the one that a truncation has taken from it.
+/// On a full cluster, a file can grow to this length, plus the length that it had before a recent truncation.
 const SMALL_FILE_BYTES_MAX: u64 = 256 << 10;
 /// Files in [`TruncatedFiles`].
 const TRUNCATED_FILES_MAX: usize = 256;
 /// The files of a node can grow by this much on a full cluster.
 const BORROWED_BYTES_MAX: u64 = 4 << 20;
-/// Replaced bytes take space until the cleaner has freed them, and the devices report that seconds later. At this rate,
-/// three nodes do not use up the merger's part of the reserve meanwhile.
+/// The rate of borrowed writes. Overwritten bytes take space until the cleaner has freed them, and the
+/// devices report that seconds later. At this rate, three nodes do not meanwhile use up the part of the
+/// reserve that the merger needs to move payloads into chunks.
 const BORROWED_BYTES_PER_S: u64 = 512 << 10;
 /// What a new name or attribute borrows at least.
 const BORROWED_ENTRY_BYTES: u64 = 4096;
-/// Other writers can take the space that a flush has shown, so a call measures several times.
+/// Other writers can take the space that a commit has just shown to be free, so a call measures up to this
+/// many times before it is refused.
 const MEASUREMENTS_MAX: u32 = 32;
 /// With this pause, those measurements outlast the next reports of the devices.
 const SPACE_REPORT_WAIT: Duration = Duration::from_millis(150);
 /// How long a measurement may admit changes. Only a new one refuses them.
 const SPACE_AGE_MAX: Duration = Duration::from_secs(1);
-/// Devices report their space late, so other writers can take a little of the reserved space. Writes into allocated
-/// ranges then take up to this share of the capacity from the space that statfs never shows.
+/// Devices report their space late, so other writers can take a little of the reserved space. Writes into
+/// allocated ranges may then use the devices' reserve, while all reservations together are at most this share
+/// of the capacity.
 const OVERDRAFT_PERCENT: u64 = 1;
 /// Just after a start, statfs waits for the reports of the other nodes.
 const REPORT_WAIT: Duration = Duration::from_millis(100);
@@ -55,11 +71,12 @@ const REPORT_WAITS_MAX: u32 = 30;
 /// Smallest unit in which statfs counts.
 const BLOCK_BYTES: u32 = 4096;
 const BLOCK_BYTES_MAX: u32 = 1 << 20;
-/// Inodes that statfs reports in total. No table of inodes can fill up, and 32-bit applications get EOVERFLOW for
-/// more than fit their fields.
+/// Inodes that statfs reports in total. No table of inodes can fill up, and 32-bit applications get EOVERFLOW
+/// for more than fit their fields.
 const INODES_TOTAL: u64 = i32::MAX as u64;
 
-/// A call waits this long for snapshots to give way. With its last measurements, it ends within a minute.
+/// A call waits this long for the removal of expiring snapshots. With its last measurements, it ends within a
+/// minute.
 const SPACE_WAIT_MAX: Duration = Duration::from_secs(45);
 
 /// A copy out of a snapshot counts as over when it has shared no bytes for this time.
@@ -68,19 +85,22 @@ const RESCUE_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Removes expiring snapshots for a call that would fail with ENOSPC.
 #[async_trait::async_trait]
 pub trait SpaceReclaimer: Send + Sync {
-    /// Returns whether the call may fit after another attempt. Pauses first in that case. Frees nothing if it cannot free
-    /// `lacking_bytes`.
+    /// Returns true, after a pause, if the call should measure again because it may fit now. Removes nothing
+    /// if that cannot free `lacking_bytes`.
     async fn free_up_space(&self, lacking_bytes: u64) -> bool;
 
-    /// An application reads a file of this snapshot. Returns when no node would remove the snapshot for space.
+    /// An application reads a file of this snapshot. Returns when no node would remove the snapshot for
+    /// space.
     async fn keep_snapshot(&self, snapshot: ProjectId);
 }
 
 /// What this node knows of the cluster's space.
 #[derive(Clone, Copy, Default)]
 pub(super) struct SpaceAccount {
+    /// `None` if the next call must measure again.
     measured_at: Option<Moment>,
     devices: ClusterSpace,
+    /// Allocated and unwritten bytes for which space is kept free.
     reserved_bytes: u64,
     /// As `reserved_bytes`, with the files of unfinished copies and of removed volumes.
     unwritten_bytes: u64,
@@ -88,27 +108,32 @@ pub(super) struct SpaceAccount {
     pending_bytes: u64,
     /// The growth of small files since the cluster is full, less what applications have removed since.
     borrowed_bytes: u64,
-    /// When the borrowed writes so far would end at [`BORROWED_BYTES_PER_S`].
+    /// When the writes that have borrowed so far would end if they ran at [`BORROWED_BYTES_PER_S`].
     limited_until: Moment,
-    /// What statfs offered at the last refusal, unless space has appeared since. Further calls do not wait for reports.
+    /// What statfs offered when a call last got ENOSPC. `None` once space has appeared since. While it is
+    /// set, further calls are refused without a wait for new reports.
     refused_at_bytes: Option<u64>,
     /// When an application of this node has last copied bytes out of a snapshot.
     rescued_at: Option<Moment>,
 }
 
 impl SpaceAccount {
+    /// The bytes that are promised to allocations, committed or not.
     fn claimed_bytes(&self) -> u64 {
         self.reserved_bytes.saturating_add(self.pending_bytes)
     }
 
+    /// The bytes that fit without the removal of a snapshot.
     fn free_bytes(&self) -> u64 {
         self.devices.free_bytes(self.claimed_bytes())
     }
 
+    /// What statfs shows: the free bytes, and those that only expiring snapshots hold.
     fn offered_bytes(&self) -> u64 {
         self.devices.offered_bytes(self.claimed_bytes())
     }
 
+    /// Whether the journals still take changes, and `fits` accepts this one. `fits` may count it.
     fn admits(&mut self, fits: impl Fn(&mut Self) -> bool) -> bool {
         self.devices.takes_changes && fits(self)
     }
@@ -125,14 +150,15 @@ impl SpaceAccount {
         fits
     }
 
-    /// A copy out of a snapshot needs only names, and must work on a full cluster. So these share the reserve with
-    /// overwrites. At its start, the snapshot fills the cluster. At its end, the shared bytes count as used.
+    /// Whether a new name may use the reserve, as overwrites do, because it may belong to a copy out of a
+    /// snapshot. Such a copy must work on a full cluster. Before its first bytes, the sign for it is that
+    /// expiring snapshots hold space. Later the shared bytes count as used, and the sign is a recent copy.
     fn takes_rescued_names(&self, now: Moment) -> bool {
         let is_rescuing = self.rescued_at.is_some_and(|at| now.since(at) < RESCUE_PAUSE_MAX);
         self.devices.takes_overwrites && (is_rescuing || self.offered_bytes() > self.free_bytes())
     }
 
-    /// Counts a change of `len` bytes if the reserve takes it.
+    /// Counts a change of `len` bytes if the reserve takes it. It makes its file larger by `growth_bytes`.
     fn borrow(&mut self, len: u64, growth_bytes: u64) -> bool {
         let fits = self.devices.takes_small_files && self.borrowed_bytes + growth_bytes <= BORROWED_BYTES_MAX;
         if fits {
@@ -142,7 +168,8 @@ impl SpaceAccount {
         fits
     }
 
-    /// How long a borrowed write of `len` bytes must wait. After a pause, the whole allowance passes at once.
+    /// How long a borrowed write of `len` bytes must wait. This is a token bucket: after a pause,
+    /// [`BORROWED_BYTES_MAX`] bytes pass at once.
     fn borrowing_delay(&mut self, len: u64, now: Moment) -> Duration {
         let time_of = |bytes: u64| Duration::from_micros(bytes * 1_000_000 / BORROWED_BYTES_PER_S);
         self.limited_until = self.limited_until.max(now) + time_of(len);
@@ -159,6 +186,7 @@ impl TruncatedFiles {
         let mut files = self.0.lock();
         let known = files.iter().rposition(|(file, _)| *file == ino);
         let earlier_size = known.and_then(|at| files.remove(at)).map_or(0, |(_, size)| size);
+
         if files.len() == TRUNCATED_FILES_MAX {
             files.pop_front();
         }
@@ -199,6 +227,7 @@ impl Vfs {
     /// Below a directory with a quota, this reports the quota and its use instead of the whole filesystem.
     pub async fn statfs(&self, ino: Ino) -> Result<FileSystemSpace, FsError> {
         self.wait_for_removals(RemovalWait::STATFS).await?;
+
         let mut space = self.measure_space().await?;
         for _ in 0..REPORT_WAITS_MAX {
             if !space.devices.is_presumed {
@@ -207,11 +236,13 @@ impl Vfs {
             tokio::time::sleep(REPORT_WAIT).await;
             space = self.measure_space().await?;
         }
+
         let reader = self.backend.reader();
         let mut usage = reader.usage()?;
         let mut capacity = space.devices.capacity_bytes;
         let mut available = space.offered_bytes();
         let mut inodes_free = INODES_TOTAL.saturating_sub(usage.inodes);
+
         let inode = reader.inode(ino)?.filter(|inode| inode.project != NO_PROJECT);
         let project = match inode {
             Some(inode) => reader.project(inode.project)?,
@@ -235,11 +266,13 @@ impl Vfs {
                 inodes_free = limits.inodes.saturating_sub(usage.inodes);
             }
         }
+
         // From 16 TiB on, only larger blocks keep their number within 32 bits.
         let mut block_bytes = BLOCK_BYTES;
         while capacity / u64::from(block_bytes) > u64::from(u32::MAX) && block_bytes < BLOCK_BYTES_MAX {
             block_bytes *= 2;
         }
+
         Ok(FileSystemSpace {
             block_bytes,
             blocks: capacity / u64::from(block_bytes),
@@ -276,12 +309,14 @@ impl Vfs {
         .await
     }
 
-    /// ENOSPC if only removals and truncations may use the journal. For a change that neither takes nor frees space.
+    /// ENOSPC if only removals and truncations may use the journal. For a change that neither takes nor frees
+    /// space.
     pub(super) async fn check_journal_space(&self) -> Result<(), FsError> {
         self.admit(0, |_| true).await
     }
 
-    /// The same for an exclusive lock, which commits if another node wants it next. It does not wait for free space.
+    /// ENOLCK if the journals are too full for an exclusive lock, which needs a commit if another node wants
+    /// the lock next. Does not wait for free space.
     pub(super) async fn check_lock_space(&self) -> Result<(), FsError> {
         let has_free_space = self.admits_at_once(|_| true) || self.measure_space().await?.devices.takes_locks;
         has_free_space.then_some(()).ok_or(FsError::NoLocks)
@@ -292,6 +327,7 @@ impl Vfs {
         if self.admits_at_once(|space| space.take(len, 0)) {
             return Ok(());
         }
+
         let reserved = match self.backend.reader().reserved_bytes_of(ino)? {
             0 => 0,
             _ => {
@@ -300,15 +336,22 @@ impl Vfs {
                     .unwritten
             }
         };
-        let (size, end) = (self.size(ino).unwrap_or(0), offset.saturating_add(len));
-        // An application that saves a file in place has no other copy of it after the truncation.
+
+        let size = self.size(ino).unwrap_or(0);
+        let end = offset.saturating_add(len);
+        // A file may regain the length that a truncation took from it: an application that saves a file in
+        // place has no other copy of it then.
         let earlier_size = self.truncated_files.earlier_size(ino).min(BORROWED_BYTES_MAX);
         let is_small = size.max(end) <= SMALL_FILE_BYTES_MAX + earlier_size;
+        // What the write would add to the file. `None` if it must not borrow, because it extends a large
+        // file.
         let growth_bytes = if end <= size {
             Some(self.hole_bytes(ino, offset, len).await?)
         } else {
             is_small.then_some(end - size)
         };
+
+        // Atomic, because the closure is an `Fn` that is shared across waits. Its last call decides.
         let is_borrowed = AtomicBool::new(false);
         self.admit(len.saturating_sub(reserved), |space| {
             let fits = space.take(len, reserved);
@@ -317,6 +360,7 @@ impl Vfs {
             fits || (may_borrow && growth_bytes.is_some_and(|bytes| space.borrow(len, bytes)))
         })
         .await?;
+
         if is_borrowed.into_inner() {
             let delay = self.space.lock().borrowing_delay(len, self.clock.monotonic());
             if !delay.is_zero() {
@@ -334,13 +378,14 @@ impl Vfs {
         }
     }
 
-    /// Lets small files use these bytes. A few freed bytes do not lift the devices above their reserve.
+    /// Lets small files borrow these freed bytes again. A few freed bytes do not lift the devices above their
+    /// reserve, so no measurement would show them.
     fn repay_bytes(&self, bytes: u64) {
         let mut space = self.space.lock();
         space.borrowed_bytes = space.borrowed_bytes.saturating_sub(bytes);
     }
 
-    /// The same for a file that has lost its last name.
+    /// As [`Vfs::repay_bytes`], for a file that has lost its last name.
     pub(super) fn repay_file(&self, ino: Ino) {
         let has_borrowed = self.space.lock().borrowed_bytes > 0;
         if has_borrowed {
@@ -362,6 +407,7 @@ impl Vfs {
         Ok(PendingReservation { vfs: self, bytes })
     }
 
+    /// Counts the bytes of a range that committed extents cover, except behind an uncommitted truncation.
     pub(super) async fn allocated_in(
         &self,
         ino: Ino,
@@ -389,14 +435,17 @@ impl Vfs {
         }
     }
 
+    /// Whether the last measurement is recent, and admits the change. Never waits.
     fn admits_at_once(&self, fits: impl Fn(&mut SpaceAccount) -> bool) -> bool {
-        let (now, mut space) = (self.clock.monotonic(), self.space.lock());
+        let now = self.clock.monotonic();
+        let mut space = self.space.lock();
         space.measured_at.is_some_and(|at| now.since(at) < SPACE_AGE_MAX)
             && !self.backend.refuses_chunks()
             && space.admits(&fits)
     }
 
-    /// `needed_bytes` is the free space with which `fits` is true in any case.
+    /// Returns once `fits` has accepted the change, and removes expiring snapshots if that helps. ENOSPC
+    /// otherwise. `needed_bytes` is the free space with which `fits` is true in any case.
     async fn admit(
         &self,
         needed_bytes: u64,
@@ -414,7 +463,8 @@ impl Vfs {
                 continue;
             }
 
-            // A search also finds nothing if another node has removed the snapshots since the measurement.
+            // The reclaimer also finds nothing if another node has removed the snapshots since the
+            // measurement. Then the call may fit now.
             if space.devices.expiring_bytes > 0 && self.admits_after_waits(&fits).await? {
                 return Ok(());
             }
@@ -426,11 +476,11 @@ impl Vfs {
 
     /// Returns whether the call may fit after another attempt.
     async fn free_up_space(&self, lacking_bytes: u64, deadline: Instant) -> bool {
-        let Some(maker) = self.space_reclaimer.get().and_then(Weak::upgrade) else {
+        let Some(reclaimer) = self.space_reclaimer.get().and_then(Weak::upgrade) else {
             return false;
         };
         // In a box, because few calls need this large future.
-        let answer = Box::pin(timeout_at(deadline, maker.free_up_space(lacking_bytes))).await;
+        let answer = Box::pin(timeout_at(deadline, reclaimer.free_up_space(lacking_bytes))).await;
         answer == Ok(true) && Instant::now() < deadline
     }
 
@@ -455,31 +505,34 @@ impl Vfs {
     /// Protects a snapshot that an application reads. Its files may be the only ones that are left.
     pub(super) async fn keep_snapshot(&self, snapshot: Option<ProjectId>) {
         if let Some(snapshot) = snapshot
-            && let Some(maker) = self.space_reclaimer.get().and_then(Weak::upgrade)
+            && let Some(reclaimer) = self.space_reclaimer.get().and_then(Weak::upgrade)
         {
-            maker.keep_snapshot(snapshot).await;
+            reclaimer.keep_snapshot(snapshot).await;
         }
     }
 
-    pub fn set_space_reclaimer(&self, maker: Weak<dyn SpaceReclaimer>) {
-        let _ = self.space_reclaimer.set(maker);
+    pub fn set_space_reclaimer(&self, reclaimer: Weak<dyn SpaceReclaimer>) {
+        let _ = self.space_reclaimer.set(reclaimer);
     }
 
+    /// Measures until `fits` accepts the change, or until no commit, removal or report could help any more.
     async fn admits_after_waits(&self, fits: impl Fn(&mut SpaceAccount) -> bool) -> Result<bool, FsError> {
         let mut has_waited = false;
         for _ in 0..MEASUREMENTS_MAX {
-            let mut flushed = self.measure_space().await?;
+            let mut measured = self.measure_space().await?;
             if self.space.lock().admits(&fits) {
                 return Ok(true);
             }
-            flushed.devices.uncommitted_bytes = 0;
-            if flushed.admits(&fits) {
-                // Only the store can tell how much these bytes shrink.
+
+            // Would it fit without this node's uncommitted bytes? They count with their raw size.
+            measured.devices.uncommitted_bytes = 0;
+            if measured.admits(&fits) {
+                // Only storing these bytes shows how much they shrink.
                 self.backend.sync(SyncWhat::Everything).await?;
             } else if !std::mem::replace(&mut has_waited, true) {
                 // In a box, because few calls need this large future.
                 Box::pin(self.wait_for_removals(RemovalWait::REFUSAL)).await?;
-            } else if flushed.devices.is_estimated && flushed.refused_at_bytes.is_none() {
+            } else if measured.devices.is_estimated && measured.refused_at_bytes.is_none() {
                 // An estimate can be too low, so the first refusal waits for new reports.
                 tokio::time::sleep(SPACE_REPORT_WAIT).await;
             } else {
@@ -489,10 +542,13 @@ impl Vfs {
         Ok(false)
     }
 
+    /// Renews the account from the backend's figures, and returns a copy of it.
     async fn measure_space(&self) -> Result<SpaceAccount, FsError> {
         let devices = self.backend.space().await?;
         let reader = self.backend.reader();
-        let (unwritten_bytes, reserved_bytes) = (reader.reserved_bytes()?, reader.claimed_bytes()?);
+        let unwritten_bytes = reader.reserved_bytes()?;
+        let reserved_bytes = reader.claimed_bytes()?;
+
         let mut space = self.space.lock();
         *space = SpaceAccount {
             measured_at: Some(self.clock.monotonic()),
@@ -501,11 +557,14 @@ impl Vfs {
             reserved_bytes,
             ..*space
         };
+
+        // The cluster is no longer full.
         if space.free_bytes() >= BORROWED_BYTES_MAX {
             space.borrowed_bytes = 0;
             space.refused_at_bytes = None;
         }
-        // A deletion below a snapshot raises only the offer.
+        // Deleting a file that an expiring snapshot holds raises only the offered bytes, and not the free
+        // ones.
         let offered_bytes = space.offered_bytes();
         space
             .refused_at_bytes
@@ -513,7 +572,8 @@ impl Vfs {
         Ok(*space)
     }
 
-    /// One call can reserve all space, so a measurement must not miss it for a second.
+    /// Discards the measurement if files have reserved more since. One fallocate can reserve all space, so
+    /// the account must not miss it even for a second.
     fn notice_reservations(&self) {
         let reserved = self.backend.reader().reserved_bytes();
         let mut space = self.space.lock();

@@ -1,15 +1,22 @@
-//! The pages that the kernel must drop from its cache, because this node or another one has changed their bytes.
+//! The pages that the kernel must drop from its cache, because this node or another one has changed their
+//! bytes.
 //!
-//! An inode is added when the kernel reads a page of it into the page cache. A change by another node invalidates the
-//! whole file, and a write on this node its range.
+//! The kernel caches the pages of files that are open for reading only, and of all mappings. This table marks
+//! an inode as *cached* when the kernel reads a page of it. A change by another node then queues the whole
+//! file, and a write on this node queues its range. Several threads of `fuse` take the queued ranges, notify
+//! the kernel, and report them as *delivered*. Callers that must not show new attributes beside old pages
+//! wait for that.
 //!
-//! Several threads of `fuse` take the queued ranges and notify the kernel. Its `invalidate_inode_pages2_range` waits for
-//! locked pages, and writes changed ones back. So neither the thread that applies log entries nor the task of a request
-//! may notify the kernel itself. A request for which the kernel has locked a page must never wait for
-//! [`Invalidations::wait_delivered`].
+//! **Invariants.**
 //!
-//! The kernel discards the attributes in replies that are on their way during an invalidation
-//! (`fuse_reverse_inval_inode`). So only inodes with cached pages are invalidated.
+//! - An inode is marked before the bytes of its page are read. So a later change always finds the mark.
+//! - Only the threads of `fuse` notify the kernel, never the thread that applies log entries or the task of a
+//!   request. The kernel's `invalidate_inode_pages2_range` waits for locked pages and writes changed ones
+//!   back, and both need further requests.
+//! - For the same reason, a request for which the kernel has locked a page never waits for
+//!   [`Invalidations::wait_delivered`].
+//! - Only inodes with cached pages are invalidated, because an invalidation also makes the kernel discard the
+//!   attributes in replies that are on their way (`fuse_reverse_inval_inode`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -19,14 +26,14 @@ use raftstore::meta::Ino;
 use tokio::sync::watch;
 
 const WHOLE_FILE: Range<u64> = 0..u64::MAX;
-/// After this many ranges without a new page, the kernel drops the whole file. Otherwise one `cat` would cost each later
-/// write a notification.
+/// After this many writes during which the kernel has read no page of the file, it drops the whole file, and
+/// the mark ends. Otherwise one `cat` would cost each later write a notification.
 const UNREAD_RANGES_MAX: u32 = 256;
 
 /// Bytes of a file whose pages the kernel must drop.
 struct DuePages {
     range: Range<u64>,
-    /// Its receivers wait until it is dropped.
+    /// Nothing is ever sent. The receivers wake when this is dropped, after the kernel has dropped the pages.
     waiters: watch::Sender<()>,
 }
 
@@ -35,7 +42,8 @@ struct CachedInodes {
     /// False before the kernel is attached and after it is detached. Then no thread takes inodes from the
     /// queue.
     attached: bool,
-    /// Inodes of which the kernel may have cached pages. Each has the number of its queued ranges since its newest page.
+    /// Inodes of which the kernel may have cached pages. Each has the number of its queued ranges since its
+    /// newest page.
     cached: HashMap<Ino, u32>,
     /// Inodes to invalidate.
     pending: BTreeMap<Ino, DuePages>,
@@ -44,11 +52,12 @@ struct CachedInodes {
 }
 
 impl CachedInodes {
-    /// The last pages of this inode that the kernel still has to drop.
+    /// The newest entry of this inode that is not delivered. Once it is, all earlier ones are too.
     fn due(&self, ino: Ino) -> Option<&DuePages> {
         self.pending.get(&ino).or_else(|| self.delivering.get(&ino))
     }
 
+    /// Each inode has one pending range, which grows to cover `range`.
     fn queue(&mut self, ino: Ino, range: Range<u64>) {
         let due = self.pending.entry(ino).or_insert_with(|| DuePages {
             range: range.clone(),
@@ -122,11 +131,13 @@ impl Invalidations {
         let Some(ranges) = inner.cached.get_mut(&ino) else {
             return;
         };
+
         *ranges += 1;
         if range == WHOLE_FILE || *ranges >= UNREAD_RANGES_MAX {
             inner.cached.remove(&ino);
             range = WHOLE_FILE;
         }
+
         inner.queue(ino, range);
         self.wake.notify_one();
     }
@@ -152,7 +163,8 @@ impl Invalidations {
             if !inner.attached {
                 return None;
             }
-            // Another thread may be invalidating the same inode. `delivered` wakes a thread for the repeat.
+            // Skip an inode that another thread is invalidating. `delivered` wakes a thread for it
+            // afterwards.
             let next = inner
                 .pending
                 .keys()

@@ -1,7 +1,18 @@
-//! An inode without a name lives as long as the kernel has it.
+//! Decides whether this node still uses an orphan, which is a file or directory without a name. The leader
+//! asks all nodes, and frees an orphan once none uses it.
 //!
-//! A bind mount, a working directory, a named pipe and a call between its lookup and its open send no request that
-//! says so. The node asks the kernel, so it keeps no count that could grow, or be lost with a daemon.
+//! **Problem.** Open handles are not the only users. A bind mount, a working directory, a named pipe and a
+//! call between its lookup and its open also hold an inode, and send no request that says so. Counting the
+//! kernel's lookups would take memory for each cached inode, and a crash of the daemon could lose a FORGET.
+//!
+//! **Method.** The node asks the kernel whether it still has the inode. But the kernel also keeps an inode
+//! for a mere cached name. So the node requests an *eviction*: the process that replays calls for inotify
+//! (`watches/`) walks the orphan's cached path, and the kernel drops the name that has become wrong. The
+//! leader's next question then finds the inode gone, unless something really uses it. If that process cannot
+//! run, as without root, only open files count, and the log says so.
+//!
+//! **Invariant.** Once this node has called an orphan unused, it refuses to open it, because the leader may
+//! free it at any moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,11 +23,14 @@ use raftstore::meta::Ino;
 
 use super::{RemoteChanges, Vfs};
 
-/// The leader acts only on its latest question, which has far fewer inodes.
+/// Inodes in each table of [`KernelOrphans`]. It is safe to forget older ones: the leader acts only on the
+/// answers to its latest question, which has far fewer inodes.
 const REMEMBERED_MAX: usize = 4096;
-/// If evictions have not helped, an application uses the inode. Then only every so many questions cause another one.
+/// The leader's 1st, 2nd, 4th, 8th and 16th question about an orphan cause an eviction. If these have not
+/// helped, an application uses the inode, and only one in this many questions causes another.
 const EVICTION_QUESTIONS_MAX: u32 = 32;
 
+/// The kernel's table of inodes. `fuse` tests it with an empty notification.
 pub trait KernelInodes: Send + Sync + 'static {
     /// Whether the kernel has the inode, in use or only in its cache. Must not wait for a request.
     fn has(&self, ino: Ino) -> bool;
@@ -24,10 +38,13 @@ pub trait KernelInodes: Send + Sync + 'static {
 
 #[derive(Default)]
 pub(super) struct KernelOrphans {
+    /// The kernel, and the queue that takes requests for evictions. Unset until the mount is served.
     kernel: OnceLock<(Arc<dyn KernelInodes>, Arc<RemoteChanges>)>,
-    /// Without evictions, a cached name would keep a file's space. Then only open files count.
+    /// Set while the replaying process cannot make calls on the mount. A cached name would then keep a
+    /// removed file's space, so only open files count as used.
     pub(super) cannot_evict: AtomicBool,
-    /// The newer and the older inodes that this node has called unused. The cluster may be about to free them.
+    /// The inodes that this node has called unused, in a newer and an older generation. The cluster may be
+    /// about to free them.
     unused: Mutex<[BTreeSet<Ino>; 2]>,
     /// How often the leader has asked for each inode that only the kernel keeps.
     questions: Mutex<BTreeMap<Ino, u32>>,
@@ -40,7 +57,8 @@ impl Vfs {
         let _ = self.orphans.kernel.set((kernel, changes));
     }
 
-    /// Returns the orphans that the leader must not free. No application on this node can open the others afterwards.
+    /// Returns the orphans that the leader must not free. No application on this node can open the others
+    /// afterwards.
     #[must_use]
     pub fn used_among(&self, orphans: &[Ino]) -> Vec<Ino> {
         let mut used = orphans.to_vec();
@@ -49,6 +67,7 @@ impl Vfs {
             return used;
         };
         used.retain(|ino| self.is_used(*ino));
+
         for ino in used.iter().filter(|ino| !self.open.is_open(**ino)) {
             let mut questions = self.orphans.questions.lock();
             if questions.len() >= REMEMBERED_MAX {
@@ -66,23 +85,25 @@ impl Vfs {
     /// The open inodes, and the orphans that only the kernel keeps, such as that of a bind mount.
     #[must_use]
     pub fn held_inodes(&self) -> Vec<Ino> {
-        let mut held = BTreeSet::from_iter(self.orphans.questions.lock().keys().copied());
+        let mut held: BTreeSet<Ino> = self.orphans.questions.lock().keys().copied().collect();
         held.retain(|ino| self.kernel_has(*ino));
         held.extend(self.open.list());
         held.into_iter().collect()
     }
 
-    /// Bytes that nobody can read any more need not be committed.
+    /// Drops the uncommitted bytes of a file if it has no name and no user. Nobody could read them any more.
     pub fn forget_unreadable(&self, ino: Ino) {
         self.backend.forget_unreadable(ino, &|| self.is_used(ino));
     }
 
-    /// For an orphan. A negative answer is final.
+    /// Whether this node uses an orphan. A negative answer is final: it is recorded, and later opens fail.
     fn is_used(&self, ino: Ino) -> bool {
         if !self.orphans.cannot_evict.load(Ordering::Relaxed) && self.kernel_has(ino) {
             return true;
         }
-        // An open registers itself before it takes this lock. So one of the two sees the other.
+
+        // An open registers itself in `self.open` before it takes this lock, in `is_kept_for_kernel`. So
+        // either this check sees the open, or the open sees the inode among the unused ones.
         let [newer, older] = &mut *self.orphans.unused.lock();
         if self.open.is_open(ino) {
             return true;
@@ -94,7 +115,8 @@ impl Vfs {
         false
     }
 
-    /// Whether the orphan is still whole, and stays so for an open that is registered.
+    /// Whether the kernel has the orphan, and this node has not called it unused. The leader then has not
+    /// begun to free it, and will not while the caller's open is registered.
     pub(super) fn is_kept_for_kernel(&self, ino: Ino) -> bool {
         self.kernel_has(ino)
             && !self
@@ -112,6 +134,7 @@ impl Vfs {
             .is_some_and(|(kernel, _)| kernel.has(ino))
     }
 
+    /// The queue of changes for inotify watchers. `None` until the mount is served.
     pub(super) fn remote_changes(&self) -> Option<&RemoteChanges> {
         self.orphans.kernel.get().map(|(_, changes)| &**changes)
     }

@@ -1,17 +1,22 @@
-//! The listings in progress: where each ends, and which attributes it brings.
+//! The directory listings in progress: where each ends, and which attributes its pages bring.
 //!
-//! The kernel keeps no listing, and asks for attributes with each page. So a walk through a tree renews the kernel's names by the
-//! directory, and not one by one.
+//! The kernel keeps no listing, and takes the attributes of the entries with each page (READDIRPLUS). So a
+//! walk through a tree renews the kernel's cached names by the directory, and not one by one.
 //!
-//! Attributes need a lease, and a plain `ls` must take none from a node that writes the files. So a listing brings only those for which
-//! this node has a lease already. It asks for more leases once its thread has looked a name in the directory up.
+//! But attributes need a lease, and a plain `ls` must take none from a node that writes the files. So at
+//! first, a page brings only the attributes for which this node has a lease already. If the listing thread
+//! looks up a name in the directory between two pages, as `ls -l` does, it evidently wants attributes. The
+//! following pages then ask for the missing leases.
+//!
+//! A *cookie* is the position of a name in its directory. New names get higher cookies.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use raftstore::meta::{Ino, Inode};
 
-/// `du` and `find` read a whole directory before their first `stat`. With more entries, the first attributes would expire before that.
+/// Without a lookup, only this many entries bring attributes. `du` and `find` read a whole directory before
+/// their first `stat`. With more entries, the first attributes would expire before that.
 const UNASKED_ATTRIBUTES_MAX: usize = 2048;
 
 /// The attributes that a page of a listing brings.
@@ -20,12 +25,13 @@ pub(super) enum ListedAttributes {
     None,
     /// Those under the leases that this node has.
     Leased,
+    /// Those of all entries, even if their leases must be recalled from other nodes.
     All,
 }
 
 #[derive(Debug)]
 struct Listing {
-    /// The first cookie that it leaves out.
+    /// The directory's next cookie when the listing began. It leaves out the names from there on.
     end: u64,
     /// The entries that the kernel has received.
     entries: usize,
@@ -40,7 +46,8 @@ struct Listing {
 pub(super) struct Listings(Mutex<BTreeMap<(Ino, u64), Listing>>);
 
 impl Listings {
-    /// The kernel asks for the entries after `cookie`. Returns the first cookie that is newer than the listing.
+    /// The kernel asks for the entries after `cookie`. Returns the first cookie that is newer than the
+    /// listing.
     pub(super) fn read(&self, directory: &Inode, handle: u64, cookie: u64) -> u64 {
         let mut listings = self.0.lock();
         let key = (directory.ino, handle);
@@ -57,7 +64,7 @@ impl Listings {
         listing.end
     }
 
-    /// A thread receives a page with this many entries.
+    /// A thread receives a page with this many entries. Returns which attributes the page should bring.
     pub(super) fn next_page(
         &self,
         thread: u32,

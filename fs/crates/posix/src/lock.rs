@@ -1,4 +1,19 @@
-//! fcntl, open-file-description and flock locks: taking, waiting, releasing.
+//! fcntl, open-file-description and flock locks across nodes: taking, waiting and releasing.
+//!
+//! Locks are replicated state. A lock or an unlock is an op, and `apply` either grants a lock or returns the
+//! conflicting one, the *blocker*. A lock belongs to its node's session, and ends with it. If the blocker's
+//! node is silent, the request ends that session and tries again.
+//!
+//! Waiting is local. A waiter tries again when a lock of its file is freed, and also at a fixed interval.
+//! EDEADLK is found only for cycles among the fcntl waiters of this node. `lock_table.rs` has the waiters and
+//! the lock owners.
+//!
+//! **Invariants.**
+//!
+//! - The requests of one lock owner on one file run one at a time, each in its *turn*, which is a mutex. So
+//!   an unlock cannot overtake the lock that it releases.
+//! - A proposal runs to its end even if its caller is gone, as after a signal. If it grants a lock that no
+//!   caller receives, the lock owner's earlier locks are restored in the same turn ([`Grant`]).
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -54,8 +69,8 @@ impl LockRequest {
 }
 
 impl Vfs {
-    /// Takes a lock, or changes the one that the lock owner has. With `wait`, waits for conflicting locks. If the
-    /// future is dropped while it waits, the lock is not taken.
+    /// Takes a lock, or changes the one that the lock owner has. With `wait`, waits for conflicting locks. If
+    /// the future is dropped while it waits, the lock is not taken.
     pub async fn lock(&self, request: LockRequest, wait: bool) -> Result<(), FsError> {
         if wait {
             self.lock_waiting(&request, std::future::pending()).await
@@ -74,6 +89,7 @@ impl Vfs {
         self.lock_waiting(&request, interrupted).await
     }
 
+    /// Fails with EAGAIN if the lock is blocked, unless the blocker's node is silent and loses its session.
     async fn lock_at_once(&self, request: &LockRequest) -> Result<(), FsError> {
         while let Some(blocker) = self.try_lock(request).await? {
             if !self.backend.end_if_silent(blocker.owner.session).await? {
@@ -85,7 +101,8 @@ impl Vfs {
 
     /// Returns the conflicting lock if there is one.
     async fn try_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
-        // Propose the lock only if it may be granted. Otherwise, applications that poll for a lock would fill the log.
+        // Propose the lock only if it may be granted. Otherwise, applications that poll for a lock would fill
+        // the log.
         if self.known_blocker(request)?.is_some()
             && let Some(blocker) = self.present_blocker(request).await?
         {
@@ -94,15 +111,13 @@ impl Vfs {
         self.propose_lock(request).await
     }
 
-    /// A lock that blocks `request` in this node's state, which may be old. `None` for the conversion of a flock: as on
-    /// Linux, its refusal gives up the old lock, and only `apply` does both in one step.
+    /// A lock that blocks `request` in this node's state, which may be old. `None` for the conversion of a
+    /// flock: as on Linux, its refusal gives up the old lock, and only `apply` does both in one step.
     fn known_blocker(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
-        let (locks, lock) = (
-            self.backend.reader().file_locks(request.ino)?,
-            self.lock_of(request),
-        );
+        let locks = self.backend.reader().file_locks(request.ino)?;
+        let lock = self.lock_of(request);
         let converts = request.kind == LockKind::Flock && locks.has_owner(lock.owner);
-        Ok(locks.blocker(&lock).filter(|_| !converts))
+        Ok(if converts { None } else { locks.blocker(&lock) })
     }
 
     /// The lock that blocks `request` now, on any node.
@@ -110,7 +125,9 @@ impl Vfs {
         self.refresh(ReadSet::whole(&[request.ino])).await?;
         let lock = self.lock_of(request);
         let blocker = self.conflicting(request.ino, &lock)?;
-        // Other nodes take and release shared locks in memory.
+
+        // Other nodes take and release shared locks in their memory, so the refresh above may miss both. That
+        // matters only for an exclusive request, and only if no certain blocker was found.
         let is_certain =
             blocker.is_some_and(|held| held.exclusive || held.owner.session == lock.owner.session);
         if is_certain || !request.exclusive {
@@ -128,6 +145,7 @@ impl Vfs {
         let mut interrupted = std::pin::pin!(interrupted);
         let waiting = self.locks.wait(request.ino, self.lock_of(request));
         let changed = waiting.changed.clone();
+
         let mut was_blocked = false;
         loop {
             // Register before the attempt, so that no wake-up is missed.
@@ -141,6 +159,7 @@ impl Vfs {
             if is_granted {
                 return Ok(());
             }
+
             was_blocked = true;
             let poll = Duration::from_millis(self.limits.lock_poll_ms);
             tokio::select! {
@@ -158,12 +177,14 @@ impl Vfs {
         loop {
             let blocker = match self.known_blocker(request)? {
                 Some(held) if held.owner.session == self.backend.session() => Some(held),
-                // Also if the lock of another node blocks it, so that the holder's node learns that somebody waits.
+                // Propose even if a lock of another node is known to block it. That tells the holder's node
+                // that somebody waits, so it commits its release at once.
                 _ => self.propose_lock(request).await?,
             };
             let Some(blocker) = blocker else {
                 return Ok(true);
             };
+
             let lock = self.lock_of(request);
             if lock.owner.kind == LockKind::Posix
                 && let Some(steps) = waiting.blocked_by(lock, blocker.owner)
@@ -171,7 +192,9 @@ impl Vfs {
             {
                 return Err(FsError::Deadlock);
             }
-            // The silent node may have unlocked long ago, so its lock is no reason for EINTR.
+
+            // A silent node may have unlocked long ago without a commit. So end its session and try again,
+            // before the request counts as blocked and a signal could end it with EINTR.
             if !self.backend.end_if_silent(blocker.owner.session).await? {
                 return Ok(false);
             }
@@ -179,8 +202,8 @@ impl Vfs {
     }
 
     /// Whether each blocker still holds a conflicting lock. The recorded blocker of a waiter may be outdated:
-    /// it may have unlocked since, and wait for another lock now. All lock owners in a cycle belong to this node,
-    /// so this node's state is recent enough.
+    /// it may have unlocked since, and wait for another lock now. All lock owners in a cycle belong to this
+    /// node, so this node's state is recent enough.
     fn all_still_block(&self, steps: &[Edge]) -> Result<bool, FsError> {
         for step in steps {
             let locks = self.backend.reader().file_locks(step.ino)?;
@@ -206,7 +229,8 @@ impl Vfs {
         }
     }
 
-    /// Returns the lock that blocks `request`, if an application on this node holds it and may have closed its file.
+    /// Returns the lock that blocks `request`, if an application on this node holds it and may have closed
+    /// its file. The kernel reports the last close late, so `fuse` then waits a moment for that report.
     pub fn closing_blocker(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
         let lock = self.lock_of(request);
         Ok(self.conflicting(request.ino, &lock)?.filter(|held| {
@@ -238,14 +262,14 @@ impl Vfs {
         self.release_locks(holder, LockRange::WHOLE).await
     }
 
-    /// Whether this is an fcntl lock through a file that is open for reading only. The kernel does not report when
-    /// its process closes that file.
+    /// Whether this is an fcntl lock through a file that is open for reading only. The kernel does not report
+    /// when its process closes that file.
     #[must_use]
     pub fn is_lock_of_reader(&self, request: &LockRequest) -> bool {
         self.locks.is_reader(request.holder(), request.handle)
     }
 
-    /// All such locks of this node.
+    /// All locks of this node for which [`Vfs::is_lock_of_reader`] holds. `fuse` watches their processes.
     pub fn locks_of_readers(&self) -> Result<Vec<(Ino, Lock)>, FsError> {
         let session = self.backend.session();
         let mut found = Vec::new();
@@ -259,19 +283,21 @@ impl Vfs {
         Ok(found)
     }
 
-    /// Releases such locks of a process that has ended.
+    /// Releases those of [`Vfs::locks_of_readers`] that belong to a process that has ended.
     pub async fn unlock_ended_reader(&self, pid: u32) -> Result<(), FsError> {
         let locks = self
             .locks_of_readers()?
             .into_iter()
             .filter(|(_, lock)| lock.pid == pid);
         let owners: BTreeSet<_> = locks.map(|(ino, lock)| (ino, lock.owner)).collect();
+
         for (ino, owner) in owners {
             let Some(active) = self.locks.begin_unlock(LockHolder::of(ino, owner)) else {
                 continue;
             };
             let _turn = active.turn().await;
-            // Read again in the turn: the kernel may have given the token to a new process, whose locks must stay.
+            // Read again in the turn: the kernel may have given the token to a new process, whose locks must
+            // stay.
             let locks = self.backend.reader().file_locks(ino)?;
             for lock in locks.of_owner(owner, 0, u64::MAX) {
                 if lock.pid == pid {
@@ -287,7 +313,8 @@ impl Vfs {
     /// The last descriptor of a handle was closed. Locks that were taken through it and still exist belong to
     /// the open file itself, so they are released.
     pub(super) async fn unlock_handle(&self, ino: Ino, handle: u64) -> Result<(), FsError> {
-        // All at once: the kernel can give the tokens to its next open file, whose requests must wait for these turns.
+        // Begin all releases at once, so that each queues for its turn now. The kernel can reuse the tokens
+        // for its next open file, whose requests must come after these releases.
         let holders = self.locks.holders_through(ino, handle).into_iter();
         let releases = holders.map(|holder| self.release_locks(holder, LockRange::WHOLE));
         futures::future::join_all(releases).await.into_iter().collect()
@@ -296,13 +323,15 @@ impl Vfs {
     /// Proposes the lock. Returns the conflicting lock if there is one. If this future is dropped, a lock
     /// that is granted later is released again.
     async fn propose_lock(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
-        // A removal needs the lock of its exclusive volume, or that of PostgreSQL's file.
+        // The locks of an exclusive volume and of a `postmaster.pid` skip the check for space. Removing files
+        // needs them, and that must work on full devices.
         if request.exclusive && ![VOLUME_HANDLE, PID_FILE_HANDLE].contains(&request.handle) {
             self.check_lock_space().await?;
         }
         if let Some(blocker) = self.shared_memory_blocker(request).await? {
             return Ok(Some(blocker));
         }
+
         let active = self
             .locks
             .begin(request.holder(), request.handle)
@@ -313,10 +342,12 @@ impl Vfs {
             backend: self.backend.clone(),
             request: *request,
         };
+
+        // The proposal goes on if this future is dropped.
         match task::outlive_caller(proposal.run()).await? {
             LockOutcome::Granted(grant) => {
-                // Two nodes can pass the first check together. Each check makes the other node commit its locks, so the
-                // later node sees the earlier lock here.
+                // Two nodes can pass the check for a database's shared memory above at the same time. Each
+                // check makes the other node commit its locks, so the later node sees the earlier lock here.
                 let blocker = self.shared_memory_blocker(request).await?;
                 match blocker {
                     None => grant.keep(),
@@ -328,6 +359,7 @@ impl Vfs {
         }
     }
 
+    /// Unlocks a range in the holder's turn. Proposes nothing if the holder has no locks.
     async fn release_locks(&self, holder: LockHolder, range: LockRange) -> Result<(), FsError> {
         let Some(active) = self.locks.begin_unlock(holder) else {
             return Ok(());
@@ -353,7 +385,8 @@ impl Vfs {
         request.lock(self.backend.session())
     }
 
-    /// `status` has its own warning for metadata that cannot be read, so this returns no error.
+    /// The name of the lock owner's node, for a warning. `None` also if the metadata cannot be read, for
+    /// which `status` has its own warning.
     pub(super) fn node_name_of(&self, owner: LockOwner) -> Option<String> {
         let reader = self.backend.reader();
         let id = reader.session(owner.session).ok()??.node;
@@ -400,6 +433,7 @@ impl LockProposal {
                         given: Some((self, lock, before)),
                     }));
                 }
+                // The session has ended, and any lock with it.
                 Ok(Reply::Done) | Err(BackendError::Meta(MetaError::SessionExpired(_))) => {}
                 Ok(Reply::Blocked(by)) => return Ok(LockOutcome::Blocked(by)),
                 Ok(other) => return Err(FsError::unexpected(&other)),
@@ -426,10 +460,13 @@ impl LockProposal {
         Ok(within.collect())
     }
 
-    /// Restores the lock owner's locks from before `lock` was granted. If one of them was stronger, another lock owner
-    /// may have taken a conflicting lock since. Then the weaker one stays.
+    /// Restores the lock owner's locks from before `lock` was granted. If one of them was stronger, another
+    /// lock owner may have taken a conflicting lock since. Then the weaker one stays.
     async fn restore(self, lock: Lock, before: Vec<Lock>) -> Result<(), FsError> {
         let ino = self.request.ino;
+
+        // `before` is in ascending order. Unlock each gap, and lock each earlier range as it was. `free_from`
+        // is the start of the next gap, and `None` after a lock without an end.
         let mut free_from = Some(lock.start);
         for held in before {
             if let (Some(start), Some(end)) = (free_from, held.start.checked_sub(1))
@@ -451,13 +488,15 @@ impl LockProposal {
     }
 }
 
-/// A lock that was just granted, and the lock owner's earlier locks. If the caller is gone, the earlier locks are
-/// restored, still in the holder's turn. So a repeated request cannot lose the lock that it gets.
+/// A lock that was just granted, and the lock owner's earlier locks. If the caller is gone, the earlier locks
+/// are restored, still in the holder's turn. So a repeated request cannot lose the lock that it gets.
 struct Grant {
+    /// The proposal with its turn, the new lock, and the earlier locks. `None` once the grant is settled.
     given: Option<(LockProposal, Lock, Vec<Lock>)>,
 }
 
 impl Grant {
+    /// The caller receives the lock. This ends the turn.
     fn keep(mut self) {
         self.given = None;
     }
@@ -472,11 +511,13 @@ impl Grant {
 
 impl Drop for Grant {
     fn drop(&mut self) {
-        let (Some((proposal, lock, before)), Ok(runtime)) =
-            (self.given.take(), tokio::runtime::Handle::try_current())
-        else {
+        let Some((proposal, lock, before)) = self.given.take() else {
             return;
         };
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else {
+            return;
+        };
+
         runtime.spawn(async move {
             if let Err(error) = proposal.restore(lock, before).await {
                 tracing::debug!(%error, "cannot release a lock whose request was cancelled");
@@ -507,7 +548,8 @@ async fn propose_unlock(
     }
 }
 
-/// Must run in the holder's turn, so that no lock is granted between the check and the change.
+/// Lets the lock table forget a holder that has no locks left. Must run in the holder's turn, so that no lock
+/// is granted between the check and the change.
 fn forget_if_free(
     backend: &dyn Backend,
     active: &ActiveHolder,

@@ -1,7 +1,12 @@
-//! Reports directories that applications on two nodes have locked.
+//! Warns when applications on two nodes have locked the same directory.
 //!
-//! Linux grants flock on a directory without asking FUSE. So each node looks for such locks afterwards, and publishes
-//! each as a mark. A mark is a shared lock, so the cluster never refuses it, and it ends with its session.
+//! Linux grants flock on a directory without asking FUSE, so such a lock holds only on its own node. Bramble
+//! cannot prevent the conflict, but reports it. While a directory stays open, a task of each node *scans*
+//! `/proc/locks`, and publishes each lock that it finds as a *mark* in the replicated lock table. It then
+//! compares its locks with the marks of other nodes, and `status` shows a conflict that lasts.
+//!
+//! A mark is always a shared lock, so the cluster never refuses it, and it ends with its session. Its token
+//! says whether the application's lock is exclusive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -18,9 +23,11 @@ use super::name_search::NameSearch;
 use super::{FsError, LockRange, LockRequest, Vfs};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
-/// A scan delays all lock calls of the machine for a moment. So it is rare while the same directories stay open.
+/// A scan delays all lock calls of the machine for a moment. So it is rare while the same directories stay
+/// open.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
-/// A mark outlasts its lock. The other node needs these rounds to remove it.
+/// A conflict is not reported for this many rounds. A mark outlasts its lock, and the other node needs that
+/// long to remove it.
 const UNREPORTED_ROUNDS: u32 = 2;
 const MARKS_MAX: usize = 1024;
 const WARNINGS_MAX: usize = 16;
@@ -57,6 +64,7 @@ impl DirectoryLock {
 struct DirectoryConflict {
     path: String,
     other_node: String,
+    /// For how many rounds in a row the conflict was seen.
     rounds: u32,
 }
 
@@ -89,10 +97,15 @@ impl DirectoryLocks {
 }
 
 impl Vfs {
-    /// Publishes the locks that `scan` finds in the kernel, and compares them with those of other nodes. Never returns.
+    /// Publishes the locks that `scan` finds in the kernel, and compares them with those of other nodes.
+    /// Never returns.
     pub async fn watch_directory_locks<F: Future<Output = Vec<DirectoryLock>>>(&self, scan: impl Fn() -> F) {
         let state = &self.directory_locks;
-        let (mut scanned, mut scanned_at, mut held) = (BTreeMap::new(), Moment::START, BTreeSet::new());
+        // The handles that were open throughout the previous round.
+        let mut scanned = BTreeMap::new();
+        let mut scanned_at = Moment::START;
+        let mut held = BTreeSet::new();
+
         loop {
             let lasting = state.next_round().await;
             let now = self.clock.monotonic();
@@ -111,10 +124,13 @@ impl Vfs {
                 scanned_at = now;
             }
             scanned = lasting;
+
+            // Marks are compared even if publishing has failed.
             let published = self.publish_marks(&held).await;
             if let Err(error) = published.and(self.find_conflicts(&held).await) {
                 tracing::debug!(%error, "cannot compare the locks of directories");
             } else if held.is_empty() && state.open.lock().is_empty() {
+                // Without an open directory there is no such lock, so the task sleeps.
                 state.was_opened.notified().await;
             }
         }
@@ -137,14 +153,17 @@ impl Vfs {
         lasting.map(warning).collect()
     }
 
+    /// Makes this node's marks equal to the locks in `held`.
     async fn publish_marks(&self, held: &BTreeSet<DirectoryLock>) -> Result<(), FsError> {
-        // The table also has the marks of an earlier daemon, and lacks those of an ended session.
+        // Compare with the lock table, and not with the last round: the table also has the marks of an
+        // earlier daemon, and lacks those of an ended session.
         for holder in self.locks.holders_with(NO_HANDLE) {
             let lock = DirectoryLock::of_mark(holder.ino, holder.token);
             if !held.contains(&lock) {
                 self.unlock(&lock.mark()).await?;
             }
         }
+
         for mark in held.iter().map(|lock| lock.mark()) {
             if !self.holds(mark.ino, self.lock_of(&mark).owner)? {
                 self.lock(mark, false).await?;
@@ -153,6 +172,7 @@ impl Vfs {
         Ok(())
     }
 
+    /// Renews the list of conflicts, and logs those that have just lasted long enough.
     async fn find_conflicts(&self, held: &BTreeSet<DirectoryLock>) -> Result<(), FsError> {
         let mut earlier = self.directory_locks.conflicts.lock().clone();
         let mut conflicts = BTreeMap::new();
@@ -171,6 +191,7 @@ impl Vfs {
             if rounds == UNREPORTED_ROUNDS + 1 {
                 tracing::warn!(?path, %other_node, "programs on two nodes have locked this directory");
             }
+
             conflicts.insert(
                 lock.ino,
                 DirectoryConflict {
@@ -183,12 +204,14 @@ impl Vfs {
                 break;
             }
         }
+
         *self.directory_locks.conflicts.lock() = conflicts;
         Ok(())
     }
 
     fn conflicting_node(&self, own: DirectoryLock) -> Result<Option<String>, FsError> {
-        let (marks, session) = (self.backend.reader().file_locks(own.ino)?, self.backend.session());
+        let marks = self.backend.reader().file_locks(own.ino)?;
+        let session = self.backend.session();
         let other = marks.iter().map(|mark| mark.owner).find(|owner| {
             owner.session != session
                 && (own.exclusive || DirectoryLock::of_mark(own.ino, owner.token).exclusive)

@@ -1,8 +1,20 @@
-//! What this node knows about locks and open files: which lock owners may hold locks, and which requests wait.
-//! Closing a file without locks costs nothing.
+//! What this node knows about its lock owners, its waiters for locks, and its open handles. The locks
+//! themselves are replicated state, which `lock.rs` changes. This table has three jobs:
 //!
-//! The locks themselves are replicated state. Waiting is local: each inode has a list of waiters. Only a
-//! held lock blocks a request, never another waiter.
+//! - It lists the *holders*: the lock owners that may have locks on a file. So the close of a file without
+//!   locks proposes nothing. Each holder has a mutex, its *turn*, that keeps its requests in order.
+//! - It lists the waiters of each inode, wakes them, and finds cycles among them for EDEADLK. Only a held
+//!   lock blocks a request, never another waiter.
+//! - It *fences* the mount, which ends it, if the node's session ends while an application has a lock or can
+//!   write. Other nodes may use those files by then. Handles and holders are under one mutex with the last
+//!   ended session, so each is registered either before that end or after it.
+//!
+//! **Invariants.**
+//!
+//! - A holder stays in the table while it may have a lock or has a request in progress. The table may list
+//!   too many holders, but never too few.
+//! - The mount log, which outlives the daemon, has each open handle, and has each holder before its lock is
+//!   proposed. So the next daemon can release every lock.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
@@ -18,7 +30,8 @@ use super::open_handles::{OpenHandle, OpenHandles};
 
 /// How many lock owners are followed in the search for a deadlock.
 const DEADLOCK_DEPTH_MAX: usize = 64;
-/// The handle of locks that the node takes for itself. No application relies on them.
+/// In place of a handle, for the marks with which the node publishes [locks of
+/// directories](super::lock_directories). No application relies on them.
 pub(super) const NO_HANDLE: u64 = u64::MAX;
 /// The handle of the [locks of PostgreSQL](super::pid_file). They outlive the close of their file.
 pub(super) const PID_FILE_HANDLE: u64 = u64::MAX - 1;
@@ -40,10 +53,12 @@ impl LockHolder {
         Self { ino, kind, token }
     }
 
+    /// The holder's key in the mount log.
     fn logged(self) -> KeptLockOwner {
         (self.ino, self.kind, self.token)
     }
 
+    /// The range of keys with all holders of an inode. `Posix` is the lowest kind.
     fn all_of(ino: Ino) -> Range<Self> {
         let first = |ino| Self {
             ino,
@@ -58,7 +73,7 @@ impl LockHolder {
 struct LockHolderState {
     /// The handle of its last lock request.
     handle: u64,
-    /// The handle that the mount's log has.
+    /// The handle that the mount log has for it.
     logged_handle: u64,
     /// The session under which it may hold locks. `None` if it holds none.
     session: Option<SessionId>,
@@ -70,6 +85,8 @@ struct LockHolderState {
 }
 
 impl LockHolderState {
+    /// Whether an application relies on this holder's locks. The node takes the other ones for itself: the
+    /// marks of directories and of running binaries, and the locks of volumes.
     fn is_of_application(&self, holder: &LockHolder) -> bool {
         self.handle == PID_FILE_HANDLE || (self.handle != NO_HANDLE && holder.kind != LockKind::Execution)
     }
@@ -92,6 +109,7 @@ pub(super) struct Edge {
     pub(super) blocker: LockOwner,
 }
 
+/// The waiters of one inode.
 #[derive(Debug, Default)]
 struct LockQueue {
     waiters: VecDeque<Waiter>,
@@ -104,7 +122,7 @@ struct LockTableState {
     open: OpenHandles,
     /// The newest session of this node that has ended.
     last_ended_session: SessionId,
-    /// The inodes whose locks applications have lost with that session.
+    /// The inodes whose locks applications have lost with an ended session.
     lost: BTreeSet<Ino>,
     waiting: HashMap<Ino, LockQueue>,
     next_id: u64,
@@ -142,6 +160,7 @@ impl LockTable {
         if inner.held.len() >= self.owners_max && !inner.held.contains_key(&holder) {
             return None;
         }
+
         let held = inner.held.entry(holder).or_insert_with(|| LockHolderState {
             handle,
             logged_handle: handle,
@@ -182,13 +201,15 @@ impl LockTable {
             .collect()
     }
 
+    /// The holders of all inodes whose last request came through `handle`.
     pub(super) fn holders_with(&self, handle: u64) -> Vec<LockHolder> {
         let inner = self.lock();
         let found = inner.held.iter().filter(|(_, held)| held.handle == handle);
         found.map(|(holder, _)| *holder).collect()
     }
 
-    /// Whether the holder's file may have no descriptor. The kernel reports only the close of a writable one at once.
+    /// Whether the holder's file may have no descriptor left. That is so after a close, and always for a
+    /// read-only file, because the kernel reports only the close of a writable descriptor at once.
     pub(super) fn may_be_closed(&self, holder: LockHolder) -> bool {
         let inner = self.lock();
         inner.held.get(&holder).is_some_and(|held| {
@@ -209,7 +230,7 @@ impl LockTable {
         self.lock().is_reader(holder, handle)
     }
 
-    /// The inodes on which such holders may have locks.
+    /// The inodes on which a holder may have fcntl locks through a read-only handle.
     pub(super) fn inodes_of_readers(&self) -> BTreeSet<Ino> {
         let inner = self.lock();
         let readers = inner
@@ -219,7 +240,7 @@ impl LockTable {
         readers.map(|(holder, _)| holder.ino).collect()
     }
 
-    /// Whether the last request of `holder` was that of a reader.
+    /// As [`LockTable::is_reader`], for the handle of the holder's last request.
     pub(super) fn was_reader(&self, holder: LockHolder) -> bool {
         let inner = self.lock();
         inner
@@ -237,6 +258,7 @@ impl LockTable {
         self.lock().last_ended_session
     }
 
+    /// Registers a new handle, here and in the mount log.
     pub(super) fn opened(&self, ino: Ino, handle: u64, open: OpenHandle) {
         let mut inner = self.lock();
         let kept = KeptHandle {
@@ -293,6 +315,8 @@ impl LockTable {
         self.lock().open.note_close(ino, handle)
     }
 
+    /// Changes the count of written bytes that decides whether a close waits for their commit. Only a file
+    /// that is open for writing has one.
     pub(super) fn update_written_bytes(&self, ino: Ino, update: impl FnOnce(u64) -> u64) {
         if let Some(bytes) = self.lock().open.written_bytes.get_mut(&ino) {
             *bytes = update(*bytes);
@@ -318,6 +342,7 @@ impl LockTable {
         }
     }
 
+    /// Records in the mount log up to which lost change the handle need not report. 0 is the default there.
     fn log_mark(&self, ino: Ino, handle: u64, LossMark(upto): LossMark) {
         if upto > 0 {
             self.log.loss(LossRecord::Mark { ino, handle, upto });
@@ -334,28 +359,35 @@ impl LockTable {
         true
     }
 
+    /// A process has closed a descriptor of the file: see [`LockTable::may_be_closed`].
     pub(super) fn descriptor_closed(&self, ino: Ino) {
         for (_, held) in self.lock().held.range_mut(LockHolder::all_of(ino)) {
             held.saw_close = true;
         }
     }
 
-    /// `session` has ended, and its locks are lost. Fences the mount if an application has such a lock, or can write.
+    /// `session` has ended, and its locks are lost. Fences the mount if an application has such a lock, or
+    /// can write.
     pub(super) fn session_over(&self, session: SessionId) {
         let mut inner = self.lock();
         if session <= inner.last_ended_session {
             return;
         }
+
         inner.last_ended_session = session;
         if let Some((ino, _)) = inner.open.iter().find(|(_, open)| open.writes) {
             self.log.fence(FenceCause::Writer, ino);
         }
+
         let LockTableState { held, lost, .. } = &mut *inner;
         for (holder, held) in held {
             let is_relied_on = held.is_of_application(holder) || held.handle == VOLUME_HANDLE;
             if held.session.take_if(|under| *under <= session).is_some() && is_relied_on {
-                // An application that only has a volume's directory open is no holder of its lock.
-                lost.extend(held.is_of_application(holder).then_some(holder.ino));
+                // A volume's lock fences too, but is not listed as lost: an application that only has the
+                // volume's directory open is no holder of that lock.
+                if held.is_of_application(holder) {
+                    lost.insert(holder.ino);
+                }
                 self.log.fence(FenceCause::Lock, holder.ino);
             }
         }
@@ -374,6 +406,7 @@ impl LockTable {
             .collect()
     }
 
+    /// The inode of each writable handle, in ascending order.
     pub(super) fn written_files(&self) -> Vec<Ino> {
         let inner = self.lock();
         let written = inner.open.iter().filter(|(_, open)| open.writes);
@@ -440,8 +473,9 @@ impl ActiveHolder {
         self.table.lock().held.get(&self.holder)?.session
     }
 
-    /// Must be called before a lock is proposed. If the daemon ends before [`ActiveHolder::granted`] and the application
-    /// is killed, only this record lets the next daemon release the lock.
+    /// Records the holder in the mount log. Must be called before a lock is proposed: if the daemon ends
+    /// before [`ActiveHolder::granted`] and the application is killed, only this record lets the next daemon
+    /// release the lock.
     pub(super) fn may_be_granted(&self) {
         if let Some(held) = self.table.lock().held.get(&self.holder)
             && held.session.is_none()
@@ -461,6 +495,7 @@ impl ActiveHolder {
         if session <= inner.last_ended_session {
             return false;
         }
+
         if let Some(held) = inner.held.get_mut(&self.holder) {
             let was_known = held.session.replace(session).is_some() && held.logged_handle == held.handle;
             held.logged_handle = held.handle;
@@ -511,8 +546,8 @@ pub(super) struct Waiting {
 
 impl Waiting {
     /// Records that `blocker` has a lock that conflicts with `mine`. Returns the cycle if `blocker` waits for
-    /// the lock owner of `mine`, directly or through other waiters. The recorded blockers may be outdated, so the
-    /// caller must check each edge.
+    /// the lock owner of `mine`, directly or through other waiters. The recorded blockers may be outdated, so
+    /// the caller must check each edge.
     pub(super) fn blocked_by(&self, mine: Lock, blocker: LockOwner) -> Option<Vec<Edge>> {
         let mut inner = self.table.lock();
         if let Some(queue) = inner.waiting.get_mut(&self.ino)
@@ -522,6 +557,9 @@ impl Waiting {
             waiter.lock = mine;
             waiter.blocked_by = Some(blocker);
         }
+
+        // Follow the chain: each blocker may itself wait for another lock owner. It ends at one that does
+        // not.
         let mut path = vec![Edge {
             ino: self.ino,
             lock: mine,

@@ -1,4 +1,8 @@
-//! Knows which files applications are reading through. Their leases stay for a moment when another node wants them.
+//! Knows which files applications are reading from start to end.
+//!
+//! When another node wants the lease of such a file, the backend asks for the reader's idle time, and keeps
+//! the lease for a moment while the reader is busy. A read counts if it is large, and ends before the end of
+//! its file, so that more reads will probably follow.
 
 use std::time::Duration;
 
@@ -16,6 +20,7 @@ struct ReadFile {
     ended_at: Instant,
 }
 
+/// The files with such reads. The one whose read began last is first.
 #[derive(Default)]
 pub(super) struct LongReads(Mutex<Vec<ReadFile>>);
 
@@ -23,9 +28,13 @@ pub(super) struct LongReads(Mutex<Vec<ReadFile>>);
 pub(super) struct LongRead<'a>(&'a LongReads, Ino);
 
 impl LongReads {
-    /// For a read that ends before the end of its file.
+    /// Call this for a read that ends before the end of its file. `None` if the read is too small to count.
     pub(super) fn begin(&self, ino: Ino, len: u32) -> Option<LongRead<'_>> {
-        let mut files = (len >= LONG_READ_BYTES_MIN).then(|| self.0.lock())?;
+        if len < LONG_READ_BYTES_MIN {
+            return None;
+        }
+
+        let mut files = self.0.lock();
         let known = files.iter().position(|file| file.ino == ino);
         let running_reads = 1 + known.map_or(0, |at| files.remove(at).running_reads);
         files.truncate(READ_FILES_MAX - 1);
@@ -40,6 +49,7 @@ impl LongReads {
         Some(LongRead(self, ino))
     }
 
+    /// The time since the file's last long read has ended, or zero during one. `None` if none is remembered.
     pub(super) fn idle_time(&self, ino: Ino) -> Option<Duration> {
         let files = self.0.lock();
         let file = files.iter().find(|file| file.ino == ino)?;
@@ -54,7 +64,8 @@ impl LongReads {
 impl Drop for LongRead<'_> {
     fn drop(&mut self) {
         if let Some(file) = self.0.0.lock().iter_mut().find(|file| file.ino == self.1) {
-            (file.running_reads, file.ended_at) = (file.running_reads.saturating_sub(1), Instant::now());
+            file.running_reads = file.running_reads.saturating_sub(1);
+            file.ended_at = Instant::now();
         }
     }
 }

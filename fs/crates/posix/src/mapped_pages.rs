@@ -1,13 +1,16 @@
-//! Keeps the bytes of `write` in pages that applications also change through a mapping.
+//! Keeps a shared mapping from undoing a `write` to the same page, on the same node.
 //!
-//! `write` bypasses the kernel's page cache: the kernel first drops the pages that will change, and then
-//! sends the bytes. If an application accesses such a page through a mapping in between, the kernel reads the page
-//! again, with the old bytes. The mapping would keep showing them. If the application also changes the page, the
-//! kernel later writes back the whole page, and the old bytes would replace those of the `write`.
+//! **Problem.** `write` bypasses the kernel's page cache: the kernel first drops the pages that will change,
+//! and then sends the bytes. If an application accesses such a page through a mapping in between, the kernel
+//! reads the page again, with the old bytes. The mapping would keep showing them. If the application also
+//! changes the page, the kernel later writes back the whole page, and the old bytes would replace those of
+//! the `write`.
 //!
-//! So this table records which pages the kernel has read since the last `write` to a file began. If a `write`
-//! overlaps such a page, the kernel must drop the page again before the `write` completes. If the kernel
-//! writes the page back before that, only bytes that differ from what it had read are written.
+//! **Method.** `write.rs` makes the kernel drop the range again after the bytes are applied. A changed page
+//! is written back before it is dropped, so this table keeps the old bytes that the kernel may have read:
+//! those of page reads since the previous `write` began, and those of page reads during this one. While the
+//! `write` is in progress, a write-back stores only the bytes that differ from these old ones, because only
+//! they can come from the mapping.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -16,7 +19,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::meta::Ino;
 
-/// Reads that one `write` remembers. The kernel reads a page again only after it has dropped it.
+/// Page reads whose bytes one `write` remembers. The kernel reads a page again only after it has dropped it.
 const OLD_MAX: usize = 256;
 
 /// Bytes that a `write` replaces, and that the kernel may still have in a page.
@@ -61,7 +64,7 @@ impl MappedPages {
         *known = known.start.min(range.start)..known.end.max(range.end);
     }
 
-    /// A handle of the file was closed.
+    /// A handle of the file was closed. Forgets the file's page reads unless it is still open for writing.
     pub(super) fn forget_unless(&self, ino: Ino, is_written: impl FnOnce() -> bool) {
         let mut state = self.lock();
         if state.read.contains_key(&ino) && !is_written() {
@@ -69,7 +72,8 @@ impl MappedPages {
         }
     }
 
-    /// The kernel is about to receive these bytes of `range`.
+    /// The kernel is about to receive these bytes of `range`. Each `write` in progress keeps them as old
+    /// bytes. A read that has failed gives the kernel nothing, and needs no such call.
     pub(super) fn end_read(&self, ino: Ino, range: &Range<u64>, bytes: &Bytes) {
         for write in self.lock().writes_to(ino) {
             write.keep_old(range, bytes);
@@ -103,6 +107,7 @@ impl MappedPages {
         if old.is_empty() {
             return std::iter::once(0..data.len()).collect();
         }
+
         let is_changed = |at: usize| {
             let position = offset + at as u64;
             !old.iter().any(|old| old.at(position) == Some(data[at]))
@@ -138,6 +143,7 @@ impl ActiveWrite {
 }
 
 impl OldBytes {
+    /// The old byte at this offset of the file. `None` outside of the range.
     fn at(&self, position: u64) -> Option<u8> {
         let from_start = usize::try_from(position.wrapping_sub(self.range.start)).unwrap_or(usize::MAX);
         let is_inside = self.range.contains(&position);

@@ -1,4 +1,7 @@
-//! Finds the name of an inode. The metadata has no index for that, so a search reads directories.
+//! Finds the name or the path of an inode, for warnings and for the rules that depend on a file's name.
+//!
+//! The metadata has no index from inodes to names, and only directories know their parent. So a search reads
+//! directories, up to a limit of entries. It takes no lease, and its result may be out of date.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,7 +15,7 @@ use super::Vfs;
 /// Entries that a search reads before it lets other tasks run.
 const PAGE_ENTRIES: usize = 256;
 
-/// A line of the log waits no longer for a path.
+/// A log message waits at most this long for the path of its file.
 const DESCRIPTION_TIME_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +29,7 @@ pub(super) enum SearchedName {
     Unknown,
 }
 
+/// One or more searches that share a limit of entries.
 pub(super) struct NameSearch {
     reader: Reader,
     entries_left: usize,
@@ -39,7 +43,8 @@ impl NameSearch {
         }
     }
 
-    /// Searches the directories of the file's project, from the top down.
+    /// Searches the directories of the file's project, such as its volume, from the top down. For a file in
+    /// no project, it searches the directories that are in none.
     pub(super) async fn in_project(&mut self, file: &Inode) -> Result<SearchedName, KvError> {
         let root = self
             .reader
@@ -64,7 +69,8 @@ impl NameSearch {
         Ok(SearchedName::Missing)
     }
 
-    /// The path of `name` from the filesystem's root. It begins with `...` if the search ends before the root.
+    /// The path of `name` from the filesystem's root. It begins with `...` if the search ends before the
+    /// root.
     pub(super) async fn path(&mut self, mut directory: Ino, name: &[u8]) -> Result<String, KvError> {
         let mut path = format!("/{}", String::from_utf8_lossy(name));
         while directory != ROOT_INO {
@@ -78,6 +84,7 @@ impl NameSearch {
         Ok(path)
     }
 
+    /// Searches one directory for `ino`. Calls `on_directory` for each subdirectory that it passes.
     pub(super) async fn in_directory(
         &mut self,
         parent: Ino,
@@ -125,8 +132,11 @@ impl Vfs {
                 SearchedName::Missing | SearchedName::Unknown => None,
             }
         };
+
         let found = tokio::time::timeout(DESCRIPTION_TIME_MAX, async {
-            // The device may hang. That must cost one thread at most, and never that of the tasks.
+            // The device may hang. So the search runs on a blocking thread, never on that of the tasks, and
+            // keeps the turn until it ends, even after the timeout. A hanging device then costs one thread at
+            // most.
             let turn = self.description_turn.clone().lock_owned().await;
             let search = tokio::task::spawn_blocking(|| (futures::executor::block_on(path), turn));
             search.await.ok()?.0

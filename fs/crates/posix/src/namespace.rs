@@ -1,4 +1,8 @@
-//! Names: creating, linking, renaming and removing them.
+//! Creating, linking, renaming and removing names.
+//!
+//! Each call is one op, and the state machine checks the rules that depend on the tree, such as EEXIST and
+//! ENOTEMPTY. This file checks only lengths and free space. Removals need no space, so they work on a full
+//! cluster.
 
 use raftstore::meta::{FileKind, Ino, Inode, NewInode, Op, Refusal, RenameMode, SYMLINK_BYTES_MAX};
 
@@ -18,6 +22,7 @@ impl Vfs {
                 return Err(Refusal::NameTooLong.into());
             }
         }
+
         self.check_space(ENTRY_BYTES).await?;
         self.submit_for_inode(Op::Create {
             parent,
@@ -63,6 +68,7 @@ impl Vfs {
     ) -> Result<(), FsError> {
         check_name_length(name)?;
         check_name_length(new_name)?;
+
         let session = self.call_session();
         self.check_journal_space().await?;
         let op = Op::Rename {
@@ -73,6 +79,8 @@ impl Vfs {
             mode,
         };
         self.submit_in_for_nothing(session, op).await?;
+
+        // Later calls on the file count for the top directory of its new parent.
         if new_parent != parent
             && let Ok(Some(moved)) = self.backend.reader().lookup(new_parent, new_name)
         {

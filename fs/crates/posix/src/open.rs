@@ -1,4 +1,14 @@
-//! Opening, creating and closing files.
+//! Opening, creating and closing files and directories.
+//!
+//! An open can race with the removal of its file on another node, after which the leader frees the inode
+//! unless some node uses it. So an open first registers itself (`open_inodes.rs`), and only then checks that
+//! the inode is still there. It fails with ESTALE otherwise, and the kernel looks the name up again.
+//!
+//! `release` comes after the last descriptor of a handle is closed. `sync.rs` has the close of each
+//! descriptor, which can wait and report errors.
+//!
+//! If a daemon dies, the kernel repeats its unanswered requests for the next one. So a repeated open first
+//! closes the handle of its first attempt, and a repeated release does no harm.
 
 use bramble_backend::mount_log::repeated_request;
 use bramble_backend::{FileClose, ReadSet};
@@ -25,6 +35,7 @@ impl Vfs {
     ) -> Result<OpenedFile, FsError> {
         let _earlier = self.close_unanswered();
         let opening = self.open.begin_open(ino);
+
         let writes = flags.write || flags.truncate;
         self.backend.announce_open(ino, writes).await;
         let inode = self.still_there(&opening, ino).await?;
@@ -33,9 +44,11 @@ impl Vfs {
             self.check_not_running(&inode).await?;
         }
         self.keep_snapshot(self.snapshot_of(&inode)?).await;
+
         let earlier_size_bytes = inode.size;
         let inode = self.truncate_if_asked(inode, flags).await?;
         self.invalidations().wait_delivered(ino).await;
+
         let handle = self.handle_number();
         if let Some(token) = execution {
             // In a box, because few opens need this large future.
@@ -43,7 +56,9 @@ impl Vfs {
         }
         self.add_handle(ino, handle, flags, earlier_size_bytes);
         opening.succeed();
-        // Pages that this daemon does not know come from an earlier one. No lease covers them.
+
+        // If this daemon has given the kernel no page of the file, any cached pages come from an earlier
+        // daemon. No lease covers them, so the kernel must drop them.
         let is_known = self.invalidations().is_cached(ino);
         Ok(OpenedFile {
             handle,
@@ -64,6 +79,7 @@ impl Vfs {
         if inode.kind != FileKind::Directory {
             return Err(Refusal::NotDirectory.into());
         }
+
         opening.succeed();
         let handle = self.new_handle(ino, OpenFlags::default());
         self.directory_locks.opened(ino, handle);
@@ -82,6 +98,7 @@ impl Vfs {
         let _earlier = self.close_unanswered();
         check_name_length(name)?;
         self.check_space(ENTRY_BYTES).await?;
+
         for _ in 0..LOOKUP_TRIES {
             if let Some(file) = self.try_create(parent, name, new.clone(), flags).await? {
                 self.memory_files.note_name(parent, name, file.inode.ino);
@@ -106,6 +123,7 @@ impl Vfs {
             uid: new.uid,
             gid: new.gid,
         };
+        // Protects the new inode from being freed before it is registered as open.
         let creating = self.open.begin_create();
         let reply = self
             .submit(Op::Create {
@@ -116,6 +134,7 @@ impl Vfs {
                 ino: None,
             })
             .await?;
+
         match reply {
             Reply::Inode(inode) => {
                 self.open.record_ino(inode.ino);
@@ -151,7 +170,7 @@ impl Vfs {
             .open_handle(ino, Some(handle))
             .is_some_and(|open| open.writes)
         {
-            // Only now it is certain that no descriptor remains.
+            // Only now is it certain that no descriptor remains, so this is no repeated close.
             let close = FileClose {
                 is_repeated: false,
                 ..self.locks.note_close(ino, handle)
@@ -159,16 +178,19 @@ impl Vfs {
             // No application waits for this request, or could get its error.
             drop(self.backend.begin_close(ino, close));
         }
+
         let unlocked = self.unlock_handle(ino, handle).await;
         self.close(ino, handle);
         self.forget_unreadable(ino);
         unlocked
     }
 
-    /// Returns the files that may be open for writing on this node, or have uncommitted changes.
+    /// Returns the files that may be open for writing on this node, or have uncommitted changes. Another node
+    /// asks this before it gives its inotify watchers IN_CLOSE_WRITE.
     #[must_use]
     pub fn unfinished_among(&self, inodes: &[Ino]) -> Vec<Ino> {
-        // A file passes these states in this order, so it cannot slip between two checks.
+        // A file is first being opened, then open for writing, and then uncommitted. The checks have the same
+        // order, so it cannot slip between two of them.
         let is_written = |ino: &Ino| self.open.is_opening(*ino) || self.locks.is_written(*ino);
         let (mut unfinished, closed): (Vec<_>, Vec<_>) = inodes.iter().copied().partition(is_written);
         let uncommitted = self.backend.uncommitted_inodes();
@@ -176,7 +198,7 @@ impl Vfs {
         unfinished
     }
 
-    /// With each inode comes whether an application has it open for writing.
+    /// The inodes with uncommitted changes, each with whether an application has it open for writing.
     #[must_use]
     pub fn uncommitted_inodes(&self) -> Vec<(Ino, bool)> {
         let inodes = self.backend.uncommitted_inodes().into_iter();
@@ -201,8 +223,9 @@ impl Vfs {
         self.close(ino, handle);
     }
 
-    /// The last daemon may have opened a handle for this request, and died before its answer. No application would ever close
-    /// that. The result keeps its inode alive for the repeat.
+    /// If the kernel repeats this request, the last daemon may have opened a handle for it, and died before
+    /// its answer. No application would ever close that handle, so this does. The result keeps the inode
+    /// alive until the repeat has opened it.
     fn close_unanswered(&self) -> Option<Opening> {
         let handle = handle_of_request(repeated_request()?);
         let ino = self.locks.inode_of_handle(handle)?;
@@ -212,7 +235,8 @@ impl Vfs {
     }
 
     fn close(&self, ino: Ino, handle: u64) {
-        // The kernel repeats a request if the last daemon ended before it had answered.
+        // The handle may be closed already: the kernel repeats a release that the last daemon has not
+        // answered.
         if self.locks.closed(ino, handle) {
             self.open.close(ino);
             self.mapped_pages
@@ -221,9 +245,11 @@ impl Vfs {
         }
     }
 
-    /// Returns the inode. ESTALE if it has no name and this node did not keep it: it may be freed at any moment.
+    /// Returns the inode. ESTALE if it has no name and this node did not keep it: it may be freed at any
+    /// moment.
     async fn still_there(&self, opening: &Opening, ino: Ino) -> Result<Inode, FsError> {
-        // Each page of a listing waits for a lease, so the root's entries are fresh in any case.
+        // The root can be opened without a majority. That shows no stale entries, because each page of a
+        // listing waits for a lease itself.
         self.refresh_or_keep_root(ReadSet::whole(&[ino])).await?;
         let inode = present(&self.backend.reader(), ino)?;
         if inode.nlink == 0 && !opening.was_open && !self.is_kept_for_kernel(ino) {
@@ -238,21 +264,26 @@ impl Vfs {
             return Ok(());
         }
         let reader = self.backend.reader();
-        let (project, level) = (reader.project(inode.project)?, reader.feature_level()?);
+        let project = reader.project(inode.project)?;
+        let level = reader.feature_level()?;
         if project.is_some_and(|project| project.is_read_only(inode, level)) {
             return Err(Refusal::ReadOnly.into());
         }
         Ok(())
     }
 
+    /// Carries out O_TRUNC, and returns the inode after it.
     async fn truncate_if_asked(&self, inode: Inode, flags: OpenFlags) -> Result<Inode, FsError> {
         if !flags.truncate || inode.kind != FileKind::Regular {
             return Ok(inode);
         }
+
+        // A truncation that frees space is allowed even when the journals are nearly full.
         if inode.allocated_bytes == 0 {
             self.check_journal_space().await?;
         }
         self.drop_capability(&inode).await?;
+
         let ino = inode.ino;
         let session = self.call_session();
         let change = AttrChange {
@@ -262,6 +293,7 @@ impl Vfs {
         };
         let op = Op::SetAttr { ino, change };
         let truncated = self.submit_in_for_inode(session, op).await?;
+
         self.removals.note_truncation(ino, inode.allocated_bytes);
         self.repay_truncation(ino, inode.size, inode.size);
         Ok(truncated)
@@ -277,6 +309,7 @@ fn may_surely_open(inode: &Inode, caller: Caller, flags: OpenFlags) -> bool {
     if caller.is_root() && !flags.is_mapped_root {
         return true;
     }
+
     let mut wanted = 0;
     if flags.read {
         wanted |= 0o4;
@@ -284,5 +317,6 @@ fn may_surely_open(inode: &Inode, caller: Caller, flags: OpenFlags) -> bool {
     if flags.write || flags.truncate {
         wanted |= 0o2;
     }
+    // Only the owner's bits are certain: no group or ACL can override them.
     caller.uid == inode.uid && (inode.mode >> 6) & wanted == wanted
 }

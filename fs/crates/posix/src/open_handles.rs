@@ -1,4 +1,9 @@
-//! Open files and directories of this node.
+//! The open files and directories of this node, by handle. A handle is the number that the kernel gets for an
+//! open, and names in its later requests. Several descriptors can share one.
+//!
+//! Each handle has what its fsync and close need to know: whether it writes, and which *losses* it has yet to
+//! report. A loss is a change that the node acknowledged and could not commit. The lock table owns this
+//! table, and guards it with its mutex.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,12 +11,14 @@ use std::sync::Arc;
 use bramble_backend::{FileClose, LossMark};
 use raftstore::meta::Ino;
 
-/// Handles from here on belong to a request of the kernel. Older daemons count from 1, or from the highest open handle.
+/// Handles from here on are derived from the number of the kernel's request. Lower ones come from a counter,
+/// which daemons of older releases use for all handles.
 pub(super) const FIRST_REQUEST_HANDLE: u64 = 1 << 56;
 
 /// The handle that a request opens. It stays the same if the kernel repeats the request for the next daemon.
 pub(super) fn handle_of_request(request: u64) -> u64 {
-    // The gaps are for an older daemon that continues the mount.
+    // If a daemon of an older release continues the mount, it counts on from the highest open handle. The
+    // gaps leave room for its handles.
     FIRST_REQUEST_HANDLE + (request << 12)
 }
 
@@ -21,11 +28,12 @@ pub(super) struct OpenHandle {
     pub(super) writes: bool,
     /// It may have O_SYNC or O_DSYNC. The kernel repeats these flags with each write, but not with a copy.
     pub(super) may_be_synchronous: bool,
-    /// The losses that an fsync through it has reported, or need not report.
+    /// An fsync through it has reported the losses up to this mark, or need not report them.
     pub(super) reported: LossMark,
     /// The losses before it was opened. Its close does not report them.
     pub(super) earlier_losses: LossMark,
-    /// See [`bramble_backend::FileClose::earlier_size_bytes`]. It is 0 for a reader, so that readers share their values.
+    /// See [`bramble_backend::FileClose::earlier_size_bytes`]. It is 0 for a reader, so that readers share
+    /// their values.
     pub(super) earlier_size_bytes: u64,
     /// One of its descriptors has been closed after a write.
     pub(super) was_closed: bool,
@@ -33,11 +41,13 @@ pub(super) struct OpenHandle {
 
 #[derive(Debug, Default)]
 pub(super) struct OpenHandles {
-    /// By inode and handle. Handles rarely differ, so they share their values to save memory.
+    /// By inode and handle. To save memory, a new handle shares its value with the last reader or writer if
+    /// the two are equal, as they mostly are.
     handles: BTreeMap<(Ino, u64), Arc<OpenHandle>>,
     last_reader: Option<Arc<OpenHandle>>,
     last_writer: Option<Arc<OpenHandle>>,
-    /// For each file with a writer: the bytes since it was opened, or since the last close that has waited for their commit.
+    /// For each file that is open for writing: the bytes written since it was opened, or since the last close
+    /// that has waited for their commit.
     pub(super) written_bytes: BTreeMap<Ino, u64>,
 }
 
@@ -67,11 +77,14 @@ impl OpenHandles {
         self.handles.get(&(ino, handle)).map(Arc::as_ref)
     }
 
+    /// A descriptor of `handle` is closed. Returns what the backend needs to decide how soon the bytes
+    /// commit.
     pub(super) fn note_close(&mut self, ino: Ino, handle: u64) -> FileClose {
         let written_bytes = self.written_bytes.get(&ino).copied().unwrap_or(0);
         let open = self.get(ino, handle).copied();
 
-        // A shell closes a descriptor before its command writes through the copy.
+        // A close before any write does not count: a shell closes the descriptor of a redirection before its
+        // command writes through the duplicate.
         if let Some(mut open) = open.filter(|open| written_bytes > 0 && !open.was_closed) {
             open.was_closed = true;
             self.insert(ino, handle, open);

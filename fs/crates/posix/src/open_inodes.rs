@@ -1,8 +1,13 @@
-//! Which inodes are open on this node.
+//! Counts the opens of each inode on this node, so that the leader does not free a removed file that is still
+//! open.
 //!
-//! After an unlink was applied, the leader asks every node ([`super::Vfs::used_among`]), and frees the inodes that no
-//! node reports. There is no race: an open is registered *before* it checks the inode. Either the leader's question
-//! sees the registration, or the open sees the node's answer and fails with ESTALE.
+//! After an unlink was applied, the leader asks every node ([`super::Vfs::used_among`]), and frees the inodes
+//! that no node reports. There is no race: an open is registered *before* it checks the inode. Either the
+//! leader's question sees the registration, or the open sees the node's answer and fails with ESTALE.
+//!
+//! A creation cannot register its inode, whose number it learns only from the reply. But inode numbers only
+//! grow. So while a creation is in progress, each inode that is newer than all known at its beginning counts
+//! as open.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -26,9 +31,11 @@ struct OpenInodeCounts {
     creating: BTreeMap<Ino, u32>,
 }
 
+/// The inodes that are open on this node, or are being opened or created.
 #[derive(Debug, Default)]
 pub struct OpenInodes {
     inner: Mutex<OpenInodeCounts>,
+    /// The highest inode number that this node has seen.
     newest: AtomicU64,
 }
 
@@ -55,7 +62,7 @@ impl OpenInodes {
         inodes.iter().copied().filter(is_open).collect()
     }
 
-    /// In no particular order.
+    /// The inodes that are open or being opened, in no particular order.
     #[must_use]
     pub fn list(&self) -> Vec<Ino> {
         self.lock().inodes.keys().copied().collect()

@@ -1,7 +1,10 @@
-//! What each calling thread has just looked up.
+//! Remembers what each calling thread has just looked up, so that `answers.rs` can see which requests belong
+//! to one system call. FUSE does not say so.
 //!
-//! The kernel splits a rename into several requests, and another node can change names between them. After ESTALE,
-//! the kernel repeats the call once, and looks all its names up again. That second attempt must succeed.
+//! The kernel splits a rename into lookups of both names and the rename itself, and another node can change
+//! the names in between. `answers.rs` detects that by comparing a lookup with the thread's previous one, and
+//! answers ESTALE. The kernel then repeats the call once, and looks all its names up again. A second ESTALE
+//! would reach the application, so this table also knows whether a thread is in that *second attempt*.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -56,6 +59,8 @@ struct PathWalkTable {
 }
 
 impl PathWalkTable {
+    /// The thread's entry. A full table first drops the threads that its last `THREADS_MAX / 2` uses have not
+    /// touched.
     fn of(&mut self, thread: u32) -> &mut PathWalk {
         self.uses += 1;
         if self.threads.len() as u64 >= THREADS_MAX {
@@ -72,8 +77,8 @@ impl PathWalkTable {
 pub(super) struct PathWalks(Mutex<PathWalkTable>);
 
 impl PathWalks {
-    /// The thread asks for this name, or for attributes. Returns its lookup directly before, and whether its call
-    /// is in the second attempt.
+    /// The thread asks for `name`, or for attributes if that is `None`. Returns its previous request if that
+    /// was a lookup, and whether its call is in the second attempt.
     pub(super) fn next_request(
         &self,
         thread: u32,
@@ -82,25 +87,28 @@ impl PathWalks {
         let mut table = self.0.lock();
         let walk = table.of(thread);
         let last = walk.last.take();
-        // A missing name ends a walk. But the kernel asks twice for a name that it knew.
+
+        // A missing name ends the path walk, and so the second attempt. But if the kernel had that name in
+        // its cache, it asks for it twice within the same walk.
         if let Some(last) = &last
             && last.outcome == LookupOutcome::Missing
             && !name.is_some_and(|(parent, name)| last.is_of(parent, name))
         {
             walk.repeated = None;
         }
-        (
-            last,
-            walk.repeated
-                .is_some_and(|began| began.elapsed() < REPEAT_TIME_MAX),
-        )
+
+        let is_repeated = walk
+            .repeated
+            .is_some_and(|began| began.elapsed() < REPEAT_TIME_MAX);
+        (last, is_repeated)
     }
 
     pub(super) fn answered(&self, thread: u32, lookup: AnsweredLookup) {
         self.0.lock().of(thread).last = Some(lookup);
     }
 
-    /// The thread gets ESTALE.
+    /// The thread gets ESTALE, so its second attempt begins. A refused lookup stays on record, because the
+    /// kernel may first ask for the same name again.
     pub(super) fn begin_repeat(&self, thread: u32) {
         let mut table = self.0.lock();
         let walk = table.of(thread);
@@ -108,6 +116,7 @@ impl PathWalks {
         walk.repeated = Some(Instant::now());
     }
 
+    /// The thread's call has found all its names.
     pub(super) fn end(&self, thread: u32) {
         self.0.lock().threads.remove(&thread);
     }

@@ -1,8 +1,9 @@
 //! Makes PostgreSQL's lock file work across nodes and containers.
 //!
-//! A server creates `postmaster.pid` with O_EXCL. A second server cannot see the process that the file names, so it
-//! removes the file. If that fails, it ends before it has changed anything (`CreateLockFile`). So the creator holds a
-//! lock of the file until it ends, and each removal needs that lock.
+//! A server creates `postmaster.pid` with O_EXCL. A second server on another node or in another container
+//! cannot see the process that the file names, so it takes the file for stale and removes it. If that removal
+//! fails, the second server ends before it has changed anything (`CreateLockFile`). So the node holds a lock
+//! of the file for its creator, until that process ends, and each removal needs this lock.
 
 use bramble_backend::mount_log::repeated_request;
 use raftstore::meta::{Ino, LockKind, NewInode, Refusal};
@@ -13,7 +14,8 @@ use super::{FsError, LockRange, LockRequest, OpenFlags, OpenedFile, Vfs};
 
 pub const PID_FILE_NAME: &[u8] = b"postmaster.pid";
 
-/// Whether a server creates its lock file. An application that copies or restores the file opens it only for writing.
+/// Whether a server creates its lock file. An application that copies or restores the file opens it only for
+/// writing.
 #[must_use]
 pub fn claims_pid_file(name: &[u8], flags: OpenFlags) -> bool {
     name == PID_FILE_NAME && flags.exclusive && flags.read && flags.write
@@ -33,7 +35,8 @@ fn lock_for(ino: Ino, pid: u32) -> LockRequest {
 }
 
 impl Vfs {
-    /// As [`Vfs::create`]. The caller must call [`Vfs::unlock_pid_files`] when the process `pid` has ended.
+    /// As [`Vfs::create`], and locks the file for the process `pid`. The caller must call
+    /// [`Vfs::unlock_pid_files`] when that process has ended.
     pub async fn create_pid_file(
         &self,
         parent: Ino,
@@ -44,7 +47,8 @@ impl Vfs {
         let file = self.create(parent, PID_FILE_NAME, new, flags).await?;
         let error = match self.lock_pid_file(parent, file.inode.ino, pid).await {
             Ok(true) => return Ok(file),
-            // Another server has taken the new file for an old one. After this error, PostgreSQL begins again.
+            // Another server has taken the new file for a stale one, and has locked or removed it first.
+            // After EEXIST, PostgreSQL begins again.
             Ok(false) | Err(FsError::PidFileInUse) => Refusal::Exists.into(),
             Err(error) => error,
         };
@@ -52,11 +56,13 @@ impl Vfs {
         Err(error)
     }
 
-    /// As [`Vfs::unlink`], with the same duty as for [`Vfs::create_pid_file`].
+    /// As [`Vfs::unlink`], but EBUSY while another process holds the file's lock. It locks the file for
+    /// `pid`, so the caller must call [`Vfs::unlock_pid_files`] when that process has ended.
     pub async fn remove_pid_file(&self, parent: Ino, pid: u32) -> Result<(), FsError> {
         for _ in 0..LOOKUP_TRIES {
             let Some(ino) = self.pid_file_in(parent).await? else {
-                // The kernel has found the name, so the last daemon may have removed it for this request.
+                // If the kernel repeats this request, the last daemon may have removed the file for it
+                // already. That counts as success.
                 return repeated_request().map(drop).ok_or(Refusal::NotFound.into());
             };
             if self.lock_pid_file(parent, ino, pid).await? {
@@ -92,13 +98,15 @@ impl Vfs {
             .map(|found| found.inode.ino))
     }
 
-    /// Returns false, and keeps no lock, if the file has lost its name meanwhile.
+    /// Locks `ino`, and checks that it is still the `postmaster.pid` of `parent`. Returns false, and keeps no
+    /// lock, if it has lost that name meanwhile.
     async fn lock_pid_file(&self, parent: Ino, ino: Ino, pid: u32) -> Result<bool, FsError> {
         match self.lock(lock_for(ino, pid), false).await {
             Err(FsError::WouldBlock) => return Err(FsError::PidFileInUse),
             Err(FsError::Refused(Refusal::Stale)) => return Ok(false),
             locked => locked?,
         }
+
         let has_name = self.pid_file_in(parent).await? == Some(ino);
         if !has_name {
             self.unlock(&lock_for(ino, pid)).await?;

@@ -1,4 +1,9 @@
-//! Fetches the bytes of extents, with few reads of chunks and several at a time.
+//! Fetches the bytes of a file's extents from their chunks, for reads and for read-ahead.
+//!
+//! A *piece* is the part of an extent that a read needs. An overwritten file has many small ones, often from
+//! the same chunk. So the fetcher sorts them by chunk, joins neighbours into one read, runs several reads at
+//! a time, and copies each piece to its position in the result. A small write is read in the same way, from
+//! its *payload* in the journal.
 
 use bramble_backend::{Backend, BackendError};
 use bytes::Bytes;
@@ -31,7 +36,7 @@ impl Piece {
 
     /// Whether one read for this piece and the `next` one is cheaper than two.
     fn is_read_with(&self, next: &Self) -> bool {
-        // The journal reads and verifies a whole payload for any part of it.
+        // The journal reads and verifies a whole payload for any part of it, so gaps in one cost nothing.
         self.chunk == next.chunk
             && (self.chunk.payload_index().is_some()
                 || next.offset.saturating_sub(self.end()) <= GAP_BYTES_MAX)
@@ -54,6 +59,7 @@ impl<'a> Fetcher<'a> {
         }
     }
 
+    /// For read-ahead, for which no application waits yet.
     pub(super) fn ahead(backend: &'a dyn Backend) -> Self {
         Self {
             backend,
@@ -77,6 +83,7 @@ impl<'a> Fetcher<'a> {
             .filter_map(|extent| clip(extent, start, from, end))
             .collect();
         pieces.sort_unstable_by_key(|piece| (piece.chunk, piece.offset));
+
         // A loop collects them: the compiler cannot prove that a stream over a closure is `Send`.
         let mut reads = Vec::new();
         for group in pieces.chunk_by(Piece::is_read_with) {
@@ -84,10 +91,13 @@ impl<'a> Fetcher<'a> {
                 reads.push(async move { Ok::<_, FsError>((group, part, self.fetch_piece(part).await?)) });
             }
         }
+
         let mut fetched = stream::iter(reads).buffer_unordered(self.reads_max);
         while let Some((group, part, bytes)) = fetched.try_next().await? {
+            // Copy from this read what each piece has in common with it.
             for piece in group {
-                let (first, last) = (piece.offset.max(part.offset), piece.end().min(part.end()));
+                let first = piece.offset.max(part.offset);
+                let last = piece.end().min(part.end());
                 if first < last {
                     let source = &bytes[(first - part.offset) as usize..(last - part.offset) as usize];
                     let at = piece.at + (first - piece.offset) as usize;
@@ -100,7 +110,8 @@ impl<'a> Fetcher<'a> {
 
     /// The reads that cover one or more sorted pieces of a chunk.
     fn reads_for(&self, pieces: &[Piece]) -> impl Iterator<Item = Piece> + use<> {
-        let (first, end) = (pieces[0], pieces.iter().map(Piece::end).fold(0, u32::max));
+        let first = pieces[0];
+        let end = pieces.iter().map(Piece::end).fold(0, u32::max);
         let is_divided = self.is_ahead && first.chunk.payload_index().is_none();
         let step = if is_divided { AHEAD_BYTES_MAX } else { u32::MAX };
         (first.offset..end)
@@ -112,6 +123,7 @@ impl<'a> Fetcher<'a> {
             })
     }
 
+    /// Reads one piece. A short answer counts as a lost chunk.
     pub(super) async fn fetch_piece(&self, piece: Piece) -> Result<Bytes, FsError> {
         let bytes = if self.is_ahead {
             self.backend
@@ -129,13 +141,15 @@ impl<'a> Fetcher<'a> {
     }
 }
 
-/// Returns the part of an extent in `from..end`. `None` if there is none, or if it has only zeros.
+/// Returns the part of an extent in `from..end` of the file, for a result whose first byte is at `start`.
+/// `None` if there is no such part, or if the extent has only zeros.
 pub(super) fn clip(extent: &Extent, start: u64, from: u64, end: u64) -> Option<Piece> {
     let first = extent.offset.max(from);
     let last = extent.end().min(end);
     if first >= last {
         return None;
     }
+
     let Source::Chunk { id, offset } = extent.source else {
         return None;
     };

@@ -1,8 +1,14 @@
-//! Fetches the next extents of a sequential reader early, so that it keeps several devices busy. Small reads then need no
-//! other thread, and do not decode a frame several times.
+//! Fetches the next extents of a sequential reader early. A large read then keeps several devices busy. A
+//! small read finds its bytes in memory, so it needs no other thread, and a compressed frame of a chunk is
+//! not decoded again for each read.
 //!
-//! Chunks never change, and a read takes bytes from here only for an extent that the file still has. So nothing needs
-//! to be invalidated.
+//! Each read is matched to a *stream*: a run of reads of one file that follow each other. Once a stream is
+//! long enough, background tasks fetch the *spans* ahead of it, each with up to 1 MiB of consecutive extents.
+//! The *window* that is fetched ahead is as large as what the stream has read, up to a maximum. All streams
+//! share a fixed number of spans. If none is free, reads fetch their bytes themselves.
+//!
+//! Nothing here needs to be invalidated: chunks never change, and a read takes bytes from a span only for an
+//! extent that the file still has.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -26,10 +32,12 @@ const SPAN_BYTES_MAX: u64 = CHUNK_BYTES_MAX as u64;
 const SPAN_EXTENTS_MAX: usize = 256;
 /// Spans of all readers together.
 const SPANS_MAX: usize = 12;
-/// A reader is sequential after this many bytes. Its window is as large as what it has read, up to the maximum.
+/// A reader is sequential after this many bytes. Its window is as large as what it has read, up to the
+/// maximum.
 const WINDOW_BYTES_MIN: u64 = 512 << 10;
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
-/// Up to this size, the work for a read is much more than that for its bytes. So it gains on a fast device, too.
+/// Up to this size, the fixed cost of a read is much more than that of its bytes. So read-ahead pays even on
+/// a fast device. Larger reads get it only while the backend finds reads slow.
 const SMALL_READ_BYTES_MAX: u64 = 16 << 10;
 const STREAMS_MAX: usize = 16;
 /// A reader that pauses for this long loses its spans.
@@ -44,9 +52,13 @@ struct Span {
 }
 
 impl Span {
+    /// Starts a task that reads the extents. `None` if there are none.
     fn fetch(backend: &Arc<dyn Backend>, extents: Vec<Extent>, memory: OwnedSemaphorePermit) -> Option<Self> {
-        let (start, end) = (extents.first()?.offset, extents.last()?.end());
-        let (backend, wanted) = (Arc::clone(backend), extents.clone());
+        let start = extents.first()?.offset;
+        let end = extents.last()?.end();
+        let backend = Arc::clone(backend);
+        let wanted = extents.clone();
+
         let work = async move {
             let mut data = vec![0; (end - start) as usize];
             let fetcher = Fetcher::ahead(&*backend);
@@ -55,6 +67,7 @@ impl Span {
         };
         let (work, bytes) = work.remote_handle();
         task::spawn(work);
+
         Some(Self {
             range: start..end,
             extents,
@@ -82,7 +95,8 @@ impl EarlyBytes {
         (extent.offset <= range.start).then_some(extent)
     }
 
-    /// The bytes of `extent` at `offset` in the file. `None` if no span has this extent, or if its read has failed.
+    /// The bytes of `extent` at `offset` in the file. `None` if no span has this extent, or if its read has
+    /// failed.
     pub(super) async fn bytes(&self, extent: &Extent, offset: u64, len: u32) -> Option<Bytes> {
         let span = self.0.iter().find(|span| span.has(extent))?;
         let at = (offset - span.range.start) as usize;
@@ -93,8 +107,9 @@ impl EarlyBytes {
 /// Reads of one file that follow each other.
 struct ReadStream {
     ino: Ino,
-    /// The end of the first read, and of the furthest one.
+    /// From the end of the first read to the end of the furthest one.
     passed: Range<u64>,
+    /// The offset at which the next span begins.
     fetched_to: u64,
     spans: VecDeque<Arc<Span>>,
     read_at: Instant,
@@ -104,20 +119,24 @@ struct ReadStream {
 struct ReadStreams {
     by_number: BTreeMap<u64, ReadStream>,
     last_number: u64,
+    /// Whether [`drop_idle_streams`] is running.
     has_timer: bool,
 }
 
 impl ReadStreams {
-    /// Finds the stream that a read continues. The kernel's requests can overtake each other.
+    /// Finds the stream that a read continues. The kernel's requests can overtake each other, so the read may
+    /// be up to twice its length away.
     fn find(&mut self, ino: Ino, read: &Range<u64>) -> Option<(&u64, &mut ReadStream)> {
         let slack = 2 * (read.end - read.start);
         let all = self.by_number.iter_mut();
         let near =
             all.filter(|(_, stream)| stream.ino == ino && stream.passed.end.abs_diff(read.start) <= slack);
-        // A scan passes the offsets of single reads, such as the inner pages of a tree. It must keep its own spans.
+        // Prefer the longest stream. A table scan passes offsets at which single reads have begun streams,
+        // such as the inner pages of a B-tree, and it must keep its own spans there.
         near.max_by_key(|(_, stream)| stream.passed.end - stream.passed.start)
     }
 
+    /// Adds a stream. In a full table, it replaces the oldest one, and first one without spans.
     fn begin(&mut self, ino: Ino, offset: u64) {
         if self.by_number.len() >= STREAMS_MAX {
             // Random reads must not displace a sequential reader.
@@ -126,6 +145,7 @@ impl ReadStreams {
                 self.by_number.remove(&least);
             }
         }
+
         let stream = ReadStream {
             ino,
             passed: offset..offset,
@@ -153,10 +173,11 @@ impl Default for ReadAhead {
 }
 
 impl ReadAhead {
-    /// Notes a read, and fetches what probably follows it.
+    /// Notes a read, and starts to fetch what probably follows it. Returns the spans that may have its bytes.
     pub(super) fn advance(&self, backend: &Arc<dyn Backend>, file: &Inode, read: Range<u64>) -> EarlyBytes {
         let is_wanted = read.end < file.size
             && (read.end - read.start <= SMALL_READ_BYTES_MAX || backend.wants_read_ahead());
+
         let mut streams = self.streams.lock();
         let Some((&number, stream)) = streams.find(file.ino, &read) else {
             if is_wanted {
@@ -167,27 +188,31 @@ impl ReadAhead {
             }
             return EarlyBytes(Vec::new());
         };
+
         stream.read_at = Instant::now();
         stream.passed.end = stream.passed.end.max(read.end);
         stream.fetched_to = stream.fetched_to.max(read.end);
         let overlaps = |span: &&Arc<Span>| span.range.start < read.end && read.start < span.range.end;
         let spans = stream.spans.iter().filter(overlaps).cloned().collect();
-        // The request before this one may still come.
+        // Drop the spans behind the reader, except for the request before this one, which may still come.
         let needed_from = read.start.saturating_sub(read.end - read.start);
         stream.spans.retain(|span| span.range.end > needed_from);
+
         let window = (stream.passed.end - stream.passed.start).min(WINDOW_BYTES_MAX);
         let wanted = stream.fetched_to..file.size.min(read.end.saturating_add(window));
         if read.end == file.size {
             streams.by_number.remove(&number);
         }
         drop(streams);
+
         if is_wanted && window >= WINDOW_BYTES_MIN {
             self.extend(backend, file.ino, number, wanted);
         }
         EarlyBytes(spans)
     }
 
-    /// Adds spans to a stream. Stops early without memory, or if another read has added them.
+    /// Adds spans to a stream until they cover `wanted`. Stops early, with `None`, if no span is free, the
+    /// extents cannot be read, the stream is gone, or another read has added the spans.
     fn extend(&self, backend: &Arc<dyn Backend>, ino: Ino, number: u64, wanted: Range<u64>) -> Option<()> {
         let mut from = wanted.start;
         while from < wanted.end {
@@ -198,6 +223,8 @@ impl ReadAhead {
                 .reader()
                 .extents(ino, from, limit, SPAN_EXTENTS_MAX)
                 .ok()?;
+
+            // A span has only whole extents with data. One that crosses the limit begins the next span.
             let cut = extents.pop_if(|last| last.offset > from && last.end() > limit);
             let next = cut.map_or(extents.last().map_or(limit, Extent::end), |cut| cut.offset);
             extents.retain(|extent| {
@@ -205,6 +232,7 @@ impl ReadAhead {
                     && extent.end() <= limit
                     && matches!(extent.source, Source::Chunk { .. })
             });
+
             let mut streams = self.streams.lock();
             let stream = streams
                 .by_number
@@ -213,13 +241,15 @@ impl ReadAhead {
             stream
                 .spans
                 .extend(Span::fetch(backend, extents, memory).map(Arc::new));
-            (stream.fetched_to, from) = (next, next);
+            stream.fetched_to = next;
+            from = next;
         }
         Some(())
     }
 }
 
-/// Ends with the last stream, so that it does not wake an idle node.
+/// Frees the spans of readers that have stopped. Ends with the last stream, so that it does not wake an idle
+/// node.
 async fn drop_idle_streams(streams: Weak<Mutex<ReadStreams>>) {
     loop {
         tokio::time::sleep(IDLE_MAX / 2).await;

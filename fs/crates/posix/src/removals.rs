@@ -1,7 +1,12 @@
 //! Waits for the space that applications on this node have just freed.
 //!
-//! Only the committed state tells whether a lasting snapshot or a clone keeps the bytes. Only the leader learns whether another
-//! node has a removed file open. So the node waits for both, and does not guess.
+//! After `rm`, an application expects `df` to show the space, and the next write to fit. But a removal
+//! commits late, and the leader frees the file later still. The node cannot just add the file's size: only
+//! the committed state tells whether a snapshot or a clone keeps the bytes, and only the leader learns
+//! whether another node has the file open.
+//!
+//! So the node lists its recent removals and truncations. Before statfs answers, and before a call is refused
+//! with ENOSPC, it commits them and waits for a limited time until the leader has freed the files.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,14 +17,16 @@ use raftstore::meta::{Ino, ROOT_INO};
 
 use super::{FsError, Vfs};
 
-/// The newest removals stay. The leader frees the older ones at about the same time.
+/// Only the newest removals are listed. The leader frees the older ones at about the same time.
 const REMOVALS_MAX: usize = 1024;
 /// A removal counts as at least this, so that many small ones cannot hide an older, large one.
 const REMOVAL_BYTES_MIN: u64 = 4096;
-/// A count takes milliseconds, unless the device stalls or a survey of shared chunks is under way.
+/// The wait for the backend's count of the bytes that only expiring snapshots hold. A count takes
+/// milliseconds, unless the device stalls or a survey of shared chunks is under way.
 const COUNT_WAIT_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// How patient a call is with removals.
 #[derive(Clone, Copy)]
 pub(super) struct RemovalWait {
     /// Less space is not worth the wait.
@@ -28,7 +35,8 @@ pub(super) struct RemovalWait {
 }
 
 impl RemovalWait {
-    /// Databases remove small files all the time. The leader frees removed files twice a second.
+    /// statfs does not wait for little space, because databases remove small files all the time. The leader
+    /// frees removed files twice a second.
     pub(super) const STATFS: Self = Self {
         bytes_min: 1 << 20,
         timeout: Duration::from_secs(2),
@@ -100,10 +108,13 @@ impl Vfs {
     pub(super) async fn wait_for_removals(&self, wait: RemovalWait) -> Result<(), FsError> {
         let mut noted = self.removals.0.lock().by_number.clone();
         noted.retain(|_, removal| removal.waited < wait.timeout);
-        let (mut awaited, mut bytes) = (BTreeMap::new(), 0_u64);
+
+        let mut awaited = BTreeMap::new();
+        let mut bytes = 0_u64;
         for (number, removal) in noted {
             match self.bytes_to_free(removal)? {
                 None => _ = self.removals.0.lock().by_number.remove(&number),
+                // A removed file that is still open here will not be freed.
                 Some(_) if removal.cut_bytes.is_none() && self.locks.handles_of(removal.ino) > 0 => {}
                 Some(more) => {
                     bytes = bytes.saturating_add(more.max(REMOVAL_BYTES_MIN));
@@ -111,8 +122,10 @@ impl Vfs {
                 }
             }
         }
+
         if bytes >= wait.bytes_min {
-            // After a failure or a timeout, the space is not free. fsync reports lost changes.
+            // Errors are ignored: after a failure or a timeout, the space is just not free. fsync reports
+            // lost changes.
             tokio::select! {
                 _ = self.complete_removals(&awaited) => {}
                 () = self.backend.allow_for_reaping(wait.timeout) => {}
@@ -123,11 +136,14 @@ impl Vfs {
                 }
             }
         }
+
         self.count_removals().await;
         Ok(())
     }
 
-    /// Below a snapshot, a removal frees no chunk. Only a count shows that its bytes now belong to expiring snapshots alone.
+    /// Has the backend count the space again, if there were removals since the last count. Removing a file
+    /// that a snapshot holds frees no chunk. Only a count shows that its bytes now belong to expiring
+    /// snapshots alone, so that statfs can offer them.
     async fn count_removals(&self) {
         if let Some(last_number) = self.removals.uncounted_number() {
             let _ = tokio::time::timeout(COUNT_WAIT_MAX, self.backend.count_space()).await;
@@ -135,15 +151,21 @@ impl Vfs {
         }
     }
 
-    /// `None` if the removal has taken effect.
+    /// The most that the removal will still free. `None` if it has taken effect.
     fn bytes_to_free(&self, Removal { ino, cut_bytes, .. }: Removal) -> Result<Option<u64>, FsError> {
         if cut_bytes.is_some() {
-            return Ok(cut_bytes.filter(|_| self.has_uncommitted_cut(ino)));
+            return Ok(if self.has_uncommitted_cut(ino) {
+                cut_bytes
+            } else {
+                None
+            });
         }
         let orphan = self.backend.reader().inode(ino)?.filter(|inode| inode.nlink == 0);
         Ok(orphan.map(|inode| inode.allocated_bytes))
     }
 
+    /// Whether the file has an uncommitted truncation. The empty range asks for no bytes, only for the offset
+    /// at which the committed bytes were cut off.
     fn has_uncommitted_cut(&self, ino: Ino) -> bool {
         self.backend
             .unflushed(ino, u64::MAX, u64::MAX)
@@ -151,6 +173,7 @@ impl Vfs {
             < u64::MAX
     }
 
+    /// Commits the removals, and waits until the leader has freed the removed files.
     async fn complete_removals(&self, removals: &BTreeMap<u64, Removal>) -> Result<(), FsError> {
         // The sync of any inode commits all changes of names.
         let mut syncs = vec![self.backend.sync(SyncWhat::Inode(ROOT_INO))];
@@ -160,6 +183,7 @@ impl Vfs {
             }
         }
         futures::future::try_join_all(syncs).await?;
+
         for removal in removals.values() {
             while removal.cut_bytes.is_none() && self.backend.reader().is_orphan(removal.ino)? {
                 tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,10 +1,22 @@
-//! Lets one node at a time use a database whose applications share memory through a file.
+//! Lets one node at a time use a database whose processes share memory through a file: SQLite in WAL mode, or
+//! LMDB.
 //!
-//! All processes of such a database change one file through a shared mapping: SQLite's WAL index, or LMDB's lock file.
-//! Two nodes would overwrite each other's changes, and so lose rows or hang. Each process holds a read lock on one byte
-//! of the file while it has the mapping, and first asks for the write lock to learn whether it is alone. That request
-//! waits while another node holds the read lock. An error would be worse: some applications take it for a damaged database.
-//! A process that has opened the database only for reading lets a restarting service go first.
+//! **Problem.** All processes of such a database change one file through a shared mapping: SQLite's WAL
+//! index, or LMDB's lock file. Mappings are not coherent across nodes. Two nodes would overwrite each other's
+//! changes, and so lose rows or hang.
+//!
+//! **Method.** Both libraries follow one protocol. Each process holds a read lock on one byte of that file
+//! while it has the mapping. Before that, it asks for the write lock of the byte, to learn whether it is
+//! alone and must build the memory anew. `lock.rs` passes each lock request here, and this file recognises
+//! the protocol by the byte and the file's name. While another node holds the read lock:
+//!
+//! - A request for the write lock waits, even if it is a non-blocking one. An error would be worse: some
+//!   applications take it for a damaged database. After the wait, the process is alone.
+//! - A request for the read lock is refused. After a wait, its process would trust the memory that a dead
+//!   node has left.
+//!
+//! A process that has opened the database only for reading, such as a viewer, waits longer, so that a service
+//! which restarts gets the database back first. `status` reports all waiters.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -22,15 +34,17 @@ use super::{FsError, LockRequest, Vfs};
 /// Files in [`MemoryFiles`]. A search finds a forgotten name again.
 const FILES_MAX: usize = 256;
 const WARNINGS_MAX: usize = 16;
-/// A waiter asks the holder's node after this share of its wait, because each question costs that node a commit.
+/// A waiter asks the holder's node for its locks again after an eighth of the time that it has waited so far.
+/// The pauses grow, because each question costs that node a commit.
 const QUESTION_SHARE: u32 = 8;
 const QUESTION_PAUSE_MIN: Duration = Duration::from_millis(5);
 /// Between its questions, a waiter reads the committed locks at this interval.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
-/// After a wait, a reader gets a database that has been free for this long. Otherwise a viewer or a backup job would take it
-/// from its service at the next restart, even days later.
+/// After a wait, a reader gets a database that has been free for this long. Otherwise a viewer or a backup
+/// job would take it from its service at the next restart, even days later.
 const RESTART_TIME: Duration = Duration::from_secs(60);
-/// A shorter wait was for an application that takes turns, and not for a service.
+/// A reader gives way only after a wait of this length. A shorter wait was for an application that takes
+/// turns with it, and not for a service.
 const TURN_TIME_MAX: Duration = Duration::from_secs(1);
 /// The first process of a database begins its recovery within this time after it has marked its use.
 const RECOVERY_BEGUN_AFTER: Duration = Duration::from_secs(1);
@@ -38,14 +52,17 @@ const RECOVERY_BEGUN_AFTER: Duration = Duration::from_secs(1);
 /// A library that shares memory through a file.
 struct MemoryLibrary {
     name: &'static str,
-    /// The ends of the file's name, each with the end that the name of the data file has in its place.
+    /// Pairs of suffixes: that of the shared memory's file, and the one that the data file has in its place.
     suffixes: &'static [(&'static [u8], &'static [u8])],
+    /// Each process holds a read lock on this byte while it has the mapping.
     in_use_byte: u64,
-    /// The first process locks this byte while it builds the shared memory, and other processes then get an error.
+    /// The first process locks this byte while it builds the shared memory, and other processes then get an
+    /// error.
     recovery_byte: Option<u64>,
     /// Whether a file of this size can be in use.
     fits_size: fn(u64) -> bool,
-    /// Whether other applications hardly lock this byte. A file then counts also if no search finds its name.
+    /// Whether other applications hardly ever lock `in_use_byte`. A file then counts as this library's even
+    /// if the search for its name gives up.
     has_rare_byte: bool,
     advice: &'static str,
 }
@@ -73,6 +90,7 @@ const LIBRARIES: [MemoryLibrary; 2] = [
 ];
 
 impl MemoryLibrary {
+    /// The library whose `in_use_byte` is exactly what this request locks.
     fn of_request(request: &LockRequest) -> Option<&'static Self> {
         let is_one_byte = request.kind == LockKind::Posix && request.range.start == request.range.end;
         LIBRARIES
@@ -80,6 +98,7 @@ impl MemoryLibrary {
             .find(|library| is_one_byte && library.in_use_byte == request.range.start)
     }
 
+    /// The name without this library's suffix. `None` if it has no such suffix.
     fn database_of<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
         self.suffixes
             .iter()
@@ -91,6 +110,7 @@ impl MemoryLibrary {
         suffixes.find_map(|(suffix, of_data)| Some([name.strip_suffix(*suffix)?, *of_data].concat()))
     }
 
+    /// Whether a file with this name counts as this library's shared memory.
     fn owns(&self, name: &SearchedName) -> bool {
         match name {
             SearchedName::Found { name, .. } => self.database_of(name).is_some(),
@@ -100,7 +120,8 @@ impl MemoryLibrary {
         }
     }
 
-    /// The lock can be longer than one byte, because adjacent locks are joined.
+    /// Whether the lock says that a process has the mapping. It can be longer than one byte, because adjacent
+    /// locks are joined.
     fn marks_use(&self, lock: &Lock) -> bool {
         lock.owner.kind == LockKind::Posix
             && !lock.exclusive
@@ -116,6 +137,7 @@ impl MemoryLibrary {
     }
 }
 
+/// What this node knows about the files that may be shared memory.
 #[derive(Default)]
 pub(super) struct MemoryFiles {
     /// The files that may be shared memory, the least recently used first.
@@ -143,7 +165,7 @@ impl Drop for ListedWaiter<'_> {
 }
 
 impl MemoryFiles {
-    /// A lock request has no name, so this remembers the names that lookups have seen.
+    /// A lock request has no file name, so this remembers the matching names that lookups have seen.
     pub(super) fn note_name(&self, parent: Ino, name: &[u8], ino: Ino) {
         if LIBRARIES
             .iter()
@@ -179,16 +201,17 @@ pub fn remote_process_words(pid: u32, node: &str) -> String {
 }
 
 impl Vfs {
-    /// If `request` asks whether its process is alone with a database, waits until no other node uses that database, or
-    /// until `interrupted` completes. If `only_reads` says that the process has opened the given data file only for reading,
-    /// the database must then stay free for a minute.
+    /// If `request` asks whether its process is alone with a database, waits until no other node uses that
+    /// database, or until `interrupted` completes. If `only_reads` says that the process has opened the given
+    /// data file only for reading, the database must then stay free for a minute.
     pub async fn wait_for_shared_memory<F: Future<Output = bool>>(
         &self,
         request: &LockRequest,
         interrupted: impl Future<Output = ()>,
         only_reads: impl FnOnce(Ino) -> F,
     ) -> Result<(), FsError> {
-        // A request for the read lock is refused. After a wait, its process would trust what a dead node has left.
+        // A request for the read lock is refused. After a wait, its process would trust what a dead node has
+        // left.
         if !request.exclusive {
             return Ok(());
         }
@@ -198,6 +221,7 @@ impl Vfs {
         if self.shared_memory_blocker(request).await?.is_none() {
             return Ok(());
         }
+
         tokio::select! {
             biased;
             // In a box, because few requests need this large future.
@@ -206,6 +230,7 @@ impl Vfs {
         }
     }
 
+    /// The database's data file, which lies beside its shared memory `ino`.
     fn data_file(&self, ino: Ino, library: &MemoryLibrary) -> Result<Option<Ino>, FsError> {
         let Some(SearchedName::Found { parent, name }) = self.memory_files.get(ino) else {
             return Ok(None);
@@ -220,6 +245,7 @@ impl Vfs {
             .map(|entry| entry.ino))
     }
 
+    /// The wait of [`Vfs::wait_for_shared_memory`], during which `status` lists the waiter.
     async fn wait_as_listed<F: Future<Output = bool>>(
         &self,
         request: &LockRequest,
@@ -257,13 +283,14 @@ impl Vfs {
         Ok(())
     }
 
-    /// Whether another node takes the free database within [`RESTART_TIME`]. A process of this node ends the wait, because it
-    /// shares the database. It must have finished its recovery: a reader without a busy timeout would fail beside that, and
-    /// `sqlite3 .dump` would write an empty dump.
+    /// Whether another node takes the free database within [`RESTART_TIME`]. A process of this node ends the
+    /// wait, because it shares the database. It must have finished its recovery: a reader without a busy
+    /// timeout would fail beside that, and `sqlite3 .dump` would write an empty dump.
     async fn is_taken_soon(&self, request: &LockRequest, library: &MemoryLibrary) -> Result<bool, FsError> {
         let end = Instant::now() + RESTART_TIME;
         let mut used_since = None;
-        // A question costs no commit while this node keeps the lease, and it also shows a lock that is not committed yet.
+        // A question costs no commit while this node keeps the lease, and it also shows a lock that is not
+        // committed yet.
         while self.shared_memory_blocker(request).await?.is_none() {
             let locks = self.backend.reader().file_locks(request.ino)?;
             let is_own =
@@ -284,6 +311,8 @@ impl Vfs {
         Ok(true)
     }
 
+    /// Waits until no other node uses the database. The outer loop asks the holder's node, which also shows
+    /// an uncommitted release. The inner loop only reads the committed locks, until the next question is due.
     async fn wait_until_free(&self, request: &LockRequest, waiter: &MemoryWaiter) -> Result<(), FsError> {
         let begun = Instant::now();
         let mut is_logged = false;
@@ -295,7 +324,8 @@ impl Vfs {
             {
                 tokio::time::sleep_until(question_at.min(Instant::now() + WATCH_INTERVAL)).await;
             }
-            // Applications that take short turns would fill the log.
+
+            // Log once, and only a longer wait. Applications that take short turns would fill the log.
             if begun.elapsed() >= WATCH_INTERVAL && !std::mem::replace(&mut is_logged, true) {
                 let database = &waiter.database;
                 tracing::warn!(%database, "a program waits, because another node uses this database");
@@ -306,29 +336,32 @@ impl Vfs {
 
     /// If a library makes this request to use a database that another node uses, returns that node's lock.
     pub(super) async fn shared_memory_blocker(&self, request: &LockRequest) -> Result<Option<Lock>, FsError> {
-        let (Some(library), ino) = (MemoryLibrary::of_request(request), request.ino) else {
+        let Some(library) = MemoryLibrary::of_request(request) else {
             return Ok(None);
         };
-        let (inode, known) = (
-            || present(&self.backend.reader(), ino),
-            self.memory_files.get(ino),
-        );
-        // Locks of other files must not cost an exclusive lease. The size is at least as new as the file's open.
+        let ino = request.ino;
+        let read_inode = || present(&self.backend.reader(), ino);
+        let known = self.memory_files.get(ino);
+
+        // First rule other files out without a refresh, so that their locks cost no exclusive lease. The size
+        // in this node's copy is at least as new as the file's open.
         let may_be_owned = match &known {
             Some(name) => library.owns(name),
-            None => (library.fits_size)(inode()?.size),
+            None => (library.fits_size)(read_inode()?.size),
         };
         if !may_be_owned {
             return Ok(None);
         }
+
         self.backend.refresh_shared_locks(ino).await?;
-        let inode = inode()?;
-        let Some(held) = self
-            .remote_use(ino, library)?
-            .filter(|_| (library.fits_size)(inode.size))
-        else {
+        let inode = read_inode()?;
+        let Some(held) = self.remote_use(ino, library)? else {
             return Ok(None);
         };
+        if !(library.fits_size)(inode.size) {
+            return Ok(None);
+        }
+
         let name = match known {
             Some(name) => name,
             // The file has another name, or the kernel got its name from a listing or from an earlier daemon.
@@ -336,19 +369,21 @@ impl Vfs {
         };
         let is_refused = library.owns(&name);
         self.memory_files.put(ino, name);
-        // F_GETLK must show a write lock. After a read lock, SQLite would trust the index, although the other node can die
-        // at that moment with the newest pages.
+
+        // Show the other node's read lock as a write lock. If F_GETLK showed a read lock, SQLite would trust
+        // the existing index, although the other node can die at that moment with its newest pages.
         Ok(is_refused.then_some(Lock {
             exclusive: true,
             ..held
         }))
     }
 
-    /// Reports the databases for which applications on this node wait. `describe` names a process of this machine.
+    /// Reports the databases for which applications on this node wait. `describe` names a process of this
+    /// machine.
     #[must_use]
     pub fn shared_memory_warnings(&self, describe: impl Fn(u32) -> Option<String>) -> Vec<String> {
         let waiters = self.memory_files.waiters.lock().clone();
-        // `status` has another warning for metadata that cannot be read.
+        // Metadata that cannot be read gives no warning here, because `status` has another one for that.
         let warning = |((ino, _), waiter): ((Ino, u64), MemoryWaiter)| {
             let application = describe(waiter.pid).unwrap_or_else(|| "a program".to_owned());
             let Some(held) = self.remote_use(ino, waiter.library).ok()? else {
@@ -378,7 +413,9 @@ impl Vfs {
     /// The processes of this machine for which an application on another node can wait.
     #[must_use]
     pub fn shared_memory_users(&self) -> BTreeSet<u32> {
-        let (names, session) = (self.memory_files.names.lock().clone(), self.backend.session());
+        let names = self.memory_files.names.lock().clone();
+        let session = self.backend.session();
+
         let mut users = BTreeSet::new();
         for (ino, name) in names {
             let Ok(locks) = self.backend.reader().file_locks(ino) else {
@@ -397,8 +434,11 @@ impl Vfs {
         users
     }
 
+    /// A lock with which a process of another node marks its use of the file, as far as this node's copy
+    /// shows.
     fn remote_use(&self, ino: Ino, library: &MemoryLibrary) -> Result<Option<Lock>, FsError> {
-        let (locks, session) = (self.backend.reader().file_locks(ino)?, self.backend.session());
+        let locks = self.backend.reader().file_locks(ino)?;
+        let session = self.backend.session();
         Ok(locks
             .iter()
             .find(|held| held.owner.session != session && library.marks_use(held)))

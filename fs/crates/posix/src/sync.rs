@@ -1,4 +1,12 @@
-//! fsync, and how fsync and close report lost changes.
+//! fsync, syncfs and the close of a descriptor: the calls that wait for commits, and report lost changes.
+//!
+//! A write is acknowledged from memory. If it cannot commit later, for example because the node has lost its
+//! session, the backend records a numbered *loss*. As on Linux, an application learns of it from its next
+//! fsync or close. Each handle has a *mark*: the number up to which it need not report losses. fsync reports
+//! a loss once, and moves the mark. close reports it each time, and leaves the mark.
+//!
+//! These calls wait while the cluster has no majority, with two exceptions. syncfs fails after some seconds.
+//! And a process that is ending gives up its close, because no signal could end that wait.
 
 use std::time::Duration;
 
@@ -20,22 +28,24 @@ impl Vfs {
     /// Also fails if some of these changes were lost since the last call through `handle`, or since the file
     /// was opened.
     pub async fn sync(&self, ino: Ino, handle: Option<u64>) -> Result<(), FsError> {
-        // Read first, so that two concurrent calls both report a loss.
+        // Read the mark before the wait, so that two concurrent calls both report a loss.
         let since = self.reported(ino, handle);
         let synced = self.backend.sync(sync_what(ino)).await;
         let reported = self.report_losses(ino, handle, since);
         synced?;
         reported?;
-        // Without pending changes, no commit has shown that the session still has its locks.
+
+        // Confirm that the session is still valid. Without pending changes, no commit has shown that the
+        // application still has its locks.
         Ok(self.refresh(ReadSet::SESSION).await?)
     }
 
-    /// For syncfs(2) and sync(2): commits all changes of this node. Earlier losses stay for the next fsync to report,
-    /// because sync(2) drops each error.
+    /// For syncfs(2) and sync(2): commits all changes of this node. Earlier losses stay for the next fsync to
+    /// report, because sync(2) drops each error.
     ///
     /// # Errors
-    /// Fails without a majority, and the changes still commit later. A package manager or a shutdown calls sync(2) for
-    /// other filesystems, and must not hang on this one.
+    /// Fails without a majority, and the changes still commit later. A package manager or a shutdown calls
+    /// sync(2) for other filesystems, and must not hang on this one.
     pub async fn sync_filesystem(&self) -> Result<(), FsError> {
         let loss_of_majority = async {
             loop {
@@ -53,6 +63,7 @@ impl Vfs {
         Ok(synced?)
     }
 
+    /// Fails if changes were lost after the mark `since`, and moves the handle's mark past them.
     fn report_losses(&self, ino: Ino, handle: Option<u64>, since: LossMark) -> Result<(), FsError> {
         if let Some(losses) = self.backend.losses() {
             let (upto, cause) = losses.report(sync_what(ino), since);
@@ -68,7 +79,8 @@ impl Vfs {
     /// If the file or the node has too many closed bytes, this waits for their commit.
     ///
     /// # Errors
-    /// [`FsError::Interrupted`] if the process ends and must not wait any longer. The commit and the unlock go on.
+    /// [`FsError::Interrupted`] if the process ends and must not wait any longer. The commit and the unlock
+    /// go on.
     pub async fn close_descriptor(
         &self,
         ino: Ino,
@@ -79,8 +91,8 @@ impl Vfs {
         let close = self.locks.note_close(ino, handle);
         let commit = self.backend.begin_close(ino, close);
 
-        // The locks go first, because a signal can end the wait. Even a killed process waits for this while its node works:
-        // its parent may start a successor next.
+        // The locks go first, because a signal can end the wait. Even a killed process waits for this while
+        // its node works: its parent may start a successor next.
         tokio::select! {
             biased;
             unlocked = self.unlock_process(ino, lock_owner) => unlocked?,
@@ -90,11 +102,13 @@ impl Vfs {
         if let Some(commit) = commit? {
             let give_up = async {
                 match fate() {
-                    // Nobody takes the file of a killed application for finished.
+                    // Give up at once: nobody takes the file of a killed application for finished.
                     ProcessFate::Killed => {}
                     fate => self.until_stranded(fate).await,
                 }
             };
+            // Release the locks before the wait for the commit, which a signal can end. Even a killed process
+            // waits for the release while its node works, because its parent may start a successor next.
             tokio::select! {
                 biased;
                 committed = commit => committed?,
@@ -103,11 +117,14 @@ impl Vfs {
             self.locks
                 .update_written_bytes(ino, |bytes| bytes.saturating_sub(close.written_bytes));
         }
+
         self.check_written(ino, Some(handle))
     }
 
-    /// Completes if the process ends and this node has no majority. No signal reaches a process while the kernel closes its
-    /// files, so nobody else could end its wait. The time counts for the node, because the files are closed one by one.
+    /// Completes if the process is ending and this node has no majority. No signal reaches a process while
+    /// the kernel closes its files, so nobody else could end its wait. A process that exits by itself first
+    /// allows for an election. That time counts from the lapse of the node's leases, and not for each call,
+    /// because the kernel closes the files one by one.
     async fn until_stranded(&self, fate: ProcessFate) {
         match fate {
             ProcessFate::Runs => std::future::pending().await,
@@ -116,10 +133,12 @@ impl Vfs {
         }
     }
 
-    /// For close: fails if changes of this file were lost while `handle` was open, and it has not reported that.
-    /// Fails each time, because several processes may close the same open file, and most ignore the error.
+    /// For close: fails if changes of this file were lost while `handle` was open, and it has not reported
+    /// that. Fails each time, because several processes may close the same open file, and most ignore the
+    /// error.
     pub fn check_written(&self, ino: Ino, handle: Option<u64>) -> Result<(), FsError> {
-        // Only fsync clears a loss. Applications seldom sync logs and lock files, so close ignores earlier losses.
+        // Only fsync clears a loss, and applications seldom sync logs and lock files. So close ignores the
+        // losses from before its open, or it would keep failing for such files.
         let open = self.locks.open_handle(ino, handle);
         let since = open.map_or_else(
             || self.mark_for_open(ino),
@@ -142,6 +161,7 @@ impl Vfs {
     }
 }
 
+/// An fsync of the root directory covers all files.
 fn sync_what(ino: Ino) -> SyncWhat {
     match ino {
         ROOT_INO => SyncWhat::Everything,

@@ -28,9 +28,12 @@ pub struct LocalCluster {
     chunks: Mutex<LocalChunks>,
     clock: Arc<dyn Clock>,
     space: Mutex<ClusterSpace>,
+    /// While this is false, refreshes and changes wait.
     quorum: watch::Sender<bool>,
+    /// While this is false, writes of chunks and counts of the space wait.
     chunks_flow: watch::Sender<bool>,
     is_full: AtomicBool,
+    /// How many nodes were added.
     nodes: AtomicU64,
 }
 
@@ -48,7 +51,7 @@ impl LocalCluster {
         Self::at_level(capacity_bytes, FEATURE_LEVEL)
     }
 
-    /// The same in the middle of an update, with the feature level of an older release.
+    /// As [`LocalCluster::new`], with the feature level of an older release, as in the middle of an update.
     pub fn at_level(capacity_bytes: u64, level: u32) -> Result<Arc<Self>, KvError> {
         Ok(Arc::new(Self {
             meta: LocalMeta::at_level(level)?,
@@ -168,7 +171,7 @@ impl LocalCluster {
         chunks.since_cleanup += 1;
     }
 
-    /// Drops payloads that nothing refers to. LocalChunks stay: an op that refers to them may follow.
+    /// Drops payloads that nothing refers to. Other chunks stay: an op that refers to them may follow.
     fn drop_unused_chunks(&self) -> Result<(), KvError> {
         let mut chunks = self.chunks();
         if chunks.since_cleanup < CLEANUP_CHUNKS {
@@ -194,6 +197,7 @@ pub struct LocalBackend {
     cluster: Arc<LocalCluster>,
     node: NodeId,
     session: AtomicU64,
+    /// The number of the session's last proposal.
     seq: Mutex<u64>,
     chunk_seq: AtomicU64,
     /// Why the node can no longer commit changes or store bytes.
@@ -201,6 +205,7 @@ pub struct LocalBackend {
 }
 
 impl LocalBackend {
+    /// Makes each change and each write of a chunk fail with this error. `None` ends that.
     pub fn set_failure(&self, failure: Option<BackendError>) {
         *self.failure.lock() = failure;
     }
@@ -209,6 +214,7 @@ impl LocalBackend {
         self.failure.lock().clone().map_or(Ok(()), Err)
     }
 
+    /// Applies an op at once. If `only` is given, fails unless that is still the node's session.
     fn propose(&self, only: Option<SessionId>, op: Op, payload: Bytes) -> Result<Reply, BackendError> {
         self.check_device()?;
         // Locked until the proposal is applied, so that proposals arrive in the order of their numbers.
@@ -217,6 +223,7 @@ impl LocalBackend {
         if let Some(gone) = only.filter(|only| *only != session) {
             return Err(BackendError::Meta(MetaError::SessionExpired(gone)));
         }
+
         *seq += 1;
         let proposal = Proposal {
             session,
@@ -228,6 +235,7 @@ impl LocalBackend {
             payload: payload.clone(),
         };
         let (log_index, answer) = self.cluster.meta.propose(proposal)?;
+
         if !payload.is_empty() {
             self.cluster.store_chunk(ChunkId::payload(log_index), payload);
             self.cluster.drop_unused_chunks()?;

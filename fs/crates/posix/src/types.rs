@@ -1,4 +1,4 @@
-//! Values in requests and replies.
+//! The plain values that the methods of `Vfs` take and return.
 
 use bytes::Bytes;
 use raftstore::meta::{Ino, Inode};
@@ -21,7 +21,7 @@ impl Caller {
     }
 }
 
-/// What becomes of a process that closes a file.
+/// What becomes of a process that closes a file. It decides how long the close may wait without a majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProcessFate {
     Runs,
@@ -44,10 +44,11 @@ pub struct OpenFlags {
     pub is_synchronous: bool,
     /// Clear setuid and setgid if the file is truncated.
     pub kill_suid_sgid: bool,
-    /// New files of the caller belong to root only because its mount maps the ids.
+    /// The caller is not root. Its new files belong to root only because its mount maps user ids.
     pub is_mapped_root: bool,
 }
 
+/// The result of an open or a creation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenedFile {
     /// The handle that later requests name.
@@ -65,6 +66,7 @@ pub enum OpenCache {
     Renew,
 }
 
+/// A `write` of an application, or the kernel's write-back of mapped pages.
 #[derive(Debug, Clone)]
 pub struct WriteRequest {
     pub ino: Ino,

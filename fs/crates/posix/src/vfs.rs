@@ -1,4 +1,20 @@
-//! The filesystem of one node.
+//! [`Vfs`], the filesystem of one node: its state, lookups, and the helpers with which the other files of
+//! this crate read and change metadata.
+//!
+//! Each node has a copy of all metadata, which may be out of date. So a call that reads first *refreshes* the
+//! inodes that it needs: it waits until the copy shows every change that any node has acknowledged for them.
+//! That costs nothing while this node has their leases. A call that changes something *submits* an op to the
+//! backend. This node sees the change when the backend answers, but the change may commit later.
+//!
+//! A call can wait for so long that the node loses its session, and with it its leases and locks. So a change
+//! is submitted under the session in which its call began, and fails if that has ended ([`CallSession`]).
+//!
+//! The layers below call back in two ways. The metadata store reports each applied log entry ([`Observer`]),
+//! which can make cached pages stale or free a lock. The backend asks what the kernel has cached, and has it
+//! dropped before a lease is returned ([`KernelCache`]).
+//!
+//! A mount can outlive its daemon. The next daemon then takes the open files and lock owners from the mount
+//! log, a record in memory that survives the process ([`Vfs::take_over`]).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -37,9 +53,10 @@ use super::watches::ReplayState;
 use super::written_attributes::AttributeMarks;
 use super::{FsError, Invalidations, OpenFlags, OpenInodes};
 
-/// Requests of the kernel for which no thread waits: read-ahead, asynchronous I/O, write-back of mapped pages.
+/// How many background requests the kernel sends at a time. No thread waits for these: read-ahead,
+/// asynchronous I/O, and the write-back of mapped pages.
 pub const BACKGROUND_REQUESTS_MAX: u16 = 24;
-/// How often a lookup is repeated because the inode was freed meanwhile.
+/// The most attempts of a call whose name keeps losing its inode between two steps.
 pub(super) const LOOKUP_TRIES: u32 = 16;
 /// How long [`Vfs::show_new_name`] waits for applications that change the same directory.
 const SHOW_NAME_TIMEOUT: Duration = Duration::from_secs(4);
@@ -77,8 +94,9 @@ pub struct PosixLimits {
     pub inline_bytes_max: usize,
     /// Largest piece that one write op contains, bytes; at most [`CHUNK_BYTES_MAX`].
     pub piece_bytes_max: usize,
-    /// Largest range that a copy reads and writes, bytes. Files share larger ones, which costs two commits. The
-    /// close of a larger file would wait for a commit anyway.
+    /// Largest range that copy_file_range copies with a read and a write, bytes. For a larger range, the two
+    /// files share their chunks, which costs two commits. The close of a larger file would wait for a commit
+    /// anyway.
     pub small_copy_bytes_max: u32,
     /// Chunks that one write stores at the same time.
     pub chunk_writes_max: usize,
@@ -130,19 +148,25 @@ pub struct Vfs {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) limits: PosixLimits,
+    /// The open inodes, which the leader must not free.
     pub(super) open: Arc<OpenInodes>,
+    /// The lock owners, the waiters for locks, and the open handles.
     pub(super) locks: Arc<LockTable>,
     pub(super) directory_locks: DirectoryLocks,
     invalidations: Arc<Invalidations>,
+    /// Makes the kernel forget names and attributes. Unset without a mount.
     pub(super) notifier: OnceLock<Arc<dyn KernelNotifier>>,
     pub(super) attribute_marks: AttributeMarks,
     pub(super) mapped_pages: MappedPages,
-    /// One permit for each write that waits until the kernel has dropped its pages.
+    /// One permit for each write that waits until the kernel has dropped its pages. There is one permit less
+    /// than the kernel has background requests, because the drop may need a request to read a locked page.
     pub(super) page_waits: Semaphore,
     pub(super) read_ahead: ReadAhead,
     pub(super) long_reads: LongReads,
     pub(super) listings: Listings,
+    /// Decides which files without a name this node still uses.
     pub(super) orphans: KernelOrphans,
+    /// The call with which this node is making an inotify event for a change of another node.
     pub(super) replay: ReplayState,
     pub(super) walks: PathWalks,
     pub(super) memory_files: MemoryFiles,
@@ -153,7 +177,9 @@ pub struct Vfs {
     pub(super) space_reclaimer: std::sync::OnceLock<std::sync::Weak<dyn super::SpaceReclaimer>>,
     pub(super) removals: Removals,
     pub(super) load: LoadMeter,
+    /// Lets only one [`Vfs::describe_file`] search at a time.
     pub(super) description_turn: Arc<tokio::sync::Mutex<()>>,
+    /// The next handle for an open that has no request of the kernel.
     next_handle: AtomicU64,
 }
 
@@ -196,46 +222,55 @@ impl Vfs {
         })
     }
 
-    /// Takes over the open files and lock owners of an earlier daemon. The kernel keeps using their handles.
+    /// Takes over the open files and lock owners of an earlier daemon, whose mount this daemon continues. The
+    /// kernel keeps using their handles.
     pub fn take_over(&self, earlier: &KeptMount) {
         self.locks.take_over(earlier);
+
         for ((ino, handle), open) in &earlier.open {
+            // A writer that has outlived its session must not write any more, so the mount has to end.
             if open.writes && open.opened_after < earlier.last_ended_session {
                 self.locks.log.fence(FenceCause::Writer, *ino);
             }
+
             self.open.record_ino(*ino);
             self.open.begin_open(*ino).succeed();
             if !open.writes && directory(&self.backend.reader(), *ino).is_ok() {
                 self.directory_locks.opened(*ino, *handle);
             }
+
             let open = OpenHandle {
                 writes: open.writes,
-                // The mount log lacks the flags.
+                // The mount log lacks the flags of the open, so each writer may have O_SYNC.
                 may_be_synchronous: open.writes,
-                // The mount log lacks this mark, so the close may report too much.
+                // The mount log lacks this mark, so a close may also report changes that were lost before the
+                // open.
                 earlier_losses: LossMark::default(),
-                // The mount log lacks these, so the next close counts as that of an upload.
+                // The mount log lacks these, so the next close counts as the first one of a new file.
                 earlier_size_bytes: 0,
                 was_closed: false,
                 reported: LossMark(earlier.losses.marks.get(&(*ino, *handle)).copied().unwrap_or(0)),
             };
             self.locks.opened(*ino, *handle, open);
-            // The mount log lacks this count, so the next close waits.
+            // The mount log lacks the number of written bytes. The maximum makes the next close wait for
+            // their commit.
             self.locks.update_written_bytes(*ino, |_| u64::MAX);
             // The last daemon may have let the kernel cache the attributes.
             self.mark_if_written(*ino);
+
             if *handle < FIRST_REQUEST_HANDLE {
                 self.next_handle.fetch_max(*handle + 1, Ordering::Relaxed);
             }
         }
+
         // The session can end after this daemon has continued it, and before this layer gets events.
         if let Some(session) = earlier.session {
             self.notice_ended_session(session);
         }
     }
 
-    /// The last daemon did not tell which pages the kernel has cached. So it must drop those of all open files. Must be
-    /// called before the first request.
+    /// Makes the kernel drop the pages of all files that are open from an earlier daemon, which has left no
+    /// record of the cached pages. Must be called before the first request.
     pub fn drop_earlier_pages(&self, earlier: &KeptMount) {
         self.invalidations.attach();
         for (ino, _) in earlier.open.keys() {
@@ -244,7 +279,8 @@ impl Vfs {
         self.invalidations.push_all();
     }
 
-    /// Finds the end of `session` in the metadata. A session that cannot be read counts as ended.
+    /// Checks in the metadata whether `session` has ended, for when its event may have been missed. A session
+    /// that cannot be read counts as ended.
     fn notice_ended_session(&self, session: SessionId) {
         if !matches!(self.backend.reader().session(session), Ok(Some(_))) {
             self.session_over(session);
@@ -257,7 +293,8 @@ impl Vfs {
         let _ = self.notifier.set(notifier);
     }
 
-    /// For a name that was made without a call of the kernel, which may still know it as missing.
+    /// Tells the kernel and inotify watchers about a name that the daemon has created itself, as for a
+    /// volume. The kernel has not seen that call, and may have cached the name as missing.
     pub async fn show_new_name(&self, directory: Ino, name: &[u8]) {
         let name = Bytes::copy_from_slice(name);
         if let (Some(changes), Ok(Some(entry))) = (
@@ -272,6 +309,7 @@ impl Vfs {
                 by: SessionId::SYSTEM,
             }]);
         }
+
         let entry = KernelEntry::Name(directory, name);
         if tokio::time::timeout(SHOW_NAME_TIMEOUT, self.forget(vec![entry])).await != Ok(true) {
             tracing::debug!("the kernel may not see a new name at once");
@@ -290,22 +328,24 @@ impl Vfs {
 
     /// Waits until this node's copy of the state is new enough to read the `read_set`.
     pub(super) async fn refresh(&self, read_set: ReadSet<'_>) -> Result<(), BackendError> {
-        // Under a lease it always is, and most calls need nothing else.
+        // Under a lease, the copy is always new enough. Most calls end here.
         if self.backend.is_fresh(read_set) {
             return Ok(());
         }
         self.backend.refresh(read_set).await
     }
 
-    /// As [`Vfs::refresh`]. But if the set is the root, and this node's leases have run out, the last known state
-    /// will do. So `df` and `mountpoint` answer without a majority.
+    /// As [`Vfs::refresh`]. But if the set is the root, and this node's leases have run out, the last known
+    /// state will do. So `df` and `mountpoint` answer without a majority.
     pub(super) async fn refresh_or_keep_root(&self, read_set: ReadSet<'_>) -> Result<(), BackendError> {
         let mut refresh = std::pin::pin!(self.refresh(read_set));
         if !read_set.inodes().eq([ROOT_INO]) || self.backend.is_fresh(read_set) {
             return refresh.await;
         }
+
         loop {
             match tokio::time::timeout(ROOT_WAIT, &mut refresh).await {
+                // The leases are valid, so the cluster works and the refresh will end. Keep waiting.
                 Err(_) if self.backend.is_fresh(ReadSet::SESSION) => {}
                 outcome => return outcome.unwrap_or(Ok(())),
             }
@@ -318,25 +358,31 @@ impl Vfs {
         Ok(found.ok_or(Refusal::NotFound)?.inode)
     }
 
+    /// As [`Vfs::lookup`], but returns `None` for a missing name.
     pub(super) async fn find_name(&self, parent: Ino, name: &[u8]) -> Result<Option<FoundName>, FsError> {
         check_name_length(name)?;
+
         for attempt in 0..LOOKUP_TRIES {
             let was_fresh = self.backend.is_fresh(ReadSet::whole(&[parent]));
             let known = match self.lookup_local(parent, name) {
-                // The kernel asks this before each create.
+                // A short cut, because the kernel looks a missing name up before each create.
                 Ok(None) if was_fresh => return Ok(None),
                 known => known.ok().flatten(),
             };
+
             // Refresh the directory and the inode that the name probably refers to with one request.
             self.refresh(ReadSet::named(&[parent], known.as_slice())).await?;
             let Some(ino) = self.lookup_local(parent, name)? else {
                 return Ok(None);
             };
             if known != Some(ino) {
-                // The kernel does not have the inode yet. A name that is replaced often must not lose it in this wait.
+                // The name leads to another inode than expected, which needs its own refresh. Count that
+                // inode as open meanwhile: the kernel does not keep it alive yet, and a name that is replaced
+                // often would otherwise lose its inode in each attempt.
                 let _opening = self.open.begin_open(ino);
                 self.refresh(ReadSet::attributes(&[ino])).await?;
             }
+
             if let Some(inode) = self.backend.reader().inode(ino)? {
                 self.open.record_ino(inode.ino);
                 self.memory_files.note_name(parent, name, ino);
@@ -385,7 +431,8 @@ impl Vfs {
         self.backend.stamp()
     }
 
-    /// Returns how long the kernel may cache an answer that was read since `stamp`.
+    /// Returns how long the kernel may cache an answer that was read since `stamp`. It may not cache a name
+    /// on which a replayed call for inotify is working.
     #[must_use]
     pub fn cache_permit(&self, answer: CachedAnswer, stamp: CacheStamp) -> CachePermit {
         if self.replay.needs_lookup(&answer) {
@@ -399,6 +446,8 @@ impl Vfs {
         self.add_handle(ino, self.handle_number(), flags, 0)
     }
 
+    /// Chooses the number of a new handle. Within a request of the kernel, it follows from the request's
+    /// number, so that the next daemon chooses the same one if the kernel repeats the request.
     pub(super) fn handle_number(&self) -> u64 {
         present_request().map_or_else(
             || self.next_handle.fetch_add(1, Ordering::Relaxed),
@@ -406,7 +455,8 @@ impl Vfs {
         )
     }
 
-    /// As [`Vfs::new_handle`], with a number from [`Vfs::handle_number`], for a file that had `size_bytes` before the open.
+    /// As [`Vfs::new_handle`], with a number from [`Vfs::handle_number`], for a file that had `size_bytes`
+    /// before the open.
     pub(super) fn add_handle(&self, ino: Ino, handle: u64, flags: OpenFlags, size_bytes: u64) -> u64 {
         let open = OpenHandle {
             writes: flags.write,
@@ -429,14 +479,15 @@ impl Vfs {
         self.locks.is_written(ino) && self.invalidations.is_cached(ino)
     }
 
-    /// Makes the kernel write such pages back, as it does before it drops them.
+    /// Makes the kernel write back the pages that a mapping may have changed. It does so when it is told to
+    /// drop them.
     pub(super) async fn collect_changed_pages(&self, ino: Ino) {
         if self.may_have_changed_pages(ino) {
             self.drop_pages(ino).await;
         }
     }
 
-    /// For a change that begins now.
+    /// The session for a change that begins now. Call this before the first wait of the call.
     pub(super) fn call_session(&self) -> CallSession {
         let session = self.backend.session();
         CallSession((session > self.locks.last_ended_session()).then_some(session))
@@ -452,7 +503,8 @@ impl Vfs {
         session.explain(self.backend.submit_within(session.0, op, payload).await)
     }
 
-    /// As [`Vfs::submit_in`], for bytes of the kernel's page cache.
+    /// As [`Vfs::submit_in`], for the write-back of mapped pages. The kernel must finish that before this
+    /// node can return the file's lease, so it does not wait behind a recall.
     pub(super) async fn submit_pages(
         &self,
         session: CallSession,
@@ -462,8 +514,8 @@ impl Vfs {
         session.explain(self.backend.write_back(session.0, op, payload).await)
     }
 
-    /// As [`Vfs::submit_in`], for an op without a payload that returns an inode. Truncating and
-    /// allocating take several steps if the file has very many extents.
+    /// As [`Vfs::submit_in`], for an op without a payload that returns an inode. If the file has very many
+    /// extents, a truncation or an allocation is applied only in part, and this submits the rest in steps.
     pub(super) async fn submit_in_for_inode(
         &self,
         session: CallSession,
@@ -475,8 +527,10 @@ impl Vfs {
                 Reply::Partial { reached } => op = remaining_op(op, reached),
                 reply => return self.inode_of(reply),
             }
-            // A node does nothing else while it applies a step. Without a pause, a node that is slower than
-            // this one falls behind by many steps, and fsync calls there wait for all of them.
+
+            // Pause for as long as the step took. A node does nothing else while it applies a step. Without a
+            // pause, a slower node would fall behind by many steps, and its fsync calls would wait for all of
+            // them.
             tokio::time::sleep(self.clock.monotonic().since(began)).await;
         }
     }
@@ -491,6 +545,7 @@ impl Vfs {
         self.inode_of(self.submit(op).await?)
     }
 
+    /// Unpacks a reply that must be an inode.
     pub(super) fn inode_of(&self, reply: Reply) -> Result<Inode, FsError> {
         match reply {
             Reply::Inode(inode) => {
@@ -521,6 +576,7 @@ impl Observer for Vfs {
         if let Some(changes) = self.remote_changes() {
             changes.set_own_session(session);
         }
+
         for event in events {
             match event {
                 Event::Data { ino, by } if *by != session => self.invalidations.push(*ino),
@@ -529,7 +585,8 @@ impl Observer for Vfs {
                     self.locks.session_over(session);
                 }
                 Event::Reset => {
-                    // A snapshot contains the state, but no events.
+                    // A Raft snapshot has replaced the state. It brings no events, so anything may have
+                    // changed.
                     self.notice_ended_session(session);
                     self.invalidations.push_all();
                     self.locks.wake_all();
@@ -546,6 +603,7 @@ impl KernelCache for Vfs {
         if let Some(changes) = self.remote_changes() {
             changes.changed_here(events);
         }
+
         for event in events {
             match event {
                 Event::LockFreed { ino } => self.locks.wake(*ino),
@@ -572,11 +630,13 @@ impl KernelCache for Vfs {
     }
 
     fn reader_idle_time(&self, ino: Ino) -> Option<Duration> {
-        self.long_reads.idle_time(ino).filter(|_| self.open.is_open(ino))
+        let idle_time = self.long_reads.idle_time(ino)?;
+        self.open.is_open(ino).then_some(idle_time)
     }
 
     fn has_writer(&self, ino: Ino) -> bool {
-        // A node with version 0.4 removes the file of a silent PostgreSQL without its lock.
+        // The holder of a `postmaster.pid` counts as its writer, so that a removal of the file fences a
+        // silent PostgreSQL. A node with version 0.4 removes the file without asking for its lock.
         self.locks.is_written(ino) || !self.locks.holders_through(ino, PID_FILE_HANDLE).is_empty()
     }
 

@@ -1,7 +1,8 @@
-//! The lock with which a node owns an exclusive volume.
+//! The lock with which a node holds an exclusive volume, which only one node may use at a time.
 //!
-//! It lies on the volume's directory, and has the kind of running binaries, so no lock of an application sees it. Like an
-//! application's lock, it outlives a restart of the daemon, and its loss ends the mount.
+//! It is an exclusive lock on the volume's directory. It has the kind `Execution`, like the marks of running
+//! binaries, so no flock or fcntl lock of an application conflicts with it. Like an application's lock, it
+//! outlives a restart of the daemon, and its loss with the session ends the mount.
 
 use raftstore::meta::{Ino, LockKind, NodeId, Reader};
 
@@ -30,7 +31,8 @@ pub fn volume_holder(reader: &Reader, root: Ino) -> Result<Option<NodeId>, FsErr
 }
 
 impl Vfs {
-    /// Fails with [`FsError::WouldBlock`] if another node has the lock. Ends the session of one that is silent.
+    /// Fails with [`FsError::WouldBlock`] if another node has the lock. Ends the session of one that is
+    /// silent.
     pub async fn lock_volume(&self, root: Ino) -> Result<(), FsError> {
         self.lock(lock_for(root), false).await
     }

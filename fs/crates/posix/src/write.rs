@@ -1,4 +1,17 @@
-//! Writing: small writes travel in the log, larger ones are stored as chunks first.
+//! Writing to a file.
+//!
+//! [`Vfs::write_bytes`] checks the free space, and submits the bytes. A small write carries them in its op,
+//! and so in the Raft log. A larger one first stores them as chunks, to which its ops refer. The write-behind
+//! backend takes writes of up to a chunk's size in their op, and decides itself what becomes a chunk.
+//!
+//! The rest of this file keeps the kernel's caches right. Files that are open for writing bypass the page
+//! cache (direct I/O), but readers and mappings of the same file use it. The kernel locks no page for a
+//! direct write, so a reader can fetch the old bytes until the node has applied the new ones. Therefore **a
+//! write applies its bytes, makes the kernel drop their pages and the file's attributes, and only then
+//! returns**. A file of which the kernel has cached nothing needs no notification.
+//!
+//! Changed pages of a mapping arrive here too, as a *write-back*. It never extends the file, and leaves out
+//! the bytes that would undo a concurrent `write` (`mapped_pages.rs`).
 
 use bramble_backend::{ChunkGuard, ReadSet};
 use bytes::Bytes;
@@ -14,7 +27,8 @@ impl Vfs {
         self.write_holding(request, ()).await
     }
 
-    /// As [`Vfs::write`]. Drops `turn` once the bytes are applied, so that the wait for the kernel delays no other write.
+    /// As [`Vfs::write`]. `turn` is the caller's guard that holds up the next write. It is dropped once the
+    /// bytes are applied, so that the wait for the kernel delays no other write.
     pub async fn write_holding(&self, request: WriteRequest, turn: impl Send) -> Result<Written, FsError> {
         let session = self.call_session();
         let ino = request.ino;
@@ -26,18 +40,24 @@ impl Vfs {
 
         let range = request.offset..request.offset.saturating_add(request.data.len() as u64);
         let guard = self.mapped_pages.begin_write(ino, range.clone());
+        // A mapping may have the old bytes of this range. Keep them, so that its write-back can be told from
+        // them.
         if let Some(stale) = guard.stale_range.clone() {
             let len = u32::try_from(stale.end - stale.start).unwrap_or(u32::MAX);
             guard.keep_old(&stale, &self.read(ino, stale.start, len).await?);
         }
+
         let written = self.write_bytes(session, request).await;
         drop(turn);
-        // Until now, a reader could fetch the old bytes, because `fuse_direct_io` locks no page.
+
+        // Until now, a reader could fetch the old bytes into the page cache (`fuse_direct_io` locks no page).
         self.invalidations().push_range(ino, range);
         self.expire_attributes(ino);
-        // The drop waits for locked pages, so asynchronous writes must leave capacity for the read of one (`flush_bg_queue`).
-        // Without this wait, `fuse_cache_read_iter` still gets the new bytes: it first asks for the attributes, and that
-        // answer waits for the drop.
+
+        // Wait for the drop, unless too many writes wait already. The drop waits for locked pages, whose
+        // reads need one of the kernel's few background requests (`flush_bg_queue`). Asynchronous writes must
+        // not occupy them all. Without this wait, a cached `read` still gets the new bytes:
+        // `fuse_cache_read_iter` first asks for the attributes, and that answer waits for the drop.
         if let Ok(_waiting) = self.page_waits.try_acquire() {
             self.invalidations().wait_delivered(ino).await;
         }
@@ -64,6 +84,8 @@ impl Vfs {
         })
     }
 
+    /// Checks the limits and submits the bytes. The caller takes care of the kernel's cached pages of the
+    /// range.
     pub(super) async fn write_bytes(
         &self,
         session: CallSession,
@@ -80,13 +102,16 @@ impl Vfs {
         if !request.append && request.offset.saturating_add(len) > FILE_BYTES_MAX {
             return Err(Refusal::TooLarge.into());
         }
+
         self.check_write_space(request.ino, request.offset, len).await?;
         let overwrites = !request.append && self.size(request.ino).is_ok_and(|size| request.offset < size);
         self.backend.limit_write_rate(len, overwrites).await;
         if let Some(inode) = self.backend.reader().inode(request.ino)? {
             self.drop_capability(&inode).await?;
         }
-        let (ino, kernels_end) = (request.ino, request.offset);
+
+        let ino = request.ino;
+        let kernels_end = request.offset;
         let appends = request.append;
         let (written, inode) = if request.data.len() <= self.limits.inline_bytes_max {
             self.write_inline(session, request).await?
@@ -95,16 +120,19 @@ impl Vfs {
         };
         self.locks
             .update_written_bytes(ino, |bytes| bytes.saturating_add(len));
+
         if appends && written.offset != kernels_end {
             // The kernel had an old size, so it has changed its cache in the wrong place.
             self.invalidations().push(ino);
         }
+
         // Another node may have set capabilities just before the write. The reply is newer than the check
         // above.
         self.drop_capability(&inode).await?;
         Ok(written)
     }
 
+    /// Submits one op that carries the bytes.
     async fn write_inline(
         &self,
         session: CallSession,
@@ -118,8 +146,9 @@ impl Vfs {
             data: Data::Inline,
             kill_suid_sgid: request.kill_suid_sgid,
         };
-        // During the call, the kernel may keep a page locked. But it must drop it before this node can
-        // return the lease that another node may want.
+
+        // The kernel may keep a page locked during its write-back, and must drop that page before this node
+        // can return the lease. So a write-back must not wait behind a recall.
         let reply = if request.from_mapping {
             self.submit_pages(session, op, request.data).await?
         } else {
@@ -129,7 +158,8 @@ impl Vfs {
         Ok((Written { len, offset }, inode))
     }
 
-    /// Stores the pieces concurrently, but places them in order. If one fails, the earlier ones count.
+    /// Stores the pieces as chunks concurrently, but adds them to the file in order. If one fails, the
+    /// earlier ones count, and the result is a short write.
     async fn write_pieces(
         &self,
         session: CallSession,
@@ -140,6 +170,7 @@ impl Vfs {
             stores.push(self.store(piece));
         }
         let mut stored = stream::iter(stores).buffered(self.limits.chunk_writes_max);
+
         let mut done: Option<(Written, Inode)> = None;
         while let Some(chunk) = stored.next().await {
             let placed = match chunk {
@@ -167,6 +198,7 @@ impl Vfs {
                 }
                 Err(error) => Err(error),
             };
+
             match (placed, done.take()) {
                 (Ok((len, offset, inode)), None) => done = Some((Written { len, offset }, inode)),
                 (Ok((len, _, inode)), Some((before, _))) => {
@@ -197,6 +229,7 @@ impl Vfs {
         Ok(())
     }
 
+    /// The file's size in this node's copy of the state.
     pub(super) fn size(&self, ino: Ino) -> Result<u64, FsError> {
         Ok(present(&self.backend.reader(), ino)?.size)
     }

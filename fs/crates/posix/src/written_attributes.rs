@@ -1,17 +1,18 @@
 //! Lets the kernel cache the attributes of a file that is open for writing on this node.
 //!
-//! **Problem.** A database asks for the size of its files before each query, so these answers must be cached. But the kernel does not
-//! drop them reliably. For an asynchronous write, it does so when the write begins, and not when it ends. After an `fallocate` or the
-//! write-back of a mapped page, it still stores an older answer that was on its way.
+//! **Problem.** A database such as PostgreSQL asks for the size of its files before each query, so these
+//! answers must be cached. But the kernel does not drop them reliably. For an asynchronous write, it does so
+//! when the write begins, and not when it ends. After an `fallocate` or the write-back of a mapped page, it
+//! still stores an older answer that was on its way.
 //!
-//! **Method.** The node marks a file when it gives such an answer. The next change tells the kernel to drop the attributes, after it is
-//! applied and before it replies. That notification never waits, and makes the kernel discard the answers that are on their way. Changes
-//! of a file without a mark cost nothing.
+//! **Method.** The node marks a file when it gives such an answer. The next change tells the kernel to drop
+//! the attributes, after it is applied and before it replies. That notification never waits, and makes the
+//! kernel discard the answers that are on their way. Changes of a file without a mark cost nothing.
 //!
 //! **Invariants.**
 //!
-//! - An answer first sets the mark, and then checks that it is still current. So either the answer sees a change, or the change sees the
-//!   mark.
+//! - An answer first sets the mark, and then checks that it is still current. So either the answer sees a
+//!   change, or the change sees the mark.
 //! - A mark stays until its notification has ended, so that a second change cannot reply before that.
 
 use std::collections::HashMap;
@@ -22,7 +23,8 @@ use raftstore::meta::{Ino, Inode};
 
 use super::Vfs;
 
-/// For each marked file, the number of its last cached answer. Only files that are open for writing have a mark.
+/// For each marked file, the number of its last cached answer. Only files that are open for writing have a
+/// mark.
 #[derive(Debug, Default)]
 pub(super) struct AttributeMarks(Mutex<MarkTable>);
 
@@ -56,7 +58,8 @@ impl Vfs {
 
     /// Whether this node's writers allow the kernel to cache an answer with the attributes of `inode`.
     pub(super) fn do_writers_allow_caching(&self, inode: &Inode, kind: AnswerKind) -> bool {
-        // The recall of a cached name waits for applications that change its directory, which a writer often does.
+        // The name of a file with a writer is never cached. Invalidating a name waits for applications that
+        // change its directory, which a writer often does, and that would delay the recall of the lease.
         if kind != AnswerKind::Attributes {
             return !self.locks.is_written(inode.ino);
         }
@@ -64,9 +67,11 @@ impl Vfs {
             return true;
         }
 
-        // A mapping fills a file without a request, and tar takes a file without blocks for one hole.
+        // A mapping fills a file without a request. With cached attributes, tar would still see a file
+        // without blocks, and take it for one hole.
         let may_fill_unnoticed = inode.allocated_bytes == 0 && inode.size > 0;
-        // A read of cached pages must ask for the attributes, because that answer waits until the old pages are dropped.
+        // A read of cached pages must ask for the attributes, because that answer waits until the old pages
+        // are dropped.
         let has_old_pages = self.invalidations().is_due(inode.ino);
         let current = self.backend.reader().inode(inode.ino);
         let is_current = current.is_ok_and(|current| current.as_ref() == Some(inode));
@@ -84,6 +89,7 @@ impl Vfs {
         }
 
         let mut marks = self.attribute_marks.0.lock();
+        // A newer answer may have set the mark again meanwhile. That mark stays.
         if marks.by_inode.get(&ino) == Some(&number) {
             marks.by_inode.remove(&ino);
         }

@@ -1,4 +1,5 @@
-//! Extended attributes, including POSIX ACLs.
+//! Extended attributes, including POSIX ACLs and file capabilities. This file checks their names and sizes,
+//! and each change is one op.
 
 use bytes::Bytes;
 use raftstore::meta::{Ino, Inode, NAME_BYTES_MAX, Op, Refusal, XATTR_BYTES_MAX, XattrMode};
@@ -37,12 +38,14 @@ impl Vfs {
         Ok(list)
     }
 
-    /// Also makes the attributes readable. The lease of a range is enough for that: a node that changes them needs the
-    /// inode's exclusive lease, which recalls the range.
+    /// Whether the inode has any extended attribute. Afterwards, this node's copy of them is current too. The
+    /// lease that getattr takes is enough for that, even if it is one for a whole range of inodes: a node
+    /// that changes an attribute needs the inode's exclusive lease, which recalls the range.
     async fn has_xattrs(&self, ino: Ino) -> Result<bool, FsError> {
         Ok(self.getattr(ino).await?.has_xattrs)
     }
 
+    /// Creates or replaces an attribute, as `mode` allows. `kill_sgid` also clears the file's setgid bit.
     pub async fn set_xattr(
         &self,
         ino: Ino,
@@ -55,6 +58,7 @@ impl Vfs {
         if value.len() > XATTR_BYTES_MAX {
             return Err(Refusal::AttributeTooLarge.into());
         }
+
         self.check_space(ENTRY_BYTES.max(value.len() as u64)).await?;
         self.submit_for_nothing(Op::SetXattr {
             ino,
@@ -87,6 +91,7 @@ impl Vfs {
 
 /// EOPNOTSUPP unless attributes of this namespace are stored.
 fn check_namespace(name: &[u8]) -> Result<(), FsError> {
+    // Linux answers ERANGE for a name that is too long.
     if name.len() > NAME_BYTES_MAX {
         return Err(FsError::BufferTooSmall);
     }

@@ -1,4 +1,9 @@
 //! Finds the file or directory for which this node most often commits because another node wants it.
+//!
+//! Each hand-over of a lease with uncommitted changes *forces* a commit, so nodes that take turns on a file
+//! are slow. The backend reports each forced commit, and the daemon takes the counts at intervals. The result
+//! names the directory with the most of them, or one inode in it, so that the administrator can see the
+//! cause.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::Vfs;
 use crate::name_search::{NameSearch, SearchedName};
 
-/// Between two readings.
+/// Inodes that are counted in one interval. Further ones are ignored.
 const CONTENDED_INODES_MAX: usize = 1024;
 /// Below this rate, hand-overs slow nobody.
 const FORCED_COMMITS_PER_S_MIN: u64 = 2;
@@ -29,6 +34,7 @@ pub enum ContentionKind {
     Names,
 }
 
+/// What nodes contend for most, and how many commits that costs this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contention {
     pub kind: ContentionKind,
@@ -40,7 +46,8 @@ pub struct Contention {
 #[derive(Default)]
 pub(crate) struct ForcedCommits {
     counts: Mutex<BTreeMap<Ino, u64>>,
-    /// A search reads directories, so its result counts until this time.
+    /// The last reported inode, its path, and until when that path is reused. A search for it reads
+    /// directories.
     path: Mutex<Option<(Ino, String, Moment)>>,
 }
 
@@ -57,6 +64,8 @@ impl Vfs {
     /// The worst contention in the `interval` since the last call.
     pub async fn take_contention(&self, interval: Duration) -> Result<Option<Contention>, KvError> {
         let counts = std::mem::take(&mut *self.load.forced.counts.lock());
+
+        // Group the counts by directory. A directory, or a file whose parent is unknown, forms its own group.
         let mut directories = BTreeMap::<Ino, Vec<(u64, Ino)>>::new();
         for (ino, count) in counts {
             directories
@@ -64,6 +73,7 @@ impl Vfs {
                 .or_default()
                 .push((count, ino));
         }
+
         let totals = directories.into_iter().map(|(directory, inodes)| {
             (
                 inodes.iter().map(|(count, _)| count).sum::<u64>(),
@@ -78,11 +88,14 @@ impl Vfs {
         if commits_per_s < FORCED_COMMITS_PER_S_MIN {
             return Ok(None);
         }
+
+        // Name a single file only if it causes more than half of its directory's commits.
         let (kind, ino) = match self.backend.reader().inode(busiest)? {
             Some(inode) if inode.kind == FileKind::Directory => (ContentionKind::Names, busiest),
             Some(_) if 2 * most > total => (ContentionKind::File, busiest),
             _ => (ContentionKind::Files, directory),
         };
+
         let now = self.clock.monotonic();
         let known = self.load.forced.path.lock().clone();
         let (path, until) = match known {
@@ -104,6 +117,7 @@ impl Vfs {
             _ if ino == ROOT_INO => return Ok("/".into()),
             None => SearchedName::Missing,
             Some(inode) => match self.load.trees.parent_of(ino).unwrap_or(inode.parent) {
+                // The parent is unknown: the inode of a file has none.
                 0 => search.in_project(&inode).await?,
                 parent => search.in_directory(parent, ino, drop).await?,
             },

@@ -1,4 +1,10 @@
-//! Counts the calls of applications for each volume and top directory.
+//! Counts the calls of applications, so that `bramble top` can show who loads the filesystem.
+//!
+//! `fuse` finds the [`CallSource`] of each call when it begins, and adds its counts when it ends. A source is
+//! a *tree*, which is a volume or a directory directly below the root, and an application. Identifying
+//! applications costs time, so it happens only while somebody watches. The daemon takes and resets the counts
+//! at intervals, in a *reading*. All tables are bounded, and calls beyond a limit count as "(other)" or
+//! without an application.
 
 mod contention;
 mod recent;
@@ -20,9 +26,9 @@ use super::Vfs;
 
 /// The name for calls that have no row of their own.
 pub const OTHER_TREES: &str = "(other)";
-/// Between two readings.
+/// Rows between two readings. Further sources count for [`OTHER_TREES`].
 const CALL_SOURCES_MAX: usize = 256;
-/// Between two readings. Further threads get no application.
+/// Threads that are identified between two readings. The calls of further threads get no application.
 const IDENTIFIED_THREADS_MAX: usize = 1024;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +66,7 @@ pub struct CallingApplication {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallSource(Tree, Option<Arc<CallingApplication>>);
 
+/// One row of a reading.
 #[derive(Debug, Clone)]
 pub struct CountedCalls {
     /// A volume, `/DIRECTORY`, `/`, or a word in brackets.
@@ -78,6 +85,8 @@ pub(super) struct LoadMeter {
 }
 
 impl LoadMeter {
+    /// The thread's application, if applications are wanted. Calls `identify` once for each thread and
+    /// reading, without the lock.
     fn application(
         &self,
         thread: u32,
@@ -86,11 +95,13 @@ impl LoadMeter {
         if !self.wants_applications.load(Ordering::Relaxed) {
             return None;
         }
+
         let threads = self.threads.lock();
         if threads.contains_key(&thread) || threads.len() >= IDENTIFIED_THREADS_MAX {
             return threads.get(&thread)?.clone();
         }
         drop(threads);
+
         let application = identify().map(Arc::new);
         self.threads.lock().insert(thread, application.clone());
         application
@@ -98,7 +109,8 @@ impl LoadMeter {
 }
 
 impl Vfs {
-    /// For the beginning of a call. After its end, the file and the application may be gone.
+    /// Finds the row for a call on `ino`. Call this when the call begins: after its end, the file and the
+    /// application may be gone.
     pub fn call_source(
         &self,
         ino: Ino,
@@ -119,15 +131,17 @@ impl Vfs {
         counts.entry(source).or_default().add(call);
     }
 
+    /// Switches the counting by application on or off.
     pub fn identify_applications(&self, is_wanted: bool) {
         self.load.wants_applications.store(is_wanted, Ordering::Relaxed);
     }
 
     /// The calls that have ended since the last reading.
     pub fn take_counted_calls(&self) -> Vec<CountedCalls> {
-        // A thread can start another binary, and the kernel reuses its id.
+        // Identify all threads anew: a thread can start another binary, and the kernel reuses its id.
         self.load.threads.lock().clear();
         self.load.trees.expire(self.clock.monotonic());
+
         let counts = std::mem::take(&mut *self.load.counts.lock());
         let named = |(CallSource(tree, application), counts)| CountedCalls {
             tree: self.load.trees.name(tree, &self.backend.reader()),
@@ -137,7 +151,8 @@ impl Vfs {
         counts.into_iter().map(named).collect()
     }
 
-    /// Finds the top directories of files that are used without a lookup, as after a handover. Blocks.
+    /// Finds the top directories of files that are used without a lookup, such as those that were opened
+    /// under an earlier daemon. Blocks while it reads directories.
     pub fn locate_counted_files(&self) -> Result<(), KvError> {
         self.load
             .trees

@@ -1,10 +1,13 @@
-//! A table that forgets the inodes that were not used for long.
+//! A bounded map that forgets the inodes that were not used for long.
+//!
+//! It approximates LRU with two generations. Inserts and hits go to the newer one. When that is full, it
+//! becomes the older one, and the entries of the previous older one are forgotten.
 
 use std::collections::HashMap;
 
 use raftstore::meta::Ino;
 
-/// Fills a hash table of 4,096 slots.
+/// The most entries that a `HashMap` with 4,096 slots takes without growing (7/8 of them).
 const GENERATION_INODES_MAX: usize = 3584;
 
 #[derive(Default)]

@@ -1,4 +1,11 @@
-//! Finds the volume or the top directory of an inode. It takes no lease, because an old answer only miscounts a call.
+//! Finds the *tree* for which a call on an inode counts in `bramble top`: its volume, or else the directory
+//! directly below the root that contains it.
+//!
+//! An inode names its project, which gives the volume. Outside of volumes, the finder climbs from parent to
+//! parent. Only directories store their parent, so it remembers in which directory a lookup has found each
+//! file. A file without such a lookup is *unlocated*: it counts for the root until a search in the background
+//! finds it. Answers are cached for some seconds. Nothing here takes a lease, because an old answer only
+//! miscounts a call.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -12,11 +19,11 @@ use raftstore::meta::{FileKind, Ino, Inode, NO_PROJECT, ProjectId, ProjectKind, 
 use super::OTHER_TREES;
 use super::recent::RecentInodes;
 
-/// Directories can move, or become volumes.
+/// Cached answers expire after this time, because directories can move, or become volumes.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(10);
 const DEPTH_MAX: usize = 64;
 const UNLOCATED_FILES_MAX: usize = 1024;
-/// Of the root directory, only the first page gets names.
+/// Entries in one page of a listing. Only the top directories in the root's first page are shown by name.
 const LISTED_ENTRIES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,7 +38,7 @@ pub(super) enum Tree {
 
 #[derive(Default)]
 pub(crate) struct TreeFinder {
-    /// The metadata has no parent for a file.
+    /// The directory of each recently used file. The metadata has no parent for a file.
     parents: Mutex<RecentInodes<Ino>>,
     answers: Mutex<TreeAnswers>,
 }
@@ -46,7 +53,8 @@ struct TreeAnswers {
 
 impl TreeFinder {
     pub(crate) fn note_parent(&self, ino: Ino, kind: FileKind, parent: Ino) {
-        // An application that opens a file by its handle looks up `.` in the file.
+        // `ino == parent` occurs when an application opens a file by its handle: the kernel looks up `.` in
+        // the file.
         if kind != FileKind::Directory && ino != parent {
             self.parents.lock().insert(ino, parent);
         }
@@ -71,6 +79,8 @@ impl TreeFinder {
         self.climb(self.parent_of(ino).unwrap_or(ino), backend, DEPTH_MAX)
     }
 
+    /// The tree of `ino`, from the cache, its project or its parent. Caches the answer for each inode on the
+    /// way.
     fn climb(&self, ino: Ino, backend: &dyn Backend, steps_left: usize) -> Tree {
         if ino == ROOT_INO || steps_left == 0 {
             return Tree::Directory(ROOT_INO);
@@ -78,12 +88,14 @@ impl TreeFinder {
         if let Some(tree) = self.answers.lock().trees.get(ino) {
             return tree;
         }
+
         let reader = backend.reader();
         let Ok(Some(inode)) = reader.inode(ino) else {
             return Tree::Other;
         };
         let tree = project_tree(&inode, &reader).unwrap_or_else(|| match inode.parent {
             ROOT_INO => Tree::Directory(ino),
+            // No parent is stored: this is a file that no lookup has found, or a removed directory.
             0 => {
                 let unlocated = &mut self.answers.lock().unlocated;
                 if inode.nlink > 0 && unlocated.len() < UNLOCATED_FILES_MAX {
@@ -97,10 +109,12 @@ impl TreeFinder {
         tree
     }
 
+    /// The tree's name for a reading. One listing finds the names of all trees of its kind, which are cached.
     pub(super) fn name(&self, tree: Tree, reader: &Reader) -> String {
         if let Some(name) = self.answers.lock().names.get(&tree) {
             return name.clone();
         }
+
         let (found, fallback): (Vec<_>, _) = match tree {
             Tree::Other => (Vec::new(), OTHER_TREES),
             Tree::Snapshots => (Vec::new(), "(snapshots)"),
@@ -121,6 +135,7 @@ impl TreeFinder {
                 (names.collect(), OTHER_TREES)
             }
         };
+
         let names = &mut self.answers.lock().names;
         names.extend(found);
         names.entry(tree).or_insert_with(|| fallback.into()).clone()

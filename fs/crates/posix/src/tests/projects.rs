@@ -101,8 +101,14 @@ async fn a_quota_is_kept_whatever_is_not_pushed_yet() {
     try_write(&one, file, 4000, 3000).await.unwrap();
     fill(&one, file).await;
     refused(
-        one.fallocate(file, crate::space::FallocateMode::Allocate, 20_000, 100, USER)
-            .await,
+        one.fallocate(
+            file,
+            crate::file_ranges::FallocateMode::Allocate,
+            20_000,
+            100,
+            USER,
+        )
+        .await,
         libc::EDQUOT,
     );
 }
@@ -345,8 +351,14 @@ async fn the_space_of_a_removed_file_can_be_used_at_once() {
             match at {
                 0 => try_write(&one, files[1], 0, 5000).await,
                 _ => {
-                    one.fallocate(files[2], crate::space::FallocateMode::Allocate, 0, 5000, USER)
-                        .await
+                    one.fallocate(
+                        files[2],
+                        crate::file_ranges::FallocateMode::Allocate,
+                        0,
+                        5000,
+                        USER,
+                    )
+                    .await
                 }
             }
         };

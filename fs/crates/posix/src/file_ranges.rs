@@ -1,4 +1,16 @@
-//! fallocate, lseek for data and holes, and copies that share chunks.
+//! The calls on ranges of a file: fallocate, lseek for data and holes, and copy_file_range.
+//!
+//! A file is a list of extents. Each refers to bytes of an immutable chunk, or stands for allocated zeros,
+//! and the gaps between them are holes. Writes of this node that are not committed yet (*unflushed* bytes)
+//! lie on top. The backend orders the ops of this file after those writes.
+//!
+//! - fallocate first reserves free space for the holes that it fills.
+//! - lseek reads only extents, so it commits the file's unflushed bytes first.
+//! - copy_file_range reads and writes a small range, which needs no commit. For a larger one, an op makes the
+//!   target's extents refer to the source's chunks, so no bytes are copied.
+//!
+//! Each change takes the node's session before its first wait, and fails if that session ends meanwhile:
+//! other nodes may have changed the file by then.
 
 use bramble_backend::{ReadSet, SyncWhat, uncovered_ranges};
 use bytes::Bytes;
@@ -38,6 +50,7 @@ impl Vfs {
         if len == 0 {
             return Err(Refusal::Invalid.into());
         }
+
         let session = self.call_session();
         let _reservation = match what {
             Fallocate::PunchHole => None,
@@ -46,6 +59,7 @@ impl Vfs {
                 Some(self.reserve(self.hole_bytes(ino, offset, len).await?).await?)
             }
         };
+
         let op = Op::Fallocate {
             ino,
             what,
@@ -57,6 +71,7 @@ impl Vfs {
             self.drop_privileges(&inode, caller).await
         };
         let changed = change.await;
+        // Also after an error, because the op may have been applied in part.
         self.expire_attributes(ino);
         changed
     }
@@ -79,6 +94,7 @@ impl Vfs {
         self.refresh(ReadSet::whole(&[ino])).await?;
         let reader = self.backend.reader();
         let size = present(&reader, ino)?.size;
+
         let block_of = |at: u64| at - at % HOLE_BLOCK_BYTES;
         if !self.backend.unflushed(ino, block_of(offset), size).is_empty() {
             // Only extents show holes, so the pending bytes must be committed first.
@@ -87,9 +103,12 @@ impl Vfs {
         if offset >= size {
             return Err(FsError::BeyondEnd);
         }
+
         // The search has read the extents before `at`, and found data in all blocks before `data_end`.
-        let (mut at, mut data_end) = (block_of(offset), block_of(offset));
-        // Most searches end at the first or second extent, and `cp` makes two for each piece of a sparse file.
+        let mut at = block_of(offset);
+        let mut data_end = block_of(offset);
+        // Read few extents at first. Most searches end at the first or second one, and `cp` makes two
+        // searches for each piece of a sparse file.
         let mut page_extents = 2;
         loop {
             let extents = reader.extents(ino, at, size, page_extents)?;
@@ -97,9 +116,15 @@ impl Vfs {
             page_extents = self.limits.extents_max.min(4 * page_extents);
             for extent in extents {
                 at = extent.end().max(at);
+                // At least one whole block without data lies before this extent.
+                if what == Seek::Hole && block_of(extent.offset) > data_end {
+                    return Ok(data_end.max(offset));
+                }
+                // Allocated bytes that were never written count as a hole.
+                if extent.source == Source::Zero {
+                    continue;
+                }
                 match what {
-                    Seek::Hole if block_of(extent.offset) > data_end => return Ok(data_end.max(offset)),
-                    _ if extent.source == Source::Zero => {}
                     Seek::Data => return Ok(block_of(extent.offset).max(offset)),
                     Seek::Hole => data_end = at.next_multiple_of(HOLE_BLOCK_BYTES),
                 }
@@ -108,14 +133,17 @@ impl Vfs {
                 break;
             }
         }
+
+        // No more data follows.
         match what {
             Seek::Data => Err(FsError::BeyondEnd),
             Seek::Hole => Ok(data_end.clamp(offset, size)),
         }
     }
 
-    /// Copies a range to another file or to another offset in the same file. A large one shares its chunks, and so
-    /// does each one out of a snapshot. Returns the number of bytes, which is less than `len` at the end of the source.
+    /// Copies a range to another file or to another offset in the same file. `source` and `target` are each
+    /// an inode and an offset. Returns the number of bytes, which is less than `len` at the end of the
+    /// source, or if a later step has failed.
     pub async fn copy_range(
         &self,
         source: (Ino, u64),
@@ -131,23 +159,28 @@ impl Vfs {
         if source_ino == target_ino && source_offset.abs_diff(target_offset) < len {
             return Err(Refusal::Invalid.into());
         }
+
         let session = self.call_session();
         self.refresh(ReadSet::whole(&[source_ino])).await?;
         let original = present(&self.backend.reader(), source_ino)?;
-        let is_rescue = self.snapshot_of(&original)?.is_some();
-        if is_rescue {
+        let is_from_snapshot = self.snapshot_of(&original)?.is_some();
+        if is_from_snapshot {
+            // Lets the names that this copy creates next use the devices' reserve, if the cluster is full.
             self.note_rescue();
         }
 
-        // `cp` asks for a huge length, and then once more at the end of the file.
+        // `cp` asks for a huge length, and then once more at the end of the file. So the source's size
+        // decides whether the copy is small.
         let left_bytes = len.min(original.size.saturating_sub(source_offset));
+
+        // Copy a small range with a read and a write, unless one of the following needs shared chunks.
         if let Ok(left_bytes) = u32::try_from(left_bytes)
             && left_bytes <= self.limits.small_copy_bytes_max
-            // A rescue from a snapshot must fit on a full cluster.
-            && !is_rescue
-            // A write would return before its commit.
+            // A copy out of a snapshot must fit on a full cluster, and shared chunks take no space.
+            && !is_from_snapshot
+            // With O_SYNC, the copy must be durable when it returns. A write would return before its commit.
             && !self.locks.may_have_synchronous_writer(target_ino)
-            // A write would fill the holes.
+            // The holes of the source must stay holes. A write would fill them with zeros.
             && self.hole_bytes(source_ino, source_offset, left_bytes.into()).await? < HOLE_BLOCK_BYTES
         {
             let request = WriteRequest {
@@ -160,6 +193,8 @@ impl Vfs {
             };
             return Ok(self.write_bytes(session, request).await?.len as u64);
         }
+
+        // Share the source's chunks, in steps.
         let mut done = 0;
         while done < len {
             let step = (len - done).min(COPY_BYTES_MAX);
@@ -171,7 +206,7 @@ impl Vfs {
                 len: step,
             };
             let copy = async {
-                // The copy of an allocated range is allocated, too.
+                // Where the source is allocated and not written, the copy will be too. That needs free space.
                 let start = source_offset + done;
                 let end = present(&self.backend.reader(), source_ino)?
                     .size
@@ -180,6 +215,7 @@ impl Vfs {
                 let _reservation = self.reserve(shared.unwritten).await?;
                 self.submit_in(session, op, Bytes::new()).await
             };
+
             match copy.await {
                 Ok(Reply::Copied { len: copied, inode }) => {
                     if done == 0 && copied > 0 {
