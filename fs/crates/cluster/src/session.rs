@@ -384,6 +384,7 @@ impl SessionKeeper {
             };
 
             let is_answered = self.send_keep_alive(session).await;
+            // There was no session, or the answer has just reported its end.
             if matches!(*self.state.borrow(), SessionState::Opening(_)) {
                 if !self.open().await {
                     self.leader.pause().await;

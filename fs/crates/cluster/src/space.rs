@@ -84,8 +84,8 @@ impl SpaceModel {
 
     /// The devices that get new chunks: first the replicas that answer, then any handoff nodes.
     ///
-    /// If too few replicas answer for an fsync, the emptiest nodes without data make up the number. They never
-    /// stand in for a replica that is merely full, because that one could never take its chunks back.
+    /// If too few replicas answer for an fsync, the emptiest nodes without data make up the number. They
+    /// never stand in for a replica that is merely full, because that one could never take its chunks back.
     fn receivers(&self) -> Vec<(NodeId, DeviceReport)> {
         let present = |nodes: &[(NodeId, DeviceReport)]| -> Vec<(NodeId, DeviceReport)> {
             nodes
@@ -190,13 +190,9 @@ impl SpaceModel {
     /// The device that decides whether writers must slow down: the fullest one that a new chunk needs. If an
     /// fsync needs two copies, that is the second emptiest receiver.
     pub(super) fn bottleneck(&self) -> Option<DeviceFreeSpace> {
-        Some(
-            self.emptiest_first()
-                .iter()
-                .take(self.copies_min())
-                .next_back()?
-                .1,
-        )
+        let receivers = self.emptiest_first();
+        let (_, free_space) = receivers.iter().take(self.copies_min()).next_back()?;
+        Some(*free_space)
     }
 
     /// How urgently the cleaner of `node` must work, and which nodes come before it. `None` while it must not

@@ -302,8 +302,8 @@ impl Leadership {
             return Err(WireError::NotNow("the session is suspended".into()));
         }
 
-        // The node is about to be removed (`renewal_ban.rs`). This check comes after the restart of the
-        // timer: a ban that begins later then waits for the leases of this keep-alive too.
+        // A node is banned if it is about to be removed (`renewal_ban.rs`). This check comes after the
+        // restart of the timer: a ban that begins later then waits for the leases of this keep-alive too.
         if alive && self.liveness.is_banned(request.node_id) {
             return Err(WireError::NotNow("the node is being removed".into()));
         }

@@ -52,8 +52,8 @@ impl ResumptionCheck {
             inodes,
             absent_ms,
         };
-        // A node that fell silent together with the writer, or earlier, is not asked. It had no valid leases
-        // during the absence either.
+        // A node that fell silent together with the writer, or earlier, was absent too, and is not asked. The
+        // last keep-alives of two nodes that fail together can be `KEEP_ALIVE_SPREAD` apart.
         let was_present = |node: NodeId| {
             self.0.leadership.liveness().silence(node) + KEEP_ALIVE_SPREAD < Duration::from_millis(absent_ms)
         };
