@@ -1,6 +1,18 @@
-//! Condenses the probes of one link.
+//! Turns the probes of the link to one other node into a report, and decides when the next probe is due.
 //!
-//! A busy processor delays some probes, and a bad link delays all. So only the fastest probe of a series counts.
+//! A probe sends 64 KiB to the other node and back. One slow probe proves nothing: a busy processor delays
+//! some probes, and other traffic can fill a good link. A bad link delays all of them. So the meter keeps a
+//! *series*: the latest probes in a row that were all fast (at most 30 ms), all slow, or all unanswered.
+//!
+//! - Only the fastest probe of the series is reported.
+//! - The series is *certain* once it has lasted 10 s. A different result starts a new series.
+//! - A series that is slow and certain ends only at the third fast probe in a row.
+//! - A slow probe counts as fast if the link or the node's network interface has carried over 4 MiB a second
+//!   since the last probe. That link is busy, and not bad.
+//!
+//! A fast link is probed every 12 s with up to five nodes, and every 33 s with twelve. Any other link is
+//! probed in each round of the detector (`mod.rs`), which is each second. `verdict.rs` compares the reports
+//! of all nodes.
 
 use std::time::Duration;
 
@@ -10,36 +22,45 @@ use raftstore::meta::NodeId;
 
 use super::PROBE_TIMEOUT;
 
-/// A link of 100 Mbit/s needs less than half of this for a probe.
+/// A probe is fast up to this time. A link of 100 Mbit/s needs less than half of it.
 const FAST_PROBE_MAX: Duration = Duration::from_millis(30);
+/// The shortest time between two probes of a fast link.
 const FAST_LINK_INTERVAL_MIN: Duration = Duration::from_secs(12);
-/// With a fixed interval, a cluster's probes would grow with the square of its nodes.
+/// That time grows by this much with each peer. With a fixed interval, the probes of a cluster would grow
+/// with the square of its nodes.
 const FAST_LINK_INTERVAL_PER_PEER: Duration = Duration::from_secs(3);
 /// A series of probes with the same result is certain after this time.
 const EVIDENCE_TIME: Duration = Duration::from_secs(10);
-/// One lucky probe does not acquit a slow link.
-const ACQUITTING_PROBES: u32 = 3;
+/// A link that is certainly slow needs this many fast probes in a row to count as fast again.
+const RECOVERY_PROBES: u32 = 3;
 /// A link that carries this rate is busy, and not bad.
 const BUSY_BYTES_PER_S: f64 = (4 << 20) as f64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProbeOutcome {
+    /// The peer answers. The time is `PROBE_TIMEOUT` if only an empty probe has passed, and the full one has
+    /// failed.
     Took(Duration),
+    /// Not even an empty probe has passed.
     NoAnswer,
 }
 
+/// What the probes of one link have shown.
 #[derive(Default)]
 pub(super) struct LinkMeter {
+    /// `None` before the first probe.
     series: Option<ProbeSeries>,
-    /// All probes have passed since then. A busy processor ends a series, but does not change this.
+    /// Since then, each probe has passed within the timeout, fast or slowly. A busy processor ends a series
+    /// of fast probes, but does not change this.
     passing_since: Option<Moment>,
     probed_at: Moment,
+    /// Nothing suggests a fault, so the next probe can wait for the long interval.
     is_trusted: bool,
-    /// Since the last probe.
+    /// Bytes that the link has carried since the last probe.
     traffic_bytes: u64,
     /// The counter of the network interface at the last probe.
     interface_bytes: Option<u64>,
-    /// Fast probes in a row that contradict the series.
+    /// Fast probes in a row since the series was found to be certainly slow.
     lucky_probes: u32,
 }
 
@@ -47,7 +68,26 @@ pub(super) struct LinkMeter {
 #[derive(Clone, Copy)]
 struct ProbeSeries {
     since: Moment,
+    /// `None` if the probes had no answer.
     fastest: Option<Duration>,
+}
+
+/// The result that all probes of a series share.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ProbeKind {
+    Fast,
+    Slow,
+    Unanswered,
+}
+
+impl ProbeKind {
+    fn of(time: Option<Duration>) -> Self {
+        match time {
+            Some(time) if time <= FAST_PROBE_MAX => Self::Fast,
+            Some(_) => Self::Slow,
+            None => Self::Unanswered,
+        }
+    }
 }
 
 pub(super) fn is_fast(link: &LinkReport) -> bool {
@@ -56,6 +96,7 @@ pub(super) fn is_fast(link: &LinkReport) -> bool {
 }
 
 impl LinkMeter {
+    /// Whether to probe the link now. `peers` is the number of other nodes.
     pub(super) fn is_due(&self, now: Moment, peers: usize) -> bool {
         let interval = FAST_LINK_INTERVAL_MIN.max(FAST_LINK_INTERVAL_PER_PEER * peers as u32);
         !self.is_trusted || now >= self.probed_at + interval
@@ -69,7 +110,8 @@ impl LinkMeter {
         self.traffic_bytes += bytes;
     }
 
-    /// Other processes use the same cable, for example for a download.
+    /// Takes the byte counter of the network interface, just before a probe is recorded. It includes other
+    /// processes that use the same cable, for example for a download.
     pub(super) fn note_interface(&mut self, counter_bytes: Option<u64>) {
         if let (Some(before), Some(now)) = (self.interface_bytes, counter_bytes) {
             self.traffic_bytes = self.traffic_bytes.max(now.saturating_sub(before));
@@ -77,25 +119,33 @@ impl LinkMeter {
         self.interface_bytes = counter_bytes;
     }
 
+    /// Records the outcome of a probe.
     pub(super) fn note(&mut self, outcome: ProbeOutcome, now: Moment) {
         let busy_bytes = BUSY_BYTES_PER_S * now.since(self.probed_at).as_secs_f64();
         let is_busy = std::mem::take(&mut self.traffic_bytes) as f64 > busy_bytes;
         let was_certain = self.is_certain();
-        (self.probed_at, self.is_trusted) = (now, true);
+        self.probed_at = now;
+
         let has_passed = matches!(outcome, ProbeOutcome::Took(time) if time < PROBE_TIMEOUT);
         self.passing_since = has_passed.then(|| self.passing_since.unwrap_or(now));
+
+        // Other traffic explains a slow probe, so that one counts as only just fast.
         let time = match outcome {
             ProbeOutcome::Took(time) if is_busy => Some(time.min(FAST_PROBE_MAX)),
             ProbeOutcome::Took(time) => Some(time),
             ProbeOutcome::NoAnswer => None,
         };
-        let is_fast = |time: Option<Duration>| time.map(|time| time <= FAST_PROBE_MAX);
-        let kind_before = self.series.map(|series| is_fast(series.fastest));
-        let is_lucky = was_certain && kind_before == Some(Some(false)) && is_fast(time) == Some(true);
+        let kind = ProbeKind::of(time);
+        let kind_before = self.series.map(|series| ProbeKind::of(series.fastest));
+
+        // The first fast probes on a link that is certainly slow may be luck. They leave the series as it is.
+        let is_lucky = was_certain && kind_before == Some(ProbeKind::Slow) && kind == ProbeKind::Fast;
         self.lucky_probes = if is_lucky { self.lucky_probes + 1 } else { 0 };
+        let may_be_luck = (1..RECOVERY_PROBES).contains(&self.lucky_probes);
+
         match &mut self.series {
-            Some(_) if (1..ACQUITTING_PROBES).contains(&self.lucky_probes) => {}
-            Some(series) if kind_before == Some(is_fast(time)) => series.fastest = series.fastest.min(time),
+            Some(_) if may_be_luck => {}
+            Some(series) if kind_before == Some(kind) => series.fastest = series.fastest.min(time),
             series => {
                 *series = Some(ProbeSeries {
                     since: now,
@@ -103,9 +153,11 @@ impl LinkMeter {
                 })
             }
         }
-        // Also on a busy link, because its traffic may be from before a fault.
-        self.is_trusted = matches!(outcome, ProbeOutcome::Took(time) if time <= FAST_PROBE_MAX)
-            && !(1..ACQUITTING_PROBES).contains(&self.lucky_probes);
+
+        // This uses the measured time. A slow probe is repeated soon even on a busy link, because the counted
+        // traffic may be from before a fault.
+        self.is_trusted =
+            matches!(outcome, ProbeOutcome::Took(time) if time <= FAST_PROBE_MAX) && !may_be_luck;
     }
 
     fn is_certain(&self) -> bool {
@@ -113,6 +165,7 @@ impl LinkMeter {
             .is_some_and(|series| self.probed_at >= series.since + EVIDENCE_TIME)
     }
 
+    /// The figures for the next keep-alive. `None` before the first probe.
     pub(super) fn report(&self, peer: NodeId) -> Option<LinkReport> {
         Some(LinkReport {
             peer,

@@ -1,5 +1,19 @@
-//! Measures how well this node keeps up: its lag behind the log, and its links. Keep-alives carry the results to the
-//! leader, and its answers to all nodes.
+//! Finds fail-slow nodes: nodes that still answer, but whose device, link or processor is far slower than
+//! those of the others.
+//!
+//! Timeouts do not find such a node. Its keep-alives (the message to the leader that renews its session each
+//! second) are small, so they pass a bad link and need no device. So each node measures two more things about
+//! itself:
+//!
+//! - Its *lag*: for how long it has known of a log entry that it has not applied (`lag.rs`).
+//! - Its *links*: how long it takes to exchange 64 KiB with each other node (`link.rs`).
+//!
+//! Each keep-alive carries these figures to the leader, and the leader's answer carries the figures of all
+//! nodes back. Each node then computes the same verdict from the same figures (`verdict.rs`).
+//!
+//! [`FailSlowDetector`] holds this node's measurements. The session (`session.rs`) calls it around each
+//! keep-alive, and a task of its own probes the links. This module only measures and judges.
+//! docs/design/fail-slow.md lists what the cluster does about a fail-slow node.
 
 mod lag;
 mod link;
@@ -24,10 +38,12 @@ use super::client::directory::Directory;
 use super::client::peers::{Lane, Peers};
 use super::view::ClusterView;
 
-/// A probe carries this much in each direction. A ping would show neither the rate nor a wrong MTU.
+/// A probe carries this much in each direction. A small ping would show neither the link's rate nor a wrong
+/// MTU, which drops only large packets.
 static PROBE_DATA: [u8; 64 << 10] = [0; 64 << 10];
+/// A probe ends after this time. A probe that fails on an open connection is recorded with exactly this time.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Probes of a doubtful link follow each other at this interval.
+/// Time between two checks which links are due. A doubtful link is due each time.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that the leader has not heard for this long may be behind a bad link.
 const DOUBTFUL_SILENCE: Duration = Duration::from_millis(2500);
@@ -35,6 +51,7 @@ const DOUBTFUL_SILENCE: Duration = Duration::from_millis(2500);
 /// Returns the bytes that this node's network interface has sent and received, if they are known.
 pub type InterfaceCounter = Box<dyn Fn() -> Option<u64> + Send + Sync>;
 
+/// Measures this node's lag and links, and remembers which nodes are fail-slow.
 pub struct FailSlowDetector {
     id: NodeId,
     clock: Arc<dyn Clock>,
@@ -46,7 +63,7 @@ pub struct FailSlowDetector {
 struct DetectorState {
     lag: LagMeter,
     links: BTreeMap<NodeId, LinkMeter>,
-    /// From the leader's last answer.
+    /// The fail-slow nodes, according to the leader's last answer to a keep-alive.
     slow_nodes: Vec<NodeId>,
 }
 
@@ -62,9 +79,11 @@ impl FailSlowDetector {
         }
     }
 
-    /// For the next keep-alive.
+    /// Returns this node's figures for its next keep-alive.
     pub(super) fn report(&self, applied_index: u64) -> NodeProgress {
-        let (state, now) = (&mut *self.state.lock(), self.clock.monotonic());
+        let state = &mut *self.state.lock();
+        let now = self.clock.monotonic();
+
         let lag = state.lag.update(applied_index, now);
         let links = state.links.iter().filter_map(|(peer, link)| link.report(*peer));
         NodeProgress {
@@ -74,7 +93,8 @@ impl FailSlowDetector {
         }
     }
 
-    /// Whether the lag is long at this moment.
+    /// Whether this node's lag is long at this moment. Unlike the flag in its report, this is false as soon
+    /// as the node has caught up.
     pub(super) fn is_far_behind(&self, applied_index: u64) -> bool {
         self.state
             .lock()
@@ -83,15 +103,21 @@ impl FailSlowDetector {
             >= lag::LONG_LAG
     }
 
+    /// Takes in the figures of all nodes, which the leader has sent in its answer to a keep-alive.
     pub(super) fn note_view(&self, view: &ClusterView) {
-        let (state, now) = (&mut *self.state.lock(), self.clock.monotonic());
+        let state = &mut *self.state.lock();
+        let now = self.clock.monotonic();
         state.slow_nodes = view.fail_slow.slow_nodes.keys().copied().collect();
+
         for node in &view.nodes {
             state.lag.note_index(node.applied_index, now);
+
+            // A good link is probed rarely. Do not wait that long if the leader misses the other node, or if
+            // the other node finds its link to this one slow or dead.
             let mut links = node.progress.iter().flat_map(|progress| &progress.links);
             let is_doubtful = view.silence(node) >= Some(DOUBTFUL_SILENCE)
                 || links.any(|link| link.peer == self.id && !link::is_fast(link));
-            if let Some(link) = state.links.get_mut(&node.node_id).filter(|_| is_doubtful) {
+            if is_doubtful && let Some(link) = state.links.get_mut(&node.node_id) {
                 link.probe_soon();
             }
         }
@@ -101,7 +127,8 @@ impl FailSlowDetector {
         self.state.lock().slow_nodes.contains(&node)
     }
 
-    /// Counts bytes of chunks that the link to `peer` has carried.
+    /// Counts bytes of chunks that the link to `peer` has carried, so that a busy link is not taken for a bad
+    /// one.
     pub(super) fn note_traffic(&self, peer: NodeId, bytes: usize) {
         if let Some(link) = self.state.lock().links.get_mut(&peer) {
             link.note_traffic(bytes as u64);
@@ -112,7 +139,9 @@ impl FailSlowDetector {
     pub async fn run(self: Arc<Self>, directory: Arc<Directory>, peers: Arc<Peers>) {
         loop {
             task::next_round(ROUND_INTERVAL).await;
-            let (members, now) = (directory.members(), self.clock.monotonic());
+
+            let members = directory.members();
+            let now = self.clock.monotonic();
             let due: Vec<_> = {
                 let links = &mut self.state.lock().links;
                 links.retain(|peer, _| members.contains_key(peer));
@@ -121,6 +150,7 @@ impl FailSlowDetector {
                     .filter(|(peer, _)| links.entry(**peer).or_default().is_due(now, members.len() - 1))
                     .collect()
             };
+
             join_all(
                 due.into_iter()
                     .map(|(peer, member)| self.measure(&peers, *peer, &member.listen)),
@@ -129,6 +159,7 @@ impl FailSlowDetector {
         }
     }
 
+    /// Probes the link to `peer`, which listens on the address `listen`, and records the outcome.
     async fn measure(&self, peers: &Peers, peer: NodeId, listen: &str) {
         let send = async |data: &'static [u8]| {
             let begun = self.clock.monotonic();
@@ -136,18 +167,24 @@ impl FailSlowDetector {
             let answer = peers.call(listen, PROBE_TIMEOUT, LinkProbe { data }).await;
             answer.map(|_| self.clock.monotonic().since(begun))
         };
-        // The empty probe opens the connection, whose handshake must not count.
+
+        // An empty probe comes first. It opens the connection, so that the handshake is not measured. It also
+        // tells a peer that does not answer at all from a link that drops only large packets.
         let outcome = match send(&[]).await {
             Ok(_) => ProbeOutcome::Took(send(&PROBE_DATA).await.unwrap_or(PROBE_TIMEOUT)),
             Err(_) => ProbeOutcome::NoAnswer,
         };
+
+        // The connection may hang, so the next probe gets a new one.
         if matches!(
             outcome,
             ProbeOutcome::NoAnswer | ProbeOutcome::Took(PROBE_TIMEOUT)
         ) {
             peers.renew(listen, Lane::Probes);
         }
-        let (now, interface_bytes) = (self.clock.monotonic(), (self.interface_bytes)());
+
+        let now = self.clock.monotonic();
+        let interface_bytes = (self.interface_bytes)();
         let links = &mut self.state.lock().links;
         let link = links.entry(peer).or_default();
         link.note_interface(interface_bytes);

@@ -1,4 +1,17 @@
-//! Finds fail-slow nodes and cut links in the leader's reports. All nodes get these reports, so they agree.
+//! Decides which nodes are fail-slow, and which links are cut.
+//!
+//! Each node reports to the leader whether it lags behind the log, and how long a probe of 64 KiB takes on
+//! its link to each other node. The leader sends all reports to all nodes. The verdict depends on nothing
+//! else, so nodes with the same reports agree. Reports of nodes that the leader no longer hears are ignored.
+//!
+//! - A link is *slow* if all its probes of 10 s took over 30 ms, and five times as long as the best link of
+//!   the cluster. So if all links are equally slow, none counts.
+//! - A node is *fail-slow* if it lags, or if both ends call each of its links slow. A single slow link does
+//!   not show which end is at fault.
+//! - A pair of nodes is *cut* if no probe passes between them, although a third node reaches both. The third
+//!   node proves that both run, so a dead node is in no cut pair.
+//!
+//! The choice of the leader, the transport of chunks and `status` use the verdict (docs/design/fail-slow.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,16 +23,18 @@ use raftstore::meta::NodeId;
 use super::link::is_fast;
 use super::{PROBE_DATA, PROBE_TIMEOUT};
 
-/// A slow link takes this many times as long as the best one. So a cluster in which all links are slow has none.
+/// A probe on a slow link takes at least this many times as long as on the best link of the cluster.
 const SLOWER_FACTOR_MIN: u64 = 5;
 
 /// A node that sends keep-alives, but lags or has a slow link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlowNode {
-    /// The best rate of its links, if all are slow. 0 if large packets do not pass.
+    /// The best rate of its links, if all are slow. It is 0 if large packets do not pass, and `None` if the
+    /// node only lags.
     pub link_bits_per_s: Option<u64>,
 }
 
+/// The fail-slow nodes and the cut links of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FailSlowVerdict {
     pub slow_nodes: BTreeMap<NodeId, SlowNode>,
@@ -27,21 +42,27 @@ pub struct FailSlowVerdict {
     cut_pairs: BTreeSet<(NodeId, NodeId)>,
 }
 
+/// Whether a full probe passes the link before its timeout, however slowly.
 fn carries_data(link: &LinkReport) -> bool {
     link.probe_us
         .is_some_and(|probe_us| Duration::from_micros(probe_us) < PROBE_TIMEOUT)
 }
 
+/// The rate of the link's fastest probe, or 0 if no probe passes.
 fn bits_per_s(link: &LinkReport) -> u64 {
+    // The probe travels there and back.
     let probe_bits = 2 * 8 * PROBE_DATA.len() as u64;
-    let probe_us = link.probe_us.filter(|_| carries_data(link));
-    probe_us.map_or(0, |probe_us| probe_bits * 1_000_000 / probe_us.max(1))
+    match link.probe_us {
+        Some(probe_us) if carries_data(link) => probe_bits * 1_000_000 / probe_us.max(1),
+        _ => 0,
+    }
 }
 
 /// The reports of the nodes that the leader hears.
 struct HeardNodes<'a>(BTreeMap<NodeId, &'a NodeProgress>);
 
 impl HeardNodes<'_> {
+    /// What the node `from` reports about its link to the node `to`.
     fn link(&self, from: NodeId, to: NodeId) -> Option<&LinkReport> {
         self.0.get(&from)?.links.iter().find(|link| link.peer == to)
     }
@@ -58,17 +79,25 @@ impl HeardNodes<'_> {
                 && !is_fast(link)
                 && link.probe_us >= Some(best_us.saturating_mul(SLOWER_FACTOR_MIN))
         };
+
+        // `rates` is `None` as soon as one end of one link has no report, or does not call the link slow.
         let others = self.0.keys().filter(|other| **other != node);
         let ends = others.flat_map(|other| [self.link(node, *other), self.link(*other, node)]);
         let rates: Option<Vec<u64>> = ends.map(|link| link.filter(is_slow).map(bits_per_s)).collect();
         rates?.into_iter().max()
     }
 
+    /// Whether `link`, which the node `from` has reported, is cut.
     fn is_cut(&self, from: NodeId, link: &LinkReport) -> bool {
+        // A busy third node has a mix of fast and slow probes, so its figure is not certain. It is enough
+        // that all its probes of the last 10 s have passed (`is_steady`).
         let reaches = |third, to| {
             self.link(third, to)
                 .is_some_and(|link| link.is_steady || (link.is_certain && carries_data(link)))
         };
+
+        // No probe passes from this end, the other end does not contradict that, and a third node reaches
+        // both.
         link.is_certain
             && !carries_data(link)
             && !self.link(link.peer, from).is_some_and(carries_data)
@@ -80,6 +109,7 @@ impl HeardNodes<'_> {
 }
 
 impl FailSlowVerdict {
+    /// Judges the leader's reports, of which there is one for each member.
     pub(crate) fn of(reports: &[MemberState]) -> Self {
         let is_heard = |report: &&MemberState| {
             report
@@ -90,15 +120,19 @@ impl FailSlowVerdict {
             .iter()
             .filter(is_heard)
             .filter_map(|report| Some((report.node_id, report.progress.as_ref()?)));
-        let (heard, mut verdict) = (HeardNodes(progress_of_nodes.collect()), Self::default());
+        let heard = HeardNodes(progress_of_nodes.collect());
+
+        let mut verdict = Self::default();
         for (&node, progress) in &heard.0 {
-            // With a wrong MTU, old connections carry keep-alives, and the handshake of each probe fails.
+            // With a wrong MTU, old connections still carry the small keep-alives, but the handshake of each
+            // probe fails. Such a node has no slow probes, only unanswered ones. Its rate is reported as 0.
             let is_blocked =
                 progress.lags && !progress.links.is_empty() && !progress.links.iter().any(carries_data);
             let link_bits_per_s = heard.slow_bits_per_s(node).or(is_blocked.then_some(0));
             if progress.lags || link_bits_per_s.is_some() {
                 verdict.slow_nodes.insert(node, SlowNode { link_bits_per_s });
             }
+
             let cut = progress.links.iter().filter(|link| heard.is_cut(node, link));
             verdict
                 .cut_pairs
@@ -112,6 +146,7 @@ impl FailSlowVerdict {
         self.cut_pairs.contains(&(one.min(other), one.max(other)))
     }
 
+    /// The number of cut pairs that contain `node`.
     pub(crate) fn cut_links(&self, node: NodeId) -> usize {
         self.cut_pairs
             .iter()
