@@ -1,4 +1,18 @@
-//! Remembers how far the other nodes' journals have come.
+//! Remembers how far the other nodes' journals have come, and recognises a node that starts from an older
+//! copy of its store.
+//!
+//! Such a copy, for example a restored disk image, has forgotten votes and entries, and must not take part in
+//! Raft. So each node reports to the others before it starts Raft, and every 5 s afterwards. The handler of
+//! that call passes the report to [`KnownJournals::compare`]. The sender is an older copy in these cases:
+//!
+//! - Its last start is not the one that this node knows, and has no higher number.
+//! - It has the known start, but begins with fewer frames (synced writes of its journal) than it had
+//!   reported.
+//! - This node leads, and the sender begins without entries that it has acknowledged in this term.
+//!
+//! This node remembers only reports of running nodes that it has found current. So a copy that is refused
+//! changes nothing. A new start is saved at once, and the number of frames every 10 minutes. A lost or stale
+//! file only makes this node miss a copy. It never makes it refuse a current journal.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,14 +49,16 @@ pub struct JournalReport {
     pub log_index: u64,
     /// The term of its last vote.
     pub term: u64,
+    /// The address on which it listens.
     pub listen: String,
-    /// It takes part in Raft.
+    /// True if it has been admitted to Raft. False while it starts, and asks whether it may take part.
     pub running: bool,
 }
 
 /// How much of the log another node has acknowledged to this node, which leads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AcknowledgedLog {
+    /// The term in which this node leads.
     pub term: u64,
     /// The last entry that the other node has on its device.
     pub log_index: u64,
@@ -74,11 +90,14 @@ struct LastReport {
 
 #[derive(Default)]
 struct JournalStates {
+    /// The part that is saved in the store.
     known: BTreeMap<NodeId, KnownJournal>,
+    /// Only in memory. It shows a store that runs at two addresses.
     last_reports: BTreeMap<NodeId, LastReport>,
     saved_at: Moment,
 }
 
+/// What this node knows about the journals of the other nodes.
 pub struct KnownJournals {
     layout: Layout,
     clock: Arc<dyn Clock>,
@@ -86,7 +105,7 @@ pub struct KnownJournals {
 }
 
 impl KnownJournals {
-    /// Loads what an earlier run has saved in the store.
+    /// Loads what an earlier run has saved in the store. A missing or damaged file counts as empty.
     #[must_use]
     pub fn load(layout: &Layout, clock: Arc<dyn Clock>) -> Self {
         let known = files::read(&**layout.disk(), &layout.known_journals())
@@ -113,8 +132,10 @@ impl KnownJournals {
             .collect()
     }
 
-    /// Compares a report of `node` with its known journal, and remembers the report. A new start is durable
-    /// on this node when this returns.
+    /// Compares a report of `node` with its known journal. If that node runs and is current, remembers the
+    /// report. A new start is saved before this returns, but a failure to save it is only logged.
+    ///
+    /// `acknowledged` is set only if this node leads, and `node` has acknowledged entries to it.
     pub async fn compare(
         &self,
         node: NodeId,
@@ -123,6 +144,10 @@ impl KnownJournals {
     ) -> Verdict {
         let mut state = Arc::clone(&self.state).lock_owned().await;
         let now = self.clock.monotonic();
+
+        // The same id starts at one address, and has just reported from another. Unless that other address
+        // refuses connections, which shows that its daemon has ended, two copies of the store would run at
+        // once.
         if !report.running
             && let Some(last_report) = state.last_reports.get(&node)
             && last_report.listen != report.listen
@@ -134,6 +159,7 @@ impl KnownJournals {
                 last_report.listen
             ));
         }
+
         let verdict = judge(state.known.get(&node), report, acknowledged);
         if verdict == Verdict::Current && report.running && state.note(node, report, now) {
             self.save(state).await;
@@ -157,6 +183,7 @@ impl JournalStates {
     fn note(&mut self, node: NodeId, report: &JournalReport, now: Moment) -> bool {
         let listen = report.listen.clone();
         self.last_reports.insert(node, LastReport { at: now, listen });
+
         let start = report.start;
         let old = self.known.get(&node).filter(|known| known.start == start);
         let grown = old.is_none_or(|known| known.frames < report.frames);
@@ -164,6 +191,7 @@ impl JournalStates {
         if !grown {
             return false;
         }
+
         let frames = report.frames;
         self.known.insert(node, KnownJournal { start, frames });
         while self.known.len() > NODES_MAX {
@@ -171,6 +199,7 @@ impl JournalStates {
                 self.last_reports.remove(&oldest);
             }
         }
+
         let save = is_new || now.since(self.saved_at) >= SAVE_INTERVAL;
         if save {
             self.saved_at = now;
@@ -187,23 +216,29 @@ fn judge(
 ) -> Verdict {
     let older = |why: String| Verdict::Older(format!("this store is an older copy of itself: {why}"));
     if let Some(known) = known {
-        let (here, there) = (report.start, known.start);
-        if here != there && here.starts <= there.starts {
+        // A higher number is fine: this node may have missed starts. The same number with another nonce is a
+        // start of another copy.
+        let is_known_start = report.start == known.start;
+        if !is_known_start && report.start.starts <= known.start.starts {
             return older(format!(
                 "it was started {} times, but another node knows of start {}",
-                here.starts, there.starts
+                report.start.starts, known.start.starts
             ));
         }
-        // A running node's reports may overtake each other.
-        if here == there && !report.running && report.frames < known.frames {
+
+        // Only the frames of a starting node are compared. The reports of a running one may overtake each
+        // other.
+        if is_known_start && !report.running && report.frames < known.frames {
             return older(format!(
                 "its journal ends at frame {}, but had reached frame {}",
                 report.frames, known.frames
             ));
         }
     }
+
     match acknowledged {
-        // In a later term, a new leader may have replaced entries that this node had acknowledged.
+        // If the sender has reached a later term, a new leader may have rightly removed entries that the
+        // sender had acknowledged to this node. So a shorter log proves nothing then.
         Some(known) if !report.running && report.term <= known.term && report.log_index < known.log_index => {
             older(format!(
                 "its log ends at entry {}, but it had acknowledged entry {}",

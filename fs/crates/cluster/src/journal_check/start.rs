@@ -1,4 +1,8 @@
-//! Numbers the starts of a store.
+//! Numbers the starts of a store, in its file `start`.
+//!
+//! A node tells the other nodes the number of each start. If it later comes up with a lower number, or with
+//! the same number and another nonce, they know that it runs from an older copy of its store, and keep it out
+//! of Raft (`known.rs`).
 
 use bramble_data_dir::files;
 use bramble_data_dir::layout::{Layout, StoreError, save_json};
@@ -9,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// often.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreStart {
-    /// Number of starts that other nodes know of.
+    /// How often the store was started. A node without peers counts only its first start.
     pub starts: u64,
     pub nonce: u64,
 }
