@@ -1,7 +1,20 @@
-//! Messages with only a length before them, directly on a TLS connection.
+//! A minimal protocol for the two most frequent calls between nodes: proposals and Raft's append requests.
 //!
-//! Each synced write needs a proposal and two append requests. HTTP/2 would take a tenth of its processor time. The TLS
-//! handshake selects the protocol.
+//! Each synced write needs one proposal and two append requests. With gRPC, HTTP/2 would take a tenth of the
+//! processor time of such a write. So these messages travel as *frames*, directly on a TLS connection. A
+//! frame is a length (32 bits, big-endian) and that many bytes, encoded with postcard. It has nothing to do
+//! with the frames of HTTP/2, of the journal or of a snapshot.
+//!
+//! The node has only one port. The caller selects a [`FrameProtocol`] in the TLS handshake (ALPN).
+//!
+//! - Frames have no request ids. Each request gets one answer, in the order of the requests.
+//! - Neither side accepts a frame of more than `MESSAGE_BYTES_MAX`, so a wrong length cannot exhaust the
+//!   memory.
+//! - A broken connection or an undecodable answer gives [`WireError::Unknown`], because the other node may
+//!   have done the request.
+//!
+//! `client/append_stream.rs` and `client/batch_connection.rs` are the callers, and `server/frame_callers.rs`
+//! answers them.
 
 use std::io;
 
@@ -15,12 +28,12 @@ use tokio_util::codec::LengthDelimitedCodec;
 use super::client::peers::MESSAGE_BYTES_MAX;
 use super::client::wire::{WireError, decode};
 
-/// What a connection with frames carries. Each request gets one answer, in the order of the requests.
+/// What a connection with frames carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameProtocol {
-    /// Raft's append requests, each after the id of its target.
+    /// Raft's append requests. Each begins with the id of the node that it is meant for.
     Append,
-    /// Proposals to the leader.
+    /// A follower's proposals to the leader.
     Propose,
 }
 
@@ -36,6 +49,7 @@ impl FrameProtocol {
         }
     }
 
+    /// The protocol with this name in the TLS handshake. `None` for any other name, such as that of HTTP/2.
     #[must_use]
     pub fn named(name: &[u8]) -> Option<Self> {
         Self::ALL.into_iter().find(|protocol| protocol.name() == name)
@@ -50,18 +64,22 @@ pub fn receive(connection: impl AsyncRead + Unpin) -> impl Stream<Item = Result<
     frames.map(|frame| frame.map(Bytes::from).map_err(broken))
 }
 
-/// Sends one frame.
+/// Sends `message` as one frame. If it is too large or cannot be encoded, nothing is sent.
 pub async fn send(
     connection: &mut (impl AsyncWrite + Unpin),
     message: &impl Serialize,
 ) -> Result<(), WireError> {
     let malformed = |error: postcard::SerializerError<_, _>| WireError::Malformed(error.to_string());
     let bytes = postcard::serialized_size(message).map_err(malformed)?;
-    let length = u32::try_from(bytes).ok().filter(|_| bytes <= MESSAGE_BYTES_MAX);
-    let length = length.ok_or_else(|| WireError::Malformed(format!("a message has {bytes} bytes")))?;
+    let length = match u32::try_from(bytes) {
+        Ok(length) if bytes <= MESSAGE_BYTES_MAX => length,
+        _ => return Err(WireError::Malformed(format!("a message has {bytes} bytes"))),
+    };
+
     let mut frame = Vec::with_capacity(size_of_val(&length) + bytes);
     frame.extend(length.to_be_bytes());
     let frame = postcard::serialize_with_flavor(message, frame).map_err(malformed)?;
+
     connection.write_all(&frame).await.map_err(broken)?;
     connection.flush().await.map_err(broken)
 }

@@ -1,4 +1,9 @@
-//! Detects a peer that takes requests but does not answer them.
+//! Timeouts for Raft's two long-lived calls: the stream of append requests, and the transfer of a snapshot.
+//!
+//! A peer whose device hangs keeps its connection open, but makes no progress. A limit for the whole call
+//! cannot detect that: an append stream may rightly be idle for hours, and a large snapshot takes long. So
+//! [`AnswerStream`] limits only the wait for an answer that the peer owes, and [`TransferProgress`] only the
+//! time in which it accepts no data. `raft_network.rs` uses both.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +18,9 @@ use super::wire::WireError;
 /// A stream with one answer for each request, in the order of the requests.
 pub struct AnswerStream<S> {
     answers: S,
+    /// The number of answers so far.
     received: u64,
+    /// The number of requests so far. The sending side increases it.
     requests: Arc<AtomicU64>,
     patience: Duration,
 }
@@ -23,8 +30,8 @@ where
     S: Stream<Item = Result<T, E>> + Unpin,
     WireError: From<E>,
 {
-    /// `requests` counts the requests that were sent. If one is not answered within `patience` (or at most
-    /// twice that), the stream ends with an error.
+    /// If the peer owes an answer and sends none for `patience`, [`AnswerStream::next`] returns an error.
+    /// That can take up to twice as long, because only a wait that begins with an open request counts.
     pub fn new(answers: S, requests: Arc<AtomicU64>, patience: Duration) -> Self {
         Self {
             answers,
@@ -47,7 +54,8 @@ where
                     let text = format!("no answer for {} s", self.patience.as_secs());
                     return Some(Err(WireError::Unreachable(text)));
                 }
-                // Every request was answered, or the oldest was sent only a moment ago.
+                // The peer owed nothing when this wait began. A request that was sent since gets a full wait
+                // of its own.
                 Err(_) => {}
             }
         }

@@ -1,4 +1,8 @@
-//! Sends a stream of append requests as frames.
+//! Sends Raft's append requests to one follower, over a connection with [`frames`]: messages with only a
+//! length before them, which cost less than gRPC.
+//!
+//! The leader does not wait for one answer before it sends the next request. So a task writes the requests,
+//! while the caller (`raft_network.rs`) reads the answers, which come in the same order.
 
 use bramble_base::task;
 use futures::StreamExt as _;
@@ -16,6 +20,8 @@ use crate::frames;
 pub(super) type AppendInput = BoxStream<'static, AppendEntriesRequest<TypeConfig>>;
 pub(super) type AppendAnswers = BoxStream<'static, Result<StreamAppendResult<TypeConfig>, WireError>>;
 
+/// Starts to send `requests` to the node `target`, and returns its answers. Dropping the answers ends the
+/// sending task, and closes the connection.
 pub(super) fn as_frames(
     connection: FrameConnection,
     target: NodeId,
@@ -32,7 +38,9 @@ pub(super) fn as_frames(
         // The peer answers the remaining requests, and then closes the connection.
         let _ = output.shutdown().await;
     }));
-    // A sender that waits for a silent peer must end with the answers.
+
+    // This closure only makes the stream of answers own `sender`. Otherwise a task that is blocked in a write
+    // to a silent peer would outlive the answers.
     let answers = frames::receive(input).inspect(move |_| _ = &sender);
     answers.map(frames::answer).boxed()
 }

@@ -1,5 +1,12 @@
-//! The connection on which a follower proposes its batches. The flusher has only one batch in flight, so one
-//! connection with [`frames`] is enough.
+//! The connection on which a follower sends its batches to the leader. A batch is a proposal with many
+//! changes of files, and each fsync needs one.
+//!
+//! The connection carries [`frames`]: messages with only a length before them, which cost less than gRPC. A
+//! node has only one batch in flight, so it keeps one connection.
+//!
+//! Frames have no request ids, so a late answer must never reach the next call. Each call therefore takes the
+//! connection out of its slot, and puts it back only after it has read its own answer. A call that fails or
+//! is cancelled drops the connection, and the next call opens a new one.
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -13,52 +20,55 @@ use super::wire::WireError;
 use crate::frames::{self, FrameProtocol};
 use crate::leader::leadership::Decided;
 
-/// What the last call has left, with the leader's address.
+/// The idle connection that the last call has left, with the address to which it leads.
 #[derive(Default)]
-pub(super) struct BatchConnection(Mutex<Option<(String, BatchRoute)>>);
+pub(super) struct BatchConnection(Mutex<Option<(String, LeaderConnection)>>);
 
-struct BatchRoute {
+struct LeaderConnection {
     answers: BoxStream<'static, Result<Bytes, WireError>>,
     output: WriteHalf<FrameConnection>,
 }
 
-impl BatchRoute {
+impl LeaderConnection {
     async fn open(peers: &Peers, listen: &str) -> Result<Self, WireError> {
         let (input, output) = tokio::io::split(peers.open_frames(listen, FrameProtocol::Propose).await?);
         let answers = frames::receive(input).boxed();
         Ok(Self { answers, output })
     }
 
-    /// Without a request, only the end of the connection can arrive.
+    /// Whether the idle connection is still open. No request is outstanding, so anything that can be read now
+    /// is its end or an error.
     fn is_usable(&mut self) -> bool {
         self.answers.next().now_or_never().is_none()
     }
 }
 
 impl BatchConnection {
-    /// Tries once to commit a proposal.
+    /// Tries once to commit a proposal through the leader at the address `listen`. The caller limits the
+    /// time.
     pub(super) async fn propose(
         &self,
         peers: &Peers,
         listen: &str,
         proposal: &Proposal,
     ) -> Result<Decided, WireError> {
-        // A call that fails or is dropped closes the connection. So no later call can get its answer.
         let kept = self
             .0
             .lock()
-            .take_if(|(to, route)| to == listen && route.is_usable());
-        let (to, mut route) = match kept {
+            .take_if(|(to, connection)| to == listen && connection.is_usable());
+        let (to, mut connection) = match kept {
             Some(kept) => kept,
             None => (
                 listen.to_owned(),
-                Box::pin(BatchRoute::open(peers, listen)).await?,
+                Box::pin(LeaderConnection::open(peers, listen)).await?,
             ),
         };
-        frames::send(&mut route.output, proposal).await?;
+
+        frames::send(&mut connection.output, proposal).await?;
         let closed = || WireError::Unknown("the leader has closed the connection".into());
-        let decided = frames::answer(route.answers.next().await.ok_or_else(closed)?)?;
-        *self.0.lock() = Some((to, route));
+        let decided = frames::answer(connection.answers.next().await.ok_or_else(closed)?)?;
+
+        *self.0.lock() = Some((to, connection));
         Ok(decided)
     }
 

@@ -1,4 +1,9 @@
-//! Sends one request to one node or to several, and waits a limited time for the answer.
+//! Sends one gRPC request to another node, and waits a limited time for the answer.
+//!
+//! The type of the request selects the method and the connection ([`PeerRequest`]), so a caller needs only
+//! [`Peers::call`] with an address, or [`ClusterParts::call`] with a node id. Nothing here repeats a failed
+//! call: the caller knows whether that is safe. In all signatures, `listen` is the address on which a node
+//! listens.
 
 use std::time::Duration;
 
@@ -14,11 +19,13 @@ use super::peers::{Lane, Peers};
 use super::wire::WireError;
 use crate::ClusterParts;
 
+/// Why a call has no answer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The callee may still do what was requested.
     #[error("no answer in time")]
     TimedOut,
+    /// The callee does not know the method, and has done nothing.
     #[error("it runs an older version")]
     Unsupported,
     #[error(transparent)]
@@ -35,7 +42,7 @@ impl From<CallError> for WireError {
     }
 }
 
-/// A request whose type selects the gRPC method and the lane.
+/// A request whose type selects the gRPC method, and the [`Lane`]: one of the connections to the peer.
 pub trait PeerRequest: Clone {
     type Answer;
     const LANE: Lane = Lane::Urgent;
@@ -43,6 +50,7 @@ pub trait PeerRequest: Clone {
     fn send(self, channel: Channel) -> BoxFuture<'static, Result<Self::Answer, Status>>;
 }
 
+/// Implements [`PeerRequest`] for each line of the form `Client.method(Request) -> Answer [in Lane];`.
 macro_rules! peer_requests {
     ($($client:ident.$method:ident($request:ident) -> $answer:ident $(in $lane:expr)?;)*) => {$(
         impl PeerRequest for bramble_proto::$request {
@@ -87,7 +95,8 @@ peer_requests! {
     MetaClient.probe(LinkProbe) -> LinkProbe in Lane::Probes;
 }
 
-/// Limits a call of a client that has its own message size, or a stream.
+/// Limits the time of a call that cannot use [`Peers::call`], because it needs larger messages or a stream.
+/// After the limit, the error is [`WireError::Unknown`].
 pub(super) async fn timed<T>(
     limit: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
@@ -133,7 +142,8 @@ impl Peers {
         .await
     }
 
-    /// Calls the node on `listen`, and then the leader if that node names it.
+    /// Calls the node on `listen`. If that node answers that another one leads, repeats the call there, once.
+    /// `limit` covers both calls. `caller` is the id of this node.
     pub async fn call_leader<R: PeerRequest>(
         &self,
         caller: NodeId,
@@ -143,7 +153,9 @@ impl Peers {
     ) -> CallResult<R> {
         let begun = tokio::time::Instant::now();
         match self.call(listen, limit, request.clone()).await {
-            // Until the next election, the others may name the caller. systemd keeps its socket open, so that call would hang.
+            // If this node was the last leader, the others name it until the next election. It must not call
+            // itself: its daemon does not serve yet, but systemd keeps its socket open, so the call would
+            // hang.
             Err(CallError::Failed(WireError::NotLeader(Some((id, leader))))) if id != caller => {
                 self.call(&leader, limit.saturating_sub(begun.elapsed()), request)
                     .await

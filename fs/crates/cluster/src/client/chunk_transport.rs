@@ -1,4 +1,11 @@
-//! Stores chunks on other nodes and reads them, over gRPC.
+//! Stores chunks (immutable pieces of file data) on other nodes and reads them, over gRPC.
+//!
+//! The crate `chunk` decides which nodes get a chunk, and knows the network only as the trait
+//! [`ChunkTransport`]. This module implements it, and `server/chunk.rs` answers. Data travels with a CRC-32
+//! in both directions, which the receiver checks.
+//!
+//! The transport also tells `chunk` which nodes are worth asking first. It leaves out a node that a call has
+//! just failed to reach, and one that is fail-slow (it answers, but far more slowly than the others).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,7 +30,7 @@ use crate::fail_slow::FailSlowDetector;
 
 /// A node that takes longer to store or send a chunk counts as unreachable.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// A node that could not be reached is the last choice for this long.
+/// After a call has not reached a node, `nearest` leaves the node out for this long.
 const UNREACHABLE_FOR: Duration = Duration::from_secs(2);
 
 /// Sends chunk requests over the connections for chunks.
@@ -33,7 +40,7 @@ pub struct GrpcChunkTransport {
     directory: Arc<Directory>,
     clock: Arc<dyn Clock>,
     fail_slow: Arc<FailSlowDetector>,
-    /// When each unreachable node was last called.
+    /// The nodes that their last call has not reached, each with the time of that failure.
     unreachable: Mutex<HashMap<NodeId, Moment>>,
 }
 
@@ -53,6 +60,7 @@ impl GrpcChunkTransport {
     fn client(&self, node: NodeId) -> Result<ChunkClient<Channel>, TransportError> {
         let listen = self.directory.listen(node);
         let listen = listen.ok_or_else(|| TransportError::Unreachable(node, "it is not a member".into()))?;
+
         let channel = self
             .peers
             .channel(&listen, Lane::Chunks(node))
@@ -62,6 +70,8 @@ impl GrpcChunkTransport {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
+    /// Awaits a call to `node` with a timeout, and records whether it has reached the node. `chunk` is only
+    /// for the error.
     async fn call<T>(
         &self,
         node: NodeId,
@@ -73,6 +83,7 @@ impl GrpcChunkTransport {
             Ok(Err(status)) => Err(transport_error(node, chunk, status.into())),
             Err(_) => Err(TransportError::Unreachable(node, "no answer in time".into())),
         };
+
         let mut unreachable = self.unreachable.lock();
         if matches!(result, Err(TransportError::Unreachable(..))) {
             unreachable.insert(node, self.clock.monotonic());
@@ -122,7 +133,8 @@ impl ChunkTransport for GrpcChunkTransport {
         origin: ChunkOrigin,
     ) -> Result<Vec<NodeId>, TransportError> {
         let mut client = self.client(to)?;
-        let (crc, bytes) = (crc32fast::hash(&data), data.len());
+        let crc = crc32fast::hash(&data);
+        let bytes = data.len();
         let request = PutChunkRequest {
             name: Some(name_of(id)),
             data,
@@ -132,6 +144,7 @@ impl ChunkTransport for GrpcChunkTransport {
             from_cleaner: origin == ChunkOrigin::Cleaner,
             frees_journal: origin == ChunkOrigin::Journal,
         };
+
         let response = self.call(to, Some(id), client.put(request)).await?;
         self.fail_slow.note_traffic(to, bytes);
         Ok(response.durable)
@@ -144,6 +157,7 @@ impl ChunkTransport for GrpcChunkTransport {
             offset,
             len,
         };
+
         let response = self.call(from, Some(id), client.get(request)).await?;
         if crc32fast::hash(&response.data) != response.crc {
             return Err(TransportError::Failed(
@@ -151,6 +165,7 @@ impl ChunkTransport for GrpcChunkTransport {
                 "the data was damaged in transit".into(),
             ));
         }
+
         self.fail_slow.note_traffic(from, response.data.len());
         Ok(response.data)
     }
@@ -172,8 +187,10 @@ impl ChunkTransport for GrpcChunkTransport {
                 .get(node)
                 .is_none_or(|at| now.since(*at) >= UNREACHABLE_FOR)
         };
+
         let mut near: Vec<NodeId> = nodes.iter().copied().filter(reachable).collect();
         near.retain(|node| *node == self.id || !self.fail_slow.is_slow(*node));
+
         // This node comes first; all others are equally near.
         near.sort_by_key(|node| *node != self.id);
         near

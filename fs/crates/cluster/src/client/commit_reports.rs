@@ -1,7 +1,20 @@
-//! Reports commits to a follower in groups.
+//! Makes the leader tell a follower about commits only every 20 ms, unless the follower waits for them.
 //!
-//! The follower then applies many entries at once, and needs half as many messages. A node that has asked the leader for
-//! something recently gets each report at once, because its applications may wait until it has applied the commit.
+//! A follower applies an entry once it learns that the entry is committed. Raft says so in the field
+//! `leader_commit` of each append request, and sends a request without entries if it has none. This module
+//! calls either a *report*. With one report for each commit, a follower would get twice as many messages, and
+//! apply its entries one by one.
+//!
+//! `merge_reports` sits in the leader's stream of requests to one follower (`raft_network.rs`). It holds a
+//! request without entries back, and lets a request with entries repeat the commit that was reported last.
+//! The follower then applies many entries at once.
+//!
+//! - Entries are never delayed, so no commit and no fsync takes longer.
+//! - A follower is never told of more than is committed. Telling it less is always safe in Raft.
+//! - The newest report leaves after 20 ms at the latest.
+//! - A node that has recently asked the leader for something gets each report at once, because its
+//!   applications may wait until it has applied the commit. The leader's request handlers record such nodes
+//!   in [`CommitWaiters`].
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -23,34 +36,39 @@ const REPORT_DELAY_MAX: Duration = Duration::from_millis(20);
 /// A node counts as waiting for commits until this long after its last request to the leader.
 const WAITING_TIME: Duration = Duration::from_secs(1);
 
-/// The nodes that may wait for commits.
+/// The nodes whose applications may be waiting for a commit. The leader delays nothing for these nodes.
 #[derive(Debug, Default)]
 pub struct CommitWaiters {
     /// Until when each node counts as waiting.
     ends: Mutex<HashMap<NodeId, Instant>>,
+    /// Wakes the delayed streams when a node begins to wait.
     noted: Notify,
 }
 
 impl CommitWaiters {
-    /// Records a request from `node`.
+    /// Records a request from `node`, which then counts as waiting for one second.
     pub fn note(&self, node: NodeId) {
         self.extend(node, WAITING_TIME);
     }
 
-    /// Records that an application on `node` may wait for the entry that frees a lock.
+    /// Records that a lock was refused to `node`. Its application may wait for the entry that frees the lock,
+    /// so the node counts as waiting until it is due to ask again.
     pub fn note_blocked(&self, node: NodeId) {
         self.extend(node, BLOCKED_TIME);
     }
 
+    /// Makes `node` count as waiting for at least `time` from now.
     fn extend(&self, node: NodeId, time: Duration) {
         let now = Instant::now();
         let mut ends = self.ends.lock();
         ends.retain(|_, end| *end > now);
+
         if let Some(end) = ends.get_mut(&node) {
             *end = (now + time).max(*end);
         } else {
             ends.insert(node, now + time);
-            // This wakes a task for each follower, so a busy node must not cause it with each request.
+            // This wakes a task for each follower. So it happens only when a node begins to wait, and not
+            // with each request of a busy node.
             self.noted.notify_waiters();
         }
     }
@@ -65,6 +83,7 @@ impl CommitWaiters {
     /// Returns once `node` may wait for commits.
     pub(super) async fn until_waiting(&self, node: NodeId) {
         loop {
+            // Created before the check, so that no notification in between is lost.
             let noted = self.noted.notified();
             if self.may_wait(node) {
                 return;
@@ -95,19 +114,21 @@ pub(super) fn merge_reports(
     }))
 }
 
+/// The state of [`merge_reports`] for one follower.
 struct DelayedReports<S> {
     target: NodeId,
     waiters: Arc<CommitWaiters>,
     requests: S,
     /// The last commit that was reported, and when.
     reported: Option<(Option<LogId>, Instant)>,
-    /// The newest report, if it was not sent.
+    /// The newest report that was held back, as a request without entries.
     delayed: Option<AppendRequest>,
     /// When `delayed` must be sent.
     deadline: Pin<Box<Sleep>>,
 }
 
 impl<S: Stream<Item = AppendRequest> + Unpin> DelayedReports<S> {
+    /// Returns the next request to send, or `None` once Raft's requests have ended and nothing is held back.
     async fn next(&mut self) -> Option<AppendRequest> {
         loop {
             let request = tokio::select! {
@@ -116,18 +137,32 @@ impl<S: Stream<Item = AppendRequest> + Unpin> DelayedReports<S> {
                 () = self.waiters.until_waiting(self.target), if self.delayed.is_some() => None,
                 () = &mut self.deadline, if self.delayed.is_some() => None,
             };
+
+            // The held report is due: its time is over, the follower has begun to wait, or the requests have
+            // ended.
             let Some(mut request) = request else {
                 let delayed = self.delayed.take()?;
                 return Some(self.report(delayed));
             };
+
+            // A request without entries is only a report.
             let Some(last) = request.entries.last() else {
                 self.delay(request);
                 continue;
             };
-            let recent = self.reported.filter(|(_, at)| at.elapsed() < REPORT_DELAY_MAX);
-            let Some((reported, _)) = recent.filter(|_| !self.waiters.may_wait(self.target)) else {
-                return Some(self.report(request));
+
+            // Entries leave now. They report their commit, unless the last report is recent and nobody waits.
+            let reported = match self.reported {
+                Some((commit, at))
+                    if at.elapsed() < REPORT_DELAY_MAX && !self.waiters.may_wait(self.target) =>
+                {
+                    commit
+                }
+                _ => return Some(self.report(request)),
             };
+
+            // The entries repeat the old commit. A newer one moves into a request of its own, which follows
+            // them in the log and is held back.
             if request.leader_commit == reported {
                 self.delayed = None;
             } else {
@@ -142,12 +177,15 @@ impl<S: Stream<Item = AppendRequest> + Unpin> DelayedReports<S> {
         }
     }
 
+    /// Holds `report` back in place of an older one. The deadline of the older one stays, so a stream of new
+    /// reports cannot postpone it.
     fn delay(&mut self, report: AppendRequest) {
         if self.delayed.replace(report).is_none() {
             self.deadline.as_mut().reset(Instant::now() + REPORT_DELAY_MAX);
         }
     }
 
+    /// Records that `request` leaves with its commit, which makes a held report needless.
     fn report(&mut self, request: AppendRequest) -> AppendRequest {
         self.reported = Some((request.leader_commit, Instant::now()));
         self.delayed = None;

@@ -1,4 +1,15 @@
-//! Knows the members and their addresses.
+//! This node's list of the members: their names and addresses, and which ids have been removed.
+//!
+//! A node needs addresses before it can read the current state of the cluster, and while it has no majority.
+//! So the directory answers from memory, and combines three sources:
+//!
+//! 1. The list that the last run has saved in the store. It counts only until the replicated state has nodes.
+//! 2. The nodes in this node's copy of the replicated state. The daemon calls [`Directory::update`] after
+//!    each change of them.
+//! 3. Addresses that an administrator has set in this node's store. They override the replicated ones.
+//!
+//! Callers use the directory to find a node, and the server uses it to refuse a removed one. It can lag
+//! behind the cluster. So an unknown id counts as removed only with evidence: see [`Directory::was_removed`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,19 +27,20 @@ pub struct Directory {
 
 #[derive(Debug, Default)]
 struct DirectoryState {
-    /// With the addresses that an administrator has set.
+    /// What callers get: `replicated` with `overrides` applied, or at first the list of the last run.
     members: Arc<BTreeMap<NodeId, Member>>,
-    /// As the replicated state has them.
+    /// The members as the replicated state has them.
     replicated: BTreeMap<NodeId, Member>,
     /// Addresses that an administrator has set.
-    set: Vec<SetAddress>,
+    overrides: Vec<SetAddress>,
     /// All ids below this one were assigned. 0 until the replicated state was read.
     assigned_below: NodeId,
-    /// Nodes with ids below the first value count as removed, except the second one, whatever the replicated
-    /// state says.
+    /// The two arguments of [`Directory::refuse_below`], if it was called.
     refused: Option<(NodeId, NodeId)>,
-    /// Members of Raft, as far as this node knows.
+    /// The voters and learners in Raft's own membership. A removed node leaves it later than the list of
+    /// members.
     in_raft: BTreeSet<NodeId>,
+    /// See [`Directory::split_nodes`].
     split_nodes: Vec<String>,
 }
 
@@ -55,6 +67,7 @@ impl Directory {
         if nodes.is_empty() {
             return Ok(false);
         }
+
         let assigned_below = reader.next_node_id()?;
         let members: BTreeMap<_, _> = nodes
             .into_iter()
@@ -68,8 +81,9 @@ impl Directory {
                 )
             })
             .collect();
+
         let mut known = self.known.write();
-        let effective = address_overrides::apply(&known.set, &members);
+        let effective = address_overrides::apply(&known.overrides, &members);
         let changed = *known.members != effective || known.assigned_below != assigned_below;
         known.members = Arc::new(effective);
         known.replicated = members;
@@ -83,7 +97,7 @@ impl Directory {
         if !known.replicated.is_empty() {
             known.members = Arc::new(address_overrides::apply(&set, &known.replicated));
         }
-        known.set = set;
+        known.overrides = set;
     }
 
     #[must_use]
@@ -97,17 +111,20 @@ impl Directory {
         self.members().get(&node).map(|member| member.listen.clone())
     }
 
-    /// Sets the members of Raft.
+    /// Sets the voters and learners of Raft. The daemon calls this whenever Raft's membership changes.
     pub fn set_in_raft(&self, nodes: BTreeSet<NodeId>) {
         self.known.write().in_raft = nodes;
     }
 
-    /// Treats all nodes with ids below `below` as removed, except `this_node`.
+    /// Treats all nodes with ids below `below` as removed, except `this_node`, whatever the replicated state
+    /// says. This is for a store with which `bramble recover` has continued the cluster alone: the stores of
+    /// the former members have another history.
     pub fn refuse_below(&self, below: NodeId, this_node: NodeId) {
         self.known.write().refused = Some((below, this_node));
     }
 
-    /// Former members that run a second cluster, as "NAME (ADDRESS)".
+    /// Nodes that `bramble recover` has removed, but which still run a second cluster, as "NAME (ADDRESS)".
+    /// `former_members.rs` finds them.
     #[must_use]
     pub fn split_nodes(&self) -> Vec<String> {
         self.known.read().split_nodes.clone()
@@ -129,6 +146,7 @@ impl Directory {
         {
             return true;
         }
+
         node < known.assigned_below && !known.members.contains_key(&node) && !known.in_raft.contains(&node)
     }
 }

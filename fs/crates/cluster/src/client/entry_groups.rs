@@ -1,6 +1,12 @@
-//! Sends entries to a learner in groups.
+//! Sends log entries to a learner only every 100 ms.
 //!
-//! No commit waits for a learner. With one message and one sync for many entries, it costs much less than a voter.
+//! A learner is a node that receives the log but has no vote, so no commit waits for it. If it gets many
+//! entries in one message, and syncs them once, it costs much less than a voter. [`group_entries`] sits in
+//! the leader's stream of append requests to one node (`raft_network.rs`), and only pauses before it takes
+//! the next request. Raft puts all entries of the pause into that request.
+//!
+//! There is no pause while the node votes, while it lacks committed entries, or while its applications may
+//! wait for a commit, which the leader assumes after each request from it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,17 +17,18 @@ use tokio::time::Instant;
 
 use super::commit_reports::{AppendRequest, CommitWaiters};
 
-/// Time between two groups. The first request of a learner's application waits until the learner has synced one group.
+/// Time between two groups. It also bounds what a learner lacks when one of its applications becomes active:
+/// the first request of that application waits until the learner has synced one group.
 const GROUP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Pauses between the requests for `target` while it is a learner, has caught up, and none of its applications may wait.
-/// Raft puts the entries of a pause into the next request.
+/// Returns the requests for `target`, with pauses between them. The requests themselves do not change.
 pub(super) fn group_entries(
     target: NodeId,
     waiters: Arc<CommitWaiters>,
     is_learner: impl Fn() -> bool + Send + 'static,
     requests: impl Stream<Item = AppendRequest> + Send + Unpin + 'static,
 ) -> impl Stream<Item = AppendRequest> + Send + Unpin {
+    // The last part of the state is the end of the pause before the next request, if there is one.
     let start = (requests, waiters, is_learner, None);
     Box::pin(stream::unfold(
         start,
@@ -29,9 +36,10 @@ pub(super) fn group_entries(
             if let Some(pause_end) = pause_end {
                 let _ = tokio::time::timeout_at(pause_end, waiters.until_waiting(target)).await;
             }
+
             let request = requests.next().await?;
-            let pause_end = (request.last_log_id() >= request.leader_commit && is_learner())
-                .then(|| Instant::now() + GROUP_INTERVAL);
+            let has_caught_up = request.last_log_id() >= request.leader_commit;
+            let pause_end = (has_caught_up && is_learner()).then(|| Instant::now() + GROUP_INTERVAL);
             Some((request, (requests, waiters, is_learner, pause_end)))
         },
     ))

@@ -1,4 +1,19 @@
-//! Tells Raft's network about the roles and the last answers of the other nodes.
+//! Makes a leader that no majority confirms give way to a better one.
+//!
+//! In Raft, a voter that hears a leader refuses its vote to others. So a leader behind a bad link can block
+//! the cluster: it gets too few timely answers to work, but its heartbeats still prevent an election. Two
+//! rules end that, and `raft_network.rs` applies them to each heartbeat:
+//!
+//! - An answer confirms the leader only if it arrives within the heartbeat interval of 500 ms.
+//! - A voter is *stray* if it still answers, although the last confirmation by a majority is clearly older. A
+//!   stray voter gets no heartbeat until its last answer is 4 s old. That is enough for an election.
+//!
+//! A silent voter, in contrast, keeps getting heartbeats, so that the leader notices the end of an
+//! outage. A single late answer causes no election either.
+//!
+//! openraft's `quorum_loss_probe_interval` pauses the heartbeats without the evidence of a voter that
+//! answers. So it would also depose a leader that has stood still for half a second, and let it miss the end
+//! of a short outage.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -15,12 +30,22 @@ use tokio::time::Instant;
 
 use crate::raft::Raft;
 
+/// What Raft's network knows about the roles and the last answers of the other nodes.
 #[derive(Default)]
 pub(super) struct Followers {
-    /// Set later, because Raft is built from its network.
+    /// Raft's metrics. They are set after construction, because Raft is built from its network.
     metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
-    /// For nodes that answer heartbeats late: the sum of these round trips in a row, and the end of the last one.
-    late: Mutex<BTreeMap<NodeId, (Duration, Instant)>>,
+    /// The nodes whose last answer to a heartbeat was late. Raft's metrics lack these answers, because Raft
+    /// gets an error in their place.
+    late: Mutex<BTreeMap<NodeId, LateAnswers>>,
+}
+
+/// One node's late answers in a row.
+#[derive(Clone, Copy)]
+struct LateAnswers {
+    /// The sum of their round trips.
+    total: Duration,
+    last_at: Instant,
 }
 
 impl Followers {
@@ -28,7 +53,8 @@ impl Followers {
         self.metrics.get_or_init(|| raft.metrics());
     }
 
-    /// False from the entry on that begins to give `node` a vote.
+    /// Whether `node` has no vote. It counts as a voter as soon as the log has the entry that begins its
+    /// promotion.
     pub(super) fn is_learner(&self, node: NodeId) -> bool {
         self.metrics.get().is_some_and(|metrics| {
             let metrics = metrics.borrow_watched();
@@ -37,41 +63,45 @@ impl Followers {
         })
     }
 
-    /// `node` has answered a heartbeat. Returns false if the answer is too late to confirm this leader: behind such a link,
-    /// the keep-alives of the other nodes would time out.
+    /// Records that `node` has answered a heartbeat. Returns false if the answer is too late to confirm this
+    /// leader: over such a link, the keep-alives of the other nodes would time out.
     pub(super) fn note_answer(&self, node: NodeId, round_trip: Duration) -> bool {
         let mut late = self.late.lock();
-        let before = late.remove(&node).map_or(Duration::ZERO, |(sum, _)| sum);
+        let before = late.remove(&node).map_or(Duration::ZERO, |answers| answers.total);
+
         let is_prompt = round_trip <= HEARTBEAT_INTERVAL;
         if !is_prompt {
-            // One late answer can be the end of an outage. Only a second one shows a slow link.
-            late.insert(node, (before + round_trip.min(STRAY_AFTER), Instant::now()));
+            // One late answer can be the end of an outage, and only a second one shows a slow link. So one
+            // answer adds at most `STRAY_AFTER`, and `is_stray` needs more than that.
+            let total = before + round_trip.min(STRAY_AFTER);
+            let last_at = Instant::now();
+            late.insert(node, LateAnswers { total, last_at });
         }
         is_prompt
     }
 
-    /// Whether `node` is a voter that hears this leader although no majority confirms it. Heartbeats would make it refuse
-    /// its vote to the others.
-    ///
-    /// openraft's `quorum_loss_probe_interval` needs no such evidence. So it also deposes a leader that has stood still for
-    /// half a second, and lets it miss the end of a short outage.
+    /// Whether `node` is a voter that hears this leader although no majority confirms it. Further heartbeats
+    /// would make it refuse its vote to the others.
     pub(super) fn is_stray(&self, node: NodeId) -> bool {
-        // One short delay must cause no election.
+        // Late answers count only once they add up, so that one short delay causes no election.
         let late = self
             .late
             .lock()
             .get(&node)
             .copied()
-            .filter(|(sum, _)| *sum > STRAY_AFTER);
+            .filter(|answers| answers.total > STRAY_AFTER);
+
+        // The time since the node's last answer, and since the last confirmation by a majority.
         let ages = self.metrics.get().and_then(|metrics| {
             let metrics = metrics.borrow_watched();
             let age = match late {
-                Some((_, answered)) => answered.elapsed(),
+                Some(answers) => answers.last_at.elapsed(),
                 None => (*metrics.heartbeat.as_ref()?.get(&node)?)?.elapsed(),
             };
             let majority_age = metrics.last_quorum_acked.map_or(Duration::MAX, |at| at.elapsed());
             Some((age, majority_age))
         });
+
         ages.is_some_and(|(age, majority_age)| age < STRAY_PAUSE && majority_age > age + STRAY_AFTER)
             && !self.is_learner(node)
     }

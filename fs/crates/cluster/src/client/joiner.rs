@@ -1,4 +1,14 @@
-//! The calls of a machine that joins. The cluster recognises a repeated call, so a lost answer does no harm.
+//! The calls of a machine that is not a member yet. `peer` is any node of the cluster, which forwards them to
+//! the leader.
+//!
+//! A join has two steps, so that a failed one leaves no node behind:
+//!
+//! 1. [`join`] exchanges a one-use token for a node id and a certificate. The cluster registers a pending
+//!    node.
+//! 2. The machine writes its store, and [`finish`] tells the cluster whether that has worked.
+//!
+//! The cluster recognises a repeated request, and answers it with the same node. So both steps can be
+//! repeated after a lost answer. The other two calls only ask, and do not use the token up.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,17 +25,27 @@ use tonic::{Response, Status};
 use super::peers;
 use super::wire::WireError;
 
-/// Limit for one call. A failed call is repeated for as long.
+/// Limit for one attempt.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// A failed attempt is repeated until this long after the first one began.
+const REPEAT_FOR: Duration = CALL_TIMEOUT;
+/// Time between two attempts.
 const REPEAT_PAUSE: Duration = Duration::from_millis(300);
 
-/// Exchanges the token for a certificate. Fails with [`WireError::Unknown`] if the node may be registered.
+/// Exchanges the token for a node id and a certificate.
+///
+/// # Errors
+/// [`WireError::Unknown`] if the outcome is unknown: the cluster may have used the token up, and registered
+/// the node. After any other error, it has certainly not registered the node.
 pub async fn join(
     peer: SocketAddr,
     tls: ClientTlsConfig,
     request: JoinRequest,
 ) -> Result<JoinResponse, WireError> {
-    let (mut client, begun) = (connect(peer, tls)?, Instant::now());
+    let mut client = connect(peer, tls)?;
+    let begun = Instant::now();
+
+    // Stays true after one attempt with an unknown outcome, whatever the later attempts say.
     let mut may_be_registered = false;
     loop {
         let error = match answer(client.join(request.clone())).await {
@@ -33,10 +53,15 @@ pub async fn join(
             Err(error) => error,
         };
         may_be_registered |= !error.nothing_done();
+
+        // The cluster has answered, and no attempt has had an effect. So this error is the result.
         if !may_be_registered && !matches!(error, WireError::Unreachable(_)) {
             return Err(error);
         }
-        if matches!(error, WireError::Refused(_)) || begun.elapsed() >= CALL_TIMEOUT {
+
+        // Either the peer is unreachable, or the outcome of an attempt is unknown. Repeat the request until
+        // the cluster refuses it or the time is over.
+        if matches!(error, WireError::Refused(_)) || begun.elapsed() >= REPEAT_FOR {
             return Err(if may_be_registered && !matches!(error, WireError::Unknown(_)) {
                 WireError::Unknown(format!(
                     "an answer was lost, and the next attempt failed ({error})"
@@ -49,16 +74,22 @@ pub async fn join(
     }
 }
 
-/// Reports whether this machine has stored its certificate. `tls` contains that certificate.
+/// Tells the cluster whether this machine has stored its certificate, which `tls` contains. The cluster then
+/// keeps or removes the pending node.
+///
+/// The call is repeated after each error except [`WireError::Removed`], which is final: the pending node is
+/// gone.
 pub async fn finish(
     peer: SocketAddr,
     tls: ClientTlsConfig,
     request: FinishJoinRequest,
 ) -> Result<(), WireError> {
-    let (mut client, begun) = (connect(peer, tls)?, Instant::now());
+    let mut client = connect(peer, tls)?;
+    let begun = Instant::now();
+
     loop {
         match answer(client.finish_join(request)).await {
-            Err(error) if error != WireError::Removed && begun.elapsed() < CALL_TIMEOUT => {
+            Err(error) if error != WireError::Removed && begun.elapsed() < REPEAT_FOR => {
                 tokio::time::sleep(REPEAT_PAUSE).await
             }
             outcome => return outcome.map(drop),
@@ -66,7 +97,8 @@ pub async fn finish(
     }
 }
 
-/// Asks which nodes a spare card could replace.
+/// Asks which nodes are silent, and so could be replaced by a spare card. That is a prepared SD card: a
+/// machine that boots from it joins under the name of a dead node.
 pub async fn silent_nodes(
     peer: SocketAddr,
     tls: ClientTlsConfig,
@@ -75,7 +107,7 @@ pub async fn silent_nodes(
     answer(connect(peer, tls)?.silent_nodes(SilentNodesRequest { token_secret })).await
 }
 
-/// Asks what a join would change.
+/// Asks how the join would change the cluster's space, and the failures that it survives.
 pub async fn forecast(
     peer: SocketAddr,
     tls: ClientTlsConfig,
@@ -90,6 +122,7 @@ fn connect(peer: SocketAddr, tls: ClientTlsConfig) -> Result<ClusterClient<Chann
     ))
 }
 
+/// Awaits one attempt. After the timeout, its outcome is unknown.
 async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, WireError> {
     let answer = tokio::time::timeout(CALL_TIMEOUT, call).await;
     Ok(answer

@@ -1,4 +1,17 @@
-//! Finds the leader and sends it requests, even if this node leads itself.
+//! Sends this node's requests to the leader: proposals, read indices, keep-alives and lease messages.
+//!
+//! Callers need not know who leads. If this node does, a request is a direct call of [`Leadership`].
+//! Otherwise it goes to the leader that Raft knows. A node whose Raft knows none asks the other members in
+//! turn, and follows their hint.
+//!
+//! Each method makes one attempt. The caller decides whether to repeat it, and calls [`LeaderClient::pause`]
+//! before that.
+//!
+//! - An attempt that may have committed a proposal never fails with an error that says that nothing was done.
+//! - [`WireError::Stopped`] from a remote leader does not reach the callers of proposals, read indices and
+//!   keep-alives, who would take it for the end of this node. The next leader can serve them.
+//! - A failed leader may never answer. So a proposal, a read index and the opening of a lease connection give
+//!   up once another node leads, and do not wait for their timeout.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -28,10 +41,10 @@ use crate::raft::{self, Raft};
 
 /// Pause before the next attempt to find the leader. It ends early if this node learns of a new leader.
 const PAUSE: Duration = Duration::from_millis(100);
-/// A request that changes nothing is repeated after this time.
+/// An attempt fails after this time if its request adds nothing to the log.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// A proposal waits for the devices of a majority. If the leader takes longer than this, the proposal is
-/// repeated.
+/// An attempt to propose fails after this time. It is long, because a commit waits for the devices of a
+/// majority.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// When another node leads, the answer of the last leader may still be on its way for this long.
 const LATE_ANSWER_MAX: Duration = Duration::from_secs(1);
@@ -39,6 +52,7 @@ const LATE_ANSWER_MAX: Duration = Duration::from_secs(1);
 /// Where the leader is.
 enum Leader {
     Here,
+    /// The address to call. It can be a guess, and that node may then name the leader.
     At(String),
 }
 
@@ -49,8 +63,9 @@ pub struct LeaderClient {
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
     directory: Arc<Directory>,
-    /// The leader's address, as another node has reported it.
+    /// The leader's address, as another node has reported it. It is used for one attempt.
     hint: Mutex<Option<String>>,
+    /// Counts the guesses, so that each one asks the next member.
     turn: AtomicUsize,
     batches: BatchConnection,
 }
@@ -81,9 +96,11 @@ impl LeaderClient {
                 return Ok(Leader::At(listen));
             }
         }
+
         if let Some(listen) = self.hint.lock().take() {
             return Ok(Leader::At(listen));
         }
+
         let members = self.directory.members();
         let others: Vec<_> = members.iter().filter(|(id, _)| **id != self.id).collect();
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
@@ -124,16 +141,20 @@ impl LeaderClient {
         self.remember_leader(result)
     }
 
+    /// Sends a proposal to the node at `listen`. Batches of file changes, which each fsync needs, have a
+    /// cheaper connection than gRPC.
     async fn propose_at(&self, listen: &str, proposal: &Proposal) -> Result<Decided, WireError> {
         let call = async {
             if matches!(proposal.op, Op::Batch { .. }) {
                 return self.batches.propose(&self.peers, listen, proposal).await;
             }
-            // In a box, because few proposals need this large future.
+            // This future is large, and few proposals need it. The box keeps it out of the future of each
+            // batch.
             Box::pin(self.propose_over_grpc(listen, proposal)).await
         };
+
         match tokio::time::timeout(PROPOSE_TIMEOUT, call).await {
-            // Another node has stopped, not this one. The next leader knows the outcome.
+            // The leader has stopped, not this node. The next leader knows the outcome.
             Ok(Err(WireError::Stopped(why))) => Err(WireError::Unknown(why)),
             Ok(outcome) => outcome,
             Err(_) => Err(WireError::Unknown("no answer in time".into())),
@@ -141,6 +162,7 @@ impl LeaderClient {
     }
 
     async fn propose_over_grpc(&self, listen: &str, proposal: &Proposal) -> Result<Decided, WireError> {
+        // The payload (the data of small writes) has its own field in the request, beside the encoded rest.
         let payload = proposal.payload.clone();
         let head = Proposal {
             payload: Bytes::new(),
@@ -150,13 +172,15 @@ impl LeaderClient {
             proposal: encode(&head)?,
             payload,
         };
+
         let response = self.client(listen)?.propose(request).await?.into_inner();
         // The proposal is committed, even if the answer cannot be decoded.
         let answer = decode(&response.reply).map_err(|error| WireError::Unknown(error.to_string()))?;
         Ok((response.log_index, answer))
     }
 
-    /// Tries once to get a log index that covers everything that was answered before this call.
+    /// Tries once to get Raft's read index. A node that has applied the log up to it sees each change that
+    /// was acknowledged before this call.
     pub async fn read_index(&self) -> Result<u64, WireError> {
         let result = match self.locate()? {
             Leader::Here => self.leadership.read_index().await,
@@ -170,7 +194,7 @@ impl LeaderClient {
         self.remember_leader(result)
     }
 
-    /// Tries once to send a keep-alive.
+    /// Tries once to send a keep-alive, which renews this node's session and reports its state.
     pub async fn keep_alive(&self, request: &KeepAliveRequest) -> Result<KeepAliveResponse, WireError> {
         let result = match self.locate()? {
             Leader::Here => self.leadership.keep_alive(request).await,
@@ -200,7 +224,8 @@ impl LeaderClient {
         tokio::time::sleep(LATE_ANSWER_MAX).await;
     }
 
-    /// Makes the next request to the leader use a new connection.
+    /// Makes the next request to the leader use a new connection, because the old one may hang after an
+    /// outage.
     pub fn renew_connection(&self) {
         self.batches.close();
         if let Ok(Leader::At(listen)) = self.locate() {
@@ -208,7 +233,8 @@ impl LeaderClient {
         }
     }
 
-    /// Opens a lease connection to the leader, and sends `messages` on it. Returns the leader's orders.
+    /// Opens a lease connection to the leader, and sends `messages` on it. Returns the leader's messages,
+    /// such as grants and recalls.
     pub async fn leases(
         &self,
         messages: mpsc::Receiver<FromHolder>,
@@ -226,7 +252,8 @@ impl LeaderClient {
         self.remember_leader(result)
     }
 
-    /// Like [`LeaderClient::pause`], but longer. For requests that no application is waiting for.
+    /// Like [`LeaderClient::pause`], but never shorter than half of the usual pause. For requests that no
+    /// application is waiting for.
     pub async fn long_pause(&self) {
         tokio::join!(self.pause(), tokio::time::sleep(PAUSE / 2));
     }
@@ -239,6 +266,7 @@ impl LeaderClient {
             tokio::time::sleep(PAUSE / 10).await;
             return;
         }
+
         let before = raft::leader(&self.raft);
         let changed = raft::until(&self.raft, || raft::leader(&self.raft) != before);
         let _ = tokio::time::timeout(PAUSE, changed).await;
@@ -257,7 +285,7 @@ pub async fn open_leases(
     Ok(orders.map(|order| ToHolder::try_from(order?)).boxed())
 }
 
-/// Another node has stopped, not this one: the next leader can answer the request.
+/// Converts a remote leader's "stopped" into "try again": this node goes on, and the next leader can answer.
 fn as_temporary(error: WireError) -> WireError {
     match error {
         WireError::Stopped(why) => WireError::NotNow(why),

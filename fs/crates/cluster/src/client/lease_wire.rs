@@ -1,4 +1,16 @@
-//! The messages of a lease connection, in both directions.
+//! The messages of a lease connection, and their conversion to and from protobuf.
+//!
+//! A lease permits a node to cache an inode (shared) or to change it in memory (exclusive) without asking
+//! anyone. The leader grants and recalls leases over one gRPC stream for each session. The holder begins with
+//! a hello that lists the leases which it has, because a new leader does not know them. The leader answers
+//! with a welcome. Then the holder requests and releases leases, and the leader grants and recalls them.
+//!
+//! Leases do not travel through the Raft log, but the changes under them do. So messages carry a log index: a
+//! release says up to where the log has the holder's changes, and a grant says up to where the next holder
+//! must apply the log first.
+//!
+//! This file has no rules: see `lease_client.rs` for the holder, and `leader/lease_manager.rs` for the
+//! leader. Decoding fails with [`WireError::Malformed`] for an empty message or an invalid mode.
 
 use bramble_backend::lease::{KeptLease, Lease, LeaseKey, LeaseMode, ToLeader};
 use bramble_proto::lease_request::Said as WireSaid;
@@ -11,7 +23,8 @@ use raftstore::meta::SessionId;
 
 use super::wire::WireError;
 
-/// The log index in the hello of a node that is starting. It only reports its leases, and takes no orders.
+/// A starting daemon puts this in place of the log index of its hello. It only reports the leases of its
+/// session, and cannot act on grants or recalls yet.
 pub const REPORT_ONLY: u64 = 0;
 
 /// A message from a lease holder to the leader.
@@ -37,7 +50,8 @@ pub enum LeaseMessage {
     /// Any later message.
     Message {
         message: ToLeader,
-        /// How many grants the holder had received when it sent this. Only releases need it.
+        /// How many grants the holder had received when it sent this. A release can cross a new grant of the
+        /// same lease, and with this number the leader keeps that grant. Other messages arrive with 0.
         grants_seen: u64,
     },
 }
@@ -52,17 +66,20 @@ pub enum ToHolder {
     },
     /// The leader has granted a request.
     Granted {
+        /// The id of the request.
         id: u64,
         /// A log index that covers all changes of earlier holders.
         log_index: u64,
     },
-    /// Other nodes need these leases. Each comes with the mode that the holder may keep.
+    /// Other nodes need these leases. Each comes with the mode that the holder may keep, or `None`.
     Recalled(Vec<KeptLease>),
-    /// Other sessions hold leases with these keys.
+    /// The holder has reported or claimed these leases, but other sessions hold them.
     Refused(Vec<LeaseKey>),
 }
 
-fn lease_out((key, mode): KeptLease) -> WireLease {
+/// Encodes a key with the mode that its holder keeps. The field `ino` carries any key as a number, also that
+/// of a project or of a range of inodes.
+fn encode_kept((key, mode): KeptLease) -> WireLease {
     let mode = match mode {
         None => WireMode::None,
         Some(LeaseMode::Shared) => WireMode::Shared,
@@ -74,7 +91,7 @@ fn lease_out((key, mode): KeptLease) -> WireLease {
     }
 }
 
-fn kept_in(lease: &WireLease) -> Result<KeptLease, WireError> {
+fn decode_kept(lease: &WireLease) -> Result<KeptLease, WireError> {
     let mode = match WireMode::try_from(lease.mode) {
         Ok(WireMode::None) => None,
         Ok(WireMode::Shared) => Some(LeaseMode::Shared),
@@ -84,21 +101,22 @@ fn kept_in(lease: &WireLease) -> Result<KeptLease, WireError> {
     Ok((LeaseKey::from_number(lease.ino), mode))
 }
 
-fn all_kept(leases: &[WireLease]) -> Result<Vec<KeptLease>, WireError> {
-    leases.iter().map(kept_in).collect()
+fn decode_all_kept(leases: &[WireLease]) -> Result<Vec<KeptLease>, WireError> {
+    leases.iter().map(decode_kept).collect()
 }
 
-fn all_leases(leases: &[WireLease]) -> Result<Vec<Lease>, WireError> {
-    let lease = |lease| match kept_in(lease)? {
+/// Decodes leases that are held or requested, so each must have a mode.
+fn decode_leases(leases: &[WireLease]) -> Result<Vec<Lease>, WireError> {
+    let lease = |lease| match decode_kept(lease)? {
         (key, Some(mode)) => Ok(Lease { key, mode }),
         (_, None) => Err(WireError::Malformed("a lease without a mode".into())),
     };
     leases.iter().map(lease).collect()
 }
 
-fn leases_out(leases: Vec<Lease>) -> Vec<WireLease> {
+fn encode_leases(leases: Vec<Lease>) -> Vec<WireLease> {
     let pairs = leases.into_iter().map(|lease| (lease.key, Some(lease.mode)));
-    pairs.map(lease_out).collect()
+    pairs.map(encode_kept).collect()
 }
 
 impl From<FromHolder> for LeaseRequest {
@@ -106,20 +124,20 @@ impl From<FromHolder> for LeaseRequest {
         let said = match from.message {
             LeaseMessage::Hello { session, held, last } => WireSaid::Hello(LeaseHello {
                 session: session.0,
-                held: leases_out(held),
+                held: encode_leases(held),
                 last,
             }),
             LeaseMessage::Message { message, grants_seen } => match message {
                 ToLeader::Acquire { id, leases } => WireSaid::Acquire(LeaseAcquire {
                     id,
-                    leases: leases_out(leases),
+                    leases: encode_leases(leases),
                 }),
                 ToLeader::TryRange { id, range } => WireSaid::TryRange(LeaseTryRange {
                     id,
                     range: range.number(),
                 }),
                 ToLeader::Release { leases } => WireSaid::Release(LeaseRelease {
-                    kept: leases.into_iter().map(lease_out).collect(),
+                    kept: leases.into_iter().map(encode_kept).collect(),
                     grants_seen,
                 }),
                 ToLeader::Claim { inodes } => WireSaid::Claim(LeaseClaim { inodes }),
@@ -139,15 +157,16 @@ impl TryFrom<LeaseRequest> for FromHolder {
         let said = request
             .said
             .ok_or_else(|| WireError::Malformed("an empty message about leases".into()))?;
+
         let message = |message, grants_seen| LeaseMessage::Message { message, grants_seen };
         let said = match said {
             WireSaid::Hello(hello) => LeaseMessage::Hello {
                 session: SessionId(hello.session),
-                held: all_leases(&hello.held)?,
+                held: decode_leases(&hello.held)?,
                 last: hello.last,
             },
             WireSaid::Acquire(LeaseAcquire { id, leases }) => {
-                let leases = all_leases(&leases)?;
+                let leases = decode_leases(&leases)?;
                 message(ToLeader::Acquire { id, leases }, 0)
             }
             WireSaid::TryRange(LeaseTryRange { id, range }) => {
@@ -155,7 +174,7 @@ impl TryFrom<LeaseRequest> for FromHolder {
                 message(ToLeader::TryRange { id, range }, 0)
             }
             WireSaid::Release(LeaseRelease { kept, grants_seen }) => {
-                let leases = all_kept(&kept)?;
+                let leases = decode_all_kept(&kept)?;
                 message(ToLeader::Release { leases }, grants_seen)
             }
             WireSaid::Claim(LeaseClaim { inodes }) => message(ToLeader::Claim { inodes }, 0),
@@ -173,7 +192,7 @@ impl From<ToHolder> for LeaseResponse {
             ToHolder::Welcome { term } => WireOrder::Welcome(LeaseWelcome { term }),
             ToHolder::Granted { id, log_index } => WireOrder::Granted(LeaseGranted { id, log_index }),
             ToHolder::Recalled(leases) => WireOrder::Recalled(LeaseRecalled {
-                kept: leases.into_iter().map(lease_out).collect(),
+                kept: leases.into_iter().map(encode_kept).collect(),
             }),
             ToHolder::Refused(keys) => WireOrder::Refused(LeaseClaim {
                 inodes: keys.into_iter().map(LeaseKey::number).collect(),
@@ -193,7 +212,7 @@ impl TryFrom<LeaseResponse> for ToHolder {
         Ok(match order {
             WireOrder::Welcome(LeaseWelcome { term }) => Self::Welcome { term },
             WireOrder::Granted(LeaseGranted { id, log_index }) => Self::Granted { id, log_index },
-            WireOrder::Recalled(LeaseRecalled { kept }) => Self::Recalled(all_kept(&kept)?),
+            WireOrder::Recalled(LeaseRecalled { kept }) => Self::Recalled(decode_all_kept(&kept)?),
             WireOrder::Refused(LeaseClaim { inodes }) => {
                 Self::Refused(inodes.into_iter().map(LeaseKey::from_number).collect())
             }
@@ -274,7 +293,7 @@ mod tests {
             let _ = LeaseResponse::decode(&bytes[..]).map(ToHolder::try_from);
         }
         let lease = WireLease { ino: 1, mode: 77 };
-        assert!(kept_in(&lease).is_err() && all_leases(&[WireLease::default()]).is_err());
+        assert!(decode_kept(&lease).is_err() && decode_leases(&[WireLease::default()]).is_err());
         assert!(FromHolder::try_from(LeaseRequest::default()).is_err());
     }
 }

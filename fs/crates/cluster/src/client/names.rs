@@ -1,5 +1,11 @@
-//! Looks up the host names of other nodes. Each new connection looks up its name again, because the address
-//! may have changed.
+//! Opens TCP connections to other nodes, whose addresses may be host names.
+//!
+//! The address behind a name can change, so each new connection looks the name up again. But the cluster must
+//! not depend on the router that resolves the names. So if a lookup fails or takes over 500 ms, the
+//! connection uses the addresses from the last successful one. A slow lookup goes on in the background, and a
+//! later connection takes its result.
+//!
+//! `peers.rs` opens all its connections through [`HostNames`].
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -23,10 +29,11 @@ use crate::silent_peers;
 /// If a lookup takes longer, the last known addresses are used: the router that resolves the names may be
 /// down.
 const LOOKUP_PATIENCE: Duration = Duration::from_millis(500);
-/// Time between two attempts to connect. TCP itself tries again only after a second, which a node whose link was away
-/// may not have left of its session.
+/// Time between two attempts to connect. TCP itself repeats a lost first packet only after a second. A node
+/// whose link has just come back may have less time than that to renew its session.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(300);
 
+/// A running or finished lookup, for which several connections can wait.
 type Lookup = Shared<BoxFuture<'static, Result<Vec<IpAddr>, NameError>>>;
 
 /// The addresses of one host name.
@@ -54,11 +61,13 @@ impl HostNames {
         }
     }
 
+    /// Returns the current lookup of `host`, and starts one if there is none.
     fn lookup(&self, host: &str) -> Lookup {
         let mut hosts = self.hosts.lock();
         let known = hosts.entry(host.to_owned()).or_default();
         let begin = || {
-            let (resolver, name) = (Arc::clone(&self.resolver), host.to_owned());
+            let resolver = Arc::clone(&self.resolver);
+            let name = host.to_owned();
             let lookup = tokio::task::spawn_blocking(move || addresses_of(&*resolver, &name));
             let name = host.to_owned();
             let found = lookup
@@ -74,10 +83,12 @@ impl HostNames {
     /// If there are none.
     pub async fn addresses(&self, host: &str) -> Result<Vec<IpAddr>, NameError> {
         let outcome = tokio::time::timeout(LOOKUP_PATIENCE, self.lookup(host)).await;
+
         let mut hosts = self.hosts.lock();
         let known = hosts.entry(host.to_owned()).or_default();
         // A finished lookup is dropped, so that the next connection starts a new one.
         known.lookup.take_if(|lookup| lookup.peek().is_some());
+
         let outcome = outcome.unwrap_or_else(|_| Err(NameError::Slow(host.to_owned())));
         if let Ok(addresses) = &outcome {
             known.addresses.clone_from(addresses);
@@ -89,7 +100,8 @@ impl HostNames {
         }
     }
 
-    /// Creates a channel to an endpoint with an IP address or a host name.
+    /// Creates a gRPC channel to an endpoint with an IP address or a host name. It connects at its first
+    /// call.
     pub fn connect(self: &Arc<Self>, endpoint: &Endpoint, timeout: Duration) -> Channel {
         let names = Arc::clone(self);
         endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| names.open(uri, timeout)))
@@ -106,19 +118,24 @@ impl HostNames {
             let names = Arc::clone(&names);
             async move {
                 let addresses = names.addresses(name.as_str()).await?;
+                // The connector replaces port 0 with the port of the URI.
                 Ok::<_, NameError>(addresses.into_iter().map(|ip| SocketAddr::new(ip, 0)))
             }
         });
+
         let mut connector = HttpConnector::new_with_resolver(resolver);
         connector.enforce_http(false);
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(timeout));
+        // Sets TCP options with which the kernel closes the connection if the peer falls silent.
         silent_peers::close_opened(&mut connector);
+
         first_of_attempts(move || connector.clone().oneshot(uri.clone()).err_into()).boxed()
     }
 }
 
-/// Starts another attempt every [`ATTEMPT_INTERVAL`], until one has ended.
+/// Starts another attempt every [`ATTEMPT_INTERVAL`], while the earlier ones go on. Returns the outcome of
+/// the first that ends, also if it is an error.
 async fn first_of_attempts<F: Future>(attempt: impl Fn() -> F) -> F::Output {
     let mut attempts = FuturesUnordered::new();
     loop {

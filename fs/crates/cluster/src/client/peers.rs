@@ -1,4 +1,13 @@
-//! Keeps connections to other nodes. A broken connection is opened again at the next call.
+//! This node's connections to the other nodes, all over TLS.
+//!
+//! On a single connection, a snapshot or a chunk would delay the heartbeats that keep the leader in office.
+//! So [`Peers`] keeps one gRPC channel for each address and kind of traffic ([`Lane`]). A channel connects at
+//! its first call, and again at the next call after it has broken. Each attempt to connect has a timeout.
+//!
+//! Log entries and batches of changes use no gRPC, but *frames*: messages with only a length before them
+//! (`frames.rs`). [`Peers::open_frames`] opens such a connection, and its caller owns it.
+//!
+//! Throughout, `listen` is the address on which a node listens: IP:PORT or NAME:PORT.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,21 +37,27 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same, including the lookup of a host name and the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A probe without an answer within this time proves nothing.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
+/// HTTP/2's flow control: the bytes that a sender may have in flight in one call. The server uses it too.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+/// The same for all calls of one connection together.
+pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// Each peer has one connection per lane, so that bulk data does not delay the messages that keep the leader
-/// alive.
+/// [`is_refused`] waits this long. A machine that has not answered by then may still run a daemon.
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A kind of traffic. Each has its own connection to each peer, so that it never waits behind another kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// Heartbeats, votes, proposals, reads: small and urgent.
     Urgent,
-    /// Snapshots.
+    /// Raft's snapshots.
     Bulk,
-    /// Measurements of the link, which must not wait behind other messages. Also a node report: it exceeds one packet,
-    /// so with a wrong MTU they would block the keep-alives.
+    /// Measurements of the link, which must not wait behind other messages. Also node reports (a node's
+    /// warnings and counters for `status`). Both exceed one packet, so a link with a wrong MTU drops them. In
+    /// the urgent lane, they would then block the small keep-alives.
     Probes,
-    /// Chunks of this node. The runtime for chunks serves both ends of the connection.
+    /// Chunks to and from the peer with this id. Both ends serve this connection on a separate Tokio runtime,
+    /// so that file data cannot delay Raft.
     Chunks(NodeId),
 }
 
@@ -55,16 +70,19 @@ impl Executor<BoxFuture<'static, ()>> for RuntimeExecutor {
     }
 }
 
+/// A connection that carries frames, and no gRPC.
 pub type FrameConnection = TlsStream<TcpStream>;
 
 /// All connections of this node.
 pub struct Peers {
     tls: ClientTlsConfig,
-    /// Only a running node sends frames.
+    /// The TLS settings for connections with frames. `None` in callers that only use gRPC: only a running
+    /// node sends log entries and batches.
     frame_tls: Option<rustls::ClientConfig>,
     names: Arc<HostNames>,
     /// Runtime for [`Lane::Chunks`]. Without it, the caller's runtime is used.
     chunk_runtime: Option<Handle>,
+    /// The gRPC channels, by address and lane.
     channels: Mutex<HashMap<(String, Lane), Channel>>,
 }
 
@@ -94,14 +112,15 @@ impl Peers {
         self
     }
 
-    /// Allows connections with frames.
+    /// Enables [`Peers::open_frames`], with these TLS settings.
     #[must_use]
     pub fn with_frames(mut self, tls: rustls::ClientConfig) -> Self {
         self.frame_tls = Some(tls);
         self
     }
 
-    /// Opens a connection for one caller.
+    /// Opens a new connection for `protocol`. It is not cached or shared, because answers are matched with
+    /// requests only by their order.
     pub async fn open_frames(
         &self,
         listen: &str,
@@ -111,8 +130,10 @@ impl Peers {
             return Err(WireError::Malformed("this caller sends no frames".into()));
         };
         config.alpn_protocols = vec![protocol.name().to_vec()];
+
         let open = async {
-            let (uri, name) = (format!("https://{listen}").parse()?, tls::SERVER_NAME.try_into()?);
+            let uri = format!("https://{listen}").parse()?;
+            let name = tls::SERVER_NAME.try_into()?;
             let socket = self.names.open(uri, CONNECT_TIMEOUT).await?.into_inner();
             Ok::<_, BoxError>(TlsConnector::from(Arc::new(config)).connect(name, socket).await?)
         };
@@ -122,19 +143,23 @@ impl Peers {
             .map_err(|error| WireError::Unreachable(innermost(&*error)))
     }
 
-    /// Returns the connection to the node that listens on `listen` (IP:PORT or NAME:PORT).
+    /// Returns the gRPC channel to the node on `listen`, and creates it if there is none.
     ///
     /// # Errors
-    /// If the address is malformed. An unreachable peer causes an error only at the first call.
+    /// If the address is malformed. This method does not connect, so an unreachable peer shows only in the
+    /// calls on the channel.
     pub fn channel(&self, listen: &str, lane: Lane) -> Result<Channel, WireError> {
         let mut channels = self.channels.lock();
         let key = (listen.to_owned(), lane);
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
+
         let endpoint = match lane {
             Lane::Urgent | Lane::Bulk | Lane::Probes => endpoint(listen, self.tls.clone())?,
             Lane::Chunks(node) => {
+                // Asking for the peer's own name (SNI), and not for the name that all nodes share, tells its
+                // server that this connection is for chunks. TLS also checks that it is the right node.
                 let endpoint = endpoint(listen, self.tls.clone().domain_name(tls::node_name(node)))?;
                 match &self.chunk_runtime {
                     Some(runtime) => endpoint.executor(RuntimeExecutor(runtime.clone())),
@@ -142,6 +167,7 @@ impl Peers {
                 }
             }
         };
+
         let channel = self.names.connect(&endpoint, CONNECT_TIMEOUT);
         channels.insert(key, channel.clone());
         Ok(channel)
@@ -155,8 +181,8 @@ impl Peers {
     }
 
     /// Drops connections to addresses that no member uses any more.
-    pub fn retain(&self, listens: impl Fn(&str) -> bool) {
-        self.channels.lock().retain(|(listen, _), _| listens(listen));
+    pub fn retain(&self, is_used: impl Fn(&str) -> bool) {
+        self.channels.lock().retain(|(listen, _), _| is_used(listen));
     }
 }
 
@@ -164,7 +190,7 @@ impl Peers {
 /// does not answer in time.
 pub async fn is_refused(listen: &str) -> bool {
     let connecting = tokio::net::TcpStream::connect(listen);
-    let connected = tokio::time::timeout(PROBE_TIMEOUT, connecting).await;
+    let connected = tokio::time::timeout(REFUSAL_TIMEOUT, connecting).await;
     let refused = |error: &std::io::Error| error.kind() == std::io::ErrorKind::ConnectionRefused;
     matches!(connected, Ok(Err(error)) if refused(&error))
 }
@@ -181,8 +207,8 @@ pub fn endpoint(listen: &str, tls: ClientTlsConfig) -> Result<Endpoint, WireErro
         .map_err(unusable)?
         .connect_timeout(HANDSHAKE_TIMEOUT)
         .tcp_nodelay(true)
-        .initial_stream_window_size(Some(2 << 20))
-        .initial_connection_window_size(Some(8 << 20)))
+        .initial_stream_window_size(Some(STREAM_WINDOW_BYTES))
+        .initial_connection_window_size(Some(CONNECTION_WINDOW_BYTES)))
 }
 
 #[cfg(test)]

@@ -1,4 +1,22 @@
-//! Implements openraft's network.
+//! Implements openraft's network: carries Raft's messages from this node to the others. `server/raft.rs`
+//! answers.
+//!
+//! openraft asks [`Network`] for a [`PeerClient`] for each peer and purpose. Messages take three separate
+//! connections, so that large ones never delay those that keep the leader in office:
+//!
+//! - Heartbeats, votes and hand-overs of leadership are single gRPC calls on the urgent connection.
+//! - Log entries are a stream of requests, on a connection without gRPC (`append_stream.rs`).
+//! - A snapshot is a gRPC stream on the bulk connection (`snapshot_frames.rs`).
+//!
+//! The network also delays or fails some messages on purpose. Raft stays safe, because it tolerates any lost
+//! or late message.
+//!
+//! - Followers learn of commits in groups (`commit_reports.rs`), and learners get their entries in groups
+//!   (`entry_groups.rs`). That saves messages and syncs.
+//! - A late answer to a heartbeat counts as lost, and a leader without a majority pauses its heartbeats
+//!   (`followers.rs`). So a leader behind a bad link cannot prevent an election.
+//! - A stream to a peer that hangs, or is too far behind, is ended. Raft purges no entry that an open stream
+//!   still needs, so that peer would otherwise fill this node's journal.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -46,12 +64,12 @@ use crate::raft::Raft;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between attempts to reach a peer that does not answer.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// A peer whose device hangs accepts entries but does not acknowledge them. After this time, Raft stops
-/// keeping its log for the peer.
-const APPEND_TIMEOUT: Duration = Duration::from_secs(60);
+/// A peer whose device hangs accepts entries but does not acknowledge them. After this time its stream ends,
+/// so that Raft may purge the entries that the peer lacks.
+const APPEND_TIMEOUT: Duration = Duration::from_mins(1);
 /// If a peer accepts no data of a snapshot for this long, or does not install it, the transfer ends, and the
 /// peer gets another one.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(180);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(3);
 /// Time between two checks whether a peer that needs a snapshot is reachable again.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -66,7 +84,8 @@ pub struct Network {
 }
 
 impl Network {
-    /// `transfers` tracks the snapshots that are sent.
+    /// `transfers` tracks the snapshots that are sent. `waiters` has the nodes for which nothing may be
+    /// delayed.
     #[must_use]
     pub fn new(
         peers: Arc<Peers>,
@@ -88,12 +107,12 @@ impl Network {
         self.followers.attach(raft);
     }
 
-    fn client(&self, target: NodeId, node: &Member, lane: Lane) -> PeerClient {
+    fn client(&self, target: NodeId, node: &Member, purpose: ClientPurpose) -> PeerClient {
         PeerClient {
             network: self.clone(),
             target,
             node: node.clone(),
-            lane,
+            purpose,
         }
     }
 }
@@ -102,27 +121,37 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: NodeId, node: &Member) -> PeerClient {
-        self.client(target, node, Lane::Bulk)
+        self.client(target, node, ClientPurpose::General)
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> PeerClient {
-        // The answers of an earlier term say nothing about this one.
+        // Late answers from an earlier term say nothing about this one. A round trip of zero clears them.
         self.followers.note_answer(target, Duration::ZERO);
-        self.client(target, node, Lane::Urgent)
+        self.client(target, node, ClientPurpose::Heartbeats)
     }
+}
+
+/// What openraft has created a client for. It sends both heartbeats and entries through `stream_append`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClientPurpose {
+    Heartbeats,
+    /// Entries, snapshots, votes and hand-overs of leadership.
+    General,
 }
 
 /// Raft's calls to one peer.
 pub struct PeerClient {
     network: Network,
     target: NodeId,
+    /// The peer as Raft's membership has it.
     node: Member,
-    lane: Lane,
+    purpose: ClientPurpose,
 }
 
 impl PeerClient {
+    /// The peer's present address.
     fn listen(&self) -> String {
-        // The replicated state has a changed address before Raft's membership does.
+        // The directory learns of a changed address before Raft's membership does.
         let listen = self.network.directory.listen(self.target);
         listen.unwrap_or_else(|| self.node.listen.clone())
     }
@@ -132,8 +161,12 @@ impl PeerClient {
     }
 
     async fn open_appends(&self, requests: AppendInput) -> Result<AppendAnswers, WireError> {
-        let (peers, listen) = (&self.network.peers, self.listen());
-        let connection = peers.open_frames(&listen, FrameProtocol::Append).await?;
+        let listen = self.listen();
+        let connection = self
+            .network
+            .peers
+            .open_frames(&listen, FrameProtocol::Append)
+            .await?;
         Ok(append_stream::as_frames(connection, self.target, requests))
     }
 
@@ -143,7 +176,7 @@ impl PeerClient {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Whether the peer answers now.
+    /// Whether the peer answers now on the connection for snapshots. The request is only a probe.
     async fn is_reachable(&self) -> bool {
         let Ok(channel) = self.channel(Lane::Bulk) else {
             return false;
@@ -153,6 +186,8 @@ impl PeerClient {
         answer.is_ok()
     }
 
+    /// Wraps a message with the id of its target, so that another node that has taken over the address
+    /// refuses it.
     fn request<T: Serialize>(&self, message: &T) -> Result<RaftRequest, WireError> {
         Ok(RaftRequest {
             target: self.target,
@@ -160,6 +195,7 @@ impl PeerClient {
         })
     }
 
+    /// Sends one message with the gRPC method `rpc` on the urgent connection, and decodes the answer.
     async fn call<T, R, F, Fut>(
         &self,
         message: &T,
@@ -179,7 +215,8 @@ impl PeerClient {
     }
 }
 
-/// If only the outcome is unknown, Raft tries again at once. After any other error it waits first.
+/// Converts an error for openraft. If only the outcome is unknown, Raft tries again at once. After any other
+/// error it waits for [`RETRY_INTERVAL`].
 fn rpc_error(error: WireError) -> RPCError<TypeConfig> {
     match error {
         WireError::Unknown(_) => RPCError::Network(NetworkError::new(&error)),
@@ -190,6 +227,7 @@ fn rpc_error(error: WireError) -> RPCError<TypeConfig> {
 impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotData;
 
+    /// Sends one heartbeat. Entries go through `stream_append`.
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
@@ -202,7 +240,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             })
             .await?;
         let answer = answer.into_result(&rpc).map_err(rpc_error)?;
-        if !self.network.followers.note_answer(self.target, sent.elapsed()) && answer.is_ok() {
+
+        // A late success must not confirm this leader. A late refusal still counts, such as a higher vote.
+        let is_prompt = self.network.followers.note_answer(self.target, sent.elapsed());
+        if !is_prompt && answer.is_ok() {
             return Err(rpc_error(WireError::Unknown("the answer is late".into())));
         }
         Ok(answer)
@@ -219,8 +260,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        let (target, followers) = (self.target, Arc::clone(&self.network.followers));
-        if self.lane == Lane::Urgent {
+        let target = self.target;
+        let followers = Arc::clone(&self.network.followers);
+
+        if self.purpose == ClientPurpose::Heartbeats {
+            // No majority confirms this leader, and a heartbeat would keep this voter from electing another.
             if followers.is_stray(target) {
                 let error = WireError::NotNow("no majority follows this leader".into());
                 return Box::pin(future::ready(Err(rpc_error(error))));
@@ -228,16 +272,21 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             // A heartbeat is a single request, which costs less than a stream.
             return stream_append_sequential(self, input, option);
         }
+
         let waiters = Arc::clone(&self.network.waiters);
         let is_learner = move || followers.is_learner(target);
         let input = group_entries(target, Arc::clone(&waiters), is_learner, input);
         let mut input = merge_reports(target, waiters, input);
+
         Box::pin(async move {
-            // Without a request, an idle leader would try to connect to a dead node again and again.
+            // Connect only once there is a request. Otherwise an idle leader would try to connect to a dead
+            // node again and again.
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed() as BoxStream<'s, _>);
             };
             let requests = stream::once(future::ready(first)).chain(input);
+
+            // Count the requests, so that the timeout applies only while the peer owes an answer.
             let sent = Arc::<AtomicU64>::default();
             let counted = Arc::clone(&sent);
             let requests = requests
@@ -247,12 +296,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 Ok(answers) => AnswerStream::new(answers.map_err(rpc_error)?, sent, APPEND_TIMEOUT),
                 Err(_) => return Err(rpc_error(WireError::Unreachable("no answer in time".into()))),
             };
-            // Ends at the first answer that is not a success: the requests after it are void.
+
+            // The results end at the first answer that is not a success: the requests after it are void.
             let transfers = &self.network.transfers;
             let results = stream::unfold(Some(answers), move |answers| async move {
                 let mut answers = answers?;
                 let result = match answers.next().await? {
-                    // Raft purges no entry that an open stream still needs, so a slow node would fill this journal.
+                    // The peer lacks entries that the full journal must purge, but Raft purges none that an
+                    // open stream still needs. So end the stream. The peer then gets a snapshot.
                     Ok(Ok(Some(received))) if transfers.needs_overdue(received.index) => {
                         Err(WireError::NotNow("the node is too far behind for the log".into()))
                     }
@@ -313,8 +364,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let failed = |error: WireError| StreamingError::from(rpc_error(error));
         let unreachable = |why: &str| failed(WireError::Unreachable(why.to_owned()));
         let mut cancel = std::pin::pin!(cancel);
+
         if !self.is_reachable().await {
-            // The engine keeps a snapshot's files until it is dropped. The next attempt gets a new snapshot.
+            // The key-value engine keeps a snapshot's files until it is dropped, and the peer may be away for
+            // long. So wait without the snapshot, and then fail: Raft's next attempt takes a new one.
             drop(snapshot);
             let back = async {
                 while !self.is_reachable().await {
@@ -326,14 +379,19 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 () = back => return Err(unreachable("the node has only just come back")),
             }
         }
+
+        // The peer next needs the log entries after the snapshot. `sending` keeps them from being purged.
         let last_index = snapshot.meta.last_log_id.as_ref().map_or(0, |id| id.index);
         let sending = self.network.transfers.begin(last_index);
         let mut client = self.connect(Lane::Bulk).map_err(failed)?;
         let (frames, failure) = snapshot_frames::outgoing(self.target, &vote, snapshot).map_err(failed)?;
+
+        // gRPC takes the next frame only when the connection has space, so each frame shows that the peer
+        // accepts data.
         let progress = TransferProgress::begin();
         let taken = progress.clone();
         let frames = frames.inspect(move |_| taken.note());
-        let pump = async {
+        let transfer = async {
             let sent = client.install_snapshot(frames).await;
             match (sent, failure.get()) {
                 // An error while reading the snapshot explains more than the peer's answer to the broken
@@ -343,10 +401,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 (Err(status), None) => Err(status.into()),
             }
         };
+
         let response = tokio::select! {
             closed = &mut cancel => return Err(StreamingError::Closed(closed)),
             () = progress.stall(SNAPSHOT_TIMEOUT) => return Err(unreachable("the transfer has stalled")),
-            result = pump => result.map_err(failed)?,
+            result = transfer => result.map_err(failed)?,
         };
         sending.succeed();
         Ok(response)

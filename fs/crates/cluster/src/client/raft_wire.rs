@@ -1,4 +1,11 @@
-//! Raft's messages whose bytes differ from openraft's own. Every release sends them in this form.
+//! The two messages of Raft that do not travel as openraft's own types.
+//!
+//! Raft's messages are encoded with postcard, which has no field names, so any change of a type changes its
+//! bytes. During an upgrade, nodes of two releases must understand each other. For a vote request and for the
+//! answer to a heartbeat, openraft's present types have other bytes than Bramble's releases send. So the
+//! types here keep the released form, and the receiver fills in what openraft needs beyond it.
+//!
+//! Do not add, remove or reorder their fields and variants. The tests in `raft_bytes.rs` record the bytes.
 
 use openraft::raft::{AppendError, AppendResult, VoteRequest};
 use raftstore::TypeConfig;
@@ -8,12 +15,16 @@ use serde::{Deserialize, Serialize};
 use super::commit_reports::AppendRequest;
 use super::wire::WireError;
 
-/// The answer to an append request outside of a stream.
+/// The answer to an append request outside of a stream, which is a heartbeat.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum WireAppendAnswer {
+    /// The follower has accepted the whole request.
     Success,
+    /// The follower has accepted the log up to this entry. This version only decodes it, and never sends it.
     PartialSuccess(Option<LogId>),
+    /// The follower's log lacks the entry that precedes the request.
     Conflict,
+    /// The follower has seen this later vote, so the sender no longer leads.
     HigherVote(Vote),
 }
 
@@ -28,6 +39,7 @@ impl From<AppendResult<TypeConfig>> for WireAppendAnswer {
 }
 
 impl WireAppendAnswer {
+    /// Converts the answer for openraft. The log ids that the answer lacks come from the `request`.
     pub(super) fn into_result(self, request: &AppendRequest) -> Result<AppendResult<TypeConfig>, WireError> {
         Ok(match (self, request.prev_log_id) {
             (Self::Success, _) => Ok(request.last_log_id()),
@@ -41,11 +53,13 @@ impl WireAppendAnswer {
     }
 }
 
+/// A candidate's request for a vote or a pre-vote.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WireVoteRequest {
     vote: Vote,
     last_log_id: Option<LogId>,
-    /// The leader of the term before has asked the candidate to take over.
+    /// The leader of the term before has asked the candidate to take over. A voter may then vote at once,
+    /// although it has just heard that leader. openraft names that leader's vote here, and not only a flag.
     is_transfer: bool,
 }
 
@@ -60,9 +74,12 @@ impl From<VoteRequest<TypeConfig>> for WireVoteRequest {
 }
 
 impl WireVoteRequest {
-    /// `own_vote` is that of the node that has received the request.
+    /// Converts the request for openraft. `own_vote` is the vote of this node, which has received the
+    /// request.
     pub(crate) fn into_request(self, own_vote: Vote) -> VoteRequest<TypeConfig> {
-        // A term has one leader, so the term tells whether this node follows the leader that hands over.
+        // A term has one leader. So if this node is in the term just before the candidate's, it follows the
+        // leader that hands over, and its own vote can stand for that leader's. Otherwise the request counts
+        // as an ordinary one.
         let follows = self.vote.leader_id.term.checked_sub(1) == Some(own_vote.leader_id.term);
         VoteRequest {
             vote: self.vote,

@@ -1,5 +1,17 @@
-//! Encodes snapshots for the wire. If the leader sends a snapshot by itself, the first frame has the leader's
-//! vote (postcard). All other frames are those of [`raftstore::snapshot`], and each has its own checksum.
+//! Carries Raft's snapshots over gRPC: both the sending and the receiving side.
+//!
+//! Such a snapshot is a copy of all metadata, and has nothing to do with the snapshots of volumes.
+//! [`raftstore::snapshot`] cuts it into pieces, which this module calls frames. Each travels as one message
+//! with a CRC-32. A snapshot moves in two cases:
+//!
+//! - The leader sends it to a node that lacks entries which the log no longer has: [`outgoing`] and
+//!   [`receive`]. An extra first frame has the leader's vote, which Raft checks before it installs the
+//!   snapshot.
+//! - A node whose metadata is damaged fetches it from another node: [`serve`] and [`served`]. There is no
+//!   vote.
+//!
+//! The receiver installs a snapshot only after all of it has arrived intact. Until then, it keeps its own
+//! state.
 
 use std::sync::Arc;
 
@@ -20,7 +32,8 @@ use tonic::{Status, Streaming};
 use super::wire::{WireError, decode, encode};
 use crate::raft::Raft;
 
-/// The error that occurred while a snapshot was read. The stream that carries the snapshot just ends then.
+/// The error that occurred while the sender read its snapshot. A gRPC request stream cannot carry an error,
+/// so the stream just ends, and the sender finds the reason here.
 #[derive(Clone, Default)]
 pub struct SnapshotFailure(Arc<Mutex<Option<SnapshotError>>>);
 
@@ -41,6 +54,7 @@ fn frame(target: NodeId, data: Bytes) -> SnapshotFrame {
     SnapshotFrame { target, data, crc }
 }
 
+/// Returns the data of a received frame, if its checksum is right.
 fn checked(frame: SnapshotFrame) -> Result<Bytes, WireError> {
     if crc32fast::hash(&frame.data) == frame.crc {
         Ok(frame.data)
@@ -51,7 +65,7 @@ fn checked(frame: SnapshotFrame) -> Result<Bytes, WireError> {
     }
 }
 
-/// Encodes a snapshot that this node sends to `target`.
+/// Returns the frames of a snapshot that this node, the leader, sends to `target`.
 ///
 /// # Errors
 /// If the snapshot is not one of this node's own.
@@ -71,9 +85,11 @@ pub fn outgoing(
             "a snapshot that was received is not passed on".into(),
         ));
     };
+
     let failure = SnapshotFailure::default();
     let noted = failure.clone();
     let first = frame(target, encode(vote)?);
+    // The frames end at the first error.
     let frames = live.frames().scan(noted, move |noted, item| {
         let item = item.map_err(|error| noted.set(error)).ok();
         future::ready(item.map(|data| frame(target, data)))
@@ -88,7 +104,7 @@ fn incoming(
     frames.map(|frame| checked(frame.map_err(WireError::from)?))
 }
 
-/// Receives a snapshot from the leader, and installs it.
+/// Receives a snapshot from the leader, and installs it. `here` is the id of this node.
 ///
 /// # Errors
 /// If the snapshot is not for this node, incomplete or damaged. The current state then stays as it is.
@@ -109,10 +125,12 @@ pub async fn receive(
         });
     }
     let vote: Vote = decode(&checked(first)?)?;
+
     let store = Arc::clone(meta);
     let receiver = blocking(move || store.receiver()).await?;
     let received = snapshot::receive(receiver, incoming(frames)).await;
     let received = received.map_err(|error| WireError::NotNow(error.to_string()))?;
+
     let snapshot = RaftSnapshot {
         meta: received.meta().clone(),
         snapshot: SnapshotData::Received(received),
@@ -131,17 +149,19 @@ pub async fn serve(
     let store = Arc::clone(meta);
     let live: LiveSnapshot = blocking(move || store.live_snapshot()).await?;
     let frames = live.frames().map(|item| match item {
+        // The frames answer a call, so they need no target.
         Ok(data) => Ok(frame(0, data)),
         Err(error) => Err(Status::from(WireError::NotNow(error.to_string()))),
     });
     Ok(frames.boxed())
 }
 
-/// Checks the frames that another node serves.
+/// Checks the frames that this node fetches from another node's [`serve`], and returns their data.
 pub fn served(frames: Streaming<SnapshotFrame>) -> BoxStream<'static, Result<Bytes, WireError>> {
     incoming(frames).boxed()
 }
 
+/// Runs work that may wait for the device on a thread of its own. Any failure means "try again".
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, KvError> + Send + 'static,
 ) -> Result<T, WireError> {

@@ -1,5 +1,16 @@
-//! Tracks the snapshots that are being sent to other nodes. A receiver next needs the log entries after its
-//! snapshot, so they are kept meanwhile. No receiver keeps entries that the journal has no free space for.
+//! Keeps the leader from purging log entries that the receiver of a Raft snapshot will need.
+//!
+//! A node gets a snapshot if the log no longer has the entries that it lacks. Afterwards it needs the entries
+//! that follow the snapshot. If the leader purged those during the transfer, the node would need another
+//! snapshot, and might never catch up. So `raft_network.rs` registers each transfer here, and the daemon's
+//! housekeeping asks for [`Transfers::purge_limit`] before it purges.
+//!
+//! No receiver may fill the leader's journal, so each hold is bounded:
+//!
+//! - It ends at once if the transfer fails, and 30 s after a success.
+//! - A transfer that goes on loses its hold after 10 minutes.
+//! - If the journal is far over its limit, housekeeping purges anyway, and calls [`Transfers::set_overdue`].
+//!   The network then ends the streams of entries to nodes that are behind that point.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,18 +19,21 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// One transfer keeps log entries no longer than this.
-const HOLD_TIMEOUT: Duration = Duration::from_secs(600);
+const HOLD_TIMEOUT: Duration = Duration::from_mins(10);
 /// How long the log entries are kept after a successful transfer. By then Raft is sending them, and keeps
 /// them itself.
 const HAND_OVER_TIME: Duration = Duration::from_secs(30);
 
+/// The snapshots that this node is sending, or has just sent.
 #[derive(Debug, Default)]
 pub struct Transfers(Mutex<TransferList>);
 
 #[derive(Debug, Default)]
 struct TransferList {
+    /// The number of the next transfer.
     next: u64,
     transfers: Vec<Transfer>,
+    /// See [`Transfers::set_overdue`]. 0 before its first call.
     overdue_index: u64,
 }
 
@@ -28,10 +42,12 @@ struct Transfer {
     number: u64,
     /// The last log entry in the snapshot.
     log_index: u64,
+    /// When this transfer stops keeping log entries.
     until: Instant,
 }
 
 impl Transfers {
+    /// Locks the list, and drops the transfers whose time is over.
     fn state(&self) -> MutexGuard<'_, TransferList> {
         let mut state = self.0.lock();
         let now = Instant::now();
@@ -50,6 +66,7 @@ impl Transfers {
             log_index,
             until: Instant::now() + HOLD_TIMEOUT,
         });
+
         ActiveTransfer {
             of: Arc::clone(self),
             number,
@@ -75,7 +92,7 @@ impl Transfers {
     }
 }
 
-/// A transfer under way.
+/// A transfer under way. Dropping it without [`ActiveTransfer::succeed`] counts as a failure.
 #[derive(Debug)]
 pub struct ActiveTransfer {
     of: Arc<Transfers>,

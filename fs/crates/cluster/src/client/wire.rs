@@ -1,4 +1,13 @@
-//! Converts errors to gRPC statuses and back.
+//! The error of all calls between nodes, and the encoding of messages with postcard.
+//!
+//! After a failed call, the caller must know whether the callee may have done it: a proposal whose answer was
+//! lost can still commit. So each [`WireError`] belongs to one of two classes, and
+//! [`WireError::nothing_done`] tells them apart. A gRPC code is too coarse for that, so the whole error
+//! travels in the details of the status.
+//!
+//! A status without such details comes from gRPC itself. It counts as "nothing done" only if no connection
+//! came about, or if its code says that the method is unknown or the request invalid. In each other case, the
+//! outcome is unknown.
 
 use raftstore::kv::KvError;
 use raftstore::meta::{MetaError, NodeId, RecordError};
@@ -10,8 +19,10 @@ use tonic::{Code, Status};
 pub const OTHER_AUTHORITY: &str =
     "another node has another certificate authority: `bramble rekey` has not run on all nodes";
 
-/// Why a node did not do what another one requested. Travels in the details of a gRPC status, encoded with
-/// postcard.
+/// Why a node did not do what another one requested.
+///
+/// postcard encodes a variant by its position, and nodes of two releases exchange these errors. So the order
+/// of the variants must stay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum WireError {
     /// The callee does not lead; nothing was done. Names the leader's id and address if it knows them.
@@ -20,7 +31,7 @@ pub enum WireError {
     /// The callee could not do it now; nothing was done, and the caller may try again.
     #[error("{0}")]
     NotNow(String),
-    /// It may or may not have been done.
+    /// The outcome is unknown: the callee may or may not have done it.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
     /// The callee cannot be reached; nothing was done.
@@ -55,12 +66,13 @@ pub enum WireError {
     /// The request could not be decoded.
     #[error("malformed request: {0}")]
     Malformed(String),
-    /// The callee has stopped for good.
+    /// The callee has stopped for good. It may have done the request before that.
     #[error("the node has stopped: {0}")]
     Stopped(String),
 }
 
 impl WireError {
+    /// The nearest gRPC code. A node that gets the status reads its details, and not this code.
     fn code(&self) -> Code {
         match self {
             Self::NotLeader(_) | Self::WrongTarget { .. } => Code::FailedPrecondition,
@@ -75,12 +87,13 @@ impl WireError {
         }
     }
 
+    /// The error of a leader that no majority has confirmed in time.
     #[must_use]
     pub fn unconfirmed_leader() -> Self {
         Self::NotNow("no majority confirms a leader".into())
     }
 
-    /// True if the callee runs, but has another authority of this cluster.
+    /// True if the callee runs, but only one of the two nodes has the cluster's new certificate authority.
     #[must_use]
     pub fn is_other_authority(&self) -> bool {
         matches!(self, Self::Unreachable(why) if why == OTHER_AUTHORITY)
@@ -127,6 +140,8 @@ impl From<Status> for WireError {
         if let Ok(error) = postcard::from_bytes(status.details()) {
             return error;
         }
+
+        // The status is not from a node's handler. If no connection came about, the request was never sent.
         let mut source = std::error::Error::source(&status);
         while let Some(error) = source {
             if error.is::<tonic::ConnectError>() {
@@ -134,6 +149,7 @@ impl From<Status> for WireError {
             }
             source = error.source();
         }
+
         match status.code() {
             Code::Unimplemented | Code::InvalidArgument => Self::Malformed(status.message().to_owned()),
             _ => Self::Unknown(status.message().to_owned()),
@@ -141,15 +157,18 @@ impl From<Status> for WireError {
     }
 }
 
-/// Returns the text of the deepest cause, which helps most.
+/// Returns the text of an error's deepest cause, which tells an administrator most. Returns
+/// [`OTHER_AUTHORITY`] if that cause is a certificate from another authority of this cluster.
 pub(super) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     let mut deepest = error;
     while let Some(source) = deepest.source() {
         deepest = source;
     }
+
     let wrapped = deepest.downcast_ref().and_then(std::io::Error::get_ref);
     match wrapped.and_then(|error| error.downcast_ref()) {
-        // All authorities of a cluster have the same name. That of another cluster is an unknown issuer.
+        // All authorities of one cluster have the same name, so rustls finds the issuer, and only the
+        // signature is wrong. A certificate of another cluster would fail with an unknown issuer.
         Some(rustls::Error::InvalidCertificate(CertificateError::BadSignature)) => OTHER_AUTHORITY.into(),
         _ => deepest.to_string(),
     }
