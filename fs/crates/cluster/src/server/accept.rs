@@ -1,8 +1,24 @@
-//! Accepts connections from other machines, and separates callers without a certificate from the nodes.
+//! Accepts connections on the node's port, does their TLS handshakes, and sorts them for four servers
+//! (`listen.rs`).
 //!
-//! Only a joining machine has no certificate yet. But anyone on the network can connect without one. So such
-//! connections are few and short, and have their own server. They cannot use up the memory or the open files
-//! that the nodes need.
+//! The handshake shows the kind of a connection. The first rule that fits decides:
+//!
+//! 1. The caller shows no certificate. It may be a machine that wants to join: a *joiner*.
+//! 2. The caller has selected a protocol with *frames* (ALPN). These are messages with only a length before
+//!    them, which carry log entries and batches without gRPC (`frames.rs`).
+//! 3. The caller has asked for the server name `node-ID.bramble` (SNI), and not for the name that all nodes
+//!    share. By convention, such a connection carries chunks. A separate runtime serves it, so that file data
+//!    cannot delay Raft.
+//! 4. Any other connection carries a member's ordinary gRPC calls.
+//!
+//! Anyone on the network can connect without a certificate. Such callers must not use up the memory or the
+//! open files that the nodes need:
+//!
+//! - They reach only the server for joiners, because rule 1 comes first. If a caller does show a certificate,
+//!   TLS checks it against the cluster's authority.
+//! - Handshakes and joiners are limited in number and in time.
+//! - At a limit, a new caller displaces an old one from the address with the most connections. So idle
+//!   connections cannot lock a real node out.
 
 use std::io;
 use std::pin::Pin;
@@ -31,7 +47,8 @@ use super::connection_slots::ConnectionSlots;
 use crate::frames::FrameProtocol;
 use crate::silent_peers;
 
-/// Concurrent TLS handshakes. If there are more, an old one is aborted: an honest caller needs milliseconds.
+/// Concurrent TLS handshakes. If there are more, an old one is aborted. That hardly hits a real node, whose
+/// handshake takes milliseconds.
 const HANDSHAKES_MAX: usize = 256;
 /// A caller that takes longer for the TLS handshake is dropped.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +58,7 @@ const JOINERS_MAX: usize = 64;
 const JOINERS_PER_ADDRESS_MAX: usize = 8;
 /// Accepted connections that wait for their server.
 const QUEUED_MAX: usize = 8;
-/// Longer than any join takes.
+/// A connection without a certificate is closed after this time, which is longer than any join takes.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(40);
 /// Pause after a failed accept. If no open files are left, the next attempt fails as well, and the loop would
 /// spin.
@@ -54,6 +71,7 @@ pub type MemberConnection = TlsStream<BufferedSocket>;
 /// evicted.
 pub struct JoinerConnection {
     stream: TlsStream<BufferedSocket>,
+    /// Completes when the connection must close.
     end: Fuse<BoxFuture<'static, ()>>,
 }
 
@@ -66,6 +84,8 @@ impl JoinerConnection {
         Self { stream, end }
     }
 
+    /// Fails once the connection must close. Each read and write calls this first, which also makes the end
+    /// wake the waiting task.
     fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.end.is_terminated() || self.end.poll_unpin(context).is_ready() {
             return Err(io::ErrorKind::TimedOut.into());
@@ -126,13 +146,13 @@ struct ConnectionSenders {
 
 /// Streams of accepted connections, and the future that accepts them.
 pub struct Accepted<F> {
-    /// Callers with a certificate.
+    /// The ordinary gRPC connections of callers with a certificate.
     pub members: ReceiverStream<io::Result<MemberConnection>>,
-    /// The same, for chunks. The runtime for chunks polls their sockets.
+    /// Their connections for chunks. The runtime for chunks polls these sockets.
     pub chunk_callers: ReceiverStream<io::Result<MemberConnection>>,
-    /// The same, for frames.
+    /// Their connections with frames, each with the protocol that the caller has selected.
     pub frame_callers: mpsc::Receiver<(FrameProtocol, MemberConnection)>,
-    /// Callers without one.
+    /// Callers without a certificate.
     pub joiners: ReceiverStream<io::Result<JoinerConnection>>,
     /// Accepts for as long as it is polled.
     pub accept: F,
@@ -144,12 +164,15 @@ pub fn accept(
     mut tls: Arc<ServerConfig>,
     chunk_runtime: Handle,
 ) -> Accepted<impl Future<Output = ()> + Send> {
-    // Before HTTP/2, because the server's order decides.
+    // TLS selects the first protocol in the server's list that the caller offers. So the protocols with
+    // frames go before HTTP/2, which the list has already.
     let names = FrameProtocol::ALL.map(|protocol| protocol.name().to_vec());
     Arc::make_mut(&mut tls).alpn_protocols.splice(..0, names);
+
     let (frame_callers, accepted_frame_callers) = mpsc::channel(QUEUED_MAX);
     let (members, accepted_members) = mpsc::channel(QUEUED_MAX);
     let (chunk_callers, accepted_chunk_callers) = mpsc::channel(QUEUED_MAX);
+    // Joiners pass two queues: `admit_joiners` between them limits their number.
     let (joiners, found_joiners) = mpsc::channel(QUEUED_MAX);
     let (admitted, accepted_joiners) = mpsc::channel(QUEUED_MAX);
     let senders = ConnectionSenders {
@@ -158,6 +181,7 @@ pub fn accept(
         frame_callers,
         joiners,
     };
+
     let handshakes = Handshakes { tls, chunk_runtime };
     let accept = async move {
         tokio::join!(
@@ -165,6 +189,7 @@ pub fn accept(
             admit_joiners(found_joiners, admitted),
         );
     };
+
     Accepted {
         members: ReceiverStream::new(accepted_members),
         chunk_callers: ReceiverStream::new(accepted_chunk_callers),
@@ -182,21 +207,26 @@ struct Handshakes {
 }
 
 impl Handshakes {
-    /// Returns the connection, and whether it is for chunks: then the caller has asked for this node by its own name.
+    /// Does the TLS handshake. Returns the connection, and whether it is for chunks.
     async fn accept(&self, stream: TcpStream) -> io::Result<(MemberConnection, bool)> {
+        // Read only the caller's first message, which has the server name that it asks for.
         let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let is_for_chunks = begun.client_hello().server_name().is_some_and(tls::is_node_name);
+
+        // A socket belongs to the runtime in which it was registered. Move it to the runtime for chunks.
         let mut socket = begun.io;
         if is_for_chunks {
             let unregistered = socket.into_std()?;
             let _context = self.chunk_runtime.enter();
             socket = TcpStream::from_std(unregistered)?;
         }
+
         let begun = StartHandshake::from_parts(begun.accepted, BufferedSocket::new(socket));
         Ok((begun.into_stream(Arc::clone(&self.tls)).await?, is_for_chunks))
     }
 }
 
+/// Accepts TCP connections. Each gets a task that does its handshake, and passes it to the right sender.
 async fn shake_hands(listener: TcpListener, handshakes: Handshakes, senders: ConnectionSenders) {
     let mut incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
     // Dropping this future aborts the handshakes.
@@ -216,17 +246,23 @@ async fn shake_hands(listener: TcpListener, handshakes: Handshakes, senders: Con
             }
             None => return,
         };
+
+        // `close_accepted` closes nothing now. It sets TCP options with which the kernel closes the
+        // connection if the caller falls silent.
         let Ok(caller) = silent_peers::close_accepted(&stream).and_then(|()| stream.peer_addr()) else {
             // The caller has gone.
             continue;
         };
-        let (handshakes, senders) = (handshakes.clone(), senders.clone());
+
+        let handshakes = handshakes.clone();
+        let senders = senders.clone();
         let task = tasks.spawn_boxed(async move {
             let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshakes.accept(stream));
             let Ok(Ok((stream, is_for_chunks))) = handshake.await else {
                 return;
             };
-            // This waits while the channel is full, and fails only if the server has stopped.
+
+            // Sending waits while the queue is full, and fails only if that server has stopped.
             if stream.get_ref().1.peer_certificates().is_none() {
                 let _ = senders.joiners.send(stream).await;
             } else if let Some(protocol) = stream.get_ref().1.alpn_protocol().and_then(FrameProtocol::named) {
@@ -237,12 +273,15 @@ async fn shake_hands(listener: TcpListener, handshakes: Handshakes, senders: Con
                 let _ = senders.members.send(Ok(stream)).await;
             }
         });
+
         if let Some(evicted) = running.admit(caller.ip(), task, AbortHandle::is_finished) {
             evicted.abort();
         }
     }
 }
 
+/// Passes connections without a certificate on to their server, and closes old ones to stay within the
+/// limits.
 async fn admit_joiners(
     mut found: mpsc::Receiver<TlsStream<BufferedSocket>>,
     admitted: mpsc::Sender<io::Result<JoinerConnection>>,
@@ -252,9 +291,12 @@ async fn admit_joiners(
         let Ok(caller) = stream.get_ref().0.peer_addr() else {
             continue;
         };
+
         let (end, evicted) = oneshot::channel();
-        // Dropping its sender ends a connection.
+        // If another connection loses its slot, `admit` returns its sender. Dropping the sender closes that
+        // connection.
         drop(open.admit(caller.ip(), end, oneshot::Sender::is_closed));
+
         if admitted
             .send(Ok(JoinerConnection::new(stream, evicted)))
             .await

@@ -1,4 +1,12 @@
-//! Admits only nodes of this cluster that have not been removed.
+//! Finds out which node is calling, and refuses callers that are not members.
+//!
+//! The cluster's authority signs a certificate with the node's id for each node, and TLS has checked that
+//! signature before a request gets here. But a removed node still has its certificate. So each request is
+//! also checked against this node's list of removed ids, even on a connection that was open before the
+//! removal.
+//!
+//! [`MemberAuth`] is an interceptor in front of the services for Raft, metadata and chunks. The cluster
+//! service and the server for frames call it themselves.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,7 +21,7 @@ use tonic::{Request, Status};
 use crate::client::directory::Directory;
 use crate::client::wire::WireError;
 
-/// Parsed certificates to remember.
+/// Parsed certificates to remember. At this number, the cache is emptied.
 const KNOWN_MAX: usize = 64;
 
 /// Identifies callers by their certificates. TLS has already checked that the cluster's authority signed
@@ -21,6 +29,7 @@ const KNOWN_MAX: usize = 64;
 #[derive(Clone)]
 pub struct MemberAuth {
     directory: Arc<Directory>,
+    /// The node id in each certificate, so that a certificate is not parsed again for each request.
     known: Arc<Mutex<HashMap<Vec<u8>, NodeId>>>,
 }
 
@@ -57,7 +66,8 @@ impl MemberAuth {
         Ok(node)
     }
 
-    /// Returns the id and the name in the caller's certificate if it is a node's, removed or not.
+    /// Returns the id and the name in the caller's certificate, without the check for a removal. A node that
+    /// repeats a rejoin needs this, because its first request may have removed its old id.
     #[must_use]
     pub fn identity<T>(request: &Request<T>) -> Option<(NodeId, String)> {
         let certificates = request.peer_certs()?;
@@ -70,6 +80,7 @@ impl MemberAuth {
         if let Some(node) = known.get(certificate) {
             return Some(*node);
         }
+
         let node = tls::node_of(certificate)?;
         if known.len() >= KNOWN_MAX {
             known.clear();

@@ -1,5 +1,5 @@
-//! A buffer between an accepted socket and TLS. rustls reads 4 KiB at a time, which would be 256 system calls for a
-//! chunk.
+//! A read buffer between an accepted socket and TLS. rustls reads 4 KiB at a time, which would be 256 system
+//! calls for a chunk of 1 MiB. Writes pass through unbuffered.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -13,7 +13,8 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 /// Callers without a certificate get a buffer too, so it must stay small.
 const BUFFER_BYTES: usize = 32 << 10;
 
-/// A type of its own, because tonic needs [`Connected`].
+/// A `BufReader` around a socket. It is a type of its own only so that it can implement tonic's
+/// [`Connected`].
 pub struct BufferedSocket(BufReader<TcpStream>);
 
 impl BufferedSocket {

@@ -1,4 +1,8 @@
-//! Serves this node's chunks to other nodes.
+//! The gRPC service with which other nodes store, read and look for chunks (immutable pieces of file data) on
+//! this node. `client/chunk_transport.rs` is the caller.
+//!
+//! This file only checks sizes and the checksum of the transfer, and converts errors. [`ChunkReplicator`]
+//! does the work. `listen.rs` admits only members.
 
 use std::sync::Arc;
 
@@ -15,7 +19,7 @@ use tonic::{Request, Response, Status};
 use crate::client::chunk_transport::{id_of, name_of};
 use crate::client::wire::WireError;
 
-/// Chunk names in one request.
+/// The most chunks that one `has` request may ask about.
 const NAMES_MAX: usize = 65_536;
 
 pub struct ChunkService {
@@ -44,6 +48,8 @@ fn wire_error(error: TransportError) -> WireError {
 
 #[tonic::async_trait]
 impl Chunk for ChunkService {
+    /// Stores a chunk, and forwards it along `chain`, the nodes that still need it. Answers with the nodes
+    /// that have it durably, once they are `enough` or all have finished.
     async fn put(&self, request: Request<PutChunkRequest>) -> Result<Response<PutChunkResponse>, Status> {
         let request = request.into_inner();
         let id = name(request.name.as_ref())?;
@@ -53,6 +59,9 @@ impl Chunk for ChunkService {
         if crc32fast::hash(&request.data) != request.crc {
             return Err(WireError::NotNow("the data was damaged in transit".into()).into());
         }
+
+        // Chunks that free space elsewhere may use a part of the device's reserve, so the store must know
+        // their origin.
         let origin = if request.from_cleaner {
             ChunkOrigin::Cleaner
         } else if request.frees_journal {
@@ -60,6 +69,7 @@ impl Chunk for ChunkService {
         } else {
             ChunkOrigin::Application
         };
+
         let durable = self
             .chunks
             .serve_put(id, request.data, request.chain, request.enough, origin)
@@ -69,6 +79,7 @@ impl Chunk for ChunkService {
         }))
     }
 
+    /// Returns verified bytes of a chunk. A `len` of 0 means up to its end.
     async fn get(&self, request: Request<GetChunkRequest>) -> Result<Response<GetChunkResponse>, Status> {
         let request = request.into_inner();
         let id = name(request.name.as_ref())?;
@@ -77,15 +88,18 @@ impl Chunk for ChunkService {
             .serve_get(id, request.offset, request.len)
             .await
             .map_err(wire_error)?;
+
         let crc = crc32fast::hash(&data);
         Ok(Response::new(GetChunkResponse { data, crc }))
     }
 
+    /// Returns those of the named chunks that this node has.
     async fn has(&self, request: Request<HasChunksRequest>) -> Result<Response<HasChunksResponse>, Status> {
         let names = request.into_inner().names;
         if names.len() > NAMES_MAX {
             return Err(WireError::Malformed("too many names in one request".into()).into());
         }
+
         let present = self
             .chunks
             .serve_has(names.iter().map(id_of).collect())

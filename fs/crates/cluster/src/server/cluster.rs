@@ -1,4 +1,22 @@
-//! Answers requests about the members of the cluster, or forwards them to the leader.
+//! The gRPC service `Cluster`: changes of the membership, and questions about one node or its machine.
+//!
+//! A caller may reach any node. Its request takes one of three ways:
+//!
+//! - Joins, removals, changes of `--data`, and their forecasts need the leader. Another node forwards them.
+//!   Methods whose names end in `_here` are the leader's part.
+//! - A node asks for a new id (a rejoin), or for a temporary node that continues its mount from memory, only
+//!   on its own behalf. Forwarding would hide the caller's certificate, so another node only names the
+//!   leader.
+//! - All other calls concern the callee itself, and need no leader: its list of members, its report, its
+//!   Docker, its binary, and what it knows of the caller's journal.
+//!
+//! Unlike the other services, this one has no interceptor, and callers without a certificate reach it. **So
+//! each handler must check its caller itself.** `join`, `silent_nodes` and the forecast of a join need a
+//! valid join token. `rejoin` needs a node's certificate, even that of a removed id. All others need the
+//! certificate of a member.
+//!
+//! This file has the handlers and the removal of a node. `cluster/join.rs` has the rules for joins, and
+//! `cluster/changes.rs` checks whether the data still fits after a change.
 
 mod changes;
 mod join;
@@ -46,7 +64,7 @@ use crate::raft::{self, Raft};
 /// A call that was forwarded to the leader fails after this time.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns this node's report as JSON.
+/// Returns this node's report as JSON: its warnings, counters and wear, for `status`.
 pub type NodeReportSource = Box<dyn Fn(StatusDetails) -> BoxFuture<'static, String> + Send + Sync>;
 
 pub struct ClusterService {
@@ -57,14 +75,18 @@ pub struct ClusterService {
     peers: Arc<Peers>,
     auth: MemberAuth,
     removals: Removals,
+    /// The cluster's certificate authority with its key, which signs the certificates of joining nodes.
     authority: Authority,
     cluster_id: String,
     docker: Box<dyn LocalDocker>,
+    /// How far the other nodes' journals have come, to recognise a node that starts from an old copy of its
+    /// store.
     journals: Arc<KnownJournals>,
     binary: Arc<dyn RunningBinary>,
     node_report: NodeReportSource,
-    /// Held while a node takes a name or a role. Two callers must not both replace the same node.
-    naming: tokio::sync::Mutex<()>,
+    /// The leader holds this from the last check of a change until its commit. So two callers cannot both
+    /// replace the same node, or each take the data away from one of the last nodes that keep it.
+    change_lock: tokio::sync::Mutex<()>,
 }
 
 impl ClusterService {
@@ -92,7 +114,7 @@ impl ClusterService {
             journals,
             binary,
             node_report,
-            naming: tokio::sync::Mutex::default(),
+            change_lock: tokio::sync::Mutex::default(),
         }
     }
 
@@ -101,6 +123,7 @@ impl ClusterService {
         if self.leadership.leads() {
             return Ok(None);
         }
+
         let listen = raft::leader(&self.raft).and_then(|leader| self.directory.listen(leader));
         let listen =
             listen.ok_or_else(|| WireError::NotNow("the cluster has no leader now: try again".into()))?;
@@ -109,8 +132,9 @@ impl ClusterService {
         )))
     }
 
-    /// Admits a request that a node may make only for itself. Forwarding would hide the caller, so the node must ask
-    /// the leader.
+    /// Admits a request that a node may make only for itself. `is_own` says whether the request names the
+    /// node in the caller's certificate. A forwarded request would have the certificate of the forwarding
+    /// node, so the caller must ask the leader itself. Each refusal names the leader.
     fn check_direct(&self, is_own: bool) -> Result<(), WireError> {
         if is_own && self.leadership.leads() {
             Ok(())
@@ -126,10 +150,11 @@ impl ClusterService {
         self.nodes()
     }
 
-    /// Like [`ClusterService::catch_up`], before this node judges who is silent.
+    /// Like [`ClusterService::catch_up`], for a caller that goes on to judge which nodes are silent.
     async fn observed_nodes(&self) -> Result<Vec<NodeInfo>, WireError> {
         let nodes = self.catch_up().await?;
-        // Until a new leader is ready, it has the keep-alives of its earlier term.
+        // Until a new leader is ready, it still has the keep-alives from its earlier term as leader. They
+        // would make running nodes look silent.
         if !self.leadership.is_ready() {
             return Err(WireError::NotNow(
                 "the leader was elected just now: try again".into(),
@@ -142,17 +167,21 @@ impl ClusterService {
         Ok(self.meta.reader().nodes()?)
     }
 
+    /// Registers a temporary node. It has its store in memory, and continues the mount of the node
+    /// `original`, whose device has failed.
     async fn add_temporary_here(
         &self,
         request: &AddTemporaryNodeRequest,
     ) -> Result<AddTemporaryNodeResponse, WireError> {
         self.catch_up().await?;
+
         let op = Op::AddTemporaryNode {
             original: request.original,
         };
         let Reply::Node(node) = self.leadership.propose_system(op).await? else {
             return Err(WireError::Unknown("unexpected answer".into()));
         };
+
         tracing::warn!(
             owner = request.original,
             node = node.id,
@@ -162,11 +191,19 @@ impl ClusterService {
         Ok(AddTemporaryNodeResponse { node_id: node.id })
     }
 
+    /// Removes a node for good, for `bramble node rm`.
+    ///
+    /// Two steps take seconds: the other nodes copy its chunks, and its leases run out. Nodes can die and
+    /// other commands can run meanwhile, so the checks are repeated after the waits. If the copying takes too
+    /// long, this fails, the copying goes on, and the administrator repeats the command.
     async fn remove_here(&self, request: &RemoveNodeRequest) -> Result<RemoveNodeResponse, WireError> {
         let nodes = self.catch_up().await?;
         let node = find_node(&nodes, &request.node)?;
         self.may_remove(node, &nodes)?;
         self.check_removal(node, request.force)?;
+
+        // Let the other nodes copy its chunks. The step lasts at least `FOLLOWS_WITHIN`: after that time, a
+        // node that died just before the command no longer counts as reachable.
         let give_away = async {
             if request.force {
                 return Ok(());
@@ -174,11 +211,14 @@ impl ClusterService {
             self.removals.give_away(node).await
         };
         let (given_away, ()) = tokio::join!(give_away, tokio::time::sleep(FOLLOWS_WITHIN));
-        // Checked again, before the result of the copying is used. A node that died just before the command
-        // is known to be dead by now. Otherwise it would seem to be copying.
+        // This check comes before the result of the copying. A dead node never finishes copying, and the
+        // administrator should hear that it is dead.
         self.may_remove(node, &nodes)?;
         given_away?;
-        // The session of a temporary node can go back to its original node at any time.
+
+        // The removal gives the node's leases to others at once. So the leader first stops renewing them, and
+        // waits until they are invalid. That includes the node's temporary node, whose session can go back to
+        // the original node at any time.
         let banned = nodes
             .iter()
             .filter(|other| other.id == node.id || other.original() == Some(&node.name));
@@ -186,7 +226,10 @@ impl ClusterService {
         let ban = RenewalBan::impose(&self.leadership, &self.meta, banned).await?;
         // Another node may have died during that wait.
         self.may_remove(node, &nodes)?;
-        let _naming = self.naming.lock().await;
+
+        // Another command may have changed meanwhile which nodes keep data. `leaving` skips the check for
+        // free space, because the chunks are copied by now.
+        let _changing = self.change_lock.lock().await;
         // Another command may have taken a node's data away meanwhile.
         self.check_removal(
             &NodeInfo {
@@ -196,6 +239,7 @@ impl ClusterService {
             request.force,
         )?;
         ban.commit(Op::RemoveNode { node: node.id }).await?;
+
         tracing::info!(
             node = node.id,
             name = node.name,
@@ -210,8 +254,8 @@ impl ClusterService {
         Ok(RemoveNodeResponse { message })
     }
 
-    /// Checks that the cluster can go on without the node. `--force` does not skip this check: neither the
-    /// removal nor any later change could be committed.
+    /// Checks that the other voters have a reachable majority without the node. `--force` does not skip this
+    /// check: without that majority, neither the removal nor any later change could be committed.
     fn may_remove(&self, node: &NodeInfo, nodes: &[NodeInfo]) -> Result<(), WireError> {
         let view = membership_view(&self.raft, &self.meta, self.leadership.liveness())?;
         may_remove(&view, node.id, nodes)
@@ -227,6 +271,7 @@ fn find_node<'a>(nodes: &'a [NodeInfo], wanted: &str) -> Result<&'a NodeInfo, Wi
         .ok_or_else(|| WireError::Refused(format!("there is no node {wanted}: `bramble node ls` lists them")))
 }
 
+/// Awaits a call that this node has forwarded to the leader. After the timeout, its outcome is unknown.
 async fn forwarded<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<Response<T>, Status> {
@@ -238,6 +283,7 @@ async fn forwarded<T>(
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
+    /// Exchanges a join token for a node id and a certificate.
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let request = request.into_inner();
         if request.format_version != FORMAT_VERSION {
@@ -248,6 +294,8 @@ impl Cluster for ClusterService {
             ))
             .into());
         }
+
+        // A follower checks the token too, so that a caller without one never reaches the leader.
         if !self.leadership.leads() {
             self.wait_for_token(&request).await?;
         }
@@ -257,6 +305,8 @@ impl Cluster for ClusterService {
         }
     }
 
+    /// Tells a spare card (a prepared SD card whose machine joins in place of a dead node) which nodes it
+    /// could replace. The token stays valid.
     async fn silent_nodes(
         &self,
         request: Request<SilentNodesRequest>,
@@ -269,9 +319,11 @@ impl Cluster for ClusterService {
                 ),
                 error => error,
             })?;
+
         if let Some(mut leader) = self.leader_elsewhere()? {
             return forwarded(leader.silent_nodes(request)).await;
         }
+
         let nodes = self.observed_nodes().await?;
         Ok(Response::new(SilentNodesResponse {
             nodes: spare_cards::silent_nodes(self.leadership.liveness(), &nodes),
@@ -280,6 +332,7 @@ impl Cluster for ClusterService {
         }))
     }
 
+    /// The second step of a join: the new node says whether it has written its store.
     async fn finish_join(
         &self,
         request: Request<FinishJoinRequest>,
@@ -293,13 +346,16 @@ impl Cluster for ClusterService {
         Ok(Response::new(FinishJoinResponse {}))
     }
 
+    /// Gives a new id to a node that has lost its journal, and so may have forgotten votes.
     async fn rejoin(&self, request: Request<RejoinRequest>) -> Result<Response<RejoinResponse>, Status> {
-        // The caller's id may have been removed already, if the answer to its first request was lost.
+        // The id comes from the certificate, and not from the request. A removed id is admitted: if the
+        // answer to the caller's first request was lost, that request has removed its id.
         let (node_id, name) = MemberAuth::identity(&request).ok_or(WireError::NotMember)?;
         let request = RejoinRequest {
             node_id,
             ..request.into_inner()
         };
+
         self.check_direct(name == request.name)?;
         Ok(Response::new(self.rejoin_here(&request).await?))
     }
@@ -322,19 +378,26 @@ impl Cluster for ClusterService {
         Ok(Response::new(RemoveTemporaryNodeResponse {}))
     }
 
+    /// Judges whether the caller runs from an older copy of its store (`journal_check/`). This needs no
+    /// leader.
     async fn compare_journal(
         &self,
         request: Request<CompareJournalRequest>,
     ) -> Result<Response<CompareJournalResponse>, Status> {
         let caller = self.auth.caller(&request)?;
         let request = request.into_inner();
+
+        // A leader also knows up to which entry the caller has acknowledged the log. On other nodes, this is
+        // `None`.
         let acknowledged = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
-            let (wanted, here) = (request.target, metrics.id);
+            let wanted = request.target;
+            let here = metrics.id;
             if wanted != here {
                 return Err(WireError::WrongTarget { wanted, here }.into());
             }
+
             let progress = metrics.replication.as_ref();
             let reached = progress.and_then(|progress| progress.get(&caller).cloned().flatten());
             reached.map(|id| AcknowledgedLog {
@@ -342,10 +405,12 @@ impl Cluster for ClusterService {
                 log_index: id.index,
             })
         };
+
         let verdict = self.journals.compare(caller, &request.into(), acknowledged).await;
         Ok(Response::new(verdict.into()))
     }
 
+    /// Returns this node's report.
     async fn vitals(&self, request: Request<VitalsRequest>) -> Result<Response<VitalsResponse>, Status> {
         self.auth.caller(&request)?;
         Ok(Response::new(VitalsResponse {
@@ -353,6 +418,7 @@ impl Cluster for ClusterService {
         }))
     }
 
+    /// Returns the members that this node knows, and the leader's id, or 0 if it knows no leader.
     async fn members(&self, request: Request<MembersRequest>) -> Result<Response<MembersResponse>, Status> {
         self.auth.caller(&request)?;
         let members = self.directory.members();
@@ -380,10 +446,12 @@ impl Cluster for ClusterService {
         }
     }
 
+    /// Says what a join, a removal or a change of `--data` would do to space and safety. Changes nothing.
     async fn forecast(
         &self,
         request: Request<ForecastRequest>,
     ) -> Result<Response<ForecastResponse>, Status> {
+        // A machine that wants to join has only a token.
         if request.get_ref().change() == NodeChange::Join {
             let token_secret = request.get_ref().token_secret.clone();
             self.wait_for_token(&JoinRequest {
@@ -394,6 +462,7 @@ impl Cluster for ClusterService {
         } else {
             self.auth.caller(&request)?;
         }
+
         let request = request.into_inner();
         match self.leader_elsewhere()? {
             Some(mut leader) => forwarded(leader.forecast(request)).await,
@@ -413,6 +482,7 @@ impl Cluster for ClusterService {
         }
     }
 
+    /// Returns the state of this machine in Docker Swarm.
     async fn swarm_look(
         &self,
         request: Request<SwarmLookRequest>,
@@ -456,6 +526,7 @@ impl Cluster for ClusterService {
         Ok(Response::new(SwarmRemoveResponse {}))
     }
 
+    /// Makes this daemon switch to a newly installed binary, if there is one.
     async fn start_new_program(
         &self,
         request: Request<StartNewProgramRequest>,

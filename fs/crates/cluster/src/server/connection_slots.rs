@@ -1,11 +1,18 @@
-//! Shares a limited number of slots among callers that have shown no certificate.
+//! Limits the number of open connections, without letting one machine lock the others out.
+//!
+//! If a full server refused new callers, anyone could block it with idle connections. So a new caller always
+//! gets a slot, and an old connection loses its own: the oldest one of the address that has the most. A
+//! machine that keeps connecting thus displaces only itself.
+//!
+//! `accept.rs` uses this for TLS handshakes and for callers without a certificate, and `frame_callers.rs` for
+//! its connections.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-/// The connections that have a slot, oldest first. A new caller always gets a slot. It takes that slot from the
-/// address with the most connections, so a machine that keeps connecting displaces only itself.
+/// `T` is a handle with which the user of this type can close a connection.
 pub(super) struct ConnectionSlots<T> {
+    /// The connections that have a slot, oldest first, each with the caller's address.
     taken: Vec<(IpAddr, T)>,
     slots_max: usize,
     per_address_max: usize,
@@ -20,7 +27,8 @@ impl<T> ConnectionSlots<T> {
         }
     }
 
-    /// Gives `connection` a slot. Returns the connection that has lost its slot, if any.
+    /// Frees the slots of connections that have ended, and gives `connection` a slot. If that exceeds a
+    /// limit, returns the connection that has lost its slot, which the caller must close.
     pub(super) fn admit(
         &mut self,
         address: IpAddr,
@@ -29,6 +37,7 @@ impl<T> ConnectionSlots<T> {
     ) -> Option<T> {
         self.taken.retain(|(_, connection)| !has_ended(connection));
         self.taken.push((address, connection));
+
         let mut counts: HashMap<IpAddr, usize> = HashMap::new();
         for (address, _) in &self.taken {
             *counts.entry(*address).or_default() += 1;
@@ -37,6 +46,7 @@ impl<T> ConnectionSlots<T> {
         if self.taken.len() <= self.slots_max && *most <= self.per_address_max {
             return None;
         }
+
         let oldest = self
             .taken
             .iter()

@@ -1,4 +1,14 @@
-//! Serves the connections with [`frames`].
+//! Serves the connections with [`frames`]: messages with only a length before them, which cost less than
+//! gRPC.
+//!
+//! A connection carries either the leader's append requests, which go to [`RaftService`], or a follower's
+//! proposals, which go to [`MetaService`]. `accept.rs` has done the TLS handshake, in which the caller has
+//! chosen between the two. Each connection gets a task.
+//!
+//! - Answers have the order of the requests, because frames have no ids. Proposals are handled one at a time,
+//!   and append requests overlap.
+//! - No gRPC interceptor protects these connections, so this module refuses removed nodes itself: at the
+//!   start of each connection, and again for each proposal.
 
 use std::sync::Arc;
 
@@ -18,7 +28,8 @@ use super::raft::RaftService;
 use crate::client::wire::{WireError, decode};
 use crate::frames::{self, FrameProtocol};
 
-/// Each node needs one connection. More remain while this node's device hangs. Beyond this number, an old one is closed.
+/// Each other node needs one connection. But while this node's device hangs, the connections that callers
+/// have given up remain. Beyond this number, an old one is closed.
 const CONNECTIONS_MAX: usize = 256;
 
 #[derive(Clone)]
@@ -29,27 +40,31 @@ pub(super) struct FrameServer {
 }
 
 impl FrameServer {
-    /// Dropping this future closes all connections.
+    /// Serves each connection from `callers`. Dropping this future closes all connections.
     pub(super) async fn run(self, mut callers: mpsc::Receiver<(FrameProtocol, MemberConnection)>) {
         let mut tasks = JoinSet::new();
         let mut running = ConnectionSlots::new(CONNECTIONS_MAX, CONNECTIONS_MAX);
         while let Some((protocol, connection)) = callers.recv().await {
+            // Forget the tasks that have ended.
             while tasks.try_join_next().is_some() {}
             let Ok(caller) = connection.get_ref().0.peer_addr() else {
                 continue;
             };
+
             let server = self.clone();
             let task = tasks.spawn_boxed(async move {
                 if let Err(error) = server.serve(protocol, connection).await {
                     tracing::debug!(%error, ?protocol, "a connection failed");
                 }
             });
+
             if let Some(evicted) = running.admit(caller.ip(), task, AbortHandle::is_finished) {
                 evicted.abort();
             }
         }
     }
 
+    /// Answers the requests of one connection until it ends.
     async fn serve(&self, protocol: FrameProtocol, connection: MemberConnection) -> Result<(), WireError> {
         let certificates = connection
             .get_ref()
@@ -59,14 +74,17 @@ impl FrameServer {
             .to_vec();
         let (input, mut output) = tokio::io::split(connection);
         let mut requests = frames::receive(input);
+
         match (protocol, self.auth.holder(&certificates)) {
             (_, Err(refusal)) => {
-                // Closing a socket with an unread request would discard the answer.
+                // Read the first request, and answer it with the refusal. Closing a socket with unread data
+                // resets the connection, which would discard the answer.
                 requests.next().await;
                 frames::send(&mut output, &Err::<(), _>(refusal)).await?;
             }
             (FrameProtocol::Append, Ok(_)) => {
-                // Raft reads the requests in a task of its own, which would keep the socket open.
+                // Raft reads the requests in a task of its own, which would keep the socket open after this
+                // one has ended or was aborted. Dropping `_serving` ends the requests, and so that task too.
                 let (_serving, ended) = tokio::sync::oneshot::channel::<()>();
                 let requests = requests.map(|frame| with_target(&frame?)).take_until(ended);
                 let mut answers = self.raft.append_all(requests.boxed());
@@ -85,13 +103,14 @@ impl FrameServer {
                 }
             }
         }
+
         // The caller may have gone already.
         let _ = output.shutdown().await;
         Ok(())
     }
 }
 
-/// Separates an append request from the id before it.
+/// Splits a frame into the id of the node that it is meant for, and the append request, which stays encoded.
 fn with_target(frame: &Bytes) -> Result<RaftRequest, WireError> {
     let (target, rest) =
         postcard::take_from_bytes(frame).map_err(|error| WireError::Malformed(format!("{error:?}")))?;

@@ -1,4 +1,15 @@
-//! The listener for other nodes.
+//! Runs all servers behind the node's one port for other nodes.
+//!
+//! `accept.rs` sorts each connection after its TLS handshake, and [`serve_peers`] gives each kind a server:
+//!
+//! - *Members*: the gRPC services for Raft, metadata and the cluster.
+//! - *Chunk callers*: the gRPC service for file data, on a runtime of its own, so that it cannot delay Raft.
+//! - *Frame callers*: log entries and batches of changes, in a cheaper protocol than gRPC (`frames.rs`).
+//! - *Joiners*, which have no certificate: only the cluster service, with small buffers and one call at a
+//!   time, because anyone on the network can reach it.
+//!
+//! [`MemberAuth`] refuses removed nodes in front of the services for Raft, metadata and chunks. The cluster
+//! service and the server for frames check their callers themselves.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -23,7 +34,7 @@ use super::cluster::ClusterService;
 use super::frame_callers::FrameServer;
 use super::meta::MetaService;
 use super::raft::RaftService;
-use crate::client::peers::MESSAGE_BYTES_MAX;
+use crate::client::peers::{CONNECTION_WINDOW_BYTES, MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES};
 
 /// Concurrent requests on one connection.
 const STREAMS_MAX: u32 = 1024;
@@ -31,6 +42,7 @@ const STREAMS_MAX: u32 = 1024;
 /// Largest HTTP/2 frame with data of a chunk. The sender needs a system call for each one, and the default is 16 KiB.
 const CHUNK_FRAME_BYTES_MAX: u32 = 64 << 10;
 
+/// The handlers of the four gRPC services.
 pub struct Services {
     pub raft: RaftService,
     pub meta: MetaService,
@@ -40,7 +52,7 @@ pub struct Services {
 
 /// Largest message of a caller without a certificate, bytes. A request to sign a key takes less than 1 KiB.
 const JOIN_BYTES_MAX: usize = 8 << 10;
-/// Largest other message of the cluster service, bytes.
+/// Largest message of a member to the cluster service, bytes.
 const CLUSTER_BYTES_MAX: usize = 64 << 10;
 
 /// Why other nodes cannot be served.
@@ -77,6 +89,7 @@ pub async fn serve_peers(
         raft: Arc::new(services.raft),
         meta: Arc::new(services.meta),
     };
+
     macro_rules! sized {
         ($server:expr) => {
             $server
@@ -87,9 +100,10 @@ pub async fn serve_peers(
     let server = || {
         Server::builder()
             .max_concurrent_streams(Some(STREAMS_MAX))
-            .initial_stream_window_size(Some(2 << 20))
-            .initial_connection_window_size(Some(8 << 20))
+            .initial_stream_window_size(Some(STREAM_WINDOW_BYTES))
+            .initial_connection_window_size(Some(CONNECTION_WINDOW_BYTES))
     };
+
     let chunk_callers = server()
         .max_frame_size(Some(CHUNK_FRAME_BYTES_MAX))
         .add_service(InterceptedService::new(
@@ -99,6 +113,7 @@ pub async fn serve_peers(
         .serve_with_incoming_shutdown(accepted.chunk_callers, stop.clone());
     let chunk_callers = AbortOnDropHandle::new(chunk_runtime.spawn(chunk_callers.boxed()));
     let chunk_callers = async { chunk_callers.await?.map_err(ServeError::from) };
+
     let members = server()
         .add_service(InterceptedService::new(
             sized!(RaftServer::from_arc(Arc::clone(&frames.raft))),
@@ -114,7 +129,9 @@ pub async fn serve_peers(
         )
         .serve_with_incoming_shutdown(accepted.members, stop.clone())
         .map_err(ServeError::from);
-    // Every method but `Join`, `SilentNodes` and `Forecast` refuses a caller without a certificate.
+
+    // Every method but `Join`, `SilentNodes` and `Forecast` refuses a caller without a certificate. Those
+    // three need a join token.
     let joiners = Server::builder()
         .max_concurrent_streams(Some(1))
         .http2_max_header_list_size(Some(16 << 10))
@@ -123,6 +140,7 @@ pub async fn serve_peers(
         .add_service(ClusterServer::from_arc(cluster).max_decoding_message_size(JOIN_BYTES_MAX))
         .serve_with_incoming_shutdown(accepted.joiners, stop)
         .map_err(ServeError::from);
+
     tokio::select! {
         served = async { tokio::try_join!(members, joiners, chunk_callers) } => served.map(drop),
         () = accepted.accept => Ok(()),

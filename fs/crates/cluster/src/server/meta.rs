@@ -1,4 +1,22 @@
-//! Answers the requests that nodes send to the leader, and those that the leader sends to each node.
+//! The gRPC service `Meta`: the calls about metadata, sessions and open files. An interceptor in front of it
+//! admits only members (`auth.rs`), so a handler looks at the caller only if it needs the id.
+//!
+//! **Each node calls the leader** with `propose`, `read_index`, `keep_alive` and `leases`. [`Leadership`]
+//! does that work, and refuses it on another node. This file adds two things:
+//!
+//! - A caller may act only for itself, and may not propose the ops that are reserved for the leader.
+//! - The leader usually tells followers of commits in groups. A node whose application waits for a commit
+//!   must learn of it at once, so these handlers record such callers in [`CommitWaiters`].
+//!
+//! **The other calls ask one node** for what only it knows. The log has neither opens and closes, nor the
+//! changes that are still in a node's memory.
+//!
+//! - Before the leader frees files without a name: `open_inodes`.
+//! - For inotify watchers on another node: `uncommitted_inodes` and `unfinished_files`.
+//! - For snapshots of volumes: `commit_changes` and `make_room`.
+//! - Before the leader lets the session of a node go on that has been silent: `written_files`, `guard_files`
+//!   and `taken_leases`.
+//! - To measure a link: `probe`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,41 +48,50 @@ use crate::leader::lease_server;
 use crate::open_record::OpenRecord;
 use crate::session::SessionKeeper;
 
-/// A request waits no longer than this until this node has applied the log far enough.
+/// `open_inodes` waits at most this long for this node to apply the log up to the caller's index.
 const OPEN_INODES_TIMEOUT: Duration = Duration::from_secs(2);
-/// Inodes in one request.
-pub const OPEN_INODES_MAX: usize = 4096;
-/// A watcher on another node makes this node commit at most once in this time.
+/// The most inodes in a request of `open_inodes` or `unfinished_files`, and in an answer of
+/// `uncommitted_inodes`.
+pub const CALL_INODES_MAX: usize = 4096;
+/// `uncommitted_inodes` checks for changes at this interval, and also waits before its first check. The
+/// caller can react to an answer by recalling leases, which makes this node commit. So this also limits how
+/// often a watcher causes a commit.
 const UNCOMMITTED_INTERVAL: Duration = Duration::from_millis(500);
-/// A request for uncommitted inodes gets an empty answer after this time.
+/// If this node has no uncommitted changes for this long, `uncommitted_inodes` gives an empty answer.
 pub const UNCOMMITTED_WAIT: Duration = Duration::from_secs(10);
 
-/// Knows which inodes are open on this node.
+/// What the mount knows about the files in use on this node. The crate `daemon` implements it.
 pub trait OpenFiles: Send + Sync + 'static {
-    /// Returns those of `inodes` that the leader must not free: they are open, or an application can still open them.
+    /// Returns those of `inodes` that the leader must not free: they are open, or an application can still
+    /// open them. In doubt, an inode is included.
     fn open_of(&self, inodes: &[Ino]) -> Vec<Ino>;
 
-    /// Returns those of `inodes` that are open.
+    /// Returns those of `inodes` that are open now, without those that a call in progress may be about to
+    /// open.
     fn surely_open_of(&self, inodes: &[Ino]) -> Vec<Ino>;
 
-    /// Returns those of `inodes` that may be open for writing, or have uncommitted changes.
+    /// Returns those of `inodes` whose writers may not be done: they may be open for writing, or have
+    /// uncommitted changes.
     fn unfinished_of(&self, inodes: &[Ino]) -> Vec<Ino>;
 
-    /// The inodes that applications have open for writing, in ascending order.
+    /// All inodes that applications have open for writing, in ascending order. An inode comes once for each
+    /// handle.
     fn written(&self) -> Vec<Ino>;
 
-    /// The inodes with changes that this node could commit.
-    /// With each comes whether an application has it open for writing.
+    /// All inodes with changes that are still only in this node's memory, each with whether an application
+    /// has it open for writing.
     fn uncommitted(&self) -> Vec<(Ino, bool)>;
 }
 
 /// The changes that applications have made through this node's mount.
 #[tonic::async_trait]
 pub trait MountChanges: Send + Sync + 'static {
-    /// Commits all that were made before this call, and begins or ends a pause.
+    /// Commits all changes that were made before this call, so that a snapshot contains them. The request can
+    /// also pause further changes by applications for a limited time, or end such a pause.
     async fn commit(&self, request: CommitChangesRequest) -> Result<(), WireError>;
 
-    /// Lets expiring snapshots give way to a write. Returns whether it may fit soon.
+    /// A write on another node lacks `lacking_bytes` of free space. Removes snapshots early that would expire
+    /// anyway. Returns whether the write may fit soon.
     async fn free_up_space(&self, lacking_bytes: u64) -> bool;
 }
 
@@ -73,35 +100,45 @@ pub struct MetaService {
     pub meta: Arc<MetaStore>,
     pub open_files: Arc<dyn OpenFiles>,
     pub changes: Arc<dyn MountChanges>,
+    /// The nodes that must learn of each commit at once.
     pub waiters: Arc<CommitWaiters>,
+    /// This node's own session.
     pub session: Arc<SessionKeeper>,
+    /// Which files this node's applications have recently locked or opened for writing.
     pub opens: Arc<OpenRecord>,
 }
 
 impl MetaService {
+    /// Commits a proposal of the node `caller`. Returns its log index, and the answer of `apply`. Proposals
+    /// that arrive without gRPC come here too (`frame_callers.rs`).
     pub(super) async fn propose_for(&self, caller: NodeId, proposal: Proposal) -> Result<Decided, WireError> {
         self.waiters.note(caller);
         if is_reserved(&proposal.op) {
             return Err(WireError::Malformed("only the leader may propose this op".into()));
         }
+
         if impersonation::refusal(&self.meta, caller, &proposal)?.is_some() {
-            // This node may not lead, or may not have applied the caller's session yet.
+            // The refusal may rest on old state: this node may not have applied the caller's session yet, or
+            // may not lead at all. So catch up, which fails on a follower, and check again.
             let index = self.leadership.catch_up().await?;
             if let Some(refusal) = impersonation::refusal(&self.meta, caller, &proposal)? {
                 tracing::warn!(caller, "refused a proposal in the name of another node");
                 return Ok((index, Err(refusal)));
             }
         }
+
         let decided = self.leadership.propose(proposal).await?;
         match decided {
+            // A lock was refused. The application now waits for the entry that frees it.
             (_, Ok(Reply::Blocked(_))) => self.waiters.note_blocked(caller),
-            // A slow commit outlasts the first note.
+            // The caller still has to apply the entry. A note lasts for a second, so the first one may have
+            // expired during a slow commit.
             _ => self.waiters.note(caller),
         }
         Ok(decided)
     }
 
-    /// Notes that the caller waits for a commit.
+    /// Makes the leader report commits to the caller without delay, for the next second.
     fn note_waiter<T>(&self, request: &Request<T>) {
         if let Some(caller) = caller_of(request) {
             self.waiters.note(caller);
@@ -109,7 +146,7 @@ impl MetaService {
     }
 }
 
-/// The node that sent the request. `None` if it is not a member.
+/// The node that sent the request, as the interceptor has found it in the certificate.
 fn caller_of<T>(request: &Request<T>) -> Option<NodeId> {
     request.extensions().get::<CallingNode>().map(|caller| caller.0)
 }
@@ -134,30 +171,36 @@ fn is_reserved(op: &Op) -> bool {
 impl Meta for MetaService {
     type LeasesStream = BoxStream<'static, Result<LeaseResponse, Status>>;
 
+    /// Opens the caller's lease connection. It carries requests and releases to the leader, and grants and
+    /// recalls back.
     async fn leases(
         &self,
         request: Request<Streaming<LeaseRequest>>,
     ) -> Result<Response<Self::LeasesStream>, Status> {
         let caller = caller_of(&request).ok_or(WireError::NotMember)?;
         let waiters = Arc::clone(&self.waiters);
+
         let messages = request.into_inner().map(move |request| {
             waiters.note(caller);
             FromHolder::try_from(request?)
         });
-        let orders = lease_server::serve(&self.leadership, caller, messages.boxed())?;
+        let responses = lease_server::serve(&self.leadership, caller, messages.boxed())?;
+
         let waiters = Arc::clone(&self.waiters);
-        let orders = orders.map(move |order| {
-            // A grant can come long after its request.
+        let responses = responses.map(move |response| {
+            // The holder must apply the log up to a grant's index before it uses the lease. The grant can
+            // come long after its request, whose note has then expired.
             waiters.note(caller);
-            order.map(LeaseResponse::from).map_err(Status::from)
+            response.map(LeaseResponse::from).map_err(Status::from)
         });
-        Ok(Response::new(orders.boxed()))
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
         let caller = caller_of(&request).ok_or(WireError::NotMember)?;
         let request = request.into_inner();
         let head: Proposal = decode(&request.proposal)?;
+
         let (log_index, answer) = self
             .propose_for(
                 caller,
@@ -169,11 +212,14 @@ impl Meta for MetaService {
                 },
             )
             .await?;
+
         // The proposal is committed. If this fails, the caller repeats the proposal and gets the same answer.
         let reply = encode(&answer).map_err(|error| WireError::Unknown(error.to_string()))?;
         Ok(Response::new(ProposeResponse { log_index, reply }))
     }
 
+    /// Returns the index up to which the caller must apply the log to see each change that was acknowledged
+    /// before.
     async fn read_index(
         &self,
         request: Request<ReadIndexRequest>,
@@ -183,6 +229,7 @@ impl Meta for MetaService {
         Ok(Response::new(ReadIndexResponse { log_index }))
     }
 
+    /// Renews the caller's session. A node can send a keep-alive only for itself.
     async fn keep_alive(
         &self,
         request: Request<KeepAliveRequest>,
@@ -195,6 +242,8 @@ impl Meta for MetaService {
         Ok(Response::new(self.leadership.keep_alive(&request).await?))
     }
 
+    /// Waits until this node has uncommitted changes, and returns their inodes. A node with inotify watchers
+    /// keeps such a call open, because the log gets these changes only seconds later.
     async fn uncommitted_inodes(
         &self,
         _request: Request<UncommittedInodesRequest>,
@@ -207,8 +256,9 @@ impl Meta for MetaService {
             }
         };
         let _ = tokio::time::timeout(UNCOMMITTED_WAIT, found).await;
-        // With more changes, this node commits without being asked.
-        inodes.truncate(OPEN_INODES_MAX);
+
+        // The rest need not be reported: with that many changes, this node commits without being asked.
+        inodes.truncate(CALL_INODES_MAX);
         Ok(Response::new(UncommittedInodesResponse {
             closed: inodes
                 .iter()
@@ -219,16 +269,20 @@ impl Meta for MetaService {
         }))
     }
 
+    /// Tells a node with inotify watchers which of these files may still be written here. The others are
+    /// closed, and the log has all their changes up to the returned index.
     async fn unfinished_files(
         &self,
         request: Request<UnfinishedFilesRequest>,
     ) -> Result<Response<UnfinishedFilesResponse>, Status> {
         check_inode_count(&request.get_ref().inodes)?;
+        // In this order, so that the index covers the commit of each file that was found finished.
         let inodes = self.open_files.unfinished_of(&request.get_ref().inodes);
         let log_index = self.meta.applied_state().index();
         Ok(Response::new(UnfinishedFilesResponse { inodes, log_index }))
     }
 
+    /// Before a snapshot: commits the changes that this node's applications have made so far.
     async fn commit_changes(
         &self,
         request: Request<CommitChangesRequest>,
@@ -241,6 +295,7 @@ impl Meta for MetaService {
         Ok(Response::new(CommitChangesResponse {}))
     }
 
+    /// Frees space for a write on a node that keeps no chunks itself.
     async fn make_room(
         &self,
         request: Request<MakeRoomRequest>,
@@ -249,6 +304,9 @@ impl Meta for MetaService {
         Ok(Response::new(MakeRoomResponse { may_fit }))
     }
 
+    /// Returns the files that are open for writing here, and the time since this node last renewed its
+    /// leases. The leader asks when this node returns from a silence, and then calls `guard_files` on the
+    /// others.
     async fn written_files(
         &self,
         _request: Request<WrittenFilesRequest>,
@@ -259,6 +317,9 @@ impl Meta for MetaService {
         Ok(Response::new(WrittenFilesResponse { inodes, absent_ms }))
     }
 
+    /// Answers whether an application here may have locked one of the returning writer's files, or opened it
+    /// for writing, during the writer's absence. If none has, this node *guards* the files: for some seconds,
+    /// an open here waits while the writer has the file open.
     async fn guard_files(
         &self,
         request: Request<GuardFilesRequest>,
@@ -267,14 +328,18 @@ impl Meta for MetaService {
         Ok(Response::new(GuardFilesResponse { was_opened }))
     }
 
+    /// Tells a new leader which leases this node, as the leader of `term`, has granted to others without
+    /// recalling them from the silent `session`.
     async fn taken_leases(
         &self,
         request: Request<TakenLeasesRequest>,
     ) -> Result<Response<TakenLeasesResponse>, Status> {
         let TakenLeasesRequest { session, term } = request.into_inner();
+        // While this node is still in that term, it could grant more, and the answer would be incomplete.
         if self.leadership.term() <= term {
             return Err(WireError::NotNow("this node knows no later term yet".into()).into());
         }
+
         let taken = self.leadership.leases().taken_leases(SessionId(session), term);
         let taken = taken.ok_or_else(|| WireError::Refused("this node has no record of that term".into()))?;
         Ok(Response::new(TakenLeasesResponse {
@@ -283,16 +348,22 @@ impl Meta for MetaService {
         }))
     }
 
+    /// Sends the request back, so that the caller can time the link.
     async fn probe(&self, request: Request<LinkProbe>) -> Result<Response<LinkProbe>, Status> {
         Ok(Response::new(request.into_inner()))
     }
 
+    /// Returns which of these inodes are in use here. The leader asks all nodes before it frees files without
+    /// a name. With `surely_open`, the call serves the checks of volumes instead.
     async fn open_inodes(
         &self,
         request: Request<OpenInodesRequest>,
     ) -> Result<Response<OpenInodesResponse>, Status> {
         let request = request.into_inner();
         check_inode_count(&request.inodes)?;
+
+        // Until this node has applied the removal of a file's last name, an application could still open the
+        // file by that name. So the answer must wait for the caller's log index.
         let mut applied = self.meta.applied();
         let reached = applied.wait_for(|applied| *applied >= request.log_index);
         match tokio::time::timeout(OPEN_INODES_TIMEOUT, reached).await {
@@ -303,6 +374,7 @@ impl Meta for MetaService {
                 );
             }
         }
+
         Ok(Response::new(OpenInodesResponse {
             open: if request.surely_open {
                 self.open_files.surely_open_of(&request.inodes)
@@ -314,7 +386,7 @@ impl Meta for MetaService {
 }
 
 fn check_inode_count(inodes: &[Ino]) -> Result<(), WireError> {
-    if inodes.len() > OPEN_INODES_MAX {
+    if inodes.len() > CALL_INODES_MAX {
         return Err(WireError::Malformed("too many inodes in one request".into()));
     }
     Ok(())

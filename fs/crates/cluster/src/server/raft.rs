@@ -1,4 +1,19 @@
-//! Answers Raft's calls from other nodes.
+//! Answers Raft's messages from other nodes: decodes each one, gives it to openraft, and encodes the answer.
+//! `client/raft_network.rs` is the sender.
+//!
+//! Heartbeats, votes and snapshots arrive as gRPC calls. Log entries arrive as a stream on a cheaper
+//! connection, which `frame_callers.rs` passes to `append_all`. This file adds three rules to Raft's own:
+//!
+//! - Each message that goes to openraft names the node that it is meant for, and any other node refuses it.
+//!   An address can pass to a new id, which must not vote or acknowledge entries in the name of the old one.
+//! - Entries that are received but not answered yet take at most 16 MiB. Beyond that this node stops reading,
+//!   so a slow device makes the leader wait, and does not fill the memory.
+//! - Each heartbeat, entry and snapshot is recorded in [`LeaderContacts`] before Raft sees it. A new leader
+//!   asks the voters for their last such contact, which bounds how long the leases of an earlier leader can
+//!   stay valid.
+//!
+//! The trace events with the field `promise` are for the simulation, which checks that an acknowledged vote
+//! or entry is on the device.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,10 +44,9 @@ use crate::client::wire::{WireError, decode, encode};
 use crate::leader::contacts::LeaderContacts;
 use crate::raft::Raft;
 
-/// Bytes of append requests that were received but are not on the device yet. A slow device makes the leader
-/// wait instead of filling this node's memory.
+/// The limit for append requests that were received but not answered yet, in all streams together.
 const APPEND_BYTES_MAX: usize = 16 << 20;
-/// A new leader waits no longer than this until this node knows its term.
+/// `last_contact` waits at most this long for this node to learn of the asking leader's term.
 const TERM_TIMEOUT: Duration = Duration::from_millis(400);
 
 pub struct RaftService {
@@ -41,10 +55,12 @@ pub struct RaftService {
     meta: Arc<MetaStore>,
     /// Snapshots installed since the start.
     installed: Arc<AtomicU64>,
+    /// Has one permit for each byte of [`APPEND_BYTES_MAX`].
     append_bytes: Arc<Semaphore>,
     contacts: Arc<LeaderContacts>,
-    /// The last node for which append requests arrived here by mistake. The leader repeats them, for example while
-    /// this is the temporary node of another one, but the log reports that node only once.
+    /// The last other node for which append requests have arrived here. It only keeps the warning from being
+    /// repeated. The leader keeps sending such requests, for example while a temporary node has the address
+    /// of a node whose device has failed.
     mistaken: Arc<AtomicU64>,
 }
 
@@ -62,7 +78,8 @@ impl RaftService {
         }
     }
 
-    /// Passes append requests to Raft. The answers end after the first one that is not a success.
+    /// Passes a stream of append requests to Raft, and returns one answer for each. The answers end after the
+    /// first one that is not a success.
     pub(super) fn append_all(
         &self,
         requests: BoxStream<'static, Result<RaftRequest, WireError>>,
@@ -80,11 +97,12 @@ impl RaftService {
             let request = input.next().await?;
             Some((request, input))
         });
+
         let raft = self.raft.clone();
         let append = move |section| raft.stream_append(section).boxed();
         let answers =
             in_sections(requests.boxed(), append, |result| matches!(result, Ok(Ok(_)))).map(move |result| {
-                // Answers come in the order of the requests.
+                // Answers come in the order of the requests, so the oldest permit is that of this request.
                 permits.release();
                 let answer = result.map_err(|error| WireError::Stopped(error.to_string()))?;
                 if let Ok(Some(last)) = &answer {
@@ -99,6 +117,8 @@ impl RaftService {
         answers.boxed()
     }
 
+    /// Decodes a vote request. Its form on the wire lacks a field, which is filled in from this node's own
+    /// vote.
     fn decode_vote(&self, request: Request<RaftRequest>) -> Result<VoteRequest<TypeConfig>, WireError> {
         let request: WireVoteRequest = self.decode_request(request)?;
         Ok(request.into_request(self.raft.server_metrics().borrow_watched().vote))
@@ -120,6 +140,7 @@ fn check_target(here: NodeId, wanted: NodeId) -> Result<(), WireError> {
     }
 }
 
+/// Encodes openraft's answer. An error means that Raft has stopped on this node.
 fn encode_answer<T: Serialize, E: std::fmt::Display>(result: Result<T, E>) -> Result<Response<Blob>, Status> {
     let value = result.map_err(|error| WireError::Stopped(error.to_string()))?;
     Ok(Response::new(Blob {
@@ -131,6 +152,7 @@ fn encode_answer<T: Serialize, E: std::fmt::Display>(result: Result<T, E>) -> Re
 impl RaftRpc for RaftService {
     type FetchSnapshotStream = BoxStream<'static, Result<SnapshotFrame, Status>>;
 
+    /// Answers a heartbeat.
     async fn append(&self, request: Request<RaftRequest>) -> Result<Response<Blob>, Status> {
         let request: AppendEntriesRequest<TypeConfig> = self.decode_request(request)?;
         self.contacts.note(request.vote.leader_id.term);
@@ -166,9 +188,10 @@ impl RaftRpc for RaftService {
         &self,
         request: Request<Streaming<SnapshotFrame>>,
     ) -> Result<Response<Blob>, Status> {
-        // The sender's term is not known yet. With term 0, this counts as a contact with an earlier leader
-        // for every later one.
+        // The sender's term is inside the stream, and not known yet. Term 0 is the safe choice: each new
+        // leader then counts this as a contact with an earlier leader.
         self.contacts.note(0);
+
         let response =
             snapshot_frames::receive(self.id, &self.raft, &self.meta, request.into_inner()).await?;
         self.installed.fetch_add(1, Ordering::Relaxed);
@@ -177,22 +200,28 @@ impl RaftRpc for RaftService {
         }))
     }
 
+    /// Tells the new leader of `term` how long ago this node last had contact with a leader of an earlier
+    /// term.
     async fn last_contact(
         &self,
         request: Request<LastContactRequest>,
     ) -> Result<Response<LastContactResponse>, Status> {
         let LastContactRequest { target, term } = request.into_inner();
         check_target(self.id, target)?;
-        // Once Raft has reached the term, this node acknowledges nothing from earlier leaders.
+
+        // Once Raft has reached the term, this node acknowledges nothing from earlier leaders. Only then is
+        // the answer final.
         let reached = self.raft.wait(Some(TERM_TIMEOUT));
         let reached = reached
             .metrics(|metrics| metrics.current_term >= term, "the asking leader's term")
             .await;
         reached.map_err(|error| WireError::NotNow(error.to_string()))?;
+
         let age_ms = u64::try_from(self.contacts.age_before(term).as_millis()).unwrap_or(u64::MAX);
         Ok(Response::new(LastContactResponse { age_ms }))
     }
 
+    /// Sends this node's metadata to a node whose own copy is damaged.
     async fn fetch_snapshot(
         &self,
         _request: Request<FetchSnapshotRequest>,
@@ -201,7 +230,8 @@ impl RaftRpc for RaftService {
     }
 }
 
-/// Memory permits for the requests of one stream, in the order of the requests.
+/// The permits for the unanswered requests of one stream, oldest first. Those that remain are returned when
+/// the stream is dropped.
 #[derive(Clone, Default)]
 struct RequestPermits(Arc<Mutex<VecDeque<OwnedSemaphorePermit>>>);
 
@@ -226,6 +256,8 @@ struct AppendRequests {
 }
 
 impl AppendRequests {
+    /// Returns the next request, once the memory limit has space for it. A broken, misdirected or undecodable
+    /// request ends the stream, and the leader opens a new one.
     async fn next(&mut self) -> Option<AppendEntriesRequest<TypeConfig>> {
         let request = match self.requests.next().await? {
             Ok(request) => request,
@@ -234,17 +266,21 @@ impl AppendRequests {
                 return None;
             }
         };
+        // A request that needed more than all permits would wait forever.
         let bytes = u32::try_from(request.data.len().clamp(1, APPEND_BYTES_MAX)).ok()?;
+
         if let Err(error) = check_target(self.id, request.target) {
             if self.mistaken.swap(request.target, Ordering::Relaxed) != request.target {
                 tracing::warn!(%error, "refused append requests");
             }
             return None;
         }
+
         let decoded: Result<AppendEntriesRequest<TypeConfig>, _> = decode(&request.data);
         let decoded = decoded
             .inspect_err(|error| tracing::warn!(%error, "refused an append request"))
             .ok()?;
+
         let permit = Arc::clone(&self.budget).acquire_many_owned(bytes).await.ok()?;
         self.permits.push(permit);
         self.contacts.note(decoded.vote.leader_id.term);

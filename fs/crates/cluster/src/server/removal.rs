@@ -1,4 +1,15 @@
-//! Checks whether a node can be removed, and explains a refusal to the administrator.
+//! The leader's checks that the removal of a node loses no data and no majority, with refusals that tell the
+//! administrator what to do. `bramble node rm` uses them (`cluster.rs`), and so does a join that replaces a
+//! node.
+//!
+//! Chunks belong to placement groups, and a replicated table lists the nodes of each group. The leader does
+//! not know single chunks. But each node says in its keep-alives whether it has all chunks of its groups. So
+//! a node can go once the other live nodes all say so.
+//!
+//! If the node runs, and enough others remain for all copies, it first *gives its chunks away*. The leader
+//! marks it as leaving, the placement moves its groups to other nodes, and those copy the chunks. That can
+//! take longer than one call. The mark is replicated, so the copying goes on, and the administrator repeats
+//! the command.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +23,8 @@ use crate::leader::leadership::Leadership;
 use crate::leader::membership::{self, MembershipView, NotRemovable};
 use crate::leader::placement;
 
-/// Time between two checks. Within this time, a node that has just got new placement groups reports that it
-/// is looking for their chunks.
+/// Time between the two checks of [`Removals::others_have_all`]. Within this time, a node that has just got
+/// new placement groups reports that it is looking for their chunks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2500);
 /// A removal waits this long for the other nodes to copy the chunks. After that, the user has to repeat the
 /// command.
@@ -42,6 +53,7 @@ impl Removals {
         if !self.can_give_away(node)? {
             return self.others_have_all(node).await;
         }
+
         if !node.leaving {
             let leaving = NodeInfo {
                 leaving: true,
@@ -49,6 +61,7 @@ impl Removals {
             };
             self.leadership.propose_system(Op::UpdateNode(leaving)).await?;
         }
+
         let given_away = async {
             while self.holds_groups(node.id)? || self.others_have_all(node).await.is_err() {
                 tokio::time::sleep(GIVE_AWAY_INTERVAL).await;
@@ -59,20 +72,25 @@ impl Removals {
         done.unwrap_or_else(|_| Err(WireError::Refused(still_leaving(&node.name))))
     }
 
-    /// Refuses while `node` may keep handoff copies for a replica that is away. Live replicas report their missing chunks themselves,
-    /// and the removal waits for those.
+    /// Refuses while `node` may keep handoff copies for a replica that is away. A handoff copy is a chunk
+    /// that a node keeps in place of a replica which could not take it. A live replica reports such chunks as
+    /// missing, and the removal waits for it. An absent one reports nothing, so only this check protects its
+    /// chunks.
     fn check_handoff_copies(&self, node: &NodeInfo) -> Result<(), WireError> {
         let liveness = self.leadership.liveness();
         let copies = liveness
             .last_keep_alive(node.id)
             .map_or(0, |last| last.stats.handoff_copies);
-        // A leaving node has passed this check, and all its chunks have become handoff copies since.
+        // A leaving node has passed this check before. All its chunks have become handoff copies since,
+        // because it has lost its groups.
         if copies == 0 || node.leaving || !liveness.is_live(node.id) {
             return Ok(());
         }
+
         for replica in self.meta.reader().nodes()? {
             if !liveness.is_live(replica.id) && self.holds_groups(replica.id)? {
-                let (node, replica) = (&node.name, &replica.name);
+                let node = &node.name;
+                let replica = &replica.name;
                 return Err(WireError::Refused(format!(
                     "node {node} was not removed: it keeps {copies} chunks for other nodes, and {replica} is away. Start \
                      {replica} again, or remove it first with `bramble node rm {replica}`"
@@ -89,12 +107,14 @@ impl Removals {
         let liveness = self.leadership.liveness();
         let nodes = reader.nodes()?;
         let without_data = roles::nodes_without_data(&reader)?;
+
         let stores =
             |other: &&NodeInfo| !without_data.contains(&other.id) && !other.leaving && !other.is_temporary();
         let stays = |other: &&NodeInfo| other.id != node.id && stores(other) && liveness.is_live(other.id);
         Ok(liveness.is_live(node.id) && nodes.iter().filter(stays).count() >= replicas as usize)
     }
 
+    /// Whether `node` is a replica of any placement group.
     fn holds_groups(&self, node: NodeId) -> Result<bool, KvError> {
         let table = self.meta.reader().placement_table()?;
         Ok(table.iter().any(|nodes| nodes.contains(&node)))
@@ -119,21 +139,26 @@ impl Removals {
         Ok(())
     }
 
-    /// Returns a live node other than `node` that lacks some of its chunks, and how many it lacks.
+    /// Returns the name of a live node other than `node` that lacks some of its chunks, and how many it is
+    /// known to lack.
     fn find_copying(&self, node: NodeId) -> Result<Option<(String, u64)>, KvError> {
         let reader = self.meta.reader();
-        let (table, nodes) = (reader.placement_table()?, reader.nodes()?);
+        let table = reader.placement_table()?;
+        let nodes = reader.nodes()?;
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
         let liveness = self.leadership.liveness();
         let others = nodes
             .into_iter()
             .filter(|other| other.id != node && !other.is_temporary() && liveness.is_live(other.id));
         let without_data = roles::nodes_without_data(&reader)?;
+
         for other in others {
             let stats = liveness
                 .last_keep_alive(other.id)
                 .map(|last| last.stats)
                 .unwrap_or_default();
+            // A group has too few replicas, and the placement has yet to add this node. Its report does not
+            // cover that group's chunks.
             let awaits_groups = !without_data.contains(&other.id)
                 && placement::is_needed(&table, other.id, replicas as usize);
             if !stats.chunks_complete || awaits_groups {
@@ -144,26 +169,45 @@ impl Removals {
     }
 }
 
-/// Like [`membership::may_remove`], but the error tells the administrator what to do, with the names of
-/// `nodes`.
-pub(super) fn may_remove(view: &MembershipView, node: NodeId, nodes: &[NodeInfo]) -> Result<(), String> {
+/// Why Raft cannot do without a node, and what the administrator can do about it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum RemovalRefusal {
+    /// The other voters would lack a majority, because those with these names do not answer.
+    #[error(
+        "{why}. Start {} again, or, if that is not possible, remove the dead nodes first: {}",
+        .silent.join(" and "),
+        removal_commands(.silent)
+    )]
+    SilentVoters { why: NotRemovable, silent: Vec<String> },
+    #[error(transparent)]
+    Other(NotRemovable),
+}
+
+fn removal_commands(names: &[String]) -> String {
+    let commands: Vec<String> = names
+        .iter()
+        .map(|name| format!("`bramble node rm {name}`"))
+        .collect();
+    commands.join(", ")
+}
+
+/// Checks that the cluster can still commit without `node`, as [`membership::may_remove`] does. `nodes` gives
+/// the names for the error.
+pub(super) fn may_remove(
+    view: &MembershipView,
+    node: NodeId,
+    nodes: &[NodeInfo],
+) -> Result<(), RemovalRefusal> {
     let Err(why) = membership::may_remove(view, node) else {
         return Ok(());
     };
     let NotRemovable::NoMajority { silent, .. } = &why else {
-        return Err(why.to_string());
+        return Err(RemovalRefusal::Other(why));
     };
+
     let silent = nodes.iter().filter(|node| silent.contains(&node.id));
-    let silent: Vec<&str> = silent.map(|node| node.name.as_str()).collect();
-    let removals: Vec<_> = silent
-        .iter()
-        .map(|name| format!("`bramble node rm {name}`"))
-        .collect();
-    Err(format!(
-        "{why}. Start {} again, or, if that is not possible, remove the dead nodes first: {}",
-        silent.join(" and "),
-        removals.join(", ")
-    ))
+    let silent: Vec<String> = silent.map(|node| node.name.clone()).collect();
+    Err(RemovalRefusal::SilentVoters { why, silent })
 }
 
 /// Explains why `node` is not removed while the node `copying` lacks some of its chunks.
@@ -213,7 +257,7 @@ mod tests {
             ..MembershipView::default()
         };
         assert_eq!(may_remove(&view, 3, &nodes), Ok(()));
-        let why = may_remove(&view, 2, &nodes).unwrap_err();
+        let why = may_remove(&view, 2, &nodes).unwrap_err().to_string();
         assert!(
             why.contains("`bramble node rm pi-3`") && !why.contains("--force"),
             "{why}"

@@ -1,4 +1,12 @@
-//! The leader's rules for spare cards. The token of a card never expires, so it may only replace a silent node.
+//! The leader's rule for which nodes a spare card may replace.
+//!
+//! A spare card is a prepared SD card. A machine that boots from it joins under the name of a dead node,
+//! without an administrator. Its join token never expires, because the card must work whenever it is needed.
+//! In return, the token cannot add a node: it can only replace one that the leader has found silent.
+//!
+//! The card first asks for the silent nodes, and waits for its own, usually much longer, limit. When it
+//! joins, the leader checks the name again (`cluster/join.rs`). Silence counts only while this leader has
+//! been listening, so each node gets the full time after an election.
 
 use std::time::Duration;
 
@@ -8,13 +16,14 @@ use raftstore::meta::NodeInfo;
 use crate::client::wire::WireError;
 use crate::leader::liveness::Liveness;
 
-/// No card replaces a node sooner, whatever its own setting says.
+/// No card replaces a node after a shorter silence, whatever the card's own setting says.
 pub const SILENCE_MIN: Duration = Duration::from_secs(15);
 
 /// The nodes that a card could replace.
 pub(super) fn silent_nodes(liveness: &Liveness, nodes: &[NodeInfo]) -> Vec<SilentNode> {
     let silent = |node: &NodeInfo| {
-        // A machine whose device has failed still runs applications, as a temporary node.
+        // A machine whose device has failed still runs applications, as a temporary node with an id of its
+        // own. So the machine is silent only for as long as both ids are.
         let on_machine = nodes
             .iter()
             .filter(|other| other.original().unwrap_or(&other.name) == node.name);
@@ -25,6 +34,7 @@ pub(super) fn silent_nodes(liveness: &Liveness, nodes: &[NodeInfo]) -> Vec<Silen
             silent_s: silence.as_secs(),
         })
     };
+
     nodes
         .iter()
         .filter(|node| !node.is_temporary())

@@ -1,4 +1,14 @@
-//! Forecasts and checks the changes that move data: joins, removals, and the setting `--data`.
+//! The leader's checks and forecasts for the changes that move file data: a join, a removal, and `--data`,
+//! which sets whether a node keeps chunks at all.
+//!
+//! Each check builds a [`ClusterPlan`] of the present nodes with their free space, derives the plan after the
+//! change, and compares the two. The handlers in `cluster.rs` and `join.rs` call these checks before they
+//! commit anything. The rules are:
+//!
+//! - Two nodes must go on keeping data. Only a forced removal may leave one, and nothing may leave none.
+//! - A change must not leave more data without space for its copies than before. A shortage that exists
+//!   already refuses nothing.
+//! - A joining node needs space for its own share.
 
 use bramble_base::human::human_bytes;
 use bramble_chunk::roles::{self, DATA_NODES_MIN};
@@ -10,6 +20,7 @@ use crate::client::wire::WireError;
 use crate::forecast::{ClusterPlan, PlannedNode};
 
 impl ClusterService {
+    /// The cluster as it is now. Nodes that are being removed are left out, except the one named `subject`.
     fn plan(&self, subject: &str) -> Result<ClusterPlan, WireError> {
         Ok(ClusterPlan::present(
             &self.meta.reader(),
@@ -18,7 +29,11 @@ impl ClusterService {
         )?)
     }
 
-    /// Whether a joining node keeps data. Without a wish, it has the setting of the node that it replaces.
+    /// Whether the joining node `name` will keep data. `wish` is its option `--data`. Without that, it has
+    /// the setting of the node that it replaces, and a node with a new name keeps data.
+    ///
+    /// # Errors
+    /// If it wishes to keep no data, but the cluster needs it to.
     pub(super) fn joins_with_data(&self, name: &str, wish: Option<bool>) -> Result<bool, WireError> {
         let now = self.plan(name)?;
         let inherited = now.node(name).is_none_or(|old| old.keeps_data);
@@ -28,6 +43,8 @@ impl ClusterService {
         Ok(wish.unwrap_or(inherited))
     }
 
+    /// Refuses a joining node whose device, with `free_bytes` for chunks, is too small for its share of the
+    /// data.
     pub(super) fn check_newcomer(
         &self,
         name: &str,
@@ -48,8 +65,11 @@ impl ClusterService {
         }
     }
 
+    /// Checks that the cluster can do without the node `name` as a keeper of data.
     fn check_gives_data_up(&self, now: &ClusterPlan, name: &str) -> Result<(), WireError> {
+        // A cluster whose upgrade is unfinished cannot record the setting.
         crate::minimum_level::check(&self.meta.reader(), None)?;
+
         let rest = now.without(name);
         if rest.data_nodes().filter(|node| node.is_live).count() < DATA_NODES_MIN {
             return Err(WireError::Refused(format!(
@@ -60,6 +80,8 @@ impl ClusterService {
             .map_err(|why| WireError::Refused(format!("{name} must keep data: {why}")))
     }
 
+    /// Checks that the remaining nodes can keep the data without `node`. `force` is the option of `bramble
+    /// node rm`.
     pub(super) fn check_removal(&self, node: &NodeInfo, force: bool) -> Result<(), WireError> {
         let now = self.plan(&node.name)?;
         let rest = now.without(&node.name);
@@ -67,6 +89,7 @@ impl ClusterService {
         let Some(removed) = now.node(&node.name).filter(|node| node.keeps_data) else {
             return Ok(());
         };
+
         if rest.lacks_data_nodes() && (!force || rest.data_nodes().count() == 0) {
             return Err(refused(
                 "two nodes must keep data. First add a node, or use `bramble node set NODE --data all`. A new machine that \
@@ -74,13 +97,16 @@ impl ClusterService {
                     .into(),
             ));
         }
-        // A dead node's chunks move anyway, and those of a leaving one are counted twice by now.
+
+        // Free space is checked only if it is meaningful. A dead node's chunks move to the others anyway. A
+        // leaving node's chunks are being copied already, and the plan would count them twice.
         if force || !removed.is_live || node.leaving {
             return Ok(());
         }
-        check_free_space(&now, &rest).map_err(refused)
+        check_free_space(&now, &rest).map_err(|why| refused(why.to_string()))
     }
 
+    /// Describes for the administrator what the requested change would do. Changes nothing.
     pub(super) async fn forecast_here(
         &self,
         request: &ForecastRequest,
@@ -90,6 +116,7 @@ impl ClusterService {
             NodeChange::Join => &request.node,
             NodeChange::Remove | NodeChange::SetData => &find_node(&nodes, &request.node)?.name,
         };
+
         let now = self.plan(name)?;
         let after = match (request.change(), now.node(name).cloned()) {
             (NodeChange::Join, _) => now.with(newcomer(
@@ -103,6 +130,9 @@ impl ClusterService {
             }),
             _ => now.without(name),
         };
+
+        // With three nodes, each has a copy of everything, so a small third device limits the whole cluster.
+        // That node is better off as a witness, which votes but keeps no data.
         let is_small = after.small_third().is_some_and(|small| small.name == *name);
         Ok(ForecastResponse {
             message: now.forecast(&after),
@@ -110,14 +140,16 @@ impl ClusterService {
         })
     }
 
+    /// Checks and commits `bramble node set NODE --data ...`. The chunks move later, in the background.
     pub(super) async fn set_data_here(
         &self,
         request: &SetNodeDataRequest,
     ) -> Result<SetNodeDataResponse, WireError> {
-        let _naming = self.naming.lock().await;
+        let _changing = self.change_lock.lock().await;
         let nodes = self.observed_nodes().await?;
         let name = &find_node(&nodes, &request.node)?.name;
         let now = self.plan(name)?;
+
         let message = match now
             .node(name)
             .filter(|node| node.keeps_data != request.keeps_data)
@@ -141,10 +173,13 @@ impl ClusterService {
                 format!("node {name} keeps no data. It drops each chunk once the other nodes have it")
             }
         };
+
         self.record_keeps_data(name, request.keeps_data).await?;
         Ok(SetNodeDataResponse { message })
     }
 
+    /// Commits whether the node `name` keeps data, unless the replicated state says so already. The setting
+    /// belongs to the name, because a rejoin or a replacement changes the id.
     pub(super) async fn record_keeps_data(&self, name: &str, keeps_data: bool) -> Result<(), WireError> {
         if let Some(op) = roles::set_keeps_data(&self.meta.reader(), name, keeps_data)? {
             let answer = self.leadership.answer_to_system(op).await?;
@@ -155,23 +190,32 @@ impl ClusterService {
     }
 }
 
-/// `free_bytes` is 0 if the node has not reported it.
+/// A joining node as part of a plan. `free_bytes` is 0 if the node has not reported it.
 fn newcomer(name: &str, keeps_data: bool, free_bytes: u64) -> PlannedNode {
     PlannedNode {
         name: name.to_owned(),
         keeps_data,
         is_live: true,
-        free_bytes: Some(free_bytes).filter(|bytes| *bytes > 0),
+        free_bytes: (free_bytes > 0).then_some(free_bytes),
     }
 }
 
+/// After a change, some data would find no space for all its copies.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the devices would lack space for {} of the data. First delete that much, or add a node",
+    human_bytes(self.missing_bytes)
+)]
+struct SpaceShortage {
+    missing_bytes: u64,
+}
+
 /// Refuses a change that leaves more data without free space than before.
-fn check_free_space(now: &ClusterPlan, after: &ClusterPlan) -> Result<(), String> {
+fn check_free_space(now: &ClusterPlan, after: &ClusterPlan) -> Result<(), SpaceShortage> {
     if after.missing_bytes() <= now.missing_bytes() {
         return Ok(());
     }
-    Err(format!(
-        "the devices would lack space for {} of the data. First delete that much, or add a node",
-        human_bytes(after.missing_bytes())
-    ))
+    Err(SpaceShortage {
+        missing_bytes: after.missing_bytes(),
+    })
 }

@@ -1,4 +1,21 @@
-//! The rules by which a node joins, replaces a dead node, or rejoins with a new id.
+//! The leader's rules for giving out a node id. The handlers in `cluster.rs` call them in three cases:
+//!
+//! - A **join**: a new machine shows a one-use token. The leader registers it as a pending node, and signs
+//!   its certificate. The machine then reports whether it has written its store, and a failure removes the
+//!   node again.
+//! - A **replacement** is a join under the name of a dead node. The same log entry retires the old id.
+//! - A **rejoin**: a node has lost its journal, and shows its certificate. It keeps its name and address, and
+//!   gets a new id.
+//!
+//! These rules hold:
+//!
+//! - A blank store never gets an id that was used before, because Raft forbids a node to forget votes and
+//!   entries.
+//! - An id is retired only if the other voters have a majority without it, and only after its leases have run
+//!   out. A replacement also needs the old node to be silent, and the other nodes to have all their chunks.
+//! - The token is checked first, but used up last, by the log entry that registers the node. So a refused
+//!   machine can try again with the same token.
+//! - An answer can get lost. A repeated join gets the same node, and a repeated rejoin gets another new id.
 
 use std::time::Duration;
 
@@ -30,11 +47,15 @@ impl ClusterService {
         }
     }
 
-    /// `op` also removes the node that has this name now.
+    /// Commits `op`, which registers a node named `name`, and removes the node that has this name now.
     async fn add_node(&self, name: &str, op: Op) -> Result<NodeInfo, WireError> {
+        // The removal gives the old node's leases to others at once. So the ban first stops their renewal,
+        // and waits until they are invalid.
         let replaced = self.nodes()?.into_iter().filter(|node| node.name == name);
         let replaced = replaced.map(|node| node.id).collect();
         let ban = RenewalBan::impose(&self.leadership, &self.meta, replaced).await?;
+
+        // Otherwise the new node would seem to have been silent since this leader's election.
         self.leadership.liveness().note_join();
         match ban.propose(op).await? {
             Ok(Reply::Node(node)) => Ok(node),
@@ -44,7 +65,7 @@ impl ClusterService {
         }
     }
 
-    /// Checks a token without using it up.
+    /// Checks a token, given by the hash of its secret, without using it up.
     pub(super) fn check_token(&self, token: &[u8; 32]) -> Result<(), WireError> {
         let tokens = self.meta.reader().tokens()?;
         if tokens.iter().any(|(known, _)| known == token) {
@@ -54,14 +75,16 @@ impl ClusterService {
         }
     }
 
-    /// Like [`ClusterService::check_token`], for a node that does not lead. A caller without a valid token
-    /// must not reach the leader.
+    /// Like [`ClusterService::check_token`], for a node that may not lead, and so may not have applied a new
+    /// token yet. A caller without a valid token must not reach the leader. The repeat of a pending join
+    /// passes too, although its token is used up.
     pub(super) async fn wait_for_token(&self, request: &JoinRequest) -> Result<(), WireError> {
         let token = hash_secret(&request.token_secret);
         let check = || {
             self.check_token(&token)
                 .or_else(|error| self.registered_by(request)?.map(drop).ok_or(error))
         };
+
         let known = async {
             while check().is_err() {
                 tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
@@ -71,9 +94,10 @@ impl ClusterService {
         known.or_else(|_| check())
     }
 
-    /// The node that this very request has registered, while its join is pending.
+    /// The node that an earlier attempt of this same request has registered, while its join is pending.
     fn registered_by(&self, request: &JoinRequest) -> Result<Option<NodeInfo>, WireError> {
-        let (joins, hash) = (self.meta.reader().pending_joins()?, request_hash(request));
+        let joins = self.meta.reader().pending_joins()?;
+        let hash = request_hash(request);
         let Some(join) = joins.iter().find(|join| join.request_hash == hash) else {
             return Ok(None);
         };
@@ -83,12 +107,15 @@ impl ClusterService {
     /// Checks the request, uses its token up, and registers the node.
     async fn register(&self, request: &JoinRequest) -> Result<NodeInfo, WireError> {
         let nodes = self.catch_up().await?;
+
         // The token is checked first, although it is used up last. A caller without one must neither learn
         // anything about the nodes nor make this node wait.
         let token = hash_secret(&request.token_secret);
         self.check_token(&token)?;
+
+        // The cluster must be ready for the node, and the node's binary for the cluster.
         if nodes.is_empty() {
-            // The new node would get the id that the first one has already.
+            // The founder has not registered itself yet, so the new node would get the founder's id.
             return Err(WireError::NotNow("its first node is still starting".into()));
         }
         crate::minimum_level::check(&self.meta.reader(), None)
@@ -101,8 +128,13 @@ impl ClusterService {
                 request.feature_level
             )));
         }
+
+        // The data must fit.
         let keeps_data = self.joins_with_data(&request.name, request.keeps_data)?;
         self.check_newcomer(&request.name, keeps_data, request.free_bytes)?;
+
+        // The name and the address must be free, or belong to the node that is replaced. A temporary node,
+        // which continues the mount of a node whose device has failed, counts under that node's name.
         if let Some(node) = nodes.iter().find(|node| node.name == request.name) {
             self.may_replace(node).await?;
         }
@@ -115,12 +147,17 @@ impl ClusterService {
                 request.listen, node.name
             )));
         }
-        // Signing is tried first: a request that cannot be signed must not use up the token. The id is not
-        // known yet.
+
+        // A trial signature, with 0 for the id that is not known yet. A request that cannot be signed must
+        // not use up the token.
         self.authority
             .sign(&request.csr_pem, &request.name, 0)
             .map_err(|e| WireError::Malformed(e.to_string()))?;
-        let _naming = self.naming.lock().await;
+
+        let _changing = self.change_lock.lock().await;
+        // This validity marks the token of a spare card (a prepared SD card). It never expires, so it may
+        // only replace a silent node. The check is under the lock, so that a second card does not replace the
+        // first.
         if self.meta.reader().tokens()?.contains(&(token, CARD_VALID_S)) {
             spare_cards::check_name(
                 self.leadership.liveness(),
@@ -128,31 +165,39 @@ impl ClusterService {
                 &request.name,
             )?;
         }
-        let (name, listen) = (request.name.clone(), request.listen.clone());
+
         let op = Op::Join(JoinOp::Begin {
-            name,
-            listen,
+            name: request.name.clone(),
+            listen: request.listen.clone(),
             token_hash: token,
             request_hash: request_hash(request),
         });
-        // Before the node exists, so that no leader gives it a placement group.
+        // The setting is committed before the node exists, so that no leader assigns chunks to a node that
+        // should keep none.
         self.record_keeps_data(&request.name, keeps_data).await?;
+        // A former store with this name must not be able to rejoin in place of the new machine.
         self.rejoins().set(&request.name, None).await?;
         self.add_node(&request.name, op).await
     }
 
+    /// The first step of a join. Returns all that the machine needs for its store. That includes the key of
+    /// the certificate authority, so that each node can admit others.
     pub(super) async fn join_here(&self, request: JoinRequest) -> Result<JoinResponse, WireError> {
         let node = match self.register(&request).await {
             Ok(node) => node,
-            // A caller that got no answer repeats its request, whose token is used up.
+            // A caller that got no answer repeats its request. Its token is used up by then, but its node is
+            // pending.
             Err(error) => self.registered_by(&request)?.ok_or(error)?,
         };
+
         let certificate = self.authority.sign(&request.csr_pem, &node.name, node.id);
-        // The token is used up by now, so the error must not suggest a retry.
+        // The token is used up by now. So an error must say that the outcome is unknown, and not that nothing
+        // was done.
         let nodes = self
             .catch_up()
             .await
             .map_err(|error| WireError::Unknown(error.to_string()))?;
+
         tracing::info!(
             node = node.id,
             name = node.name,
@@ -170,6 +215,8 @@ impl ClusterService {
         })
     }
 
+    /// The second step of a join: keeps the pending node, or removes it if it has `failed` to write its
+    /// store. Does nothing if the node is not pending, so the call can be repeated.
     pub(super) async fn finish_join_here(&self, node: NodeId, failed: bool) -> Result<(), WireError> {
         self.catch_up().await?;
         let joins = self.meta.reader().pending_joins()?;
@@ -181,8 +228,8 @@ impl ClusterService {
         Ok(())
     }
 
-    /// Checks that a blank node may take the name and the place of `old`: that node must certainly be down,
-    /// and the others must have a majority and all its data.
+    /// Checks that a blank node may take the name of `old` and replace it: `old` must certainly be down, and
+    /// the others must have a majority and all its data.
     async fn may_replace(&self, old: &NodeInfo) -> Result<(), WireError> {
         let liveness = self.leadership.liveness();
         // This node leads, but may not have recorded a keep-alive from itself yet.
@@ -198,12 +245,15 @@ impl ClusterService {
                 old.name, old.listen
             )));
         }
+
+        // A leader that was elected just now has not listened for long enough to know.
         if liveness.may_be_live(old.id) {
             return Err(WireError::NotNow(format!(
                 "a node named {} was running a moment ago, and may still run at {}",
                 old.name, old.listen
             )));
         }
+
         let view = membership_view(&self.raft, &self.meta, liveness)?;
         let refused = |why: String| {
             WireError::NotNow(format!(
@@ -211,7 +261,7 @@ impl ClusterService {
                 old.name
             ))
         };
-        may_remove(&view, old.id, &self.nodes()?).map_err(refused)?;
+        may_remove(&view, old.id, &self.nodes()?).map_err(|why| refused(why.to_string()))?;
         match self.removals.others_have_all(old).await {
             Err(WireError::Refused(_)) => Err(refused(format!(
                 "the other nodes have not got all their chunks yet, and it may have the only good copy of some. Wait until \
@@ -223,29 +273,38 @@ impl ClusterService {
         }
     }
 
+    /// Retires the id of a node that has lost its journal, and gives the node a new one.
     pub(super) async fn rejoin_here(&self, request: &RejoinRequest) -> Result<RejoinResponse, WireError> {
-        let _naming = self.naming.lock().await;
+        let _changing = self.change_lock.lock().await;
         let nodes = self.catch_up().await?;
-        // Found by name: the answer to an earlier request may have been lost, and with it the new id.
+
+        // The node is found by its name. Usually `old` has the caller's id. If it has another, either the
+        // answer to the caller's earlier request was lost, or another machine has replaced the caller.
         let old = nodes
             .into_iter()
             .find(|node| node.name == request.name)
             .ok_or(WireError::Removed)?;
+
         if old.id != request.node_id && self.leadership.liveness().is_live(old.id) {
             return Err(WireError::Refused(format!(
                 "a node named {} is running at {}",
                 old.name, old.listen
             )));
         }
+
         let view = membership_view(&self.raft, &self.meta, self.leadership.liveness())?;
-        // A node that votes has started, so it has got its id.
+        // With another id, only a lost answer permits the rejoin. A node that votes has started, so its
+        // answer has arrived. For the others, the record of rejoins decides.
         if old.id != request.node_id
             && (view.voters.contains(&old.id) || !self.rejoins().is_unanswered(request.node_id, &old)?)
         {
             return Err(WireError::Removed);
         }
+
         // The blank node does not vote until it has caught up, so the others must have a majority without it.
-        may_remove(&view, old.id, &self.nodes()?).map_err(WireError::NotNow)?;
+        may_remove(&view, old.id, &self.nodes()?).map_err(|why| WireError::NotNow(why.to_string()))?;
+
+        // Recorded first, so that the caller can repeat its request if the answer is lost.
         self.rejoins().set(&old.name, Some(request.node_id)).await?;
         let node = self
             .add_node(
@@ -257,6 +316,7 @@ impl ClusterService {
                 },
             )
             .await?;
+
         tracing::warn!(
             old = request.node_id,
             new = node.id,
@@ -268,7 +328,8 @@ impl ClusterService {
     }
 }
 
-/// Only the joining machine can repeat its request: each join has a new key, and the request is encrypted.
+/// Identifies a join, so that the leader recognises its repeat. Only the joining machine can repeat it: each
+/// join has a new key in its certificate request, and TLS hides that request from others.
 fn request_hash(request: &JoinRequest) -> [u8; 32] {
     hash_secret(&format!("{}\n{}", request.token_secret, request.csr_pem))
 }
