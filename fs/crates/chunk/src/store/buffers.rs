@@ -12,7 +12,7 @@ const LARGE_BYTES_MIN: usize = 256 << 10;
 /// A sequential reader has two reads under way: the current one and one ahead.
 const KEPT_MAX: usize = 2;
 
-/// Buffers that are not in use.
+/// A pool of large read buffers that are not in use. Its clones share the pool.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Buffers(Arc<Mutex<Vec<Vec<u8>>>>);
 
@@ -21,13 +21,15 @@ impl Buffers {
         self.0.lock()
     }
 
-    /// Returns a buffer of `len` arbitrary bytes.
+    /// Returns a buffer of `len` bytes. They may be those of an earlier read, so the caller must fill all of
+    /// them.
     pub(super) fn take(&self, len: usize) -> Buffer {
         let whole = CHUNK_BYTES_MAX as usize;
         if !(LARGE_BYTES_MIN..=whole).contains(&len) {
             let bytes = vec![0; len];
             return Buffer { bytes, pool: None };
         }
+
         let kept = self.kept().pop();
         // With full capacity, the buffer can serve any later read.
         let mut bytes = kept.unwrap_or_else(|| Vec::with_capacity(whole));
@@ -39,7 +41,7 @@ impl Buffers {
     }
 }
 
-/// Returns its memory to the [`Buffers`] when it is dropped.
+/// Memory for one read. A large buffer returns to its [`Buffers`] when it is dropped.
 #[derive(Debug)]
 pub(super) struct Buffer {
     bytes: Vec<u8>,
@@ -51,6 +53,8 @@ impl Buffer {
         &mut self.bytes
     }
 
+    /// Shares the bytes without a copy. The buffer returns to its pool once the last slice of them is
+    /// dropped.
     pub(super) fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }

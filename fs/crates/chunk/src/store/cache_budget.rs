@@ -1,8 +1,13 @@
 //! Limits how much newly written data stays in the kernel's page cache.
 //!
-//! An application often reads what it has written, so its node leaves such chunks to the kernel, as a local filesystem does. Other nodes
-//! often read a small upload at once, but seldom a large copy. That would displace other files from the cache on all nodes, and the
-//! kernel would have to find a new page for each block. So all other chunks share a budget.
+//! An application often reads what it has written. So its node leaves such chunks to the kernel, as a local
+//! filesystem does. The kernel evicts pages that were used only once before those that are used often.
+//!
+//! The other nodes often read a small upload at once, but seldom a large copy. Caching that copy would
+//! displace other files on all nodes, and the kernel would have to find a new page for each block. So all
+//! other new chunks share a budget, a token bucket of 16 MiB that refills in 16 s. After each sync, the
+//! store's writer evicts the chunks that do not fit. So every node reads a small upload from memory, and a
+//! large copy fills only one node's cache.
 
 use std::time::Duration;
 
@@ -18,17 +23,18 @@ const REFILL_TIME: Duration = Duration::from_secs(16);
 pub enum ChunkCaching {
     /// Until the kernel needs the memory.
     Keep,
+    /// Only if the budget allows it.
     WithinBudget,
 }
 
 #[derive(Default)]
 pub(super) struct CacheBudget {
-    /// When the whole budget is available again.
+    /// When the whole budget is available again. Each cached byte moves this time further into the future.
     refilled_at: Option<Instant>,
 }
 
 impl CacheBudget {
-    /// Returns whether these bytes may stay in the cache.
+    /// Returns whether these bytes may stay in the cache, and charges them if so.
     pub(super) fn take(&mut self, bytes: u64, now: Instant) -> bool {
         let cost = REFILL_TIME.mul_f64(bytes as f64 / BURST_BYTES_MAX as f64);
         let refilled_at = self.refilled_at.map_or(now, |at| at.max(now)) + cost;

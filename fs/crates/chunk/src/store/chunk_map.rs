@@ -1,4 +1,9 @@
-//! An ordered map from chunks to their locations that takes about 17 bytes for each. A `BTreeMap` takes over 50.
+//! An ordered map from chunks to their locations on the device, built to need little memory.
+//!
+//! The index of a store can have a million chunks, and a `BTreeMap` takes over 50 bytes for each. This map
+//! takes about 17. A chunk's id is a session and a number that counts up, so many ids differ only in their
+//! last bits. These ids share a *bucket*, which stores their common part once, and for each chunk only a
+//! 16-bit offset and the location. The offsets are sorted, so a look-up is a binary search.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +11,7 @@ use raftstore::meta::ChunkId;
 
 use super::index::Location;
 
-/// A session numbers its chunks in order, so many chunks differ only in the last bits. A larger bucket would make
-/// each removal move more memory.
+/// The consecutive ids that share a bucket. A larger bucket would make each removal move more memory.
 const BUCKET_CHUNKS_MAX: u64 = 4096;
 
 #[derive(Debug, Default)]
@@ -17,7 +21,7 @@ pub(super) struct ChunkMap {
     len: usize,
 }
 
-/// Two lists, since a list of pairs would have padding.
+/// The chunk with `offsets[n]` is at `locations[n]`.
 #[derive(Debug, Default)]
 struct Bucket {
     /// Distances from the bucket's first id, in order.
@@ -26,7 +30,8 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Leaves capacity for one more chunk, and little beyond. A `Vec` by itself doubles, and never shrinks.
+    /// Keeps the spare capacity at about an eighth, with room for one more chunk unless the bucket is full. A
+    /// `Vec` by itself doubles, and never shrinks.
     fn fit(&mut self) {
         let len = self.offsets.len();
         let spare = (len / 8 + 4).min(BUCKET_CHUNKS_MAX as usize - len);
@@ -40,7 +45,7 @@ impl Bucket {
     }
 }
 
-/// The chunk's bucket, and its offset there.
+/// The first id of the chunk's bucket, and the chunk's offset from that id.
 fn split(id: ChunkId) -> (ChunkId, u16) {
     let offset = id.seq % BUCKET_CHUNKS_MAX;
     let seq = id.seq - offset;
@@ -86,6 +91,7 @@ impl ChunkMap {
         let slot = bucket.offsets.binary_search(&offset).ok()?;
         bucket.offsets.remove(slot);
         let location = bucket.locations.remove(slot);
+
         if bucket.offsets.is_empty() {
             self.buckets.remove(&first);
         } else {

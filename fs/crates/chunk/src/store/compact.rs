@@ -1,4 +1,17 @@
-//! Compaction: frees the space of dead chunks in packs that also have live ones.
+//! Compaction: frees the space of dropped chunks in packs that also have live ones.
+//!
+//! A pack is an append-only file of chunks, and frees its space only when it is removed. So compaction
+//! chooses a pack with much garbage, and appends its live chunks to the active pack, whole and under the same
+//! names. Only this node's index changes. The *cleaner* is different: it frees unused bytes *inside* of
+//! chunks, which needs new chunks and a change of the metadata. `maintenance/compaction.rs` calls
+//! [`ChunkStore::compact_step`], and limits its rate.
+//!
+//! - The index points to a chunk's new record only once that is durable, and only if the chunk is still at
+//!   its old place. The old pack is removed when the index has no chunk in it. So a crash at worst leaves a
+//!   chunk twice.
+//! - Each chunk is verified when it is read. A damaged one stays where it is, and is reported for repair.
+//! - A pack whose chunks the cleaner will probably empty waits for the cleaner, so that its bytes move only
+//!   once.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -13,8 +26,8 @@ use super::recover::listed;
 use super::writer::Purpose;
 use super::{ChunkStore, Location, Shortage};
 
-/// A pack waits for the cleaner until it has this many dead blocks for each unused one in its chunks. Otherwise the same
-/// bytes would move twice.
+/// A pack waits for the cleaner until it has this many blocks of dropped chunks for each unused block inside
+/// its live chunks. Otherwise compaction would move bytes that the cleaner then moves again.
 const DEAD_PER_UNUSED_MIN: u64 = 8;
 
 /// What [`ChunkStore::compact_step`] did.
@@ -53,10 +66,11 @@ impl ChunkStore {
                     break;
                 };
                 let store = Arc::clone(self);
-                let in_use = tokio::task::spawn_blocking(move || store.in_use(pack)).await;
+                let live_chunks = tokio::task::spawn_blocking(move || store.live_chunks_in(pack)).await;
                 compaction.pack = pack;
-                compaction.left = in_use.map_err(|_| ChunkStoreError::Closed)?.into();
+                compaction.left = live_chunks.map_err(|_| ChunkStoreError::Closed)?.into();
             }
+
             while step.copied_bytes < bytes_max {
                 let Some((id, location)) = compaction.left.pop_front() else {
                     break;
@@ -71,8 +85,10 @@ impl ChunkStore {
                     }
                 }
             }
+
             if compaction.left.is_empty() {
-                // Chunks that are still in use in this pack cannot be moved now.
+                // If the pack still exists, its remaining chunks cannot be moved now. Remember that, or the
+                // next step would choose the same pack again.
                 let pack = compaction.pack;
                 let live_blocks = self.shared.index().live_blocks(pack);
                 compaction.stuck.extend(live_blocks.map(|blocks| (pack, blocks)));
@@ -85,36 +101,45 @@ impl ChunkStore {
     fn next_pack(&self, compaction: &mut Compaction) -> Option<u32> {
         let shortage = self.free_space().shortage();
         let mut packs = self.victims(shortage, self.shared.options.compact_live_percent_max);
+
         let index = self.shared.index();
         compaction
             .stuck
             .retain(|number, blocks| index.live_blocks(*number) == Some(*blocks));
         drop(index);
         packs.retain(|(number, _)| !compaction.stuck.contains_key(number));
+
+        // The share of dropped chunks in the pack, in 32nds. So it is 0 for a share that is not worth the
+        // work.
         let dead_parts = |pack: &Pack| {
             u64::from(pack.dead_blocks()) * u64::from(GARBAGE_PARTS_MAX)
                 / u64::from(pack.record_blocks.max(1))
         };
-        let is_cleaned = |pack: &Pack| {
+        let needs_no_cleaner = |pack: &Pack| {
             u64::from(pack.dead_blocks()) >= u64::from(pack.inner_garbage_blocks) * DEAD_PER_UNUSED_MIN
         };
         let (number, pack) = match shortage {
-            // The cleaner may be unable to work, or may prefer other packs.
+            // An exhausted device cannot wait for the cleaner, which may be unable to work, or may prefer
+            // other packs.
             Shortage::Exhausted => packs
                 .iter()
-                .filter(|(_, pack)| is_cleaned(pack) || dead_parts(pack) > 0)
+                .filter(|(_, pack)| needs_no_cleaner(pack) || dead_parts(pack) > 0)
                 .max_by_key(|(_, pack)| (pack.sealed, dead_parts(pack)))?,
-            _ => packs.iter().find(|(_, pack)| is_cleaned(pack))?,
+            _ => packs.iter().find(|(_, pack)| needs_no_cleaner(pack))?,
         };
+
+        // The active pack cannot be emptied while it takes chunks. Have it sealed, and leave it to a later
+        // step.
         if !pack.sealed {
             self.shared.queue.seal(*number);
         }
         pack.sealed.then_some(*number)
     }
 
-    /// The live chunks of a pack, as its directory lists them. Blocks. The active pack has no directory, nor may one
-    /// that was sealed on a full device: then all chunks of the store are searched.
-    pub(super) fn in_use(&self, pack: u32) -> Vec<(ChunkId, Location)> {
+    /// The chunks whose present record is in this pack. Blocks while it reads the pack's directory. The
+    /// active pack has no directory, nor may one that was sealed on a full device: then the whole index is
+    /// searched.
+    pub(super) fn live_chunks_in(&self, pack: u32) -> Vec<(ChunkId, Location)> {
         let file = self.shared.files.get(pack).ok();
         let directory = file.and_then(|file| listed(&*file, self.shared.identity, pack));
         let index = self.shared.index();
@@ -124,11 +149,13 @@ impl ChunkStore {
         }
     }
 
+    /// Copies the chunk at `location` into the active pack.
     async fn move_chunk(self: &Arc<Self>, id: ChunkId, location: Location) -> Result<(), MoveError> {
         if self.used_bytes(id).is_none() {
-            // Reclaiming is about to drop it.
+            // The chunk has been dropped, or has no references and soon will be.
             return Err(MoveError::Gone);
         }
+
         let store = Arc::clone(self);
         let data = match tokio::task::spawn_blocking(move || store.read(id, 0, 0)).await {
             Ok(Ok(data)) => data,
@@ -142,8 +169,10 @@ impl ChunkStore {
     }
 }
 
+/// Why a chunk was not moved.
 enum MoveError {
     Store(ChunkStoreError),
     Damaged,
+    /// The chunk needs no move any more.
     Gone,
 }

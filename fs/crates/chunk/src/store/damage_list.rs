@@ -1,5 +1,11 @@
-//! The list of copies that are known to be damaged, kept over restarts. A node that forgot it would report
-//! that it has all its chunks.
+//! Keeps the list of this node's damaged copies over a restart, in a small file beside the packs.
+//!
+//! A start reads only the packs' directories, so it does not see damage inside of chunks. Without the list,
+//! the node would report that it has all its chunks, until a read or a scrub found the damage again.
+//!
+//! An entry names the chunk and the position of its record. A repair writes a new record elsewhere, so the
+//! old entry loses its effect, and the list need not be saved for that. A list that is damaged itself is
+//! ignored. `docs/FORMAT.md` has the layout.
 
 use std::io;
 
@@ -10,7 +16,9 @@ use super::index::{Index, Location};
 
 const NAME: &str = "known-damage";
 const MAGIC: [u8; 8] = *b"BRMBLDMG";
+/// The magic, the crc of all entries, and four zeros.
 const HEADER_BYTES: usize = 16;
+/// The chunk's session and number, and the pack and block of its record.
 const ENTRY_BYTES: usize = 24;
 /// A device with more damaged chunks than this must be replaced anyway. Reads and scrubbing find the others
 /// again.
@@ -24,6 +32,7 @@ fn encode(damaged: &[(ChunkId, Location)]) -> Vec<u8> {
         bytes.extend_from_slice(&at.pack.to_le_bytes());
         bytes.extend_from_slice(&at.block().to_le_bytes());
     }
+
     bytes[..8].copy_from_slice(&MAGIC);
     let crc = crc32fast::hash(&bytes[HEADER_BYTES..]);
     bytes[8..12].copy_from_slice(&crc.to_le_bytes());
@@ -37,6 +46,7 @@ fn decode(bytes: &[u8]) -> Option<Vec<(ChunkId, u32, u32)>> {
     if header[..8] != MAGIC || crc != crc32fast::hash(entries) {
         return None;
     }
+
     let entry = |bytes: &[u8; ENTRY_BYTES]| {
         let id = ChunkId {
             session: u64::from_le_bytes(bytes[..8].try_into().ok()?),
@@ -62,6 +72,7 @@ pub(super) fn load(files: &PackFiles, index: &mut Index) {
             return;
         }
     };
+
     for (id, pack, block) in decode(&bytes).unwrap_or_default() {
         if let Some(at) = index.get(id)
             && (at.pack, at.block()) == (pack, block)

@@ -1,11 +1,17 @@
-//! Counts the bytes of this device that only expiring snapshots hold. `df` offers them as free.
+//! Counts the bytes of this device that only expiring snapshots hold.
 //!
-//! The sizes of the snapshots cannot tell that, because chunks are compressed and shared. So the index has a *shadow* of
-//! each chunk that such snapshots use: its location as it would be counted without them. The garbage that the shadow has
-//! in addition is what their removal frees. The same rules count and measure both, so `df` does not change when a
-//! snapshot goes.
+//! An *expiring* snapshot is one that Bramble removes by itself, early if a write needs its space. So `df`
+//! offers that space as free. The sizes of the snapshots cannot tell how much it is, because chunks are
+//! compressed and shared.
 //!
-//! Like the counts of garbage, these are only in memory, and never drop a chunk.
+//! So the index has a *shadow* for each chunk that such snapshots use: a second set of the chunk's counts, as
+//! they would be without these snapshots. The garbage that the shadow has beyond the chunk's own is what
+//! their removal frees. The same rules count and measure both, so `df` does not change when a snapshot goes.
+//! `maintenance/usage.rs` supplies the *lasting* bytes of each chunk, those that would remain.
+//!
+//! Like the counts of garbage, the shadows are only in memory, and never drop a chunk. A new daemon needs
+//! time to find them again. Until then it offers the total that the last daemon has saved in a small file,
+//! the *note*. It reduces this *inherited* total by what it finds, so that no byte counts twice.
 
 use std::collections::BTreeMap;
 
@@ -18,11 +24,13 @@ use super::index::Location;
 
 const NOTE_NAME: &str = "expiring";
 
+/// The counts that a chunk would have without the expiring snapshots.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Shadow {
-    /// Only its counts mean anything, because it does not follow the record to another pack.
+    /// A copy of the chunk's location, with those counts. Its position means nothing, because it is not
+    /// updated when the record moves to another pack.
     pub(super) at: Location,
-    /// The snapshots that hold the largest part.
+    /// The snapshots that hold the largest expiring part of the chunk.
     pub(super) span: SnapshotSpan,
 }
 
@@ -36,6 +44,7 @@ impl Shadow {
 /// Keeps the total over a restart. Otherwise `df` would fall until the next daemon has counted all chunks.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ExpiringNote {
+    /// The total that the file on the device has.
     saved_bytes: u64,
     /// The part of the last daemon's total that this one has not found yet.
     inherited_bytes: u64,
@@ -68,7 +77,8 @@ impl ChunkStore {
         self.shared.index().change().remove_shadow(id);
     }
 
-    /// The recorded bytes that outlast the expiring snapshots. `None` if these hold no part of the chunk.
+    /// The bytes of the chunk that stay in use when the expiring snapshots are gone. `None` if these
+    /// snapshots hold no part of the chunk.
     #[must_use]
     pub fn lasting_bytes(&self, id: ChunkId) -> Option<u64> {
         let shadow = self.shared.index().shadow(id)?;
@@ -83,6 +93,7 @@ impl ChunkStore {
         if index.expiring_blocks() == 0 {
             return inherited_bytes;
         }
+
         let found_bytes: u64 = index
             .packs()
             .map(|(_, pack)| at_block(pack.notable_expiring_blocks()))
@@ -113,7 +124,8 @@ impl ChunkStore {
         pages.flatten()
     }
 
-    /// Runs a part of the daemon's first count, and takes the bytes that it finds from the last daemon's total.
+    /// Runs `count`, a part of a pass over all chunks. Subtracts the expiring bytes that it finds from the
+    /// inherited total, because they now count as found.
     pub(crate) fn count_inherited<T>(&self, count: impl FnOnce() -> T) -> T {
         let blocks_before = self.shared.index().expiring_blocks();
         let result = count();
@@ -128,6 +140,7 @@ impl ChunkStore {
         result
     }
 
+    /// Call this once this daemon has counted all chunks.
     pub(crate) fn drop_inherited_expiring(&self) {
         self.shared.expiring_note.lock().inherited_bytes = 0;
     }
@@ -137,7 +150,7 @@ impl ChunkStore {
         saved_bytes.abs_diff(self.expiring_bytes()) >= NOTED_CHANGE_BYTES_MIN
     }
 
-    /// Blocks.
+    /// Saves the present total for the next daemon. Blocks.
     pub(crate) fn save_expiring_note(&self) {
         let bytes = self.expiring_bytes();
         self.shared.expiring_note.lock().saved_bytes = bytes;

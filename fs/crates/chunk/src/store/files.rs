@@ -1,4 +1,13 @@
-//! Opens pack files, and keeps a limited number of them open, since a store may have thousands.
+//! The files in a chunk store's directory: the packs, and a few notes.
+//!
+//! A *pack* is a large, numbered, append-only file that holds many chunks. A store may have thousands, so
+//! only the most recently used ones stay open. Handles are shared, so a reader can finish although its pack
+//! has left the cache or has been removed. A running store never uses a pack's number twice, so a cached
+//! handle is never that of another pack.
+//!
+//! A *note* is a small file beside the packs, such as the list of damaged chunks or the progress of
+//! scrubbing. A note is either replaced atomically and durably, or overwritten without a sync and protected
+//! by a checksum. No chunk depends on a note.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,12 +21,14 @@ use super::format::{BLOCK_BYTES, pack_name};
 
 /// File name prefix of damaged packs that were moved aside. The number of the pack follows.
 const SET_ASIDE: &str = "damaged-";
-/// Packs kept open for reading. Only these can answer from the page cache without a second thread.
+/// Packs kept open for reading. An open can wait for the device. So only these packs can serve a read from
+/// the page cache on the thread that received the request, which must never block.
 pub(super) const OPEN_FILES_MAX: usize = 128;
 
 pub(super) struct PackFiles {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
+    /// The open packs with their numbers, least recently used first.
     open: Mutex<VecDeque<(u32, Arc<dyn DiskFile>)>>,
 }
 
@@ -62,25 +73,28 @@ impl PackFiles {
         Ok(file)
     }
 
-    /// Removes a pack. Readers that have it open can still read it.
+    /// Removes a pack. Readers that have it open can still read it. The removal is not synced: if a crash
+    /// brings the pack back, its chunks are duplicates or garbage, and are dropped again.
     pub(super) fn remove(&self, pack: u32) -> io::Result<()> {
         self.open.lock().retain(|(number, _)| *number != pack);
         self.disk.remove(&self.path(pack))
     }
 
-    /// Renames an unreadable pack, so that an administrator can examine it.
+    /// Renames a pack without a readable chunk, so that an administrator can examine it. Recovery calls this.
+    /// The rename is not synced: after a crash, the next recovery finds the same pack again.
     pub(super) fn set_aside(&self, pack: u32) -> io::Result<()> {
         self.disk
             .rename(&self.path(pack), &self.dir.join(format!("{SET_ASIDE}{pack:08x}")))
     }
 
-    /// Durably replaces a small file beside the packs.
+    /// Replaces a note atomically and durably.
     pub(super) fn replace_note(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let draft = self.dir.join(format!("{name}.new"));
         raftstore::disk::replace_through(&*self.disk, &draft, &self.dir.join(name), bytes, None)
     }
 
-    /// Overwrites a note of numbers without a sync, so a power cut may damage it.
+    /// Overwrites a note with these numbers and their checksum. There is no sync, so a power cut may damage
+    /// the note, and [`PackFiles::load_numbers`] then ignores it.
     pub(super) fn save_numbers(&self, name: &str, numbers: &[u64]) -> io::Result<()> {
         let mut bytes: Vec<_> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
         bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
@@ -103,7 +117,7 @@ impl PackFiles {
         Some(numbers.map(u64::from_le_bytes))
     }
 
-    /// The first `bytes_max` bytes of a small file beside the packs; `None` if there is none.
+    /// The first `bytes_max` bytes of a note; `None` if there is no such file.
     pub(super) fn note(&self, name: &str, bytes_max: usize) -> io::Result<Option<Vec<u8>>> {
         let file = match self.disk.open(&self.dir.join(name), Open::Read) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -114,6 +128,7 @@ impl PackFiles {
         Ok(Some(bytes))
     }
 
+    /// The size and the free space of the filesystem under the store.
     pub(super) fn space(&self) -> io::Result<Space> {
         self.disk.space(&self.dir)
     }
@@ -122,6 +137,8 @@ impl PackFiles {
         Ok(self.disk.space(&self.dir)?.available_bytes)
     }
 
+    /// Adds an open pack to the cache, unless another thread has done so meanwhile. Evicts the least recently
+    /// used one.
     fn remember(&self, pack: u32, file: Arc<dyn DiskFile>) {
         let mut open = self.open.lock();
         if open.iter().all(|(number, _)| *number != pack) {

@@ -1,4 +1,22 @@
-//! The bytes of a pack file; `docs/FORMAT.md` draws them.
+//! Encodes and decodes the parts of a pack, the append-only file that holds many chunks. This file does no
+//! I/O. `docs/FORMAT.md` has the offset of each field.
+//!
+//! A pack consists of blocks of 4 KiB:
+//!
+//! ```text
+//! | pack header | record | record | ... | directory body | directory header |
+//! ```
+//!
+//! A *record* is a header block, followed by a body with the bytes of one chunk, raw or compressed. The
+//! *directory* lists all records, and is written when the pack is *sealed*, which means that it takes no more
+//! chunks. A *void* is a header that covers the blocks of a record that a power cut has torn.
+//!
+//! - A header has a checksum for each block of its body, so a reader verifies only the blocks that it needs.
+//! - A header names its own cluster, pack and block, and is valid only there. So recovery can search for
+//!   headers block by block, even if a chunk contains a copy of a pack.
+//! - A header says up to which block the pack was durable when it was written. Recovery tells torn writes
+//!   from later damage by that mark.
+//! - The decoders take any bytes, and reject damaged ones without a panic.
 
 use raftstore::compression::CODEC_ZSTD;
 use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
@@ -13,8 +31,10 @@ pub const FORMAT_VERSION: u32 = 1;
 
 const PACK_MAGIC: [u8; 8] = *b"BRMBLPAK";
 const RECORD_MAGIC: [u8; 8] = *b"BRMBLREC";
+/// The constants that end in `_AT` are byte offsets in a header block.
 const PACK_CRC_AT: usize = 60;
 const RECORD_CRC_AT: usize = 60;
+/// The checksums of the body's blocks begin here.
 const TABLE_AT: usize = 64;
 /// The stored lengths of frames follow the checksums of the largest chunk.
 const FRAME_TABLE_AT: usize = TABLE_AT + 4 * (CHUNK_BYTES_MAX as usize / BLOCK_BYTES);
@@ -22,6 +42,7 @@ const KIND_CHUNK: u32 = 1;
 const KIND_DIRECTORY: u32 = 2;
 const KIND_VOID: u32 = 3;
 const KIND_COMPRESSED_CHUNK: u32 = 4;
+/// The size of one entry of a directory.
 const ENTRY_BYTES: usize = 24;
 
 /// Largest body of a directory record: as many blocks as its crc table has capacity for.
@@ -29,7 +50,8 @@ const DIRECTORY_BYTES_MAX: usize = (BLOCK_BYTES - TABLE_AT) / 4 * BLOCK_BYTES;
 /// Most chunks that a pack may hold, so that its directory fits.
 pub const PACK_CHUNKS_MAX: usize = DIRECTORY_BYTES_MAX / ENTRY_BYTES;
 
-/// No record begins at or after this block. It is four times the size of the largest pack.
+/// No record begins at or after this block, so a record's block fits into 16 bits. That is 256 MiB, four
+/// times the default size of a pack.
 pub const PACK_BLOCKS_MAX: u32 = 1 << 16;
 
 /// Tells a cluster's packs from those of other clusters.
@@ -46,6 +68,7 @@ impl StoreIdentity {
         Self(identity)
     }
 
+    /// The short form of the identity that each record's header has.
     fn tag(&self) -> u32 {
         crc32fast::hash(&self.0)
     }
@@ -87,6 +110,7 @@ pub fn decode_pack_header(block: &[u8]) -> PackHeader {
     {
         return PackHeader::Damaged;
     }
+
     let version = get_u32(block, 8);
     if version > FORMAT_VERSION {
         return PackHeader::Newer(version);
@@ -131,8 +155,9 @@ pub struct RecordSize {
     pub len: u32,
     /// Blocks that compression has saved.
     pub saved_blocks: u8,
-    /// A part of the chunk takes at most this many blocks more than its share of the body. It is the sum of the bytes by
-    /// which frames exceed the mean.
+    /// How unevenly the chunk has shrunk: the sum of the bytes by which its compressed frames exceed their
+    /// mean, in blocks. So any part of the chunk takes at most this many blocks more than its proportional
+    /// share of the body. 0 for a raw record.
     pub uneven_blocks: u8,
 }
 
@@ -154,7 +179,8 @@ impl RecordSize {
         record_blocks(self.len) - u32::from(self.saved_blocks)
     }
 
-    /// Blocks of the body that may hold any `decoded_blocks` of the chunk. These may be the ones that have shrunk least.
+    /// The most blocks of the body that any `decoded_blocks` of the chunk can take. It assumes the part that
+    /// has shrunk least, which still takes no more than it would raw, nor more than the whole body.
     #[must_use]
     pub fn blocks_of_part(self, decoded_blocks: u32) -> u32 {
         let body = self.blocks() - 1;
@@ -181,6 +207,7 @@ fn block_crcs(body: &[u8]) -> impl Iterator<Item = u32> {
     body.chunks(BLOCK_BYTES).map(crc32fast::hash)
 }
 
+/// The header block of a record, directory or void, with the fields that all kinds share.
 fn encode_record(
     position: &RecordPosition,
     kind: u32,
@@ -202,6 +229,7 @@ fn encode_record(
     for (slot, crc) in crcs.enumerate() {
         put_u32(&mut block, TABLE_AT + 4 * slot, crc);
     }
+
     let crc = record_crc(&block);
     put_u32(&mut block, RECORD_CRC_AT, crc);
     block
@@ -231,10 +259,12 @@ fn decode_record(block: &[u8], position: &RecordPosition, kind: u32, len_max: us
     if !check_record(block, position, kind) {
         return None;
     }
+
     let len = get_u32(block, 40);
     if len == 0 || len as usize > len_max {
         return None;
     }
+
     let crcs = (0..body_blocks(len) as usize)
         .map(|slot| get_u32(block, TABLE_AT + 4 * slot))
         .collect();
@@ -268,6 +298,8 @@ pub fn encode_chunk_header(
         durable_to,
         block_crcs(body),
     );
+
+    // A compressed chunk has further fields, so the header's checksum is computed again.
     if let Some(frames) = frames {
         put_u32(&mut block, 48, frames.len);
         block[52] = CODEC_ZSTD;
@@ -293,11 +325,13 @@ pub fn decode_chunk_header(block: &[u8], position: &RecordPosition) -> Option<Re
     if let Some(raw) = of_kind(KIND_CHUNK) {
         return Some(raw);
     }
+
     let header = of_kind(KIND_COMPRESSED_CHUNK)?;
     let len = get_u32(block, 48);
     if len > CHUNK_BYTES_MAX || block[52] != CODEC_ZSTD {
         return None;
     }
+
     let slots = block[FRAME_TABLE_AT..]
         .as_chunks()
         .0
@@ -314,8 +348,8 @@ pub fn decode_chunk_header(block: &[u8], position: &RecordPosition) -> Option<Re
     })
 }
 
-/// The header of a gap of `blocks` blocks, itself included. Recovery covers records with it that a power cut
-/// tore.
+/// The header of a void of `blocks` blocks, itself included. Recovery writes it over a record that a power
+/// cut has torn, which would otherwise look like damage at the next start.
 #[must_use]
 pub fn encode_void(position: &RecordPosition, blocks: u32) -> Vec<u8> {
     let id = ChunkId { session: 0, seq: 0 };
@@ -329,7 +363,7 @@ pub fn encode_void(position: &RecordPosition, blocks: u32) -> Vec<u8> {
     )
 }
 
-/// Length of the gap in blocks, if this is the header of a gap.
+/// The length of the void in blocks, if this is the header of a void.
 #[must_use]
 pub fn decode_void(block: &[u8], position: &RecordPosition) -> Option<u32> {
     check_record(block, position, KIND_VOID)
@@ -387,6 +421,7 @@ pub fn encode_directory(
         body.extend_from_slice(&[entry.size.saved_blocks, entry.size.uneven_blocks]);
         body.extend_from_slice(&entry.size.len.to_le_bytes());
     }
+
     let len = body.len() as u32;
     let position = RecordPosition {
         identity,
@@ -395,6 +430,7 @@ pub fn encode_directory(
     };
     let id = ChunkId { session: 0, seq: 0 };
     let header = encode_record(&position, KIND_DIRECTORY, id, len, durable_to, block_crcs(&body));
+
     body.resize(body_blocks(len) as usize * BLOCK_BYTES, 0);
     body.extend_from_slice(&header);
     body
@@ -405,6 +441,7 @@ pub fn encode_directory(
 #[must_use]
 pub fn decode_directory_header(block: &[u8], position: &RecordPosition) -> Option<RecordHeader> {
     let header = decode_record(block, position, KIND_DIRECTORY, DIRECTORY_BYTES_MAX)?;
+    // The body must fit between the pack's header and this block.
     (body_blocks(header.len) < position.block).then_some(header)
 }
 
@@ -422,6 +459,7 @@ pub fn decode_directory(
     {
         return None;
     }
+
     let entry = |bytes: &[u8; ENTRY_BYTES]| {
         let entry = DirectoryEntry {
             id: ChunkId {

@@ -1,4 +1,14 @@
-//! The body of a compressed chunk: frames that a reader decodes one by one. `docs/FORMAT.md` draws them.
+//! Compresses a chunk so that a reader can still fetch and decode only a small part of it.
+//!
+//! The chunk is cut into *frames* of 16 KiB, and each is compressed by itself. A frame that does not shrink
+//! stays raw. The stored frames follow each other without gaps in the *body* of the chunk's record. The
+//! record's header has a [`FrameTable`] with their stored lengths, from which a reader computes where a frame
+//! begins. A compressed frame is always shorter than its decoded bytes, so the length also tells which frames
+//! are raw.
+//!
+//! The table also records how unevenly the frames have shrunk. The store needs that to bound the space that
+//! the live part of a chunk takes, because it knows only how many bytes are live, not which. `docs/FORMAT.md`
+//! has the layout.
 
 use std::ops::Range;
 
@@ -18,17 +28,20 @@ pub struct FrameTable {
     pub len: u32,
     /// See [`RecordSize::uneven_blocks`](super::format::RecordSize::uneven_blocks).
     pub uneven_blocks: u8,
-    /// For each frame. One that has its decoded length is raw.
+    /// The stored length of each frame. A frame whose stored length equals its decoded length is raw.
     pub stored_lens: Vec<u16>,
 }
 
 /// The body and the table of a chunk; `None` if it is better stored raw.
 pub(super) fn compress(encoder: &mut Encoder, data: &[u8]) -> Option<(Vec<u8>, FrameTable)> {
     let raw_blocks = body_blocks(data.len() as u32);
+    // A body takes whole blocks, so a single block cannot shrink.
     if raw_blocks == 1 || looks_random(data) {
         return None;
     }
-    let (mut body, mut stored_lens) = (Vec::with_capacity(data.len()), Vec::new());
+
+    let mut body = Vec::with_capacity(data.len());
+    let mut stored_lens = Vec::new();
     for frame in data.chunks(FRAME_BYTES) {
         let stored = encoder.shrink(frame).unwrap_or(frame);
         stored_lens.push(stored.len() as u16);
@@ -37,11 +50,15 @@ pub(super) fn compress(encoder: &mut Encoder, data: &[u8]) -> Option<(Vec<u8>, F
     if raw_blocks - body_blocks(body.len() as u32) < raw_blocks.div_ceil(SAVED_PARTS_MAX) {
         return None;
     }
+
+    // The unevenness is the sum of the bytes by which pieces exceed the size that they would have at the
+    // chunk's mean ratio.
     let above_mean = |stored: usize, decoded: usize| {
         stored.saturating_sub((decoded as u64 * body.len() as u64 / data.len() as u64) as usize)
     };
     let frame_excess = |(frame, stored): (&[u8], &u16)| {
-        // Small files share a frame. Its random blocks count alone, since they may outlive the others.
+        // A frame can hold several small files, such as a photo beside a text, and the photo may outlive the
+        // text. So the frame's incompressible pieces count as one part, and its other bytes as another.
         let stored = usize::from(*stored);
         let random = frame
             .chunks(PROBE_BYTES)
@@ -52,6 +69,7 @@ pub(super) fn compress(encoder: &mut Encoder, data: &[u8]) -> Option<(Vec<u8>, F
         above_mean(random, random) + above_mean(stored - random, frame.len() - random)
     };
     let uneven_bytes: usize = data.chunks(FRAME_BYTES).zip(&stored_lens).map(frame_excess).sum();
+
     let table = FrameTable {
         len: data.len() as u32,
         uneven_blocks: (uneven_bytes / BLOCK_BYTES) as u8,
@@ -61,7 +79,8 @@ pub(super) fn compress(encoder: &mut Encoder, data: &[u8]) -> Option<(Vec<u8>, F
 }
 
 impl FrameTable {
-    /// Whether the frames fill a body of this length, and none is longer than its decoded bytes.
+    /// Checks a table from the device: its frames must fill a body of this length, and none may be empty or
+    /// longer than its decoded bytes.
     pub(super) fn fits(&self, body_bytes: u32) -> bool {
         let is_possible = |(number, stored): (usize, &u16)| {
             (1..=self.decoded_range(&(number..number + 1)).len()).contains(&usize::from(*stored))
@@ -87,7 +106,8 @@ impl FrameTable {
         start_of(numbers.start)..start_of(numbers.end)
     }
 
-    /// Decodes these frames from their [`FrameTable::stored_range`] into their [`FrameTable::decoded_range`].
+    /// Decodes the frames with these numbers. `stored` has the bytes of their [`FrameTable::stored_range`],
+    /// and `data` gets those of their [`FrameTable::decoded_range`].
     pub(super) fn decode(
         &self,
         numbers: Range<usize>,

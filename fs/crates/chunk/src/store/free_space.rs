@@ -1,4 +1,43 @@
-//! How much free space a device has, and how urgently its garbage must go.
+//! How much free space one device has, who may still write to it, and how urgently its garbage must go. All
+//! functions are pure. The crate `cluster` combines their results for all devices.
+//!
+//! # Kinds of free bytes
+//!
+//! - *Spare* bytes are those that the device has available above its reserve.
+//! - *Garbage* is in the packs (the files of chunks), but no file uses it. The cleaner can free it, so it
+//!   counts as *free* together with the spare bytes.
+//! - *Expiring* bytes are held only by snapshots that Bramble may remove early. `df` *offers* them too.
+//!
+//! # The reserve
+//!
+//! Freeing space needs space: a removal is a log entry, and the cleaner copies before it frees. Writes that
+//! were accepted on an old report must still be stored, too. So the writers stop one after the other, and
+//! those that free space stop last. With the default limits, each stops when the device has only this much
+//! left:
+//!
+//! | who stops | share of the device | but at least |
+//! |---|---|---|
+//! | large writes of applications; `df` shows 0 (the *reserve*) | 3 % | 64 MiB |
+//! | chunks of writes that were accepted before, and repair | 1.5 % | 48 MiB |
+//! | overwrites that travel in the log | about 1.1 % | 40 MiB |
+//! | small files | 0.75 % | 32 MiB |
+//! | the merger of a full cluster, which empties the journal | about 0.56 % | 24 MiB |
+//! | the cleaner | about 0.38 % | 16 MiB |
+//! | all other changes that free nothing | | 16 MiB |
+//! | exclusive locks | | 8 MiB |
+//!
+//! Removals and compaction never stop at such a line.
+//!
+//! # Urgency
+//!
+//! Garbage is left alone while it is small beside the spare bytes, because cleaning gets cheaper as more
+//! bytes die. From twice the spare bytes on, the cleaner speeds up. From three times on, it has no limit, and
+//! writers slow down until they write as fast as it frees.
+//!
+//! When another process fills the device, the spare bytes shrink, so garbage gives way to that process too.
+//! But a fast writer such as `docker pull` cannot wait for the cleaner. So on a device that is *shared* with
+//! other processes, garbage must leave the last fifth free. Only overwrites slow down for that fifth, because
+//! other writes make no garbage.
 
 use raftstore::disk::Space;
 
@@ -15,8 +54,10 @@ const SHORT_GARBAGE_FACTOR: f64 = 2.0;
 const RATE_LIMIT_GARBAGE_FACTOR: f64 = 3.0;
 /// A device is also short of free space when applications can write fewer packs than this.
 const SHORT_PACKS: u64 = 4;
+/// With fewer spare packs than this, a device is exhausted.
 const EXHAUSTED_PACKS: u64 = 2;
-/// Slowed writers would need this time to use up the spare bytes. Reports of other nodes are seconds old.
+/// Slowed writers need up to this time to use up the spare bytes. It is long, because the reports of other
+/// nodes are seconds old.
 const RATE_LIMIT_HORIZON_S: f64 = 30.0;
 const RATE_LIMIT_BYTES_PER_S_MIN: u64 = 256 << 10;
 /// No writer waits for less garbage than this.
@@ -27,12 +68,14 @@ const COURTESY_PARTS: u64 = 5;
 /// But garbage may always take one part in this many. With less, the cleaner would wear the device out.
 const WORKING_PARTS: u64 = 10;
 
-/// Expiring snapshots may use one part in this many of the margin that a device keeps for accepted writes.
+/// Expiring snapshots may use one part in this many of the *margin*: the upper part of the reserve, which is
+/// kept for writes that were accepted before.
 const HISTORY_MARGIN_PARTS: u64 = 3;
 
 /// The writer of a new chunk. The origin decides how much space the device must keep free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChunkOrigin {
+    /// An application. Repair has the same limit, and so has the merger while the cluster has free space.
     Application,
     /// The merger of a full cluster. Payload that stayed in the journal would keep all later segments in use.
     Journal,
@@ -44,6 +87,7 @@ pub enum ChunkOrigin {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shortage {
     None,
+    /// The garbage is large beside the spare bytes, or only a few packs are spare.
     Short,
     /// Applications can hardly write any more. Each byte counts, whatever it costs.
     Exhausted,
@@ -52,7 +96,7 @@ pub enum Shortage {
 /// The free space of one device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeviceFreeSpace {
-    /// Without the reserve.
+    /// The size of the device, without the reserve.
     pub capacity_bytes: u64,
     /// Bytes that applications can write before any garbage is freed.
     pub spare_bytes: u64,
@@ -67,14 +111,17 @@ pub struct DeviceFreeSpace {
     pub is_shared: bool,
     /// Whether the reserve can spare space for small files. The journal and the cleaner need the rest.
     pub takes_small_files: bool,
-    /// The same for overwrites. They stop earlier, because below a snapshot they free nothing, and have no other bound.
+    /// The same for overwrites. They stop before small files do, because an overwrite frees nothing while a
+    /// snapshot keeps the old bytes, and nothing else limits how many there are.
     pub takes_overwrites: bool,
     /// Whether the journal may grow for changes that free nothing. Removals need the rest.
     pub takes_changes: bool,
     /// The same for exclusive locks. They stop later, because applications take them in order to remove files.
     pub takes_locks: bool,
-    /// The spare bytes that garbage may take.
+    /// The spare bytes that garbage may take: all of them, less those that a shared device leaves to other
+    /// processes.
     slack_bytes: u64,
+    /// The size of a pack on this device.
     pack_bytes: u64,
 }
 
@@ -98,17 +145,25 @@ impl StoreOptions {
         let margin_bytes = reserve_bytes.saturating_sub(self.kept_bytes(space, ChunkOrigin::Application));
         let history_bytes = margin_bytes / HISTORY_MARGIN_PARTS;
         let capacity_bytes = space.capacity_bytes.saturating_sub(reserve_bytes);
+
+        // Expiring bytes, up to `history_bytes`, count as lying inside the reserve. So less of it must stay
+        // empty.
         let unused_reserve_bytes = reserve_bytes - expiring_bytes.min(history_bytes);
         let spare = |bytes: u64| bytes.saturating_sub(unused_reserve_bytes);
 
         let spare_bytes = spare(space.available_bytes);
+        // What the device would have available after all cleaning.
         let unused_bytes = space.available_bytes.saturating_add(garbage_bytes);
         let free_bytes = spare(unused_bytes).min(capacity_bytes).max(spare_bytes);
         let offered_bytes = unused_bytes
             .saturating_add(expiring_bytes)
             .saturating_sub(reserve_bytes);
+
+        // What garbage leaves to other processes: up to a fifth of the device, as far as the garbage itself
+        // keeps a tenth to work with.
         let courtesy_bytes = spare(space.capacity_bytes / COURTESY_PARTS)
             .min(free_bytes.saturating_sub(space.capacity_bytes / WORKING_PARTS));
+
         DeviceFreeSpace {
             capacity_bytes,
             spare_bytes,
@@ -128,6 +183,7 @@ impl StoreOptions {
         }
     }
 
+    /// The size at which a pack on this device is sealed.
     pub(super) fn pack_bytes_on(&self, space: Space) -> u64 {
         (space.capacity_bytes / PACK_PARTS)
             .max(PACK_BYTES_MIN)
@@ -135,11 +191,13 @@ impl StoreOptions {
             .min(at_block(PACK_BLOCKS_MAX))
     }
 
-    /// The part of the reserve that only the journal and the cleaner may use.
+    /// The lower part of the reserve, which even small files may not use. It is left to the journal and the
+    /// cleaner.
     fn upkeep_bytes(&self, space: Space) -> u64 {
         (self.reserve_share_bytes(space) / 4).max(self.reserve_bytes / 2)
     }
 
+    /// `reserve_percent` of the device, in bytes.
     fn reserve_share_bytes(&self, space: Space) -> u64 {
         space.capacity_bytes / 100 * u64::from(self.reserve_percent)
     }
@@ -148,11 +206,14 @@ impl StoreOptions {
     pub(super) fn kept_bytes(&self, space: Space, origin: ChunkOrigin) -> u64 {
         let upkeep_bytes = self.upkeep_bytes(space);
         match origin {
-            // This is always less than the reserve, because the journal can grow after a node has accepted a write.
+            // Always less than the reserve, so that an accepted write can still be stored after the journal
+            // has grown.
             ChunkOrigin::Application => (self.reserve_share_bytes(space) / 2).max(self.reserve_bytes / 4 * 3),
-            // The payload of small files must fit above this, and the cleaner must keep space of its own below it.
+            // Halfway between the lines of small files and of the cleaner. The merger must be able to store
+            // the small files that were accepted, and must leave the cleaner space of its own.
             ChunkOrigin::Journal => upkeep_bytes.midpoint(self.kept_bytes(space, ChunkOrigin::Cleaner)),
-            // The rest is for the journal and for compaction, which frees nothing until it has moved a whole pack.
+            // About one pack stays free for the journal and for compaction, which frees nothing until it has
+            // moved a whole pack.
             ChunkOrigin::Cleaner => self.pack_bytes_on(space).clamp(upkeep_bytes / 2, upkeep_bytes),
         }
     }
@@ -217,8 +278,11 @@ impl DeviceFreeSpace {
         self.rate_for(self.slack_bytes)
     }
 
+    /// The rate limit for writers that can use `spare_bytes`; `None` if they need none.
     fn rate_for(&self, spare_bytes: u64) -> Option<u64> {
         let spare = spare_bytes as f64;
+        // How far the cleaner is behind: 0 where the garbage is three times the spare bytes, and 1 without
+        // any spare bytes. Dividing by it makes the limit begin at infinity, and fall without a step.
         let lag = 1.0 - spare * RATE_LIMIT_GARBAGE_FACTOR / self.garbage_bytes as f64;
         (self.is_worth_waiting() && lag > 0.0)
             .then(|| ((spare / RATE_LIMIT_HORIZON_S / lag) as u64).max(RATE_LIMIT_BYTES_PER_S_MIN))

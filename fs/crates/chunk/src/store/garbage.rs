@@ -1,6 +1,19 @@
-//! Counts the garbage in each pack, and chooses the packs that are worth emptying.
+//! Sums up the garbage of the packs, chooses the packs that are worth emptying, and derives the store's free
+//! space.
 //!
-//! The counts are only in memory, and may be out of date. They steer the cleaner and `df`, but never drop a chunk.
+//! A pack is an append-only file of chunks, and has two kinds of garbage. *Dead* blocks belong to chunks that
+//! the store has dropped, and compaction frees them. *Inner* garbage is in chunks that are still in the
+//! index, but of which files use only a part, or nothing. The cleaner frees it by copying the used parts of
+//! such *sparse* chunks. `maintenance/usage.rs` reports the used bytes of each chunk.
+//!
+//! Both ask [`ChunkStore::victims`] for the best packs. As in a log-structured filesystem, a pack's merit is
+//! the garbage that it frees for each block that must be copied, weighted by its age.
+//!
+//! The store also remembers which chunks have died in the last seconds. The reports of the devices are that
+//! old, so a node adds these bytes to them, and `df` shows a deletion at once.
+//!
+//! The counts are only in memory, and may be out of date. They steer the cleaner and `df`, but never drop a
+//! chunk.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -29,10 +42,12 @@ const FREED_ENTRIES_MAX: usize = 1024;
 /// The chunks that have recently arrived or lost their last reference.
 #[derive(Default)]
 pub(super) struct GarbageNews {
+    /// Stored chunks that wait for the first count of their used bytes.
     arrivals: Vec<ChunkId>,
     freed: VecDeque<FreedChunks>,
 }
 
+/// The garbage that one log entry has made by removing the last references of chunks.
 struct FreedChunks {
     at: Instant,
     log_index: u64,
@@ -53,6 +68,7 @@ impl Pack {
         self.record_blocks.saturating_sub(self.live_blocks)
     }
 
+    /// Blocks that emptying the pack would have to copy.
     fn used_blocks(&self) -> u32 {
         self.live_blocks - self.inner_garbage_blocks
     }
@@ -61,6 +77,7 @@ impl Pack {
         self.inner_garbage_blocks > 0 && self.used_blocks() > 0
     }
 
+    /// Both kinds of garbage, or 0 if they are too little to be worth the work.
     fn garbage_blocks(&self) -> u32 {
         self.if_notable(self.dead_blocks() + self.inner_garbage_blocks)
     }
@@ -71,6 +88,7 @@ impl Pack {
             - self.garbage_blocks()
     }
 
+    /// `blocks` of this pack, or 0 if they are less than one part in [`GARBAGE_PARTS_MAX`].
     fn if_notable(&self, blocks: u32) -> u32 {
         if blocks < self.record_blocks / GARBAGE_PARTS_MAX {
             0
@@ -92,7 +110,8 @@ impl ChunkStore {
         at_block(garbage_blocks.saturating_sub(at.garbage_blocks()))
     }
 
-    /// The bytes on the device for a part of a chunk, by the chunk's mean; `None` if it is not here.
+    /// The bytes on the device for a part of a chunk, at the chunk's mean ratio of compression. `None` if the
+    /// chunk is not here.
     #[must_use]
     pub fn stored_size(&self, id: ChunkId, part: DecodedSize) -> Option<StoredSize> {
         let size = self.shared.index().get(id)?.size();
@@ -109,7 +128,8 @@ impl ChunkStore {
             .map_or(len.if_raw(), Location::weighted_size)
     }
 
-    /// The recorded number; `None` if the chunk is not here, or counts as dead.
+    /// The bytes of the chunk that files use, as last counted. `None` if the chunk is not here, or counts as
+    /// dead.
     #[must_use]
     pub fn used_bytes(&self, id: ChunkId) -> Option<u64> {
         self.shared.index().get(id)?.used_bytes()
@@ -163,7 +183,8 @@ impl ChunkStore {
     #[must_use]
     pub fn garbage_bytes(&self) -> u64 {
         let space = self.shared.space();
-        // Other processes have taken the cleaner's own space. Writers must not wait for it, and fill the journal meanwhile.
+        // Other processes have taken the space that the cleaner needs to work, so it cannot free the garbage.
+        // If that still counted as free, writers would wait for it in vain, and fill the journal meanwhile.
         if space.available_bytes < self.shared.options.kept_bytes(space, ChunkOrigin::Cleaner) / 2 {
             return 0;
         }
@@ -176,7 +197,8 @@ impl ChunkStore {
         self.found_garbage_bytes().max(self.inherited_garbage_bytes())
     }
 
-    /// The garbage whose position this daemon knows.
+    /// The garbage that this daemon has counted itself. After a restart, that is at first less than the
+    /// *inherited* total, which the last daemon has saved.
     pub(crate) fn found_garbage_bytes(&self) -> u64 {
         self.shared
             .index()
@@ -185,12 +207,14 @@ impl ChunkStore {
             .sum()
     }
 
-    /// Says how much of the device's free space the node will take for other files.
+    /// Says how much of the device's free space the node will take for further segments of its journal.
     pub fn set_planned_bytes(&self, bytes: u64) {
         self.shared.planned_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// The part of `device` that new chunks can have. It stays the same when the node prepares a file.
+    /// The space of `device` that new chunks can have. The preallocated rest of the active pack counts as
+    /// available, and the planned journal segments count as used. So `df` does not jump when the node creates
+    /// either file.
     #[must_use]
     pub fn steady_space(&self, device: Space) -> Space {
         let available_bytes = device
@@ -203,6 +227,7 @@ impl ChunkStore {
         }
     }
 
+    /// The free space of this store's device, with its garbage and its expiring snapshots.
     #[must_use]
     pub fn free_space(&self) -> DeviceFreeSpace {
         self.shared.options.free_space_beside_snapshots(
@@ -245,6 +270,7 @@ impl ChunkStore {
                 && u64::from(pack.used_blocks()) * 100
                     <= u64::from(pack.record_blocks) * u64::from(used_percent_max)
         };
+
         let index = self.shared.index();
         let newest = index.packs().next_back().map_or(0, |(number, _)| number);
         let mut packs: Vec<_> = index
@@ -252,19 +278,25 @@ impl ChunkStore {
             .filter(|(_, pack)| pack.garbage_blocks() > 0 && (shortage > Shortage::None || is_cheap(pack)))
             .collect();
         drop(index);
-        // The live bytes of a young pack may still die by themselves. Those of an old one will not.
+
+        // The live bytes of a young pack may still die by themselves, and those of an old one will not. So
+        // age adds merit. Pack numbers count up, and stand for the age.
         let merit = |(number, pack): &(u32, Pack)| {
             f64::from(pack.garbage_blocks()) / f64::from(pack.used_blocks())
                 * f64::from(newest - number + 1).sqrt()
         };
         packs.sort_by(|a, b| merit(b).total_cmp(&merit(a)));
-        // Other nodes cut their packs at other chunks. Their packs become empty only if neighbours are emptied together.
+
+        // Put each run of packs with similar merit in the order of their age. The other nodes got the chunks
+        // in about the same order, but their packs begin at other chunks. So their packs become empty only if
+        // this node empties neighbouring packs together.
         let mut rest = packs.as_mut_slice();
         while let Some(best) = rest.first().map(merit) {
             let similar = rest.partition_point(|pack| merit(pack) * SIMILAR_MERIT_FACTOR >= best);
             rest[..similar].sort_by_key(|(number, _)| *number);
             rest = &mut rest[similar..];
         }
+
         if shortage == Shortage::Short {
             // The cheaper half of the garbage is enough. The other half gets cheaper while it waits.
             let blocks = |pack: &Pack| i64::from(pack.garbage_blocks());
@@ -295,7 +327,7 @@ impl ChunkStore {
         packs
             .filter(|(_, pack)| pack.may_have_sparse_chunks())
             .map(|(number, _)| {
-                let chunks = self.in_use(number).into_iter();
+                let chunks = self.live_chunks_in(number).into_iter();
                 chunks
                     .filter(|(_, at)| at.garbage_blocks() > 0 && !at.is_damaged())
                     .filter_map(|(id, at)| Some((id, StoredSize(at_block(at.stored_blocks_in_use()?)))))

@@ -1,4 +1,13 @@
-//! Keeps the amount of garbage over a restart. Otherwise `df` would fall until the next daemon has counted it.
+//! Keeps the total of the store's garbage over a restart.
+//!
+//! `df` offers garbage as free space, but the counts of garbage are only in memory. Without help, `df` would
+//! fall at each restart, until the new daemon has counted all chunks. So the daemon saves the total in a
+//! small file, the *note*, whenever it has changed enough. The next daemon reports this *inherited* total for
+//! as long as its own count is lower and incomplete.
+//!
+//! The note also has the size of all packs (the files of chunks) at that time. Packs shrink only when garbage
+//! is freed, so any shrinking since then is subtracted. A wrong or lost note only makes `df` wrong for a
+//! while.
 
 use super::ChunkStore;
 use super::files::PackFiles;
@@ -10,8 +19,9 @@ pub(super) const NOTED_CHANGE_BYTES_MIN: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct GarbageNote {
     garbage_bytes: u64,
+    /// The size of all packs when they had `garbage_bytes`.
     pack_bytes: u64,
-    /// An earlier daemon has written it, and this one still counts.
+    /// An earlier daemon has written the note, and this daemon has not finished its own count.
     is_inherited: bool,
 }
 
@@ -26,7 +36,7 @@ impl GarbageNote {
         })
     }
 
-    /// Packs shrink only by their garbage.
+    /// The noted garbage that is left, now that the packs have `pack_bytes`.
     fn bytes_left(self, pack_bytes: u64) -> u64 {
         self.garbage_bytes
             .saturating_sub(self.pack_bytes.saturating_sub(pack_bytes))
@@ -41,21 +51,27 @@ impl ChunkStore {
 
     /// The garbage that the last daemon knew. 0 once this daemon has its own figure.
     pub(crate) fn inherited_garbage_bytes(&self) -> u64 {
-        let note = Some(*self.shared.garbage_note.lock()).filter(|note| note.is_inherited);
-        note.map_or(0, |note| note.bytes_left(self.pack_bytes()))
+        let note = *self.shared.garbage_note.lock();
+        if note.is_inherited {
+            note.bytes_left(self.pack_bytes())
+        } else {
+            0
+        }
     }
 
+    /// Call this once this daemon's own count can replace the inherited total.
     pub(crate) fn drop_inherited_garbage(&self) {
         self.shared.garbage_note.lock().is_inherited = false;
     }
 
+    /// Whether the note should be saved again. An inherited note stays until this daemon knows better.
     pub(crate) fn is_garbage_note_outdated(&self) -> bool {
         let note = *self.shared.garbage_note.lock();
         let noted_bytes = note.bytes_left(self.pack_bytes());
         !note.is_inherited && noted_bytes.abs_diff(self.counted_garbage_bytes()) >= NOTED_CHANGE_BYTES_MIN
     }
 
-    /// Blocks.
+    /// Saves the present total for the next daemon. Blocks.
     pub(crate) fn save_garbage_note(&self) {
         let note = GarbageNote {
             garbage_bytes: self.counted_garbage_bytes(),
@@ -63,6 +79,7 @@ impl ChunkStore {
             is_inherited: false,
         };
         *self.shared.garbage_note.lock() = note;
+
         // The figure changes every second under load, and no data depends on it. So it is not worth a sync.
         if let Err(error) = self
             .shared

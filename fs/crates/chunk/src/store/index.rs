@@ -1,4 +1,23 @@
-//! The in-memory index: where each chunk is.
+//! The store's index: where each chunk is on the device, and how much of it is garbage.
+//!
+//! A chunk is stored as a *record*, a header block and a body, in a *pack*, a large append-only file. The
+//! index maps each chunk to the [`Location`] of its record, and has sums for each [`Pack`]. It is only in
+//! memory. A start rebuilds the locations from the packs, and the background work then counts the garbage
+//! again. A sealed pack is deleted once the index has no chunk in it.
+//!
+//! Three figures describe the garbage of a chunk, all in blocks of 4 KiB:
+//!
+//! - *Unused* blocks are decoded blocks that no file uses. The index knows how many there are, but not which.
+//! - *Garbage* blocks are the stored blocks that the cleaner is sure to free. In a compressed chunk, the
+//!   unused part may be the one that has shrunk most, so this is a lower bound.
+//! - *Unmeasured* blocks are the further garbage that there may be. A measurement of the used parts
+//!   (`measurement.rs`) turns that doubt into a figure.
+//!
+//! A chunk that expiring snapshots use also has a *shadow*: the same figures as they would be without those
+//! snapshots (`expiring.rs`).
+//!
+//! Each change takes a chunk's old figures out of the sums, and puts the new ones in. [`Index`] lists the
+//! invariants, and `index/invariants.rs` checks them in tests and in the simulation.
 
 mod invariants;
 
@@ -22,13 +41,17 @@ const UNUSED_SHIFT: u32 = CHUNK_BYTES_MAX.ilog2() + 1;
 /// A search holds the lock of the index for this many chunks.
 pub(super) const SEARCHED_CHUNKS_MAX: usize = 4096;
 
-/// Where a chunk's record is. It has only 14 bytes, since a store can have a million chunks.
+/// Where a chunk's record is, and the counts of its garbage. It has only 14 bytes, since a store can have a
+/// million chunks. The struct is packed, so code copies `pack` with `{ at.pack }` before it borrows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C, packed(2))]
 pub struct Location {
     pub pack: u32,
+    /// Three values: the decoded length in the low bits, the number of unused blocks in [`UNUSED`], and the
+    /// flag [`DAMAGED`].
     len: u32,
     block: u16,
+    /// This and `uneven_blocks` are those of [`RecordSize`].
     saved_blocks: u8,
     uneven_blocks: u8,
     measured: MeasuredGarbage,
@@ -37,7 +60,9 @@ pub struct Location {
 /// The last [measurement](super::measurement) of a chunk. Its garbage can only grow afterwards.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct MeasuredGarbage {
+    /// The chunk's unused blocks when it was measured.
     unused_blocks: u8,
+    /// The stored blocks that the measurement has found to be garbage.
     garbage_blocks: u8,
 }
 
@@ -84,7 +109,8 @@ impl Location {
         StoredSize(len - u64::from(self.saved_blocks) * BLOCK_BYTES as u64).weighted(DecodedSize(len))
     }
 
-    /// Blocks that no file would use if the record were raw.
+    /// Blocks that no file would use if the record were raw. For a chunk without any reference, this includes
+    /// the header block, so it exceeds the blocks of the body.
     #[must_use]
     pub fn unused_blocks(self) -> u32 {
         (self.len & UNUSED) >> UNUSED_SHIFT
@@ -105,17 +131,21 @@ impl Location {
             "a chunk has more unused blocks than blocks"
         );
         self.len = (self.len & !UNUSED) | (blocks << UNUSED_SHIFT);
+        // Files use more of the chunk than at the measurement, so its result no longer holds.
         if blocks < self.measured.unused_blocks.into() {
             self.measured = MeasuredGarbage::default();
         }
     }
 
-    /// `then` is this location at the start of the measurement.
+    /// Records the result of a measurement. `then` is this location at its start. The result is ignored if
+    /// files use more of the chunk by now.
     fn set_measured(&mut self, then: Self, garbage_blocks: u32) {
         if self.unused_blocks() >= then.unused_blocks() {
-            // A search can miss extents that move into a snapshot meanwhile.
+            // The search for the used ranges can miss extents that move into a snapshot meanwhile. So accept
+            // no more garbage than the unused blocks can take.
             let garbage_blocks = garbage_blocks.min(self.size().blocks_of_part(self.unused_blocks()) + 1);
-            // A compressed chunk in use has less than 256 blocks of each kind.
+            // The casts lose nothing: a compressed chunk that is in use has less than 256 blocks of each
+            // kind.
             self.measured = MeasuredGarbage {
                 unused_blocks: then.unused_blocks() as u8,
                 garbage_blocks: (garbage_blocks as u8).max(self.measured.garbage_blocks),
@@ -128,7 +158,8 @@ impl Location {
         body_blocks(self.len()).checked_sub(self.unused_blocks())
     }
 
-    /// The most blocks of the body that files use; `None` if no file refers to the chunk.
+    /// An upper bound of the body's blocks that files use: the lower of the estimate and the last
+    /// measurement. `None` if no file refers to the chunk.
     pub(super) fn stored_blocks_in_use(self) -> Option<u32> {
         let size = self.size();
         let measured = size.blocks() - 1 - u32::from(self.measured.garbage_blocks);
@@ -152,7 +183,8 @@ impl Location {
             .map_or(all, |used| self.if_notable(all - 1 - used))
     }
 
-    /// The further garbage if the unused part is the one that has shrunk least.
+    /// The garbage that a measurement may find beyond [`Location::garbage_blocks`]. That much is there if the
+    /// blocks that became unused since the last measurement are the ones that have shrunk least.
     pub(super) fn unmeasured_blocks(self) -> u32 {
         let newly_unused = self
             .unused_blocks()
@@ -307,22 +339,27 @@ impl Index {
         found
     }
 
-    /// Points a chunk to a new record. An old record is no longer in use then.
+    /// Points a chunk to a new record. An old record is no longer in use then. The new one inherits its
+    /// counts, because compaction and repair do not change what the files use.
     pub fn insert(&mut self, id: ChunkId, location: Location) {
         let old = self.get(id).filter(|old| old.len() == location.len());
         let shadow = self.shadow(id);
         self.remove(id);
+
         self.chunks.insert(id, location);
         let pack = self.packs.entry(location.pack).or_default();
         pack.live_blocks += location.size().blocks();
         pack.live_chunks += 1;
         self.saved_blocks += location.saved_blocks_in_use();
+
         if let Some(old) = old {
             self.set_unused_blocks(id, old.unused_blocks());
+            // A measurement holds only for a record that is compressed in the same way.
             if old.size() == location.size() && !old.is_damaged() {
                 self.recount(id, |at| at.measured = old.measured);
             }
         }
+
         if let Some(shadow) = shadow {
             if shadow.at.size() == location.size() {
                 self.put_shadow(id, shadow);
@@ -336,7 +373,8 @@ impl Index {
         self.recount(id, |at| at.set_unused_blocks(blocks));
     }
 
-    /// `then` is the chunk's location at the start of the measurement.
+    /// Records the result of a measurement, unless the chunk has another record by now. `then` is the chunk's
+    /// location at the start of the measurement.
     pub fn set_measured(&mut self, id: ChunkId, then: Location, garbage_blocks: u32) {
         self.recount(id, |at| {
             if at.same_record(then) {
@@ -359,7 +397,7 @@ impl Index {
             .collect()
     }
 
-    /// Without the snapshots of `span`, the chunk would have `unused_blocks`.
+    /// Gives the chunk a shadow: without the snapshots of `span`, it would have `unused_blocks`.
     pub(super) fn set_shadow(&mut self, id: ChunkId, unused_blocks: u32, span: SnapshotSpan) {
         let earlier = self.remove_shadow(id).map(|shadow| shadow.at);
         if let Some(mut at) = earlier.or_else(|| self.get(id)) {
@@ -378,7 +416,8 @@ impl Index {
         }
     }
 
-    /// The chunk must have no shadow. It gets none if that would have no more unused blocks than the chunk itself.
+    /// Adds a shadow and its share of the sums. The chunk must have none yet. A shadow with no more unused
+    /// blocks than the chunk itself is dropped, because removing the snapshots would free nothing.
     fn put_shadow(&mut self, id: ChunkId, shadow: Shadow) {
         if let Some(at) = self.get(id)
             && shadow.at.unused_blocks() > at.unused_blocks()
@@ -408,6 +447,7 @@ impl Index {
 
     /// Changes the counts of a chunk, and their sums.
     fn recount(&mut self, id: ChunkId, change: impl FnOnce(&mut Location)) {
+        // A shadow's share of the sums depends on the chunk's counts, so take it out during the change.
         let shadow = self.remove_shadow(id);
         if let Some(at) = self.chunks.get_mut(&id)
             && let Some(pack) = self.packs.get_mut(&{ at.pack })
@@ -431,11 +471,13 @@ impl Index {
         let Some(old) = self.chunks.remove(&id) else {
             return false;
         };
+
         self.saved_blocks -= old.saved_blocks_in_use();
         self.unmeasured_blocks -= u64::from(old.unmeasured_blocks());
         if old.is_damaged() {
             self.damaged.remove(&id);
         }
+
         if let Some(pack) = self.packs.get_mut(&{ old.pack }) {
             let blocks = old.size().blocks();
             assert!(

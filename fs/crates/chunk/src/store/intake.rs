@@ -1,4 +1,11 @@
-//! Remembers the sizes of the newest chunks. The reports of the devices are seconds old, and lack them.
+//! Remembers the sizes of the chunks that were written in the last seconds: the store's *intake*.
+//!
+//! A node judges the cluster's free space by the reports of the devices, which are seconds old. So it
+//! subtracts the intake since a report, or fast writers would be promised space that is already gone. The
+//! intake also shows how much the present data shrinks, which turns a rate limit in stored bytes into one in
+//! the applications' bytes.
+//!
+//! Both are estimates. The store's writer adds each new chunk, but not those of repair and compaction.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,6 +22,7 @@ const INTAKE_CHUNKS_MAX: usize = 1024;
 /// The chunks of this time show how much the bytes of the present writers shrink.
 const SAMPLE_TIME: Duration = Duration::from_secs(10);
 
+/// The newest chunks with the times of their writes, oldest first.
 #[derive(Default)]
 pub(super) struct Intake(VecDeque<(Instant, ChunkId, RecordSize)>);
 
@@ -26,9 +34,11 @@ impl Intake {
         self.0.push_back((Instant::now(), id, size));
     }
 
+    /// The stored and the decoded size of the chunks of the last `time`.
     fn within(&self, time: Duration) -> (StoredSize, DecodedSize) {
         let now = Instant::now();
-        let (mut stored, mut decoded) = (StoredSize(0), DecodedSize(0));
+        let mut stored = StoredSize(0);
+        let mut decoded = DecodedSize(0);
         for (.., size) in self.0.iter().rev().take_while(|(at, ..)| now - *at < time) {
             stored.0 += at_block(size.blocks());
             decoded.0 += u64::from(size.len);
@@ -49,7 +59,8 @@ impl ChunkStore {
         self.shared.intake.lock().within(time).0
     }
 
-    /// An estimate for rates: the bytes of the present writers that take `space`.
+    /// Estimates how many bytes the applications can write until they have taken `space`, if their data
+    /// shrinks as it recently did. The result is at least `space`.
     #[must_use]
     pub fn expected_to_fill(&self, space: StoredSize) -> DecodedSize {
         let (stored, decoded) = self.shared.intake.lock().within(SAMPLE_TIME);

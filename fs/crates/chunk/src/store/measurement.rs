@@ -1,4 +1,15 @@
-//! Measures the garbage of a chunk whose parts shrink differently. The number of its unused bytes does not tell that.
+//! Measures the garbage of a compressed chunk whose parts shrink differently, such as text beside photos.
+//!
+//! The index knows how many bytes of a chunk are unused, but not which. So it counts only the garbage that is
+//! certain, and `df` may offer too little. `maintenance/measuring.rs` takes such chunks from here, marks the
+//! ranges that the files' extents use, and hands each chunk back.
+//!
+//! The measurement then computes what the used bytes would take in a new chunk. A chunk is compressed in
+//! *frames* of 16 KiB. A fully used frame counts with its stored length, and needs no read. The used parts of
+//! the other frames are read, joined and compressed again in memory. The rest of the record is garbage.
+//!
+//! Nothing is written, and the result only steers `df` and the cleaner. The same method measures a chunk's
+//! *shadow*, the counts that it would have without the expiring snapshots.
 
 use raftstore::compression::Encoder;
 use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
@@ -8,14 +19,16 @@ use super::format::body_blocks;
 use super::frames::FRAME_BYTES;
 use super::index::{Location, SEARCHED_CHUNKS_MAX};
 
+/// Use is tracked in sectors of 512 bytes, so that one `u32` covers a frame.
 const FRAME_SECTORS: usize = u32::BITS as usize;
 const SECTOR_BYTES: usize = FRAME_BYTES / FRAME_SECTORS;
 
 /// The uses of a chunk that a measurement counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MeasuredUses {
+    /// The extents of all files and snapshots.
     All,
-    /// For the [shadow](super::expiring) of the chunk.
+    /// Only the extents that outlast the expiring snapshots. This measures the chunk's shadow.
     Lasting,
 }
 
@@ -25,7 +38,7 @@ pub(crate) struct UnmeasuredChunk {
     at: Location,
     /// The chunk's shadow, if that is what the measurement is for.
     shadow: Option<Location>,
-    /// For each frame, one bit for each sector.
+    /// For each frame, one bit for each sector that a file uses.
     used: [u32; CHUNK_BYTES_MAX as usize / FRAME_BYTES],
 }
 
@@ -73,14 +86,20 @@ impl ChunkStore {
             .collect()
     }
 
-    /// Up to `chunks_max` chunks after `after`, in order.
+    /// Up to `chunks_max` chunks after `after` that need a measurement, in order.
     pub(crate) fn unmeasured_chunks(
         &self,
         mut after: Option<ChunkId>,
         chunks_max: usize,
     ) -> Vec<UnmeasuredChunk> {
+        // Lock the index for one page at a time, because readers need it meanwhile.
         let pages = std::iter::from_fn(|| {
-            let page = Vec::from_iter(self.shared.index().located_after(after).take(SEARCHED_CHUNKS_MAX));
+            let page: Vec<_> = self
+                .shared
+                .index()
+                .located_after(after)
+                .take(SEARCHED_CHUNKS_MAX)
+                .collect();
             after = Some(page.last()?.0);
             Some(page)
         });
@@ -89,10 +108,11 @@ impl ChunkStore {
         unmeasured.take(chunks_max).map(without_uses).collect()
     }
 
-    /// `chunk` must have all its uses. Blocks.
+    /// Measures the chunk, and records its garbage in the index. The caller must have added all its uses.
+    /// Blocks.
     pub(crate) fn measure(&self, chunk: &UnmeasuredChunk, encoder: &mut Encoder) {
         let body = chunk.at.size().blocks() - 1;
-        // Scrubbing finds a record that cannot be read.
+        // A record that cannot be read counts as fully used. Reporting its damage is left to scrubbing.
         let used = self.stored_bytes_in_use(chunk, encoder).map_or(body, body_blocks);
         let garbage_blocks = body.saturating_sub(used);
 
@@ -105,11 +125,14 @@ impl ChunkStore {
         }
     }
 
-    /// What the used bytes would take in a new chunk.
+    /// What the used bytes would take in a new chunk. `None` if the record is raw, or cannot be read.
     fn stored_bytes_in_use(&self, chunk: &UnmeasuredChunk, encoder: &mut Encoder) -> Option<u32> {
         let record = self.shared.open_record(chunk.id, chunk.at).ok()?;
         let frames = record.frames()?;
-        let (mut bytes, mut pieces) = (0, Vec::new());
+
+        let mut bytes = 0;
+        // The used sectors of the frames that are used in part.
+        let mut pieces = Vec::new();
         for (number, (&stored_len, used)) in frames.stored_lens.iter().zip(chunk.used).enumerate() {
             if used == u32::MAX {
                 bytes += usize::from(stored_len);
@@ -121,6 +144,7 @@ impl ChunkStore {
                 }
             }
         }
+
         for frame in pieces.chunks(FRAME_BYTES) {
             bytes += encoder.shrink(frame).unwrap_or(frame).len();
         }

@@ -1,11 +1,29 @@
-//! The chunks of one node: immutable, checksummed, appended to large pack files.
+//! The chunks of one node: immutable, checksummed, and appended to large files, the *packs*.
 //!
-//! Packs are only appended to, and deletions are not recorded: the replicated metadata says which chunks are
-//! in use. If a crash brings a deleted chunk back, reclaiming drops it again.
+//! A file for each chunk would cost a slow device its own syncs. So one thread appends all chunks to the
+//! *active* pack, and chunks that arrive together share one sync. A full pack is *sealed* with a directory of
+//! its chunks. An index in memory leads from a chunk to its *record* in a pack, and a start rebuilds the
+//! index from the packs. The store knows nothing of files or of other nodes.
 //!
-//! A pack's file is removed once no chunk in it is in use. [`ChunkStore::compact_step`] copies the live
-//! chunks out of sparse packs. The store punches no holes, since an SD card's own flash layer gains nothing
-//! from them.
+//! Deletions are not recorded, because the replicated metadata says which chunks are in use. If a crash
+//! brings a deleted chunk back, reclaiming drops it again. A pack's file is removed once no chunk in it is in
+//! use, and [`ChunkStore::compact_step`] copies the last chunks out of mostly dead packs. The store punches
+//! no holes, since an SD card's own flash layer gains nothing from them.
+//!
+//! # Invariants
+//!
+//! - A chunk enters the index, and its put returns, only after it is durable.
+//! - Each read verifies the checksums of its blocks. A bad copy is marked as damaged, until a put replaces
+//!   it.
+//! - After a failed write or sync, the store is *poisoned*: it still reads, but writes nothing more. A full
+//!   device is no such failure.
+//!
+//! # Files
+//!
+//! - Writing and starting: `writer.rs`, `recover.rs`, `format.rs`, `frames.rs`, `files.rs`.
+//! - Reading: `index.rs`, `record_read.rs`, `page_cache.rs`.
+//! - Space: `free_space.rs`, `garbage.rs`, `compact.rs`, and the refinements in `expiring.rs` and
+//!   `measurement.rs`.
 
 mod buffers;
 mod cache_budget;
@@ -63,7 +81,7 @@ const PENDING_UNIT_BYTES: usize = 4096;
 /// The file with the progress of scrubbing.
 const SCRUB_NOTE: &str = "scrubbed";
 const SCRUB_NOTE_BYTES_MAX: usize = 4096;
-/// How often a read looks a chunk up that compaction moves meanwhile.
+/// How often a read follows a chunk that compaction moves to another pack during the read.
 const READ_TRIES: usize = 4;
 
 /// Limits of a [`ChunkStore`].
@@ -122,7 +140,7 @@ struct StoreInner {
     files: PackFiles,
     buffers: Buffers,
     index: Mutex<Checked<Index>>,
-    /// Locked before `index`.
+    /// The chunks that have recently arrived or died. Whoever needs both locks takes this one before `index`.
     news: Mutex<garbage::GarbageNews>,
     garbage_note: Mutex<GarbageNote>,
     expiring_note: Mutex<ExpiringNote>,
@@ -132,6 +150,7 @@ struct StoreInner {
     /// See [`ChunkStore::set_planned_bytes`].
     planned_bytes: AtomicU64,
     queue: WriterQueue,
+    /// Why the device has failed; `None` while it works.
     poison: watch::Sender<Option<String>>,
     written_bytes: AtomicU64,
     bad_blocks: AtomicU64,
@@ -139,6 +158,7 @@ struct StoreInner {
     damage_changed: AtomicBool,
     /// Other processes use the device.
     has_neighbours: AtomicBool,
+    /// See [`ChunkStore::start_compression`].
     compresses: AtomicBool,
     sync_priority: Mutex<sync_priority::SyncPriority>,
 }
@@ -155,6 +175,7 @@ impl StoreInner {
         self.index.lock()
     }
 
+    /// Stops all further writes. Only the first error is kept as the reason.
     fn poison(&self, error: &io::Error) {
         tracing::error!(%error, "the chunk store's device failed; the store stops writing");
         self.poison.send_if_modified(|poison| {
@@ -174,7 +195,7 @@ impl StoreInner {
         ChunkStoreError::Poisoned(self.poison.borrow().clone().unwrap_or_default())
     }
 
-    /// Whether the device has free space for `bytes` more besides its reserve.
+    /// Whether the device can take `bytes` more, and still keep the space that this origin must leave free.
     fn has_space_for(&self, bytes: u64, origin: ChunkOrigin) -> bool {
         let space = self.space();
         space.available_bytes >= bytes + self.options.kept_bytes(space, origin)
@@ -196,7 +217,9 @@ impl StoreInner {
 /// A node's chunks. Dropping it first finishes pending writes.
 pub struct ChunkStore {
     shared: Arc<StoreInner>,
+    /// Limits the memory of the chunks that wait for the writer thread.
     pending: Arc<Semaphore>,
+    /// Lets only one step of compaction run at a time.
     compacting: tokio::sync::Mutex<compact::Compaction>,
     writer: Option<JoinHandle<()>>,
 }
@@ -217,6 +240,7 @@ impl ChunkStore {
         let files = PackFiles::new(Arc::clone(&disk), dir.to_owned());
         let mut recovered = recover::recover(&disk, dir, &files, identity)?;
         damage_list::load(&files, &mut recovered.index);
+
         let pending = options.pending_bytes_max.max(2 * CHUNK_BYTES_MAX as usize) / PENDING_UNIT_BYTES;
         let shared = Arc::new(StoreInner {
             identity,
@@ -239,8 +263,10 @@ impl ChunkStore {
             compresses: AtomicBool::new(false),
             sync_priority: Mutex::default(),
         });
+
         let dead = shared.index().change().take_dead_packs();
         shared.queue.remove_packs(dead);
+
         let writer = Writer::new(Arc::clone(&shared), recovered.active, recovered.next_pack);
         let thread = std::thread::Builder::new()
             .name("chunk-writer".into())
@@ -254,7 +280,7 @@ impl ChunkStore {
         })
     }
 
-    /// Compresses later chunks. Releases without compression must never open the store afterwards.
+    /// Compresses later chunks. Afterwards, a release that knows no compression must never open the store.
     pub fn start_compression(&self) {
         self.shared.compresses.store(true, Ordering::Relaxed);
     }
@@ -286,7 +312,8 @@ impl ChunkStore {
         Ok(())
     }
 
-    /// As [`ChunkStore::put`], for a chunk that other nodes have already.
+    /// As [`ChunkStore::put`], for a chunk that other nodes have already. It does not count as newly used
+    /// space of the cluster.
     pub async fn put_repaired(&self, id: ChunkId, data: Bytes) -> Result<(), ChunkStoreError> {
         let len = data.len();
         self.write(id, data, Purpose::Repair, ChunkCaching::WithinBudget)
@@ -295,6 +322,7 @@ impl ChunkStore {
         Ok(())
     }
 
+    /// Hands a chunk to the writer thread, and waits for its answer.
     async fn write(
         &self,
         id: ChunkId,
@@ -308,11 +336,13 @@ impl ChunkStore {
         if self.shared.is_poisoned() {
             return Err(self.shared.poison_error());
         }
+
         let units = data.len().div_ceil(PENDING_UNIT_BYTES) as u32;
         let permit = Arc::clone(&self.pending)
             .acquire_many_owned(units)
             .await
             .map_err(|_| ChunkStoreError::Closed)?;
+
         let (done, answer) = oneshot::channel();
         self.shared.queue.push(Job {
             id,
@@ -344,12 +374,15 @@ impl ChunkStore {
                     end: end.max(u64::from(offset)),
                 });
             }
+
             let record = self.shared.open_record(id, location);
             let bad_blocks = match record.and_then(|record| record.read(offset..end as u32)) {
                 Ok(bytes) => return Ok(bytes),
                 Err(BadBlocks(bad_blocks)) => bad_blocks,
             };
-            // If compaction has moved the chunk and removed its pack, there is no damage.
+
+            // The read has failed. That is damage only if the chunk is still in the same record. Otherwise
+            // compaction may have moved it and removed its pack, so try the new record.
             let now = self.shared.index().get(id).ok_or(ReadError::Missing(id))?;
             if now.same_record(location) {
                 let is_new = self.shared.index().change().mark_damaged(id, location);

@@ -1,4 +1,14 @@
-//! Reads that depend on the kernel's page cache.
+//! Two special reads that control how the kernel's page cache is used.
+//!
+//! A *cached* read answers only from the page cache. Waking another thread and waiting for its answer costs
+//! several times as much as copying a page, so the thread that has received a request tries this read itself.
+//! That thread must not wait for a device that hangs. So the read uses only packs (files of chunks) that are
+//! open already, and `DiskFile::read_cached_at`. It verifies the bytes as any read does, but treats each
+//! failure as a miss. The ordinary read that follows reports real damage.
+//!
+//! An *exact* read avoids the kernel's read-ahead. When a reader spreads its reads over three nodes,
+//! read-ahead on each would fetch bytes that another node delivers. So this read first asks the kernel to
+//! load exactly the blocks that it needs, and then makes an ordinary read, which finds them in the cache.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,11 +25,14 @@ use super::{ChunkStore, ReadError};
 /// A part of a chunk, and its position in a pack.
 struct PackedPart {
     id: ChunkId,
+    /// The wanted bytes of the chunk.
     wanted: Range<u32>,
     location: Location,
     file: Arc<dyn DiskFile>,
+    /// The bytes of the pack with the record's header, whose checksums each read needs.
     header: Range<u64>,
-    /// `None` if only the record's header tells where the frames are.
+    /// The bytes of the pack with the wanted part. `None` for a part of a compressed chunk, because only the
+    /// record's header tells where that is.
     body: Option<Range<u64>>,
 }
 
@@ -48,6 +61,7 @@ impl ChunkStore {
     pub(crate) fn read_exactly(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, ReadError> {
         if let Some(part) = self.packed_part(id, offset, len) {
             match part.body.clone() {
+                // The wanted part follows the header, so one request loads both.
                 Some(body) if body.start == part.header.end => {
                     part.file.prefetch(part.header.start..body.end)
                 }
@@ -62,6 +76,7 @@ impl ChunkStore {
         self.read(id, offset, len)
     }
 
+    /// Finds a part of a chunk without reading its record. `None` if there is no such part.
     fn packed_part(&self, id: ChunkId, offset: u32, len: u32) -> Option<PackedPart> {
         let location = self.shared.index().get(id)?;
         let size = location.size();
@@ -82,7 +97,7 @@ impl ChunkStore {
         })
     }
 
-    /// Reads the record's header.
+    /// The bytes of the pack with the compressed frames that hold the part. Reads the record's header.
     fn frames_of(&self, part: &PackedPart) -> Option<Range<u64>> {
         let record = self.shared.open_record(part.id, part.location).ok()?;
         Some(record.pack_range(part.wanted.clone()))

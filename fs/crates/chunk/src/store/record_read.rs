@@ -1,4 +1,15 @@
-//! Reads a part of a chunk from its record, and verifies it.
+//! Reads a part of a chunk from its record in a pack, and verifies it. All reads of the store end here.
+//!
+//! A record is a header block and a body. The header has a checksum for each 4 KiB block of the body. If the
+//! chunk is compressed, it also has the lengths of the *frames*, pieces of 16 KiB that are compressed one by
+//! one. A read opens the record by checking its header, fetches only the blocks that cover the wanted bytes,
+//! verifies them, and decodes their frames.
+//!
+//! - The header must name the chunk and the size that the index expects, and its own position. So a misplaced
+//!   or outdated record never passes for the chunk.
+//! - Checksums cover the stored bytes, and are verified before any decoding.
+//! - An I/O error, a wrong checksum and an undecodable frame all end in [`BadBlocks`]. The caller decides
+//!   whether that marks the copy as damaged.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,6 +27,7 @@ use super::index::Location;
 /// The number of damaged blocks that a read has met.
 pub(super) struct BadBlocks(pub(super) u64);
 
+/// For a failure that does not tell how many blocks are bad.
 const ONE_BAD_BLOCK: BadBlocks = BadBlocks(1);
 
 /// Where the bytes of a record may come from.
@@ -23,7 +35,8 @@ const ONE_BAD_BLOCK: BadBlocks = BadBlocks(1);
 enum ReadSource {
     /// The page cache, or else the device.
     Device,
-    /// A miss looks like damage, so such a read proves none.
+    /// Only the page cache, so the read never waits for the device. A miss fails just as damage does, so a
+    /// failure of such a read proves no damage.
     PageCache,
 }
 
@@ -48,6 +61,7 @@ pub(super) struct OpenRecord<'a> {
 }
 
 impl StoreInner {
+    /// Reads and checks the header of the chunk's record. Blocks.
     pub(super) fn open_record(&self, id: ChunkId, location: Location) -> Result<OpenRecord<'_>, BadBlocks> {
         let file = self.files.get(location.pack).map_err(|_| ONE_BAD_BLOCK)?;
         self.read_header(id, location, file, ReadSource::Device)
@@ -107,13 +121,15 @@ impl OpenRecord<'_> {
         self.file.is_cached(self.pack_range(wanted))
     }
 
-    /// `wanted` must be within the chunk.
+    /// The verified and decoded bytes of this range, which must be within the chunk.
     pub(super) fn read(&self, wanted: Range<u32>) -> Result<Bytes, BadBlocks> {
         let Some(frames) = &self.header.frames else {
             return self.read_body(wanted);
         };
+
         let numbers = FrameTable::numbers_of(&wanted);
         let stored = self.read_body(frames.stored_range(&numbers))?;
+
         let decoded = frames.decoded_range(&numbers);
         let mut data = self.store.buffers.take(decoded.len());
         frames
@@ -127,9 +143,11 @@ impl OpenRecord<'_> {
         let unit = BLOCK_BYTES as u32;
         let first = wanted.start / unit;
         let blocks = first * unit..wanted.end.next_multiple_of(unit).min(self.header.len);
+
         let mut bytes = self.store.buffers.take(blocks.len());
         let offset = self.body_at + u64::from(blocks.start);
         self.source.read(&*self.file, bytes.as_mut(), offset)?;
+
         match self.header.bad_blocks(first as usize, bytes.as_ref()) {
             0 => Ok(part_from(blocks.start, bytes.freeze(), wanted)),
             bad => Err(BadBlocks(bad)),

@@ -1,10 +1,23 @@
-//! Finds the chunks of a store when it is opened, also after a crash.
+//! Rebuilds the index when a store is opened, also after a crash or a power cut.
 //!
-//! A sealed pack ends with a directory, so one read usually lists its chunks. Only the newest pack can have
-//! unfinished writes after a power cut. Each record says up to which block its pack was durable when the
-//! record was written. Recovery verifies all records beyond the highest such mark, and drops incomplete ones:
-//! they were never acknowledged. Errors below the mark are damage. They are counted, and repair fetches those
-//! chunks from other nodes.
+//! Chunks are *records* in append-only files, the *packs*. A *sealed* pack ends with a directory, so one read
+//! usually lists its chunks. A pack without a readable directory is scanned from header to header.
+//!
+//! The difficulty is to tell a torn write, which is harmless, from damage, which needs repair. The writer
+//! syncs each pack before it begins the next, so only the newest pack can have unfinished writes. Each record
+//! there says up to which block its pack was durable when the record was written. Recovery takes the highest
+//! such mark:
+//!
+//! - Beyond the mark, it verifies each record in full, and drops the incomplete ones without counting them as
+//!   damage. A write that a power cut has torn was never acknowledged.
+//! - Below the mark, a gap between records is damage. It is counted, and repair fetches the missing chunks
+//!   from other nodes. The bodies there are not read: reads and scrubbing verify them later.
+//!
+//! Recovery then writes the good records beyond the mark again, and syncs the pack, because they may so far
+//! be only in the kernel's cache. So each chunk that the index shows as good is durable.
+//!
+//! Packs are read from oldest to newest. So if compaction or repair has left a chunk twice, the later record
+//! wins.
 
 use std::io;
 use std::path::Path;
@@ -47,10 +60,13 @@ pub(super) struct Recovered {
     pub(super) bad_blocks: u64,
 }
 
-struct Scan {
+/// What recovery has found in one pack.
+struct PackContents {
+    /// The good records, in the order of their blocks.
     entries: Vec<DirectoryEntry>,
+    /// The pack takes no more chunks.
     sealed: bool,
-    /// First block after the last good record.
+    /// The first block after the last good record, or after the whole file if the pack is sealed.
     end: u32,
     /// Everything below this block was durable once.
     durable_to: u32,
@@ -76,9 +92,11 @@ pub(super) fn recover(
         .filter_map(|name| parse_pack_name(name))
         .collect();
     packs.sort_unstable();
-    // The packs' names must be durable first: a crash must not remove a pack whose chunks are reported as
-    // durable.
+
+    // Make the packs' names durable first. Otherwise a power cut could still remove a pack whose chunks this
+    // daemon has reported as durable.
     disk.sync_dir(dir).map_err(io)?;
+
     let newest = packs.last().copied();
     let mut recovered = Recovered {
         index: Index::default(),
@@ -98,6 +116,7 @@ pub(super) fn recover(
         };
         let scan = scan_pack(file.as_ref(), identity, pack, newer_packs).map_err(io_or(io))?;
         recovered.bad_blocks += scan.bad_blocks;
+
         if scan.entries.is_empty() {
             if scan.bad_blocks > 0 {
                 tracing::error!(
@@ -110,6 +129,7 @@ pub(super) fn recover(
             }
             continue;
         }
+
         for entry in &scan.entries {
             recovered
                 .index
@@ -120,13 +140,15 @@ pub(super) fn recover(
         info.sealed = true;
         info.record_blocks = records_end.unwrap_or(1) - 1;
         info.blocks = blocks_of(file.as_ref()).map_err(io)?;
+
         if newest == Some(pack) {
             match make_durable(file.as_ref(), identity, pack, &scan) {
                 // Its chunks can still be read, and the next chunk begins a new pack.
                 Err(error) if is_unreadable(&error) => {
                     tracing::error!(pack, %error, "cannot write to the newest pack; using a new one");
                     recovered.bad_blocks += 1;
-                    // The last records may be only in the kernel's cache. No node may drop its copy for them.
+                    // The records beyond the mark may be only in the kernel's cache. Marking them as damaged
+                    // has them repaired, and keeps other nodes from dropping their copies because of these.
                     for entry in scan.entries.iter().filter(|entry| entry.block >= scan.durable_to) {
                         let location = Location::new(pack, entry.block, entry.size);
                         recovered.index.mark_damaged(entry.id, location);
@@ -135,6 +157,7 @@ pub(super) fn recover(
                 }
                 made => made.map_err(io)?,
             }
+
             if !scan.sealed {
                 info.sealed = false;
                 info.blocks = scan.end;
@@ -152,10 +175,16 @@ pub(super) fn recover(
 }
 
 /// Makes the newest pack durable, and removes what a power cut tore.
-fn make_durable(file: &dyn DiskFile, identity: StoreIdentity, pack: u32, scan: &Scan) -> io::Result<()> {
+fn make_durable(
+    file: &dyn DiskFile,
+    identity: StoreIdentity,
+    pack: u32,
+    scan: &PackContents,
+) -> io::Result<()> {
     if !scan.sealed {
         cover_torn(file, identity, pack, scan)?;
     }
+    // Before the pack's first sync, its header may be only in the kernel's cache, too.
     if scan.headless || scan.durable_to == 0 {
         file.write_all_at(&encode_pack_header(&identity, pack), 0)?;
     }
@@ -177,6 +206,7 @@ impl From<io::Error> for ScanError {
     }
 }
 
+/// Turns a [`ScanError`] into the store's error, and uses `io` for an I/O error.
 fn io_or(io: impl Fn(io::Error) -> ChunkStoreError) -> impl Fn(ScanError) -> ChunkStoreError {
     move |error| match error {
         ScanError::Io(error) => io(error),
@@ -188,12 +218,13 @@ fn blocks_of(file: &dyn DiskFile) -> io::Result<u32> {
     Ok(u32::try_from(file.len()? / BLOCK_BYTES as u64).unwrap_or(u32::MAX))
 }
 
+/// Finds the good records of a pack without changing it. `newer_packs` is the number of packs after this one.
 fn scan_pack(
     file: &dyn DiskFile,
     identity: StoreIdentity,
     pack: u32,
     newer_packs: usize,
-) -> Result<Scan, ScanError> {
+) -> Result<PackContents, ScanError> {
     let blocks = blocks_of(file)?;
     let newest = newer_packs == 0;
     let directory = read_directory(file, identity, pack, blocks);
@@ -215,10 +246,12 @@ fn scan_pack(
         PackHeader::Good { .. } => false,
         PackHeader::Damaged => true,
     };
+
     let mut scan = match directory {
         Some((durable_to, entries)) => {
+            // An older pack was synced as a whole before the next one began.
             let durable_to = if newest { durable_to } else { blocks };
-            Scan {
+            PackContents {
                 entries,
                 sealed: true,
                 end: blocks,
@@ -229,17 +262,20 @@ fn scan_pack(
         }
         None => scan_records(file, identity, pack, blocks, newest),
     };
+
+    // Keep a record beyond the mark only if all its bytes are intact.
     let durable_to = scan.durable_to;
     let listed = scan.entries.len();
     scan.entries
         .retain(|entry| entry.block < durable_to || is_whole(file, identity, pack, entry));
-    // The directory must not list torn records. So it is dropped, and the pack takes further chunks.
+    // A directory must not list torn records. If it does, it is given up, and the pack becomes active again.
     scan.sealed &= scan.entries.len() == listed;
     if !scan.sealed {
         scan.end = scan.entries.last().map_or(1, DirectoryEntry::end);
     }
     scan.headless = headless;
-    // A power cut may have interrupted the creation of the newest pack, which is no damage.
+    // A bad header is damage only if the pack was ever synced. Otherwise a power cut has interrupted its
+    // creation.
     scan.bad_blocks += u64::from(headless && durable_to > 0);
     Ok(scan)
 }
@@ -262,10 +298,12 @@ fn read_directory(
         pack,
         block: blocks.checked_sub(1)?,
     };
-    // One block lists a pack of large chunks, so it is read together with the header.
+    // The directory's header is the last block, and its body comes before it. For a pack of large chunks the
+    // body has only one block, so one read of two blocks usually gets both.
     let mut body = vec![0; 2 * BLOCK_BYTES];
     file.read_exact_at(&mut body, at_block(blocks.checked_sub(2)?))
         .ok()?;
+
     let header = decode_directory_header(&body[BLOCK_BYTES..], &position)?;
     body.resize(header.len as usize, 0);
     if body.len() > BLOCK_BYTES {
@@ -276,9 +314,16 @@ fn read_directory(
     Some((header.durable_to, entries))
 }
 
-/// Marks torn records between good ones in the newest pack as gaps. Later records will say that everything
-/// before them was durable, so torn records would count as damage.
-fn cover_torn(file: &dyn DiskFile, identity: StoreIdentity, pack: u32, scan: &Scan) -> io::Result<()> {
+/// Writes a *void*, a header that says "skip these blocks", over each torn record between good ones in the
+/// newest pack. Later records will say that everything before them was durable, so at the next start an
+/// uncovered gap would count as damage.
+fn cover_torn(
+    file: &dyn DiskFile,
+    identity: StoreIdentity,
+    pack: u32,
+    scan: &PackContents,
+) -> io::Result<()> {
+    // The first block after the previous record. Block 0 is the pack's header.
     let mut past = 1;
     for entry in &scan.entries {
         if past >= scan.durable_to && entry.block > past {
@@ -296,12 +341,13 @@ fn cover_torn(file: &dyn DiskFile, identity: StoreIdentity, pack: u32, scan: &Sc
 
 /// Writes everything again that may not be on the device. After a failed fdatasync, Linux keeps the pages but
 /// marks them as clean. So the bytes can be read, and another sync alone would succeed without writing them.
-fn rewrite_undurable(file: &dyn DiskFile, scan: &Scan) -> io::Result<()> {
+fn rewrite_undurable(file: &dyn DiskFile, scan: &PackContents) -> io::Result<()> {
     let rewrite = |from: u32, past: u32| {
         let mut bytes = vec![0; (past - from) as usize * BLOCK_BYTES];
         file.read_exact_at(&mut bytes, at_block(from))?;
         file.write_all_at(&bytes, at_block(from))
     };
+
     let mut records_end = 1;
     for entry in &scan.entries {
         records_end = entry.end();
@@ -316,9 +362,17 @@ fn rewrite_undurable(file: &dyn DiskFile, scan: &Scan) -> io::Result<()> {
     Ok(())
 }
 
-/// Finds records without a directory: from header to header, and block by block where there is none.
-fn scan_records(file: &dyn DiskFile, identity: StoreIdentity, pack: u32, blocks: u32, newest: bool) -> Scan {
+/// Finds the records of a pack without a directory. It jumps from each valid header to the next, and searches
+/// block by block where there is none.
+fn scan_records(
+    file: &dyn DiskFile,
+    identity: StoreIdentity,
+    pack: u32,
+    blocks: u32,
+    newest: bool,
+) -> PackContents {
     let mut entries = Vec::new();
+    // The first block of each stretch without a valid header.
     let mut gaps = Vec::new();
     let mut durable_to = if newest { 0 } else { blocks };
     let mut in_gap = false;
@@ -355,8 +409,9 @@ fn scan_records(file: &dyn DiskFile, identity: StoreIdentity, pack: u32, blocks:
             }
         }
     }
+
     let bad_blocks = gaps.iter().filter(|gap| **gap < durable_to).count() as u64;
-    Scan {
+    PackContents {
         entries,
         sealed: !newest,
         end: blocks,

@@ -1,7 +1,17 @@
-//! Makes the chunks of applications give way to syncs.
+//! Makes the bulk writes of applications give way to the fsyncs of others.
 //!
-//! A sync cannot overtake the bytes that a device has queued. So while applications on any node sync, a slow device gets
-//! chunks in slices, and below its rate. The saved rate may come from a busy moment, so the slices try a higher one.
+//! The journal shares its device with the chunks, and its sync cannot overtake the bytes that the device has
+//! queued. So on a slow device, a large copy would delay each commit of a database. While applications on any
+//! node sync, the store's writer therefore sends chunks to the device in *slices* of 512 KiB, and pauses
+//! between them. Smaller chunks would not help instead, because each one costs a commit of the local
+//! filesystem's journal.
+//!
+//! - Syncs show in the log. An entry that changes file data without adding a chunk is a *small commit*, and
+//!   two of them within 2 s mean that some application syncs.
+//! - Slices begin at two thirds of the device's measured rate. That measurement may come from a busy moment,
+//!   so the rate grows with each slice that the device takes in time. After a slow slice it falls by a third,
+//!   though not below its first value, and stays there for 30 s.
+//! - A fast device, or one beside which nobody syncs, gets all bytes at once.
 
 use std::time::Duration;
 
@@ -13,7 +23,7 @@ use super::ChunkStore;
 
 /// Two small commits within this time mean that an application syncs. A node's batches without a sync come less often.
 const SYNCING_TIME: Duration = Duration::from_secs(2);
-/// A stick takes few requests a second, so smaller slices delay a sync more.
+/// A USB stick takes only few requests a second, so smaller slices would delay a sync more.
 pub(super) const SLICE_BYTES_MAX: usize = 512 << 10;
 /// The share of the measured rate that slices may take. The measurement is short, so a long copy gets less than that rate.
 const SLICED_RATE_PERCENT: u64 = 66;
@@ -26,11 +36,13 @@ const HARMLESS_DELAY: Duration = Duration::from_millis(25);
 
 #[derive(Default)]
 pub(super) struct SyncPriority {
-    /// `None` if the device is fast, or not measured.
+    /// The rate at which slices begin, and below which they never go. `None` if the device is fast, or has
+    /// not been measured.
     bytes_per_s_min: Option<u64>,
+    /// The present rate of slices.
     bytes_per_s: u64,
     rate_held_until: Option<Instant>,
-    /// The times of the last two log entries that carried file data themselves.
+    /// The times of the last two log entries that carried file data themselves, the older one first.
     small_commits: [Option<Instant>; 2],
     next_slice_at: Option<Instant>,
 }
@@ -58,9 +70,13 @@ impl SyncPriority {
     /// Returns the pause before a slice of this size. `None` if the device may get all bytes at once.
     pub(super) fn admit(&mut self, bytes: u64, now: Instant) -> Option<Duration> {
         let is_syncing = self.small_commits[0].is_some_and(|at| now < at + SYNCING_TIME);
-        self.bytes_per_s = self.bytes_per_s.max(self.bytes_per_s_min.filter(|_| is_syncing)?);
+        if !is_syncing {
+            return None;
+        }
+
+        self.bytes_per_s = self.bytes_per_s.max(self.bytes_per_s_min?);
         let start = self.next_slice_at.map_or(now, |at| at.max(now));
-        // A wrong measurement of the device must not make the store look stalled.
+        // The pause has a limit, so that a far too low measurement does not make the store look stalled.
         self.next_slice_at = Some(start + self.slice_time(bytes).min(SYNCING_TIME / 8));
         Some(start - now)
     }
@@ -69,7 +85,7 @@ impl SyncPriority {
         Duration::from_secs_f64(bytes as f64 / self.bytes_per_s.max(1) as f64)
     }
 
-    /// The device has needed `time` for a slice.
+    /// Adapts the rate after the device has needed `time` for a slice of `bytes`.
     pub(super) fn note_slice(&mut self, bytes: u64, time: Duration, now: Instant) {
         if self.rate_held_until.is_some_and(|until| now < until) {
             return;
@@ -84,10 +100,12 @@ impl SyncPriority {
 }
 
 impl ChunkStore {
+    /// Tells the store the measured speed of its device. Until then, it writes no slices.
     pub fn set_device(&self, device: &DeviceSpeed) {
         self.shared.sync_priority.lock().set_device(device);
     }
 
+    /// Call this with the events of each applied log entry.
     pub(crate) fn note_commit(&self, events: &[Event]) {
         self.shared
             .sync_priority

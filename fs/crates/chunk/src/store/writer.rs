@@ -1,4 +1,23 @@
-//! The thread that writes chunks: it writes all pending ones one after the other, with one fdatasync.
+//! The one thread that changes the packs, the large append-only files that hold the chunks.
+//!
+//! A sync is expensive on a slow device, and on ext4 each sync of a growing file also commits ext4's own
+//! journal. So the thread commits chunks in groups. For each `Batch`, it takes these steps:
+//!
+//! 1. It compresses each waiting chunk, and appends it as a *record* to the *active* pack. A full pack is
+//!    *sealed*: it gets a directory of its records and a sync, and a new pack begins.
+//! 2. It waits until the device has taken the bytes. Chunks that have arrived meanwhile join the batch.
+//! 3. It calls `fdatasync` once.
+//! 4. It *publishes* the records in the index, so that readers find them, and answers the callers.
+//!
+//! The thread also removes the packs that have no live chunk any more.
+//!
+//! # Invariants
+//!
+//! - A chunk is published and acknowledged only after its sync.
+//! - Only the newest pack can have bytes that are not durable. Recovery relies on that.
+//! - A full device refuses the chunk, and leaves no partial record. Any other error of a write or sync
+//!   *poisons* the store: it writes nothing more. A failed sync is never repeated, because Linux may then
+//!   report success without having written the bytes.
 
 use std::collections::HashMap;
 use std::io;
@@ -38,7 +57,8 @@ pub(super) enum Purpose {
 }
 
 impl Purpose {
-    /// The origin whose space the chunk may use. Compaction may use all space.
+    /// The origin that decides how much space the device must keep free. `None` for compaction, which may use
+    /// all space.
     fn origin(self) -> Option<ChunkOrigin> {
         match self {
             Self::Store(origin) => Some(origin),
@@ -127,7 +147,8 @@ impl WriterQueue {
         self.state().jobs.len()
     }
 
-    /// Waits for work, and takes all of it. `None` once the queue is closed and empty.
+    /// Waits for work, and takes all of it: the jobs, the packs to remove, and the pack to seal. `None` once
+    /// the queue is closed and empty.
     fn next(&self) -> Option<(Vec<Job>, Vec<u32>, Option<u32>)> {
         let mut state = self.state();
         loop {
@@ -164,10 +185,13 @@ impl From<io::Error> for AppendError {
     }
 }
 
+/// The state of the writer thread.
 pub(super) struct Writer {
     shared: Arc<StoreInner>,
+    /// `None` until the next chunk begins a new pack.
     active: Option<ActivePack>,
     next_pack: u32,
+    /// The size at which a pack is sealed.
     pack_bytes: u64,
     /// Packs that the current batch has sealed.
     sealed: Vec<Sealed>,
@@ -181,13 +205,16 @@ struct Batch {
     written: Vec<(ChunkId, Location, Purpose)>,
     /// The written records that stay in the page cache only within its budget.
     budgeted: Vec<Location>,
+    /// The decoded size of the written chunks.
     bytes: usize,
+    /// All jobs of the batch, written or not, in their order.
     answers: Vec<(Job, JobOutcome)>,
-    /// For each chunk, the index in `answers` of its first job. Later jobs get the same answer.
+    /// For each chunk, the index in `answers` of the first job that stores it. Later jobs for the same chunk
+    /// write nothing, and get the same answer.
     slots: HashMap<ChunkId, usize>,
 }
 
-/// A pack that takes no more chunks.
+/// The final size of a pack that has been sealed, until `publish` tells the index.
 struct Sealed {
     pack: u32,
     blocks: u32,
@@ -207,6 +234,7 @@ impl Writer {
         }
     }
 
+    /// The body of the thread. Returns once the store is closed and all work is done.
     pub(super) fn run(mut self) {
         self.note_preallocation();
         while let Some((jobs, dead_packs, to_seal)) = self.shared.queue.next() {
@@ -219,7 +247,9 @@ impl Writer {
             {
                 self.shared.poison(&error);
             }
+
             self.commit(jobs);
+
             for pack in dead_packs {
                 let active = self.active.as_ref().map(|active| active.pack);
                 assert_ne!(Some(pack), active, "the active pack would be deleted");
@@ -238,6 +268,7 @@ impl Writer {
         while !more.is_empty() {
             let before = batch.bytes;
             self.write_all(more, &mut batch);
+            // While the device takes the bytes, more chunks can arrive.
             let goes_on = batch.bytes > before && batch.bytes < BATCH_BYTES_MAX && self.write_back();
             more = if goes_on {
                 self.shared.queue.jobs()
@@ -245,6 +276,7 @@ impl Writer {
                 Vec::new()
             };
         }
+
         if !batch.written.is_empty() && !self.shared.is_poisoned() {
             self.sync();
         }
@@ -252,6 +284,7 @@ impl Writer {
         if !poisoned {
             self.publish(&batch.written);
         }
+
         let mut results: Vec<Result<(), ChunkStoreError>> = Vec::with_capacity(batch.answers.len());
         for (job, outcome) in batch.answers {
             let result = match outcome {
@@ -268,6 +301,8 @@ impl Writer {
             drop(permit);
             let _ = done.send(result);
         }
+
+        // The records are durable now, so the kernel can drop the pages of those that exceed the budget.
         let now = Instant::now();
         for location in batch.budgeted {
             if !self
@@ -282,8 +317,9 @@ impl Writer {
     /// Writes these chunks, unless the store has them already. They are not durable yet.
     fn write_all(&mut self, jobs: Vec<Job>, batch: &mut Batch) {
         for job in jobs {
+            // A move of compaction must write although the store has a good copy.
             let stores = job.purpose.origin().is_some();
-            let outcome = if let Some(slot) = batch.slots.get(&job.id).filter(|_| stores) {
+            let outcome = if stores && let Some(slot) = batch.slots.get(&job.id) {
                 JobOutcome::SameAs(*slot)
             } else if self.shared.is_poisoned() {
                 JobOutcome::Failed(self.shared.poison_error())
@@ -313,13 +349,18 @@ impl Writer {
         done.is_ok()
     }
 
-    /// While applications sync, sends the last record to the device in slices.
+    /// While applications sync, sends the last record, which has `blocks` blocks, to the device in slices
+    /// with pauses. So a sync of the journal never waits behind a whole chunk (`sync_priority.rs`).
     fn write_back_slices(&self, blocks: u32) {
         let len = (blocks as usize - 1) * BLOCK_BYTES;
-        // Smaller chunks share one request.
-        let Some(active) = self.active.as_ref().filter(|_| len > SLICE_BYTES_MAX / 2) else {
+        // A small chunk needs no slice. It goes to the device in one request with the rest of its batch.
+        if len <= SLICE_BYTES_MAX / 2 {
+            return;
+        }
+        let Some(active) = &self.active else {
             return;
         };
+
         let slice_blocks = blocks.div_ceil(len.div_ceil(SLICE_BYTES_MAX) as u32);
         for block in (active.end - blocks..active.end).step_by(slice_blocks as usize) {
             let bytes = at_block(slice_blocks.min(active.end - block));
@@ -338,14 +379,21 @@ impl Writer {
         }
     }
 
+    /// The compressed body of the chunk and its table of frames; `None` if the chunk is stored raw.
     fn compress(&mut self, job: &Job) -> Option<(Vec<u8>, FrameTable)> {
-        // Old bytes may fit only because they shrink, so a move must never expand them.
+        // Repair, compaction and the cleaner write old bytes, which may fit only because they shrink. So they
+        // compress while the store has compressed chunks, even if compression is off for new ones.
         let is_move = job.purpose != Purpose::Store(ChunkOrigin::Application);
         let is_on = self.shared.compresses.load(Ordering::Relaxed);
-        (is_on || (is_move && self.shared.index().saved_bytes() > 0))
-            .then(|| frames::compress(&mut self.encoder, &job.data))?
+        let compresses = is_on || (is_move && self.shared.index().saved_bytes() > 0);
+        if compresses {
+            frames::compress(&mut self.encoder, &job.data)
+        } else {
+            None
+        }
     }
 
+    /// Tells the store how much preallocated space the active pack has left, which still counts as free.
     fn note_preallocation(&self) {
         let bytes = self
             .active
@@ -354,6 +402,7 @@ impl Writer {
         self.shared.preallocated_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    /// Compresses one chunk, checks the free space, and appends the chunk to the active pack.
     fn write(&mut self, job: &Job, batch: &mut Batch) -> JobOutcome {
         let compressed = self.compress(job);
         let (body, frames) = match &compressed {
@@ -362,17 +411,20 @@ impl Writer {
         };
         let blocks = record_blocks(body.len() as u32);
         if matches!(job.purpose, Purpose::Store(_)) {
-            // Also if this device is full: the other ones lose that space.
+            // The estimate of the cluster's free space must count the chunk even if this device is full,
+            // because the other devices still store it.
             self.shared
                 .intake
                 .lock()
                 .add(job.id, RecordSize::of_body(body.len() as u32, frames));
         }
+
         if let Some(origin) = job.purpose.origin()
             && !self.shared.has_space_for(at_block(blocks), origin)
         {
             return JobOutcome::Failed(ChunkStoreError::NoSpace);
         }
+
         match self.append(job.id, body, frames) {
             Ok(location) => {
                 tracing::trace!(chunk = %job.id, origin = ?job.purpose.origin(), len = job.data.len(), blocks, "wrote a chunk");
@@ -395,7 +447,8 @@ impl Writer {
         }
     }
 
-    /// Writes one record, which is not durable yet.
+    /// Writes one record, which is not durable yet. Begins a new pack if the active one is full. `data` is
+    /// the record's body.
     fn append(
         &mut self,
         id: ChunkId,
@@ -411,11 +464,13 @@ impl Writer {
         {
             self.seal()?;
         }
+
         let identity = self.shared.identity;
         let mut active = match self.active.take() {
             Some(active) => active,
             None => self.create()?,
         };
+
         let position = RecordPosition {
             identity,
             pack: active.pack,
@@ -433,6 +488,7 @@ impl Writer {
             let at = at_block(position.block + 1) + u64::from(len);
             result = result.and_then(|()| active.file.write_all_at(&vec![0; padding], at));
         }
+
         if let Err(error) = result {
             // No partial record may be left behind the pack's end.
             active
@@ -442,6 +498,7 @@ impl Writer {
             self.active = Some(active);
             return Err(error.into());
         }
+
         active.end += blocks;
         active.entries.push(DirectoryEntry {
             id,
@@ -453,6 +510,7 @@ impl Writer {
         Ok(Location::new(position.pack, position.block, size))
     }
 
+    /// Creates the next pack, with its header.
     fn create(&mut self) -> Result<ActivePack, AppendError> {
         let pack = self.next_pack;
         self.next_pack = pack.saturating_add(1);
@@ -468,6 +526,7 @@ impl Writer {
             let _ = self.shared.files.remove(pack);
             return Err(error.into());
         }
+
         self.shared.count_written(BLOCK_BYTES as u64);
         self.reserve(file.as_ref());
         self.shared.index().change().pack_mut(pack).blocks = 1;
@@ -480,7 +539,8 @@ impl Writer {
         })
     }
 
-    /// Preallocates the pack's space, so that each sync writes less to the filesystem's own journal.
+    /// Preallocates the pack's space. On ext4, that halves the blocks that each sync writes to the
+    /// filesystem's own journal.
     fn reserve(&self, file: &dyn DiskFile) {
         let bytes = self.pack_bytes;
         let available = self.shared.files.available_bytes().unwrap_or(0);
@@ -502,6 +562,7 @@ impl Writer {
             &active.entries,
             active.durable_to,
         );
+
         let mut blocks = active.end;
         match active.file.write_all_at(&directory, at_block(active.end)) {
             Ok(()) => {
@@ -524,6 +585,7 @@ impl Writer {
             .map_err(AppendError::Broken)?;
         self.note_preallocation();
         active.file.sync_data().map_err(AppendError::Broken)?;
+
         self.sealed.push(Sealed {
             pack: active.pack,
             blocks,
@@ -562,6 +624,7 @@ impl Writer {
                 index.insert(id, location);
             }
         }
+
         // Seal packs only after their last chunks are in the index: a sealed pack without live chunks is
         // removed.
         for sealed in self.sealed.drain(..) {
@@ -575,6 +638,7 @@ impl Writer {
             pack.blocks = active.end;
             pack.record_blocks = active.end - 1;
         }
+
         let dead = index.take_dead_packs();
         drop(index);
         drop(locked);

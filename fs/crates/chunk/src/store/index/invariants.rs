@@ -1,4 +1,12 @@
-//! Checks the invariants of an [`Index`].
+//! Checks that the store's [`Index`] agrees with itself.
+//!
+//! The index keeps running sums for each pack (a file of chunks) and for the whole store. A wrong sum would
+//! show only much later, as a wrong `df` or a pack that is never deleted. So this check computes all sums
+//! again from the single chunks, and compares them. A *shadow* has the counts that a chunk would have without
+//! the expiring snapshots.
+//!
+//! The check visits all chunks, so only the simulation and unit tests turn it on. It then runs after changes
+//! of the index. Each constant below is the rule that a failure reports.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +46,8 @@ impl Invariants for Index {
 }
 
 impl Index {
-    /// `chunks` are in the order of their records.
+    /// Checks that records neither overlap nor reach beyond their pack. `chunks` are sorted by pack and
+    /// block.
     fn check_records(&self, chunks: &[(ChunkId, Location)]) -> Result<(), BrokenInvariant> {
         for records in chunks.chunk_by(|(_, a), (_, b)| a.pack == b.pack) {
             let number = records[0].1.pack;
