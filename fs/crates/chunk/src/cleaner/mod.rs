@@ -1,6 +1,25 @@
-//! Empties sparse chunks. A chunk stays on the device while a file uses any of its bytes, so overwrites leave garbage.
+//! The cleaner frees the garbage that overwrites leave in chunks, as in a log-structured filesystem.
 //!
-//! The cleaner copies the live bytes into new chunks, and proposes to use those. It deletes nothing itself.
+//! Chunks are immutable, and a chunk stays on the device while a file uses any of its bytes. So the cleaner
+//! copies the live bytes of such *sparse* chunks into new chunks, and proposes to use those (`plan.rs`, then
+//! `mover.rs`). It deletes nothing itself. Each node later drops the chunks without references, and with them
+//! the *packs*, the large files that hold the chunks.
+//!
+//! Each copy wears the devices, and bytes that wait may still die by themselves. So the cleaner does as
+//! little as the free space allows. Each second, the daemon tells it the cluster's [`CleaningNeed`]. *Spare*
+//! bytes are those that a device has free above its reserve (`store/free_space.rs`).
+//!
+//! | condition | the cleaner empties | part of the device's rate |
+//! |---|---|---|
+//! | Enough space, applications write | packs with at most 6 % in use | 1/16 |
+//! | Enough space, no write for 10 s | packs with at most 50 % in use | 1/2 |
+//! | Garbage is over twice the spare bytes | the packs with the cheaper half of the garbage | rising from 1/16 |
+//! | Garbage is over three times the spare bytes | the same, and writers slow down | no limit |
+//! | Less than two packs are spare | all packs with garbage | no limit |
+//!
+//! While there is enough space, cleaning never costs redundancy: files use a new chunk only once all its
+//! replicas have it. So while a node is silent or full, the cleaner works only if space is short. Then a new
+//! chunk needs as many copies as an fsync.
 
 mod plan;
 
@@ -16,31 +35,36 @@ use crate::mover::{CHUNK_COST_BYTES, MoveTerms, RelocationError};
 use crate::rate_limit::Budget;
 use crate::store::{ChunkOrigin, Shortage};
 
+/// Time between two checks for work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// With free space and under load, only nearly empty packs are worth the wear.
 const BUSY_USED_PERCENT_MAX: u32 = 6;
-/// At rest no more bytes die by themselves. This limits the store to twice its live bytes.
+/// While no application writes, no more bytes die by themselves, so waiting gains nothing. Emptying the packs
+/// up to this use limits the store to twice its live bytes.
 const RESTING_USED_PERCENT_MAX: u32 = 50;
-/// With free space and under load, the cleaner gets this part of the merge rate. At rest it gets the whole rate.
+/// With free space and under load, the cleaner gets one part in this many of the merger's rate, which is half
+/// of the device's. At rest it gets the merger's whole rate.
 const BUSY_RATE_PARTS: f64 = 8.0;
 /// While cleaning can wait, the next plan begins after this many times the duration of planning.
 const PLAN_PAUSE_FACTOR: u32 = 50;
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(60);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_mins(1);
 
 /// What the cluster needs from the cleaner at this moment.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CleaningNeed {
-    /// This node leaves the placement groups of these nodes to them.
+    /// The nodes that clean before this one. This node leaves to them all placement groups that they store,
+    /// so that two nodes do not move the same bytes.
     pub earlier_cleaners: Vec<NodeId>,
     /// The worst shortage of the devices.
     pub shortage: Shortage,
-    /// Their highest [urgency](crate::store::DeviceFreeSpace::urgency).
+    /// The highest [urgency](crate::store::DeviceFreeSpace::urgency) of the devices, from 0 to 1.
     pub urgency: f64,
     /// No application has written for a while.
     pub is_resting: bool,
 }
 
 impl CleaningNeed {
+    /// Without a shortage, only packs with at most this percentage in use are worth emptying.
     fn used_percent_max(&self) -> u32 {
         if self.is_resting {
             RESTING_USED_PERCENT_MAX
@@ -53,7 +77,9 @@ impl CleaningNeed {
         self.shortage == Shortage::None
     }
 
-    /// Whether a plan that was made for this need is still worth its cost `now`.
+    /// Whether a plan that was made for this need is still worth following `now`. It is not if a further node
+    /// cleans before this one. A plan from a time of free space also ends when space gets short, or when the
+    /// applications begin or stop writing, because other packs are then the right ones.
     fn lasts(&self, now: &Self) -> bool {
         now.earlier_cleaners
             .iter()
@@ -66,10 +92,12 @@ impl CleaningNeed {
 #[derive(Debug)]
 pub(crate) struct CleanedPlan {
     pub(crate) moved_bytes: u64,
+    /// How long it took to make the plan.
     planning: Duration,
 }
 
-/// Moves live bytes out of sparse chunks. It proposes under the session of a [`Merger`].
+/// Moves live bytes out of sparse chunks. It borrows the node's [`Merger`] for its session and its way to
+/// move bytes, but has a rate limit of its own.
 pub struct Cleaner<'a> {
     merger: &'a Merger,
     budget: Budget,
@@ -84,7 +112,9 @@ impl<'a> Cleaner<'a> {
 
     /// Cleans while `need` returns something. Runs until it is dropped.
     pub async fn run(&self, need: impl Fn() -> Option<CleaningNeed> + Send + Sync) {
-        let (mut paused_until, mut has_failed) = (Instant::now(), false);
+        // A pause holds only while no device is short of space.
+        let mut paused_until = Instant::now();
+        let mut has_failed = false;
         loop {
             let has_work = |now: CleaningNeed| {
                 (!now.can_wait() || Instant::now() >= paused_until)
@@ -99,10 +129,13 @@ impl<'a> Cleaner<'a> {
                 let had_failed = std::mem::replace(&mut has_failed, result.is_err());
                 match result {
                     Ok(done) => {
+                        // A plan reads much metadata, so pause after it, unless it has made progress on a
+                        // resting cluster.
                         let is_resting = need().is_some_and(|now| now.is_resting);
                         if done.moved_bytes == 0 || !is_resting {
                             paused_until = Instant::now() + done.planning * PLAN_PAUSE_FACTOR;
                         }
+                        // After real progress, check for more work at once.
                         if done.moved_bytes >= CHUNK_COST_BYTES {
                             continue;
                         }
@@ -115,6 +148,7 @@ impl<'a> Cleaner<'a> {
                     }
                 }
             }
+
             task::next_round(CHECK_INTERVAL).await;
         }
     }
@@ -131,13 +165,18 @@ impl<'a> Cleaner<'a> {
         let Some(planned_for) = need() else {
             return Ok(done);
         };
-        let (replicator, begun) = (Arc::clone(&self.merger.replicator), Instant::now());
+
+        let replicator = Arc::clone(&self.merger.replicator);
+        let begun = Instant::now();
         let planned = planned_for.clone();
         let chunks = blocking(move || plan::plan(&replicator, &planned)).await?;
         done.planning = begun.elapsed();
         if !chunks.is_empty() {
             tracing::debug!(new_chunks = chunks.len(), ?done.planning, ?planned_for, "emptying sparse chunks");
         }
+
+        // The need is read again before each new chunk, so the rate follows it. At an urgency of 1, bytes
+        // cost nothing, and the rate has no limit.
         let terms = || {
             let now = need().filter(|now| planned_for.lasts(now))?;
             let rate_parts = if now.is_resting { 1.0 } else { BUSY_RATE_PARTS };

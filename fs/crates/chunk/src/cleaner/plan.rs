@@ -1,4 +1,21 @@
-//! Finds the live bytes of the packs that are worth emptying, and arranges them into new chunks.
+//! Makes one plan of the cleaner: which live bytes to copy into which new chunks, so that old packs become
+//! free.
+//!
+//! A pack is a large file of chunks, and overwrites leave its chunks *sparse*: files use only parts of them.
+//! The plan has three steps:
+//!
+//! 1. Choose the sparse chunks of the packs that are most worth emptying. Choosing whole packs, and not
+//!    single chunks, lets a byte move only once. The other nodes got the chunks in about the same order, so
+//!    their packs become empty soon afterwards.
+//! 2. Find the *survivors*, the ranges of these chunks that extents still show. Bytes that snapshots or
+//!    clones share form one survivor, so they move once and stay shared.
+//! 3. Sort the survivors by stage and then in the order of their files, and divide them among new chunks.
+//!
+//! A *stage* is a group of old chunks that become empty together. Copying takes space before it frees any, so
+//! each stage frees the space for the next.
+//!
+//! A plan only reads. It may be out of date when it is followed, because `mover.rs` moves only those extents
+//! that have not changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +28,8 @@ use crate::mover::{PLAN_EXTENTS_MAX, Survivor, into_chunks};
 use crate::replicator::ChunkReplicator;
 use crate::store::Shortage;
 
-/// A plan reads all extents of its files. So it moves one part in this many of the store, and a large file is read as
-/// seldom as a small one.
+/// A plan moves up to one part in this many of the store's live bytes. Each plan reads all extents of its
+/// files, so with plans of a fixed size, a large file would be read far more often than a small one.
 const PLAN_PARTS: u64 = 32;
 const PLAN_BYTES_MAX: u64 = 512 << 20;
 /// Limits the memory of a plan.
@@ -24,7 +41,8 @@ const STAGE_BYTES: u64 = 4 << 20;
 pub(super) fn plan(replicator: &ChunkReplicator, need: &CleaningNeed) -> Result<Vec<Vec<Survivor>>, KvError> {
     let stages = choose_chunks(replicator, need)?;
     let mut survivors = find_survivors(replicator, &stages)?;
-    // The order of the file makes its sequential reads faster.
+
+    // Within a stage, the order of the files makes their sequential reads faster.
     survivors.sort_by_cached_key(|survivor| {
         let first = survivor
             .extents
@@ -36,23 +54,26 @@ pub(super) fn plan(replicator: &ChunkReplicator, need: &CleaningNeed) -> Result<
     Ok(into_chunks(survivors))
 }
 
-/// The sparse chunks to empty, each with its stage.
+/// The sparse chunks to empty, each with its stage. Stages with lower numbers go first.
 fn choose_chunks(
     replicator: &ChunkReplicator,
     need: &CleaningNeed,
 ) -> Result<BTreeMap<ChunkId, u64>, KvError> {
-    let (mut stages, mut bytes) = (BTreeMap::new(), 0);
+    let mut stages = BTreeMap::new();
     let groups = groups_to_clean(replicator, &need.earlier_cleaners)?;
     if groups.is_empty() {
         return Ok(stages);
     }
+
     let store = &replicator.store;
+    let mut bytes = 0;
     let bytes_max = (store.stats().live_bytes / PLAN_PARTS).clamp(STAGE_BYTES, PLAN_BYTES_MAX);
     for pack in store.sparse_chunks(need.shortage, need.used_percent_max()) {
         let stage = bytes / STAGE_BYTES;
         for (id, StoredSize(used_bytes)) in pack {
             if groups.contains(&id.placement_group()) {
-                // The space may not last for a whole stage. Then each chunk must become empty before the next begins.
+                // On an exhausted device, the space may not last for a whole stage. Then each chunk is a
+                // stage of its own, numbered by the bytes before it.
                 stages.insert(
                     id,
                     if need.shortage == Shortage::Exhausted {
@@ -71,7 +92,8 @@ fn choose_chunks(
     Ok(stages)
 }
 
-/// Only a node that stores a chunk knows its garbage. So it cleans the groups that no earlier cleaner stores.
+/// The placement groups that none of the `earlier` cleaners stores. Only a node that stores a chunk knows its
+/// garbage, so the earlier cleaners cannot clean these groups.
 fn groups_to_clean(replicator: &ChunkReplicator, earlier: &[NodeId]) -> Result<BTreeSet<u32>, KvError> {
     let mut groups = BTreeSet::new();
     for group in 0..PLACEMENT_GROUPS {
@@ -87,6 +109,8 @@ fn groups_to_clean(replicator: &ChunkReplicator, earlier: &[NodeId]) -> Result<B
     Ok(groups)
 }
 
+/// The live ranges of the chunks in `stages`. If these have too many extents for one plan, the chunks of the
+/// last stages are left out.
 fn find_survivors(
     replicator: &ChunkReplicator,
     stages: &BTreeMap<ChunkId, u64>,
@@ -95,7 +119,8 @@ fn find_survivors(
         .iter()
         .map(|(id, stage)| ((*stage, *id), Vec::new()))
         .collect();
-    let (chunks, mut count) = (stages.keys().copied().collect(), 0);
+    let chunks = stages.keys().copied().collect();
+    let mut count = 0;
     replicator
         .view
         .visit_extents(&chunks, &mut |ino, expected, id, offset| {
@@ -110,12 +135,15 @@ fn find_survivors(
                 });
                 count += 1;
             }
-            // A chunk that is emptied in part frees nothing. So the last chunks wait for the next plan.
+            // A chunk that is emptied only in part frees nothing. So make room by leaving out whole chunks,
+            // last stage first. They wait for the next plan.
             while count > PLAN_EXTENTS_MAX && found.len() > 1 {
                 count -= found.pop_last().map_or(0, |(_, extents)| extents.len());
             }
             Ok(())
         })?;
+
+    // Extents that overlap in a chunk share bytes, and become one survivor.
     let mut survivors: Vec<Survivor> = Vec::new();
     for ((_, chunk), mut extents) in found {
         extents.sort_by_key(|moved| moved.offset);

@@ -1,4 +1,13 @@
 //! Decides when and how fast this node compacts its packs.
+//!
+//! A pack is a large file of chunks, and frees its space only as a whole. Compaction copies the remaining
+//! chunks of a mostly dead pack into the newest one. It is local to this node, and `store/compact.rs` does
+//! the copying. This loop only paces it:
+//!
+//! - With enough free space, it searches for work every `compact_every`, gives way to applications, and keeps
+//!   to its rate.
+//! - On a device that is short of space, it searches each second and does not give way. Its rate rises with
+//!   the urgency, until it has no limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +25,8 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(10);
 
 impl Maintainer {
     pub(super) async fn compact_loop(self: Arc<Self>) {
-        let (mut searched_at, mut has_failed) = (Instant::now(), false);
+        let mut searched_at = Instant::now();
+        let mut has_failed = false;
         loop {
             task::next_round(SPACE_CHECK_INTERVAL).await;
             let store = Arc::clone(&self.replicator.store);
@@ -25,7 +35,10 @@ impl Maintainer {
             {
                 continue;
             }
+
+            // The list of damaged chunks has no loop of its own, and is saved from this one.
             let _ = tokio::task::spawn_blocking(move || store.save_damage()).await;
+
             let result = self.compact().await;
             if let Err(error) = &result {
                 if !has_failed {
@@ -33,10 +46,12 @@ impl Maintainer {
                 }
                 tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
             }
-            (searched_at, has_failed) = (Instant::now(), result.is_err());
+            searched_at = Instant::now();
+            has_failed = result.is_err();
         }
     }
 
+    /// Compacts step by step, until a step copies nothing. Damaged chunks that it meets go to repair.
     pub(crate) async fn compact(&self) -> Result<(), ChunkStoreError> {
         let store = &self.replicator.store;
         loop {
@@ -44,6 +59,7 @@ impl Maintainer {
             if free_space.shortage() == Shortage::None {
                 self.yield_to_applications().await;
             }
+
             let step = store.compact_step(STEP_BYTES).await?;
             for id in &step.damaged {
                 self.replicator.request_repair(*id);
@@ -51,6 +67,7 @@ impl Maintainer {
             if step.copied_bytes == 0 {
                 return Ok(());
             }
+
             self.compact_budget
                 .take_urgently(StoredSize(step.copied_bytes), free_space.urgency())
                 .await;

@@ -1,7 +1,16 @@
-//! Finds the bytes of each chunk that only expiring snapshots use.
+//! Estimates how many bytes of a chunk only expiring snapshots use.
 //!
-//! The references of a chunk give a figure at once, which is never too high. A survey of its extents then gives the exact
-//! one. The lasting bytes of a chunk grow only when a file shares it again, so a count keeps a lower figure of a survey.
+//! An *expiring* snapshot is one that Bramble removes by itself, early if a write needs its space. So `df`
+//! offers its bytes as free. The bytes that live files or other snapshots use are *lasting*. The count of
+//! used bytes (`usage.rs`) calls this module for each chunk that has changed.
+//!
+//! A chunk's references say how many bytes each file uses, but not which. Their sum over the lasting files is
+//! at least the lasting bytes, and more if the files overlap. So the references give a figure for the
+//! expiring bytes at once, which is never too high. Later, a *survey* reads the files' extents, and finds the
+//! exact figure.
+//!
+//! A chunk's lasting bytes grow only when a file begins to share it. Until then, a new count keeps the lower
+//! figure of an earlier survey.
 
 use std::cmp::Reverse;
 
@@ -13,11 +22,14 @@ use super::Maintainer;
 /// Whether a count may keep the lasting bytes that an earlier one has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EarlierCount {
+    /// No file has begun to share the chunk since then, so its lasting bytes cannot have grown.
     Valid,
+    /// The lasting bytes may have grown.
     Outdated,
 }
 
-/// The snapshots that hold the largest of the expiring parts of a chunk. Of equal parts, the oldest one counts.
+/// Finds the snapshots that hold the largest expiring part of a chunk. Of equal parts, the oldest one wins.
+/// The store attributes all expiring bytes of the chunk to these snapshots.
 #[derive(Default)]
 pub(super) struct LargestPart(Option<(u64, Reverse<SnapshotSpan>)>);
 
@@ -32,7 +44,8 @@ impl LargestPart {
 }
 
 impl Maintainer {
-    /// Counts a chunk of `len` bytes by its references. Returns whether a survey may find more, or fewer snapshots.
+    /// Estimates the lasting bytes of a chunk of `len` bytes from its references, and tells the store.
+    /// Returns whether a survey may find more expiring bytes, or that fewer snapshots hold them.
     pub(super) fn count_expiring(
         &self,
         chunk: &ChunkUse,
@@ -51,8 +64,11 @@ impl Maintainer {
                 may_expire = true;
                 continue;
             }
+
             lasting_bytes = lasting_bytes.saturating_add(*bytes);
-            // An older, lasting snapshot has the file, but may show other bytes of it.
+            // The reference is certain to last if it is that of a live file or of a lasting snapshot.
+            // Otherwise it counts as lasting only because an older, lasting snapshot has the same file. That
+            // snapshot may show other bytes of the file, which only a survey can tell.
             let is_certain = snapshot_number(*ino).is_none_or(|snapshot| keepers.is_lasting(snapshot));
             may_expire |= !is_certain;
             lasts_whole |= is_certain && *bytes >= len;
@@ -69,6 +85,7 @@ impl Maintainer {
                 let lasting_bytes = earlier_bytes.map_or(lasting_bytes, |bytes| bytes.min(lasting_bytes));
                 store.set_expiring(chunk.id, lasting_bytes, span);
             }
+            // The references show no expiring part, but an earlier survey has found one. Keep its figure.
             None if needs_survey && earlier_bytes.is_some() => {}
             _ => store.clear_expiring(chunk.id),
         }

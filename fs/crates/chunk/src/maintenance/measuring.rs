@@ -1,4 +1,13 @@
-//! Decides when and how fast the store measures the garbage of chunks that hold both text and photos, for example.
+//! Paces the measuring of garbage in compressed chunks whose parts shrink differently.
+//!
+//! The store knows how many bytes of a chunk are unused, but not which. In a chunk with both text and photos,
+//! a deleted photo frees far more of the device than deleted text. The store assumes the worse case, so `df`
+//! can offer too little. This loop finds the used ranges of such chunks in the files' extents, and lets the
+//! store measure what they take (`store/measurement.rs`). It does the same for the bytes that outlast the
+//! expiring snapshots, because `df` offers the space of those snapshots too.
+//!
+//! Measuring reads the device and compresses, so it works in short turns with long pauses. The pauses are
+//! short only while the result may change the free space noticeably. A late measurement only keeps `df` low.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +29,7 @@ const MEASURED_CHUNKS_MAX: usize = 2048;
 const MEASURING_TIME_MAX: Duration = Duration::from_millis(250);
 /// A pause lasts this many times as long as the work before it.
 const MEASURING_PAUSE_FACTOR: u32 = 200;
+/// The same while measuring is urgent.
 const URGENT_PAUSE_FACTOR: u32 = 3;
 /// Measuring is urgent if it may add one part in this many to the free space.
 const URGENT_FREE_PARTS: u64 = 32;
@@ -28,13 +38,18 @@ impl Maintainer {
     pub(super) async fn measuring_loop(self: Arc<Self>) {
         loop {
             task::next_round(SPACE_CHECK_INTERVAL).await;
+            // Only the first count of used bytes shows which chunks need measuring.
             if !self.has_counted.load(Ordering::Relaxed) {
                 continue;
             }
+
             if let Err(error) = self.measure_all().await {
                 tracing::warn!(%error, "cannot measure the garbage in compressed chunks");
                 tokio::time::sleep(self.options.retry_after).await;
             }
+
+            // This daemon now has its own figure of the garbage, in place of the one that the last daemon
+            // saved.
             self.replicator.store.drop_inherited_garbage();
         }
     }
@@ -51,8 +66,10 @@ impl Maintainer {
         }
     }
 
+    /// One pass over the chunks that need a measurement of these `uses`, with its pauses.
     async fn measure(self: &Arc<Self>, uses: MeasuredUses) -> Result<(), KvError> {
-        let (mut chunks, mut after) = (Vec::new(), None);
+        let mut chunks = Vec::new();
+        let mut after = None;
         while self.unmeasured_bytes(uses) > 0 {
             let begun = Instant::now();
             if chunks.is_empty() {
@@ -65,6 +82,8 @@ impl Maintainer {
             chunks = self
                 .blocking(move |maintainer| Ok(maintainer.measure_some(chunks)))
                 .await?;
+
+            // Sleep in short steps, so that the pause ends early if measuring becomes urgent.
             let work = begun.elapsed();
             while begun.elapsed() < work * (1 + self.measuring_pause_factor()) {
                 tokio::time::sleep(MEASURING_TIME_MAX).await;
@@ -75,11 +94,13 @@ impl Maintainer {
 
     fn measuring_pause_factor(&self) -> u32 {
         let store = &self.replicator.store;
-        // `df` offers the garbage that the last daemon knew, so the cleaner must be able to find it.
+        // After a restart, `df` offers the garbage that the last daemon knew. The cleaner can free only the
+        // garbage that this daemon has found, so hurry until the two agree.
         if store.inherited_garbage_bytes() > store.found_garbage_bytes() {
             return URGENT_PAUSE_FACTOR;
         }
         store.drop_inherited_garbage();
+
         let free_space = store.free_space();
         if store.unmeasured_bytes() > free_space.free_bytes() / URGENT_FREE_PARTS
             || store.unmeasured_expiring_bytes() > free_space.offered_bytes() / URGENT_FREE_PARTS
@@ -90,6 +111,7 @@ impl Maintainer {
         }
     }
 
+    /// The next chunks after `after` that need a measurement, each with the ranges that files use. Blocks.
     fn find_uses(&self, after: Option<ChunkId>, uses: MeasuredUses) -> Result<Vec<UnmeasuredChunk>, KvError> {
         let store = &self.replicator.store;
         let chunks = match uses {
@@ -115,9 +137,10 @@ impl Maintainer {
         Ok(chunks.into_values().collect())
     }
 
-    /// Returns the chunks for which the time has not lasted.
+    /// Measures chunks for up to [`MEASURING_TIME_MAX`], and returns the remaining ones. Blocks.
     fn measure_some(&self, mut chunks: Vec<UnmeasuredChunk>) -> Vec<UnmeasuredChunk> {
-        let (begun, mut encoder) = (Instant::now(), Encoder::default());
+        let begun = Instant::now();
+        let mut encoder = Encoder::default();
         while begun.elapsed() < MEASURING_TIME_MAX
             && let Some(chunk) = chunks.pop()
         {

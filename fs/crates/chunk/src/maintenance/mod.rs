@@ -1,6 +1,19 @@
-//! Background work on a node's chunks: repair, reclaiming, scrubbing and compaction.
+//! The background work that keeps one node's chunks complete, intact and free of garbage.
 //!
-//! All of it runs at a limited rate, and waits while applications read and write.
+//! Each node does this work for itself, by comparing its store with its copy of the metadata.
+//! [`ChunkMaintenance`] starts six loops, which share one `Maintainer`, and reports their progress:
+//!
+//! - `repair.rs` fetches the chunks that this node should store, and that are missing or damaged here.
+//! - `reclaim.rs` drops the chunks that no file uses, and those that belong on other nodes.
+//! - `scrub.rs` reads all chunks every few days, to find damage.
+//! - `usage.rs` counts how many bytes of each chunk the files use, for the cleaner and for `df`.
+//! - `measuring.rs` refines these counts for compressed chunks.
+//! - `compaction.rs` frees the space of dropped chunks in the pack files.
+//!
+//! Repair, reclaiming and counting follow the events of the log, which [`ChunkWatcher`] collects. After a
+//! start, and whenever events cannot tell what has changed, they make a *walk*: a pass over all chunks. So no
+//! queue has to survive a crash. Repair, scrubbing and compaction have limited rates, and give way to the
+//! reads and writes of applications.
 
 mod compaction;
 mod expiring;
@@ -69,8 +82,8 @@ impl Default for MaintenanceOptions {
             missing_grace: Duration::from_secs(10),
             dead_grace: Duration::from_secs(30),
             retry_after: Duration::from_secs(30),
-            walk_every: Duration::from_secs(3600),
-            scrub_every: Duration::from_secs(3 * 24 * 3600),
+            walk_every: Duration::from_hours(1),
+            scrub_every: Duration::from_hours(3 * 24),
             compact_every: Duration::from_secs(30),
         }
     }
@@ -86,7 +99,7 @@ const SCRUB_BYTES_PER_S: RangeInclusive<u64> = 1 << 20..=8 << 20;
 
 impl MaintenanceOptions {
     /// Repairs at half of the device's write rate, so that applications have the other half. Compacts at an
-    /// eighth, since compaction is not urgent.
+    /// eighth, since compaction is not urgent, and scrubs at a sixteenth.
     #[must_use]
     pub fn for_device(device: &DeviceSpeed) -> Self {
         Self {
@@ -118,9 +131,11 @@ pub(super) struct Maintainer {
     has_counted: AtomicBool,
     /// The counts include the changes up to this value of [`ChunkWatcher::use_changes`].
     counted_changes: watch::Sender<u64>,
-    /// An application waits for free space that only a survey can find.
+    /// An application waits for free space that only a survey can find. A survey reads the extents of the
+    /// files that share chunks, to learn which bytes they use (`usage.rs`).
     is_survey_urgent: AtomicBool,
-    /// Empty before the first count.
+    /// The snapshots, and which of them expire, as the last count has read them. `None` before the first
+    /// count.
     keepers: Mutex<Option<Arc<Keepers>>>,
 }
 
@@ -157,7 +172,8 @@ impl Maintainer {
     }
 }
 
-/// What a node knows about its copies at this moment. The figures of its keep-alives are seconds old.
+/// What a node knows about its copies at this moment. The status asks for this, because the figures in the
+/// node's keep-alive messages are seconds old.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CopiesReport {
@@ -227,7 +243,8 @@ impl ChunkMaintenance {
     /// Whether this node has all chunks that it should store, and none is known to be damaged.
     #[must_use]
     pub fn is_clean(&self) -> bool {
-        // Check `is_outdated` first. A walk that has just begun resets it, and then shows in the progress.
+        // The order matters. A repair walk first shows in the progress, and then resets `is_outdated`. So
+        // this order cannot miss a walk that begins between the two checks.
         !self.maintainer.watcher.is_outdated()
             && self.repair_progress().is_clean()
             && !self.maintainer.has_damage()
@@ -236,7 +253,8 @@ impl ChunkMaintenance {
     #[must_use]
     pub fn copies_report(&self) -> CopiesReport {
         let maintainer = &self.maintainer;
-        // The order matters: a chunk is first applied, then awaited, and then counted as missing.
+        // The fields are read in the order in which a chunk passes through them: it is first applied, then
+        // awaited, and then counted as missing. So a chunk that moves on meanwhile shows in a later field.
         CopiesReport {
             applied_index: maintainer.replicator.view.applied(),
             last_chunk_index: maintainer.watcher.added_at(),
@@ -263,7 +281,8 @@ impl ChunkMaintenance {
         }
     }
 
-    /// Lets the next survey of shared chunks begin with hardly a pause.
+    /// Lets the next survey begin with hardly a pause. A survey finds the exact garbage in chunks that
+    /// several files or snapshots share.
     pub fn hurry_survey(&self) {
         self.maintainer.is_survey_urgent.store(true, Ordering::Relaxed);
     }
@@ -327,6 +346,8 @@ impl DelayedChunks {
         self.take_due_at(Instant::now(), max)
     }
 
+    /// As [`DelayedChunks::take_due`], as if the time were `now`. A later time shortens the delay of all
+    /// chunks.
     fn take_due_at(&mut self, now: Instant, max: usize) -> Vec<ChunkId> {
         let due = self
             .queue

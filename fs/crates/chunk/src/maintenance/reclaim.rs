@@ -1,5 +1,25 @@
-//! Reclaiming: drops copies of chunks that no file will ever refer to, and copies that only other nodes
-//! should store.
+//! Reclaiming: drops the copies of chunks that this node no longer needs. There are two kinds.
+//!
+//! A chunk is *dead* if no file refers to it, and no op ever will (`StateView::fate`). The log reports each
+//! chunk that loses its last reference. The node keeps it for another `dead_grace`, because a reader may just
+//! have read its name. A chunk without references is only *undecided* while its writer may still propose an
+//! op that refers to it, and is then checked again later.
+//!
+//! A copy is *surplus* if the chunk is live, this node is not one of its replicas, and all replicas have it.
+//! That ends a handoff copy, which this node took for a full, silent or slow replica. It also ends a copy
+//! whose placement group has moved to other nodes.
+//!
+//! No event reports surplus copies, chunks that never got a reference, or chunks that a crash has brought
+//! back. So the loop also makes a *walk* over all local chunks: after a start, after changes of nodes and
+//! sessions, each hour, and more often while handoff copies remain.
+//!
+//! # Invariants
+//!
+//! - A dead chunk is dropped only after its fate has been read from the metadata again. Events only name the
+//!   candidates.
+//! - A surplus copy is dropped only if each replica has just confirmed its copy, and the replicas are at
+//!   least as many as an fsync needs. Each replica promises to keep a confirmed copy for a while, so two
+//!   nodes cannot both drop theirs because of the other (`promises.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +38,8 @@ const PAGE_CHUNKS: usize = 512;
 /// A walk that must be repeated pauses for this many times its own duration. A replica can be away for days.
 const WALK_PAUSE_FACTOR: u32 = 10;
 
-/// Replaces `dead_grace` on a device that is short of free space. A late reader then reads the extents again.
+/// Replaces `dead_grace` on a device that is short of free space. A reader that comes too late for a chunk
+/// reads the file's extents again.
 const SHORT_GRACE: Duration = Duration::from_secs(2);
 
 /// Copies that this node can drop.
@@ -26,11 +47,13 @@ const SHORT_GRACE: Duration = Duration::from_secs(2);
 pub(crate) struct Garbage {
     /// No file will ever refer to these.
     pub(crate) dead: Vec<ChunkId>,
-    /// This node should not store these, and all nodes that should have them.
+    /// This node should not store these, and all their replicas have confirmed a copy.
     pub(crate) surplus: Vec<ChunkId>,
-    /// Live chunks that this node should not store, the surplus ones included.
+    /// The number of live chunks that this node should not store, the surplus ones included.
     handoff: u64,
-    /// Only another walk finds the end of some chunk: a copy of a payload, or a handoff copy without a reference yet.
+    /// The walk must be repeated soon, because no event will say when some chunk can go. That holds for a
+    /// repaired copy of a payload (the data of a small write), and for a handoff copy without a reference
+    /// yet.
     needs_walk: bool,
 }
 
@@ -38,9 +61,11 @@ impl Maintainer {
     pub(super) async fn reclaim_loop(self: Arc<Self>) {
         let mut dead = DelayedChunks::default();
         let mut walk_at = Instant::now() + self.grace();
+        // The time until a walk that must be repeated.
         let mut pause = self.options.dead_grace;
         let mut checked_at = Instant::now();
         loop {
+            // While dead chunks wait, wake up each second, because a shortage of space shortens their grace.
             let check_at = dead
                 .next_due()
                 .map(|due| due.min(checked_at + SPACE_CHECK_INTERVAL));
@@ -53,12 +78,14 @@ impl Maintainer {
                     }
                 }
                 () = sleep_until(check_at) => {
+                    // The queue has the due times of the full grace. Look ahead by what a shortage takes off.
                     let due = dead.take_due_at(Instant::now() + (self.options.dead_grace - self.grace()), PAGE_CHUNKS);
+                    // After a full page, more chunks may be due, so the next check follows at once.
                     if due.len() < PAGE_CHUNKS {
                         checked_at = Instant::now();
                     }
                     let undecided = self.drop_dead(due).await;
-                    // They are not below their session's low watermark yet, so an op may still refer to them.
+                    // An op may still refer to these chunks, so check them again after another grace.
                     dead.add(undecided, self.options.dead_grace);
                 }
                 () = tokio::time::sleep_until(walk_at) => {
@@ -72,6 +99,7 @@ impl Maintainer {
         }
     }
 
+    /// How long a dead chunk stays, at the device's present free space.
     pub(super) fn grace(&self) -> Duration {
         match self.replicator.store.free_space().shortage() {
             Shortage::None => self.options.dead_grace,
@@ -82,7 +110,10 @@ impl Maintainer {
     /// Checks all chunks on this node. Drops surplus copies at once, and dead ones after another
     /// `dead_grace`. Returns false if handoff copies or payloads remain, `dead` is full, or the metadata could not be read.
     async fn reclaim_walk(self: &Arc<Self>, dead: &mut DelayedChunks) -> bool {
-        let (mut after, mut kept, mut needs_walk) = (None, 0, false);
+        let mut after = None;
+        // The handoff copies that remain.
+        let mut kept = 0;
+        let mut needs_walk = false;
         self.replicator.handoff.walk_begins();
         loop {
             let (garbage, next) = match self.garbage(after).await {
@@ -92,6 +123,7 @@ impl Maintainer {
                     return false;
                 }
             };
+
             kept += garbage.handoff;
             for id in garbage.surplus {
                 kept -= u64::from(self.replicator.drop_surplus(id));
@@ -100,6 +132,7 @@ impl Maintainer {
             if !dead.add(garbage.dead, self.options.dead_grace) {
                 return false;
             }
+
             after = next;
             if after.is_none() {
                 self.replicator.handoff.walk_ends(kept);
@@ -108,7 +141,8 @@ impl Maintainer {
         }
     }
 
-    /// Counts the dead chunks as garbage, and leaves them to the next walk.
+    /// Marks all dead chunks as garbage in the store's counts, so that `df` offers their space. It drops
+    /// none: that is left to the next walk.
     pub(super) async fn count_dead(self: &Arc<Self>) -> Result<(), KvError> {
         let mut after = None;
         while let (.., Some(last)) = self
@@ -120,7 +154,8 @@ impl Maintainer {
         Ok(())
     }
 
-    /// Returns the garbage of one page, and where the next page starts.
+    /// Returns what can be dropped of one page of chunks, and where the next page starts. Asks the replicas
+    /// of the handoff copies among them.
     pub(crate) async fn garbage(
         self: &Arc<Self>,
         after: Option<ChunkId>,
@@ -130,7 +165,9 @@ impl Maintainer {
             .await?;
         for (replicas, chunks) in handoff {
             garbage.handoff += chunks.len() as u64;
-            // While a cluster grows, a group can have fewer replicas than fsync promises copies.
+
+            // While a cluster grows, a group can have fewer replicas than fsync promises copies. This node's
+            // copy is then still needed.
             if replicas.len() < self.replicator.durable_copies(replicas.len())? {
                 continue;
             }
@@ -139,8 +176,10 @@ impl Maintainer {
                 are_others,
                 "copies on the nodes {replicas:?} do not replace this node's"
             );
+
             let asked = Instant::now();
             let surplus = self.on_all(&replicas, chunks).await;
+            // After slow answers, the replicas' promises to keep their copies may soon run out.
             if asked.elapsed() < self.replicator.promises.reliable_for() {
                 garbage.surplus.extend(surplus);
             }
@@ -161,6 +200,7 @@ impl Maintainer {
         let mut handoff: BTreeMap<Vec<NodeId>, Vec<ChunkId>> = BTreeMap::new();
         let live = self.live_after(after, last)?;
         let mut replicas = self.replicator.group_replicas();
+
         for (id, _) in page {
             let fate = match live.binary_search(&id) {
                 Ok(_) => Fate::Live,
@@ -175,7 +215,8 @@ impl Maintainer {
                     handoff.entry(replicas.of(id)?.to_vec()).or_default().push(id);
                 }
                 Fate::Undecided => {
-                    // If it has arrived before this daemon started, nothing else would check it for an hour.
+                    // Let the count of used bytes watch this chunk. If it was stored before this daemon
+                    // started, nothing else would check it until the next hourly walk.
                     self.watcher.recount(id);
                     garbage.needs_walk |= !replicas.is_here(id)?;
                 }
@@ -196,17 +237,18 @@ impl Maintainer {
         }
     }
 
-    /// Returns those of `chunks` that all `replicas` have.
+    /// Returns those of `chunks` that all `replicas` have. Returns none if a replica does not answer.
     async fn on_all(&self, replicas: &[NodeId], mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
         let transport = &self.replicator.transport;
         // Each question to a dead node would wait for its timeout.
         if transport.nearest(replicas).len() < replicas.len() {
             return Vec::new();
         }
+
         for replica in replicas {
             match transport.has(*replica, chunks.clone()).await {
                 Ok(present) => {
-                    let present = BTreeSet::from_iter(present);
+                    let present: BTreeSet<ChunkId> = present.into_iter().collect();
                     chunks.retain(|id| present.contains(id));
                 }
                 Err(error) => {
@@ -234,6 +276,7 @@ impl Maintainer {
                 return Vec::new();
             }
         };
+
         let mut undecided = Vec::new();
         for (id, fate) in fates {
             match fate {
@@ -242,12 +285,15 @@ impl Maintainer {
                     self.replicator.store.remove(id);
                 }
                 Fate::Undecided => {
-                    // The chunk's session can be this node's, even if only other nodes store the chunk.
+                    // The chunk waits for its writer's promise that no op will refer to it. The writer may be
+                    // this node, even if only other nodes store the chunk, so renew this node's promise
+                    // (`low_watermark.rs`).
                     self.replicator.low_watermark_needed.notify_one();
                     if self.replicator.store.contains(id) {
                         undecided.push(id);
                     }
                 }
+                // The chunk has got a reference again, so it must stop counting as garbage.
                 Fate::Live => self.watcher.recount(id),
             }
         }

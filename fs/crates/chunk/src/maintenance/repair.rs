@@ -1,4 +1,22 @@
-//! Repair: fetches the chunks that this node should store and that are missing or damaged here.
+//! Repair: fetches the chunks that this node should store, and that are missing or damaged here.
+//!
+//! A write returns once a majority has its chunk, so a slow or absent replica misses copies. Devices also
+//! damage them, and a new placement gives a node further chunks. Nobody pushes such copies. Each node finds
+//! out what it lacks, and fetches that from any node that has it. One loop has three sources of work:
+//!
+//! - A read, a scrub or compaction has found a damaged copy.
+//! - The log reports a new chunk that is not here. Its copy is probably on its way, so the chunk is *awaited*
+//!   for `missing_grace` before it is fetched.
+//! - A *walk* compares all live chunks in the metadata with the store. It also checks all live *payloads*,
+//!   the data of small writes that each node should have in its journal. A walk runs after a start, after
+//!   changes of the nodes or the placement, and each hour.
+//!
+//! # Invariants
+//!
+//! - Right before a fetch, the node checks that a file still uses the chunk, and that it is a replica.
+//! - A chunk that could not be fetched is not queued. The next walk comes after `retry_after`, and finds it
+//!   again.
+//! - The node reports itself as clean only after a complete walk, and while no chunk is known to be missing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +50,7 @@ const YIELD_MAX: Duration = Duration::from_millis(250);
 /// Time between two checks whether they are done.
 const YIELD_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
+/// What repair has found and fetched since its last walk over all chunks began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RepairProgress {
     /// Chunks that were found missing or damaged here since the last walk began.
@@ -40,13 +59,14 @@ pub struct RepairProgress {
     pub fetched: u64,
     /// Bytes of those that were fetched.
     pub fetched_bytes: u64,
-    /// Of these, not available from any reachable node. They are tried again.
+    /// Of the missing chunks, those that could not be fetched or stored. They are tried again.
     pub failed: u64,
     /// New chunks whose copies are overdue here.
     pub late: u64,
     /// The device has no free space for the missing chunks.
     pub full: bool,
-    /// The number of the last walk during or after which no reachable node had some chunk.
+    /// The number of the last walk during or after which some chunk was on no reachable node. The first walk
+    /// has the number 1.
     lost_in_walk: Option<u64>,
     /// A walk is under way, or none has been finished yet.
     pub walking: bool,
@@ -63,7 +83,8 @@ impl RepairProgress {
         self.missing.saturating_sub(self.fetched) + self.late
     }
 
-    /// Whether no reachable node has some chunk. This holds until a whole walk has found no such chunk.
+    /// Whether some chunk was on no reachable node. This stays true until a later walk has ended without such
+    /// a chunk.
     pub(super) fn has_lost(&self) -> bool {
         self.lost_in_walk.is_some_and(|walk| walk >= self.walks)
     }
@@ -110,8 +131,7 @@ struct Missing {
 }
 
 impl Maintainer {
-    pub(super) async fn repair_loop(self: Arc<Self>, repair_requests: Option<mpsc::Receiver<ChunkId>>) {
-        let mut repair_requests = repair_requests;
+    pub(super) async fn repair_loop(self: Arc<Self>, mut repair_requests: Option<mpsc::Receiver<ChunkId>>) {
         let mut walk_at = Some(Instant::now());
         loop {
             let next_due = self.awaited().next_due();
@@ -125,7 +145,7 @@ impl Maintainer {
                     };
                     walk_at = Some(Instant::now() + wait);
                 }
-                Some(id) = next(&mut repair_requests) => {
+                Some(id) = next_request(&mut repair_requests) => {
                     if self.repair_all(vec![id]).await > 0 {
                         walk_at = soonest(walk_at, self.options.retry_after);
                     }
@@ -179,6 +199,7 @@ impl Maintainer {
         if chunks.is_empty() {
             return true;
         }
+
         let for_this_node = self.blocking(move |maintainer| {
             // Keep the chunk if the metadata cannot be read. It is checked again before it is fetched.
             chunks.retain(|id| maintainer.replicator.is_replica(*id).unwrap_or(true));
@@ -191,6 +212,7 @@ impl Maintainer {
     /// Number of new chunks that have not arrived within a fifth of `missing_grace`. A node that keeps up has
     /// them by then.
     pub(super) fn late(&self) -> u64 {
+        // A chunk is due after the whole grace. So one that is due within four fifths has waited for a fifth.
         let by = Instant::now() + self.options.missing_grace * 4 / 5;
         let mut awaited = self.awaited();
         awaited
@@ -205,6 +227,7 @@ impl Maintainer {
         damaged.into_iter().any(|id| self.is_wanted(id).unwrap_or(true))
     }
 
+    /// Whether copies of new chunks may still be on their way to this node.
     pub(super) fn awaits_chunks(&self) -> bool {
         let is_missing = |(_, id): &(Instant, ChunkId)| !self.replicator.store.is_good(*id);
         self.watcher.has_unchecked() || self.awaited().queue.iter().any(is_missing)
@@ -216,7 +239,7 @@ impl Maintainer {
 
     /// Checks all chunks and payloads that this node should store, and fetches those that are missing.
     pub(crate) async fn repair_walk(self: &Arc<Self>) -> Result<RepairProgress, KvError> {
-        self.note(|progress| {
+        self.change_progress(|progress| {
             *progress = RepairProgress {
                 walking: true,
                 walks: progress.walks,
@@ -225,20 +248,22 @@ impl Maintainer {
             };
         });
         self.watcher.walk_begins();
-        // The walk finds these chunks too.
+        // The walk finds the awaited chunks too.
         self.awaited().queue.clear();
+
         let mut position = Some(WalkPosition::Chunks(None));
         while let Some(from) = position {
             // Count all missing chunks before fetching the first, since `status` shows how many are left.
             let missing = self.missing_from(from).await?;
-            self.note(|progress| {
+            self.change_progress(|progress| {
                 progress.missing = progress.fetched + progress.failed + missing.count;
                 progress.since.get_or_insert_with(Instant::now);
             });
             self.fetch_all(missing.chunks).await;
-            position = missing.next.filter(|_| !self.progress().full);
+            position = if self.progress().full { None } else { missing.next };
         }
-        Ok(self.note(|progress| {
+
+        Ok(self.change_progress(|progress| {
             progress.walking = false;
             progress.walks += 1;
             progress.failed = progress.missing.saturating_sub(progress.fetched);
@@ -295,6 +320,7 @@ impl Maintainer {
         let mut missing = Vec::new();
         for item in page {
             let id = ChunkId::payload(item.log_index);
+            // A payload is listed once for each file that uses it, so it may just have been added.
             let known = missing.last() == Some(&id) || self.replicator.store.is_good(id);
             if !known
                 && !self
@@ -319,7 +345,8 @@ impl Maintainer {
         if wanted.is_empty() {
             return 0;
         }
-        self.note(|progress| progress.missing += wanted.len() as u64);
+
+        self.change_progress(|progress| progress.missing += wanted.len() as u64);
         self.fetch_all(wanted).await
     }
 
@@ -340,7 +367,7 @@ impl Maintainer {
     /// As [`Maintainer::fetch_all`], for one chunk. Returns false if it could not be fetched.
     async fn fetch_one(&self, id: ChunkId) -> bool {
         let fetched = self.try_fetch(id).await;
-        self.note(|progress| match fetched {
+        self.change_progress(|progress| match fetched {
             Some(bytes) => {
                 progress.fetched += 1;
                 progress.fetched_bytes += bytes;
@@ -361,30 +388,35 @@ impl Maintainer {
                 return None;
             }
         }
-        // Do not fetch a chunk that cannot be stored: it would be fetched again and again. Repair may use
-        // half of the space that applications must leave free, so that acknowledged writes get all their copies.
+
+        // Do not fetch a chunk that cannot be stored: it would be fetched again and again. Repair may use a
+        // part of the reserve that `df` does not offer, so that acknowledged writes get all their copies.
         let full = !self.replicator.store.has_free_space();
-        self.note(|progress| progress.full = full);
+        self.change_progress(|progress| progress.full = full);
         if full {
             return None;
         }
+
         let live_bytes = self.replicator.view.live_bytes(id).unwrap_or(CHUNK_BYTES_MAX);
         let permits = permits_for(live_bytes as usize);
         let _permit = self.fetching.acquire_many(permits).await.ok()?;
         self.yield_to_applications().await;
-        // The length is known only after the fetch, so the next chunk waits for it.
+
+        // The chunk's size is known only after the fetch. So wait here until the earlier chunks are paid for,
+        // and pay for this one afterwards.
         self.repair_budget.take(StoredSize(0)).await;
         match self.replicator.restore(id, Duration::ZERO).await {
             Ok(bytes) => {
                 let len = bytes.len() as u64;
                 let size = self.replicator.store.weighted_size(id, DecodedSize(len));
                 self.repair_budget.take(size).await;
+                // `restore` also returns the bytes if it could not write them.
                 self.replicator.store.is_good(id).then_some(len)
             }
             Err(BackendError::ChunkGone(_)) => Some(0),
             Err(error) => {
                 if matches!(error, BackendError::ChunkLost(_)) {
-                    self.note(|progress| {
+                    self.change_progress(|progress| {
                         progress.lost_in_walk = Some(progress.walks + u64::from(progress.walking))
                     });
                 }
@@ -413,7 +445,8 @@ impl Maintainer {
         *self.progress.lock()
     }
 
-    fn note(&self, change: impl FnOnce(&mut RepairProgress)) -> RepairProgress {
+    /// Changes the progress under its lock, and returns the result.
+    fn change_progress(&self, change: impl FnOnce(&mut RepairProgress)) -> RepairProgress {
         let mut progress = self.progress.lock();
         change(&mut progress);
         *progress
@@ -430,12 +463,14 @@ impl Maintainer {
     }
 }
 
+/// The earlier of `at` and the end of `wait`.
 fn soonest(at: Option<Instant>, wait: Duration) -> Option<Instant> {
     let due = Instant::now() + wait;
     Some(at.map_or(due, |at| at.min(due)))
 }
 
-async fn next(repair_requests: &mut Option<mpsc::Receiver<ChunkId>>) -> Option<ChunkId> {
+/// Waits for the next damaged chunk, or forever if there is no queue.
+async fn next_request(repair_requests: &mut Option<mpsc::Receiver<ChunkId>>) -> Option<ChunkId> {
     match repair_requests {
         Some(repair_requests) => repair_requests.recv().await,
         None => std::future::pending().await,

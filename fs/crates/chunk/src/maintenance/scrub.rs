@@ -1,6 +1,17 @@
-//! Scrubbing: reads all chunks regularly, to find damage while other nodes still have good copies.
+//! Scrubbing: reads all of this node's chunks regularly, to find damage while other nodes still have good
+//! copies.
 //!
-//! The metadata is read when the replicas are compared; see `cluster/checksums.rs`.
+//! An ordinary read verifies only the copy that answers, and much data is never read. So a *pass* reads each
+//! chunk from the device, bypassing the page cache, and has a bad one repaired at once. It then reads the
+//! live payloads, the data of small writes that is still in the journal. The pass keeps to a low rate, and
+//! gives way to applications.
+//!
+//! A pass can take days, and a node can restart more often than a pass is due. So the store saves the
+//! position of the pass, and the time waited for the next one. Only the daemon's running time counts, because
+//! the wall clock may be wrong.
+//!
+//! The metadata is not scrubbed here. It is read when the nodes compare their checksums of it, in the crate
+//! `cluster`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +28,7 @@ use crate::store::ReadError;
 /// Chunks or payloads that are listed together.
 const PAGE_ITEMS: usize = 256;
 /// How often the progress is saved. A restart repeats no more than this.
-const NOTE_EVERY: Duration = Duration::from_secs(3600);
+const SAVE_EVERY: Duration = Duration::from_hours(1);
 
 /// Results of a pass over all chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -68,13 +79,14 @@ impl Maintainer {
         if let Some(known) = note.and_then(|note| serde_json::from_slice(&note).ok()) {
             self.change_scrub(|progress| *progress = known);
         }
+
         loop {
             self.wait_for_scrub().await;
             match self.scrub().await {
                 Ok(pass) => tracing::info!(pass.read, pass.bad, pass.repaired, "scrubbed all chunks"),
                 Err(error) => {
                     tracing::warn!(%error, "scrubbing was interrupted; it continues later");
-                    tokio::time::sleep(NOTE_EVERY).await;
+                    tokio::time::sleep(SAVE_EVERY).await;
                 }
             }
         }
@@ -108,7 +120,8 @@ impl Maintainer {
             if progress.is_under_way() || left.is_zero() {
                 return;
             }
-            let wait = left.min(NOTE_EVERY);
+
+            let wait = left.min(SAVE_EVERY);
             tokio::select! {
                 () = tokio::time::sleep(wait) => {
                     self.change_scrub(|progress| progress.waited_s += wait.as_secs().max(1));
@@ -117,17 +130,19 @@ impl Maintainer {
                     self.change_scrub(|progress| progress.begun = true);
                 }
             }
-            self.note_scrub().await;
+            self.save_scrub_progress().await;
         }
     }
 
-    async fn note_scrub(&self) {
-        let (store, progress) = (Arc::clone(&self.replicator.store), self.scrub_progress());
-        let noted = tokio::task::spawn_blocking(move || {
+    /// Saves the progress in the store. A failure is only logged.
+    async fn save_scrub_progress(&self) {
+        let store = Arc::clone(&self.replicator.store);
+        let progress = self.scrub_progress();
+        let saved = tokio::task::spawn_blocking(move || {
             let note = serde_json::to_vec(&progress).map_err(std::io::Error::other)?;
             store.note_scrub(&note)
         });
-        if let Ok(Err(error)) = noted.await {
+        if let Ok(Err(error)) = saved.await {
             tracing::warn!(%error, "cannot save the progress of scrubbing");
         }
     }
@@ -137,7 +152,7 @@ impl Maintainer {
     pub(crate) async fn scrub(self: &Arc<Self>) -> Result<ScrubPass, KvError> {
         let earlier_s = self.change_scrub(|progress| progress.begun = true).pass.seconds;
         let began = Instant::now();
-        let mut noted = began;
+        let mut saved = began;
         loop {
             let after = self.scrub_progress().after;
             let after = after.map(|(session, seq)| ChunkId { session, seq });
@@ -155,13 +170,15 @@ impl Maintainer {
                     progress.after = Some((id.session, id.seq));
                     progress.pass.seconds = earlier_s.saturating_add(began.elapsed().as_secs());
                 });
-                if is_bad || noted.elapsed() >= NOTE_EVERY {
-                    noted = Instant::now();
-                    self.note_scrub().await;
+                if is_bad || saved.elapsed() >= SAVE_EVERY {
+                    saved = Instant::now();
+                    self.save_scrub_progress().await;
                 }
             }
         }
+
         self.scrub_payloads().await?;
+
         let pass = self.scrub_progress().pass;
         self.change_scrub(|progress| {
             *progress = ScrubProgress {
@@ -169,10 +186,12 @@ impl Maintainer {
                 ..ScrubProgress::default()
             };
         });
-        self.note_scrub().await;
+        self.save_scrub_progress().await;
         Ok(pass)
     }
 
+    /// Reads each live payload in the journal. The saved position does not cover this part, so a restart
+    /// repeats it.
     async fn scrub_payloads(self: &Arc<Self>) -> Result<(), KvError> {
         let mut from = 0;
         loop {
@@ -182,16 +201,21 @@ impl Maintainer {
             let Some(last) = page.last() else { return Ok(()) };
             let mut indexes: Vec<_> = page.iter().map(|item| item.log_index).collect();
             from = last.log_index + 1;
+            // A payload is listed once for each file that uses it.
             indexes.dedup();
             for log_index in indexes {
                 let payloads = Arc::clone(&self.replicator.payloads);
                 let read = self.blocking(move |_| Ok(payloads.payload(log_index))).await?;
-                let (id, mut len) = (ChunkId::payload(log_index), 0);
+                let id = ChunkId::payload(log_index);
+                let mut len = 0;
                 if let Ok(Some(bytes)) = &read {
                     len = bytes.len() as u64;
-                    // The journal is small, so a price that is too high costs little time.
+                    // This charges the decoded size, although the journal may be compressed. The journal is
+                    // small, so that costs little time.
                     self.scrub_budget.take(DecodedSize(len).if_raw()).await;
                 }
+
+                // Repair puts a damaged payload into the chunk store, and the journal's copy stays damaged.
                 let is_bad = read.is_err() && !self.replicator.store.is_good(id);
                 self.scrub_read(id, len, is_bad).await;
             }

@@ -1,4 +1,22 @@
-//! Tells the store how many bytes of each chunk the files use. The work follows the overwrites, so an idle store has none.
+//! Counts how many bytes of each local chunk the files use, and tells the store. The rest is garbage, which
+//! `df` offers as free and the cleaner frees.
+//!
+//! The log reports each chunk that loses or gains users, so the work follows the overwrites, and an idle
+//! store has none. Only a start or an overflow of events needs a *walk* over all chunks. A chunk is counted
+//! in up to two steps:
+//!
+//! 1. Its references say how many bytes each file uses. For one file, that is the exact figure.
+//! 2. If several files or snapshots use parts of it, the parts may overlap, and their sum is only an upper
+//!    bound. A *survey* then reads the extents of these files, and counts each byte once. That is expensive,
+//!    so it runs for many chunks together, with long pauses.
+//!
+//! A partly used chunk counts as fully used while it is *unsettled*, which means that its writer may still
+//! propose ops that refer to more of it. It is counted again after later log entries.
+//!
+//! The same steps find the bytes that only expiring snapshots use (`expiring.rs`). All others are *lasting*.
+//!
+//! The counts are not replicated, and may be out of date. A wrong count can cost a needless copy or a wrong
+//! figure in `df`, but never drops a chunk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,6 +34,8 @@ use crate::view::Fate;
 
 /// Chunks for each read of the metadata.
 const PAGE_CHUNKS: usize = 512;
+/// Unsettled chunks that are remembered for another count. The others keep their count until an event or a
+/// walk names them.
 const UNSETTLED_CHUNKS_MAX: usize = 8192;
 /// With so many shared chunks waiting, their survey begins at once.
 const SURVEY_CHUNKS_MAX: usize = 32_768;
@@ -31,7 +51,9 @@ const SURVEY_UNIT_BYTES: u64 = 4096;
 /// The parts of a chunk that some extents show.
 #[derive(Default)]
 struct UsedParts {
+    /// The sum of the extents' lengths. It is too high if they overlap.
     sum_bytes: u64,
+    /// One bit for each unit that some extent touches. That is too much if extents cover units in part.
     units: [u64; (CHUNK_BYTES_MAX as u64 / SURVEY_UNIT_BYTES / 64) as usize],
 }
 
@@ -44,15 +66,18 @@ impl UsedParts {
         }
     }
 
+    /// The lower of the two upper bounds.
     fn bytes(&self) -> u64 {
         let units: u32 = self.units.iter().map(|bits| bits.count_ones()).sum();
         self.sum_bytes.min(u64::from(units) * SURVEY_UNIT_BYTES)
     }
 }
 
+/// What a survey has found in one chunk.
 #[derive(Default)]
 struct SurveyedChunk {
     used: UsedParts,
+    /// The parts that remain when all expiring snapshots are gone.
     lasting: UsedParts,
     expiring: LargestPart,
 }
@@ -77,7 +102,8 @@ impl Maintainer {
             ..OpenCounts::default()
         };
         let mut last_survey = Instant::now()..Instant::now();
-        let (mut earlier_unsettled, mut compared_at) = (BTreeSet::new(), Instant::now());
+        let mut earlier_unsettled = BTreeSet::new();
+        let mut compared_at = Instant::now();
         let store = &self.replicator.store;
         loop {
             let pause_factor = || match store.free_space().shortage() {
@@ -104,8 +130,11 @@ impl Maintainer {
                 Ok::<_, KvError>(())
             };
             let counted = counted.await;
+
+            // A failed count has lost the changes that it took from the watcher.
             open.needs_walk |= counted.is_err();
-            // The first survey has no pause before it.
+            // The first round includes a survey, because none has caused a pause yet. So after it, this
+            // daemon's own figure of the expiring bytes replaces the one that the last daemon saved.
             if counted.is_ok() && !self.has_counted.swap(true, Ordering::Relaxed) {
                 store.drop_inherited_expiring();
             }
@@ -113,13 +142,19 @@ impl Maintainer {
                 tracing::warn!(%error, "cannot count the garbage in chunks");
                 tokio::time::sleep(self.options.retry_after).await;
             }
+
             if compared_at.elapsed() >= self.grace() {
-                // No event reports a chunk that never got a reference, and its writer may propose nothing more.
+                // A chunk has stayed unsettled for a whole grace. Its writer may be this node, and may
+                // propose nothing more. No event reports such a chunk, so ask for the proposal that settles
+                // it (`low_watermark.rs`).
                 if !earlier_unsettled.is_disjoint(&open.unsettled) {
                     self.replicator.low_watermark_needed.notify_one();
                 }
-                (earlier_unsettled, compared_at) = (open.unsettled.clone(), Instant::now());
+                earlier_unsettled = open.unsettled.clone();
+                compared_at = Instant::now();
             }
+
+            // Save the totals for the next daemon, so that a restart does not change `df`.
             if store.is_garbage_note_outdated() {
                 let store = Arc::clone(store);
                 let _ = tokio::task::spawn_blocking(move || store.save_garbage_note()).await;
@@ -128,6 +163,7 @@ impl Maintainer {
                 let store = Arc::clone(store);
                 let _ = tokio::task::spawn_blocking(move || store.save_expiring_note()).await;
             }
+
             tokio::select! {
                 () = task::next_round(SPACE_CHECK_INTERVAL) => {}
                 () = self.watcher.count_wanted.notified() => {}
@@ -145,6 +181,7 @@ impl Maintainer {
 
         changes.chunks.extend(self.replicator.store.take_arrivals());
         let applied = self.replicator.view.applied();
+        // Only a new log entry can settle a chunk.
         if std::mem::replace(&mut open.counted_at, applied) != applied {
             changes.chunks.append(&mut open.unsettled);
         }
@@ -153,7 +190,8 @@ impl Maintainer {
         Ok(())
     }
 
-    /// Returns whether a lasting snapshot has gone. No event names the chunks that it has shared with expiring ones.
+    /// Reads the snapshots again. Returns whether a lasting one has gone, which needs a walk: the bytes that
+    /// it shared with expiring snapshots now expire, and no event names their chunks.
     async fn read_keepers(self: &Arc<Self>) -> Result<bool, KvError> {
         let earlier = self.keepers.lock().take();
         let keepers = self.blocking(Self::keepers).await?;
@@ -199,18 +237,21 @@ impl Maintainer {
         }
     }
 
-    /// A file has begun to share the chunks in `shared`.
+    /// Counts those of `chunks` that this node stores. `shared` has the ones that a file has begun to share,
+    /// whose lasting bytes may have grown.
     async fn count(
         self: &Arc<Self>,
         mut chunks: BTreeSet<ChunkId>,
         shared: BTreeSet<ChunkId>,
         open: &mut OpenCounts,
     ) -> Result<(), KvError> {
-        // No event says when files stop using a payload.
+        // Leave out repaired copies of payloads (small writes in the log), because no event says when files
+        // stop using them.
         chunks.retain(|id| id.payload_index().is_none() && self.replicator.store.contains(*id));
         if chunks.is_empty() {
             return Ok(());
         }
+
         let found = self.blocking(move |maintainer| {
             let mut found = OpenCounts::default();
             let keepers = maintainer.keepers()?;
@@ -228,6 +269,7 @@ impl Maintainer {
         self.keep_open(found.await?, open).await
     }
 
+    /// Adds the chunks that `found` has left open to `open`, within the limits of memory.
     async fn keep_open(self: &Arc<Self>, found: OpenCounts, open: &mut OpenCounts) -> Result<(), KvError> {
         let capacity_left = UNSETTLED_CHUNKS_MAX - open.unsettled.len();
         open.unsettled
@@ -239,6 +281,7 @@ impl Maintainer {
         Ok(())
     }
 
+    /// Counts one chunk by its references. Adds it to `open` if that count is not final.
     fn count_one(
         &self,
         chunk: &ChunkUse,
@@ -246,28 +289,37 @@ impl Maintainer {
         keepers: &Keepers,
         open: &mut OpenCounts,
     ) -> Result<(), KvError> {
-        let (store, view, id) = (&self.replicator.store, &self.replicator.view, chunk.id);
+        let store = &self.replicator.store;
+        let view = &self.replicator.view;
+        let id = chunk.id;
         let Some(len) = store.len_of(id).map(u64::from) else {
             return Ok(());
         };
+
         let parts = || chunk.files.iter().map(|(_, bytes)| *bytes);
         let mut used_bytes: u64 = parts().sum();
         if used_bytes == 0 {
             match view.fate(id)? {
+                // The chunk did not count as garbage yet, so no event has told reclaiming about it.
                 Fate::Dead if store.set_used_bytes(id, 0) > 0 => self.watcher.add_dead(id),
                 Fate::Dead => {}
                 Fate::Live | Fate::Undecided => open.unsettled.extend([id]),
             }
             return Ok(());
         }
+
         let earlier_bytes = store.used_bytes(id).unwrap_or(len);
-        // Small files that fill a chunk exactly are too common for a survey.
+        // A sum that equals the length could hide overlapping parts. But small files that fill a chunk
+        // exactly are too common to survey them all, so such a chunk counts as whole unless it had garbage
+        // before.
         let is_whole = (used_bytes == len && earlier_bytes == len) || parts().any(|bytes| bytes >= len);
         if !is_whole && !view.is_settled(id)? {
             open.unsettled.insert(id);
             used_bytes = len;
         } else if !is_whole && chunk.files.len() > 1 {
             open.shared.insert(id);
+            // The sum may count shared bytes twice. Keep a lower figure of an earlier survey until the next
+            // one.
             used_bytes = used_bytes.min(earlier_bytes);
         }
         store.set_used_bytes(id, used_bytes);
@@ -286,8 +338,10 @@ impl Maintainer {
     async fn survey(self: &Arc<Self>, open: &mut OpenCounts) -> Result<(), KvError> {
         let shared = std::mem::take(&mut open.shared);
         self.blocking(move |maintainer| {
-            let (store, view) = (&maintainer.replicator.store, &maintainer.replicator.view);
+            let store = &maintainer.replicator.store;
+            let view = &maintainer.replicator.view;
             let keepers = maintainer.keepers()?;
+
             let mut chunks = BTreeMap::<_, SurveyedChunk>::new();
             view.visit_extents(&shared, &mut |ino, extent, id, offset| {
                 let chunk = chunks.entry(id).or_default();
