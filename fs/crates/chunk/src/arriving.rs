@@ -1,4 +1,8 @@
-//! Fetched chunks that are not on the device yet. Reads take them from memory.
+//! Chunks that this node has fetched from another node for a repair, and is still writing to its device.
+//!
+//! That write can take long on a slow device. Meanwhile, readers take the chunk from this map, so they
+//! neither wait for the write nor fetch the chunk again. `read.rs` adds the chunks, and holds an [`Arrival`]
+//! for as long as each write runs. Chunks are immutable, so an entry is never stale.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,10 +13,11 @@ use raftstore::meta::ChunkId;
 
 type FetchedChunks = Arc<Mutex<HashMap<ChunkId, Bytes>>>;
 
+/// The whole contents of the fetched chunks that are not on the device yet.
 #[derive(Default)]
 pub(super) struct Arriving(FetchedChunks);
 
-/// Keeps a fetched chunk readable until it is dropped.
+/// Removes its chunk from [`Arriving`] when it is dropped.
 pub(super) struct Arrival {
     id: ChunkId,
     chunks: FetchedChunks,
@@ -36,7 +41,7 @@ impl Arriving {
         self.0.lock().is_empty()
     }
 
-    /// Drop the result once the chunk is on the device, or cannot be written.
+    /// Makes the chunk readable. Drop the result once the chunk is on the device, or cannot be written.
     pub(super) fn add(&self, id: ChunkId, whole: Bytes) -> Arrival {
         let mut chunks = self.0.lock();
         chunks.insert(id, whole);

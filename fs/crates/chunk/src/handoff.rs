@@ -1,4 +1,9 @@
-//! Counts handoff copies: the chunks that this node keeps although it is not in their replica set.
+//! Counts this node's handoff copies: chunks that it keeps for a full, silent or slow replica, although it is
+//! not in their replica set. The node reports the count in its status.
+//!
+//! Nothing marks such a copy in the store. So the count comes from the *walk* of reclaiming, a pass over all
+//! local chunks that drops each handoff copy once all replicas have the chunk (`maintenance/reclaim.rs`). The
+//! count is what the last walk has kept, plus the copies that have arrived since that walk began.
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -6,18 +11,20 @@ use tokio::sync::Notify;
 #[derive(Default)]
 pub(super) struct HandoffCopies {
     counts: Mutex<HandoffCounts>,
-    /// Notified when this node has taken a handoff copy.
+    /// Notified when this node has taken a handoff copy, so that reclaiming plans a walk.
     pub(super) arrival: Notify,
 }
 
 #[derive(Default)]
 struct HandoffCounts {
+    /// The copies that were here when the latest walk began. Its end replaces this with the exact number.
     before_walk: u64,
+    /// The copies that have arrived since then. The walk may have missed them.
     since_walk_began: u64,
 }
 
 impl HandoffCopies {
-    /// A chunk that arrives during a walk can count twice until the next one.
+    /// A chunk that arrives during a walk can count twice until the next walk.
     pub(super) fn count(&self) -> u64 {
         let counts = self.counts.lock();
         counts.before_walk + counts.since_walk_began
@@ -33,6 +40,7 @@ impl HandoffCopies {
         counts.before_walk += std::mem::take(&mut counts.since_walk_began);
     }
 
+    /// A complete walk has left `kept` handoff copies on this node.
     pub(super) fn walk_ends(&self, kept: u64) {
         self.counts.lock().before_walk = kept;
     }

@@ -1,4 +1,17 @@
-//! Names for new chunks.
+//! Names new chunks, and protects them until a file refers to them.
+//!
+//! A writer stores a chunk first, and then proposes the op that refers to it. In between, the chunk has no
+//! reference, just like one whose writer has given up. The nodes must keep the first kind, and drop the
+//! second.
+//!
+//! A chunk's name is the writer's session and a number that counts up. Each name comes with a guard, which
+//! the writer holds until its op has been answered. The *low watermark* is the lowest number that still has a
+//! guard, or else the next number. Each proposal carries it into the replicated state.
+//!
+//! - A session never uses a number twice.
+//! - The low watermark never falls.
+//! - No later op is the first to refer to a chunk below the low watermark. So the nodes may drop such a chunk
+//!   if it has no reference (`StateView::fate` in `view.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +24,7 @@ use raftstore::meta::{ChunkId, SessionId};
 #[derive(Debug)]
 pub struct ChunkNamer {
     session: SessionId,
-    /// Another namer may have used lower names.
+    /// This namer continues a session in which an earlier daemon may have used lower names.
     pub(super) is_successor: bool,
     state: Mutex<NamerState>,
 }

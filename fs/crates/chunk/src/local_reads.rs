@@ -1,5 +1,13 @@
-//! Reads of this node's device. Their number is limited, and each is tracked until it ends, to detect a
-//! device that hangs. They also measure the device's own time, without the waits for a thread before and after.
+//! Runs reads of this node's device on blocking threads, and watches how the device behaves.
+//!
+//! A read of a stalled device cannot be cancelled, and keeps its thread. So only a limited number of reads
+//! run at a time, and each one is tracked until it really ends, even if its caller has given up. This gives
+//! two facts:
+//!
+//! - Whether the device hangs, which the age of the oldest running read shows. Readers then ask another node
+//!   at once.
+//! - How long the device has been busy, without the waits for a thread. The balancer of reads uses this time
+//!   to tell a slow device from a busy processor.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,12 +26,13 @@ pub(super) struct LocalReads {
 #[derive(Default)]
 struct RunningReads {
     last_number: u64,
+    /// When each running read began, by its number. So the first entry is the oldest read.
     started: BTreeMap<u64, Instant>,
     /// The reads that have got their thread.
     busy_reads: usize,
-    /// Since when there have been such reads.
+    /// When `busy_reads` last changed. `None` while it is 0.
     busy_since: Option<Instant>,
-    /// The time with such reads before that.
+    /// The total time before that change in which `busy_reads` was above 0.
     earlier_busy_time: Duration,
 }
 
@@ -48,6 +57,7 @@ struct RunningRead {
 }
 
 impl RunningRead {
+    /// Records that the read has got its thread.
     fn mark_busy(&mut self) {
         let mut running = self.running.lock();
         let reads = running.busy_reads + 1;
@@ -84,6 +94,7 @@ impl LocalReads {
     ) -> Option<T> {
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
         let mut running_read = self.running_read();
+
         let done = tokio::task::spawn_blocking(move || {
             running_read.mark_busy();
             let _until_it_ends = (permit, running_read);

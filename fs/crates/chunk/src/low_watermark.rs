@@ -1,7 +1,18 @@
-//! Raises the chunk low watermark of a session that proposes nothing.
+//! Raises the chunk low watermark of a node that proposes nothing.
 //!
-//! Each proposal carries the low watermark, and no node drops a chunk above it. So the last chunks of an idle node would stay
-//! after another node has removed their file.
+//! A session numbers its chunks in order. Its *low watermark* promises that no later op will be the first to
+//! refer to a chunk with a lower number (`ids.rs`). The nodes drop a chunk without references only once it is
+//! below that mark. But the mark reaches the replicated state only as a part of the session's proposals. So
+//! the last chunks of an idle node would stay on the devices after another node has removed their file.
+//!
+//! This task then proposes a harmless op, only to carry the mark. Each such op costs a commit, so it is sent
+//! only if the committed mark is behind, and one of these holds:
+//!
+//! - This node's background work has met a chunk without references that waits for a mark.
+//! - Two minutes have passed, and the session may have *unwatched* chunks: those of which this node has no
+//!   copy, so that its background work would never meet them.
+//!
+//! The task is a method of [`Merger`] only because it needs the same session and the same way to propose.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,38 +24,43 @@ use raftstore::meta::Op;
 
 use super::merger::{Merger, blocking};
 
-/// Long, because each raise is a commit.
-const UNWATCHED_INTERVAL: Duration = Duration::from_secs(120);
+/// The time between two checks while the session may have unwatched chunks. It is long, because each raise is
+/// a commit.
+const UNWATCHED_INTERVAL: Duration = Duration::from_mins(2);
 
 impl Merger {
     /// Raises this node's low watermark whenever reclaiming may wait for it. Runs until it is dropped.
     pub async fn run_low_watermark(&self) {
-        let mut is_raised = false;
+        let mut has_raised_once = false;
         loop {
-            let needed = tokio::time::timeout(
+            let woken = tokio::time::timeout(
                 UNWATCHED_INTERVAL,
                 self.replicator.low_watermark_needed.notified(),
             )
             .await;
-            // An earlier daemon of this session may have written such chunks, too.
+
+            // An earlier daemon of this session may have written unwatched chunks too. One raise covers them.
             let has_unwatched_chunks = self.replicator.has_unwatched_chunks.load(Ordering::Relaxed)
-                || (!is_raised && (self.namer)().is_successor);
-            if needed.is_err() && !has_unwatched_chunks {
+                || (!has_raised_once && (self.namer)().is_successor);
+            if woken.is_err() && !has_unwatched_chunks {
                 continue;
             }
+
             match self.raise_low_watermark().await {
-                Ok(()) => is_raised = true,
+                Ok(()) => has_raised_once = true,
                 Err(error) => tracing::debug!(%error, "cannot raise the chunk low watermark"),
             }
         }
     }
 
     async fn raise_low_watermark(&self) -> Result<(), BackendError> {
-        let (namer, view) = ((self.namer)(), Arc::clone(&self.replicator.view));
+        let namer = (self.namer)();
+        let view = Arc::clone(&self.replicator.view);
         let session = namer.session();
         let committed = blocking(move || view.chunk_low_watermark(session)).await?;
+
         if committed.is_some_and(|committed| committed < namer.low_watermark()) {
-            // Nodes of all versions know this op, and it changes no file.
+            // Any op carries the mark. Nodes of all versions know this one, and it changes no file.
             let op = Op::ReserveInodes { count: 1 };
             self.propose.submit(op, Bytes::new()).await?;
         }

@@ -1,4 +1,17 @@
-//! Moves payloads of small writes out of old journal segments, so that the segments can be deleted.
+//! Moves the data of small writes out of the journal into chunks, so that old journal segments can be reused.
+//!
+//! A small write commits as the *payload* of a Raft log entry, and the file's extent points into that entry.
+//! A segment must stay while any file points into it. So the daemon gives the leader's merger a *target*: a
+//! log index below which no payload should be in use.
+//!
+//! Each round takes the files with the oldest live payloads, and collects their extents below the target in
+//! the order of each file. So scattered small writes become contiguous, small files share a chunk, and
+//! overwritten bytes are never copied. `mover.rs` then writes the new chunks, and proposes to use them.
+//!
+//! - The merger deletes nothing. A payload stays in use until the op that moves its extents is committed, and
+//!   a write that comes in between wins.
+//! - A payload of which no reachable node has a good copy is *lost*. The merger reports its files as damaged,
+//!   and goes on with the other payloads. The segment of a lost payload stays.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -88,9 +101,11 @@ impl Merger {
         }
     }
 
-    /// Merges until it is dropped. `target` returns the log index below which no payload should be in use. It
-    /// returns `None` if there is nothing to do: this node does not lead, or the journal is small. The index comes
-    /// with the origin of the new chunks.
+    /// Merges until it is dropped.
+    ///
+    /// `target` returns the log index below which no payload should be in use, and the origin of the new
+    /// chunks, which decides how much of the devices' reserve they may take. It returns `None` if there is
+    /// nothing to do: this node does not lead, or the journal is small.
     pub async fn run(&self, target: impl Fn() -> Option<(u64, ChunkOrigin)> + Send + Sync) {
         loop {
             let mut idle = true;
@@ -110,6 +125,7 @@ impl Merger {
                     Err(error) => tracing::warn!(%error, "cannot move payloads into chunks"),
                 }
             }
+
             if idle {
                 tokio::time::sleep(self.options.every).await;
             }
@@ -129,12 +145,16 @@ impl Merger {
             needs_all_replicas: false,
             cost_factor: 1.0,
         };
+
         let mut lost = BTreeSet::new();
         loop {
-            let (replicator, skipped) = (Arc::clone(&self.replicator), lost.clone());
+            let replicator = Arc::clone(&self.replicator);
+            let skipped = lost.clone();
             let chunks = blocking(move || plan_merge(&replicator, target, bytes_max, &skipped)).await?;
             let moved = self.move_chunks(chunks, &self.budget, || Some(terms)).await?;
-            // Lost payloads must not hide the others.
+
+            // If the plan had only lost payloads, plan again without them. Otherwise they would fill each
+            // plan, and no later payload would ever move.
             let is_done = moved.bytes > 0 || moved.lost.is_empty();
             lost.extend(moved.lost);
             if is_done {
@@ -144,16 +164,23 @@ impl Merger {
     }
 }
 
+/// The contents of the next new chunks: about `bytes_max` bytes of the payloads below `target`, without those
+/// in `skipped`. Blocks while it reads the metadata.
 fn plan_merge(
     replicator: &ChunkReplicator,
     target: u64,
     bytes_max: u64,
     skipped: &BTreeSet<(ChunkId, Ino)>,
 ) -> Result<Vec<Vec<Survivor>>, KvError> {
-    let (view, mut files) = (&replicator.view, BTreeSet::new());
+    let view = &replicator.view;
+
+    // Keep the oldest payload of each file. That orders the files by the age of their oldest data.
+    let mut files = BTreeSet::new();
     let mut payloads = view.live_payloads(0, PAGE_ITEMS)?;
     payloads.retain(|payload| payload.log_index < target && files.insert(payload.ino));
-    let (mut survivors, mut bytes) = (Vec::new(), 0);
+
+    let mut survivors = Vec::new();
+    let mut bytes = 0;
     for ino in payloads.into_iter().map(|payload| payload.ino) {
         let mut page = view.extents(ino, 0, PAGE_EXTENTS)?;
         while let Some(end) = page.last().map(|last| last.end()) {
@@ -174,8 +201,10 @@ fn plan_merge(
                     ));
                     bytes += expected.len;
                 }
+
                 if bytes > bytes_max || survivors.len() > PLAN_EXTENTS_MAX {
-                    // The next round fills the last chunk.
+                    // The last chunk is probably not full. Unless it is the only one, leave its bytes to the
+                    // next round, which can fill it.
                     let mut chunks = into_chunks(survivors);
                     chunks.truncate((chunks.len() - 1).max(1));
                     return Ok(chunks);

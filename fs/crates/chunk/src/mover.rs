@@ -1,6 +1,16 @@
-//! Copies live bytes into new chunks, and proposes to use those. The merger and the cleaner only choose the bytes.
+//! Copies live bytes into new chunks, and proposes that the files use those.
 //!
-//! A write that comes in between wins.
+//! The merger frees journal segments in this way, and the cleaner frees partly overwritten chunks. Both only
+//! make a plan: a list of new chunks, each a list of *survivors*, which are ranges of old chunks that files
+//! still use. For each new chunk, this module reads the survivors, replicates the chunk, and proposes
+//! `Op::Relocate`.
+//!
+//! - A move needs no lease. The op names each extent as the plan has seen it, and `apply` moves only the
+//!   parts that are still the same. So a write that comes in between wins.
+//! - The new chunk is durable before the op is proposed.
+//! - Nothing is deleted here. An old chunk loses its references through the op, and reclaiming drops it
+//!   later.
+//! - A survivor that cannot be read any more is left out. Its extents stay as they are.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -22,17 +32,20 @@ use crate::store::ChunkOrigin;
 pub(super) const CHUNK_COST_BYTES: u64 = 64 << 10;
 /// Limits the memory of a plan.
 pub(super) const PLAN_EXTENTS_MAX: usize = 32_768;
-/// Extents that one log entry moves. Each fsync waits while the nodes apply it. A chunk of 4 KiB pages needs one entry.
+/// Extents that one log entry moves. The limit is low, because each fsync waits while the nodes apply the
+/// entry. It is just enough for a full chunk of 4 KiB pages.
 const OP_EXTENTS_MAX: usize = 256;
 /// One chunk is read while the other is written. With more, the syncs of applications would wait longer.
 const CHUNKS_AT_A_TIME: usize = 2;
+/// Survivors that are read at the same time for one new chunk.
 const READS_AT_A_TIME: usize = 2;
 
 /// Contiguous live bytes of an old chunk.
 pub(super) struct Survivor {
     pub(super) chunk: ChunkId,
     pub(super) range: Range<u32>,
-    /// The extents that show these bytes, with their offsets in the old chunk.
+    /// The extents that show these bytes, with their offsets in the old chunk. There are several if snapshots
+    /// or clones share the bytes.
     pub(super) extents: Vec<Relocation>,
 }
 
@@ -49,14 +62,18 @@ impl Survivor {
 /// How the next chunk is written.
 #[derive(Clone, Copy)]
 pub(super) struct MoveTerms {
+    /// Decides how much of the devices' reserve the chunk may use.
     pub(super) origin: ChunkOrigin,
+    /// Files may use the chunk only if all its replicas have it. Otherwise the copies of an fsync are enough.
     pub(super) needs_all_replicas: bool,
     /// The rate limit counts each byte this many times.
     pub(super) cost_factor: f64,
 }
 
+/// The result of following a plan.
 #[derive(Debug, Default)]
 pub(crate) struct MovedData {
+    /// Bytes that were copied into new chunks.
     pub(crate) bytes: u64,
     /// Chunks of which no reachable node has a good copy, each with a file that uses it.
     pub(crate) lost: BTreeSet<(ChunkId, Ino)>,
@@ -75,15 +92,18 @@ pub(crate) enum RelocationError {
 /// Divides `survivors` among new chunks, and keeps their order.
 pub(super) fn into_chunks(survivors: Vec<Survivor>) -> Vec<Vec<Survivor>> {
     let mut chunks: Vec<Vec<Survivor>> = Vec::new();
-    let (mut bytes, mut extents) = (0, 0);
+    // The contents of the last chunk so far.
+    let mut bytes = 0;
+    let mut extents = 0;
     for survivor in survivors {
         bytes += survivor.range.len();
         extents += survivor.extents.len();
         let fits = bytes <= CHUNK_BYTES_MAX as usize && extents <= OP_EXTENTS_MAX;
-        if let Some(chunk) = chunks.last_mut().filter(|_| fits) {
+        if fits && let Some(chunk) = chunks.last_mut() {
             chunk.push(survivor);
         } else {
-            (bytes, extents) = (survivor.range.len(), survivor.extents.len());
+            bytes = survivor.range.len();
+            extents = survivor.extents.len();
             chunks.push(vec![survivor]);
         }
     }
@@ -91,7 +111,8 @@ pub(super) fn into_chunks(survivors: Vec<Survivor>) -> Vec<Vec<Survivor>> {
 }
 
 impl Merger {
-    /// Writes `chunks` while `terms` returns any. After an error, what was moved before stays moved.
+    /// Follows a plan. `terms` is asked before each new chunk, and ends the plan early with `None`. After an
+    /// error, no further chunk begins, and what was moved before stays moved.
     pub(super) async fn move_chunks(
         &self,
         chunks: Vec<Vec<Survivor>>,
@@ -100,11 +121,16 @@ impl Merger {
     ) -> Result<MovedData, RelocationError> {
         let has_failed = AtomicBool::new(false);
         let moves = chunks.into_iter().map_while(|survivors| {
-            let terms = terms().filter(|_| !has_failed.load(Ordering::Relaxed))?;
+            let terms = terms()?;
+            if has_failed.load(Ordering::Relaxed) {
+                return None;
+            }
             Some(self.move_survivors(survivors, budget, terms))
         });
         let mut moves = stream::iter(moves).buffer_unordered(CHUNKS_AT_A_TIME);
-        let (mut all, mut failure) = (MovedData::default(), None);
+
+        let mut all = MovedData::default();
+        let mut failure = None;
         // A move that has begun must finish. Otherwise its chunk would take space, and free none.
         while let Some(moved) = moves.next().await {
             match moved {
@@ -118,8 +144,9 @@ impl Merger {
                 }
             }
         }
+
         match failure {
-            // The next plan uses the new session.
+            // An expired session is no failure of the move. The next plan uses the node's new session.
             None | Some(RelocationError::Backend(BackendError::Meta(MetaError::SessionExpired(_)))) => {
                 Ok(all)
             }
@@ -127,6 +154,7 @@ impl Merger {
         }
     }
 
+    /// Writes one new chunk, and proposes to move the survivors' extents into it.
     async fn move_survivors(
         &self,
         survivors: Vec<Survivor>,
@@ -134,31 +162,40 @@ impl Merger {
         terms: MoveTerms,
     ) -> Result<MovedData, RelocationError> {
         if terms.needs_all_replicas && !self.replicator.silent.list().is_empty() {
-            // A handoff node would get a chunk that no file may use.
+            // A silent node would miss its copy, so no op would refer to the new chunk. A handoff node would
+            // store it for nothing.
             return Err(RelocationError::MissingCopy);
         }
+
+        // The stored size is not known yet, so pay the rate limit as if the bytes did not shrink.
         let bytes: usize = survivors.iter().map(|survivor| survivor.range.len()).sum();
         let cost_of =
             |size: StoredSize| StoredSize((size.0.max(CHUNK_COST_BYTES) as f64 * terms.cost_factor) as u64);
         let cost = cost_of(DecodedSize(bytes as u64).if_raw());
         budget.take(cost).await;
+
         let mut lost = BTreeSet::new();
-        let (data, extents) = self.read(survivors, bytes, &mut lost).await?;
+        let (data, extents) = self.read_survivors(survivors, bytes, &mut lost).await?;
         let bytes = data.len() as u64;
         if bytes > 0 {
             let (guard, is_on_all_replicas) = self
                 .replicator
                 .replicate(&(self.namer)(), data, terms.origin)
                 .await?;
-            // The journal takes more of data that shrinks, and the merger must keep up with it.
+
+            // Get back what compression has saved. The journal takes data faster if it shrinks, and the
+            // merger must keep up with the journal.
             let real_cost = cost_of(self.replicator.store.weighted_size(guard.id, DecodedSize(bytes)));
             budget.give_back(StoredSize(cost.0 - real_cost.0)).await;
+
             if !is_on_all_replicas && terms.needs_all_replicas {
-                // The old chunks have more copies, so they stay.
+                // The old chunks have more copies than the new one, so the files keep using them.
                 return Err(RelocationError::MissingCopy);
             }
+
             for extents in extents.chunks(OP_EXTENTS_MAX) {
-                let (chunk, extents) = (guard.id, extents.to_vec());
+                let chunk = guard.id;
+                let extents = extents.to_vec();
                 self.propose
                     .submit(Op::Relocate { chunk, extents }, Bytes::new())
                     .await?;
@@ -167,20 +204,24 @@ impl Merger {
         Ok(MovedData { bytes, lost })
     }
 
-    /// The bytes of a new chunk, and the extents with their offsets in it.
-    async fn read(
+    /// Returns the bytes of a new chunk, and the extents with their offsets in that chunk. Adds the survivors
+    /// without a good copy to `lost`.
+    async fn read_survivors(
         &self,
         survivors: Vec<Survivor>,
         bytes: usize,
         lost: &mut BTreeSet<(ChunkId, Ino)>,
     ) -> Result<(Bytes, Vec<Relocation>), BackendError> {
-        let (mut data, mut extents) = (BytesMut::with_capacity(bytes), Vec::new());
+        let mut data = BytesMut::with_capacity(bytes);
+        let mut extents = Vec::new();
         let mut reads = stream::iter(survivors)
             .map(async |survivor| {
-                let (start, len) = (survivor.range.start, survivor.range.len() as u32);
+                let start = survivor.range.start;
+                let len = survivor.range.len() as u32;
                 (self.replicator.read(survivor.chunk, start, len).await, survivor)
             })
             .buffered(READS_AT_A_TIME);
+
         while let Some((read, survivor)) = reads.next().await {
             let bytes = match read {
                 // Applications have overwritten these bytes meanwhile.
@@ -197,6 +238,8 @@ impl Merger {
                 "a read of chunk {} is short",
                 survivor.chunk
             );
+
+            // Each extent keeps its position within the survivor, which now begins at the end of `data`.
             for mut moved in survivor.extents {
                 moved.offset = data.len() as u32 + (moved.offset - survivor.range.start);
                 extents.push(moved);

@@ -1,4 +1,7 @@
-//! Payloads of small writes: chunks whose bytes are in the journal.
+//! How this crate reads payloads: the data of small writes, which travels in a Raft log entry.
+//!
+//! A payload counts as a chunk whose name is its log index. Its bytes are in the journal of each node, until
+//! the merger moves them into an ordinary chunk.
 
 use bytes::Bytes;
 

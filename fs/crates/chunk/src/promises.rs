@@ -16,7 +16,10 @@ use tokio::time::Instant;
 const PROMISES_MAX: usize = 65_536;
 
 pub(super) struct Promises {
+    /// How long each promise holds.
     time: Duration,
+    /// When each promise ends. Promising and dropping both happen under this lock, so a copy cannot be
+    /// dropped between the check that it is here and its promise.
     until: Mutex<BTreeMap<ChunkId, Instant>>,
 }
 
@@ -35,6 +38,7 @@ impl Promises {
         if until.len() >= PROMISES_MAX {
             until.retain(|_, until| *until > now);
         }
+
         let promised = until.len() < PROMISES_MAX && is_here();
         if promised {
             until.insert(id, now + self.time);
@@ -53,7 +57,8 @@ impl Promises {
         is_free
     }
 
-    /// How long after its question a node may rely on the answer. It is well below the time of the promise.
+    /// How long after asking another node this node may rely on the promise in the answer. It is only half
+    /// the time for which the other node keeps that promise.
     pub(super) fn reliable_for(&self) -> Duration {
         self.time / 2
     }

@@ -1,4 +1,8 @@
-//! Limits the bytes per second of background work.
+//! Limits the bytes per second of background work: merging, cleaning, repair, scrubbing and compaction.
+//!
+//! A [`Budget`] turns bytes into time at its rate, and remembers the moment at which all bytes so far are
+//! paid for. A caller waits only for the bytes of earlier calls, and its own bytes delay the next caller. So
+//! work can also pay afterwards, once it knows its size. Idle time earns credit, but only up to [`BURST`].
 
 use std::time::Duration;
 
@@ -13,7 +17,7 @@ const BURST: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct Budget {
     bytes_per_s_max: u64,
-    /// When the allowed rate has caught up with all bytes so far.
+    /// When the allowed rate has caught up with all bytes so far. `None` before the first call.
     paid_at: Mutex<Option<Instant>>,
 }
 
@@ -25,7 +29,7 @@ impl Budget {
         }
     }
 
-    /// As [`Budget::take`], at a rate that grows with `urgency`. At 1 it has no limit.
+    /// As [`Budget::take`], at a rate that grows with `urgency`: the normal rate at 0, and no limit at 1.
     pub(super) async fn take_urgently(&self, StoredSize(bytes): StoredSize, urgency: f64) {
         self.take(StoredSize((bytes as f64 * (1.0 - urgency)) as u64))
             .await;
@@ -38,6 +42,7 @@ impl Budget {
         }
     }
 
+    /// The time that these bytes take at the allowed rate.
     fn price(&self, StoredSize(bytes): StoredSize) -> Duration {
         Duration::from_secs_f64(bytes as f64 / self.bytes_per_s_max as f64)
     }

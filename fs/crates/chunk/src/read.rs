@@ -1,4 +1,18 @@
-//! Reads a chunk from this node if its copy is good, otherwise from the nearest node that has a good one.
+//! Reads a chunk in spite of faults: from this node if its copy is good, otherwise from another node.
+//!
+//! All other ways to read fall back to [`ChunkReplicator::read`]. It tries the local copy first. If that copy
+//! is missing or damaged, it asks the other nodes: first the chunk's replicas, and then all others, because
+//! nothing records which node has a handoff copy (a copy kept in place of a replica). Each step is *hedged*:
+//! if an answer is unusually late, the next copy is asked too, and the first good answer wins. So a stalled
+//! device costs a reader only a short wait.
+//!
+//! A replica that has to ask another node also repairs itself. It fetches the whole chunk, answers from
+//! memory, and writes its copy in the background.
+//!
+//! - Only verified bytes are returned. The node that reads a device checks them.
+//! - A read fails with `ChunkGone` if no file refers to the chunk any more, and with `ChunkLost` if a file
+//!   does but no good copy was found. Only the second is an I/O error for the application.
+//! - A read never restores a chunk that no file refers to.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,12 +45,15 @@ impl ChunkReplicator {
         let _foreground = self.foreground();
         let here = self.read_here(id, offset, len);
         tokio::pin!(here);
+
+        // If an earlier read of the device is late already, this one will be late too.
         let hedge_after = self.hedge_after(self.node, len);
         let patience = if self.local_reads.is_hanging(hedge_after) {
             Duration::ZERO
         } else {
             hedge_after
         };
+
         let found = match tokio::time::timeout(patience, &mut here).await {
             Ok(found) => found,
             Err(_) => tokio::select! {
@@ -48,12 +65,15 @@ impl ChunkReplicator {
                 },
             },
         };
+
         match found {
             Ok(bytes) => return Ok(bytes),
+            // All copies have the same length, so no other node has these bytes either.
             Err(ReadError::Range { .. }) => return Err(self.gone_or_lost(id)?),
             Err(ReadError::Bad(_)) => self.request_repair(id),
             Err(ReadError::Missing(_)) => {}
         }
+
         // Only a live chunk is restored: garbage must not come back.
         if self.is_replica(id)? && self.view.is_live(id)? {
             self.read_and_restore(id, offset, len).await
@@ -62,10 +82,10 @@ impl ChunkReplicator {
         }
     }
 
-    /// When a read from `node` asks another copy too.
+    /// The time after which a read from `node` is late, so that another copy is asked too.
     pub(super) fn hedge_after(&self, node: NodeId, len: u32) -> Duration {
         match len {
-            // Only repairs read to the end.
+            // 0 means "to the end", so the balancer has no size to estimate. Only repairs read like that.
             0 => self.options.read_hedge_after,
             _ => self
                 .balancer
@@ -74,7 +94,8 @@ impl ChunkReplicator {
         }
     }
 
-    /// Reads a payload from the journal if it is there, and everything else from the chunk store.
+    /// Reads a payload (the data of a small write) from the journal if it is there, and everything else from
+    /// the chunk store.
     async fn read_here(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, ReadError> {
         if let Some(log_index) = id.payload_index()
             && let Some(bytes) = self.read_journal(log_index, offset, len).await
@@ -97,6 +118,8 @@ impl ChunkReplicator {
         let lost = BackendError::ChunkLost(id);
         let lock = self.fetch_lock(id);
         let only_one = lock.lock().await;
+
+        // Another task may have fetched the chunk while this one waited for the lock.
         if let Some(whole) = self.arriving.get(id) {
             return slice(&whole, offset, len).ok_or(lost);
         }
@@ -105,14 +128,22 @@ impl ChunkReplicator {
         {
             return Ok(bytes);
         }
+
+        // The background write needs memory for the whole chunk, whose length is not known yet.
         let permit = Arc::clone(&self.laggards).try_acquire_many_owned(permits_for(CHUNK_BYTES_MAX as usize));
-        let Some(permit) = permit.ok().filter(|_| !self.store.is_full()) else {
+        let permit = permit.ok();
+        let can_store = permit.is_some() && !self.store.is_full();
+        if !can_store {
+            drop(permit);
             drop(only_one);
             return self.read_elsewhere(id, offset, len).await;
-        };
+        }
+
         let whole = self.fetch(id, 0, 0, self.options.read_patience).await?;
         let arrival = self.arriving.add(id, whole.clone());
-        let (store, counters, copy) = (Arc::clone(&self.store), Arc::clone(&self.counters), whole.clone());
+        let store = Arc::clone(&self.store);
+        let counters = Arc::clone(&self.counters);
+        let copy = whole.clone();
         task::spawn(async move {
             store_repaired(&store, &counters, id, copy).await;
             drop((arrival, permit));
@@ -134,6 +165,7 @@ impl ChunkReplicator {
             {
                 return Ok(bytes);
             }
+
             let whole = match self.arriving.get(id) {
                 Some(whole) => whole,
                 None => self.fetch(id, 0, 0, patience).await?,
@@ -142,6 +174,7 @@ impl ChunkReplicator {
             let arrival = self.arriving.add(id, whole.clone());
             (whole, arrival)
         };
+
         store_repaired(&self.store, &self.counters, id, whole.clone()).await;
         Ok(whole)
     }
@@ -162,11 +195,13 @@ impl ChunkReplicator {
                 Ok(bytes) => return Ok(bytes),
                 Err(lacking) => lacking,
             };
+
             let verdict = self.gone_or_lost(id)?;
-            let asked_all = nodes.iter().all(|node| lacking.contains(node));
-            if matches!(verdict, BackendError::ChunkGone(_)) || asked_all || started.elapsed() >= patience {
+            let all_lack_it = nodes.iter().all(|node| lacking.contains(node));
+            if matches!(verdict, BackendError::ChunkGone(_)) || all_lack_it || started.elapsed() >= patience {
                 return Err(verdict);
             }
+
             tokio::time::sleep(backoff).await;
             backoff = next_backoff(backoff, self.options.backoff_min, self.options.backoff_max);
         }
@@ -181,6 +216,7 @@ impl ChunkReplicator {
             self.replicas(id)?
         };
         let all = self.view.nodes()?;
+
         let mut ordered = Vec::with_capacity(all.len());
         let groups = [
             self.transport.nearest(&replicas),
@@ -196,8 +232,9 @@ impl ChunkReplicator {
         Ok(ordered)
     }
 
-    /// Asks one node after the other. If an answer takes long, the next node is asked too. The error lists
-    /// the nodes that said that they have no good copy.
+    /// Asks `nodes` in their order until one delivers the bytes. The next node is asked when a request fails
+    /// or is late, and the earlier requests keep running. The error lists the nodes that said that they have
+    /// no good copy.
     async fn ask_around(
         &self,
         nodes: &[NodeId],
@@ -210,7 +247,7 @@ impl ChunkReplicator {
         let mut waiting = nodes.iter().copied();
         loop {
             let next = waiting.next();
-            let is_last = next.is_none();
+            let has_asked_all = next.is_none();
             if let Some(node) = next {
                 let transport = Arc::clone(&self.transport);
                 let timeout = self.options.put_timeout;
@@ -225,12 +262,15 @@ impl ChunkReplicator {
             } else if asked.is_empty() {
                 return Err(lacking);
             }
+
+            // Wait until one request ends or the newest is late, and then ask the next node. With no node
+            // left to ask, wait for all requests.
             let hedge = tokio::time::sleep(next.map_or(Duration::ZERO, |node| self.hedge_after(node, len)));
             tokio::pin!(hedge);
             loop {
                 let answer = tokio::select! {
                     answer = asked.join_next() => answer,
-                    () = &mut hedge, if !is_last => break,
+                    () = &mut hedge, if !has_asked_all => break,
                 };
                 match answer {
                     Some(Ok((_, Ok(bytes)))) if len == 0 || bytes.len() == len as usize => return Ok(bytes),
@@ -246,13 +286,14 @@ impl ChunkReplicator {
                     Some(Err(_)) => {}
                     None => break,
                 }
-                if !is_last {
+                if !has_asked_all {
                     break;
                 }
             }
         }
     }
 
+    /// The error for a chunk that could not be read, by whether a file still refers to it.
     pub(super) fn gone_or_lost(&self, id: ChunkId) -> Result<BackendError, KvError> {
         Ok(if self.view.is_live(id)? {
             BackendError::ChunkLost(id)
@@ -262,6 +303,7 @@ impl ChunkReplicator {
     }
 }
 
+/// Writes a fetched chunk to this node's store, and counts the repair. A failure is only logged.
 async fn store_repaired(store: &ChunkStore, counters: &Counters, id: ChunkId, whole: Bytes) {
     let was_damaged = store.contains(id) && !store.is_good(id);
     match store.put_repaired(id, whole).await {

@@ -1,7 +1,28 @@
-//! Sends one new chunk to nodes until it is durable.
+//! Sends one new chunk to nodes until it is durable, although some of them may be slow, full or silent.
 //!
-//! The writer stores its own copy. At the same time it sends the data along a chain of the other nodes, so that each
-//! network link carries it once. For each node that is full, silent or late, it asks the next one directly.
+//! `write.rs` repeats [`Replication::attempt`] until enough nodes have the chunk on their device.
+//! `targets.rs` says how many that are, and in which order to ask them: first the chunk's replicas, and then
+//! *handoff nodes*, which keep a copy in place of a replica.
+//!
+//! In the first attempt, the writer stores its own copy if it is a replica, and sends the data along a
+//! *chain* of the other nodes. Each passes it on to the next, so each network link carries it once. Later
+//! attempts ask each node directly, because a chain does not show which of its nodes is silent.
+//!
+//! The writer tracks which copies it still *expects*. Whenever these and the durable ones are too few, it
+//! asks the next node:
+//!
+//! - at once, if a node is full or its request fails;
+//! - if a request is *late*, which means `handoff_after` slower than the first copy on another node. The
+//!   writer's own device can be the late one. Lateness is relative, because under load all copies take long,
+//!   and handoff copies would add to that load;
+//! - in the next attempt, if no copy at all has arrived within `put_hedge_after`.
+//!
+//! # Invariants
+//!
+//! - A copy counts only after its node has reported it as durable.
+//! - A late request is not cancelled. Its copy still counts if it arrives.
+//! - Silent nodes alone never fail a write. It fails only if a node is full or this node's store has failed,
+//!   and the remaining nodes are too few.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,12 +36,13 @@ use raftstore::meta::{ChunkId, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::replicator::ChunkReplicator;
+use super::replicator::{ChunkReplicator, CopyRole};
 use super::store::{ChunkCaching, ChunkOrigin, ChunkStoreError};
 use super::targets::CopyTargets;
 use super::transport::TransportError;
 
-/// Beside a full device, a chunk waits this long for a silent replica, which may only restart.
+/// If a device is full and the chunk needs a silent node instead, the write waits this long before it fails.
+/// The silent node may only be restarting.
 const SILENT_REPLICA_WAIT: Duration = Duration::from_secs(20);
 
 /// Result of one request: the node that was asked, and the nodes that now have the chunk.
@@ -42,6 +64,7 @@ struct ExpectedCopies {
     nodes: Vec<NodeId>,
 }
 
+/// The state of one chunk's write, over all its attempts.
 pub(super) struct Replication<'a> {
     replicator: &'a ChunkReplicator,
     id: ChunkId,
@@ -49,24 +72,25 @@ pub(super) struct Replication<'a> {
     origin: ChunkOrigin,
     begun: Instant,
     attempts: u32,
+    /// Nodes that have the chunk on their device.
     durable: BTreeSet<NodeId>,
     /// Nodes that cannot store the chunk: their device is full, or this node's own store has failed.
     unable: BTreeSet<NodeId>,
     /// Why this node's own store has failed. Other nodes may still store the chunk.
     stopped: Option<String>,
-    /// Nodes that have not answered yet.
+    /// Nodes whose request is still running, late or not.
     asked: BTreeSet<NodeId>,
     /// Nodes that this attempt does not ask again.
     tried: BTreeSet<NodeId>,
     /// Nodes that a chain has given up on. They are the last choice.
     skipped: BTreeSet<NodeId>,
+    /// The requests on which the writer still counts, by the node that was asked.
     expected: BTreeMap<NodeId, ExpectedCopies>,
-    /// The time of the first copy on another node. Only slower ones are late: under load all copies take long, and
-    /// handoff nodes would add to that load.
+    /// How long the first copy on another node took. Only slower requests are late.
     copy_time: Option<Duration>,
     /// The time of this node's own copy.
     own_time: Option<Duration>,
-    /// Dropping this cancels the copies.
+    /// The running requests. Dropping this cancels them.
     copies: JoinSet<Copied>,
 }
 
@@ -97,45 +121,53 @@ impl<'a> Replication<'a> {
         }
     }
 
-    /// Whether each node has got a request of its own. A chain does not show which of its nodes is silent.
-    fn has_asked_directly(&self) -> bool {
+    /// Whether each node gets a request of its own in this attempt, in place of a chain.
+    fn asks_directly(&self) -> bool {
         // The cleaner needs the answer of each replica.
         self.attempts > 1 || self.origin == ChunkOrigin::Cleaner
     }
 
+    /// Whether no request is running. The next attempt should then pause first.
     pub(super) fn is_idle(&self) -> bool {
         self.copies.is_empty()
     }
 
-    /// Asks each node at most once, for at most `put_hedge_after`. Returns whether the chunk is durable.
+    /// Asks further nodes as needed, for at most `put_hedge_after`. Returns whether the chunk is durable.
     pub(super) async fn attempt(&mut self, targets: &CopyTargets) -> Result<bool, BackendError> {
         let end = Instant::now() + self.replicator.options.put_hedge_after;
         self.begin(targets);
+
         while self.missing(targets) > 0 {
             self.check_free_space(targets)?;
             self.ask_more(targets);
+
             let late = self.next_late().filter(|(at, _)| *at < end);
             tokio::select! {
                 biased;
                 copied = self.copies.join_next() => match copied {
-                    Some(Ok(copied)) => self.note(copied),
+                    Some(Ok(copied)) => self.record_answer(copied),
                     Some(Err(_)) => {}
+                    // All requests have ended, and no node is left to ask.
                     None => return Ok(false),
                 },
                 () = sleep_until(late.map_or(end, |(at, _)| at)) => {
                     let Some((_, node)) = late else {
+                        // The time of this attempt is over.
                         self.note_silence();
                         return Ok(false);
                     };
+                    // The request keeps running, but `ask_more` now asks another node in its place.
                     self.expected.remove(&node);
                 }
             }
         }
+
         assert!(
             self.durable.len() > targets.replicas.len() / 2,
             "chunk {} has too few copies",
             self.id
         );
+
         if self.origin == ChunkOrigin::Cleaner {
             self.await_answering(targets).await;
         }
@@ -149,7 +181,7 @@ impl<'a> Replication<'a> {
         let end = Instant::now() + self.replicator.options.put_hedge_after;
         while self.asked.iter().any(|node| !targets.silent.contains(node)) {
             match tokio::time::timeout_at(end, self.copies.join_next()).await {
-                Ok(Some(Ok(copied))) => self.note(copied),
+                Ok(Some(Ok(copied))) => self.record_answer(copied),
                 _ => return self.note_silence(),
             }
         }
@@ -159,18 +191,25 @@ impl<'a> Replication<'a> {
         nodes.iter().all(|node| self.durable.contains(node))
     }
 
+    /// Starts an attempt: sends the first requests, and the chain if this attempt has one.
     fn begin(&mut self, targets: &CopyTargets) {
         if !targets.replicas.contains(&self.replicator.node) {
+            // This node will probably have no copy, so it would not notice if the chunk stayed without a
+            // reference (`low_watermark.rs`).
             self.replicator
                 .has_unwatched_chunks
                 .store(true, Ordering::Relaxed);
         }
+
         self.attempts += 1;
         self.expected.clear();
         self.tried.clone_from(&self.asked);
-        let (mut chain, mut enough) = (Vec::new(), targets.needed);
+
+        let mut chain = Vec::new();
+        // The copies that the chain must deliver, besides those that are requested directly.
+        let mut enough = targets.needed;
         for node in targets.first_choice() {
-            if node != self.replicator.node && !self.has_asked_directly() {
+            if node != self.replicator.node && !self.asks_directly() {
                 chain.push(node);
             } else if self.may_ask(node) {
                 self.ask(targets, &[node], 1);
@@ -180,17 +219,21 @@ impl<'a> Replication<'a> {
         self.ask(targets, &chain, enough.max(1));
     }
 
+    /// How many more durable copies the chunk needs.
     fn missing(&self, targets: &CopyTargets) -> usize {
         let durable = targets.nodes.iter().filter(|node| self.durable.contains(node));
         targets.needed.saturating_sub(durable.count())
     }
 
+    /// Fails if so many nodes cannot store the chunk that the others are too few.
     fn check_free_space(&mut self, targets: &CopyTargets) -> Result<(), BackendError> {
         let waits_for_silent = self.begun.elapsed() < SILENT_REPLICA_WAIT;
         let may_store =
             |node| !self.unable.contains(&node) && (waits_for_silent || !targets.silent.contains(&node));
         let is_able = |node: &&NodeId| self.durable.contains(node) || may_store(**node);
-        // Too few nodes alone are no lack of space: the leader is about to reduce the voters.
+
+        // If no node has refused the chunk, too few nodes are no lack of space. The leader is about to reduce
+        // the voters, which also reduces the needed copies, so the write waits.
         if !self.unable.is_empty() && targets.nodes.iter().filter(is_able).count() < targets.needed {
             return Err(self
                 .stopped
@@ -200,6 +243,7 @@ impl<'a> Replication<'a> {
         Ok(())
     }
 
+    /// The nodes whose copies are on their way, and not late.
     fn expected_nodes(&self) -> impl Iterator<Item = &NodeId> {
         let nodes = self.expected.values().flat_map(|expected| &expected.nodes);
         nodes.filter(|node| !self.durable.contains(node))
@@ -215,6 +259,8 @@ impl<'a> Replication<'a> {
     fn ask_more(&mut self, targets: &CopyTargets) {
         while self.expected_nodes().count() < self.missing(targets) {
             let untried = targets.nodes.iter().copied().filter(|node| self.may_ask(*node));
+            // The first untried node in the order of the targets, but one that a chain has skipped comes
+            // last.
             let Some(node) = untried.min_by_key(|node| self.skipped.contains(node)) else {
                 return;
             };
@@ -230,28 +276,39 @@ impl<'a> Replication<'a> {
         self.asked.insert(to);
         self.tried.insert(to);
         self.unable.remove(&to);
+
+        // The writer does not count on a silent node, so `ask_more` asks another one at once.
         if !targets.silent.contains(&to) {
-            let (since, nodes) = (Instant::now(), chain.iter().copied().take(enough).collect());
+            let since = Instant::now();
+            let nodes = chain.iter().copied().take(enough).collect();
             self.expected.insert(to, ExpectedCopies { since, nodes });
         }
+
         if to == self.replicator.node {
-            self.start_local(targets.replicas.contains(&to));
+            let role = if targets.replicas.contains(&to) {
+                CopyRole::Replica
+            } else {
+                CopyRole::Handoff
+            };
+            self.start_local(role);
         } else {
             self.start_remote(to, rest.to_vec(), enough as u32);
         }
     }
 
-    fn start_local(&mut self, is_replica: bool) {
+    fn start_local(&mut self, role: CopyRole) {
         let node = self.replicator.node;
-        // The cleaner moves old bytes, which no application has asked for.
+        // A writer often reads its own bytes again, so they stay in the page cache. But the cleaner moves old
+        // bytes, which no application has asked for.
         let caching = if self.origin == ChunkOrigin::Cleaner {
             ChunkCaching::WithinBudget
         } else {
             ChunkCaching::Keep
         };
+
         let stored = self
             .replicator
-            .store_new(self.id, self.data.clone(), is_replica, self.origin, caching);
+            .store_new(self.id, self.data.clone(), role, self.origin, caching);
         self.copies.spawn_boxed(async move {
             let result = match stored.await {
                 Ok(()) => Ok(vec![node]),
@@ -263,8 +320,12 @@ impl<'a> Replication<'a> {
     }
 
     fn start_remote(&mut self, to: NodeId, chain: Vec<NodeId>, enough: u32) {
-        let (transport, id, data) = (Arc::clone(&self.replicator.transport), self.id, self.data.clone());
-        let (timeout, origin) = (self.replicator.options.put_timeout, self.origin);
+        let transport = Arc::clone(&self.replicator.transport);
+        let id = self.id;
+        let data = self.data.clone();
+        let timeout = self.replicator.options.put_timeout;
+        let origin = self.origin;
+
         self.copies.spawn_boxed(async move {
             let put = transport.put(to, id, data, chain, enough, origin);
             let result = match tokio::time::timeout(timeout, put).await {
@@ -277,9 +338,12 @@ impl<'a> Replication<'a> {
         });
     }
 
-    /// When the oldest request will be late, and its node.
+    /// When the oldest expected request will be late, and its node. `None` while no copy has arrived with
+    /// which to compare it.
     fn next_late(&self) -> Option<(Instant, NodeId)> {
-        // The first node of the chain may be the late one. The own copy alone is no measure, because it crosses no link.
+        // If the head of the chain is the late node, no remote copy arrives that could set `copy_time`. The
+        // local copy alone is no measure, because it crosses no link. So once the local copy is done, compare
+        // with it or with the remote copies of recent chunks, whichever took longer.
         let usual = || Some(self.own_time?.max(*self.replicator.copy_time.lock()));
         let patience = self.copy_time.or_else(usual)? + self.replicator.options.handoff_after;
         self.expected
@@ -288,10 +352,12 @@ impl<'a> Replication<'a> {
             .min()
     }
 
-    fn note(&mut self, (node, result): Copied) {
+    /// Records the result of the request to `node`.
+    fn record_answer(&mut self, (node, result): Copied) {
         let silent = &self.replicator.silent;
         self.asked.remove(&node);
         let expected = self.expected.remove(&node);
+
         match result {
             Ok(nodes) => {
                 if node == self.replicator.node {
@@ -304,19 +370,27 @@ impl<'a> Replication<'a> {
                             .elapsed(),
                     );
                 }
+
                 if let Some(expected) = expected {
-                    // The nodes behind the first missing one may not have got the data.
+                    // Only the first node of the chain without a copy is suspect. The nodes behind it may
+                    // never have got the data.
                     self.skipped
                         .extend(expected.nodes.iter().find(|node| !nodes.contains(node)));
                 }
+
                 if !nodes.contains(&node) {
-                    // A node further down the chain was faster. The writer may still need this one's copy.
+                    // Nodes further down the chain have answered for this one. The writer may still need its
+                    // copy, so it may ask again.
                     self.tried.remove(&node);
                 }
-                nodes.iter().for_each(|node| silent.remove(*node));
+
+                for stored_on in &nodes {
+                    silent.remove(*stored_on);
+                }
                 self.durable.extend(nodes);
             }
             Err(CopyError::Full) => {
+                // If the full device is this node's, the node has no copy by which to watch the chunk.
                 self.replicator
                     .has_unwatched_chunks
                     .fetch_or(node == self.replicator.node, Ordering::Relaxed);
@@ -333,6 +407,8 @@ impl<'a> Replication<'a> {
         }
     }
 
+    /// Records the time of this chunk's first remote copy. The node's figure for recent chunks rises to it at
+    /// once, but falls by at most an eighth for each chunk.
     fn set_copy_time(&mut self, time: Duration) {
         self.copy_time = Some(time);
         let mut usual = self.replicator.copy_time.lock();
@@ -341,12 +417,16 @@ impl<'a> Replication<'a> {
             .min(self.replicator.options.put_hedge_after);
     }
 
+    /// Marks the other nodes whose requests are still running as silent, so that later chunks avoid them.
     fn note_silence(&mut self) {
         let own = self.replicator.node;
-        let others = self.asked.iter().filter(|node| **node != own);
-        others.for_each(|node| self.replicator.silent.add(*node));
-        if !self.has_asked_directly() {
-            // The first node of the chain may still wait for those behind it. Ask it again for its own copy only.
+        for node in self.asked.iter().filter(|node| **node != own) {
+            self.replicator.silent.add(*node);
+        }
+
+        if !self.asks_directly() {
+            // The head of the chain may only be waiting for the nodes behind it. Forget its request, so that
+            // the next attempt asks it again for its own copy only.
             self.asked.retain(|node| *node == own);
         }
     }

@@ -1,4 +1,15 @@
-//! How one node reads, writes and serves the chunks of the whole cluster.
+//! The state with which one node reads, writes and serves the chunks of the whole cluster.
+//!
+//! A chunk is an immutable piece of file data. The nodes that should store it are its *replicas*. A *payload*
+//! is the data of a small write in a Raft log entry. It counts as a chunk that every node should have,
+//! usually in its journal.
+//!
+//! This file has [`ChunkReplicator`], and the small steps that its methods share: who should store a chunk,
+//! and the reads and writes of this node's own copy. The mechanisms are in other files:
+//!
+//! - `write.rs` and `replication.rs` make a new chunk durable.
+//! - `read.rs` finds a good copy, and `balanced_read.rs` the fastest one.
+//! - `serve.rs` answers the requests of other nodes.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -19,7 +30,7 @@ use super::local_reads::LocalReads;
 use super::options::ReplicatorOptions;
 use super::payload::PayloadSource;
 use super::promises::Promises;
-use super::scans::Scans;
+use super::sequential_reads::SequentialReads;
 use super::silent::SilentNodes;
 use super::store::{ChunkCaching, ChunkOrigin, ChunkStore, ChunkStoreError, ReadError};
 use super::transport::ChunkTransport;
@@ -31,13 +42,24 @@ const PERMIT_BYTES: usize = 1024;
 /// Damaged chunks that can wait for repair. Scrubbing or the next read finds the others again.
 const REPAIR_REQUESTS_MAX: usize = 1024;
 
-/// Reads of the page cache need only a processor.
+/// Reads of the page cache that run on blocking threads at a time. They need only a processor, so a few are
+/// enough.
 const CACHE_READS_MAX: usize = 4;
 
-/// The calling thread copies and verifies this many bytes in less time than it takes to wake another one. A larger read would delay
-/// the other requests or tasks of that thread.
+/// The largest read from memory that the calling thread does itself. It copies and verifies this many bytes
+/// in less time than it takes to wake another thread. A larger read would delay its other requests or tasks.
 pub(super) const MEMORY_READ_BYTES_MAX: u32 = 64 << 10;
 
+/// Why this node stores a new chunk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CopyRole {
+    /// It is in the chunk's replica set.
+    Replica,
+    /// It keeps the chunk for a full, silent or slow replica, until all replicas have it.
+    Handoff,
+}
+
+/// What a [`ChunkReplicator`] needs from the rest of the node.
 #[derive(Clone)]
 pub struct ReplicatorParts {
     /// This node.
@@ -65,6 +87,7 @@ pub struct ReplicatorStats {
     pub skipped_copies: u64,
 }
 
+/// The running values of [`ReplicatorStats`].
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     pub(super) repaired_chunks: AtomicU64,
@@ -81,13 +104,15 @@ pub struct ChunkReplicator {
     pub(super) transport: Arc<dyn ChunkTransport>,
     pub(super) payloads: Arc<dyn PayloadSource>,
     pub(super) options: ReplicatorOptions,
+    /// Limits the memory of the chunks that applications are writing.
     pub(super) inflight: Arc<Semaphore>,
+    /// Limits the memory of copies that finish in the background, after their write or read has returned.
     pub(super) laggards: Arc<Semaphore>,
     pub(super) local_reads: LocalReads,
-    /// These do not wait behind reads of the device.
+    /// Reads of the page cache. They have their own limit, so they do not wait behind reads of the device.
     pub(super) cache_reads: LocalReads,
     pub(super) balancer: Balancer,
-    pub(super) scans: Scans,
+    pub(super) sequential_reads: SequentialReads,
     /// Locks that let only one task at a time fetch a chunk. The others wait, and then find it on this node.
     fetching: Mutex<HashMap<ChunkId, Weak<tokio::sync::Mutex<()>>>>,
     pub(super) arriving: Arriving,
@@ -96,15 +121,17 @@ pub struct ChunkReplicator {
     pub(super) copy_time: Mutex<Duration>,
     pub(super) handoff: Arc<HandoffCopies>,
     pub(super) promises: Promises,
-    /// Notified when a chunk without references is not below the low watermark of its session.
+    /// Notified when a chunk without references cannot be dropped, because its writer has not yet promised
+    /// that no op will refer to it. `low_watermark.rs` then renews this node's promise.
     pub(super) low_watermark_needed: Notify,
     /// This node has written a chunk without a copy of its own. It would not notice that such a chunk stays unused.
     pub(super) has_unwatched_chunks: AtomicBool,
+    /// The number of running reads and writes, to which background work gives way.
     foreground: AtomicUsize,
+    /// Damaged local copies that reads have found. The repair loop takes the receiver when it starts.
     repair_requests: mpsc::Sender<ChunkId>,
     repair_receiver: Mutex<Option<mpsc::Receiver<ChunkId>>>,
-    /// Files with a payload in the log of which no node has a good copy. Only the leader knows them, since it
-    /// moves payloads out of the log.
+    /// See [`ChunkReplicator::damaged_files`].
     damaged_files: Mutex<BTreeSet<Ino>>,
     pub(super) counters: Arc<Counters>,
 }
@@ -112,6 +139,7 @@ pub struct ChunkReplicator {
 impl ChunkReplicator {
     #[must_use]
     pub fn new(parts: ReplicatorParts, options: ReplicatorOptions) -> Arc<Self> {
+        // At least 2 MiB, whatever the options say. A semaphore must have the permits for a whole chunk.
         let permits = |bytes: usize| Arc::new(Semaphore::new((bytes / PERMIT_BYTES).max(2048)));
         let (repair_requests, repair_receiver) = mpsc::channel(REPAIR_REQUESTS_MAX);
         Arc::new(Self {
@@ -125,7 +153,7 @@ impl ChunkReplicator {
             local_reads: LocalReads::new(options.local_reads_max),
             cache_reads: LocalReads::new(CACHE_READS_MAX),
             balancer: Balancer::new(parts.node),
-            scans: Scans::default(),
+            sequential_reads: SequentialReads::default(),
             fetching: Mutex::default(),
             arriving: Arriving::default(),
             silent: SilentNodes::default(),
@@ -176,6 +204,7 @@ impl ChunkReplicator {
         self.foreground.load(Ordering::Relaxed) > 0
     }
 
+    /// Makes this node count as busy until the result is dropped.
     pub(super) fn foreground(&self) -> Foreground<'_> {
         self.foreground.fetch_add(1, Ordering::Relaxed);
         Foreground(&self.foreground)
@@ -204,22 +233,23 @@ impl ChunkReplicator {
         &self,
         id: ChunkId,
         data: Bytes,
-        is_replica: bool,
+        role: CopyRole,
         origin: ChunkOrigin,
         caching: ChunkCaching,
     ) -> impl Future<Output = Result<(), ChunkStoreError>> + use<> {
-        let (store, handoff) = (Arc::clone(&self.store), Arc::clone(&self.handoff));
+        let store = Arc::clone(&self.store);
+        let handoff = Arc::clone(&self.handoff);
         async move {
             store.put_from(origin, caching, id, data).await?;
-            if !is_replica {
+            if role == CopyRole::Handoff {
                 handoff.add();
             }
             Ok(())
         }
     }
 
-    /// Drops a copy that other nodes have and should have. Returns false if one of them may rely on this
-    /// copy.
+    /// Drops this node's copy of a chunk that all its replicas have. Returns false, and keeps the copy, if
+    /// this node has recently told another node about it (`promises.rs`).
     pub(super) fn drop_surplus(&self, id: ChunkId) -> bool {
         self.promises.drop_unless_made(id, || {
             tracing::trace!(promise = "chunk surplus", id.session, id.seq);
@@ -281,7 +311,8 @@ impl ChunkReplicator {
         read.await.unwrap_or(Err(ReadError::Missing(id)))
     }
 
-    /// Reads a range of a payload from this node's journal.
+    /// Reads a range of a payload from this node's journal. `None` if the journal lacks it, or cannot read
+    /// it.
     pub(super) async fn read_journal(&self, log_index: u64, offset: u32, len: u32) -> Option<Bytes> {
         let payloads = Arc::clone(&self.payloads);
         match self.local_reads.run(move || payloads.payload(log_index)).await? {
@@ -299,6 +330,8 @@ impl ChunkReplicator {
         if let Some(lock) = fetching.get(&id).and_then(Weak::upgrade) {
             return lock;
         }
+
+        // Forget the locks that no task uses any more.
         fetching.retain(|_, lock| lock.strong_count() > 0);
         let lock = Arc::default();
         fetching.insert(id, Arc::downgrade(&lock));
@@ -306,8 +339,8 @@ impl ChunkReplicator {
     }
 }
 
-/// Remembers the nodes of placement groups, so that a walk reads the metadata once for each group, not for
-/// each chunk.
+/// Remembers the replicas of each placement group, so that a pass over many chunks reads the metadata once
+/// for each group, not for each chunk.
 pub(super) struct GroupReplicas<'a> {
     replicator: &'a ChunkReplicator,
     groups: BTreeMap<u32, Vec<NodeId>>,

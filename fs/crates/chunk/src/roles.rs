@@ -1,6 +1,8 @@
-//! Nodes without data. They keep the metadata and the journal, but are in no replica set.
+//! Which nodes keep no file data: the witnesses and workers. They have the metadata and the journal, but are
+//! in no replica set, so they get chunks only as handoff copies.
 //!
-//! The setting goes by name, because a rejoin or a spare card changes a node's id.
+//! The setting is one record of the replicated state, with a node's name on each line. It holds names and not
+//! ids, because a node gets a new id when it joins again, or continues on a spare card.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +10,10 @@ use raftstore::kv::KvError;
 use raftstore::meta::record_names::NODES_WITHOUT_DATA;
 use raftstore::meta::{NodeId, Op, Reader, SharedRecord};
 
-/// A cluster that has nodes without data needs this many others.
+/// A cluster that has nodes without data needs this many nodes with data.
 pub const DATA_NODES_MIN: usize = 2;
 
-/// May include the names of removed nodes.
+/// The names in the setting. They may include those of removed nodes.
 pub fn names_without_data(reader: &Reader) -> Result<BTreeSet<String>, KvError> {
     Ok(names_in(&reader.shared_record(NODES_WITHOUT_DATA)?))
 }
@@ -23,6 +25,7 @@ fn names_in(record: &SharedRecord) -> BTreeSet<String> {
         .collect()
 }
 
+/// The ids of the present nodes that keep no data.
 pub fn nodes_without_data(reader: &Reader) -> Result<BTreeSet<NodeId>, KvError> {
     let names = names_without_data(reader)?;
     if names.is_empty() {
@@ -35,16 +38,22 @@ pub fn nodes_without_data(reader: &Reader) -> Result<BTreeSet<NodeId>, KvError> 
         .collect())
 }
 
-/// The operation that gives the node `name` this setting. `None` if it has it already.
+/// The op that sets whether the node `name` keeps data. `None` if the setting says so already.
 pub fn set_keeps_data(reader: &Reader, name: &str, keeps_data: bool) -> Result<Option<Op>, KvError> {
     let record = reader.shared_record(NODES_WITHOUT_DATA)?;
     let mut names = names_in(&record);
-    if names.contains(name) != keeps_data {
+    let keeps_data_now = !names.contains(name);
+    if keeps_data_now == keeps_data {
         return Ok(None);
     }
+
+    // The new record also loses the names of removed nodes.
     let nodes = reader.nodes()?;
     names.retain(|known| known != name && nodes.iter().any(|node| node.name == *known));
-    names.extend((!keeps_data).then(|| name.to_owned()));
-    let value = Vec::from_iter(names).join("\n");
+    if !keeps_data {
+        names.insert(name.to_owned());
+    }
+
+    let value = names.into_iter().collect::<Vec<_>>().join("\n");
     Ok(Some(record.successor(value).into_op(NODES_WITHOUT_DATA)))
 }

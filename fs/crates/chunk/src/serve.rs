@@ -1,4 +1,13 @@
-//! Serves other nodes' requests for chunks.
+//! Answers the three requests that other nodes send about chunks. The gRPC server calls these methods.
+//!
+//! - *put* stores a new chunk. A writer sends the chunk only once, with a *chain* of further nodes. Each node
+//!   passes it on to the next while it writes its own copy, and reports which nodes have made it durable.
+//! - *get* returns verified bytes of this node's own copy. It never asks a third node: the caller does that.
+//! - *has* tells which chunks this node has. The caller may then drop its own copies, so this node promises
+//!   to keep those that it names for a while (`promises.rs`).
+//!
+//! A *payload* is the data of a small write in a Raft log entry. It counts as a chunk, and is usually in the
+//! journal.
 
 use std::sync::Arc;
 
@@ -8,7 +17,7 @@ use raftstore::kv::KvError;
 use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, NodeId};
 use tokio::task::JoinSet;
 
-use super::replicator::ChunkReplicator;
+use super::replicator::{ChunkReplicator, CopyRole};
 use super::store::{ChunkCaching, ChunkOrigin, ChunkStoreError, ReadError};
 use super::transport::{ChunkTransport, TransportError};
 
@@ -34,27 +43,38 @@ impl ChunkReplicator {
             let error = ChunkStoreError::BadLength(data.len());
             return Err(TransportError::Failed(self.node, error.to_string()));
         }
+
         let failed = |error: KvError| TransportError::Failed(self.node, error.to_string());
         let is_replica = self.is_replica(id).map_err(failed)?;
-        // The writer may not know yet that this node leaves.
+        // A node that is no replica would keep a handoff copy. A temporary node has its store in memory, and
+        // a leaving one will soon be gone. The writer avoids both, but may not know the change yet.
         if !is_replica && self.view.transient_nodes().map_err(failed)?.contains(&self.node) {
             let why = "a temporary or leaving node takes no handoff copies";
             return Err(TransportError::Failed(self.node, why.into()));
         }
+
         let len = data.len();
         let enough = if enough == 0 {
             chain.len() + 1
         } else {
             enough as usize
         };
+
         let mut copies: JoinSet<StoredNodes> = JoinSet::new();
         if !chain.is_empty() {
             let transport = Arc::clone(&self.transport);
+            // This node supplies one copy. The rest of the chain must still report at least one.
             let rest = enough.saturating_sub(1).max(1) as u32;
             copies.spawn_boxed(pass_on(transport, id, data.clone(), chain, rest, origin));
         }
+
         let node = self.node;
-        let stored = self.store_new(id, data, is_replica, origin, ChunkCaching::WithinBudget);
+        let role = if is_replica {
+            CopyRole::Replica
+        } else {
+            CopyRole::Handoff
+        };
+        let stored = self.store_new(id, data, role, origin, ChunkCaching::WithinBudget);
         copies.spawn_boxed(async move {
             match stored.await {
                 Ok(()) => Ok(vec![node]),
@@ -62,10 +82,13 @@ impl ChunkReplicator {
                 Err(error) => Err(TransportError::Failed(node, error.to_string())),
             }
         });
+
         let mut durable = Vec::new();
         let mut failure = TransportError::Failed(node, "shutting down".into());
         while durable.len() < enough {
-            // Each missing copy adds to the time, so that a node further down the chain gives up first.
+            // Once some copy is durable, wait only briefly for the others. Each missing copy adds to that
+            // time. So a node further down the chain, which awaits fewer copies, gives up first, and its
+            // answer still arrives here in time.
             let patience = self.options.handoff_after * (enough - durable.len()) as u32;
             let copy = tokio::select! {
                 copy = copies.join_next() => copy,
@@ -78,6 +101,7 @@ impl ChunkReplicator {
                 None => break,
             }
         }
+
         self.finish_in_background(copies, len);
         if durable.is_empty() {
             Err(failure)
@@ -96,6 +120,7 @@ impl ChunkReplicator {
             let why = "its device is not responding".to_owned();
             return Err(TransportError::Failed(self.node, why));
         }
+
         if let Some(log_index) = id.payload_index() {
             // An entry that this node has not applied may differ from the committed one. Whether a file still
             // refers to the payload is not checked: the caller may have applied less of the log, and still
@@ -107,14 +132,18 @@ impl ChunkReplicator {
                 return Ok(bytes);
             }
         }
-        let is_scan = len == 0 || self.scans.note(id, offset, len);
+
+        // The kernel's read-ahead helps only a sequential reader. For the others, it would fetch bytes that
+        // the caller reads from other nodes.
+        let is_sequential = len == 0 || self.sequential_reads.note(id, offset, len);
         let read = if let Some(bytes) = self.read_memory(id, offset, len) {
             Ok(bytes)
-        } else if is_scan {
+        } else if is_sequential {
             self.read_local(id, offset, len).await
         } else {
             self.read_local_exactly(id, offset, len).await
         };
+
         match read {
             Ok(bytes) => Ok(bytes),
             Err(ReadError::Range { .. }) => Err(TransportError::Failed(
@@ -129,8 +158,9 @@ impl ChunkReplicator {
         }
     }
 
-    /// Returns those of `ids` that this node has, as far as it knows without reading them. It keeps the
-    /// copies in its chunk store for `promise_time`.
+    /// Returns those of `ids` that this node has, as far as it knows without reading them. It promises to
+    /// keep the reported copies in its chunk store for `promise_time`. A payload in the journal needs no
+    /// promise, because the journal keeps it while a file refers to it.
     pub async fn serve_has(self: &Arc<Self>, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, TransportError> {
         let (node, replicator) = (self.node, Arc::clone(self));
         let present = move || {
@@ -150,6 +180,7 @@ impl ChunkReplicator {
             }
             Ok::<_, KvError>(present)
         };
+
         match tokio::task::spawn_blocking(present).await {
             Ok(Ok(present)) => Ok(present),
             Ok(Err(error)) => Err(TransportError::Failed(node, error.to_string())),

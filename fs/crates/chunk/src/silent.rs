@@ -1,4 +1,9 @@
-//! Nodes that recently failed to store a copy. New chunks are placed on other nodes.
+//! The nodes that recently failed to store a copy of a chunk, or did not answer in time.
+//!
+//! Without this list, each new chunk would wait for the same dead node. A writer does not count on a listed
+//! node, asks it last, and prefers chunk names whose replicas answer. A node leaves the list when it stores a
+//! copy, or after [`FORGET_AFTER`]. The list is only this node's own guess, and never lowers the number of
+//! copies that a chunk needs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,9 +12,10 @@ use parking_lot::Mutex;
 use raftstore::meta::NodeId;
 use tokio::time::Instant;
 
-/// A node is tried again after this time.
+/// A node counts as answering again after this time.
 const FORGET_AFTER: Duration = Duration::from_secs(30);
 
+/// When each node last failed.
 #[derive(Default)]
 pub(super) struct SilentNodes(Mutex<BTreeMap<NodeId, Instant>>);
 

@@ -1,4 +1,14 @@
-//! Decides which nodes may store a new chunk, and how many of them must have it.
+//! Decides which nodes may store a new chunk, and how many of them must have it. A writer asks before each
+//! attempt, so a long write follows changes of the cluster.
+//!
+//! A chunk is durable when as many devices have it as make a majority of the voters: two of three, or three
+//! of five. So it survives as many failures as the Raft log does.
+//!
+//! The writer prefers the chunk's *replicas*, the nodes that the leader has chosen for its placement group.
+//! If too few of them are able to store it, other nodes take *handoff copies*, which count just as much:
+//!
+//! - A temporary node takes none, because its store is in memory. Nor does a node that is leaving.
+//! - Nodes without data (witnesses and workers) are asked last, because their devices are small.
 
 use raftstore::kv::KvError;
 use raftstore::meta::{ChunkId, NodeId};
@@ -9,13 +19,17 @@ use super::replicator::ChunkReplicator;
 pub(super) struct CopyTargets {
     /// In the order in which a writer asks them: the replicas, then the handoff nodes, then the silent nodes of both.
     pub(super) nodes: Vec<NodeId>,
+    /// The nodes that should store the chunk in the end.
     pub(super) replicas: Vec<NodeId>,
+    /// Nodes that recently failed to store a copy, or are known to be unreachable or fail-slow.
     pub(super) silent: Vec<NodeId>,
+    /// The number of copies that make the chunk durable.
     pub(super) needed: usize,
 }
 
 impl CopyTargets {
-    /// The nodes that a writer asks at once: all replicas, and a handoff node for each silent one that is needed.
+    /// The nodes that a writer asks at once: all replicas, and as many handoff nodes as it takes to have
+    /// `needed` nodes that are not silent.
     pub(super) fn first_choice(&self) -> Vec<NodeId> {
         let nodes = self.nodes.iter().enumerate();
         let chosen = nodes.filter(|(at, node)| *at < self.needed || self.replicas.contains(node));
@@ -24,11 +38,12 @@ impl CopyTargets {
 }
 
 impl ChunkReplicator {
-    /// Devices that have a chunk with so many `replicas` when fsync returns. With a majority of the voters, the chunk
-    /// survives as many failures as the log does.
+    /// The number of devices that must have a chunk before fsync returns, if the chunk has so many
+    /// `replicas`. It is a majority of the voters, or of the replicas if those are more.
     pub fn durable_copies(&self, replicas: usize) -> Result<usize, KvError> {
         let majority = replicas.max(self.view.voters()) / 2 + 1;
-        // While a node with data is replaced, a witness has the second copy, even if it has no vote yet.
+        // While a node with data is replaced, a small cluster can have a single voter and a single replica. A
+        // witness then keeps a second copy, even if it has no vote yet.
         let needs_witness = majority == 1 && !self.view.nodes_without_data()?.is_empty();
         Ok(majority + usize::from(needs_witness))
     }
@@ -36,9 +51,13 @@ impl ChunkReplicator {
     pub(super) fn copy_targets(&self, id: ChunkId) -> Result<CopyTargets, KvError> {
         let replicas = self.replicas(id)?;
         let mut nodes = [replicas.clone(), self.handoff_nodes(id, &replicas)?].concat();
-        let (near, mut silent) = (self.transport.nearest(&nodes), self.silent.list());
-        silent.extend(nodes.iter().filter(|node| !near.contains(node)));
-        // At the head of a chain, a node that hangs would delay every chunk.
+
+        let reachable = self.transport.nearest(&nodes);
+        let mut silent = self.silent.list();
+        silent.extend(nodes.iter().filter(|node| !reachable.contains(node)));
+
+        // Silent nodes go last. The chunk travels from node to node in this order, so a hanging node at the
+        // head would delay every chunk. The sort is stable, and keeps the replicas before the handoff nodes.
         nodes.sort_by_key(|node| silent.contains(node));
         Ok(CopyTargets {
             needed: self.durable_copies(replicas.len())?,
@@ -48,14 +67,18 @@ impl ChunkReplicator {
         })
     }
 
+    /// The nodes that may keep the chunk in place of a replica, best first.
     fn handoff_nodes(&self, id: ChunkId, replicas: &[NodeId]) -> Result<Vec<NodeId>, KvError> {
-        let (mut nodes, transient) = (self.view.nodes()?, self.view.transient_nodes()?);
+        let mut nodes = self.view.nodes()?;
+        let transient = self.view.transient_nodes()?;
         nodes.retain(|node| !replicas.contains(node) && !transient.contains(node));
+
         // Each chunk begins with another node, so that the handoff nodes share the load.
         let first = id.seq.checked_rem(nodes.len() as u64).unwrap_or(0);
         nodes.rotate_left(first as usize);
+
         if nodes.len() > 1 {
-            // Their devices are small.
+            // Nodes without data go last, because their devices are small.
             let without_data = self.view.nodes_without_data()?;
             nodes.sort_by_key(|node| without_data.contains(node));
         }

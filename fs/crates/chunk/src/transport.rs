@@ -1,4 +1,7 @@
-//! Chunk requests between nodes.
+//! The requests about chunks that this node sends to other nodes.
+//!
+//! The crate `cluster` implements them with gRPC, which this crate thus need not know. On the other node,
+//! `serve.rs` answers them.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -38,9 +41,10 @@ pub trait ChunkTransport: Send + Sync + 'static {
         enough: u32,
         origin: ChunkOrigin,
     ) -> Result<Vec<NodeId>, TransportError>;
-    /// Verified bytes; `len` 0 means to the end.
+    /// Verified bytes of that node's own copy; `len` 0 means to the end.
     async fn get(&self, from: NodeId, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, TransportError>;
-    /// Which of `ids` the node has.
+    /// Which of `ids` the node has. It promises to keep these copies for a while, so that the caller can drop
+    /// its own.
     async fn has(&self, on: NodeId, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, TransportError>;
     /// `nodes` without the other nodes that are known to be unreachable or fail-slow, nearest first.
     fn nearest(&self, nodes: &[NodeId]) -> Vec<NodeId>;

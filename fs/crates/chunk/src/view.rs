@@ -1,4 +1,14 @@
-//! The part of the replicated metadata that chunk storage needs.
+//! The part of the replicated metadata that chunk storage reads: where chunks belong, and which files use
+//! them. [`StateView`] is a trait so that tests can wrap it, and [`MetaView`] is the real one.
+//!
+//! This file also has the rule by which a node may delete a chunk, [`StateView::fate`]. A chunk without a
+//! reference is not always garbage, because a writer stores it before it proposes the op that refers to it.
+//! So the chunk must also be *settled*: its writer's session has ended, or has promised that no later op will
+//! be the first to refer to it. That promise is the session's *chunk low watermark*, a number below which it
+//! covers all chunks of the session. A settled chunk without references is dead for good. So the verdict is
+//! safe even on a node that lags behind the log.
+//!
+//! A *log payload* is the data of a small write in a log entry. It counts as a chunk, named by its log index.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,9 +32,11 @@ pub trait StateView: Send + Sync + 'static {
     /// Nodes that should store a placement group's chunks: those that the leader has chosen, otherwise the
     /// first nodes of the cluster.
     fn group_nodes(&self, group: u32) -> Result<Vec<NodeId>, KvError>;
+    /// All nodes of the cluster.
     fn nodes(&self) -> Result<Vec<NodeId>, KvError>;
     /// Nodes that may not take handoff copies: a temporary node has its store in memory, and a leaving one will soon be gone.
     fn transient_nodes(&self) -> Result<Vec<NodeId>, KvError>;
+    /// The witnesses and workers, which are in no replica set.
     fn nodes_without_data(&self) -> Result<BTreeSet<NodeId>, KvError>;
     /// Number of voters. While the voters change, the larger group counts.
     fn voters(&self) -> usize;
@@ -50,11 +62,14 @@ pub trait StateView: Send + Sync + 'static {
     /// The files that refer to a chunk.
     fn chunk_use(&self, id: ChunkId) -> Result<ChunkUse, KvError>;
 
-    /// What keeps the bytes of each file in use. Reads all snapshots.
+    /// Tells for each file and extent what keeps its bytes in use: a live file, a lasting snapshot, or only
+    /// snapshots that expire. Reads all snapshots.
     fn keepers(&self) -> Result<Keepers, KvError>;
 
-    /// Visits the extents that lie in `chunks`, each with its file, its chunk and its offset there. No table leads from a
-    /// chunk to its extents, so callers ask about many chunks at once.
+    /// Visits the extents that lie in `chunks`, each with its file, its chunk and its offset there.
+    ///
+    /// No table leads from a chunk to its extents, only to its files. So this reads all extents of those
+    /// files, and callers ask about many chunks at once.
     fn visit_extents(
         &self,
         chunks: &BTreeSet<ChunkId>,
@@ -64,10 +79,12 @@ pub trait StateView: Send + Sync + 'static {
         for id in chunks {
             files.extend(self.chunk_use(*id)?.files.into_iter().map(|(ino, _)| ino));
         }
+
         for ino in files {
             let mut from = Some(0);
             while let Some(start) = from {
                 let page = self.extents(ino, start, PAGE_EXTENTS)?;
+                // Only a full page can have a successor.
                 from = page.get(PAGE_EXTENTS - 1).map(Extent::end);
                 for extent in page {
                     if let Source::Chunk { id, offset } = extent.source
@@ -90,6 +107,7 @@ pub trait StateView: Send + Sync + 'static {
             Some(log_index) => log_index <= applied,
             None => match self.chunk_low_watermark(SessionId(id.session))? {
                 Some(low_watermark) => id.seq < low_watermark,
+                // An unknown session has ended, unless this node has not applied its start yet.
                 None => id.session <= applied,
             },
         })
@@ -97,8 +115,8 @@ pub trait StateView: Send + Sync + 'static {
 
     /// Whether the chunk's bytes are still needed.
     fn fate(&self, id: ChunkId) -> Result<Fate, KvError> {
-        // Check `is_settled` first: a settled chunk without references *afterwards* will never have one
-        // again.
+        // The order matters. If the references were read first, an op could add one and settle the chunk
+        // between the two reads, and a live chunk would look dead.
         let settled = self.is_settled(id)?;
         Ok(match (self.is_live(id)?, settled) {
             (true, _) => Fate::Live,
@@ -131,7 +149,7 @@ pub struct MetaView {
 }
 
 impl MetaView {
-    /// Always reads the newest state, even after a snapshot has replaced it.
+    /// The view always reads the newest state, even after a Raft snapshot has replaced it.
     #[must_use]
     pub fn new(meta: &Arc<MetaStore>) -> Self {
         Self {
@@ -142,7 +160,8 @@ impl MetaView {
         }
     }
 
-    /// Without this, all snapshots count as lasting.
+    /// Sets how to find the volume snapshots that expire, whose space `df` offers as free. Without this, all
+    /// snapshots count as lasting.
     #[must_use]
     pub fn with_expiring(self, find_expiring: ExpiringSearch) -> Self {
         Self {
@@ -162,11 +181,14 @@ impl StateView for MetaView {
         if !chosen.is_empty() {
             return Ok(chosen);
         }
+
+        // The leader has not placed this group yet.
         let replicas = self
             .reader
             .cluster()?
             .map_or(REPLICAS_DEFAULT, |cluster| cluster.replicas);
-        let (mut nodes, without_data) = (self.nodes()?, self.nodes_without_data()?);
+        let mut nodes = self.nodes()?;
+        let without_data = self.nodes_without_data()?;
         nodes.retain(|node| !without_data.contains(node));
         nodes.truncate(replicas.max(1) as usize);
         Ok(nodes)

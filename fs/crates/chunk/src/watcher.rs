@@ -1,4 +1,16 @@
-//! Tells the background work which chunks the state machine has changed.
+//! Tells the background work which chunks the applied log entries have changed.
+//!
+//! Checking all chunks takes long, so the background loops follow events instead. The metadata store calls
+//! [`ChunkWatcher`] after each log entry, and the watcher sorts the entry's events into three queues:
+//!
+//! - Chunks that got their first reference go to *repair*, which fetches them if this node lacks its copy.
+//! - Chunks that lost their last reference go to *reclaiming*, which drops them.
+//! - Chunks of which files now use more or fewer bytes go to the *count* of garbage (`maintenance/usage.rs`).
+//!
+//! Applying the log must not wait for these loops, and the queues have a limit. So a full queue is emptied,
+//! and replaced by a request for a *walk*: a pass over all chunks, which covers the forgotten ones. Events
+//! that can concern any chunk, such as a new placement, request a walk too. The loops check each chunk
+//! against the metadata before they act, so a needless entry does no harm.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock, Weak};
@@ -17,33 +29,43 @@ const QUEUE_CHUNKS_MAX: usize = 8192;
 #[derive(Debug, Default)]
 pub struct ChunkWatcher {
     pending: Mutex<PendingChecks>,
+    /// Set when the background work starts. The store learns of commits and of dead chunks without a queue.
     store: OnceLock<Weak<ChunkStore>>,
+    /// Wakes [`ChunkWatcher::added`].
     repair: Notify,
+    /// Wakes [`ChunkWatcher::dead`].
     reclaim: Notify,
-    /// Begins the next count of used bytes at once.
+    /// Notify this to begin the next count of used bytes at once.
     pub(super) count_wanted: Notify,
 }
 
 /// Changes that repair and reclaiming have not taken yet.
 #[derive(Debug, Default)]
 struct PendingChecks {
+    /// Chunks that got their first reference.
     added: VecDeque<ChunkId>,
+    /// Chunks that lost their last reference.
     dead: VecDeque<ChunkId>,
     /// Chunks of which the files may now use another number of bytes.
     uncounted: BTreeSet<ChunkId>,
-    /// Those of them of which a file uses more than before.
+    /// Those of `uncounted` of which a file uses more than before, as after a clone.
     shared: BTreeSet<ChunkId>,
+    /// The used bytes of all chunks need a new count.
     walk_for_usage: bool,
+    /// A snapshot was taken or removed.
     has_new_snapshots: bool,
-    /// How often a chunk has lost a part of its bytes or got a further user.
+    /// How often a chunk has lost a part of its bytes or got a further user, or the snapshots have changed.
     use_changes: u64,
     /// When a chunk has last lost bytes.
     shrunk_at: Option<Instant>,
     /// Index of the last log entry that changed the contents of a file.
     written_at: u64,
+    /// Repair must check all chunks.
     walk_for_missing: bool,
+    /// Reclaiming must check all chunks.
     walk_for_garbage: bool,
-    /// This node may have to store other chunks than the last walk has searched for.
+    /// The nodes or the placement have changed since repair began its last walk. So this node may have to
+    /// store chunks that the walk has not searched for.
     is_outdated: bool,
     /// Index of the last log entry that changed the placement.
     placed_at: u64,
@@ -54,6 +76,7 @@ struct PendingChecks {
 }
 
 impl PendingChecks {
+    /// Queues a chunk for the next count of its used bytes.
     fn recount(&mut self, id: ChunkId) {
         if self.uncounted.len() >= QUEUE_CHUNKS_MAX {
             self.uncounted.clear();
@@ -104,7 +127,8 @@ impl ChunkWatcher {
         loop {
             let changed = {
                 let mut pending = self.pending();
-                // Repair calls again once it has checked the last chunks.
+                // Repair calls this again only after it has checked the chunks of its last call. So only
+                // those that it takes now are unchecked.
                 pending.has_unchecked = !pending.added.is_empty() || pending.walk_for_missing;
                 ChunksToCheck {
                     chunks: pending.added.drain(..).collect(),
@@ -141,6 +165,7 @@ impl ChunkWatcher {
         self.reclaim.notify_one();
     }
 
+    /// Queues a chunk for the next count of its used bytes, although no event has named it.
     pub(super) fn recount(&self, id: ChunkId) {
         self.pending().recount(id);
     }
@@ -189,10 +214,12 @@ impl ChunkWatcher {
         self.pending().placed_at
     }
 
+    /// Index of the last log entry that added a chunk; 0 if none was applied since the start.
     pub(super) fn added_at(&self) -> u64 {
         self.pending().added_at
     }
 
+    /// Whether some new chunks exist of which repair does not know yet if this node lacks them.
     pub(super) fn has_unchecked(&self) -> bool {
         self.pending().has_unchecked
     }
@@ -207,19 +234,23 @@ impl Observer for ChunkWatcher {
         if let Some(store) = self.store.get().and_then(Weak::upgrade) {
             store.note_commit(events);
         }
-        let (mut repair, mut reclaim, mut dead) = (false, false, Vec::new());
+
+        let mut wakes_repair = false;
+        let mut wakes_reclaim = false;
+        let mut dead = Vec::new();
         let mut pending = self.pending();
         for event in events {
             match event {
                 Event::ChunkAdded { id } => {
-                    repair = true;
-                    (pending.added_at, pending.has_unchecked) = (index, true);
+                    wakes_repair = true;
+                    pending.added_at = index;
+                    pending.has_unchecked = true;
                     let overflow = enqueue(&mut pending.added, *id);
                     pending.walk_for_missing |= overflow;
                     pending.recount(*id);
                 }
                 Event::ChunkDead { id } => {
-                    reclaim = true;
+                    wakes_reclaim = true;
                     dead.push(*id);
                     pending.add_dead(*id);
                 }
@@ -238,8 +269,11 @@ impl Observer for ChunkWatcher {
                     pending.has_new_snapshots = true;
                 }
                 Event::Data { .. } => pending.written_at = index,
+                // Any chunk may now belong on other nodes. `Reset` means that a Raft snapshot has replaced
+                // the whole state.
                 Event::Nodes | Event::Placement | Event::Reset => {
-                    (repair, reclaim) = (true, true);
+                    wakes_repair = true;
+                    wakes_reclaim = true;
                     if !matches!(event, Event::Nodes) {
                         pending.placed_at = index;
                     }
@@ -249,28 +283,33 @@ impl Observer for ChunkWatcher {
                     pending.walk_for_missing = true;
                     pending.walk_for_garbage = true;
                 }
+                // The session's chunks without a reference are dead now, and no event names them.
                 Event::SessionExpired { .. } => {
-                    reclaim = true;
+                    wakes_reclaim = true;
                     pending.walk_for_garbage = true;
                 }
                 _ => {}
             }
         }
-        // A full queue would cost a walk over all chunks.
+
+        // Start the count early, because a full queue would cost a walk over all chunks.
         if pending.uncounted.len() >= QUEUE_CHUNKS_MAX / 4 {
             self.count_wanted.notify_one();
         }
         drop(pending);
-        // An application may be waiting for this space, so `df` must show it together with the log entry.
+
+        // Count the dead chunks as garbage right here. An application may be waiting for their space, so `df`
+        // must show it as soon as the entry is applied.
         if !dead.is_empty()
             && let Some(store) = self.store.get().and_then(Weak::upgrade)
         {
             store.set_unreferenced(&dead, index);
         }
-        if repair {
+
+        if wakes_repair {
             self.repair.notify_one();
         }
-        if reclaim {
+        if wakes_reclaim {
             self.reclaim.notify_one();
         }
     }

@@ -1,4 +1,14 @@
-//! Names a new chunk, and makes it durable before any file refers to it.
+//! Writes a new chunk: names it, and makes it durable before any file refers to it.
+//!
+//! An application's large write, the merger and the cleaner all come here. The write takes a name whose
+//! replicas answer, and then repeats attempts (`replication.rs`) until enough nodes have the chunk on their
+//! device. It returns at that moment, so the slowest replica delays nobody. The remaining copies finish in
+//! the background, or are left to repair.
+//!
+//! - The write has no timeout. It waits while too few nodes can be reached, and fails only if nodes refuse
+//!   the chunk or this node has a fault.
+//! - The caller gets a guard with the chunk's name. While the guard and its session live, no node drops the
+//!   chunk for lack of a reference (`ids.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,6 +41,7 @@ impl ChunkReplicator {
         if data.is_empty() || data.len() > CHUNK_BYTES_MAX as usize {
             return Err(BackendError::stopped(ChunkStoreError::BadLength(data.len())));
         }
+
         let _foreground = self.foreground();
         let permits = permits_for(data.len());
         let _permit = self.inflight.acquire_many(permits).await.map_err(|_| closed())?;
@@ -48,15 +59,20 @@ impl ChunkReplicator {
             // Session 0 is reserved for the names of log payloads.
             return Err(BackendError::stopped("this node has no session yet"));
         }
+
         let guard = self.reachable_name(namer)?.unwrap_or_else(|| namer.name());
         let mut replication = Replication::new(self, guard.id, data, origin);
         let mut backoff = self.options.backoff_min;
         loop {
             let targets = self.copy_targets(guard.id)?;
             let attempt = replication.attempt(&targets).await;
-            if attempt.inspect_err(|_| self.store.forget_intake(guard.id))? {
+            // A refused chunk must not count as recently used space: the caller's retry has another name.
+            let is_durable = attempt.inspect_err(|_| self.store.forget_intake(guard.id))?;
+            if is_durable {
                 return Ok((guard, replication.is_on_all(&targets.replicas)));
             }
+
+            // While a request is running, the next attempt waits for it, and needs no pause.
             if replication.is_idle() {
                 tokio::time::sleep(backoff).await;
                 backoff = next_backoff(backoff, self.options.backoff_min, self.options.backoff_max);
@@ -64,8 +80,8 @@ impl ChunkReplicator {
         }
     }
 
-    /// A name for which, as far as is known, a majority of the chunk's nodes answers; `None` if none was
-    /// found.
+    /// A name for which a majority of the chunk's replicas is not known to be silent; `None` if none was
+    /// found. The rejected names stay unused.
     fn reachable_name(&self, namer: &Arc<ChunkNamer>) -> Result<Option<ChunkGuard>, BackendError> {
         let silent = self.silent.list();
         for _ in 0..NAMES_TRIED_MAX {

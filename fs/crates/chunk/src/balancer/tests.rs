@@ -83,7 +83,7 @@ impl Model {
             if queued.node != 1 {
                 self.link.pass(len.into()).await;
             }
-            queued.finish(true);
+            queued.finish(ReadOutcome::Delivered);
         };
         futures::stream::iter(0..1000)
             .map(read)
@@ -186,7 +186,11 @@ async fn failing_nodes_are_asked_less_and_less_often() {
         tokio::time::sleep(Duration::from_millis(10)).await;
         let is_local = queued.node == 1;
         failures += u32::from(!is_local);
-        queued.finish(is_local);
+        queued.finish(if is_local {
+            ReadOutcome::Delivered
+        } else {
+            ReadOutcome::Failed
+        });
     }
     assert_eq!(failures, 2 * 7, "in a minute");
 }

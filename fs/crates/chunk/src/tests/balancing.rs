@@ -10,7 +10,7 @@ use raftstore::disk::RealDisk;
 use raftstore::meta::{ChunkId, Ino, NodeId};
 
 use super::support::*;
-use crate::balancer::Urgency;
+use crate::balancer::{ReadOutcome, Urgency};
 use crate::replicator::MEMORY_READ_BYTES_MAX;
 use crate::store::{ChunkStore, StoreIdentity, StoreOptions};
 use crate::{ChunkReplicator, ReplicatorParts};
@@ -31,7 +31,7 @@ async fn make_slow(replicator: &ChunkReplicator) {
             .balancer
             .enqueue(replicator.node, 1 << 20, Urgency::Now);
         tokio::time::sleep(Duration::from_millis(50)).await;
-        queued.finish(true);
+        queued.finish(ReadOutcome::Delivered);
     }
 }
 
@@ -173,7 +173,7 @@ async fn waits_for_the_processor_do_not_make_a_device_slow() {
         for _ in 0..1000 {
             let queued = replicator.balancer.enqueue(1, 4096, Urgency::Now);
             tokio::time::sleep(Duration::from_millis(1)).await;
-            queued.finish_local(true, device_time);
+            queued.finish_local(ReadOutcome::Delivered, device_time);
         }
         replicator.balancer.is_local_slow()
     };
