@@ -162,7 +162,8 @@ impl ChunkReplicator {
     /// keep the reported copies in its chunk store for `promise_time`. A payload in the journal needs no
     /// promise, because the journal keeps it while a file refers to it.
     pub async fn serve_has(self: &Arc<Self>, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, TransportError> {
-        let (node, replicator) = (self.node, Arc::clone(self));
+        let node = self.node;
+        let replicator = Arc::clone(self);
         let present = move || {
             let mut present = Vec::new();
             for id in ids {

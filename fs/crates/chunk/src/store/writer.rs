@@ -341,7 +341,8 @@ impl Writer {
         let Some(active) = &self.active else {
             return true;
         };
-        let (from, to) = (at_block(active.durable_to), at_block(active.end));
+        let from = at_block(active.durable_to);
+        let to = at_block(active.end);
         let done = active.file.write_back(from, to.saturating_sub(from));
         if let Err(error) = &done {
             self.shared.poison(error);
