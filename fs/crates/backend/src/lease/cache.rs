@@ -1,5 +1,37 @@
-//! The leases that this node holds, those that the leader has recalled, and the requests that wait for an
-//! answer.
+//! The holder's side of leases: those that this node holds, those that the leader has recalled, and the
+//! requests that wait for an answer.
+//!
+//! A lease lets this node read or change an inode without asking the cluster. So the node may return it only
+//! when nothing relies on it any more: no running call, no uncommitted change, and no answer in the kernel's
+//! cache. [`LeaseCache`] keeps track of all three. It does no I/O and never waits. `write-behind` calls it
+//! under the lock of its state, and sends the messages that the methods return.
+//!
+//! # The life of a lease
+//!
+//! 1. It arrives with a grant ([`LeaseCache::granted`]), or with an inode that this node creates. It is
+//!    [usable](LeaseCache::usable) once the node has applied the log up to the grant's index.
+//! 2. A call that must keep it across a wait *pins* it. Each change notes its number in the lease.
+//! 3. The leader [recalls](LeaseCache::recalled) it. The kernel gets no more answers to cache under it, and
+//!    [`LeaseCache::forget_step`] leads the caller through invalidating the earlier ones.
+//! 4. The caller [closes](LeaseCache::close) it to new calls, waits for the pins to end, commits the changes,
+//!    and [releases](LeaseCache::release) it.
+//!
+//! Without a recall, [`LeaseCache::evict`] returns old, unused leases when there are too many.
+//!
+//! # The kernel's cache
+//!
+//! The kernel repeats a cached name or attributes until the answer's TTL ends. A *recorded* answer is listed
+//! in `KernelAnswers`, so that the node can tell the kernel to forget it earlier. For an *unrecorded* answer,
+//! a recall can only wait. [`LeaseCache::cache_ttl`] chooses the TTL: the longer no other node has wanted a
+//! lease, the longer its answers may be cached.
+//!
+//! # Invariants
+//!
+//! - No lease is released or evicted while a call pins it.
+//! - A lease is ended that way only after the kernel has forgotten the answers that rely on it. A lease that
+//!   only becomes shared keeps them, because no other node can change the inode then.
+//! - The mount log, from which the next daemon takes the leases over, has a lease before its first use. It
+//!   learns of a release before the leader does.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -22,17 +54,18 @@ const ORDER_SLACK: usize = 1024;
 /// The kernel may cache an entry for one eighth of the time since another node last wanted its lease. So a
 /// conflicting change waits once, for at most an eighth of the quiet time before it.
 const CACHE_SHARE: u32 = 8;
-/// A shorter time is not worth the effort.
+/// An answer whose TTL would be shorter is not cached at all.
 const CACHE_TTL_MIN: Duration = Duration::from_millis(5);
-/// The least TTL on a node that has not lost a lease lately. Without it, each stat of a first walk through a tree would ask
-/// again for its directory.
+/// The TTL under a lease that is too young to have earned this much, unless this node has lost a lease
+/// lately. Without it, each stat of a first walk through a tree would ask again for its directory.
 const FIRST_TTL: Duration = Duration::from_millis(250);
 /// The period of a container's CPU quota.
 const CPU_QUOTA_PERIOD: Duration = Duration::from_millis(100);
 /// How late the kernel may store an answer. It does so when the calling thread continues. This thread may first
 /// wait for the next period of its container's CPU quota, and then for a core.
 const ANSWER_DELAY_MAX: Duration = CPU_QUOTA_PERIOD.saturating_add(Duration::from_millis(20));
-/// A notification takes microseconds, unless an application has locked the directory.
+/// How often a caller checks whether another caller's notifications have reached the kernel. A notification
+/// takes microseconds, unless an application has locked the directory.
 const TELLING_INTERVAL: Duration = Duration::from_millis(5);
 /// Leases that one search for unused ones checks at most.
 const EVICTION_CHECKS_MAX: usize = 8_192;
@@ -44,7 +77,8 @@ struct HeldLease {
     since: u64,
     /// Number of calls that use the lease now.
     pins: u32,
-    /// Number of the last change of the inode. For a range, of the last change to any of its inodes.
+    /// Number of this node's last change of the inode, or 0. For a range, of the last change to any of its
+    /// inodes.
     last_change: u64,
     /// When that change was made.
     changed_at: Moment,
@@ -57,26 +91,29 @@ struct HeldLease {
     kernel: KernelUse,
     /// This node has created the inode.
     is_created_here: bool,
-    /// An application has synced the file under this lease.
+    /// An application has synced the file under this lease. `write-behind` treats further writes of such a
+    /// file differently.
     is_synced: bool,
 }
 
 /// Until when the kernel uses answers that rely on a lease.
 #[derive(Debug, Clone, Copy, Default)]
 struct KernelUse {
-    /// Of answers that are in [`KernelAnswers`].
+    /// The end of the last recorded answer.
     recorded_until: Moment,
-    /// Of answers whose notifications are on their way.
+    /// The end of the last answer that the kernel is just being told to forget.
     telling_until: Moment,
-    /// Of all other answers. The kernel cannot be made to forget these.
+    /// The end of the last unrecorded answer. The kernel cannot be made to forget these.
     unrecorded_until: Moment,
-    /// From then on, the kernel has stored all answers.
+    /// By this time, the kernel has stored all answers that it has got. Only then can it forget them.
     stored_at: Moment,
-    /// For a directory: of recorded answers that found a name in it.
+    /// For a directory: the end of the last recorded answer that found a name in it. A rename passes this on
+    /// to the new name.
     names_until: Moment,
 }
 
 impl KernelUse {
+    /// From this time on, no answer in the kernel relies on the lease.
     fn until(&self) -> Moment {
         self.recorded_until
             .max(self.telling_until)
@@ -91,7 +128,8 @@ pub enum ForgetStep {
     Done,
     /// This time must pass.
     Wait(Duration),
-    /// The kernel must be told to forget these entries. Without [`LeaseCache::note_told`], this time must pass.
+    /// The caller must tell the kernel to forget these entries, and then call [`LeaseCache::note_told`]. If
+    /// that fails, it must wait for this time, after which the entries have expired.
     Tell(Vec<KernelEntry>, Duration),
 }
 
@@ -107,7 +145,8 @@ impl HeldLease {
 struct Recall {
     /// The mode that this node keeps, if any. It is below the mode of the lease.
     keep: Option<LeaseMode>,
-    /// Only applications that have locks on the file may take further ones.
+    /// Only applications that have locks on the file may take further ones, so that the locks run out before
+    /// the release, and need no commit.
     draining: bool,
     /// New calls must not use the lease.
     closing: bool,
@@ -153,8 +192,10 @@ pub enum Closing {
     Gone,
 }
 
+/// All leases of this node's present session.
 #[derive(Default)]
 pub struct LeaseCache {
+    /// Gets each change of the held leases, for the next daemon.
     log: Arc<MountLog>,
     held: HashMap<LeaseKey, HeldLease>,
     /// The keys in the order in which their leases arrived, for eviction. Some of the leases may have
@@ -163,17 +204,19 @@ pub struct LeaseCache {
     /// Inodes that this node has created and not yet reported to the leader.
     unclaimed: HashSet<Ino>,
     requests: HashMap<u64, UnansweredRequest>,
+    /// The id of the last request. Requests for ranges share this sequence.
     next_request: u64,
     range_requests: RangeRequests,
     kernel_answers: KernelAnswers,
     contended: ContendedLeases,
     /// How many leases have arrived so far.
     grants: u64,
-    /// Value of `grants` when this node last gave up an exclusive lease. Other nodes may know the names of inodes
-    /// that it created before.
+    /// Value of `grants` when this node last gave up an exclusive lease. That may have been a directory's, so
+    /// other nodes may know the names of the inodes that this node had created until then.
     revealed_grants: u64,
     next_pin: u64,
-    /// Only debug builds fill this. A counter alone would not show that one call has ended another call's pin.
+    /// The numbers of all [`Pinned`] that have not ended. Only debug builds fill this. The counter of a lease
+    /// alone would not show that one call has ended another call's pin.
     open_pins: HashSet<u64>,
 }
 
@@ -203,7 +246,8 @@ impl LeaseCache {
     }
 
     /// The log index that this node must have applied before it may use all of these `leases`. `None` if it
-    /// does not hold them all, or if one is being released and is not among `pinned`.
+    /// does not hold them all, or if one is closed to new calls. `pinned` are the keys that the calling
+    /// operation has pinned already: it may go on using those, because their release waits for it.
     pub fn usable(&self, leases: impl IntoIterator<Item = Lease>, pinned: &[LeaseKey]) -> Option<u64> {
         let mut since = 0;
         for lease in leases {
@@ -216,13 +260,15 @@ impl LeaseCache {
         Some(since)
     }
 
-    /// The leases that a read needs. For attributes, the lease of a range can replace that of an inode.
+    /// The leases that a read needs. For attributes, the lease of the surrounding range of inodes replaces
+    /// that of the inode if only the range is held and open to new calls.
     pub fn covering<'a>(&'a self, read_set: ReadSet<'a>) -> impl Iterator<Item = LeaseKey> + 'a {
         let is_open = |lease| self.held.get(&lease).is_some_and(|held| !held.is_closing());
         let covering = move |key: LeaseKey| match key.range() {
             range if !is_open(key) && is_open(range) => range,
             _ => key,
         };
+
         let keys = |inodes: &'a [Ino]| inodes.iter().copied().map(LeaseKey::of_inode);
         keys(read_set.whole).chain(keys(read_set.attributes).map(covering))
     }
@@ -235,21 +281,25 @@ impl LeaseCache {
         Some(self.range_requests.request(self.next_request, range))
     }
 
+    /// Keeps these leases from being released until [`LeaseCache::unpin`].
     pub fn pin(&mut self, keys: Vec<LeaseKey>) -> Pinned {
         for key in &keys {
             if let Some(held) = self.held.get_mut(key) {
                 held.pins += 1;
             }
         }
+
         self.next_pin += 1;
-        let (grants, number) = (self.grants, self.next_pin);
+        let grants = self.grants;
+        let number = self.next_pin;
         if cfg!(debug_assertions) {
             self.open_pins.insert(number);
         }
         Pinned { keys, grants, number }
     }
 
-    /// Whether this node still holds all these leases.
+    /// Whether this node still holds the very leases that were pinned. A pin does not prevent the end of the
+    /// session.
     pub fn are_pinned(&self, pinned: &Pinned) -> bool {
         let mut held = pinned.keys.iter().map(|key| self.held.get(key));
         held.all(|held| held.is_some_and(|held| held.grant <= pinned.grants))
@@ -264,23 +314,27 @@ impl LeaseCache {
                 "{pinned:?} has ended twice"
             );
         }
-        let mut last = false;
+
+        let mut unblocks_release = false;
         for key in &pinned.keys {
             let held = self.held.get_mut(key);
+            // A lease that has arrived since the pin is another one, and does not have this pin.
             if let Some(held) = held.filter(|held| held.grant <= pinned.grants) {
                 assert!(held.pins > 0, "the lease of {key} is not pinned");
                 held.pins -= 1;
-                last |= held.pins == 0 && held.recall.is_some();
+                unblocks_release |= held.pins == 0 && held.recall.is_some();
             }
         }
-        last
+        unblocks_release
     }
 
-    /// Notes that the change with this number was made to these inodes. It also counts for their ranges.
+    /// Notes that the change with this number was made to these inodes. It also counts for their ranges,
+    /// because an answer that was read under a range is outdated by the change, too.
     pub fn note_change(&mut self, keys: impl Iterator<Item = LeaseKey>, number: u64, now: Moment) {
         for key in keys.flat_map(|key| [key, key.range()]) {
             if let Some(held) = self.held.get_mut(&key) {
-                (held.last_change, held.changed_at) = (number, now);
+                held.last_change = number;
+                held.changed_at = now;
             }
         }
     }
@@ -291,7 +345,8 @@ impl LeaseCache {
         Some(self.held.get(&key)?.since)
     }
 
-    /// When a call has last used the lease for a change; `None` unless it is exclusive.
+    /// When a call has last used the lease for a change. A pinned lease counts as used `now`. `None` unless
+    /// the lease is exclusive.
     #[must_use]
     pub fn last_write(&self, key: LeaseKey, now: Moment) -> Option<Moment> {
         let held = self
@@ -315,20 +370,23 @@ impl LeaseCache {
             .is_some_and(|held| held.is_synced)
     }
 
-    /// Another node has taken this lease.
+    /// Another node has taken this lease. If the lease comes back, the kernel may not cache its answers at
+    /// once (`contended.rs`).
     pub fn note_loss(&mut self, ino: Ino, is_directory: bool) {
         self.contended.note_loss(LeaseKey::of_inode(ino), is_directory);
     }
 
+    /// How many leases have arrived so far.
     pub fn grants(&self) -> u64 {
         self.grants
     }
 
-    /// How long the kernel may cache entries that rely on these leases. Also pins them, until
-    /// [`LeaseCache::note_cached`].
+    /// How long the kernel may cache an answer that relies on these leases, up to `longest`. Also pins the
+    /// leases, until [`LeaseCache::note_cached`].
     ///
-    /// `None` if the kernel may cache nothing, for example because a lease is recalled, arrived after the
-    /// first `grants` ones, or covers an inode that was changed after change `number`.
+    /// `(grants, number)` is the [`crate::CacheStamp`] from before the answer was read. Returns `None` if the
+    /// kernel may cache nothing: a lease is missing, recalled or contended, or the answer may be stale
+    /// because the lease has arrived or the inode has changed since the stamp.
     pub fn cache_ttl(
         &mut self,
         keys: Vec<LeaseKey>,
@@ -339,6 +397,7 @@ impl LeaseCache {
         if !self.contended.count_answer(&keys) {
             return None;
         }
+
         let mut time = Duration::MAX;
         for key in &keys {
             let held = self.held.get(key)?;
@@ -347,10 +406,13 @@ impl LeaseCache {
             }
             time = time.min(now.since(held.uncontended_since) / CACHE_SHARE);
         }
-        // A lower limit belongs to an answer that the kernel cannot be made to forget, so a conflict would wait for all of it.
+
+        // A young lease gets `FIRST_TTL` on trust, but only with a higher `longest`. The limit is this low
+        // for an unrecorded answer, and a recall would have to wait for its whole TTL.
         if time < FIRST_TTL && longest > FIRST_TTL && self.contended.count_young_answer() {
             time = FIRST_TTL;
         }
+
         let time = time.min(longest);
         (time >= CACHE_TTL_MIN).then(|| (time, self.pin(keys)))
     }
@@ -373,8 +435,8 @@ impl LeaseCache {
         let stored_at = now + ANSWER_DELAY_MAX;
         let until = stored_at + time;
         for key in &pinned.keys {
-            // This includes a lease that has replaced the pinned one: the kernel's answer is valid all the
-            // same.
+            // Unlike `unpin`, this also marks a newer lease of the same key. The kernel has the answer
+            // whichever lease is held now, so the release of the newer one must invalidate it.
             if let Some(held) = self.held.get_mut(key) {
                 let kernel = &mut held.kernel;
                 kernel.stored_at = kernel.stored_at.max(stored_at);
@@ -385,23 +447,26 @@ impl LeaseCache {
                 *latest = until.max(*latest);
             }
         }
+
         if let Some(answer) = recorded {
             self.kernel_answers.record(&pinned.keys, answer, until);
         }
         self.unpin(pinned)
     }
 
-    /// The kernel may soon know an inode by this name of `directory`, for up to `time`.
+    /// The kernel is about to get a recorded answer that has found a name in `directory`, with the TTL
+    /// `time`. This is noted ahead, for a rename that comes before [`LeaseCache::note_cached`].
     pub fn note_name(&mut self, directory: Ino, now: Moment, time: Duration) {
         if let Some(held) = self.held.get_mut(&LeaseKey::of_inode(directory)) {
-            // The answer is on its way, and the kernel may store it late.
+            // Allow one delay until the answer is sent, and one until the kernel stores it.
             let until = now + 2 * ANSWER_DELAY_MAX + time;
             held.kernel.names_until = held.kernel.names_until.max(until);
         }
     }
 
-    /// An application renames something in `from` to the name `name` of `directory`. The kernel then uses what it knows of
-    /// the old name for the new one, for as long as before.
+    /// An application renames something in the directory `from` to the name `name` of `directory`. The kernel
+    /// moves its cached entry to the new name, with the rest of its TTL. So the entry now relies on the lease
+    /// of `directory`.
     pub fn note_renamed(&mut self, from: Ino, directory: Ino, name: &Bytes, now: Moment) {
         let Some(known) = self.held.get(&LeaseKey::of_inode(from)).map(|held| held.kernel) else {
             return;
@@ -410,11 +475,14 @@ impl LeaseCache {
         let Some(held) = self.held.get_mut(&LeaseKey::of_inode(directory)) else {
             return;
         };
+
+        // The old name may have come from any answer under `from`, so the latest ends count.
         let kernel = &mut held.kernel;
         kernel.unrecorded_until = kernel.unrecorded_until.max(known.unrecorded_until);
         if known.names_until <= now {
             return;
         }
+
         kernel.names_until = kernel.names_until.max(known.names_until);
         if has_capacity {
             kernel.recorded_until = kernel.recorded_until.max(known.names_until);
@@ -426,7 +494,7 @@ impl LeaseCache {
         }
     }
 
-    /// Until when the kernel may answer from its cache for any of `inodes`.
+    /// Until when the kernel may answer from its cache under any of these leases.
     pub fn kernel_cached_until(&self, keys: &[LeaseKey]) -> Moment {
         let held = keys.iter().filter_map(|key| self.held.get(key));
         held.map(|held| held.kernel.until()).max().unwrap_or_default()
@@ -445,19 +513,24 @@ impl LeaseCache {
             return ForgetStep::Done;
         };
         let kernel = &mut held.kernel;
-        // An answer that the kernel stores later would undo the notification.
+
+        // Unrecorded answers must expire. Recorded ones must have been stored, unless they expire first: an
+        // answer that the kernel stores after the notification would undo it.
         let wait_until = kernel
             .unrecorded_until
             .max(kernel.stored_at.min(kernel.recorded_until));
         if wait_until > now {
             return ForgetStep::Wait(wait_until.since(now));
         }
+
+        // Another caller is notifying the kernel.
         if kernel.telling_until > now {
             return ForgetStep::Wait(TELLING_INTERVAL.min(kernel.telling_until.since(now)));
         }
         if kernel.recorded_until <= now {
             return ForgetStep::Done;
         }
+
         kernel.telling_until = std::mem::take(&mut kernel.recorded_until);
         ForgetStep::Tell(
             self.kernel_answers.take(key, now),
@@ -476,7 +549,8 @@ impl LeaseCache {
         }
     }
 
-    /// Adds the lease of an inode that this node has just created. No other node can know the inode yet.
+    /// Adds the exclusive lease of an inode that this node has just created. No other node can know the inode
+    /// yet, so the lease needs no grant, and no log index to wait for.
     pub fn add_created(&mut self, ino: Ino, now: Moment) {
         tracing::trace!(rule = "created", ino);
         self.insert(Lease::of_inode(ino, LeaseMode::Exclusive), 0, now);
@@ -503,12 +577,14 @@ impl LeaseCache {
         Some(ToLeader::Claim { inodes })
     }
 
+    /// Adds a lease, or raises the mode of a held one. It is usable from the log index `since` on.
     fn insert(&mut self, lease: Lease, since: u64, now: Moment) {
         self.grants += 1;
         let known = self.held.get(&lease.key).map(|held| held.mode);
         if known.is_none_or(|mode| mode < lease.mode) {
             self.log.lease(lease.key, lease.mode == LeaseMode::Exclusive);
         }
+
         match self.held.get_mut(&lease.key) {
             Some(held) => {
                 held.mode = held.mode.max(lease.mode);
@@ -516,12 +592,14 @@ impl LeaseCache {
                 held.uncontended_since = now;
             }
             None => {
+                // Ended leases leave their keys in `order`. Drop those, and duplicates, now and then.
                 if self.order.len() > 2 * self.held.len() + ORDER_SLACK {
                     let held = &self.held;
                     let mut seen = HashSet::new();
                     self.order
                         .retain(|key| held.contains_key(key) && seen.insert(*key));
                 }
+
                 self.order.push_back(lease.key);
                 let held = HeldLease {
                     mode: lease.mode,
@@ -574,12 +652,14 @@ impl LeaseCache {
             let mode = LeaseMode::Shared;
             return self.insert(Lease { key, mode }, since, now);
         }
+
         let Some(request) = self.requests.remove(&id) else {
             return;
         };
         for lease in &request.leases {
             self.insert(*lease, since, now);
         }
+
         let keys: Vec<LeaseKey> = request.leases.iter().map(|lease| lease.key).collect();
         let pinned = self.pin(keys);
         if let Err(granted) = request.waiter.send(Granted { pinned, since }) {
@@ -608,15 +688,17 @@ impl LeaseCache {
     }
 
     /// The leader wants a lease back, and this node may keep the mode `keep`. Returns whether the caller must
-    /// start to release it.
+    /// start to release it: false if the lease is not held, or its release has begun.
     ///
-    /// A range is closed at once: another node may just have created an inode in it.
+    /// A range is closed to new calls at once, because another node may just have created an inode in it.
     pub fn recalled(&mut self, key: LeaseKey, keep: Option<LeaseMode>) -> bool {
         let Some(held) = self.held.get_mut(&key) else {
             return false;
         };
-        // The leader repeats a recall if it has ignored the first release. Then this node has reduced the lease
-        // already, and now ends it. So the kernel must forget what relies on it.
+
+        // A recall can ask this node to keep the shared lease that is all it has. Then the leader has ignored
+        // an earlier release, and repeats the recall. The node now ends the lease altogether, so the kernel
+        // must forget what relies on it.
         let keep = keep.filter(|keep| *keep < held.mode);
         match &mut held.recall {
             Some(recall) => {
@@ -635,8 +717,8 @@ impl LeaseCache {
         }
     }
 
-    /// Until a recalled lease is released, only applications that have locks on its file may take further ones.
-    /// Returns false if that was so before.
+    /// Until a recalled lease is released, only applications that have locks on its file may take further
+    /// ones. Returns false if that was so before, or if the lease is not recalled.
     pub fn drain(&mut self, key: LeaseKey) -> bool {
         let recall = self.held.get_mut(&key).and_then(|held| held.recall.as_mut());
         recall.is_some_and(|recall| !std::mem::replace(&mut recall.draining, true))
@@ -646,6 +728,7 @@ impl LeaseCache {
         Some(self.held.get(&key)?.mode)
     }
 
+    /// See [`LeaseCache::drain`].
     pub fn is_draining(&self, key: LeaseKey) -> bool {
         let recall = self.held.get(&key).and_then(|held| held.recall);
         recall.is_some_and(|recall| recall.draining)
@@ -660,13 +743,18 @@ impl LeaseCache {
         let Some(recall) = &mut held.recall else {
             return Closing::Gone;
         };
+
+        // The lease stays open to calls while the kernel still has to forget answers.
         if recall.keep.is_none() && held.kernel.until() > now {
             return Closing::Cached;
         }
+
         recall.closing = true;
         if held.pins > 0 {
             return Closing::InUse;
         }
+
+        // Changes are made under the leases of their inodes, so a range has none to commit.
         Closing::Ready(if key.is_range() { 0 } else { held.last_change })
     }
 
@@ -677,6 +765,7 @@ impl LeaseCache {
         }
     }
 
+    /// Forgets a lease, first in the mount log. Does not tell the leader.
     fn remove(&mut self, key: LeaseKey) {
         self.log.lease_gone(key);
         if self
@@ -695,6 +784,7 @@ impl LeaseCache {
         let keep = held.recall.take()?.keep;
         assert_eq!(held.pins, 0, "a call still uses the lease of {key}");
         held.uncontended_since = now;
+
         match keep {
             Some(mode) => {
                 held.mode = mode;
@@ -703,6 +793,7 @@ impl LeaseCache {
             }
             None => self.remove(key),
         }
+
         Some(ToLeader::Release {
             leases: vec![(key, keep)],
         })
@@ -726,13 +817,16 @@ impl LeaseCache {
             let Some(held) = self.held.get(&key) else {
                 continue;
             };
+
             let in_use = held.pins > 0 || held.kernel.until() > now;
             let needed = !key.is_range() && is_needed(key, held.last_change);
             if in_use || held.recall.is_some() || needed {
                 self.order.push_back(key);
                 continue;
             }
+
             self.remove(key);
+            // The leader knows nothing of an unclaimed inode, so that lease needs no release.
             if !key.ino().is_some_and(|ino| self.unclaimed.remove(&ino)) {
                 leases.push((key, None));
             }
@@ -740,13 +834,19 @@ impl LeaseCache {
         (!leases.is_empty()).then_some(ToLeader::Release { leases })
     }
 
-    /// Reduces each unused lease to the mode that `needed` returns for its key and the number of its last change. Only
-    /// the next link tells the leader.
+    /// For a node that the leader has bypassed during its silence: gives up all that it can. Reduces each
+    /// unused lease to the mode that `needed` returns for its key and the number of its last change, and ends
+    /// unused ranges. Only the report on the next link tells the leader.
     pub fn keep_only(&mut self, now: Moment, needed: impl Fn(LeaseKey, u64) -> Option<LeaseMode>) {
         let mut unneeded = Vec::new();
         for (&key, held) in &mut self.held {
-            match needed(key, held.last_change).filter(|_| !key.is_range()) {
-                _ if held.pins > 0 || held.kernel.until() > now => {}
+            let needed_mode = needed(key, held.last_change);
+            if held.pins > 0 || held.kernel.until() > now {
+                continue;
+            }
+
+            let kept_mode = if key.is_range() { None } else { needed_mode };
+            match kept_mode {
                 None => unneeded.push(key),
                 Some(mode) if mode < held.mode => {
                     held.mode = mode;
@@ -756,14 +856,18 @@ impl LeaseCache {
                 Some(_) => {}
             }
         }
+
         self.drop_held(&unneeded);
     }
 
     /// For a new link to a leader: returns all leases that this node holds, and its unanswered requests.
     pub fn reconnected(&mut self) -> (Vec<Lease>, Vec<ToLeader>) {
+        // The report has the leases of new inodes, so they need no claim.
         self.unclaimed.clear();
-        // The leader may have bypassed this node, and let others find the files that it has created.
+        // While this node was silent, the leader may have granted its directories to others without a recall.
+        // So they may have found the files that it has created.
         self.revealed_grants = self.grants;
+
         let lease = |(key, held): (&LeaseKey, &HeldLease)| Lease {
             key: *key,
             mode: held.mode,

@@ -1,37 +1,46 @@
-//! Remembers the leases that other nodes have taken from this one.
+//! Keeps the kernel from caching answers under leases that nodes compete for.
 //!
-//! One cached answer makes the next recall wait 120 ms, and a thousand requests cost about as much. So such a lease must
-//! serve that many requests before the kernel may cache its answers again. New leases have no history of their own, so they
-//! share one such count.
+//! If the kernel has cached a name or attributes under a lease, a recall of that lease waits up to 120 ms
+//! before the node can make the kernel forget them (`ANSWER_DELAY_MAX` in `cache.rs`). A thousand uncached
+//! requests cost about as much time. So after another node has taken a lease, the next thousand answers under
+//! it are not cached. Only a lease that is read that often between two conflicts gets the cache again.
+//!
+//! A *young* lease is one that arrived a moment ago, and so has no history that would justify a TTL. It
+//! normally gets a short one on trust. After any lost lease, the next thousand answers under young leases get
+//! no such TTL either.
+//!
+//! `LeaseCache` asks this module for each answer. All this only saves time: correctness does not depend on
+//! it.
 
 use std::collections::{HashMap, VecDeque};
 
 use super::LeaseKey;
 
+/// How many answers are not cached after the loss of a lease.
 const UNCACHED_ANSWERS: u32 = 1000;
+/// Lost leases that are remembered. Beyond this, the one that was lost first is forgotten.
 const CONTENDED_LEASES_MAX: usize = 1024;
 
 #[derive(Default)]
 pub(super) struct ContendedLeases {
+    /// For each lease that was lost: how many more answers under it must not be cached.
     answers_left: HashMap<LeaseKey, u32>,
     /// The keys in the order of their first loss.
     order: VecDeque<LeaseKey>,
+    /// The same count for all young leases together.
     young_answers_left: u32,
 }
 
 impl ContendedLeases {
-    /// A file counts from its second loss on, because a deployment changes many files once.
+    /// Another node has taken this lease. A directory counts as contended at once. A file does so only from
+    /// its second loss on, because a deployment changes many files once.
     pub(super) fn note_loss(&mut self, key: LeaseKey, is_directory: bool) {
         self.young_answers_left = UNCACHED_ANSWERS;
+
         let is_known = self.answers_left.contains_key(&key);
-        self.answers_left.insert(
-            key,
-            if is_known || is_directory {
-                UNCACHED_ANSWERS
-            } else {
-                0
-            },
-        );
+        let is_contended = is_known || is_directory;
+        let uncached = if is_contended { UNCACHED_ANSWERS } else { 0 };
+        self.answers_left.insert(key, uncached);
         if !is_known {
             self.order.push_back(key);
         }
@@ -54,7 +63,7 @@ impl ContendedLeases {
         may_cache
     }
 
-    /// Counts an answer under leases that are too young to have earned a TTL. Returns whether it gets one all the same.
+    /// Counts an answer under a young lease. Returns whether it gets the short TTL on trust.
     pub(super) fn count_young_answer(&mut self) -> bool {
         let left = self.young_answers_left;
         self.young_answers_left = left.saturating_sub(1);

@@ -1,6 +1,12 @@
-//! The answers that the kernel may repeat from its own cache, by the lease on which they rely.
+//! Lists the names and attributes that the kernel has cached, by the lease on which each relies.
 //!
-//! With this list, a node can make the kernel forget them when another node wants the lease.
+//! The kernel repeats a cached answer until its TTL ends, without asking the daemon. When another node wants
+//! the lease, `LeaseCache` takes the lease's entries from this list, and has the kernel forget each one.
+//! Without the list, the recall would have to wait for the end of the TTL.
+//!
+//! The list is bounded. The caller asks `has_capacity` before it gives the kernel an answer, and allows only
+//! a short TTL for one that it cannot record. Expired entries are removed only when the list is full, or
+//! together with their lease.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -23,12 +29,13 @@ type LeaseEntries = HashMap<KernelEntry, Moment>;
 #[derive(Debug, Default)]
 pub(crate) struct KernelAnswers {
     by_lease: HashMap<LeaseKey, LeaseEntries>,
+    /// Number of entries of all leases.
     len: usize,
     next_cleanup: Moment,
 }
 
 impl KernelAnswers {
-    /// Whether another answer can be recorded.
+    /// Whether another answer can be recorded. A full list first drops its expired entries.
     pub(crate) fn has_capacity(&mut self, now: Moment) -> bool {
         if self.len >= ENTRIES_MAX && now >= self.next_cleanup {
             self.next_cleanup = now + CLEANUP_INTERVAL;
@@ -41,7 +48,8 @@ impl KernelAnswers {
         self.len < ENTRIES_MAX
     }
 
-    /// Records an answer that relies on `leases`: that of the directory, if there is a name, and that of the
+    /// Records an answer that the kernel may use until `until`. `leases` has one key for each of its entries,
+    /// in their order: first the directory's if the answer has a name, then the one that covers the
     /// attributes.
     pub(crate) fn record(&mut self, leases: &[LeaseKey], answer: CachedAnswer, until: Moment) {
         for (lease, entry) in leases.iter().zip(answer.into_entries()) {
@@ -52,7 +60,7 @@ impl KernelAnswers {
     /// The kernel may use `entry`, which relies on `lease`, until this time.
     pub(crate) fn add(&mut self, lease: LeaseKey, entry: KernelEntry, until: Moment) {
         match self.by_lease.entry(lease).or_default().entry(entry) {
-            // A rename may have given the name a later end.
+            // The end never moves back: after a rename, the name can have the later end of the old name.
             Entry::Occupied(mut known) => *known.get_mut() = until.max(*known.get()),
             Entry::Vacant(new) => {
                 new.insert(until);
@@ -65,6 +73,7 @@ impl KernelAnswers {
     pub(crate) fn take(&mut self, lease: LeaseKey, now: Moment) -> Vec<KernelEntry> {
         let entries = self.by_lease.remove(&lease).unwrap_or_default();
         self.len -= entries.len();
+
         let current = entries.into_iter().filter(|(_, until)| *until > now);
         current.map(|(entry, _)| entry).collect()
     }

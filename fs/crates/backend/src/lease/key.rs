@@ -1,4 +1,24 @@
-//! What a lease covers: an inode, a range of inodes, a project, or a directory's parent (a rename lease).
+//! Names the subject of a lease with one `u64`.
+//!
+//! A lease covers an inode, a range of inodes, a project (a directory tree whose use is counted, such as a
+//! volume), or the link from a directory to its parent (a *rename lease*). Each kind has its own interval of
+//! numbers:
+//!
+//! | numbers | subject |
+//! |---|---|
+//! | below 2^63 - 2^39 | the inode with this number |
+//! | 2^38 numbers from 2^63 - 2^39 on | the rename lease of a directory |
+//! | the last 2^32 numbers below 2^63 | a project |
+//! | from 2^63 on | a range: the top bit, and the number of its first inode divided by 4,096 |
+//!
+//! No inode reaches the other intervals. An inode number has 39 bits, and an inode in a snapshot has the
+//! snapshot's number in the 24 bits above them. `raftstore` never gives out the last of these snapshot
+//! numbers (`OUTSIDE_NUMBERS`), so the last 2^39 numbers below 2^63 are free.
+//!
+//! The leader's table tells only ranges from other keys. It treats projects and rename leases like inodes, so
+//! even a leader whose release does not know these kinds grants and recalls them correctly.
+//!
+//! Messages between nodes and the mount log contain these numbers, so they must never change.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -11,12 +31,13 @@ const RANGE_BIT: u64 = 1 << 63;
 /// The inodes of a range differ only in this number of low bits. So a range has 4,096 inodes, as many as a
 /// node reserves at a time.
 const RANGE_SIZE_BITS: u32 = 12;
-/// Projects have the last numbers below those of ranges. No inode reaches them, so the leader needs no rule for projects,
-/// whatever its version.
+/// Projects have the last numbers below those of ranges.
 const FIRST_PROJECT_NUMBER: u64 = RANGE_BIT - (1 << ProjectId::BITS);
-/// Directories whose numbers differ only above these bits share their rename lease.
+/// The key of a rename lease has this many low bits of the directory's number. Directories that differ only
+/// above them share one lease, which can cause a needless recall, but never misses a conflict.
 const RENAME_BITS: u32 = 38;
-/// Rename leases have numbers that the inodes of the last snapshot would have, but no snapshot gets that number.
+/// The first of the 2^39 numbers that no inode has. Rename leases take the lower half of them, and projects
+/// the end of the upper half.
 const FIRST_RENAME_NUMBER: u64 = RANGE_BIT - (2 << RENAME_BITS);
 
 /// Names a lease. Messages and the mount log have its number, and tables sort by it.
@@ -37,7 +58,9 @@ pub enum LeaseSubject {
     /// A node needs the shared lease to acknowledge a change in the project. A command that removes the project, or takes
     /// inodes out of it, needs the exclusive one.
     Project(ProjectId),
-    /// Which parent a directory has. A move needs the exclusive lease, and shared ones of all directories above its target.
+    /// Which parent a directory has. A node that moves a directory needs its exclusive rename lease, and the
+    /// shared ones of the new parent and of all directories above it. So two nodes cannot move directories
+    /// into each other, and form a loop.
     Rename,
 }
 
@@ -52,6 +75,7 @@ impl LeaseKey {
         Self(FIRST_PROJECT_NUMBER + u64::from(project))
     }
 
+    /// The key of the rename lease of `directory`.
     #[must_use]
     pub const fn of_rename(directory: Ino) -> Self {
         Self(FIRST_RENAME_NUMBER + directory % (1 << RENAME_BITS))
@@ -83,7 +107,7 @@ impl LeaseKey {
         }
     }
 
-    /// `None` for all other subjects.
+    /// The inode that this key names. `None` for a range, a project or a rename lease.
     #[must_use]
     pub const fn ino(self) -> Option<Ino> {
         match self.subject() {
@@ -97,7 +121,8 @@ impl LeaseKey {
         self.0 & RANGE_BIT != 0
     }
 
-    /// The range that contains this key. A range returns itself.
+    /// The range that contains this key. A range returns itself. For a project or a rename lease, the result
+    /// is a range without inodes, which no node requests.
     #[must_use]
     pub const fn range(self) -> Self {
         if self.is_range() {

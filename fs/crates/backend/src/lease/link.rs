@@ -1,4 +1,11 @@
-//! Carries messages from a lease holder to the leader.
+//! The queue of messages from a lease holder to the leader.
+//!
+//! The holder sends while it has locked its state, so sending must never block. And the order of its messages
+//! matters, so none may be skipped. A full queue therefore closes the whole link. That is safe: each new link
+//! begins with a report of all held leases, and the holder repeats its requests.
+//!
+//! The link also stamps each message with the number of grants that the holder has processed. A release can
+//! cross a new grant of the same lease on the network, and the leader detects that by the stamp.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +27,8 @@ pub struct LeaseLink {
     down: CancellationToken,
 }
 
-/// The other end of a [`LeaseLink`]. Dropping it closes the link.
+/// The other end of a [`LeaseLink`], for the task that sends the messages over the network. Dropping it
+/// closes the link.
 #[derive(Debug)]
 pub struct LinkReceiver {
     receiver: mpsc::Receiver<(ToLeader, u64)>,
@@ -32,12 +40,13 @@ pub struct LinkReceiver {
 /// the leader knows which grants the holder had seen.
 ///
 /// It is safe to count a grant too late: the leader then ignores a release, and recalls the lease again when
-/// it is needed. Counting too early would not be safe.
+/// it is needed. Counting too early would not be safe: the leader would take the release of an earlier lease
+/// for that of the new one, which the holder is about to use.
 #[derive(Debug, Clone)]
 pub struct GrantCount(Arc<AtomicU64>);
 
 impl GrantCount {
-    /// Call this after [`super::LeaseHolder::granted`] has returned.
+    /// Counts one grant. Call this after [`super::LeaseHolder::granted`] has returned.
     pub fn taken_in(&self) {
         self.0.fetch_add(1, Ordering::SeqCst);
     }
@@ -48,7 +57,8 @@ impl LeaseLink {
     #[must_use]
     pub fn new(messages_max: usize) -> (Self, LinkReceiver) {
         let (sender, receiver) = mpsc::channel(messages_max);
-        let (grants, down) = (Arc::<AtomicU64>::default(), CancellationToken::new());
+        let grants = Arc::<AtomicU64>::default();
+        let down = CancellationToken::new();
         let link = Self {
             sender,
             grants: Arc::clone(&grants),
@@ -68,6 +78,7 @@ impl LeaseLink {
         if self.down.is_cancelled() {
             return false;
         }
+
         let sent = self
             .sender
             .try_send((message, self.grants.load(Ordering::SeqCst)))

@@ -1,18 +1,32 @@
-//! Leases: permissions to read and change inodes without asking the cluster.
+//! The protocol of leases: permissions to read and change inodes without asking the cluster.
 //!
-//! A lease covers one inode: its attributes, its contents, and the names in it. Many sessions can hold it as
-//! [`LeaseMode::Shared`] and answer reads from their own state. Only one can hold it as
-//! [`LeaseMode::Exclusive`]. This one can make changes and commit them later.
+//! Without leases, each read would have to ask the leader whether this node's copy of the metadata is
+//! current, and each change would wait for a commit. A lease is the leader's promise that no other node
+//! changes an inode meanwhile. It covers the inode's attributes, its contents, and the names in it. Leases
+//! belong to a node's *session*, its connection to the cluster. Many sessions can hold a lease as
+//! [`LeaseMode::Shared`], and answer reads from their own state. Only one can hold it as
+//! [`LeaseMode::Exclusive`], and that one may also make changes and commit them later. [`LeaseSubject`] lists
+//! the few other things that have leases.
 //!
-//! The leader grants and recalls leases, and keeps them only in memory. A new leader grants nothing until
-//! every session has reported which leases it holds.
+//! # Messages
 //!
-//! A node that reads the attributes of many neighbouring inodes can get one lease for their whole
-//! [range](LeaseKey::range), unless another node changes one of them. It returns the range as soon as another node
-//! wants to.
+//! A holder sends [`ToLeader`], and receives the leader's messages as calls of [`LeaseHolder`].
 //!
-//! All leases of a session end with it, and the leader ends a session that has been silent for a while. So a
-//! node may use its leases only until [`LeaseHolder::valid_until`].
+//! 1. On each new link to a leader, the holder reports all its leases. The leader keeps leases only in
+//!    memory, so a new leader grants nothing until it has these reports.
+//! 2. The holder requests leases. If another session holds a conflicting one, the leader *recalls* it. That
+//!    session commits its changes, and releases the lease.
+//! 3. The leader grants the request, with a log index. Once the new holder has applied the log up to that
+//!    index, it has all changes of earlier holders, and may use the lease.
+//!
+//! A node that creates an inode has its exclusive lease without a request. It *claims* the lease from the
+//! leader before another node can find the inode.
+//!
+//! All leases of a session end with it, and the leader gives away those of a session that has been silent for
+//! a while. So a node may use its leases only until [`LeaseHolder::valid_until`], which each confirmed
+//! keep-alive extends. docs/design/leases.md explains these times.
+//!
+//! `table.rs` is the leader's side, `cache.rs` the holder's, and `link.rs` the queue from one to the other.
 
 pub mod cache;
 mod contended;
@@ -42,9 +56,11 @@ pub const SESSION_LEASES_MAX: usize = 65_536;
 pub const REQUEST_LEASES_MAX: usize = 1024;
 /// Requests of one session that may wait at a time.
 pub const SESSION_REQUESTS_MAX: usize = 4096;
-/// The kernel may store an answer this late, and so keep it this much longer than its TTL.
+/// A margin for the answers of an earlier daemon. The kernel may store an answer this late, and so keep it
+/// this much longer than its TTL.
 pub const CACHE_DELAY_MAX: Duration = Duration::from_millis(250);
 
+/// What a lease permits. The order matters: the greater mode includes the lesser one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LeaseMode {
     /// The node may read from its own state.
@@ -75,7 +91,7 @@ impl Lease {
         Self { key, mode }
     }
 
-    /// A lease as the mount's log has it.
+    /// Converts an entry of the mount log's map of leases.
     #[must_use]
     pub fn logged((key, is_exclusive): (&LeaseKey, &bool)) -> Self {
         let mode = if *is_exclusive {
@@ -87,8 +103,8 @@ impl Lease {
     }
 }
 
-/// A key, and the mode that its holder may keep. `None` ends the lease. Nothing changes if the holder has
-/// this mode or less.
+/// One lease of a recall or a release: its key, and the mode that its holder keeps. `None` ends the lease.
+/// Nothing changes if the holder has this mode or less.
 pub type KeptLease = (LeaseKey, Option<LeaseMode>);
 
 /// Messages from a lease holder to the leader. Their order matters.
@@ -152,8 +168,10 @@ pub trait LeaseHolder: Send + Sync + 'static {
     /// The leader has found that another session holds conflicting leases with these keys. This cannot happen
     /// while sessions work. The holder must drop its leases.
     fn refused(&self, keys: Vec<LeaseKey>);
-    /// The leader has refused the report of [`LeaseHolder::connected`], because it has given some of these leases away
-    /// while this node was silent. The session ends unless the next report lacks those that it gave as exclusive ones.
+    /// The leader has refused the report of [`LeaseHolder::connected`], because it has given some of these
+    /// leases to others while this node was silent. The holder must give up each lease that it can do
+    /// without. If its next report still has one that another session has got as an exclusive lease, the
+    /// session ends.
     fn bypassed(&self) {}
     /// The leader has granted a request. The leases can be used once this node has applied `log_index`: then
     /// its state contains all changes of earlier holders.

@@ -1,4 +1,13 @@
-//! Decides when to request a lease for a whole range of inodes.
+//! Decides when a node requests one lease for the attributes of a whole range of 4,096 inodes.
+//!
+//! An application that stats many files, as a backup does, would cost one request to the leader for each.
+//! Files that were created together have neighbouring inode numbers, so one lease of their range can replace
+//! many requests.
+//!
+//! `LeaseCache` reports each *miss*: an inode whose attributes no held lease covers. The node requests the
+//! range at its 4th miss. The leader does not answer if another node writes in the range, so the node tries
+//! again at the 8th miss, the 16th, and so on. No call waits for a range: it requests its own inode in any
+//! case.
 
 use std::collections::HashMap;
 
@@ -6,13 +15,12 @@ use raftstore::meta::Ino;
 
 use super::{LeaseKey, ToLeader};
 
-/// Ranges whose requests are counted.
+/// Ranges whose misses are counted. One more range resets all counts.
 const RANGES_MAX: usize = 1024;
-/// After this number of requests for single inodes, the node requests their range. After each attempt without
-/// an answer, it waits for twice as many.
+/// The first request for a range follows this many misses, and a further one each higher power of two.
 const MISSES_MIN: u32 = 4;
 
-/// Counts requests for the attributes of single inodes.
+/// The misses of each range, and the request that awaits its grant.
 #[derive(Debug, Default)]
 pub(crate) struct RangeRequests {
     misses: HashMap<LeaseKey, u32>,
@@ -22,7 +30,7 @@ pub(crate) struct RangeRequests {
 }
 
 impl RangeRequests {
-    /// Counts requests for these inodes. Returns the range that should be requested, too.
+    /// Counts a miss for each of these inodes. Returns a range that is now worth a request.
     pub(crate) fn note_misses(&mut self, inodes: &[Ino]) -> Option<LeaseKey> {
         let mut worth_it = None;
         for ino in inodes {
@@ -30,6 +38,7 @@ impl RangeRequests {
             if self.misses.len() >= RANGES_MAX && !self.misses.contains_key(&range) {
                 self.misses.clear();
             }
+
             let misses = self.misses.entry(range).or_default();
             *misses = misses.saturating_add(1);
             if *misses >= MISSES_MIN && misses.is_power_of_two() {
@@ -39,7 +48,7 @@ impl RangeRequests {
         worth_it
     }
 
-    /// The message that requests a range.
+    /// Remembers a request for `range`, and returns its message to the leader.
     pub(crate) fn request(&mut self, id: u64, range: LeaseKey) -> ToLeader {
         self.last_request = Some((id, range));
         ToLeader::TryRange { id, range }

@@ -1,18 +1,25 @@
-//! The leader's table of leases: which session holds which ones, and which requests wait. It uses neither a
-//! clock nor the network.
+//! The leader's table of leases: which session holds which ones, and which requests wait.
 //!
-//! A request is granted as a whole. This happens once no other session holds a conflicting lease, and no
-//! earlier request of another session waits for one. So the oldest request waits only for holders, and the
-//! leader recalls their leases.
+//! A lease lets a node's session read an inode (shared) or change it (exclusive) without asking the cluster.
+//! The table must never let two sessions hold conflicting leases, and must let no request wait for ever. It
+//! lives only in memory, and uses neither a clock nor the network. The leader's lease manager in `cluster`
+//! passes it each message of a node, and then sends what [`LeaseTable::take_orders`] returns.
 //!
-//! A release can cross a grant of the same inode on the network. Then it is about the earlier lease and must
-//! be ignored. To detect this, each session's grants are counted, and a release says how many of them its
-//! sender had seen.
+//! **Requests.** All requests stand in one queue. A request is granted as a whole, once no other session
+//! holds a conflicting lease, and no earlier request of another session waits for one. So the oldest request
+//! waits only for holders, and the table *recalls* their leases: it orders them to release these. Each change
+//! of the table collects the requests that it may have unblocked in a set `to_check`, and ends with
+//! `check_requests`.
 //!
-//! A [range](LeaseKey::range) of inodes is granted only if no other session is in the way, and no request waits for
-//! one. Another session can still create inodes in the range, and holds their leases. Then the range is
-//! recalled. Its holder learns this before it can get a lease of the directory in which it would find the new
-//! inodes.
+//! **A new leader** knows no leases. Each session reports its own with [`LeaseTable::hello`], and nothing is
+//! granted while a report is awaited.
+//!
+//! **A release can cross a grant** of the same key on the network. It is then about the earlier lease, and
+//! must not end the new one. So the table numbers each session's grants, and a release says how many of them
+//! its sender had seen. The table ignores the release of a lease whose grant the sender had not seen.
+//!
+//! `table/ranges.rs` adds leases for ranges of inode numbers. `table/bypass.rs` lets others go on while a
+//! holder is silent. The invariants stand at [`LeaseTable`], and `table/invariants.rs` checks them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,13 +67,15 @@ pub enum Overrun {
 /// Position in the queue of requests. The oldest request has the lowest one.
 pub type QueuePosition = u64;
 
+/// One session's lease of one key.
 #[derive(Debug)]
 struct SessionLease {
     session: SessionId,
     mode: LeaseMode,
-    /// How many grants the session had received with the last one that covered this lease.
+    /// Number of the session's last grant that covered this lease, counted from 1. It is 0 for a lease that
+    /// the session has reported or claimed, so that each release of it counts.
     grant: u64,
-    /// Key in [`Session::by_age`].
+    /// The lease's position in [`Session::by_age`].
     age: u64,
     /// The session was told to return or reduce the lease, and has not done so yet. Counted in
     /// [`Session::recalled`].
@@ -74,7 +83,7 @@ struct SessionLease {
 }
 
 impl SessionLease {
-    /// Whether `session` cannot have the same inode in `mode` meanwhile.
+    /// Whether this lease keeps `session` from holding the same key in `mode`.
     fn excludes(&self, session: SessionId, mode: LeaseMode) -> bool {
         self.session != session && !self.mode.is_compatible(mode)
     }
@@ -84,6 +93,7 @@ impl SessionLease {
         if self.recalled {
             return false;
         }
+
         self.recalled = true;
         if let Some(state) = sessions.get_mut(&self.session) {
             state.recalled += 1;
@@ -92,16 +102,19 @@ impl SessionLease {
     }
 }
 
+/// Who holds the lease of one key, and which requests wait for it.
 #[derive(Debug, Default)]
 struct LeaseEntry {
     holders: Vec<SessionLease>,
     waiting: BTreeSet<QueuePosition>,
 }
 
+/// What the table knows of one session.
 #[derive(Debug, Default)]
 struct Session {
     /// Number of grants since the session's last hello.
     grants: u64,
+    /// The next position in `by_age`.
     next_age: u64,
     /// The keys of all its leases, ordered by when they were granted or last checked for excess.
     by_age: BTreeMap<u64, LeaseKey>,
@@ -111,6 +124,7 @@ struct Session {
     requests: BTreeMap<u64, QueuePosition>,
 }
 
+/// A request that waits in the queue.
 #[derive(Debug)]
 struct QueuedRequest {
     session: SessionId,
@@ -137,9 +151,11 @@ pub struct LeaseTable {
     next_position: QueuePosition,
     /// Sessions that have not reported their leases yet. Until then nothing is granted.
     awaited: BTreeSet<SessionId>,
+    /// Silent sessions that the table no longer asks, each with the record of what others have got since.
     bypassed: BTreeMap<SessionId, TakenLeases>,
     /// See [`LeaseTable::reclaimed`].
     reclaimed: BTreeMap<SessionId, BTreeSet<LeaseKey>>,
+    /// Messages that the caller has not taken yet.
     orders: Vec<LeaseOrder>,
     session_leases_max: usize,
 }
@@ -178,10 +194,12 @@ impl LeaseTable {
         &self.awaited
     }
 
-    /// The sessions for which a request of another session waits, each with the oldest such request.
+    /// The sessions for which a request of another session waits, each with the oldest such request. A
+    /// session whose report is awaited blocks all requests.
     #[must_use]
     pub fn blocking(&self) -> BTreeMap<SessionId, QueuePosition> {
         let mut blocking = BTreeMap::new();
+        // The oldest request comes last, and so overwrites the others.
         for (&position, request) in self.requests.iter().rev() {
             blocking.extend(self.awaited.iter().map(|session| (*session, position)));
             blocking.extend(self.in_the_way(request).map(|holder| (holder.session, position)));
@@ -189,16 +207,18 @@ impl LeaseTable {
         blocking
     }
 
-    /// A session reports its leases on a new link. This replaces what was known of the session. It must
-    /// repeat its requests.
+    /// A session reports its leases on a new link. This replaces what was known of the session, so it must
+    /// repeat its requests. The table refuses each reported lease that conflicts with another session's.
     pub fn hello(&mut self, session: SessionId, held: impl IntoIterator<Item = Lease>) {
         let mut to_check = self.remove_session(session);
+
         let mut entered = Session::default();
         let mut refused = BTreeSet::new();
         for mut lease in held {
             if lease.key.is_range() {
                 lease.mode = LeaseMode::Shared;
-                // A session that was bypassed before this report may have created a file in the range.
+                // A session that was bypassed before this report may have created a file in the range. Its
+                // record must have the range, so that it recalls the range when it returns.
                 self.note_taken(session, lease);
             }
             if self.has_conflicting_holder(session, lease.key, lease.mode) {
@@ -207,17 +227,21 @@ impl LeaseTable {
                 add_lease(&mut self.entries, &mut entered, session, lease, 0);
             }
         }
-        // Requests for these inodes must be checked again.
+
+        // Requests that wait for the reported leases must recall them.
         for key in entered.by_age.values() {
             to_check.extend(self.waiting(*key));
         }
         let held: Vec<LeaseKey> = entered.by_age.values().copied().collect();
         self.sessions.insert(session, entered);
         self.recall_ranges(&held);
+
         if !refused.is_empty() {
             let keys = refused.into_iter().collect();
             self.orders.push(LeaseOrder::Refuse { session, keys });
         }
+
+        // After the last report, grants can begin.
         if self.awaited.remove(&session) && self.awaited.is_empty() {
             to_check.extend(self.requests.keys());
         }
@@ -225,7 +249,8 @@ impl LeaseTable {
         self.check_requests(to_check);
     }
 
-    /// A session requests leases. The same id means the same request.
+    /// A session requests leases. The table ignores a request whose id is waiting already, and one of a
+    /// session that has not reported its leases.
     ///
     /// # Errors
     /// [`Overrun`]. Then nothing has changed.
@@ -245,9 +270,12 @@ impl LeaseTable {
         if asking.requests.len() >= SESSION_REQUESTS_MAX {
             return Err(Overrun::Requests);
         }
+
         let position = self.next_position;
         self.next_position += 1;
         asking.requests.insert(id, position);
+
+        // A key that is named twice gets the greater mode.
         let mut wanted = BTreeMap::new();
         for lease in leases {
             let mode = wanted.entry(lease.key).or_insert(lease.mode);
@@ -259,6 +287,7 @@ impl LeaseTable {
         let leases = wanted;
         self.requests
             .insert(position, QueuedRequest { session, id, leases });
+
         self.check_requests(BTreeSet::from([position]));
         Ok(())
     }
@@ -277,9 +306,12 @@ impl LeaseTable {
             let Some(holder) = entry.holders.get_mut(at) else {
                 continue;
             };
+
+            // The release has crossed a newer grant of this lease, or it gives nothing up.
             if holder.grant > grants_seen || kept.is_some_and(|kept| kept >= holder.mode) {
                 continue;
             }
+
             if let Some(state) = self.sessions.get_mut(&session) {
                 state.recalled -= usize::from(holder.recalled);
                 if kept.is_none() {
@@ -287,7 +319,10 @@ impl LeaseTable {
                 }
             }
             match kept {
-                Some(kept) => (holder.mode, holder.recalled) = (*kept, false),
+                Some(kept) => {
+                    holder.mode = *kept;
+                    holder.recalled = false;
+                }
                 None => drop(entry.holders.swap_remove(at)),
             }
             to_check.extend(self.waiting(*key));
@@ -296,28 +331,30 @@ impl LeaseTable {
         self.check_requests(to_check);
     }
 
-    /// A session has created these inodes and has exclusive leases of them.
+    /// A session has created these inodes, and so has their exclusive leases without a request.
     pub fn claim(&mut self, session: SessionId, inodes: &[Ino]) {
         let Some(mut claiming) = self.sessions.remove(&session) else {
             return;
         };
-        let (mut to_check, mut refused) = (BTreeSet::new(), Vec::new());
-        let (keys, mode) = (
-            Vec::from_iter(inodes.iter().copied().map(LeaseKey::of_inode)),
-            LeaseMode::Exclusive,
-        );
+
+        let mut to_check = BTreeSet::new();
+        let mut refused = Vec::new();
+        let keys: Vec<LeaseKey> = inodes.iter().copied().map(LeaseKey::of_inode).collect();
+        let mode = LeaseMode::Exclusive;
         for &key in &keys {
             if self.has_conflicting_holder(session, key, mode) {
                 refused.push(key);
             } else {
                 add_lease(&mut self.entries, &mut claiming, session, Lease { key, mode }, 0);
-                // Only the lease of a range can cover an inode that a bypassed session does not know.
+                // A bypassed session cannot hold the lease of an inode that is new. But it may hold the range
+                // around it, so its record gets the range.
                 let range = key.range();
                 self.note_taken(session, Lease { key: range, mode });
                 to_check.extend(self.waiting(key));
             }
         }
         self.sessions.insert(session, claiming);
+
         self.recall_ranges(&keys);
         if !refused.is_empty() {
             self.orders.push(LeaseOrder::Refuse {
@@ -325,6 +362,7 @@ impl LeaseTable {
                 keys: refused,
             });
         }
+
         self.recall_excess(session);
         self.check_requests(to_check);
     }
@@ -352,6 +390,7 @@ impl LeaseTable {
         if !self.awaited.is_empty() {
             return;
         }
+
         while let Some(position) = to_check.pop_first() {
             let Some(request) = self.requests.get(&position) else {
                 continue;
@@ -362,20 +401,23 @@ impl LeaseTable {
                 self.recall_for(position);
             }
         }
+
         debug_assert!(
             self.oldest_request_awaits_recalls(),
             "a request waits although no recall is on its way"
         );
     }
 
-    /// The oldest request waits only for holders, and each of them has got a recall. Otherwise it would never be granted.
+    /// Whether the oldest request waits for holders, and each of them has got a recall. Otherwise nothing
+    /// would ever grant it.
     fn oldest_request_awaits_recalls(&self) -> bool {
         self.requests.values().next().is_none_or(|oldest| {
             self.in_the_way(oldest).next().is_some() && self.in_the_way(oldest).all(|holder| holder.recalled)
         })
     }
 
-    /// The leases that conflict with a request.
+    /// The leases of other sessions that conflict with a request: those of its keys, and of the ranges around
+    /// them.
     fn in_the_way(&self, request: &QueuedRequest) -> impl Iterator<Item = &SessionLease> {
         request.leases.iter().flat_map(|(key, mode)| {
             let entries = [*key, key.range()].map(|key| self.entries.get(&key));
@@ -384,6 +426,8 @@ impl LeaseTable {
         })
     }
 
+    /// Whether no holder is in the way, and the request would overtake no earlier, conflicting request of
+    /// another session. So a stream of readers cannot starve a writer.
     fn may_grant(&self, position: QueuePosition, request: &QueuedRequest) -> bool {
         let overtakes = |(key, mode): (&LeaseKey, &LeaseMode)| {
             let entry = self.entries.get(key).into_iter();
@@ -394,17 +438,19 @@ impl LeaseTable {
                 .filter_map(|other| other.leases.get(key))
                 .any(|wanted| !wanted.is_compatible(*mode))
         };
+
         self.in_the_way(request).next().is_none() && !request.leases.iter().any(overtakes)
     }
 
-    /// Grants a request. Returns the requests for the same inodes, which must be checked again. Earlier ones
-    /// are among them: a session can pass them with leases that it holds already. The grant makes a pending
-    /// recall of these leases void, so they must be recalled again.
+    /// Grants a request. Returns the other requests for the same keys, which must be checked again. That
+    /// includes earlier ones: the grant voids a pending recall of a lease that the session held already (see
+    /// `add_lease`), so a request that waits for this lease must recall it again.
     fn grant(&mut self, position: QueuePosition) -> BTreeSet<QueuePosition> {
         let Some((request, to_check)) = self.remove_request(position) else {
             return BTreeSet::new();
         };
         debug_assert!(self.awaited.is_empty(), "a grant precedes a session's report");
+
         let QueuedRequest { session, id, .. } = request;
         for (&key, &mode) in &request.leases {
             let is_taken = |key| self.has_conflicting_holder(session, key, mode);
@@ -414,6 +460,7 @@ impl LeaseTable {
             );
             self.note_taken(session, Lease { key, mode });
         }
+
         let Some(granted) = self.sessions.get_mut(&session) else {
             return to_check;
         };
@@ -422,6 +469,7 @@ impl LeaseTable {
         for (key, mode) in request.leases {
             add_lease(&mut self.entries, granted, session, Lease { key, mode }, count);
         }
+
         self.orders.push(LeaseOrder::Grant { session, id });
         self.recall_excess(session);
         to_check
@@ -432,6 +480,7 @@ impl LeaseTable {
         let Some(request) = self.requests.get(&position) else {
             return;
         };
+
         let mut recalls: BTreeMap<SessionId, Vec<KeptLease>> = BTreeMap::new();
         let leases = request.leases.iter();
         for (key, wanted) in leases.flat_map(|(key, wanted)| [(*key, wanted), (key.range(), wanted)]) {
@@ -439,31 +488,37 @@ impl LeaseTable {
             for holder in holders.into_iter().flatten() {
                 let conflict = holder.excludes(request.session, *wanted);
                 if conflict && holder.mark_recalled(&mut self.sessions) {
+                    // For a reader, the holder need only reduce its lease to a shared one.
                     let keep = (*wanted == LeaseMode::Shared).then_some(LeaseMode::Shared);
                     recalls.entry(holder.session).or_default().push((key, keep));
                 }
             }
         }
+
         let recalls = recalls.into_iter();
         self.orders
             .extend(recalls.map(|(session, leases)| LeaseOrder::Recall { session, leases }));
     }
 
-    /// Recalls the oldest leases of a session that holds too many.
+    /// Recalls the oldest leases of a session that holds too many. Those that are recalled already do not
+    /// count.
     fn recall_excess(&mut self, session: SessionId) {
         let Some(state) = self.sessions.get_mut(&session) else {
             return;
         };
+
         let too_many = |state: &Session| state.by_age.len() - state.recalled > self.session_leases_max;
         let mut leases = Vec::new();
         while too_many(state) {
             let Some((_, key)) = state.by_age.pop_first() else {
                 break;
             };
+
             // The lease moves to the end of the order, so that the next check begins with the others.
             let age = state.next_age;
             state.next_age += 1;
             state.by_age.insert(age, key);
+
             let holders = self.entries.get_mut(&key).map(|entry| entry.holders.iter_mut());
             for holder in holders.into_iter().flatten().filter(|h| h.session == session) {
                 holder.age = age;
@@ -474,6 +529,7 @@ impl LeaseTable {
                 }
             }
         }
+
         if !leases.is_empty() {
             self.orders.push(LeaseOrder::Recall { session, leases });
         }
@@ -500,6 +556,7 @@ impl LeaseTable {
         let Some(gone) = self.sessions.remove(&session) else {
             return to_check;
         };
+
         for key in gone.by_age.into_values() {
             if let Some(entry) = self.entries.get_mut(&key) {
                 entry.holders.retain(|holder| holder.session != session);
@@ -510,16 +567,16 @@ impl LeaseTable {
         to_check
     }
 
+    /// Removes a session's waiting requests. Returns the requests that must be checked again.
     fn drop_requests(&mut self, session: SessionId) -> BTreeSet<QueuePosition> {
         let waiting = self.sessions.get(&session).map(|s| s.requests.values().copied());
         let waiting: Vec<QueuePosition> = waiting.into_iter().flatten().collect();
+
         let mut to_check = BTreeSet::new();
         for position in waiting {
-            to_check.extend(
-                self.remove_request(position)
-                    .into_iter()
-                    .flat_map(|(_, to_check)| to_check),
-            );
+            if let Some((_, others)) = self.remove_request(position) {
+                to_check.extend(others);
+            }
         }
         to_check
     }
@@ -569,19 +626,21 @@ fn add_lease(
             .any(|holder| holder.excludes(session, lease.mode)),
         "two sessions hold conflicting leases"
     );
+
     let age = state.next_age;
     state.next_age += 1;
     state.by_age.insert(age, lease.key);
+
     match entry.holders.iter_mut().find(|holder| holder.session == session) {
         Some(holder) => {
             state.by_age.remove(&holder.age);
+            let mode = holder.mode.max(lease.mode);
+
             // If the lease was recalled before this grant, the session's answer to the recall will be
             // ignored. So the recall does not count any more, and is repeated if necessary.
-            let (mode, recalled) = (
-                holder.mode.max(lease.mode),
-                holder.recalled && grant <= holder.grant,
-            );
+            let recalled = holder.recalled && grant <= holder.grant;
             state.recalled -= usize::from(holder.recalled && !recalled);
+
             let grant = grant.max(holder.grant);
             *holder = SessionLease {
                 session,

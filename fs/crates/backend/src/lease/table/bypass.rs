@@ -1,7 +1,26 @@
-//! Lets the leader grant leases without asking a suspended session.
+//! Lets the leader grant the leases of a silent node to others, without ending that node's session.
 //!
-//! The table records what other sessions get meanwhile. The session can go on only without the leases that others have got
-//! as exclusive ones. Those that others have only shared, it takes back before it commits its late changes.
+//! A silent node answers no recall. Once its leases have expired, the leader *suspends* its session, so that
+//! it can commit nothing. If others wait for its leases, the leader then *bypasses* it: the table forgets the
+//! session's leases, and grants them without asking. The node may still return, with uncommitted changes
+//! under those leases. Whether it may go on depends on what others have done meanwhile.
+//!
+//! So the table keeps a record for each bypassed session, [`TakenLeases`], of all leases that others get.
+//! When the session returns and reports its leases, the leader compares the report with the record:
+//!
+//! - Another session has got one of them as an exclusive lease ([`LeaseTable::taken_from`]). It may have
+//!   changed the inode, so the report is refused. The session can go on only without that lease.
+//! - Others have got one of its exclusive leases as a shared one ([`LeaseTable::looked_at`]). They have only
+//!   read the inode, but have cached a state that its late changes will outdate. So it first takes the lease
+//!   back by ordinary recalls ([`LeaseTable::reclaim`]).
+//! - Otherwise the report is accepted, and the record ends.
+//!
+//! # Invariants
+//!
+//! - A record never says too little. A set that is full stands for all leases.
+//! - No number of reads ends a session, because shared and exclusive leases fill separate sets.
+//! - A record can outlive its leader: the next one asks for [`LeaseTable::taken_leases`], and continues the
+//!   record with [`LeaseTable::inherit`].
 
 use std::collections::BTreeSet;
 
@@ -10,15 +29,16 @@ use raftstore::meta::SessionId;
 use super::LeaseTable;
 use crate::lease::{Lease, LeaseKey, LeaseMode, REQUEST_LEASES_MAX};
 
-/// A set with this many leases stands for all leases. Leaders send each other such sets, so a change needs a feature level.
+/// A set with this many leases stands for all leases. Leaders of different releases send each other such
+/// sets, so a change of this number needs a feature level.
 const TAKEN_LEASES_MAX: usize = 65_536;
 
 /// The inodes and ranges whose leases other sessions have got since a session was bypassed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TakenLeases {
-    /// Apart from the exclusive ones, so that no number of reads ends a session.
+    /// The keys that others may have read.
     pub shared: BTreeSet<LeaseKey>,
-    /// A range means that another session has created inodes in it.
+    /// The keys that others may have changed. A range means that another session has created inodes in it.
     pub exclusive: BTreeSet<LeaseKey>,
 }
 
@@ -37,17 +57,21 @@ impl TakenLeases {
         }
     }
 
+    /// Whether another session may have got the shared lease of `key`.
     pub(super) fn has_shared(&self, key: LeaseKey) -> bool {
         is_full(&self.shared) || self.shared.contains(&key)
     }
 
+    /// Whether another session may have changed what `held` covers. For a range, any inode in it counts.
     fn may_have_changed(&self, held: &Lease) -> bool {
         is_full(&self.exclusive)
             || self.exclusive.contains(&held.key)
             || self.exclusive.range(held.key.members()).next().is_some()
     }
 
-    fn may_have_looked_at(&self, held: &Lease) -> bool {
+    /// Whether `held` is exclusive, and another session may have read its inode, under the inode's own lease
+    /// or under that of its range.
+    fn may_have_read(&self, held: &Lease) -> bool {
         let keys = [held.key, held.key.range()];
         held.mode == LeaseMode::Exclusive
             && !held.key.is_range()
@@ -56,18 +80,23 @@ impl TakenLeases {
 }
 
 impl LeaseTable {
-    /// Stops waiting for the report of `session`, and for its leases. It must be unable to use them, and to commit.
+    /// Stops waiting for the report of `session`, and for its leases. The caller must have made sure that the
+    /// session can neither use them nor commit.
     pub fn bypass(&mut self, session: SessionId) {
         let mut taken = self.taken_leases(session).unwrap_or_default();
         self.awaited.remove(&session);
         self.remove_session(session);
-        // The session may have created a file in the range of another one, and not yet have claimed it.
+
+        // The session may have created a file in a range that another session holds, and not yet have claimed
+        // it. So all held ranges count as read.
         let mode = LeaseMode::Shared;
         for &key in self.entries.keys().filter(|key| key.is_range()) {
             taken.note(Lease { key, mode });
         }
         self.bypassed.insert(session, taken);
-        self.check_requests(BTreeSet::from_iter(self.requests.keys().copied()));
+
+        let all_requests: BTreeSet<_> = self.requests.keys().copied().collect();
+        self.check_requests(all_requests);
     }
 
     /// Continues the record of an earlier leader that has bypassed `session`.
@@ -75,24 +104,27 @@ impl LeaseTable {
         self.bypassed.insert(session, earlier);
     }
 
-    /// False if this table has neither a report of the session nor a record. A leader that restarts can keep its term, so
-    /// an earlier table of the same term may have bypassed the session.
+    /// Whether this table can tell what others have taken from the session. False if it still awaits the
+    /// session's report, and has no record either. That can happen within one term: a leader that restarts
+    /// can keep its term, and its earlier table may have bypassed the session.
     #[must_use]
     pub fn knows(&self, session: SessionId) -> bool {
         !self.awaited.contains(&session) || self.bypassed.contains_key(&session)
     }
 
-    /// What the next leader must know of a session that this one has bypassed.
+    /// The record of a bypassed session, for the next leader. It also has the leases that the session has
+    /// taken back from readers. `None` unless this table [knows](LeaseTable::knows) the session.
     #[must_use]
     pub fn taken_leases(&self, session: SessionId) -> Option<TakenLeases> {
         let mut taken = self.bypassed.get(&session).cloned().unwrap_or_default();
         let mode = LeaseMode::Shared;
-        self.reclaimed(session)
-            .for_each(|key| taken.note(Lease { key, mode }));
+        for key in self.reclaimed(session) {
+            taken.note(Lease { key, mode });
+        }
         self.knows(session).then_some(taken)
     }
 
-    /// Keeps only what [`LeaseTable::taken_leases`] needs.
+    /// For the end of a leader's term: keeps only what [`LeaseTable::taken_leases`] needs.
     #[must_use]
     pub fn without_leases(self) -> Self {
         Self {
@@ -122,7 +154,7 @@ impl LeaseTable {
         let Some(taken) = self.bypassed.get(&session) else {
             return BTreeSet::new();
         };
-        let looked_at = held.iter().filter(|lease| taken.may_have_looked_at(lease));
+        let looked_at = held.iter().filter(|lease| taken.may_have_read(lease));
         looked_at.map(|lease| lease.key).collect()
     }
 
@@ -131,11 +163,13 @@ impl LeaseTable {
     pub fn reclaim(&mut self, session: SessionId, keys: &BTreeSet<LeaseKey>) -> bool {
         self.sessions.entry(session).or_default();
         let missing = self.not_held(session, keys);
+        // The ids begin with 0 in each call, and `acquire` ignores an id that still waits.
         for (id, leases) in (0..).zip(missing.chunks(REQUEST_LEASES_MAX)) {
             if self.acquire(session, id, leases).is_err() {
                 return false;
             }
         }
+
         let has_all = self.not_held(session, keys).is_empty();
         if has_all {
             self.reclaimed.insert(session, keys.clone());
@@ -143,6 +177,7 @@ impl LeaseTable {
         has_all
     }
 
+    /// Exclusive leases for those of the `keys` that the session does not hold.
     fn not_held(&self, session: SessionId, keys: &BTreeSet<LeaseKey>) -> Vec<Lease> {
         let is_held = |key: &LeaseKey| {
             let mut holders = self.entries.get(key).into_iter().flat_map(|entry| &entry.holders);
@@ -153,16 +188,18 @@ impl LeaseTable {
         missing.map(|&key| Lease { key, mode }).collect()
     }
 
-    /// The leases that a session has taken back from others since [`LeaseTable::forget_reclaimed`].
+    /// The leases that a session has taken back from readers since [`LeaseTable::forget_reclaimed`]. Before
+    /// the leader resumes the session, it asks the other nodes whether they have only read these files.
     pub fn reclaimed(&self, session: SessionId) -> impl Iterator<Item = LeaseKey> {
         self.reclaimed.get(&session).into_iter().flatten().copied()
     }
 
+    /// Called when the session ends, or when a new silence of it begins.
     pub fn forget_reclaimed(&mut self, session: SessionId) {
         self.reclaimed.remove(&session);
     }
 
-    /// `holder` has got a lease.
+    /// `holder` has got a lease. Adds it to the record of each other bypassed session.
     pub(super) fn note_taken(&mut self, holder: SessionId, lease: Lease) {
         for (_, taken) in self.bypassed.iter_mut().filter(|(of, _)| **of != holder) {
             taken.note(lease);

@@ -1,4 +1,17 @@
-//! Checks the invariants of a [`LeaseTable`].
+//! Checks the invariants of the leader's [`LeaseTable`]. The simulation and unit tests run this after changes
+//! of the table. A daemon never does, because a check visits all leases.
+//!
+//! The table stores each lease twice, under its key and in the list of its session. It stores each waiting
+//! request in the queue, under its session, and under each of its keys. Some rules say that these copies
+//! agree. The others say that no two nodes use conflicting leases, and that no request waits for ever.
+//!
+//! Three terms occur in the rules:
+//!
+//! - A *range* is one shared lease for 4,096 consecutive inode numbers.
+//! - A *report* is the list of its leases that each session sends to a new leader. Until it arrives, the
+//!   session is *awaited*.
+//! - A *bypassed* session is a silent one whose leases the leader grants to others without a recall. Its
+//!   *record* lists what others have got meanwhile.
 
 use raftstore::invariants::{BrokenInvariant, Invariants, require};
 
@@ -6,13 +19,19 @@ use super::{LeaseEntry, LeaseTable};
 use crate::lease::{LeaseKey, LeaseMode};
 
 const CONFLICTS: &str = "No two sessions hold conflicting leases of one key.";
+/// A session can create an inode in the range of another, so the two leases may coexist. But the range must
+/// have been recalled then, or its holder could go on reading stale attributes.
 const RANGES: &str = "A range is recalled while another session holds an exclusive lease in it.";
 const SESSIONS: &str = "Each session lists exactly the leases that it holds, and counts the recalled ones.";
 const REQUESTS: &str = "Each waiting request is listed by its session and by its keys, and no other one is.";
+/// Otherwise the table would grow with each key that was ever used.
 const ENTRIES: &str = "Each entry has a holder or a waiting request.";
+/// An awaited session may hold any lease, so each grant could conflict with one.
 const REPORTS: &str = "No session has got a grant while a report is awaited.";
 const PROGRESS: &str =
     "After all reports, a request waits only for recalled leases and for earlier requests.";
+/// The silent session may have created a file in any range, unknown to the leader. When it returns, the
+/// record makes it recall that range before it commits.
 const BYPASSES: &str = "The record of a bypassed session has each range that another session holds.";
 
 impl Invariants for LeaseTable {
@@ -37,6 +56,7 @@ impl Invariants for LeaseTable {
 }
 
 impl LeaseTable {
+    /// The holders of one key do not conflict, each occurs once, and its session lists the lease.
     fn check_holders(&self, key: LeaseKey, entry: &LeaseEntry) -> Result<(), BrokenInvariant> {
         for (at, holder) in entry.holders.iter().enumerate() {
             for other in &entry.holders[..at] {
@@ -48,7 +68,8 @@ impl LeaseTable {
                 require(other.session != holder.session, SESSIONS, (key, entry))?;
             }
 
-            // A lease with a grant that its session has not counted could never be released.
+            // The table ignores a release until the session has seen the grant with the lease's number. With
+            // a number above all grants of the session, the lease could never be released.
             let is_listed = self.sessions.get(&holder.session).is_some_and(|session| {
                 session.by_age.get(&holder.age) == Some(&key) && holder.grant <= session.grants
             });
@@ -57,6 +78,7 @@ impl LeaseTable {
         Ok(())
     }
 
+    /// Checks `RANGES` and `BYPASSES` for one range.
     fn check_range(&self, range: LeaseKey, entry: &LeaseEntry) -> Result<(), BrokenInvariant> {
         for reader in entry.holders.iter().filter(|reader| !reader.recalled) {
             for (key, member) in self.entries.range(range.members()) {
@@ -67,7 +89,8 @@ impl LeaseTable {
         }
 
         for (session, taken) in &self.bypassed {
-            // A record that an earlier leader has left gets the ranges when this one bypasses the session.
+            // The session is still awaited if its record comes from an earlier leader. Such a record gets the
+            // held ranges only when this leader bypasses the session, too.
             let is_inherited = self.awaited.contains(session);
             let is_held = entry.holders.iter().any(|holder| holder.session != *session);
             require(
@@ -79,7 +102,8 @@ impl LeaseTable {
         Ok(())
     }
 
-    /// Each holder is known to be in the list of its session, so equal numbers leave space for nothing else.
+    /// `check_holders` has found each lease in the list of its session. So if the numbers are equal, the list
+    /// has nothing else.
     fn check_sessions(&self) -> Result<(), BrokenInvariant> {
         for (id, session) in &self.sessions {
             let mut held = 0;
@@ -97,6 +121,8 @@ impl LeaseTable {
         Ok(())
     }
 
+    /// Each request of the queue is listed by its session and by its keys. Equal totals then show that these
+    /// lists have nothing else.
     fn check_queue(&self) -> Result<(), BrokenInvariant> {
         let mut wanted = 0;
         for (position, request) in &self.requests {
@@ -119,7 +145,8 @@ impl LeaseTable {
         require(by_keys == wanted, REQUESTS, &self.entries)
     }
 
-    /// The table retries a waiting request only when a conflicting lease or request ends. A request without one would wait for ever.
+    /// The table checks a waiting request again only when a conflicting lease or request ends. So a request
+    /// would wait for ever if it could be granted already, or if a holder in its way has got no recall.
     fn check_progress(&self) -> Result<(), BrokenInvariant> {
         if !self.awaited.is_empty() {
             let granted = self.sessions.iter().find(|(_, session)| session.grants > 0);
