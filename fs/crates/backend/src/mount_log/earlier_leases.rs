@@ -1,7 +1,17 @@
-//! The leases of an earlier daemon, while the next daemon starts.
+//! Holds the leases of an earlier daemon while the next daemon starts.
 //!
-//! A daemon cannot commit changes before it has started, but it can return clean leases: those without uncommitted
-//! changes.
+//! The next daemon continues the earlier one's session, and so has its leases. A start on a slow device can
+//! take long, and other nodes may be waiting for those leases. The daemon cannot commit before it has opened
+//! its store, so it must keep the *dirty* leases: those with uncommitted changes. But it can give up the
+//! *clean* ones, which are all others.
+//!
+//! The starting daemon waits until [`EarlierLeases::valid_until`] has passed, because the kernel may answer
+//! from its cache under the leases until then. It then calls [`EarlierLeases::keep_only_dirty`], and reports
+//! the result to the leader. When the mount is ready, it [takes](EarlierLeases::take) what is left. After a
+//! fast start, that is all leases.
+//!
+//! A lease leaves the mount log before the leader learns that it is free. So if this daemon crashes too, its
+//! successor never takes over a lease that another node has got.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -18,6 +28,7 @@ use crate::lease::LeaseKey;
 /// In each map of leases, the value says whether the lease is exclusive.
 #[derive(Debug)]
 pub struct EarlierLeases {
+    /// From the mount log, or else from the first call of [`EarlierLeases::valid_until`].
     valid_until: OnceLock<Moment>,
     dirty: BTreeMap<LeaseKey, bool>,
     /// `None` once the mount has taken the leases over.
@@ -38,19 +49,23 @@ impl EarlierLeases {
         }
     }
 
-    /// Until when earlier daemons could use the leases. If the last one has not recorded it, `latest` of the first call
-    /// counts.
+    /// Until when earlier daemons could use the leases. `latest` is the caller's upper bound for that time.
+    /// If the last daemon has not recorded the time, the bound of the first call stands in for it. So the
+    /// result does not move on with the caller's clock.
     #[must_use]
     pub fn valid_until(&self, latest: Moment) -> Moment {
         latest.min(*self.valid_until.get_or_init(|| latest))
     }
 
-    /// Gives up the clean leases, also for later daemons, and returns the others. The kernel must not use answers of
-    /// earlier daemons any more. `None` if the mount has the leases.
+    /// Gives up the clean leases, also for later daemons. The result is the dirty leases, which stay. It is
+    /// `None` if the mount has taken the leases over.
+    ///
+    /// The kernel must not use answers of earlier daemons any more.
     #[must_use]
     pub fn keep_only_dirty(&self) -> Option<&BTreeMap<LeaseKey, bool>> {
         let mut guard = self.held.lock();
         let held = guard.as_mut()?;
+
         for key in held.keys().filter(|key| !self.dirty.contains_key(key)) {
             self.log.lease_gone(*key);
         }

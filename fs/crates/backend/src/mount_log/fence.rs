@@ -1,8 +1,19 @@
-//! A mount ends with its session if its applications rely on that session.
+//! Fences a mount: ends it for good when the node has lost a session on which its applications rely.
 //!
-//! Another node may run their successors. An error for each old descriptor would not keep them out, because a database
-//! recovers and opens its files again. After the end of a mount, the kernel also refuses its working directories and its
-//! bind mounts.
+//! When a session ends, its locks and leases go to other nodes, which may already run the successors of this
+//! node's applications. The old applications must not write any more. An error for each old descriptor would
+//! not keep them out, because a database recovers and opens its files again. After the end of a mount, the
+//! kernel also refuses the working directories in it, and its bind mounts in containers.
+//!
+//! The layer that finds a [`FenceCause`] calls [`MountLog::fence`]. The flag lives in the mount log because
+//! that is what would otherwise carry the mount over to the next daemon. Then:
+//!
+//! 1. The log is invalidated, so that no daemon continues the mount, even if this one crashes now.
+//! 2. The daemon refuses each call, because [`MountLog::is_fenced`] is true.
+//! 3. The task that waits in [`MountLog::fenced`] aborts the FUSE connection, and the daemon starts again
+//!    with a new mount.
+//!
+//! A mount on which applications only read is not fenced, and goes on under a new session.
 
 use std::fmt;
 
@@ -13,8 +24,11 @@ use super::MountLog;
 /// What the applications of a mount had when its session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FenceCause {
+    /// A file that was open for writing.
     Writer,
+    /// A file lock.
     Lock,
+    /// An acknowledged change that had not committed.
     LostChange,
 }
 
@@ -29,7 +43,8 @@ impl fmt::Display for FenceCause {
 }
 
 impl MountLog {
-    /// From now on, this daemon refuses all calls, and no other daemon continues the mount.
+    /// From now on, this daemon refuses all calls, and no other daemon continues the mount. `ino` is a file
+    /// to which the `cause` applies, for the message to the administrator.
     pub fn fence(&self, cause: FenceCause, ino: Ino) {
         self.disable();
         // The first cause stays.

@@ -1,4 +1,29 @@
-//! The state of a mount, as its log describes it.
+//! Replays the records of a mount log into the state of the mount, and finds the changes that are not
+//! committed.
+//!
+//! A daemon acknowledges changes before they commit, and records them in the mount log. The next daemon uses
+//! [`KeptMount`] to learn what it must take over and make again. A running daemon uses it to shorten its log:
+//! `apply` reads the records, and `records` writes the fewest that give the same state.
+//!
+//! # Which changes are committed
+//!
+//! The daemon numbers its changes. They commit on two paths, each in its own order:
+//!
+//! - Changes of names, attributes and locks go through one queue. All up to `queue_committed` are committed.
+//! - Writes and truncations commit file by file. For each file, all below its number in `files_committed` are
+//!   committed.
+//!
+//! A `SetAttr` can have a part on each path. If the daemon ended while a proposal was on its way, the log
+//! cannot say whether it has committed. The next daemon asks the cluster, and passes the answer to
+//! [`KeptMount::settle`] before it reads [`KeptMount::uncommitted_changes`].
+//!
+//! # Invariants
+//!
+//! - Making those changes again, in their order, gives the state that applications have seen. So an append is
+//!   repeated at its first offset, and a committed truncation is never repeated.
+//! - A committed change of attributes is repeated only if an earlier, repeated write would undo it.
+//! - The end of a session drops its leases, lock owners, changes and proposals. Open files, answers and lost
+//!   changes stay.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,19 +47,24 @@ pub struct KeptMount {
     pub session: Option<SessionId>,
     /// The newest session of this node that has ended.
     pub last_ended_session: SessionId,
-    /// By inode and handle.
+    /// The open files and directories, by inode and handle.
     pub open: BTreeMap<(Ino, u64), KeptHandle>,
-    /// With the handle through which each last requested a lock.
+    /// The lock owners that may hold locks, with the handle through which each last requested one.
     pub lock_owners: BTreeMap<KeptLockOwner, u64>,
-    /// Whether each lease is exclusive.
+    /// The held leases. The value says whether the lease is exclusive.
     pub leases: BTreeMap<LeaseKey, bool>,
     pub losses: KeptLosses,
+    /// Acknowledged changes by number. Some may be committed already.
     pub(super) changes: BTreeMap<u64, Box<LoggedChange>>,
+    /// All queued changes up to this number are committed.
     queue_committed: u64,
+    /// For each file: all changes of its bytes below this number are committed.
     files_committed: BTreeMap<Ino, u64>,
+    /// The batch whose commit is on its way.
     batch: Option<LoggedBatch>,
     /// Undecided proposals, by number.
     proposed: BTreeMap<u64, ProposalOrigin>,
+    /// What each request has got so far, by its number, while the kernel may still repeat it.
     answers: BTreeMap<u64, EarlierAnswers>,
     /// Committed changes are forgotten when there are this many changes.
     forget_at: usize,
@@ -53,7 +83,8 @@ struct Uncommitted {
 }
 
 impl KeptMount {
-    /// `keeps_answers` says whether the kernel may repeat a request.
+    /// Replays one record. `keeps_answers` gets the number of a request, and says whether the kernel may
+    /// repeat it.
     pub(super) fn apply(&mut self, record: Record, keeps_answers: &dyn Fn(u64) -> bool) {
         match record {
             Record::Connection(connection) => self.connection = Some(connection),
@@ -82,9 +113,11 @@ impl KeptMount {
                 }
                 self.changes.insert(change.number, change);
             }
-            Record::Cancelled(changes) => changes
-                .iter()
-                .for_each(|number| drop(self.changes.remove(number))),
+            Record::Cancelled(changes) => {
+                for number in &changes {
+                    self.changes.remove(number);
+                }
+            }
             Record::QueueCommitted(upto) => self.queue_committed = self.queue_committed.max(upto),
             Record::FileCommitted(ino, below) => self.set_file_committed(ino, below),
             Record::Batch(batch) => {
@@ -96,6 +129,7 @@ impl KeptMount {
                 self.forget_committed();
             }
             Record::Proposed(number, proposer) => drop(self.proposed.insert(number, proposer)),
+            // Not a proposal: the kernel has the reply to this request.
             Record::Decided(number, _) if number & ANSWERED != 0 => {
                 self.answers.remove(&(number & !ANSWERED));
             }
@@ -122,11 +156,13 @@ impl KeptMount {
             .retain(|_, proposer| *proposer != ProposalOrigin::Batch);
     }
 
-    /// Forgets changes that need not be made again. Not after each batch, because it looks at all of them.
+    /// Forgets changes that need not be made again. This visits all changes, so it runs only when their
+    /// number has doubled.
     fn forget_committed(&mut self) {
         if self.changes.len() < self.forget_at.max(CHANGES_MIN) {
             return;
         }
+
         let needed = self.needed_changes();
         self.changes.retain(|number, _| needed.contains(number));
         self.forget_at = 2 * self.changes.len();
@@ -147,6 +183,8 @@ impl KeptMount {
         *known = below.max(*known);
     }
 
+    /// Ends an undecided proposal. If a request has made it, keeps the `reply` for a repetition of that
+    /// request.
     fn decided(&mut self, number: u64, reply: Option<Reply>) {
         if let (Some(ProposalOrigin::Request(request, op)), Some(reply)) =
             (self.proposed.remove(&number), reply)
@@ -177,7 +215,8 @@ impl KeptMount {
         Some((*number, self.batch.as_ref()?.items.clone()))
     }
 
-    /// The cluster has said what became of an undecided proposal. `None` if it was not committed, and never will be.
+    /// The cluster has said what became of an undecided proposal. `answer` is `None` if it was not committed,
+    /// and never will be.
     pub fn settle(&mut self, number: u64, answer: Option<Result<Reply, MetaError>>) {
         match (self.proposed.get(&number), answer) {
             (Some(ProposalOrigin::Request(..)), Some(Ok(reply))) => self.decided(number, Some(reply)),
@@ -192,13 +231,17 @@ impl KeptMount {
         }
     }
 
+    /// Marks as committed what the cluster has taken of `batch`, according to its `answer`.
     fn batch_committed(&mut self, batch: LoggedBatch, answer: &Result<Reply, MetaError>) {
+        // `None` stands for the whole batch.
         let part = match answer {
             Ok(reply) => committed_part(&batch.items, reply),
-            // A daemon records every other outcome before it lets the cluster forget the answer.
+            // The cluster has forgotten the answer. A daemon records each outcome before it allows that,
+            // except that the whole batch has committed. So that was the outcome.
             Err(MetaError::Stale) => None,
             Err(_) => return,
         };
+
         self.queue_committed = self.queue_committed.max(part.unwrap_or(batch.upto));
         if part.is_none() {
             for (ino, below) in batch.files {
@@ -211,6 +254,7 @@ impl KeptMount {
         let file_is_uncommitted =
             |ino: &Ino| change.number >= self.files_committed.get(ino).copied().unwrap_or_default();
         let is_queued = change.number > self.queue_committed;
+
         match &change.op {
             Op::Write { ino, .. } => Uncommitted {
                 bytes: file_is_uncommitted(ino),
@@ -238,14 +282,17 @@ impl KeptMount {
                 ..LoggedChange::clone(change)
             })
         });
+
         let mut again: Vec<_> = again.collect();
         self.keep_committed_modes(&mut again);
         again
     }
 
-    /// A repeated write must not clear setuid after a later chmod that has committed. Nor may that chmod run again,
-    /// because an ACL may have changed the mode since.
+    /// Protects the result of each chmod that has committed, although an earlier write of its file is
+    /// repeated. That write must not clear the setuid and setgid bits which the chmod has set. Nor may the
+    /// chmod simply run again, because an ACL may have changed the mode since.
     fn keep_committed_modes(&self, again: &mut [LoggedChange]) {
+        // The files with a committed chmod behind the present change. The loop runs from the newest one.
         let mut with_mode = BTreeSet::new();
         for logged in again.iter_mut().rev() {
             match &mut logged.op {
@@ -263,14 +310,17 @@ impl KeptMount {
         }
     }
 
-    /// The part of `change` that must be made again. `written` has the files whose earlier writes are repeated.
+    /// The part of `change` that must be made again, if any. The caller passes the changes in their order,
+    /// and `written` collects the files whose bytes the earlier ones change again.
     fn repeated_op(&self, change: &LoggedChange, written: &mut BTreeSet<Ino>) -> Option<Op> {
         let uncommitted = self.uncommitted(change);
-        // Version 0.3 has also recorded requests that were refused.
+
+        // Version 0.3 has also recorded requests that were refused. `result_of` drops them.
         let mut again = result_of(&change.op, &change.reply)?;
         match &mut again {
             Op::Write { ino, at, .. } if uncommitted.bytes => {
                 written.insert(*ino);
+                // An append must land where it did the first time.
                 if let Reply::Written { offset, .. } = change.reply {
                     *at = WriteAt::Offset(offset);
                 }
@@ -284,6 +334,7 @@ impl KeptMount {
                 } else {
                     change.size = None;
                 }
+
                 if !is_repeated {
                     *change = AttrChange {
                         size: change.size,
@@ -294,6 +345,7 @@ impl KeptMount {
                     return None;
                 }
             }
+            // All other ops are repeated as they are.
             _ if uncommitted.queued => {}
             _ => return None,
         }
@@ -305,17 +357,21 @@ impl KeptMount {
         let needed = self.needed_changes();
         let changes = needed.iter().filter_map(|number| self.changes.get(number));
         let changed: BTreeSet<LeaseKey> = changes.flat_map(|change| change.leases.iter().copied()).collect();
-        // The log does not say which inodes such a proposal changes.
+
+        // A request's undecided proposal may still commit, and the log does not say which inodes it changes.
+        // So all exclusive leases count then.
         let has_request = self
             .proposed
             .values()
             .any(|origin| *origin != ProposalOrigin::Batch);
+
         let mut dirty = self.leases.clone();
         dirty.retain(|key, is_exclusive| changed.contains(key) || (has_request && *is_exclusive));
         dirty
     }
 
-    /// An inode whose bytes, names or attributes have an uncommitted change.
+    /// Any inode whose bytes, names or attributes have an uncommitted change. Locks do not count. If the
+    /// session has ended, such a change is lost, and the mount must be fenced.
     #[must_use]
     pub fn uncommitted_inode(&self) -> Option<Ino> {
         let mut changes = self.changes.values().filter(|change| {
@@ -338,6 +394,7 @@ impl KeptMount {
             .changes
             .values()
             .filter(|change| needed.contains(&change.number));
+        // Only the files with such changes still need their entry of `files_committed`.
         let files: BTreeSet<Ino> = kept
             .flat_map(|change| change.leases.iter().filter_map(|key| key.ino()))
             .collect();
@@ -362,6 +419,8 @@ impl KeptMount {
             .into_iter()
             .filter(move |(ino, _)| files.contains(ino));
 
+        // The records of sessions precede leases and changes, because replaying them clears those. Likewise,
+        // the batch precedes its proposal.
         let connection = self.connection.into_iter().map(Record::Connection);
         connection
             .chain(ended.map(Record::SessionOver))
@@ -390,7 +449,9 @@ impl KeptMount {
     }
 }
 
-/// If the cluster has taken only a part of a batch with these `items`: the last queued change in that part, or 0.
+/// A batch can exceed what one log entry may do. The cluster then takes only its first items, and refuses the
+/// others with `EntryFull`. Returns the number of the last queued change that it has taken, or 0 if there is
+/// none. `None` if it has taken the whole batch.
 pub(super) fn committed_part(items: &[u64], reply: &Reply) -> Option<u64> {
     let Reply::Batch { refused } = reply else {
         return None;
@@ -400,7 +461,8 @@ pub(super) fn committed_part(items: &[u64], reply: &Reply) -> Option<u64> {
     Some(items.iter().take(done).copied().max().unwrap_or_default())
 }
 
-/// The part of a change of attributes that is committed with the queue. The rest is committed with the file's bytes.
+/// The part of a change of attributes that is committed with the queue. The rest is committed with the file's
+/// bytes: the size, and the mtime that a truncation sets.
 fn queued_part(change: &AttrChange) -> AttrChange {
     let mut rest = AttrChange {
         size: None,

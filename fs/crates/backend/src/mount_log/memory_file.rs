@@ -1,7 +1,29 @@
-//! The file that contains the log: a header, two slots for logs, and space for large payloads.
+//! The file in memory (a `memfd`) that contains the mount log, which the next daemon reads after a crash.
 //!
-//! It is mapped into memory, so a record costs no system call. A new log is written to the slot that the counting log
-//! does not use, and counts once the header says so.
+//! The file is mapped, so a record costs no system call. It is sparse: only written pages take memory. It has
+//! a header of one page, two *slots* for logs, and an area for the large payloads of writes. One slot has the
+//! *current* log, which the next daemon would read. A shortened log, or that of a new daemon, is written to
+//! the other slot.
+//!
+//! The header consists of little-endian `u64` fields:
+//!
+//! | field | contents |
+//! |---|---|
+//! | 0 | `FORMAT`, or 0 if no daemon may continue the mount |
+//! | 1 | the slot of the current log |
+//! | 2 | the number of *runs*: of daemons that have continued the mount |
+//! | 8, 9 | until when the leases are valid, and the run that may trust this |
+//! | 10 to 12 | `Announced` |
+//!
+//! # Invariants
+//!
+//! The daemon can be killed between any two writes, and the file must always have a valid log. The memory
+//! outlives the process, so only the order of the writes matters:
+//!
+//! - A log ends at a head of zeros. An append writes the new end first, then its contents, and its own head
+//!   last.
+//! - A new log becomes current by one write of the header, after it is complete.
+//! - The payloads of the current log stay until then.
 
 use std::fs::File;
 use std::io;
@@ -19,22 +41,25 @@ const FORMAT: u64 = 0x6272_6d6f_756e_7401;
 const PAGE_BYTES: usize = 4096;
 /// Space for one log. Only pages that were written take memory.
 const LOG_BYTES_MAX: usize = 128 << 20;
-/// Where the two logs begin.
+/// Where the two slots begin.
 const STARTS: [usize; 2] = [PAGE_BYTES, PAGE_BYTES + LOG_BYTES_MAX];
 const PAYLOADS_START: usize = PAGE_BYTES + 2 * LOG_BYTES_MAX;
 const PAYLOAD_BYTES_MAX: usize = 256 << 20;
-/// Memory that an unused log keeps for the next one.
+/// Memory that an unused slot keeps for the next log.
 const SPARE_BYTES: usize = 2 << 20;
 /// Header field: until when the leases are valid, in milliseconds of the monotonic clock.
 const VALIDITY_FIELD: usize = 8;
-/// Header field: the run that may trust [`VALIDITY_FIELD`]. A daemon that has only counted its run sets neither field.
+/// Header field: the one run that may trust [`VALIDITY_FIELD`], which is the run after that of its writer. If
+/// a daemon counts its run but sets neither field, its successor takes the validity for unknown.
 const VALIDITY_RUN_FIELD: usize = 9;
 /// This header field and the next two: [`Announced`].
 const ANNOUNCED_FIELD: usize = 10;
 
-/// How far the watchers on this node know the changes of other nodes.
+/// How far the inotify watchers on this node have been told of the changes of other nodes. With it, the next
+/// daemon knows whether they have missed events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Announced {
+    /// The last entry of Raft's log whose changes were announced.
     pub log_index: u64,
     /// The ctime of one of the last changes.
     pub time_s: i64,
@@ -42,6 +67,7 @@ pub struct Announced {
     pub owes_events: bool,
 }
 
+/// A mapping of the whole file, for writing the log in one of its slots.
 pub(super) struct MemoryFile {
     file: File,
     map: MmapMut,
@@ -50,7 +76,7 @@ pub(super) struct MemoryFile {
     /// Length of this log.
     len: usize,
     /// Whether the header names this log.
-    is_counting: bool,
+    is_current: bool,
     payloads: PayloadSpace,
 }
 
@@ -75,7 +101,7 @@ impl MemoryFile {
             map,
             slot: 0,
             len: 0,
-            is_counting: true,
+            is_current: true,
             payloads: PayloadSpace::new(PAYLOAD_BYTES_MAX),
         })
     }
@@ -87,6 +113,7 @@ impl MemoryFile {
         if file.metadata()?.len() != len {
             return Err(io::ErrorKind::InvalidData.into());
         }
+
         let mut opened = Self::map(file)?;
         let slot = usize::try_from(opened.read_header(1)?).unwrap_or(usize::MAX);
         if opened.read_header(0)? != FORMAT || slot >= STARTS.len() {
@@ -96,13 +123,15 @@ impl MemoryFile {
         Ok(opened)
     }
 
-    /// A new log in the same file, which does not count yet. Payloads below `payloads_end` stay until it does.
+    /// A new log in the other slot, which is not current yet. Payloads below `payloads_end` belong to this
+    /// log, and stay until `switch`.
     pub(super) fn successor(&self, payloads_end: u64) -> io::Result<Self> {
         let mut successor = Self::map(self.file.try_clone()?)?;
         successor.slot = 1 - self.slot;
-        successor.is_counting = false;
+        successor.is_current = false;
         successor.payloads.reserve(payloads_end);
-        // A daemon that ended before its log counted may have left records here.
+
+        // A daemon that ended before its log became current may have left records here.
         successor.terminate()?;
         Ok(successor)
     }
@@ -125,21 +154,24 @@ impl MemoryFile {
         self.len
     }
 
+    /// Appends the bytes of one record, which begin with their head: length and checksum.
     pub(super) fn append(&mut self, frame: &[u8]) -> io::Result<()> {
         let end = self.len + frame.len();
         let (head, contents) = frame
             .split_at_checked(HEAD_BYTES)
             .ok_or(io::ErrorKind::InvalidData)?;
-        // The head comes last: until then, the log ends here.
+
+        // The head comes last: until then, the zeros in its place end the log.
         self.write(self.slot, end, &[0; HEAD_BYTES])?;
         self.write(self.slot, self.len + HEAD_BYTES, contents)?;
         std::sync::atomic::fence(std::sync::atomic::Ordering::Release);
         self.write(self.slot, self.len, head)?;
+
         self.len = end;
         Ok(())
     }
 
-    /// Ends this log where it begins.
+    /// Empties this log's slot, by a head of zeros at its start.
     fn terminate(&mut self) -> io::Result<()> {
         self.write(self.slot, 0, &[0; HEAD_BYTES])
     }
@@ -176,18 +208,21 @@ impl MemoryFile {
         LOG_BYTES_MAX - rest.len()
     }
 
-    /// Replaces this log, in the other slot. The new one has the records at the offsets `copied`, then `records`.
+    /// Replaces this log by one in the other slot. The new one has the records at the offsets `copied`, then
+    /// `records`. Does nothing unless this log is the current one.
     pub(super) fn replace(
         &mut self,
         copied: impl Iterator<Item = usize>,
         records: impl Iterator<Item = Record>,
     ) -> io::Result<()> {
         let old_len = self.len;
-        if !self.is_counting {
-            // The other slot has the log that counts.
+        if !self.is_current {
+            // The other slot has the current log, which must stay.
             return Ok(());
         }
-        (self.slot, self.len) = (1 - self.slot, 0);
+
+        self.slot = 1 - self.slot;
+        self.len = 0;
         self.terminate()?;
         for offset in copied {
             let old = self.log_from(1 - self.slot, offset);
@@ -197,28 +232,32 @@ impl MemoryFile {
         for record in records {
             self.append(&record::frame(&record)?)?;
         }
-        self.count()?;
+
+        self.make_current()?;
         self.free_log(1 - self.slot, old_len)
     }
 
-    /// Makes this log the one that counts. Frees the payloads of the earlier one.
+    /// Makes this log the current one. Frees the slot and the payloads of the earlier one.
     pub(super) fn switch(&mut self) -> io::Result<()> {
-        self.count()?;
+        self.make_current()?;
         self.payloads.release_reserved();
         self.free_log(1 - self.slot, LOG_BYTES_MAX)
     }
 
-    fn count(&mut self) -> io::Result<()> {
+    /// Names this log in the header. The fence keeps that write behind those of the records.
+    fn make_current(&mut self) -> io::Result<()> {
         std::sync::atomic::fence(std::sync::atomic::Ordering::Release);
         self.write_header(1, self.slot as u64)?;
-        self.is_counting = true;
+        self.is_current = true;
         Ok(())
     }
 
+    /// Returns the memory of an unused slot whose log had `len` bytes, except for the first `SPARE_BYTES`.
     fn free_log(&self, slot: usize, len: usize) -> io::Result<()> {
         if len <= SPARE_BYTES {
             return Ok(());
         }
+
         let start = STARTS.get(slot).copied().unwrap_or_default();
         self.punch(
             start + SPARE_BYTES,
@@ -233,12 +272,13 @@ impl MemoryFile {
         Ok(runs)
     }
 
-    /// No daemon can continue this mount.
+    /// Marks the file so that no daemon continues the mount, and frees all memory but the header.
     pub(super) fn invalidate(&mut self) -> io::Result<()> {
         self.write_header(0, 0)?;
         self.punch(PAGE_BYTES, PAYLOADS_START + PAYLOAD_BYTES_MAX - PAGE_BYTES)
     }
 
+    /// Records until when this daemon may use its leases, for the next run.
     pub(super) fn set_validity(&mut self, until_ms: u64) -> io::Result<()> {
         self.write_header(VALIDITY_FIELD, until_ms)?;
         std::sync::atomic::fence(std::sync::atomic::Ordering::Release);
@@ -254,6 +294,7 @@ impl MemoryFile {
         self.set_validity(until_ms).map(|()| Some(until_ms))
     }
 
+    /// `None` if no daemon has set it: the time is still 0 then, and is written last.
     pub(super) fn announced(&self) -> Option<Announced> {
         let log_index = self.read_header(ANNOUNCED_FIELD).ok()?;
         let time_s = self.read_header(ANNOUNCED_FIELD + 1).ok()?.cast_signed();
@@ -283,7 +324,7 @@ impl MemoryFile {
         self.write_at(8 * field, &value.to_le_bytes())
     }
 
-    /// Returns where the payload is.
+    /// Stores a payload, and returns its offset in the area for payloads.
     pub(super) fn write_payload(&mut self, payload: &[u8]) -> io::Result<u64> {
         let offset = self
             .payloads

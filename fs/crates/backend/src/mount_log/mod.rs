@@ -1,11 +1,33 @@
-//! A log of what the next daemon needs to continue this daemon's mount.
+//! The mount log: records in memory with which the next daemon continues this daemon's mount.
 //!
-//! The log is a file in memory. systemd, or a small parent process, keeps it and the connection to the kernel when the
-//! daemon ends. So a crash loses nothing that this node has acknowledged, as on a local disk: the next daemon reads
-//! the log, makes uncommitted changes again, and answers the requests that the kernel repeats.
+//! A daemon acknowledges changes before they commit, and only it knows the open files, lock owners and leases
+//! of its node. All that would be lost in a crash or a restart of the daemon. So the daemon records it in a
+//! file in memory. systemd, or a small parent process, keeps that file and the FUSE connection open when the
+//! daemon ends. The log does not survive a reboot, but neither do the applications that rely on it.
 //!
-//! Each change is recorded before its request is answered. When a log has grown, the shortest log with the same
-//! meaning replaces it. Large payloads are stored apart, and freed as soon as they are committed.
+//! Each layer appends its own records through [`MountLog`]. When the log has grown, the shortest log with the
+//! same meaning replaces it. Large payloads of writes lie apart from the records, and are freed as soon as
+//! they are committed.
+//!
+//! # A takeover
+//!
+//! 1. The next daemon reads the records into a [`KeptMount`] ([`EarlierLog::open`]).
+//! 2. It asks the cluster what became of the proposals that were on their way.
+//! 3. It begins a new log in the same file ([`MountLog::after`]), and makes the uncommitted changes again.
+//! 4. It makes the new log the current one ([`MountLog::replace_earlier`]). Until then the earlier log stays
+//!    intact, so this daemon may crash, too.
+//! 5. The kernel repeats the requests that have no reply. If one had made its change already, it gets the
+//!    recorded answer ([`MountLog::earlier_answer`]), so nothing happens twice.
+//!
+//! # Invariants
+//!
+//! - A change is recorded before its request is answered, a lease before its use, and a proposal before it is
+//!   sent.
+//! - A request's answers stay in the log until the kernel has the reply.
+//! - A log is complete or invalid. If a record cannot be written, the log is disabled: the mount goes on, but
+//!   no daemon can continue it.
+//!
+//! `record.rs` has the records, `kept.rs` their meaning, and `memory_file.rs` the layout of the file.
 
 mod earlier_leases;
 mod fence;
@@ -48,18 +70,22 @@ use crate::lease::LeaseKey;
 const GROWTH_BYTES_MAX: usize = 1 << 20;
 /// Payloads of this size or more are stored apart from the records.
 const LARGE_PAYLOAD_BYTES: usize = 2048;
-/// A new log takes over the answers of this many requests, the newest first. Some stay for as long as the mount: the
-/// kernel does not repeat a request whose application was killed, or whose answer was the last act of a daemon.
+/// A new log takes over the answers of this many requests, the newest first. Without a limit, some answers
+/// would pile up for as long as the mount exists: the kernel never repeats a request whose application was
+/// killed, or whose reply was the last act of a daemon.
 const CARRIED_REQUESTS_MAX: usize = 1024;
 
-/// The log of one mount. Without anyone who keeps it, it records nothing.
+/// The log of one mount. The default value is disabled and records nothing. It serves a daemon whose file no
+/// other process would keep.
 #[derive(Default)]
 pub struct MountLog {
     writer: Mutex<Option<LogWriter>>,
+    /// Lets a disabled log return without taking the lock of `writer`.
     is_enabled: AtomicBool,
     failure: OnceLock<io::Error>,
-    /// Answers for requests that the kernel repeats.
+    /// What earlier daemons have answered, by the number of the request that the kernel may repeat.
     earlier_answers: Mutex<BTreeMap<u64, EarlierAnswers>>,
+    /// Set when the mount must end with its session. See `fence.rs`.
     fence: SetOnce<(FenceCause, Ino)>,
 }
 
@@ -67,7 +93,7 @@ struct LogWriter {
     file: MemoryFile,
     /// The log is replaced when it has grown to this length.
     replace_at: usize,
-    /// Where large payloads of uncommitted changes are, by file and change.
+    /// Offset and length of each large payload that is not committed, by inode and number of the change.
     payloads: BTreeMap<(Ino, u64), (u64, u64)>,
     /// Requests with recorded changes that were not answered yet.
     unanswered: HashSet<u64>,
@@ -84,7 +110,7 @@ pub struct EarlierLog {
     pub runs: u64,
     /// The leases of `mount` that this daemon has not returned.
     pub leases: Arc<EarlierLeases>,
-    /// Appends to this log, which counts until a new one replaces it.
+    /// Appends to this log, which is the current one until a new one replaces it.
     pub appender: Arc<MountLog>,
     file: MemoryFile,
 }
@@ -97,16 +123,20 @@ impl EarlierLog {
     pub fn open(file: OwnedFd) -> io::Result<Self> {
         let mut file = MemoryFile::open(file)?;
         let runs = file.count_run()?;
+
+        // The kernel may repeat any request whose reply the log does not record, so all such answers stay.
         let mut mount = KeptMount::default();
         let len = file.read_records(|_, record| mount.apply(record, &|_| true));
+
         let (batch_proposal, batch_items) = mount.undecided_batch().unzip();
         let appender = Arc::new(MountLog::with(LogWriter {
-            // A shorter log would overwrite the new one.
+            // Never shorten this log. That would write to the file's other slot, where the new log grows.
             replace_at: usize::MAX,
             batch_items: batch_items.unwrap_or_default(),
             batch_proposal,
             ..LogWriter::new(file.appender(len)?)
         }));
+
         let leases = EarlierLeases::new(&mount, Arc::clone(&appender), file.inherit_validity(runs)?);
         Ok(Self {
             leases: Arc::new(leases),
@@ -136,7 +166,8 @@ impl std::fmt::Debug for MountLog {
 }
 
 impl MountLog {
-    /// Creates an empty log. Returns it with its file, which somebody must keep.
+    /// Creates an empty log. Returns it with its file, which the caller must give to a process that outlives
+    /// the daemon.
     ///
     /// # Errors
     /// If there is no memory for it.
@@ -146,25 +177,24 @@ impl MountLog {
         Ok((Arc::new(Self::with(LogWriter::new(file))), kept))
     }
 
-    /// False after [`MountLog::disable`].
+    /// Whether `file` has a log that a daemon can continue. False after [`MountLog::disable`].
     #[must_use]
     pub fn is_valid(file: OwnedFd) -> bool {
         MemoryFile::open(file).is_ok()
     }
 
-    /// Begins a log that will replace an earlier one in the same file. Until [`MountLog::replace_earlier`], the
-    /// earlier one counts.
+    /// Begins a log that will replace an earlier one in the same file. Until [`MountLog::replace_earlier`], a
+    /// further daemon would still read the earlier one.
     ///
     /// # Errors
     /// If the file cannot be used.
     pub fn after(earlier: &EarlierLog) -> io::Result<Arc<Self>> {
         let file = earlier.file.successor(earlier.mount.payloads_end())?;
         let log = Self::with(LogWriter::new(file));
-        earlier
-            .mount
-            .connection
-            .into_iter()
-            .for_each(|connection| log.connection(connection));
+
+        if let Some(connection) = earlier.mount.connection {
+            log.connection(connection);
+        }
         log.session_over(earlier.mount.last_ended_session);
         Ok(Arc::new(log))
     }
@@ -177,7 +207,7 @@ impl MountLog {
         }
     }
 
-    /// From now on, this log counts, and not the earlier one.
+    /// From now on, the next daemon reads this log, and not the earlier one.
     pub fn replace_earlier(&self) {
         self.write(|writer| writer.file.switch());
     }
@@ -186,7 +216,7 @@ impl MountLog {
     pub fn disable(&self) {
         self.is_enabled.store(false, Ordering::Relaxed);
         if let Some(mut writer) = self.writer.lock().take() {
-            // If this fails, the log is complete up to here.
+            // This first marks the header as invalid. A failure to free the memory afterwards does no harm.
             let _ = writer.file.invalidate();
         }
     }
@@ -202,10 +232,13 @@ impl MountLog {
         self.failure.get()
     }
 
+    /// Runs `write` under the lock, unless the log is disabled. A failure disables the log, because the next
+    /// daemon must not continue from an incomplete one.
     fn write(&self, write: impl FnOnce(&mut LogWriter) -> io::Result<()>) {
         if !self.is_enabled() {
             return;
         }
+
         let written = self.writer.lock().as_mut().map_or(Ok(()), write);
         if let Err(error) = written {
             tracing::warn!(%error, "a new daemon will not be able to continue this mount");
@@ -218,6 +251,7 @@ impl MountLog {
         self.write(|writer| writer.append(&record));
     }
 
+    /// Records what the kernel and the daemon have agreed on for this mount.
     pub fn connection(&self, connection: Connection) {
         self.append(Record::Connection(connection));
     }
@@ -245,7 +279,8 @@ impl MountLog {
         self.append(Record::Closed(ino, handle));
     }
 
-    /// The value that this daemon or an earlier one has set.
+    /// How far inotify watchers have been told of other nodes' changes, as this daemon or an earlier one has
+    /// set it.
     #[must_use]
     pub fn announced(&self) -> Option<Announced> {
         self.writer.lock().as_ref()?.file.announced()
@@ -255,6 +290,7 @@ impl MountLog {
         self.write(|writer| writer.file.set_announced(announced));
     }
 
+    /// Records a change of the table of lost changes, or of an open file's mark in it.
     pub fn loss(&self, record: LossRecord) {
         self.append(Record::Loss(record));
     }
@@ -268,7 +304,7 @@ impl MountLog {
         self.append(Record::LockOwnerGone(owner));
     }
 
-    /// Must be called before the node uses the lease.
+    /// The node holds this lease, in this mode. Must be called before the node uses the lease.
     pub fn lease(&self, key: LeaseKey, is_exclusive: bool) {
         tracing::trace!(rule = "held", ino = key.number(), is_exclusive);
         self.append(Record::Lease(key, is_exclusive));
@@ -276,6 +312,7 @@ impl MountLog {
 
     /// Must be called before the node uses its leases until this moment.
     pub fn leases_valid_until(&self, until: Moment) {
+        // Round up, so that the next daemon never assumes too early an end.
         let until_ms = u64::try_from(until.since_start().as_millis() + 1).unwrap_or(u64::MAX);
         tracing::trace!(rule = "valid", until_us = until.since_start().as_micros());
         self.write(|writer| writer.file.set_validity(until_ms));
@@ -287,7 +324,8 @@ impl MountLog {
         self.append(Record::LeaseGone(key));
     }
 
-    /// A change that is about to be acknowledged.
+    /// Records a change that is about to be acknowledged, with its `reply`. It belongs to the kernel's
+    /// request that the present task works for, if there is one.
     pub fn change(
         &self,
         number: u64,
@@ -300,14 +338,17 @@ impl MountLog {
         self.write(|writer| {
             let request = origin::changing_request();
             writer.unanswered.extend(request);
+
             let payload = match op {
                 Op::Write { ino, .. } if payload.len() >= LARGE_PAYLOAD_BYTES => {
-                    let (offset, len) = (writer.file.write_payload(payload)?, payload.len() as u64);
+                    let offset = writer.file.write_payload(payload)?;
+                    let len = payload.len() as u64;
                     writer.payloads.insert((*ino, number), (offset, len));
                     LoggedPayload::Apart { offset, len }
                 }
                 _ => LoggedPayload::Here(payload.clone()),
             };
+
             writer.append(&Record::Change(Box::new(LoggedChange {
                 number,
                 request,
@@ -325,7 +366,8 @@ impl MountLog {
         self.append(Record::Cancelled(changes));
     }
 
-    /// All queued changes up to this number are committed.
+    /// All queued changes up to this number are committed. The queue has the changes of names, attributes and
+    /// locks, but not the bytes of files.
     pub fn queue_committed(&self, upto: u64) {
         self.append(Record::QueueCommitted(upto));
     }
@@ -351,12 +393,15 @@ impl MountLog {
         self.append(Record::BatchDone);
     }
 
-    /// Proposal `number` of the session is about to be sent. Returns whether [`MountLog::decided`] must follow.
+    /// Proposal `number` of the session is about to be sent. It is recorded only if the present task works
+    /// for a batch or for a request of the kernel. Returns whether it was: then [`MountLog::decided`] must
+    /// follow.
     #[must_use]
     pub fn proposed(&self, number: u64, op: &Op) -> bool {
         if !self.is_enabled() {
             return false;
         }
+
         if origin::is_batch() {
             self.write(|writer| {
                 writer.batch_proposal = Some(number);
@@ -364,6 +409,7 @@ impl MountLog {
             });
             return true;
         }
+
         let Some(request) = origin::changing_request() else {
             return false;
         };
@@ -377,24 +423,28 @@ impl MountLog {
         true
     }
 
-    /// A proposal is decided. `reply` is `None` if it has changed nothing. Must be called before the cluster may
-    /// forget its answer.
+    /// A proposal is decided. `reply` is `None` if it has changed nothing. Must be called before the cluster
+    /// may forget its answer, because the next daemon could not ask for it then.
     pub fn decided(&self, number: u64, reply: Option<&Reply>) {
         self.write(|writer| {
             let is_batch = writer.batch_proposal.take_if(|batch| *batch == number).is_some();
-            let Some(reply) = reply.filter(|_| is_batch) else {
+            let batch_reply = if is_batch { reply } else { None };
+            let Some(reply) = batch_reply else {
                 return writer.append(&Record::Decided(number, reply.cloned()));
             };
             let Some(upto) = kept::committed_part(&writer.batch_items, reply) else {
-                // A whole batch needs no record: the next daemon takes a forgotten answer for this outcome.
+                // The whole batch has committed. This is the only outcome without a record. So if the cluster
+                // has forgotten the answer to an undecided batch, the next daemon concludes this.
                 return Ok(());
             };
+
+            // Only the first items have committed. The rest is as if it had never been proposed.
             writer.append(&Record::QueueCommitted(upto))?;
             writer.append(&Record::Decided(number, None))
         });
     }
 
-    /// The kernel has the answer to `request`, for which something was recorded.
+    /// The kernel has the reply to `request`, and will not repeat it. So its recorded answers can go.
     pub fn answered(&self, request: u64) {
         self.write(|writer| {
             let request = number_of(request);
@@ -417,17 +467,22 @@ impl MountLog {
             }
             Ok(())
         });
+
         *self.earlier_answers.lock() = answers;
     }
 
-    /// If the present request is repeated, and its first attempt has made this change: the answer to the change.
+    /// If the kernel repeats the present request, and an earlier daemon has made the change `op` for it: the
+    /// answer to that change. The caller must then not make the change again.
     #[must_use]
     pub fn earlier_answer(&self, op: &Op) -> Option<Reply> {
         let request = origin::repeated_request()?;
         let mut earlier = self.earlier_answers.lock();
         let answers = earlier.get_mut(&request)?;
-        // So that `answered` follows, which removes the answers from the log.
+
+        // Mark the request as one with records. Then `answered` follows its reply, and removes its answers
+        // from the log.
         origin::changing_request();
+
         let index = answers.iter().position(|(made, _)| is_same(made, op))?;
         // A lock can safely be requested twice. Its first answer may be outdated: the blocker may have left, or the
         // last daemon may have taken the lock back.
@@ -435,7 +490,8 @@ impl MountLog {
     }
 }
 
-/// Whether `made` is the operation `op`, perhaps with a number for its new inode.
+/// Whether the recorded op `made` is `op`. The number of a new inode does not count, because the earlier
+/// daemon may have filled it in.
 fn is_same(made: &Op, op: &Op) -> bool {
     let mut made = made.clone();
     if let (Op::Create { ino, .. }, Op::Create { ino: wanted, .. }) = (&mut made, op) {
@@ -469,9 +525,12 @@ impl LogWriter {
     fn shorten(&mut self) -> io::Result<()> {
         let mut mount = KeptMount::default();
         let unanswered = |request| self.unanswered.contains(&request);
-        // Open files are copied from the old log: a map of them would take four times the memory of these lists.
-        // A daemon uses each handle once.
-        let (mut opened, mut closed) = (Vec::new(), Vec::new());
+
+        // The records of open files skip `mount`, and are copied from the old log by their offsets. A map
+        // of them would take four times the memory of these lists. A daemon uses each handle once, so a
+        // handle alone identifies an open file.
+        let mut opened = Vec::new();
+        let mut closed = Vec::new();
         self.file.read_records(|offset, record| match record {
             Record::Opened(_, handle, _) => opened.push((handle, offset)),
             Record::Closed(_, handle) => {
@@ -480,10 +539,12 @@ impl LogWriter {
             }
             other => mount.apply(other, &unanswered),
         });
+
         closed.sort_unstable();
         opened.retain(|(handle, _)| closed.binary_search(handle).is_err());
         let open = opened.into_iter().map(|(_, offset)| offset);
-        // A record is written before the next one is made. All at once would need several MB.
+
+        // The iterator makes each record just before it is written. All at once would need several MB.
         self.file.replace(open, mount.records(&unanswered))?;
         self.replace_at = (2 * self.file.len()).max(self.file.len() + GROWTH_BYTES_MAX);
         Ok(())

@@ -1,4 +1,12 @@
-//! Which request of the kernel, or which batch, the present task works for.
+//! Tells the mount log which request of the kernel, or which batch, the present task works for.
+//!
+//! After a crash of the daemon, the kernel repeats each request that has no reply. The next daemon must
+//! recognise those that have made their change already, so the mount log records each change with the number
+//! of its request. That record is written several layers below the one that knows the number. A task-local
+//! variable carries it there, in place of a parameter in each call.
+//!
+//! The FUSE layer runs requests inside [`for_request`], and `write-behind` proposes each batch of changes
+//! inside [`for_batch`]. Other work has no origin. A newly spawned task does not inherit one.
 
 use std::cell::Cell;
 
@@ -11,7 +19,7 @@ tokio::task_local! {
     static ORIGIN: Origin;
 }
 
-/// A request keeps its number when the kernel repeats it.
+/// The number of a request without the bit `REPEATED`, so that it is the same in each attempt.
 pub fn number_of(request: u64) -> u64 {
     request & !REPEATED
 }
@@ -36,6 +44,7 @@ pub fn for_request<T>(number: u64, work: impl Future<Output = T>) -> impl Future
         is_repeated: number & REPEATED != 0,
         has_changed: Cell::new(false),
     };
+
     let work = work.map(|outcome| {
         let has_changed =
             ORIGIN.with(|origin| matches!(origin, Origin::Request { has_changed, .. } if has_changed.get()));
@@ -44,12 +53,13 @@ pub fn for_request<T>(number: u64, work: impl Future<Output = T>) -> impl Future
     ORIGIN.scope(origin, work)
 }
 
-/// Runs `work`, which proposes the last batch of the log.
+/// Runs `work`, which proposes the batch that the mount log has recorded last.
 pub async fn for_batch<T>(work: impl Future<Output = T>) -> T {
     ORIGIN.scope(Origin::Batch, work).await
 }
 
-/// The number of the present request, of which a change is about to be recorded.
+/// Returns the number of the present request, and marks that the log has a record of it. [`for_request`]
+/// reports this mark, so that its caller tells the log when the kernel has the reply.
 pub(super) fn changing_request() -> Option<u64> {
     let request = ORIGIN.try_with(|origin| match origin {
         Origin::Request {
@@ -63,6 +73,7 @@ pub(super) fn changing_request() -> Option<u64> {
     request.ok().flatten()
 }
 
+/// The number of the request that this task works for. `None` in a batch, and without an origin.
 #[must_use]
 pub fn present_request() -> Option<u64> {
     let request = ORIGIN.try_with(|origin| match origin {
@@ -86,6 +97,7 @@ pub fn repeated_request() -> Option<u64> {
     request.ok().flatten()
 }
 
+/// Whether this task runs inside [`for_batch`].
 pub(super) fn is_batch() -> bool {
     ORIGIN
         .try_with(|origin| *origin == Origin::Batch)

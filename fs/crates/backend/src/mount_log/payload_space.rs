@@ -1,4 +1,16 @@
-//! Which parts of the log's file have payloads.
+//! Allocates space for the data of large writes in the mount log's file.
+//!
+//! The mount log keeps each uncommitted write in a sparse file in memory, so that the next daemon can repeat
+//! it after a crash. Large data, the *payload*, lies in an area of its own, and is freed when its write
+//! commits. This module only computes offsets in that area. `MemoryFile` copies the bytes.
+//!
+//! Each page that was ever written takes memory until the caller punches it out of the file. So the allocator
+//! takes whole pages, always from the first gap that fits, and merges neighbouring gaps. The payloads stay
+//! near the start, and use the same memory again. Only the unused end of the area is returned to the system,
+//! and only when it is large.
+//!
+//! After a restart, the payloads of the earlier daemon's log must stay until the new log replaces that one.
+//! They are *reserved* as one block at the start.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -7,7 +19,7 @@ const PAGE_BYTES: usize = 4096;
 /// Memory behind the last payload that is kept for the next ones.
 const SPARE_BYTES: usize = 2 << 20;
 
-/// Allocates space, always the first that fits. So the payloads stay close together, and their memory is used again.
+/// Which parts of the area are in use. All offsets count from its start.
 pub(super) struct PayloadSpace {
     size: usize,
     /// Offset and length of unused parts below `end`. No two of them are neighbours.
@@ -31,11 +43,12 @@ impl PayloadSpace {
         }
     }
 
-    /// Leaves the first part to an earlier log.
+    /// Leaves everything below `end` to an earlier log. Must be called before the first `take`.
     pub(super) fn reserve(&mut self, end: u64) {
         let end = usize::try_from(end).unwrap_or(usize::MAX).min(self.size);
         self.reserved = end.next_multiple_of(PAGE_BYTES);
-        (self.end, self.touched) = (self.reserved, self.reserved);
+        self.end = self.reserved;
+        self.touched = self.reserved;
     }
 
     /// The earlier log is not needed any more.
@@ -57,6 +70,8 @@ impl PayloadSpace {
             }
             return Some(offset);
         }
+
+        // No gap fits, so the used part grows.
         let offset = self.end;
         let end = offset.checked_add(len).filter(|end| *end <= self.size)?;
         self.end = end;
@@ -64,9 +79,12 @@ impl PayloadSpace {
         Some(offset)
     }
 
-    /// Frees a payload. Returns a range whose memory is not needed any more, if there is much.
+    /// Frees a payload. If much memory behind the last payload is unused now, returns that range, which the
+    /// caller should punch out of the file.
     pub(super) fn give_back(&mut self, mut offset: usize, len: usize) -> Option<Range<usize>> {
         let mut len = len.next_multiple_of(PAGE_BYTES);
+
+        // Merge with the gaps before and behind it.
         if let Some((before, free)) = self
             .free
             .range(..offset)
@@ -75,18 +93,22 @@ impl PayloadSpace {
             && before + free == offset
         {
             self.free.remove(&before);
-            (offset, len) = (before, len + free);
+            offset = before;
+            len += free;
         }
         if let Some(after) = self.free.remove(&(offset + len)) {
             len += after;
         }
+
         if offset + len < self.end {
             self.free.insert(offset, len);
             return None;
         }
+
+        // It was the last payload, so the used part shrinks.
         self.end = offset;
         let keep = self.end + SPARE_BYTES;
-        // Not for each payload: freeing memory costs more than writing to it.
+        // Wait until twice the spare memory is unused: freeing memory costs more than writing to it.
         (self.touched > keep + SPARE_BYTES).then(|| {
             let unused = keep..self.touched;
             self.touched = keep;

@@ -1,4 +1,12 @@
-//! What the log records. Newer daemons read the logs of older ones, so new variants come last.
+//! The records of the mount log, and their bytes. A daemon appends them to a file in memory, so that the next
+//! daemon can continue its mount after a crash. `kept.rs` says what they mean together.
+//!
+//! A *frame* is the length of a record (4 bytes), its CRC-32 (4 bytes), and the record in the format of
+//! postcard. The log ends at the first frame that is empty, incomplete or damaged. So a daemon that is killed
+//! in the middle of an append leaves a valid log.
+//!
+//! After an upgrade, the new daemon reads the log of the old one. postcard identifies variants and fields by
+//! their position, so new variants come last, and nothing here may be reordered.
 
 use std::io;
 
@@ -16,6 +24,7 @@ pub type KeptLockOwner = (Ino, LockKind, u64);
 /// What the kernel and the daemon agreed on when the filesystem was mounted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connection {
+    /// Major and minor version of the FUSE protocol.
     pub version: (u32, u32),
     pub flags: u64,
     pub kernel_capabilities: u64,
@@ -41,7 +50,9 @@ pub(super) enum LoggedPayload {
     },
 }
 
-/// A change that was acknowledged before it was committed. `op` is its result, so it cannot be refused when it is repeated.
+/// A change that was acknowledged before it was committed. `op` is the change that was made, not the one that
+/// was requested (see [`result_of`]). So the next daemon only repeats it, and need not decide the request
+/// again on another state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedChange {
     /// The daemon numbers its changes from 1 on.
@@ -49,7 +60,7 @@ pub struct LoggedChange {
     /// The kernel's request that made the change, if any.
     pub request: Option<u64>,
     pub time: Timestamp,
-    /// The leases that it needed: those of inodes, and that of their project.
+    /// The leases that it needed: those of inodes, and that of their project (their volume or quota).
     pub leases: Vec<LeaseKey>,
     pub op: Op,
     pub reply: Reply,
@@ -74,7 +85,7 @@ pub fn result_of(op: &Op, reply: &Reply) -> Option<Op> {
     }
 }
 
-/// A batch that is about to be proposed.
+/// A batch that is about to be proposed: changes of this node that commit as one log entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedBatch {
     /// The number of the queued change in each item. 0 for an item that commits bytes of a file.
@@ -91,7 +102,7 @@ pub struct LoggedBatch {
 pub enum ProposalOrigin {
     /// The last logged batch.
     Batch,
-    /// A request of the kernel.
+    /// The kernel's request with this number, for which this op commits directly, outside of a batch.
     Request(u64, Box<Op>),
 }
 
@@ -102,6 +113,7 @@ pub(super) enum Record {
     Session(SessionId),
     /// The session has ended, with its locks, leases and uncommitted changes.
     SessionOver(SessionId),
+    /// An application has opened this inode, with this handle.
     Opened(Ino, u64, KeptHandle),
     Closed(Ino, u64),
     /// The lock owner may hold locks, which it last requested through this handle.
@@ -111,7 +123,7 @@ pub(super) enum Record {
     Lease(LeaseKey, bool),
     LeaseGone(LeaseKey),
     Change(Box<LoggedChange>),
-    /// All queued changes up to this number are committed.
+    /// All queued changes up to this number are committed: those of names, attributes and locks.
     QueueCommitted(u64),
     /// All changes of the file's bytes below this number are committed, or not needed any more.
     FileCommitted(Ino, u64),
@@ -120,25 +132,31 @@ pub(super) enum Record {
     BatchDone,
     /// The proposal with this number of the session is about to be sent.
     Proposed(u64, ProposalOrigin),
-    /// The proposal is decided. For a request, with the answer.
+    /// The proposal with this number is decided, with its answer unless it has changed nothing. If the number
+    /// has the bit `ANSWERED`, the record has another meaning: see there.
     Decided(u64, Option<Reply>),
-    /// A request has got this answer to one of its operations, and has not been answered itself.
+    /// The request with this number has made this op and got this answer, but the kernel has no reply to the
+    /// request yet.
     Answer(u64, Box<(Op, Reply)>),
     Loss(LossRecord),
     /// These changes of locks have undone each other, and will never commit.
     Cancelled(Vec<u64>),
 }
 
-/// With this bit, the number in [`Record::Decided`] is that of a request whose answer the kernel has.
+/// With this bit, the number in [`Record::Decided`] is that of a request, and the record says that the kernel
+/// has its reply.
 pub(super) const ANSWERED: u64 = 1 << 63;
 
-/// Version 0.7.0 writes this before [`Record::Loss`] and [`Record::Cancelled`], in the same frame. No request has the number 0.
+/// A prefix that version 0.7.0 writes before [`Record::Loss`] and [`Record::Cancelled`], in the same frame.
+/// By itself it has no effect, because no request has the number 0. A reader must skip it, and take the
+/// record behind it.
 const DISGUISE: Record = Record::Decided(ANSWERED, None);
 
 /// The bytes of a record in the log: length, checksum, contents.
 pub(super) fn frame(record: &Record) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; HEAD_BYTES];
     postcard::to_extend(record, &mut bytes).map_err(io::Error::other)?;
+
     let (head, contents) = bytes.split_at_mut(HEAD_BYTES);
     let len = u32::try_from(contents.len()).map_err(io::Error::other)?;
     let (len_bytes, sum_bytes) = head.split_at_mut(4);
@@ -147,7 +165,7 @@ pub(super) fn frame(record: &Record) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Length and checksum.
+/// The head of a frame: the length and the checksum of its contents.
 pub(super) const HEAD_BYTES: usize = 8;
 
 /// Reads the first record of `log`. Returns it with the rest of the log. `None` at the end, and for a record that a
@@ -158,7 +176,11 @@ pub(super) fn next_record(log: &[u8]) -> Option<(Record, &[u8])> {
     let len = u32::from_le_bytes(len.try_into().ok()?);
     let (contents, rest) = rest.split_at_checked(usize::try_from(len).ok()?)?;
     let is_whole = len > 0 && crc32fast::hash(contents).to_le_bytes() == sum;
-    let (record, behind) = postcard::take_from_bytes(contents).ok().filter(|_| is_whole)?;
+    if !is_whole {
+        return None;
+    }
+
+    let (record, behind) = postcard::take_from_bytes(contents).ok()?;
     let disguised = (record == DISGUISE).then(|| postcard::from_bytes(behind).ok());
     Some((disguised.flatten().unwrap_or(record), rest))
 }
