@@ -1,4 +1,13 @@
-//! Access to the kernel's caches, for a backend.
+//! How a backend controls the kernel's caches of names, attributes and pages.
+//!
+//! The kernel answers many calls from these caches, without asking the daemon. That is correct only while
+//! this node holds the leases of the cached inodes. So before the backend returns a lease to the leader, it
+//! must make the kernel forget what the lease has covered.
+//!
+//! The backend lies below the layers that talk to the kernel, so it reaches them through two traits. The
+//! POSIX layer implements [`KernelCache`], and the FUSE layer implements [`KernelNotifier`] for it.
+//! [`CachedAnswer`] describes a reply that the kernel may cache, and [`KernelEntry`] one part of it that the
+//! kernel can be told to forget.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -16,6 +25,7 @@ pub enum KernelEntry {
     Attributes(Ino),
 }
 
+/// The kinds of [`CachedAnswer`]. Not every kernel can be made to forget each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AnswerKind {
     /// The attributes of an inode.
@@ -75,6 +85,7 @@ impl CachedAnswer {
         }
     }
 
+    /// Whether this answers a lookup of `name` in `directory`, whether the name exists or not.
     #[must_use]
     pub fn is_of_name(&self, directory: Ino, name: &[u8]) -> bool {
         self.directory == Some(directory) && self.name == name
@@ -118,7 +129,7 @@ pub trait KernelCache: Send + Sync + 'static {
     /// Makes the kernel forget these entries. Returns whether it has. May wait for applications that change the
     /// same directory.
     async fn forget(&self, entries: Vec<KernelEntry>) -> bool;
-    /// Makes the kernel drop everything that it has cached. Must not wait.
+    /// Makes the kernel drop the cached pages of all files. Must not wait.
     fn drop_all_pages(&self);
     /// Reports the end of this node's session, before any application learns of it.
     fn session_over(&self, session: SessionId);

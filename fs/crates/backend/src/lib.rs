@@ -1,8 +1,32 @@
-//! The traits between the POSIX layer and the layers below it. They give access to replicated metadata and to
-//! chunks.
+//! The interface between the filesystem's rules (`posix`) and the layers that store its data, with the parts
+//! that several of those layers share: the rules of leases, and the mount log.
 //!
-//! Two types implement them. The backend in `cluster` commits every change before it answers.
-//! `LeasedBackend` of `bramble-write-behind` lies on top of it: it works under leases and commits in batches.
+//! `posix` knows only the trait [`Backend`]. Through it, `posix` reads this node's copy of the replicated
+//! metadata, submits changes, and reads and writes chunks (immutable pieces of file data). Two types
+//! implement the trait:
+//!
+//! - The backend of `cluster` commits each change through Raft before it answers.
+//! - `LeasedBackend` of `write-behind` lies on top of that one. While it holds an inode's lease, it answers
+//!   from memory, and commits the changes later in batches.
+//!
+//! Most default methods of the trait do nothing, which suits a backend without leases or uncommitted changes.
+//!
+//! # The life of a call
+//!
+//! - A read calls [`Backend::refresh`] with the inodes that it needs, and then reads them from
+//!   [`Backend::reader`]. A read of file data also lays [`Backend::unflushed`] over the committed bytes.
+//! - A change calls [`Propose::submit`]. It is then visible, but durable only after [`Backend::sync`].
+//! - Before the kernel may cache an answer, the call takes a [`Backend::stamp`], reads, and asks for a
+//!   [`Backend::cache_permit`].
+//!
+//! # Order of reading
+//!
+//! 1. This file: [`Backend`], and the types of its arguments.
+//! 2. `lease/mod.rs`: the protocol of leases. Then `lease/table.rs` for the leader's side, and
+//!    `lease/cache.rs` for the holder's.
+//! 3. `kernel_cache.rs`: how a backend makes the kernel forget what a lease has covered.
+//! 4. `mount_log/mod.rs`: the records with which the next daemon continues the mount after a crash.
+//! 5. `unflushed.rs`, `losses.rs` and `space.rs`: uncommitted bytes, lost changes, and free space.
 
 mod kernel_cache;
 pub mod lease;
@@ -42,11 +66,14 @@ pub enum BackendError {
     /// There is no quorum, and the administrator has chosen errors instead of waiting.
     #[error("no quorum: {0}")]
     NoQuorum(String),
+    /// Too few devices have free space for a copy of a new chunk.
     #[error("no space left: too few nodes have room for the chunk")]
     NoSpace,
-    /// See [`mount_log::MountLog::fence`].
+    /// The node has lost its session while applications relied on it, and refuses all calls. See
+    /// [`mount_log::MountLog::fence`].
     #[error("this node has lost its session, and ends its mount")]
     Fenced,
+    /// This node's metadata store has failed.
     #[error(transparent)]
     Kv(#[from] KvError),
     /// The node is shutting down, or its journal has failed.
@@ -73,8 +100,8 @@ impl BackendError {
 
 /// How long an application's call waits for a quorum. `None` waits without a limit.
 ///
-/// Only the outermost call may use it. A proposal can still commit after its caller has given up, and the
-/// code below must learn the outcome.
+/// Only the outermost call may use this timeout. A proposal can still commit after its caller has given up,
+/// so the layers below must keep waiting until they know the outcome.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct QuorumTimeout(pub Option<Duration>);
 
@@ -87,6 +114,7 @@ impl QuorumTimeout {
         let Some(time) = self.0 else {
             return work.await;
         };
+
         let no_quorum = "too few nodes can be reached; `bramble status` says which";
         tokio::time::timeout(time, work)
             .await
@@ -106,14 +134,16 @@ pub enum SyncWhat {
 /// What applications have done to a file when one of them closes a descriptor. It decides how soon the bytes commit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FileClose {
-    /// Since applications opened the file, or since the last close that has waited for their commit.
+    /// Bytes written since applications opened the file, or since the last close that has waited for a
+    /// commit.
     pub written_bytes: u64,
-    /// The file's size before this open, and before its truncation.
+    /// The size that the file had before this open, and before the open truncated it.
     pub earlier_size_bytes: u64,
     /// Another descriptor of the same open has been closed after a write, and further ones may remain.
     pub is_repeated: bool,
 }
 
+/// Submits changes of the replicated state. This is the part of [`Backend`] for callers that only write.
 #[async_trait]
 pub trait Propose: Send + Sync + 'static {
     /// Applies `op`. Afterwards [`Backend::reader`] shows the change on this node, and every other node sees
@@ -149,7 +179,8 @@ pub trait Backend: Propose {
         false
     }
 
-    /// An application has found this entry. The backend can then prepare for calls about the entries after it.
+    /// An application has found this entry of a directory. If it walks through the directory, the backend can
+    /// request the leases of the following entries ahead.
     fn note_entry(&self, _directory: Ino, _entry: Dirent) {}
 
     /// This node's own copy of the metadata.
@@ -164,20 +195,26 @@ pub trait Backend: Propose {
         Ok(false)
     }
 
-    /// Returns when the leader has had `time` to free removed files. It frees none while a node is just falling silent.
+    /// Returns when the leader has had `time` to free removed files. The leader frees none while a node is
+    /// overdue and not yet suspended, so the wait is longer then.
     async fn allow_for_reaping(&self, time: Duration) {
         tokio::time::sleep(time).await;
     }
 
-    /// Returns when [`Backend::space`] counts the bytes that the applied changes have left to expiring snapshots.
+    /// Counts the space again. Afterwards [`Backend::space`] includes the bytes that, after the changes
+    /// applied so far, only expiring snapshots still use. Those are the snapshots that may be removed early
+    /// when a write needs their space.
     async fn count_space(&self) {}
 
-    /// Call this before an application opens a file. It waits while a node that has the file open for writing has just returned
-    /// from silence. An open that `writes` counts as in [`Backend::note_conflicting_use`].
+    /// Call this before an application opens a file. If another node has the file open for writing, and has
+    /// just returned from silence, this waits for a while: the opener may be the successor of that writer,
+    /// and the two must not run together. An open that `writes` also counts as in
+    /// [`Backend::note_conflicting_use`].
     async fn announce_open(&self, _ino: Ino, _writes: bool) {}
 
-    /// An application does more with the file than read it, but may need no exclusive lease for that. A silent node then loses
-    /// its session if it has the file open for writing, or has uncommitted changes or locks of it.
+    /// Records that an application does more with the file than read it, although it may need no exclusive
+    /// lease for that. Examples are a shared lock and an open for writing. A node that is silent now loses
+    /// its session if it has the same file open for writing, or has uncommitted changes or locks of it.
     fn note_conflicting_use(&self, _ino: Ino) {}
 
     /// Like [`Propose::submit`], but only under this session, if one is given. A change that relies on the
@@ -193,11 +230,13 @@ pub trait Backend: Propose {
         payload: Bytes,
     ) -> Result<Reply, BackendError>;
 
-    /// Submits the changed pages of a mapping, under `session` if one is given. The kernel must write them back before this
-    /// node can release its lease of the file. So this call does not wait for a lease that other nodes wait for.
+    /// Submits the changed pages of a mapping, under `session` if one is given. The kernel must write them
+    /// back before this node can release its lease of the file. So, unlike other changes, this call does not
+    /// wait for the end of a recall: the recall waits for it.
     ///
-    /// No signal ends this request, and a killed application cannot exit before it. So a node with the file's exclusive lease
-    /// takes the pages also without a majority. They commit or are lost with its session.
+    /// No signal interrupts a write-back, and a killed application cannot exit before it ends. So a node with
+    /// the file's exclusive lease accepts the pages even without a majority. They commit later, or are lost
+    /// with the session.
     async fn write_back(
         &self,
         session: Option<SessionId>,
@@ -223,8 +262,9 @@ pub trait Backend: Propose {
     /// Whether reads are so slow at present that read-ahead is worth its memory and processor time.
     fn wants_read_ahead(&self) -> bool;
 
-    /// Delays a write of `bytes` while writers would outrun the cleaner. Call it before the write is acknowledged, so
-    /// that a later sync need not wait. `overwrites` says that the write begins before the end of its file.
+    /// Delays a write of `bytes` while writers would fill the devices faster than the cleaner frees their
+    /// garbage. Call it before the write is acknowledged, so that a later sync need not wait. `overwrites`
+    /// says that the write begins before the end of its file.
     async fn limit_write_rate(&self, _bytes: u64, _overwrites: bool) {}
 
     /// Space for file data in the cluster, for statfs. Garbage counts as available.
@@ -241,17 +281,19 @@ pub trait Backend: Propose {
     /// If that is not possible any more. [`Backend::losses`] has the changes that were lost before this call.
     async fn sync(&self, what: SyncWhat) -> Result<(), BackendError>;
 
-    /// Makes each change of an application wait, until [`Backend::resume_changes`] or for `time`. Locks and the kernel's write-back of
-    /// mapped pages go on, because recalls wait for them.
+    /// Makes each change of an application wait, until [`Backend::resume_changes`] with the same `id`, but at
+    /// most for `time`. Locks and the kernel's write-back of mapped pages go on, because recalls wait for
+    /// them.
     fn pause_changes(&self, _id: u64, _time: Duration) {}
 
-    /// Returns whether that pause has lasted until now.
+    /// Ends the pause `id`. Returns false if it had ended before, so that changes may have happened.
     fn resume_changes(&self, _id: u64) -> bool {
         true
     }
 
     /// Bytes of a file that were written on this node and that the extents do not show yet. The caller must
-    /// read the inode before this call, and the extents after it.
+    /// read the inode before this call, and the extents after it. Bytes that commit in between are then seen
+    /// twice, and never missed.
     fn unflushed(&self, _ino: Ino, _start: u64, _end: u64) -> Unflushed {
         Unflushed::default()
     }
@@ -263,8 +305,11 @@ pub trait Backend: Propose {
     /// had. It must not call the backend.
     fn forget_unreadable(&self, _ino: Ino, _is_open: &dyn Fn() -> bool) {}
 
-    /// An application closes a descriptor of this file, so its written bytes must commit before any later change. If this node
-    /// has too many such bytes, their commit begins, and the close must wait for the returned future.
+    /// An application closes a descriptor of this file. From now on, the file's written bytes must commit
+    /// before any later change of this node, such as a rename of the file.
+    ///
+    /// Returns a future if this node has too many such bytes. Their commit has then begun, and the close must
+    /// wait for the future.
     ///
     /// # Errors
     /// If this node cannot commit them.
@@ -286,7 +331,8 @@ pub trait Backend: Propose {
         BTreeSet::new()
     }
 
-    /// How much this node's uncommitted changes can add to a project's usage, at most.
+    /// The most that this node's uncommitted changes can add to the usage of a project, which is a directory
+    /// tree with a quota or a volume.
     fn pending(&self, _project: ProjectId) -> Usage {
         Usage::default()
     }
@@ -303,7 +349,8 @@ pub trait Backend: Propose {
         CacheStamp::default()
     }
 
-    /// Returns how long the kernel may cache an answer that was read since `stamp`.
+    /// Returns how long the kernel may cache an answer that was read since `stamp`. It may cache nothing if
+    /// one of the answer's inodes has changed since then, or if its lease has arrived only since then.
     fn cache_permit(&self, _answer: CachedAnswer, _stamp: CacheStamp) -> CachePermit {
         CachePermit::none()
     }
@@ -349,6 +396,7 @@ impl<'a> ReadSet<'a> {
         }
     }
 
+    /// All inodes, with those of `whole` first.
     pub fn inodes(self) -> impl Iterator<Item = Ino> + 'a {
         self.whole.iter().chain(self.attributes).copied()
     }
@@ -399,8 +447,10 @@ impl Drop for CachePermit {
     }
 }
 
-/// A new chunk that no submitted op refers to yet. While the guard exists, the session's `chunk_low_watermark` is not
-/// above the chunk's number. This protects the chunk from being deleted.
+/// Protects a new chunk from deletion until a submitted op refers to it.
+///
+/// A session numbers its chunks, and reports a `chunk_low_watermark`. The cluster may delete its chunks below
+/// that number if no file refers to them. While the guard exists, the watermark does not pass this chunk.
 pub struct ChunkGuard {
     pub id: ChunkId,
     release: Option<Box<dyn FnOnce() + Send + Sync>>,

@@ -1,8 +1,22 @@
-//! Changes that this node acknowledged and then lost, and which open files have reported them.
+//! Makes fsync report the changes that this node has acknowledged and then lost.
 //!
-//! Losses are numbered. Each open file keeps the number of the last loss that an fsync through it has
-//! reported. Linux does the same with `errseq_t`. So every application that has the file open learns of a loss,
-//! whichever application calls fsync first.
+//! A node acknowledges a change before it commits. If the commit then fails, for example on full devices, the
+//! call has long returned. Each application that has the file open must still learn of the loss, whichever of
+//! them calls fsync first.
+//!
+//! The method is that of Linux's `errseq_t`. Losses are numbered, and the table keeps the newest loss of each
+//! inode. Each open file has a [`LossMark`]: the number up to which it need not report losses. An fsync fails
+//! if a loss that concerns it is newer than its mark, and then advances the mark. `write-behind` adds the
+//! losses. The POSIX layer keeps the marks, and asks at each open, fsync and close.
+//!
+//! # Invariants
+//!
+//! - An open file reports each loss of its inode once. Lost names and attributes concern all open files,
+//!   because each fsync covers them. An fsync of the mount's root reports any loss.
+//! - A loss of an inode that no fsync has reported is also reported through files that are opened later.
+//! - The table is bounded. When it is full, an fsync may fail without need, but none succeeds that should
+//!   fail.
+//! - Each change of the table goes to the mount log, so the next daemon goes on reporting.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +29,7 @@ use crate::mount_log::{KeptLoss, KeptLosses, LossRecord, LossSubject, MountLog};
 
 /// Inodes whose losses are recorded one by one. Such a full table takes about 3 MiB.
 const INODES_MAX: usize = 65_536;
-/// Subjects of losses that are no inode.
+/// The table's entries that belong to no single inode: `Anything`, `Names` and `Others`.
 const COMMON_SUBJECTS: usize = 3;
 
 /// Number of a loss. An open file with this mark has reported this loss and all earlier ones.
@@ -34,6 +48,7 @@ struct Loss {
 struct LossTable {
     /// Gets each change of this table, for the next daemon.
     log: Arc<MountLog>,
+    /// Number of the newest loss, or 0 if there was none.
     newest: u64,
     losses: BTreeMap<LossSubject, Loss>,
 }
@@ -75,10 +90,12 @@ impl Losses {
             cause: Arc::new(cause),
             is_reported: false,
         };
+
         table.set(LossSubject::Anything, loss.clone());
         if names {
             table.set(LossSubject::Names, loss.clone());
         }
+
         for subject in inodes.into_iter().map(LossSubject::Inode) {
             if table.losses.len() >= INODES_MAX + COMMON_SUBJECTS && !table.losses.contains_key(&subject) {
                 table.free_up_capacity();
@@ -87,8 +104,9 @@ impl Losses {
         }
     }
 
-    /// The losses that a newly opened file need not report: all of them, unless a loss of its own inode was
-    /// never reported. A lost name counts for its directory, and each loss for the root.
+    /// The first mark of a newly opened file. It skips all earlier losses, unless the inode has a loss that
+    /// no fsync has reported yet: then it skips none. A lost name is a loss of its directory. For the mount's
+    /// root, `what` is `Everything`, and any unreported loss counts.
     #[must_use]
     pub fn mark_for_open(&self, what: SyncWhat) -> LossMark {
         let table = self.lock();
@@ -96,6 +114,7 @@ impl Losses {
             SyncWhat::Inode(ino) => table.of_inode(ino),
             SyncWhat::Everything => table.losses.get(&LossSubject::Anything),
         };
+
         if own.is_none_or(|loss| loss.is_reported) {
             LossMark(table.newest)
         } else {
@@ -103,13 +122,14 @@ impl Losses {
         }
     }
 
+    /// The mark that skips all losses so far.
     #[must_use]
     pub fn newest(&self) -> LossMark {
         LossMark(self.lock().newest)
     }
 
-    /// Why changes of this inode were lost after `since`. The loss still counts as unreported, because
-    /// applications ignore the result of close.
+    /// For close: why changes of this inode were lost after `since`. The loss still counts as unreported,
+    /// because applications ignore the result of close.
     #[must_use]
     pub fn of_inode(&self, ino: Ino, since: LossMark) -> Option<BackendError> {
         let table = self.lock();
@@ -125,6 +145,7 @@ impl Losses {
         let lost = table.concerning(what).filter(|loss| loss.number > since.0);
         let newest = lost.max_by_key(|loss| loss.number);
         let cause = newest.map(|loss| BackendError::clone(&loss.cause));
+
         if cause.is_some() {
             table.set_reported(what);
         }
@@ -137,21 +158,25 @@ impl Losses {
 }
 
 impl LossTable {
+    /// Sets the newest loss of `subject`, in the mount log and in this table.
     fn set(&mut self, subject: LossSubject, loss: Loss) {
         let kept = KeptLoss {
             number: loss.number,
             cause: match &*loss.cause {
                 BackendError::Meta(error) => error.clone(),
                 BackendError::NoSpace => MetaError::Refused(Refusal::NoSpace),
-                // fsync reports EIO for both.
+                // The mount log stores only a `MetaError`. fsync reports EIO for this one, as for the
+                // original.
                 other => MetaError::Malformed(other.to_string()),
             },
             is_reported: loss.is_reported,
         };
+
         self.log.loss(LossRecord::Loss(subject, Some(kept)));
         self.losses.insert(subject, loss);
     }
 
+    /// The newest loss of an inode. An inode without an entry may have been merged into `Others`.
     fn of_inode(&self, ino: Ino) -> Option<&Loss> {
         let own = self.losses.get(&LossSubject::Inode(ino));
         own.or_else(|| self.losses.get(&LossSubject::Others))
@@ -166,6 +191,7 @@ impl LossTable {
         self.losses.get(&first).into_iter().chain(second)
     }
 
+    /// Notes that an fsync of `what` has failed, so that files which are opened later skip these losses.
     fn set_reported(&mut self, what: SyncWhat) {
         let subjects: &[LossSubject] = match what {
             // Not `Others`: the fsync of one inode tells nothing to applications that use another inode.
@@ -180,14 +206,19 @@ impl LossTable {
         }
     }
 
-    /// Merges losses of inodes into that of the others: the reported ones, or all if less than half are reported.
-    /// Afterwards an fsync may fail without need, but none succeeds that should fail.
+    /// Shrinks a full table: merges the entries of inodes into the one entry `Others`, which then stands for
+    /// each inode without an entry. It merges only the reported losses if that frees at least half of the
+    /// table, and all of them otherwise.
     fn free_up_capacity(&mut self) {
+        // The subjects of inodes sort behind all others.
         let inodes = self.losses.split_off(&LossSubject::Inode(0));
-        let all = inodes.values().filter(|loss| loss.is_reported).count() < inodes.len() / 2;
-        let (merged, kept): (Vec<_>, Vec<_>) =
-            inodes.into_iter().partition(|(_, loss)| all || loss.is_reported);
+        let merges_all = inodes.values().filter(|loss| loss.is_reported).count() < inodes.len() / 2;
+        let (merged, kept): (Vec<_>, Vec<_>) = inodes
+            .into_iter()
+            .partition(|(_, loss)| merges_all || loss.is_reported);
         self.losses.extend(kept);
+
+        // `Others` gets the newest number, and is unreported if any of its parts is.
         let losses = merged
             .iter()
             .map(|(_, loss)| loss)
@@ -202,10 +233,12 @@ impl LossTable {
                 },
             );
         }
+
         for (subject, _) in merged {
             self.log.loss(LossRecord::Loss(subject, None));
         }
-        if all {
+
+        if merges_all {
             tracing::error!(
                 "too many files have lost changes to record each one: the first fsync of every newly opened \
                  file will fail until a program syncs the root directory of the mount"

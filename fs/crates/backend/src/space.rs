@@ -1,4 +1,13 @@
-//! The cluster's space, as the layers above a backend see it.
+//! The cluster's free space, as the layers above a backend see it. They use it for `df`, and to refuse a
+//! write with ENOSPC before they acknowledge it.
+//!
+//! There are two measures of free space, because nodes can be away. *Available* space is on the devices that
+//! take chunks now. This can include a handoff node, which keeps chunks only until an absent replica is back.
+//! *Lasting* space is on the replicas themselves, where all data must fit in the end. A write must fit into
+//! both.
+//!
+//! Two more amounts enter the sums. *Reserved* bytes are promised to files or volumes, and not written yet.
+//! *Expiring* snapshots are those that may be removed early, so `df` offers their space as free.
 
 /// Space for file data in the cluster. A byte counts once, whatever its number of replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -7,25 +16,29 @@ pub struct ClusterSpace {
     pub capacity_bytes: u64,
     /// Bytes of file data that fit on the nodes that answer.
     pub available_bytes: u64,
-    /// The most that fits when all nodes are back. An absence never reduces it.
+    /// The most file data that fits when all replicas are back. An absent replica counts as unlimited, so an
+    /// absence never reduces this.
     pub lasting_bytes: u64,
     /// What `available_bytes` gains when the expiring snapshots are gone.
     pub expiring_bytes: u64,
-    /// The same for `lasting_bytes`.
+    /// What `lasting_bytes` gains when the expiring snapshots are gone.
     pub lasting_expiring_bytes: u64,
-    /// Bytes that this node has accepted, and that the figures above lack. They count as raw until they are stored.
+    /// Bytes that this node has accepted but not stored, so that the figures above still count them as free.
+    /// They count with their full size, because it is not yet known how well they compress.
     pub uncommitted_bytes: u64,
     /// Too few devices have reported, so the figures may be far too high.
     pub is_presumed: bool,
     /// Chunks have arrived or lost bytes since the devices have reported. So the figures may be too low.
     pub is_estimated: bool,
-    /// Whether the reserve of the devices has free space for small files.
+    /// Whether small files may still grow when no space is free, by using the reserve that devices keep.
     pub takes_small_files: bool,
-    /// The same for overwrites of other files.
+    /// Whether overwrites of larger files may use that reserve, too.
     pub takes_overwrites: bool,
-    /// If not, the last space of the journals is for removals and truncations.
+    /// Whether the journals have space for changes that free nothing. If not, their last space is kept for
+    /// removals and truncations.
     pub takes_changes: bool,
-    /// Exclusive locks stop last, because applications take them in order to remove files.
+    /// Whether the journals have space for exclusive locks. These are refused later than other changes,
+    /// because applications take them in order to remove files.
     pub takes_locks: bool,
     /// The rate to which each node slows its overwrites, until the cleaner has freed up space.
     pub overwrite_limit_bytes_per_s: Option<u64>,
@@ -52,7 +65,8 @@ impl ClusterSpace {
         }
     }
 
-    /// What applications can write while all snapshots stay. Reservations outlast an absence, so they do not count against the space of a handoff node.
+    /// What applications can write while all snapshots stay. Reservations outlast the absence of a node, so
+    /// they count only against the lasting space.
     #[must_use]
     pub fn free_bytes(&self, reserved_bytes: u64) -> u64 {
         self.available_bytes
@@ -60,7 +74,8 @@ impl ClusterSpace {
             .saturating_sub(self.uncommitted_bytes)
     }
 
-    /// What `df` offers: the expiring snapshots give way to a write that needs their space.
+    /// What `df` offers: the free bytes if all expiring snapshots were gone. Those snapshots are removed when
+    /// a write needs their space.
     #[must_use]
     pub fn offered_bytes(&self, reserved_bytes: u64) -> u64 {
         let without_snapshots = Self {

@@ -1,4 +1,12 @@
-//! Bytes of a file that were written on this node and that its extents do not show yet.
+//! Lets a read see the bytes that were written on this node and are not committed yet.
+//!
+//! A file's extents show only its committed bytes. `write-behind` keeps the newer ones in memory, in layers:
+//! the newest layer takes writes, and older ones wait for their commit. A layer has written pieces, and
+//! perhaps a *cut*: the offset at which the file was truncated before these pieces were written.
+//!
+//! [`Unflushed`] is a view of the layers for the range of one read. The POSIX layer reads the committed
+//! bytes, and then calls [`Unflushed::put_over`]. That applies the layers from the oldest to the newest, each
+//! with its cut first, so the result is as if the writes and truncations had happened in their order.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -12,12 +20,16 @@ pub fn index(distance: u64) -> usize {
 
 /// The parts of `range` outside of all `pieces`, which are offsets and lengths in any order.
 pub fn uncovered_ranges(range: Range<u64>, pieces: impl Iterator<Item = (u64, u64)>) -> Vec<Range<u64>> {
-    let (mut at, mut gaps) = (range.start, Vec::new());
-    for (offset, len) in BTreeSet::from_iter(pieces) {
+    let sorted: BTreeSet<(u64, u64)> = pieces.collect();
+    let mut at = range.start;
+    let mut gaps = Vec::new();
+    for (offset, len) in sorted {
         gaps.push(at..offset.min(range.end));
         at = at.max(offset.saturating_add(len));
     }
     gaps.push(at..range.end);
+
+    // Pieces that touch, overlap, or lie outside of the range have left empty gaps.
     gaps.retain(|gap| !gap.is_empty());
     gaps
 }
@@ -27,7 +39,7 @@ pub fn uncovered_ranges(range: Range<u64>, pieces: impl Iterator<Item = (u64, u6
 pub struct LayerView {
     /// The file was truncated here: nothing of the layers below is visible from this offset on.
     cut: Option<u64>,
-    /// Written bytes by offset.
+    /// Written bytes with their offsets in the file, in ascending order.
     pieces: Vec<(u64, Bytes)>,
 }
 
@@ -49,25 +61,27 @@ impl Unflushed {
         Self { layers }
     }
 
-    /// Whether the committed bytes are complete.
+    /// Whether no layer exists, so that the committed bytes are all that a read needs.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.layers.is_empty()
     }
 
-    /// The offset at which the committed bytes end, because the file was truncated there. At most `end`.
+    /// The offset from which an uncommitted truncation hides the committed bytes. At most `end`.
     #[must_use]
     pub fn committed_end(&self, end: u64) -> u64 {
         let cuts = self.layers.iter().filter_map(|layer| layer.cut);
         cuts.fold(end, u64::min)
     }
 
-    /// Whether written bytes cover all of `start..end`, so that no committed bytes are needed.
+    /// Whether the newest layer alone covers all of `start..end`, so that no committed bytes are needed.
+    /// Older layers are not examined, so false only means that the caller must read the committed bytes.
     #[must_use]
     pub fn covers(&self, start: u64, end: u64) -> bool {
         let Some(newest) = self.layers.last() else {
             return start >= end;
         };
+
         let mut at = start;
         for (offset, data) in &newest.pieces {
             if *offset > at {
@@ -91,6 +105,8 @@ impl Unflushed {
                 let from = index(cut.saturating_sub(start)).min(data.len());
                 data[from..].fill(0);
             }
+
+            // A piece can begin before `data`, and end behind it.
             for (offset, piece) in &layer.pieces {
                 let skipped = index(start.saturating_sub(*offset)).min(piece.len());
                 let at = index(offset.saturating_sub(start)).min(data.len());
