@@ -1,4 +1,5 @@
-//! The pause before another attempt.
+//! Exponential backoff: the pause before another attempt doubles after each failure. The caller keeps the
+//! last pause, as a `Duration` or as a number.
 
 use std::ops::Add;
 

@@ -1,8 +1,10 @@
-//! Tells one boot of the machine from the next.
+//! Tells one boot of the machine from the next. A daemon saves the boot id beside state that holds only until
+//! a reboot, such as the kernel's counters of a device.
 
 use std::path::Path;
 
-/// Empty if the kernel does not tell. `root` is `/` except in tests.
+/// The random id that the kernel has chosen for this boot. Empty if it cannot be read. `root` is `/` except
+/// in tests.
 #[must_use]
 pub fn boot_id(root: impl AsRef<Path>) -> String {
     let id = std::fs::read_to_string(root.as_ref().join("proc/sys/kernel/random/boot_id"));

@@ -1,4 +1,7 @@
-//! Formats sizes and times for people, in the same way for every command. [`parse`] reads the values that they type.
+//! Formats sizes, durations, tables and lists for people, in the same way for every command.
+//!
+//! The submodules read the values that people type ([`parse`]), handle dates ([`calendar`]), choose a
+//! snapshot or a backup by its time ([`moment`]), and show the progress of a copy ([`progress`]).
 
 pub mod calendar;
 pub mod moment;
@@ -15,6 +18,7 @@ pub const DAY_S: u64 = 24 * HOUR_S;
 #[must_use]
 pub fn human_bytes(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+
     let mut value = bytes as f64;
     let mut unit = 0;
     // Rounding must not print `1024 KiB`: that is `1.0 MiB`.
@@ -22,6 +26,8 @@ pub fn human_bytes(bytes: u64) -> String {
         value /= 1024.0;
         unit += 1;
     }
+
+    // From 9.95 on, one decimal would round to `10.0`.
     let decimals = usize::from(unit > 0 && value < 9.95);
     format!("{value:.decimals$} {}", UNITS[unit])
 }
@@ -51,6 +57,7 @@ pub fn human_millis(time_us: u64) -> String {
 pub fn human_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]], gap: &str) -> String {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: [usize; COLUMNS] = std::array::from_fn(|column| width(column).unwrap_or(0));
+
     let mut text = String::new();
     for row in rows {
         let mut line = String::new();

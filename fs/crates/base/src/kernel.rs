@@ -1,7 +1,7 @@
-//! The version of the running Linux.
+//! Reads the version of the running Linux, and refuses one that is too old for Bramble's mount.
 
-/// An earlier kernel cannot map a file whose writes bypass its page cache (`fuse_file_mmap`). `scripts/debian/preinst` has the
-/// same limit.
+/// Bramble opens files for writing with direct I/O, and an earlier kernel refuses a shared mapping of such a
+/// file (`fuse_file_mmap`). `scripts/debian/preinst` has the same limit.
 const VERSION_MIN: (u32, u32) = (6, 6);
 
 #[derive(Debug, thiserror::Error)]
@@ -9,6 +9,7 @@ const VERSION_MIN: (u32, u32) = (6, 6);
     "Bramble needs Linux 6.6 or later, and this machine runs {0}: on Debian 12, install the package linux-image-6.12-arm64 \
      (or -amd64); on Raspberry Pi OS, run `apt full-upgrade`. Then reboot"
 )]
+/// The kernel is too old. Contains its release, as `uname -r` prints it.
 pub struct OldKernel(String);
 
 /// The first two numbers of the version.
@@ -17,6 +18,7 @@ pub fn version() -> Option<(u32, u32)> {
     parse(&release())
 }
 
+/// Fails if the kernel is too old, or if its version cannot be read.
 pub(crate) fn check() -> Result<(), OldKernel> {
     match version() {
         Some(version) if version >= VERSION_MIN => Ok(()),

@@ -1,14 +1,19 @@
-//! Reads the processes of this machine from /proc. The files of a process that has ended count as empty.
+//! Reads facts about the processes of this machine from `/proc`: which ones exist, in which container each
+//! runs, and which files it has mapped. The daemon needs them to find the applications that use its mount.
+//!
+//! A process can end at any moment. So nothing here fails: a file that cannot be read counts as empty.
 
+/// A container's id has this many hexadecimal digits.
 const CONTAINER_ID_CHARS: usize = 64;
 
-/// Empty if /proc is not mounted.
+/// The ids of all processes. Empty if `/proc` is not mounted.
 pub fn process_ids() -> impl Iterator<Item = u32> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// Names and paths can have any bytes.
+/// The contents of `/proc/ID/FILE`. Names and paths in it can have any bytes, so those that are not UTF-8 are
+/// replaced.
 #[must_use]
 pub fn process_text(id: u32, file: &str) -> String {
     String::from_utf8_lossy(&std::fs::read(format!("/proc/{id}/{file}")).unwrap_or_default()).into_owned()
@@ -20,7 +25,7 @@ pub fn process_text(id: u32, file: &str) -> String {
 #[must_use]
 pub fn container_id(control_groups: &str) -> Option<&str> {
     let groups = control_groups.lines().flat_map(|line| line.rsplit('/'));
-    // Podman's monitor runs outside of the container.
+    // Podman's monitor, conmon, has the id in its group's name, but runs outside of the container.
     groups
         .filter(|group| !group.contains("conmon"))
         .find_map(|group| {
@@ -29,20 +34,23 @@ pub fn container_id(control_groups: &str) -> Option<&str> {
         })
 }
 
+/// A file that a process has mapped into its memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileMapping {
     pub device: u64,
     pub ino: u64,
-    /// It is shared and writable.
+    /// The mapping is shared and writable, so the process can change the file without a system call.
     pub changes_file: bool,
 }
 
 impl FileMapping {
-    /// Takes a line of `/proc/PID/maps`.
+    /// Parses a line of `/proc/PID/maps`: addresses, access, offset, device, inode and path, as in
+    /// `7f00-7f10 rw-s 00000000 fe:1a 42 /a`.
     #[must_use]
     pub fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split(' ');
-        let (access, (major, minor)) = (fields.nth(1)?, fields.nth(1)?.split_once(':')?);
+        let access = fields.nth(1)?;
+        let (major, minor) = fields.nth(1)?.split_once(':')?;
         let number = |text| u32::from_str_radix(text, 16).ok();
         Some(Self {
             device: rustix::fs::makedev(number(major)?, number(minor)?),
@@ -52,6 +60,7 @@ impl FileMapping {
     }
 }
 
+/// All mappings of the process `id`. An anonymous one has the inode number 0.
 #[must_use]
 pub fn file_mappings(id: u32) -> Vec<FileMapping> {
     process_text(id, "maps")

@@ -1,8 +1,19 @@
-//! When space is short, and the names of the snapshots that Bramble takes by itself.
+//! Two conventions about snapshots that several crates share: below which free space a device counts as short
+//! of it, and the names of the snapshots that Bramble takes by itself.
+//!
+//! These functions tell from its name alone why a snapshot exists:
+//!
+//! | name | taken by |
+//! |---|---|
+//! | `hourly-2026-12-22T1400Z` | a schedule that the administrator has set; also `daily`, `weekly`, `monthly` |
+//! | `hourly-2026-12-22T1400Z-auto` | the default schedule of a new cluster |
+//! | `before-removal-2026-12-22T140005Z-auto` | the removal of a volume, so that it can be undone |
+//! | `before-restore-2026-12-22T140005Z-auto` | a restore, so that it can be undone |
 
 const SHORT_BYTES_MAX: u64 = 8 << 30;
 
-/// With fewer free bytes, the cleaner may need the space of expiring snapshots.
+/// The free bytes below which a device of this size is short of space: a tenth, but at most 8 GiB. Snapshots
+/// may then be removed early, so that the cleaner has space to work in.
 #[must_use]
 pub fn short_bytes(capacity_bytes: u64) -> u64 {
     (capacity_bytes / 10).min(SHORT_BYTES_MAX)
@@ -28,19 +39,21 @@ pub fn is_restore_undo(name: &str) -> bool {
     is_undo_name(name) && name.starts_with("before-restore")
 }
 
-/// Whether a removal, a restore or the schedule of a new cluster has taken the snapshot.
+/// Whether a removal, a restore or the default schedule has taken the snapshot.
 #[must_use]
 pub fn is_automatic_name(name: &str) -> bool {
     is_undo_name(name) || name.strip_suffix(AUTOMATIC_SUFFIX).is_some_and(is_scheduled_name)
 }
 
-/// The round of a scheduled snapshot: its name without the suffix of the default schedule. `None` for other names.
+/// The *round* of a scheduled snapshot: its period and time, as in `hourly-2026-12-22T1400Z`. It is the same
+/// whichever schedule has taken the snapshot. `None` for other names.
 #[must_use]
 pub fn round_name(name: &str) -> Option<&str> {
     let round = name.strip_suffix(AUTOMATIC_SUFFIX).unwrap_or(name);
     is_scheduled_name(round).then_some(round)
 }
 
+/// Whether `time` equals `form`, in which each `0` stands for any digit.
 fn has_form(time: &str, form: &str) -> bool {
     time.replace(|c: char| c.is_ascii_digit(), "0") == form
 }

@@ -1,4 +1,5 @@
-//! Runs `systemctl` for the daemon, which must not wait long for systemd.
+//! Runs `systemctl` for the daemon, which must not wait long for systemd. Each call runs under `timeout`, so
+//! a systemd that hangs causes an error after 10 seconds.
 
 use std::io;
 use std::process::{Command, Output, Stdio};
@@ -12,6 +13,7 @@ fn command(arguments: &[&str]) -> Command {
     command
 }
 
+/// The standard output of a successful command. Otherwise an error with its exit status and its error output.
 fn answer(output: &Output) -> io::Result<String> {
     if !output.status.success() {
         let error = String::from_utf8_lossy(&output.stderr);
@@ -20,7 +22,7 @@ fn answer(output: &Output) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns the output.
+/// Runs `systemctl` with these arguments, and returns its standard output.
 pub async fn systemctl(arguments: &[&str]) -> io::Result<String> {
     answer(&tokio::process::Command::from(command(arguments)).output().await?)
 }

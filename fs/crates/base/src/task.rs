@@ -1,6 +1,11 @@
-//! Runs tokio tasks: on one thread, with boxed futures, and beyond the life of their caller.
+//! Helpers for tokio that save processor time and memory on small machines:
 //!
-//! Without the box, the compiler copies tokio's task code for every type of future: some 10 KB each.
+//! - [`one_thread`] builds the daemon's runtimes.
+//! - [`spawn`] and [`SpawnBoxed`] box a future before they spawn it. Without the box, the compiler copies
+//!   tokio's task code for every type of future: some 10 KB each.
+//! - [`next_round`] lets periodic tasks wake together.
+//! - [`outlive_caller`] protects work from the cancellation of its caller, and usually needs no task for
+//!   that.
 
 use std::io;
 use std::pin::Pin;
@@ -15,8 +20,9 @@ use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 
 /// Threads of each runtime for calls that wait for the device. Tasks stand still if all of them wait.
 const BLOCKING_THREADS_MAX: usize = 64;
-/// Idle threads get work in turn. So with tokio's 10 s, a few calls a second keep all threads of a burst alive, and
-/// malloc caches about 200 KiB for each of them.
+/// A blocking thread ends after this idle time. tokio gives work to its idle threads in turn. So with its
+/// default of 10 s, a few calls a second would keep all threads of a past burst alive, and malloc caches
+/// about 200 KiB for each of them.
 const THREAD_IDLE_MAX: Duration = Duration::from_millis(200);
 /// Stack of each thread, bytes.
 const STACK_BYTES: usize = 1 << 20;
@@ -35,7 +41,7 @@ pub fn one_thread(name: &str) -> io::Result<Runtime> {
         .build()
 }
 
-/// Like [`tokio::spawn`].
+/// Like [`tokio::spawn`], with a boxed future.
 pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(work.boxed())
 }
@@ -44,13 +50,16 @@ pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) 
 /// processor together. Separate wake-ups would take most of the processor time of an idle node.
 pub async fn next_round(interval: Duration) {
     static EPOCH: OnceLock<Instant> = OnceLock::new();
+
     let now = tokio::time::Instant::now().into_std();
     let age = now.saturating_duration_since(*EPOCH.get_or_init(|| now));
     let since_round = age.as_nanos() % interval.as_nanos().max(1);
     let since_round = Duration::from_nanos(u64::try_from(since_round).unwrap_or_default());
+
     tokio::time::sleep(interval - since_round).await;
 }
 
+/// Spawns into a [`JoinSet`] with a boxed future.
 pub trait SpawnBoxed<T> {
     /// Like [`JoinSet::spawn`].
     fn spawn_boxed(&mut self, work: impl Future<Output = T> + Send + 'static) -> AbortHandle;
@@ -78,7 +87,8 @@ impl<T: Send + 'static> Future for OutliveCaller<T> {
         let Some(mut work) = self.0.take() else {
             return Poll::Pending;
         };
-        // While it runs, the work is not in `self`: after a panic it must not continue.
+
+        // The work is out of `self` while it runs. So if it panics, `drop` finds nothing to spawn again.
         let outcome = work.poll_unpin(context);
         if outcome.is_pending() {
             self.0 = Some(work);

@@ -1,7 +1,22 @@
-//! The times of elections, sessions and leases. Three values give all others.
+//! The times of Raft's elections, of leases and of sessions. Three values give all others, and the build
+//! fails if the results lose the order on which the protocols rely.
 //!
-//! Nodes of two releases rely on each other's times. So a longer [`LEASE_VALIDITY`], or a shorter [`INVALID_AFTER`], needs a
-//! feature level.
+//! A node's leases and locks belong to its *session*. The node renews that with a *keep-alive* each second,
+//! which the leader *confirms* once a majority has shown that it still leads. Counted from the last confirmed
+//! keep-alive:
+//!
+//! | time | constant | what happens |
+//! |---|---|---|
+//! | 4 s | [`LEASE_VALIDITY`] | The node stops using its leases. |
+//! | 5 s | [`INVALID_AFTER`] | The leader can be sure of that, even if their clocks drift. |
+//! | 6 s | [`SESSION_TIMEOUT`] | The leader *suspends* the session: it can commit nothing, and others can get its leases. |
+//! | 3 min | [`SUSPENSION_MAX`] | The session ends, if no other node has wanted that earlier. |
+//!
+//! Safety rests on the first two rows, because no two nodes may use one lease. During an upgrade, nodes of
+//! two releases rely on each other's values. So a longer [`LEASE_VALIDITY`], or a shorter [`INVALID_AFTER`],
+//! needs a feature level: it may take effect only when all nodes know it.
+//!
+//! docs/design/leases.md explains the protocol.
 
 use std::time::Duration;
 
@@ -10,8 +25,9 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Each node renews its session this often.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// A silent node keeps a session that nobody wants for this long.
-pub const SUSPENSION_MAX: Duration = Duration::from_secs(180);
+pub const SUSPENSION_MAX: Duration = Duration::from_mins(3);
 
+/// `factor * time`, rounded to milliseconds. The operators of `Duration` cannot be used in constants.
 const fn times(factor: f64, time: Duration) -> Duration {
     Duration::from_millis((factor * time.as_millis() as f64).round() as u64)
 }
@@ -34,16 +50,19 @@ const fn assert_order(mut times: &[Duration]) {
 pub const HEARTBEAT_SKIPPED_WITHIN: Duration = times(0.58, HEARTBEAT_INTERVAL);
 /// The longest time for which a working leader sends a follower nothing.
 const HEARTBEAT_GAP_MAX: Duration = sum(HEARTBEAT_INTERVAL, HEARTBEAT_SKIPPED_WITHIN);
-/// After this time, a keep-alive gets heartbeats of its own.
+/// To confirm a keep-alive, the leader first waits this long for the answers to its periodic heartbeats. Only
+/// then does it send extra ones.
 pub const HEARTBEAT_WAIT_MAX: Duration = times(1.1, HEARTBEAT_INTERVAL);
+/// The least of Raft's random election timeouts.
 pub const ELECTION_TIMEOUT_MIN: Duration = times(1.6, HEARTBEAT_INTERVAL);
-/// This is also the leader's lease. A follower waits for its end, and then for its own timeout.
+/// The greatest election timeout. It is also Raft's own leader lease: a follower that has heard from the
+/// leader first waits for this time, and then for its own timeout, before it asks for votes.
 pub const ELECTION_TIMEOUT_MAX: Duration = times(2.2, HEARTBEAT_INTERVAL);
 /// This long after the last heartbeat, each follower has asked for votes.
 const ELECTION_BEGUN_AFTER: Duration = times(2.0, ELECTION_TIMEOUT_MAX);
-/// The same for the second attempt, after a tied vote.
+/// This long after the last heartbeat, each follower has asked a second time, if the first vote was tied.
 const ELECTION_REPEATED_AFTER: Duration = sum(ELECTION_BEGUN_AFTER, ELECTION_TIMEOUT_MAX);
-/// A read index waits this long for a majority.
+/// How long the leader waits for a majority to confirm that it still leads, as for Raft's read index.
 pub const CONFIRMATION_WAIT_MAX: Duration = ELECTION_TIMEOUT_MAX;
 /// If no majority confirms a leader within this time, none follows it.
 pub const MAJORITY_TIMEOUT: Duration = times(3.0, HEARTBEAT_INTERVAL);
@@ -51,17 +70,21 @@ pub const MAJORITY_TIMEOUT: Duration = times(3.0, HEARTBEAT_INTERVAL);
 pub const FOLLOWS_WITHIN: Duration = times(4.0, HEARTBEAT_INTERVAL);
 /// Raft sends a node one heartbeat at a time, and waits this long for the answer.
 pub const HEARTBEAT_TIMEOUT: Duration = times(6.0, HEARTBEAT_INTERVAL);
-/// A vote has to wait for the voter's device.
+/// How long a candidate waits for a vote. It is long, because the voter must first write the vote to its
+/// device.
 pub const VOTE_TIMEOUT: Duration = times(6.0, HEARTBEAT_INTERVAL);
 /// A leader waits no longer than this for another node to take over.
 pub const HAND_OVER_TIMEOUT: Duration = VOTE_TIMEOUT;
-/// A voter is stray if it has answered this much later than the last majority.
+/// A voter is *stray* if it still answers a leader that has lost its majority: its last answer is this much
+/// newer than that of the last majority.
 pub const STRAY_AFTER: Duration = ELECTION_TIMEOUT_MAX;
-/// A stray voter gets no heartbeat for this long.
+/// A stray voter gets no heartbeat for this long. Heartbeats would make it refuse its vote to the other
+/// nodes, which could then elect no new leader.
 pub const STRAY_PAUSE: Duration = times(8.0, HEARTBEAT_INTERVAL);
 
 const _: () = {
-    // Nobody doubts a working leader.
+    // No follower starts an election between two messages of a working leader. And a leader doubts its
+    // majority, or a follower, only after a longer time than any election timeout.
     assert_order(&[
         HEARTBEAT_GAP_MAX,
         ELECTION_TIMEOUT_MIN,
@@ -69,46 +92,54 @@ const _: () = {
         MAJORITY_TIMEOUT,
         FOLLOWS_WITHIN,
     ]);
-    // A leader that gets no answers leaves time for an election.
+    // A leader that gets no answers pauses its heartbeats for long enough that the others can elect.
     assert_order(&[ELECTION_BEGUN_AFTER, HEARTBEAT_TIMEOUT]);
     assert_order(&[ELECTION_REPEATED_AFTER, STRAY_PAUSE]);
 };
 
 // Leases
 
-/// How long a node may use its leases after it sent a keep-alive that a leader confirms. A leader counts from
-/// when the keep-alive arrived, or from when it began to lead. Both are later.
+/// How long a node may use its leases after it has sent a keep-alive that a leader confirms. The leader
+/// counts its own times from when the keep-alive arrived, or from when it began to lead. Both are later than
+/// the sending, so the node stops first.
 pub const LEASE_VALIDITY: Duration = times(4.0, KEEP_ALIVE_INTERVAL);
 /// This long after such a keep-alive, the node has certainly stopped using its leases. No session expires earlier: even
 /// a refused connection may come from a firewall.
 pub const INVALID_AFTER: Duration = times(1.25, LEASE_VALIDITY);
 /// A node whose leases have been invalid for this long has no majority. An election, even a repeated one, ends earlier.
 pub const ELECTION_GRACE: Duration = LEASE_VALIDITY;
-/// While the leases stay valid for this long, the leader may delay its answer to a keep-alive.
+/// While a node's leases stay valid for this long, it lets the leader delay the answer to a keep-alive until
+/// the next periodic heartbeats.
 pub const AMPLE_VALIDITY: Duration = sum(KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT);
-/// A report of leases must not delay the next keep-alive for longer.
+/// How long a starting node waits for the answer to its report of leases, which delays its next keep-alive.
 pub const LEASE_REPORT_TIMEOUT: Duration = KEEP_ALIVE_INTERVAL;
 /// Within this time after an election, the nodes have repeated their lease requests.
 pub const REQUESTS_REPEATED_WITHIN: Duration = KEEP_ALIVE_INTERVAL;
-/// A node that lags may keep another one waiting for a lease this long.
+/// A node that is far behind the log may leave a recall unanswered for this long. Then it counts as late, and
+/// the rules for silent nodes apply.
 pub const LAGGING_RECALL_MAX: Duration = KEEP_ALIVE_INTERVAL;
-/// Time for a silent node to return a lease. It needs no device for a lease without uncommitted changes.
+/// How long a lease request waits for a suspended session, before the leader grants the lease without it.
+/// This is enough for a node that is alive: it needs no device to return a lease without uncommitted changes.
 pub const SILENT_RECALL_MAX: Duration = KEEP_ALIVE_INTERVAL;
 /// A node repeats the request of an application that waits for a lock this often.
 pub const LOCK_POLL_INTERVAL: Duration = times(5.0, KEEP_ALIVE_INTERVAL);
-/// After a refused lock, a node counts as waiting for commits for this long.
+/// After a node's request for a lock was refused, the node counts for this long as waiting for the entry that
+/// frees the lock. That covers the time until it asks again.
 pub const BLOCKED_TIME: Duration = sum(LOCK_POLL_INTERVAL, KEEP_ALIVE_INTERVAL);
 
 const _: () = {
     // The node's clock may run a tenth too slow, and the leader's a tenth too fast.
     assert_order(&[times(1.1 / 0.9, LEASE_VALIDITY), INVALID_AFTER]);
-    // Neither a delayed answer, a lost keep-alive nor the wait for an election ends a lease.
+
+    // Neither a delayed answer nor one lost keep-alive lets a node's leases run out.
     assert_order(&[
         HEARTBEAT_WAIT_MAX,
         KEEP_ALIVE_TIMEOUT,
         AMPLE_VALIDITY,
         LEASE_VALIDITY,
     ]);
+
+    // An election begins before the leases run out. Even a repeated one ends within the grace after that.
     assert_order(&[sum(KEEP_ALIVE_INTERVAL, ELECTION_BEGUN_AFTER), LEASE_VALIDITY]);
     assert_order(&[
         sum(
@@ -129,23 +160,27 @@ pub const EARLY_KEEP_ALIVE_INTERVAL: Duration = times(0.25, KEEP_ALIVE_INTERVAL)
 pub const KEEP_ALIVE_SPREAD: Duration = times(2.0, KEEP_ALIVE_INTERVAL);
 /// If a session is silent for this long, the leader probes its node.
 pub const SUSPECT_AFTER: Duration = times(1.5, KEEP_ALIVE_INTERVAL);
-/// The session of a node that has been silent for this long ends soon if another node wants it.
+/// A node that has been silent for this long is overdue: its session will soon end if another node wants its
+/// locks. So a call that one of these locks holds up waits for the outcome.
 pub const OVERDUE_AFTER: Duration = times(3.0, KEEP_ALIVE_INTERVAL);
 /// A node that has sent no keep-alive for this long counts as unreachable.
 pub const SILENT_AFTER: Duration = LEASE_VALIDITY;
 /// The leader suspends a session without a keep-alive for this long. These are the 6 seconds of docs/SEMANTICS.md.
 pub const SESSION_TIMEOUT: Duration = sum(INVALID_AFTER, KEEP_ALIVE_INTERVAL);
-/// How long other nodes wait for a session without a lease connection. The rest of its timeout is for committing its end.
+/// How long other nodes wait for the leases of a session that has no lease connection to the leader. It is a
+/// little shorter than the session's timeout, which leaves time to commit the leader's decision.
 pub const BLOCKING_MAX: Duration = SESSION_TIMEOUT.saturating_sub(HEARTBEAT_INTERVAL);
-/// Extra time for a node whose link is back. It may have to find the leader first.
+/// Extra time for the keep-alive of a silent node that has answered the leader's probe. It may have to find
+/// the leader first.
 pub const RECONNECT_TIME: Duration = times(2.0, KEEP_ALIVE_INTERVAL);
-/// Each attempt of a suspended session costs a log entry, so it tries again only after this time.
+/// A suspended session repeats a refused proposal after this time, unless it is resumed earlier. Each attempt
+/// costs a log entry.
 pub const SUSPENDED_PAUSE: Duration = times(5.0, KEEP_ALIVE_INTERVAL);
 /// A start that makes no progress for this long has stalled. Other nodes can then take its locks.
 pub const START_STALL_MAX: Duration = times(2.5, SESSION_TIMEOUT);
 
 const _: () = {
-    // The steps by which the cluster gives a silent node up.
+    // The steps by which the cluster gives up on a silent node come in this order.
     assert_order(&[
         KEEP_ALIVE_INTERVAL,
         SUSPECT_AFTER,
@@ -157,7 +192,10 @@ const _: () = {
         START_STALL_MAX,
         SUSPENSION_MAX,
     ]);
+
+    // The spread covers one interval, and the delay of an answer.
     assert_order(&[sum(KEEP_ALIVE_INTERVAL, HEARTBEAT_WAIT_MAX), KEEP_ALIVE_SPREAD]);
-    // The timeout of a dead leader's session includes the election.
+
+    // If the leader dies, even a repeated election begins before the time of its session is over.
     assert_order(&[ELECTION_REPEATED_AFTER, BLOCKING_MAX]);
 };

@@ -1,5 +1,9 @@
-//! What the kernel knows about the wear of a block device. Reading it sends no command to the device: vendor commands
-//! can make an SD card disappear.
+//! Reads from sysfs what the kernel knows about a block device and its ext4 filesystem: written bytes, busy
+//! time, errors, and an eMMC's estimate of its life. `bramble status` reports the wear of a node's device
+//! from these.
+//!
+//! Reading sysfs sends no command to the device. That is deliberate: vendor commands can make an SD card
+//! disappear. A fact that the device or its filesystem does not offer is `None`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -13,6 +17,7 @@ const SECTOR_BYTES: u64 = 512;
 pub struct BlockDevice {
     /// The whole device, because writes to any partition wear it.
     disk: PathBuf,
+    /// The filesystem's directory. It exists only for ext4.
     ext4: PathBuf,
 }
 
@@ -25,15 +30,18 @@ impl BlockDevice {
         Self::find(Path::new("/sys"), &format!("{major}:{minor}"))
     }
 
+    /// `number` is that of the filesystem's device or partition, as in `179:2`.
     fn find(sysfs: &Path, number: &str) -> Option<Self> {
         let mut disk = sysfs.join("dev/block").join(number).canonicalize().ok()?;
         let ext4 = sysfs.join("fs/ext4").join(disk.file_name()?);
+        // In sysfs, the directory of a partition lies in that of its whole device.
         if disk.join("partition").exists() {
             disk.pop();
         }
         Some(Self { disk, ext4 })
     }
 
+    /// Identifies the device: an SD card's CID, or else a serial number or a WWID.
     #[must_use]
     pub fn serial(&self) -> Option<String> {
         ["device/cid", "device/serial", "device/wwid"]
@@ -41,7 +49,8 @@ impl BlockDevice {
             .find_map(|name| read(&self.disk, name))
     }
 
-    /// Changes when the device is plugged in again.
+    /// A value that changes when the device is plugged in again, which resets the kernel's counters. Empty if
+    /// the kernel has none.
     #[must_use]
     pub fn attachment(&self) -> String {
         read(&self.disk, "diskseq").unwrap_or_default()
@@ -59,6 +68,8 @@ impl BlockDevice {
         self.counter(9)
     }
 
+    /// A field of the device's `stat` file, counted from 0. Field 6 has the written sectors, and field 9 the
+    /// busy milliseconds.
     fn counter(&self, index: usize) -> Option<u64> {
         let counters = read(&self.disk, "stat")?;
         counters.split_whitespace().nth(index)?.parse().ok()
@@ -73,25 +84,30 @@ impl BlockDevice {
             .checked_mul(1024)
     }
 
+    /// How many errors ext4 has recorded in this filesystem.
     #[must_use]
     pub fn filesystem_errors(&self) -> Option<u64> {
         read(&self.ext4, "errors_count")?.parse().ok()
     }
 
+    /// Whether the device declares a volatile write cache, so that the kernel sends it flushes.
     #[must_use]
     pub fn has_write_cache(&self) -> Option<bool> {
         read(&self.disk, "queue/write_cache").map(|mode| mode == "write back")
     }
 
-    /// The lower end of an eMMC's estimate, for its cells or for its spare blocks.
+    /// How much of its life an eMMC has used at least, by its own estimate: the higher of the figures for its
+    /// cells and for its spare blocks.
     #[must_use]
     pub fn life_used_percent(&self) -> Option<u64> {
         let highest = |name| {
             let code = |word: &str| u8::from_str_radix(word.trim_start_matches("0x"), 16).ok();
             read(&self.disk, name)?.split_whitespace().filter_map(code).max()
         };
-        // 1 means 0 to 10 %, and 11 more than 100 %.
+
+        // One code for each type of cells, in steps of 10 %: 1 means 0 to 10 %, and 11 more than 100 %.
         let cells = highest("device/life_time").filter(|code| (1..=11).contains(code));
+        // The eMMC's codes for "warning" and "urgent", by the share of spare blocks that are used up.
         let spares = match highest("device/pre_eol_info") {
             Some(2) => Some(80),
             Some(3) => Some(90),
@@ -101,6 +117,7 @@ impl BlockDevice {
     }
 }
 
+/// The trimmed text of a file of sysfs. `None` if it is missing or empty.
 fn read(dir: &Path, name: &str) -> Option<String> {
     let text = fs::read_to_string(dir.join(name)).ok()?;
     Some(text.trim().to_owned()).filter(|text| !text.is_empty())

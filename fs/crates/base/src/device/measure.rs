@@ -1,4 +1,14 @@
-//! Measures the speed of a storage device.
+//! Measures the speed of a storage device, at a node's first start.
+//!
+//! It times the two kinds of writes that Bramble makes, in a temporary file:
+//!
+//! 1. Small writes over existing bytes, each with a sync, as the journal makes them. Their mean time is the
+//!    sync latency.
+//! 2. Large sequential writes with one sync, as for chunks. Their size grows until one takes long enough to
+//!    be timed well, and the last one gives the write rate.
+//!
+//! Both steps stop early on a slow device, so that the measurement neither delays the start nor wears the
+//! flash. The data is random, so that a device which compresses does not seem faster than it is.
 
 use std::io;
 use std::path::Path;
@@ -15,7 +25,8 @@ const SMALL_BYTES: usize = 4096;
 /// many devices take a few writes at once and then stall.
 const SMALL_WRITES_MAX: usize = 64;
 const SMALL_TIME_MAX: Duration = Duration::from_millis(500);
-/// Small writes overwrite this many bytes, which were written before.
+/// The small writes go round in this many bytes at the start of the file, which were written before. So their
+/// syncs need not allocate space, as in the journal's recycled files.
 const RECYCLED_BYTES: usize = 64 << 10;
 /// Bytes of the large writes, each with one sync at its end. The next one runs only if the one before was too
 /// short to measure.
@@ -39,21 +50,26 @@ pub fn measure(disk: &dyn Disk, clock: &dyn Clock, trial: &Path) -> io::Result<D
     if budget_bytes < LARGE_WRITES[0] as u64 {
         return Err(io::ErrorKind::StorageFull.into());
     }
+
     let file = disk.open(trial, Open::Any)?;
     let tried = file
         .set_len(0)
-        .and_then(|()| try_out(&*file, clock, budget_bytes));
+        .and_then(|()| time_writes(&*file, clock, budget_bytes));
     drop(file);
+
     // Remove the file after a failure too, since it takes space.
     let removed = disk.remove(trial);
     let device = tried?;
     removed.map(|()| device)
 }
 
-fn try_out(file: &dyn DiskFile, clock: &dyn Clock, budget_bytes: u64) -> io::Result<DeviceSpeed> {
+/// Runs both steps in the empty `file`. No large write exceeds `budget_bytes`.
+fn time_writes(file: &dyn DiskFile, clock: &dyn Clock, budget_bytes: u64) -> io::Result<DeviceSpeed> {
     let bytes = noise(PIECE_BYTES);
     file.write_all_at(&bytes[..RECYCLED_BYTES], 0)?;
     file.sync_data()?;
+
+    // The result is never zero, because it becomes a divisor.
     let timed = |work: &dyn Fn() -> io::Result<()>| {
         let start = clock.monotonic();
         work()?;
@@ -61,7 +77,8 @@ fn try_out(file: &dyn DiskFile, clock: &dyn Clock, budget_bytes: u64) -> io::Res
         Ok::<_, io::Error>(took.max(Duration::from_micros(1)))
     };
 
-    let (mut small_writes, mut took) = (0, Duration::ZERO);
+    let mut small_writes = 0;
+    let mut took = Duration::ZERO;
     while small_writes < SMALL_WRITES_MAX && took < SMALL_TIME_MAX {
         let at = small_writes * SMALL_BYTES % RECYCLED_BYTES;
         took += timed(&|| {
@@ -86,14 +103,16 @@ fn try_out(file: &dyn DiskFile, clock: &dyn Clock, budget_bytes: u64) -> io::Res
             file.sync_data()
         })?;
         offset += large as u64;
-        // The sync's fixed latency is not part of the write rate, but it never counts for more than half of
-        // the time.
+
+        // The sync's fixed latency is not part of the write rate. But subtract at most half of the time, so
+        // that an overestimated latency cannot make the rate absurd.
         let writing = took.saturating_sub(sync_latency).max(took / 2);
         write_bytes_per_s = (large as f64 / writing.as_secs_f64()) as u64;
         if took >= LARGE_TIME_MIN {
             break;
         }
     }
+
     Ok(DeviceSpeed {
         sync_latency,
         write_bytes_per_s: write_bytes_per_s.max(1),

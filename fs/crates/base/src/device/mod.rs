@@ -1,5 +1,11 @@
-//! Speed of the device under a store. It is measured at the first start, and saved. The sizes of batches
-//! (`bramble-write-behind`) and the rates of background work (`bramble-chunk`) depend on it.
+//! Facts about the device under a node's store: an SD card, a USB stick or a disk.
+//!
+//! This file has its speed, [`DeviceSpeed`]. Devices differ widely, so the sizes of batches
+//! (`bramble-write-behind`) and the rates of background work (`bramble-chunk`) depend on it. A node measures
+//! the speed at its first start, and saves it as a short text with a checksum.
+//!
+//! [`health`] reads the device's wear, [`weight`] decides its share of the chunks, and [`volatile`] detects a
+//! store that is only in memory.
 
 pub mod health;
 mod measure;
@@ -23,8 +29,8 @@ pub struct DeviceSpeed {
 
 /// First line of the saved text, with the version of its format.
 const TITLE: &str = "bramble-medium 1";
-/// A higher latency cannot have been measured.
-const SYNC_LATENCY_MAX: Duration = Duration::from_secs(600);
+/// A saved latency above this is implausible, and counts as damage.
+const SYNC_LATENCY_MAX: Duration = Duration::from_mins(10);
 
 impl DeviceSpeed {
     /// Bytes that the device writes in `time`, if they are written together.
@@ -59,15 +65,18 @@ impl DeviceSpeed {
         if crc != format!("crc32 {:08x}\n", crc32fast::hash(text.as_bytes())) {
             return None;
         }
+
         let mut lines = text.lines();
         if lines.next()? != TITLE {
             return None;
         }
+
         let mut number = |name: &str| lines.next()?.strip_prefix(name)?.trim_start().parse::<u64>().ok();
         let device = Self {
             sync_latency: Duration::from_nanos(number("sync_ns")?),
             write_bytes_per_s: number("write_bytes_per_s")?,
         };
+
         let sensible = !device.sync_latency.is_zero()
             && device.sync_latency <= SYNC_LATENCY_MAX
             && device.write_bytes_per_s > 0;

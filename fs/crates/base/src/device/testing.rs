@@ -1,4 +1,5 @@
-//! A simulated disk with delays, and a clock that only these delays advance.
+//! For tests of the measurement of devices: a simulated disk with delays, and a clock that only these delays
+//! advance. So a test of a slow device takes no real time, and always measures the same.
 
 use std::io;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use raftstore::testing::{HookedDisk, ManualClock, SyncHook};
 
 pub type SlowDisk = HookedDisk<SyncDelay>;
 
+/// Advances `clock` at each sync, in place of a wait.
 pub struct SyncDelay {
     pub clock: Arc<ManualClock>,
     sync: Duration,

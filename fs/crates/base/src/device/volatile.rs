@@ -1,13 +1,18 @@
-//! Finds stores that lie in memory. There fsync succeeds, and a power cut loses the data.
+//! Detects a store that lies in memory. There fsync succeeds, and a power cut still loses the data. So
+//! setting up a node and `bramble status` both check for it.
+//!
+//! The kernel's table of mounts tells: the store is on tmpfs or ramfs, or on an overlay filesystem whose
+//! writes go to one of these. The read-only mode of Raspberry Pi OS is such an overlay.
 
 use std::path::{Path, PathBuf};
 
 use crate::human::parse;
 use crate::mount::mount_table;
 
-/// `yes` says that the store is meant to be lost, as that of a demo or a test is.
+/// An environment variable. `yes` says that the store is meant to be lost, as that of a demo or a test is.
 pub const DISPOSABLE_VARIABLE: &str = "BRAMBLE_DISPOSABLE_STORE";
 
+/// What messages tell the administrator to do about such a store.
 pub const IN_MEMORY_ADVICE: &str = "Put the store on a disk of its own. With raspi-config's overlay filesystem, also set \
      `overlayroot=tmpfs:recurse=0` in /boot/firmware/cmdline.txt, or the overlay covers that disk too";
 
@@ -17,6 +22,7 @@ pub fn loses_synced_data(dir: &Path) -> bool {
     if std::env::var(DISPOSABLE_VARIABLE).is_ok_and(|value| parse::boolean(&value) == Ok(true)) {
         return false;
     }
+
     let table = mount_table::read_own().unwrap_or_default();
     is_in_memory(&table, dir, |path| path.canonicalize().ok())
 }
@@ -25,7 +31,8 @@ pub fn loses_synced_data(dir: &Path) -> bool {
 fn is_in_memory(table: &str, dir: &Path, resolve: impl Fn(&Path) -> Option<PathBuf>) -> bool {
     let filesystem = |path: &Path| mount_table::containing(table, &resolve(path)?);
     let written = match filesystem(dir) {
-        // A container cannot see the upper layer of its own root. That layer counts as a disk.
+        // An overlay writes to its upper directory. A container cannot see the upper directory of its own
+        // root, and then the store counts as being on a disk.
         Some(overlay) if overlay.kind == "overlay" => {
             let upper = overlay.filesystem_option("upperdir");
             upper.and_then(|upper| filesystem(Path::new(&upper)))

@@ -1,18 +1,30 @@
-//! A device's weight for the placement of chunks: its size less what other processes use.
+//! Computes a device's *weight*: the size with which it counts when the leader spreads chunks over the nodes.
 //!
-//! Each change of a weight moves data. So it changes only in steps of a tenth, and only after a delay.
+//! The weight should be the space that Bramble can use, which is the device's size less what other processes
+//! have taken. But that changes all the time, and each change of a weight moves data between nodes. So the
+//! weight is damped in three ways:
+//!
+//! - It takes only certain values, the *steps*: the device's size, 90 % of that, 90 % of that again, and so
+//!   on.
+//! - It stays while the usable space is within a tenth of it.
+//! - It changes only after the usable space has been further away for 30 seconds.
+//!
+//! The daemon updates the weight for the statistics that its keep-alives carry to the leader.
 
 use std::time::Duration;
 
 use raftstore::clock::Moment;
 
-/// Handoff nodes bridge a shorter lack of space.
+/// How long the usable space must differ from the weight. During a shorter lack of space, other nodes keep
+/// this node's new chunks for it (hinted handoff).
 const CHANGE_AFTER: Duration = Duration::from_secs(30);
-/// The lowest weight is about this fraction of the size. Below it, each file of another process would be a step.
+/// The lowest step is just above one part in this many of the size. Lower steps would be so close together
+/// that each file of another process would change the weight.
 const LOWEST_PART: u64 = 100;
 
 #[derive(Debug, Default)]
 pub struct DeviceWeight {
+    /// The present weight. `None` before the first update.
     bytes: Option<u64>,
     /// When the usable space was last within a tenth of the weight.
     matched_at: Moment,
@@ -24,18 +36,21 @@ impl DeviceWeight {
         if capacity_bytes == 0 {
             return 0;
         }
+
         let nearest = nearest_step(capacity_bytes, usable_bytes);
         let bytes = self.bytes.get_or_insert(nearest);
         if *bytes == nearest || bytes.abs_diff(usable_bytes) < *bytes / 10 {
             self.matched_at = now;
         } else if now >= self.matched_at + CHANGE_AFTER {
-            (*bytes, self.matched_at) = (nearest, now);
+            *bytes = nearest;
+            self.matched_at = now;
         }
         *bytes
     }
 }
 
-/// The steps depend only on the size, so a restart mostly finds the same one.
+/// The step that is nearest to `usable_bytes`. The steps depend only on the device's size, so a daemon that
+/// restarts mostly finds the same weight again, without having saved it.
 fn nearest_step(capacity_bytes: u64, usable_bytes: u64) -> u64 {
     let lower = |step: &u64| Some(step / 10 * 9).filter(|step| *step > capacity_bytes / LOWEST_PART);
     let steps = std::iter::successors(Some(capacity_bytes), lower);

@@ -1,11 +1,14 @@
-//! Reads and writes dates, and numbers the days, weeks and months. Times are seconds since 1970, in UTC.
+//! Reads and writes dates, and numbers the days, weeks and months. Two times lie in the same period if its
+//! number is equal, which is how schedules and rules of retention group them.
+//!
+//! A `wall_s` is a time of the wall clock, in seconds since 1970. All periods are those of UTC.
 
 use chrono::{DateTime, Datelike as _, Utc};
 use raftstore::clock::Timestamp;
 
 use super::DAY_S;
 
-/// A time that no calendar has counts as 1970.
+/// A time beyond the range of `chrono` counts as the start of 1970.
 fn date_time(wall_s: i64) -> DateTime<Utc> {
     DateTime::from_timestamp(wall_s, 0).unwrap_or_default()
 }
@@ -44,17 +47,20 @@ pub fn utc_offset_s() -> i64 {
     chrono::Local::now().offset().local_minus_utc().into()
 }
 
+/// Days since 1970.
 #[must_use]
 pub fn day_number(wall_s: i64) -> i64 {
     wall_s.div_euclid(DAY_S.cast_signed())
 }
 
+/// Weeks since the Monday before 1970.
 #[must_use]
 pub fn week_number(wall_s: i64) -> i64 {
     // A week begins on Monday, and 1970 began on a Thursday.
     (day_number(wall_s) + 3).div_euclid(7)
 }
 
+/// Months since the year 0.
 #[must_use]
 pub fn month_number(wall_s: i64) -> i64 {
     let time = date_time(wall_s);

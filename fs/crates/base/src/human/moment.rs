@@ -1,4 +1,12 @@
-//! Reads a moment of the past as people name one, and chooses the snapshot or the backup for it. Each restore uses these rules.
+//! Chooses the snapshot or the backup for a moment of the past that a person names, such as `2h`, `yesterday`
+//! or `14:00`. Each kind of restore uses these rules, so a text means the same in all commands.
+//!
+//! There are two steps. [`parse_moment`] turns the text into the last second that still belongs to it: a day
+//! counts until its end. [`WantedMoment`] then takes the newest snapshot or backup up to that second.
+//!
+//! Scheduled snapshots are taken some seconds after the full hour. A person who says `14:00` means the one of
+//! 14:00:03, and not that of 13:00. So a time without seconds lasts for its whole minute, and a day includes
+//! the first minute after its midnight.
 
 use std::cmp::Reverse;
 
@@ -6,9 +14,10 @@ use chrono::{DateTime, Datelike as _, Days, Local, NaiveDate, NaiveTime, TimeZon
 
 use super::parse;
 
-/// A schedule takes its snapshots some seconds after the full hour. They count for that hour, and for the day that ends.
+/// How long after a full minute a snapshot still counts for that minute, or for the day that has just ended.
 const ROUND_DELAY_S: i64 = 59;
 
+/// Why a text names no moment of the past.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MomentError {
     #[error(
@@ -23,11 +32,13 @@ pub enum MomentError {
 
 /// A snapshot or a backup.
 pub trait SavedMoment {
+    /// When it was taken, in seconds since 1970, by the wall clock of that time.
     fn time_s(&self) -> i64;
 
     fn has_name(&self, name: &str) -> bool;
 
-    /// Whether it may be incomplete, or has what a restore has rejected. Any other one is better.
+    /// Whether any other one that fits is better. That holds for a backup that may be incomplete, and for the
+    /// snapshot of the files that a restore has replaced, which the administrator did not want.
     fn is_last_resort(&self) -> bool;
 }
 
@@ -45,6 +56,7 @@ impl<M: SavedMoment> SavedMoment for &M {
     }
 }
 
+/// Which snapshot or backup a restore should take.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WantedMoment {
     /// The one that was saved last, whatever the clocks say.
@@ -55,6 +67,7 @@ pub enum WantedMoment {
 }
 
 impl WantedMoment {
+    /// From a command's options. A name takes precedence over a time.
     #[must_use]
     pub fn new(name: Option<&str>, until_s: Option<i64>) -> Self {
         match name {
@@ -65,7 +78,7 @@ impl WantedMoment {
 
     /// Returns the moments that fit, the best one first. `saved` begins with the one that was saved last.
     pub fn ranked<M: SavedMoment>(&self, saved: impl IntoIterator<Item = M>) -> Vec<M> {
-        let mut fitting = Vec::from_iter(saved);
+        let mut fitting: Vec<M> = saved.into_iter().collect();
         match self {
             Self::Newest => {}
             Self::Named(name) => fitting.retain(|moment| moment.has_name(name)),
@@ -74,6 +87,8 @@ impl WantedMoment {
                 fitting.sort_by_key(|moment| Reverse(moment.time_s()));
             }
         }
+
+        // The sort is stable, so both groups keep their order.
         fitting.sort_by_key(M::is_last_resort);
         fitting
     }
@@ -92,7 +107,7 @@ pub fn parse_moment(text: &str, now_s: i64) -> Result<i64, MomentError> {
 fn parse_in_zone(text: &str, now_s: i64, zone: &impl TimeZone) -> Result<i64, MomentError> {
     let text = parse::bare(text).to_lowercase();
 
-    // A number alone may be a date or a time without its separators.
+    // An age needs a unit here. A bare number could be a date or a time without its separators.
     if text.contains(char::is_alphabetic)
         && let Ok(age) = parse::duration(text.strip_suffix("ago").unwrap_or(&text))
     {
@@ -109,6 +124,7 @@ fn parse_in_zone(text: &str, now_s: i64, zone: &impl TimeZone) -> Result<i64, Mo
     Ok(span.last_s)
 }
 
+/// The seconds that a day or a time covers. `first_s` serves only to refuse the future.
 struct Span {
     first_s: i64,
     last_s: i64,
@@ -117,7 +133,9 @@ struct Span {
 fn parse_span(text: &str, now_s: i64, zone: &impl TimeZone) -> Result<Span, MomentError> {
     let now = DateTime::from_timestamp(now_s, 0).unwrap_or_default();
     let today = now.with_timezone(zone).date_naive();
-    // An hour that the clocks repeat counts with its first pass, so that the moment is never later than was meant.
+
+    // When summer time ends, the clocks repeat an hour. Its first pass counts, so that the moment is never
+    // later than was meant.
     let second_of = |day: NaiveDate, time| {
         let found = zone.from_local_datetime(&day.and_time(time)).earliest();
         found.map(|found| found.timestamp()).ok_or(MomentError::Skipped)
@@ -127,11 +145,13 @@ fn parse_span(text: &str, now_s: i64, zone: &impl TimeZone) -> Result<Span, Mome
         let day = parse_day(text, today)?;
         let end = NaiveTime::from_hms_opt(23, 59, 59).unwrap_or_default();
         return Ok(Span {
+            // Only a later day is in the future. Today is not, although its end is.
             first_s: if day > today { i64::MAX } else { now_s },
             last_s: second_of(day, end)? + 1 + ROUND_DELAY_S,
         });
     }
 
+    // The text is in lower case, so `t` is the `T` of `2026-12-25T14:00`.
     let (day, time) = text.rsplit_once([' ', 't']).unwrap_or(("today", text));
     let time: NaiveTime = time.parse().map_err(|_| MomentError::Unreadable)?;
     let first_s = second_of(parse_day(day.trim(), today)?, time)?;

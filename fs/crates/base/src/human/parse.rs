@@ -1,12 +1,16 @@
-//! Parses values as people type them. The command line, Docker's options and `config.json` share these parsers.
+//! Parses values as people type them. The command line, Docker's options and `config.json` share these
+//! parsers.
 //!
-//! Spaces and quotes around a value, a comment behind it, and the case of its unit do not matter.
+//! They accept whatever has one clear meaning: spaces and quotes around a value, a comment behind it, and the
+//! case of its unit do not matter. They refuse what could be misread by a large factor, such as `1,500`
+//! (thousands or decimals) and the time `3M` (minutes or months). Each error says what to write instead.
 
 use std::time::Duration;
 
 use nix::unistd::{Group, User};
 
-/// Editors and web pages replace the first two with the others.
+/// The quotes that may stand around a value. Editors and web pages replace the plain ones with the
+/// typographic ones.
 pub const QUOTES: [char; 7] = ['"', '\'', '“', '”', '„', '‘', '’'];
 
 /// Why a value is refused. Each variant contains the value.
@@ -82,12 +86,13 @@ pub fn size(text: &str) -> Result<u64, ValueError> {
 
 /// Parses whole seconds, or numbers with units: `90`, `1.5h`, `10 min`, `1h30m`.
 pub fn duration(text: &str) -> Result<Duration, ValueError> {
-    let (mut rest, mut total_s) = (bare(text), 0_u64);
+    let mut rest = bare(text);
+    let mut total_s = 0_u64;
     loop {
         let (number, unit, after) = split_quantity(rest);
         let unit_s = match unit.to_ascii_lowercase().as_str() {
             _ if unit == "M" => return Err(ValueError::Months(text.into())),
-            // In `1h30`, people do not mean 30 seconds.
+            // A number without a unit means seconds only if it is the whole text. In `1h30`, it does not.
             "" if number == bare(text) => 1,
             "s" | "sec" | "secs" | "second" | "seconds" => 1,
             "m" | "min" | "mins" | "minute" | "minutes" => 60,
@@ -96,10 +101,12 @@ pub fn duration(text: &str) -> Result<Duration, ValueError> {
             "w" | "week" | "weeks" => 7 * 86_400,
             _ => return Err(ValueError::Time(text.into())),
         };
+
         let part_s = scale(number, unit_s, ValueError::Time).map_err(|error| error(text.into()))?;
         total_s = total_s
             .checked_add(part_s)
             .ok_or_else(|| ValueError::TooLarge(text.into()))?;
+
         if after.is_empty() {
             return Ok(Duration::from_secs(total_s));
         }
@@ -181,6 +188,7 @@ fn split_quantity(text: &str) -> (&str, &str, &str) {
     fn take(text: &str, belongs: fn(char) -> bool) -> (&str, &str) {
         text.split_at(text.find(|c| !belongs(c)).unwrap_or(text.len()))
     }
+
     let (number, rest) = take(trim(text), |c| c.is_ascii_digit() || matches!(c, '.' | ','));
     let (unit, rest) = take(trim(rest), char::is_alphabetic);
     (number, unit, rest)
@@ -189,21 +197,28 @@ fn split_quantity(text: &str) -> (&str, &str, &str) {
 /// A variant of [`ValueError`] that still lacks its value.
 type ValueErrorKind = fn(String) -> ValueError;
 
-/// Multiplies a decimal number by its unit, and rounds down. Integers keep large values exact.
+/// Multiplies a decimal number by its unit, and rounds down. The decimal separator is a point or a comma. It
+/// computes with integers, which keep large values exact. `malformed` is the error for a text that is no
+/// number.
 fn scale(number: &str, unit: u64, malformed: ValueErrorKind) -> Result<u64, ValueErrorKind> {
     let (whole, decimals) = number.split_once(['.', ',']).unwrap_or((number, ""));
     let digits: u128 = format!("{whole}{decimals}").parse().map_err(|_| malformed)?;
+
+    // `1,500` and `1.500` could both mean 1500. `0.500` and `1500.500` could not.
     if decimals.len() == 3 && (1..=3).contains(&whole.len()) && !whole.starts_with('0') {
         return Err(ValueError::Separator);
     }
+
     let divisor = u32::try_from(decimals.len())
         .ok()
         .and_then(|len| 10_u128.checked_pow(len));
     let divisor = divisor.ok_or(malformed)?;
-    // A size of `1.5` has lost its unit.
+
+    // Nobody means a fraction of a byte or of a second: in `1.5`, the unit was forgotten.
     if unit == 1 && !digits.is_multiple_of(divisor) {
         return Err(malformed);
     }
+
     let product = digits.checked_mul(unit.into());
     product
         .and_then(|product| u64::try_from(product / divisor).ok())

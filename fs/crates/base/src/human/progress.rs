@@ -8,10 +8,11 @@ use raftstore::clock::{Clock, Moment};
 
 use super::{human_bytes, human_time};
 
-/// A command that ends sooner shows no line.
+/// Time between two drawings of the line, and before the first. So a short command shows no line.
 const DRAW_INTERVAL: Duration = Duration::from_millis(500);
+/// Moves the cursor to the start of the line, and erases the line.
 const ERASE_LINE: &str = "\r\x1b[K";
-/// A line that wraps cannot be erased.
+/// Makes the terminal cut a long line. If it wrapped, [`ERASE_LINE`] would erase only its last part.
 const WRAP_OFF: &str = "\x1b[?7l";
 const WRAP_ON: &str = "\x1b[?7h";
 
@@ -40,16 +41,18 @@ impl ProgressMeter {
         }
     }
 
-    /// Cheap enough for each block. `total_bytes` is 0 if it is unknown.
+    /// Shows the progress in bytes. Cheap enough to call for each block. `total_bytes` is 0 if it is unknown.
     pub fn update(&mut self, done_bytes: u64, total_bytes: u64) {
         self.show(|elapsed| progress_text(done_bytes, total_bytes, elapsed));
     }
 
-    /// For work that has no bytes. `text` gets the time since the start.
+    /// Shows any text, for work that is not counted in bytes. `text` gets the time since the start, and runs
+    /// only when the line is due.
     pub fn show(&mut self, text: impl FnOnce(Duration) -> String) {
         let now = self.clock.monotonic();
         if self.on_terminal && now >= self.drawn_at + DRAW_INTERVAL {
-            (self.drawn_at, self.is_visible) = (now, true);
+            self.drawn_at = now;
+            self.is_visible = true;
             let text = text(now.since(self.started_at));
             draw(&format!("{ERASE_LINE}{WRAP_OFF}{}: {text}{WRAP_ON}", self.label));
         }
@@ -81,6 +84,7 @@ pub fn progress_text(done_bytes: u64, total_bytes: u64, elapsed: Duration) -> St
     if total_bytes >= done_bytes.max(1) {
         text += &format!(" of {}", human_bytes(total_bytes));
     }
+
     if done_bytes > 0 && !elapsed.is_zero() {
         let bytes_per_s = done_bytes as f64 / elapsed.as_secs_f64();
         text += &format!(", {}/s", human_bytes(bytes_per_s as u64));

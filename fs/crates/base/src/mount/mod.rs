@@ -1,4 +1,7 @@
-//! A mount as other processes see it.
+//! Bramble's mount as the kernel and other processes see it.
+//!
+//! [`mount_point`] checks, protects and unmounts the mount point. [`mount_table`] parses the kernel's table
+//! of mounts. [`probe`] tests from a separate process whether the mount answers.
 
 pub mod mount_point;
 pub mod mount_table;
@@ -8,5 +11,10 @@ pub mod probe;
 /// themselves, without the layers below. The daemon's watchdog sends such requests.
 pub const ALIVE_XATTR: &str = "trusted.bramble.alive";
 
-/// In the kernel's cache, a removed directory can get this ending if another one has taken its name. The mount tables then show it.
+/// An ending that a directory's name can have in the kernel's tables of mounts, and that their readers must
+/// remove.
+///
+/// When another node removes a directory, this node repeats that in its kernel's cache. If a new directory
+/// has taken the name meanwhile, the removed one can get its old name with this ending. A restore then still
+/// finds its bind mounts by that name.
 pub const DISPLACED_SUFFIX: &str = ".bramble-replay";

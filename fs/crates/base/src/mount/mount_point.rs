@@ -1,4 +1,18 @@
-//! Checks and protects the mount point, and removes the mount of a killed daemon.
+//! Checks and protects the directory on which Bramble is mounted, and ends mounts there.
+//!
+//! The danger is the bare directory below the mount. An application that sees it takes it for an empty
+//! filesystem, and writes to the machine's own disk. Two things prevent that:
+//!
+//! - The bare directory is made immutable ([`set_immutable`]).
+//! - A *dead* mount stays for as long as possible. That is a mount whose FUSE connection has ended, so that
+//!   each call fails with ENOTCONN. A killed daemon leaves one, and so does [`abort`]. A starting daemon only
+//!   [checks](check) it, and [removes](prepare) it right before it mounts again.
+//!
+//! A new mount replaces only a dead mount of Bramble, never a living one or another filesystem.
+//!
+//! A daemon must never wait for its own mount. So the functions that it calls while it serves the mount use
+//! the kernel's table of mounts, and send no request to the filesystem. [`check_new`], [`check`] and
+//! [`prepare`] do access the path, to learn whether a daemon answers there.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -88,12 +102,16 @@ fn is_stale_mount(path: &Path) -> Result<bool, MountPointError> {
     Ok(mounted(path)?.is_some_and(|kind| kind == MOUNT_TYPE) && examine(path)? == MountPointState::Dead)
 }
 
-/// Ends the mount of a killed daemon if calls there still hang. That happens if its process for notifications waits
-/// in the kernel: see `notify_process` in `bramble-fuse`. A running daemon answers at once, also without a quorum.
+/// Ends the mount of a killed daemon if calls there hang, and do not fail. That happens if the daemon's
+/// process for notifications still waits in the kernel, and so keeps the connection open: see
+/// `notify_process` in `bramble-fuse`. The test is a request that a running daemon answers at once, even
+/// without a quorum.
 fn end_hanging_mount(path: &Path) -> Result<(), MountPointError> {
     if !is_mounted(path)? {
         return Ok(());
     }
+
+    // The request can hang, so it gets a thread of its own.
     let (answered, answer) = std::sync::mpsc::channel();
     let mount = path.to_owned();
     let ask = move || {
@@ -104,9 +122,10 @@ fn end_hanging_mount(path: &Path) -> Result<(), MountPointError> {
         .name("ask-mount".into())
         .spawn(ask)
         .map_err(|error| MountPointError::Io(path.to_owned(), error))?;
+
     if answer.recv_timeout(ANSWER_TIMEOUT).is_err() {
         tracing::warn!(mount = %path.display(), "ending the hanging mount of a killed daemon");
-        // Fails if applications use the mount. Their calls have failed then.
+        // The unmount itself fails if applications use the mount. It has ended the connection even then.
         let _ = rustix::mount::unmount(path, rustix::mount::UnmountFlags::FORCE);
     }
     Ok(())
@@ -130,9 +149,11 @@ pub fn prepare(path: &Path) -> Result<PathBuf, MountPointError> {
         tracing::warn!(mount = %path.display(), "removing the stale mount of a killed daemon");
         detach(path)?;
     }
+
     if let Some(what) = mounted(path)? {
         return Err(MountPointError::Busy(path.to_owned(), what));
     }
+
     match examine(path)? {
         MountPointState::Dead => Err(MountPointError::Stale(path.to_owned())),
         MountPointState::Directory { empty } => {
@@ -157,12 +178,15 @@ pub fn set_immutable(path: &Path, is_immutable: bool) -> io::Result<()> {
     Ok(())
 }
 
+/// Opens the directory `path` of the machine's own filesystem, even while a mount hides it.
 fn open_local_directory(path: &Path) -> io::Result<OwnedFd> {
     let (parent, name) = path
         .parent()
         .zip(path.file_name())
         .ok_or(io::ErrorKind::InvalidInput)?;
-    // This copy of the parent has none of the mounts below it. A link could lead back into one of them.
+
+    // A copy of the parent's mount has none of the mounts below it. `NOFOLLOW` is needed because a symbolic
+    // link could lead back into one of them.
     let copy = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     let parent = rustix::mount::open_tree(CWD, parent, copy)?;
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -183,7 +207,8 @@ pub fn set_restrictions(path: &Path, nosuid: bool, nodev: bool) -> io::Result<()
         .last()
         .filter(|mount| mount.kind == MOUNT_TYPE);
     let options = mount.ok_or(io::ErrorKind::NotFound)?.mount_options;
-    // A remount clears each of these flags unless it names the flag.
+
+    // A remount clears each of these flags unless it names the flag. So begin with the present ones.
     let flags = options.split(',').map(|option| match option {
         "nosuid" => MountFlags::NOSUID,
         "nodev" => MountFlags::NODEV,
@@ -193,6 +218,7 @@ pub fn set_restrictions(path: &Path, nosuid: bool, nodev: bool) -> io::Result<()
         _ => MountFlags::empty(),
     });
     let present: MountFlags = flags.collect();
+
     let mut wanted = present;
     wanted.set(MountFlags::NOSUID, nosuid);
     wanted.set(MountFlags::NODEV, nodev);
@@ -220,6 +246,7 @@ pub fn unmount_unused(path: &Path) -> UnmountAttempt {
     if !mounted(path).is_ok_and(|kind| kind.is_some_and(|kind| kind == MOUNT_TYPE)) {
         return UnmountAttempt::NotMounted;
     }
+
     match rustix::mount::unmount(path, rustix::mount::UnmountFlags::empty()) {
         Ok(()) => UnmountAttempt::Unmounted,
         Err(Errno::INVAL) => UnmountAttempt::NotMounted,
@@ -227,11 +254,13 @@ pub fn unmount_unused(path: &Path) -> UnmountAttempt {
     }
 }
 
-/// Makes all calls fail on the Bramble mount on `path`, also on its copies in containers (`fuse_umount_begin`). The dead
-/// mount stays, so that no application takes the empty directory below it for the filesystem.
+/// Makes all calls fail on the Bramble mount on `path`, also on its copies in containers. The dead mount
+/// stays, so that no application takes the empty directory below it for the filesystem.
 pub fn abort(path: &Path) -> io::Result<()> {
     find_device(&mount_table::read_own()?, path).ok_or(io::ErrorKind::NotFound)?;
-    // This sends no request, and keeps the mount busy.
+
+    // A forced unmount first aborts the FUSE connection (`fuse_umount_begin`), and then fails if the mount is
+    // busy. This descriptor keeps it busy. Opening it with `O_PATH` sends no request.
     let _root = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     match rustix::mount::unmount(path, rustix::mount::UnmountFlags::FORCE) {
         Ok(()) | Err(Errno::BUSY) => Ok(()),
@@ -257,9 +286,10 @@ pub fn set_read_ahead(path: &Path, bytes: u64) -> io::Result<()> {
     )
 }
 
+/// Finds out what `path` is, by accessing it.
 fn examine(path: &Path) -> Result<MountPointState, MountPointError> {
-    // The listing shows whether a daemon answers: the kernel may still have the attributes from a daemon that
-    // was just killed.
+    // `Ok(None)` is no directory, and `Ok(Some(true))` an empty one. Only the listing shows whether a daemon
+    // answers: the kernel may still have the attributes from a daemon that was just killed.
     let listed = std::fs::metadata(path).and_then(|data| {
         if data.is_dir() {
             let first = std::fs::read_dir(path)?.next().transpose()?;
@@ -267,6 +297,7 @@ fn examine(path: &Path) -> Result<MountPointState, MountPointError> {
         }
         Ok(None)
     });
+
     match listed {
         Ok(Some(empty)) => Ok(MountPointState::Directory { empty }),
         Ok(None) => Err(MountPointError::NotDirectory(path.to_owned())),
@@ -302,6 +333,7 @@ pub fn find_cover(table: &str, path: &Path) -> Option<String> {
     let last = mount_table::entries(table)
         .filter(|mount| path.starts_with(mount.point()))
         .last()?;
+
     // A bind mount of the filesystem on itself hides nothing.
     let is_same = (last.device, last.root(), last.point()) == (own.device, own.root(), own.point());
     (!is_same).then(|| last.point())
@@ -325,7 +357,10 @@ fn find_mount(table: &str, path: &Path) -> Option<String> {
 /// The device of the topmost mount on `path`, if it is a Bramble mount.
 fn find_device(table: &str, path: &Path) -> Option<u64> {
     let topmost = mounted_on(table, path).last()?;
-    topmost.device_number().filter(|_| topmost.kind == MOUNT_TYPE)
+    if topmost.kind != MOUNT_TYPE {
+        return None;
+    }
+    topmost.device_number()
 }
 
 /// The device of the topmost mount on `path`, as sysfs writes it: `0:42`.

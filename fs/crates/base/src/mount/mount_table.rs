@@ -1,4 +1,9 @@
-//! Reads the kernel's table of mounts. That sends no request to any mounted filesystem.
+//! Parses the kernel's table of mounts, `/proc/PID/mountinfo` (see proc(5)).
+//!
+//! Reading the table sends no request to any mounted filesystem. So unlike `stat` of a mount point, it never
+//! waits for a daemon that hangs or has no quorum, and a daemon can use it for its own mount.
+//!
+//! The Kubernetes driver includes this file by its path, so it must use nothing else of this crate.
 
 use std::io;
 use std::path::Path;
@@ -10,11 +15,12 @@ pub const OWN_PATH: &str = "/proc/self/mountinfo";
 #[derive(Debug, Clone, Copy)]
 pub struct MountEntry<'t> {
     pub id: &'t str,
-    /// The mount that has this one's mount point.
+    /// The id of the mount that contains this one's mount point.
     pub parent_id: &'t str,
-    /// As sysfs writes it: `0:42`.
+    /// Major and minor number, as sysfs writes them: `0:42`.
     pub device: &'t str,
     escaped_root: &'t str,
+    /// The mount point as the kernel writes it. [`MountEntry::point`] gives the real path.
     pub escaped_point: &'t str,
     pub mount_options: &'t str,
     /// Such as `shared:1 master:2`.
@@ -26,9 +32,12 @@ pub struct MountEntry<'t> {
 }
 
 impl<'t> MountEntry<'t> {
+    /// Parses a line such as `36 22 0:42 / /mnt rw shared:1 - fuse.bramble bramble rw`.
     fn parse(line: &'t str) -> Option<Self> {
         let (mount, filesystem) = line.split_once(" - ")?;
-        let (mut mount, mut filesystem) = (mount.splitn(7, ' '), filesystem.split(' '));
+        // The seventh field takes all optional ones, of which there can be any number.
+        let mut mount = mount.splitn(7, ' ');
+        let mut filesystem = filesystem.split(' ');
         Some(Self {
             id: mount.next()?,
             parent_id: mount.next()?,
@@ -56,13 +65,13 @@ impl<'t> MountEntry<'t> {
         self.mount_options.split(',').any(|own| own == option)
     }
 
-    /// Whether it exchanges later mounts with its peers.
+    /// Whether mounts and unmounts below it propagate to its peers, and theirs to it.
     #[must_use]
     pub fn is_shared(&self) -> bool {
         self.propagation.contains("shared:")
     }
 
-    /// Whether it receives the later mounts of another one.
+    /// Whether mounts and unmounts below another mount, its master, propagate to it.
     #[must_use]
     pub fn is_slave(&self) -> bool {
         self.propagation.contains("master:")
@@ -74,6 +83,7 @@ impl<'t> MountEntry<'t> {
         unescape(self.escaped_root)
     }
 
+    /// The path at which it is mounted.
     #[must_use]
     pub fn point(&self) -> String {
         unescape(self.escaped_point)
@@ -85,6 +95,7 @@ impl<'t> MountEntry<'t> {
         unescape(self.escaped_source)
     }
 
+    /// The value of an option `name=value` of the filesystem, such as an overlay's `upperdir`.
     pub(crate) fn filesystem_option(&self, name: &str) -> Option<String> {
         let mut options = self.filesystem_options.split(',');
         options.find_map(|option| option.strip_prefix(name)?.strip_prefix('=').map(unescape))
@@ -96,11 +107,13 @@ pub fn read_own() -> io::Result<String> {
     read(Path::new(OWN_PATH))
 }
 
-/// Reads a mountinfo file. A mount whose path is not UTF-8 must not hide the others.
+/// Reads a mountinfo file. Bytes that are not UTF-8 are replaced, so that one odd path does not make the
+/// whole table unreadable.
 pub fn read(file: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&std::fs::read(file)?).into_owned())
 }
 
+/// The mounts in the text of a mountinfo file, in its order. Skips lines that cannot be parsed.
 pub fn entries(table: &str) -> impl Iterator<Item = MountEntry<'_>> {
     table.lines().filter_map(MountEntry::parse)
 }
@@ -114,7 +127,8 @@ pub fn mounted_on<'t>(table: &'t str, point: &Path) -> impl Iterator<Item = Moun
 #[must_use]
 pub fn containing<'t>(table: &'t str, path: &Path) -> Option<MountEntry<'t>> {
     let above = entries(table).filter(|mount| path.starts_with(mount.point()));
-    // Of several mounts on one point, this takes the last, which hides the others.
+    // The longest mount point is the innermost. Of several mounts on it, this takes the last, which hides the
+    // others.
     above.max_by_key(|mount| mount.escaped_point.len())
 }
 

@@ -1,8 +1,13 @@
-//! Checks whether the mounted filesystem answers, through the kernel like any application.
+//! Checks whether the mounted filesystem answers, through the kernel like any application. The daemon's
+//! health check and its watchdog use this.
 //!
-//! A separate process does this, never the daemon itself. If a thread of the daemon waited for the daemon's
-//! own mount, a killed daemon would never end: the thread cannot end before it gets a reply, and the kernel
-//! does not abort the mount before the last thread has ended.
+//! A separate process does the check, never the daemon itself. If a thread of the daemon waited for the
+//! daemon's own mount, a killed daemon would never end: the thread cannot end before it gets a reply, and the
+//! kernel does not abort the mount before the last thread has ended.
+//!
+//! So [`MountProbe`], in the daemon, starts Bramble's own binary with the command [`COMMAND`]. That process
+//! runs [`check_mount`], and reports a failure by its exit status and its error output. A caller whose time
+//! is over leaves the process running, and later callers wait for the same one.
 
 use crate::task;
 use std::ffi::OsString;
@@ -18,7 +23,7 @@ use super::ALIVE_XATTR;
 use super::mount_point;
 
 /// The result of a check. `None` while it runs.
-type ProbeAnswer = Option<Result<(), String>>;
+type ProbeAnswer = Option<Result<(), ProbeError>>;
 
 /// The name of the command that calls [`check_mount`].
 pub const COMMAND: &str = "probe-mount";
@@ -53,10 +58,10 @@ pub enum ProbeTarget {
 impl MountProbe {
     /// Checks the filesystem that is, or will be, mounted at `mount`.
     #[must_use]
-    pub fn new(mount: &Path, question: ProbeTarget) -> Self {
+    pub fn new(mount: &Path, target: ProbeTarget) -> Self {
         let mut command: Vec<OsString> =
             vec![THIS_BINARY.into(), COMMAND.into(), "--mount".into(), mount.into()];
-        if question == ProbeTarget::Threads {
+        if target == ProbeTarget::Threads {
             command.push("--threads".into());
         }
         Self::with_command(command)
@@ -71,26 +76,28 @@ impl MountProbe {
 
     /// Waits for the result of a check, but at most for `limit`.
     pub async fn ask(&self, limit: Duration) -> Result<(), ProbeError> {
-        let mut answer = self.question();
+        let mut answer = self.join_or_start();
         match tokio::time::timeout(limit, answer.wait_for(Option::is_some)).await {
             Err(_) => Err(ProbeError::Late),
             Ok(Err(_)) => Err(ProbeError::Broken("the check of the mount was aborted".into())),
             Ok(Ok(answer)) => match &*answer {
-                Some(Err(why)) => Err(ProbeError::Broken(why.clone())),
+                Some(Err(error)) => Err(error.clone()),
                 _ => Ok(()),
             },
         }
     }
 
-    /// The check in progress, or a new one.
-    fn question(&self) -> watch::Receiver<ProbeAnswer> {
+    /// Returns the receiver for the result of the check in progress, or of a new one.
+    fn join_or_start(&self) -> watch::Receiver<ProbeAnswer> {
         let mut under_way = self.under_way.lock();
+        // A check is in progress if it has no result yet, and its task still exists.
         if let Some(receiver) = under_way.as_ref()
             && receiver.borrow().is_none()
             && receiver.has_changed().is_ok()
         {
             return receiver.clone();
         }
+
         let (sender, receiver) = watch::channel(None);
         let command = self.command.clone();
         task::spawn(async move {
@@ -101,9 +108,10 @@ impl MountProbe {
     }
 }
 
-async fn run(command: &[OsString]) -> Result<(), String> {
+/// Runs the process of one check, and waits for its end without a time limit.
+async fn run(command: &[OsString]) -> Result<(), ProbeError> {
     let Some((binary, arguments)) = command.split_first() else {
-        return Err("the mount check has no command".into());
+        return Err(ProbeError::Broken("the mount check has no command".into()));
     };
     let output = Command::new(binary)
         .args(arguments)
@@ -111,27 +119,30 @@ async fn run(command: &[OsString]) -> Result<(), String> {
         .stdout(Stdio::null())
         .output()
         .await
-        .map_err(|error| format!("cannot check the mount: {error}"))?;
+        .map_err(|error| ProbeError::Broken(format!("cannot check the mount: {error}")))?;
     if output.status.success() {
         Ok(())
     } else {
         let why = String::from_utf8_lossy(&output.stderr);
-        Err(why.trim().trim_start_matches("bramble: ").to_owned())
+        let why = why.trim().trim_start_matches("bramble: ");
+        Err(ProbeError::Broken(why.to_owned()))
     }
 }
 
-/// Runs one check. The separate process calls this.
-pub fn check_mount(mount: &Path, question: ProbeTarget) -> Result<(), String> {
-    if question == ProbeTarget::Threads {
-        // Any reply will do, also an error. It comes from these threads, or from the kernel if they are gone.
-        // In that case, the daemon is already ending.
+/// Runs one check, and may hang for as long as the mount does. Only the separate process calls this.
+pub fn check_mount(mount: &Path, target: ProbeTarget) -> Result<(), String> {
+    if target == ProbeTarget::Threads {
+        // Any reply will do, also an error. It comes from the threads that serve the mount, or from the
+        // kernel if they are gone. In that case, the daemon is already ending.
         let _ = rustix::fs::getxattr(mount, ALIVE_XATTR, &mut [0_u8; 16][..]);
         return Ok(());
     }
+
     let kind = mount_point::mounted(mount).map_err(|error| error.to_string())?;
     if kind.as_deref() != Some(mount_point::MOUNT_TYPE) {
         return Err(format!("{} is not mounted", mount.display()));
     }
+
     // The listing shows whether a daemon answers: the kernel may still have the attributes from one that has
     // just died.
     std::fs::read_dir(mount)

@@ -1,4 +1,12 @@
-//! Copies owners, modes, times, ACLs and extended attributes.
+//! Reads a file's owner, mode, times, ACLs and extended attributes, and gives them to its copy.
+//!
+//! All functions take a descriptor, which may be opened with `O_PATH`, and may be that of a symbolic link.
+//! Calls that refuse such a descriptor get its path in `/proc/self/fd`. So no call looks the file's name up
+//! again, where a container could have put a link meanwhile.
+//!
+//! Writing compares first, and leaves a file alone that has the attributes already. The order matters: the
+//! owner comes first, because chown clears setuid bits and file capabilities. The mode follows the extended
+//! attributes, because setting an ACL changes it.
 
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
@@ -18,6 +26,7 @@ const XATTR_BYTES_MAX: usize = 64 << 10;
 pub struct XattrSet(pub BTreeMap<Vec<u8>, Vec<u8>>);
 
 impl XattrSet {
+    /// The set is empty on a filesystem without extended attributes.
     pub fn read(file: impl AsFd) -> Result<Self> {
         let path = path_of(&file);
         let mut buffer = vec![0_u8; XATTR_BYTES_MAX];
@@ -44,8 +53,10 @@ impl XattrSet {
 
     /// Gives `file` exactly these attributes. Returns whether that has changed it.
     pub fn write(&self, file: impl AsFd) -> Result<bool> {
-        let (path, present) = (path_of(&file), Self::read(&file)?);
-        // A new file also has the ACLs that it has inherited from its directory. SELinux lets nobody remove its label.
+        let path = path_of(&file);
+        let present = Self::read(&file)?;
+        // Remove the surplus ones, such as the ACLs that a new file has inherited from its directory. SELinux
+        // lets nobody remove its label.
         for name in present
             .0
             .keys()
@@ -53,6 +64,7 @@ impl XattrSet {
         {
             rustix::fs::removexattr(&path, &name[..])?;
         }
+
         for (name, value) in &self.0 {
             if present.0.get(name) != Some(value) {
                 rustix::fs::setxattr(&path, &name[..], value, XattrFlags::empty())?;
@@ -95,26 +107,30 @@ impl FileAttributes {
         Ok(Self::of(&stat_of(&file)?, XattrSet::read(&file)?))
     }
 
-    /// Gives `file` these attributes. Returns whether that has changed it.
+    /// Gives `file` these attributes. Returns whether that has changed it. A different access time alone is
+    /// no reason for a change.
     pub fn write(&self, file: impl AsFd) -> Result<bool> {
-        let (path, stat) = (path_of(&file), stat_of(&file)?);
+        let path = path_of(&file);
+        let stat = stat_of(&file)?;
         let present = Self::of(&stat, XattrSet::default());
+
         let has_owner = (present.uid, present.gid) == (self.uid, self.gid);
-        // The owner comes first, because chown clears set-user-id bits and file capabilities.
         if !has_owner {
-            let (uid, gid) = (
-                Uid::from_raw_unchecked(self.uid),
-                Gid::from_raw_unchecked(self.gid),
-            );
+            let uid = Uid::from_raw_unchecked(self.uid);
+            let gid = Gid::from_raw_unchecked(self.gid);
             rustix::fs::chownat(&file, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
         }
-        if !self.xattrs.write(&file)? && has_owner && (present.mode, present.mtime) == (self.mode, self.mtime)
-        {
+
+        let changed_xattrs = self.xattrs.write(&file)?;
+        if !changed_xattrs && has_owner && (present.mode, present.mtime) == (self.mode, self.mtime) {
             return Ok(false);
         }
+
+        // A symbolic link has no mode of its own.
         if FileType::from_raw_mode(stat.stx_mode.into()) != FileType::Symlink {
             rustix::fs::chmod(&path, Mode::from_raw_mode(self.mode))?;
         }
+
         let [last_access, last_modification] = [self.atime, self.mtime].map(|time| Timespec {
             tv_sec: time.sec,
             tv_nsec: time.nsec.into(),
@@ -132,6 +148,7 @@ impl FileAttributes {
     }
 }
 
+/// `statx` of an open file, which may be opened with `O_PATH`.
 pub fn stat_of(file: impl AsFd) -> Result<rustix::fs::Statx> {
     rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS)
 }

@@ -1,6 +1,15 @@
-//! Stops a large copy before it costs snapshots or fills the cluster, because the sites that still work need both.
+//! Stops a large copy into the cluster, such as an import or a restore, before it fills the cluster or makes
+//! snapshots expire early. The applications that are running need both the space and their snapshots.
 //!
-//! The size of files does not tell how much space they take. So a copy begins in any case, and watches the free space.
+//! The size of the files does not tell whether they fit, because Bramble compresses them. So a copy begins in
+//! any case, perhaps after a [warning](FreeSpaceGuard::warning), and calls [`FreeSpaceGuard::check`] as it
+//! goes. It must stop only if both of these hold:
+//!
+//! - The rest of the files would not fit uncompressed.
+//! - The cluster is nearly full: `df` offers no more than must stay free for the snapshots, or than a small
+//!   margin.
+//!
+//! If the filesystem does not report its space, the copy goes on.
 
 use std::fmt;
 
@@ -10,7 +19,8 @@ use raftstore::disk::Space;
 use super::OpenTree;
 use crate::human::human_bytes;
 
-/// Where no snapshot needs more, a copy that may not fit leaves one part in this many of the cluster free.
+/// The margin that such a copy leaves free: one part in this many of the cluster, but at most
+/// [`LEFT_BYTES_MAX`].
 const LEFT_PARTS: u64 = 20;
 const LEFT_BYTES_MAX: u64 = 256 << 20;
 
@@ -26,10 +36,11 @@ impl OpenTree {
     }
 }
 
-/// The rest of a copy fits only if it shrinks.
+/// The rest of a copy fits only if it compresses.
 #[derive(Debug, Clone, Copy)]
 pub struct SpaceShortage {
     rest: DecodedSize,
+    /// What the copy can use without costing snapshots.
     free: StoredSize,
     is_nearly_full: bool,
     /// `df` offers more, but that would cost snapshots.
@@ -38,7 +49,8 @@ pub struct SpaceShortage {
 
 impl fmt::Display for SpaceShortage {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (rest, free) = (human_bytes(self.rest.0), human_bytes(self.free.0));
+        let rest = human_bytes(self.rest.0);
+        let free = human_bytes(self.free.0);
         write!(
             out,
             "{rest} of files remain to be copied, and the cluster has room for {free}"
@@ -50,10 +62,12 @@ impl fmt::Display for SpaceShortage {
     }
 }
 
-/// Asks the daemon for the part of the free space that a copy must leave, so that no snapshot goes early.
+/// Asks the daemon how many of the bytes that `df` offers a copy must leave, so that no snapshot is removed
+/// early. `df` counts the space of expiring snapshots as free.
 pub type SnapshotSpaceRequest = Box<dyn Fn() -> u64 + Send + Sync>;
 
-/// Watches the cluster whose root is `tree`. `rest` is what the copy has not written yet.
+/// Watches the space of the cluster whose root is `tree`. In each method, `rest` is the size of the files
+/// that the copy has not written yet.
 #[derive(Clone, Copy)]
 pub struct FreeSpaceGuard<'a> {
     pub tree: &'a OpenTree,
@@ -61,6 +75,7 @@ pub struct FreeSpaceGuard<'a> {
 }
 
 impl FreeSpaceGuard<'_> {
+    /// `None` if the rest fits even uncompressed.
     fn shortage(self, rest: DecodedSize) -> Option<SpaceShortage> {
         let space = self.tree.space()?;
         let snapshot_bytes = (self.snapshot_space)();
@@ -83,12 +98,15 @@ impl FreeSpaceGuard<'_> {
         ))
     }
 
-    /// Fails if the copy must stop. `pause` must hold the copy up until its result is dropped.
+    /// Fails if the copy must stop. Before that verdict, it syncs and measures again. `pause` must hold the
+    /// copy up meanwhile, until its result is dropped.
     pub fn check<P>(self, rest: DecodedSize, pause: impl FnOnce() -> P) -> Result<(), SpaceShortage> {
         let urgent = || self.shortage(rest).filter(|shortage| shortage.is_nearly_full);
         let Some(shortage) = urgent() else { return Ok(()) };
+
+        // Unsynced bytes count with their full size, so a sync can show more free space. If the sync fails,
+        // the copy must stop, too: written bytes may be lost, and no later sync would report that again.
         let _paused = pause();
-        // Unsynced bytes count as raw. If they are lost, no later sync says so again.
         self.tree.sync().map_err(|_| shortage)?;
         urgent().map_or(Ok(()), Err)
     }

@@ -1,7 +1,16 @@
-//! How commands read and write a directory tree as root.
+//! How commands such as import and restore read and write a directory tree as root.
 //!
-//! Containers own its files, and can replace any of them with a symbolic link. So each call begins at an open directory,
-//! and follows no link.
+//! Containers own the files of such a tree, and can replace any of them with a symbolic link at any moment. A
+//! command that followed the link would read or overwrite files of the host, as root. Checking a path first
+//! does not help, because it can change before its use.
+//!
+//! So an [`OpenTree`] keeps a descriptor of its root, and the kernel resolves each path from there with
+//! `openat2`. That call refuses links, and any path that leaves the root. Calls that create, move or remove a
+//! name open its directory in this way, and then pass only the last name to a system call that follows no
+//! link.
+//!
+//! `attributes.rs` copies the metadata of files, and `free_space_guard.rs` stops a copy before it fills the
+//! cluster.
 
 mod attributes;
 mod free_space_guard;
@@ -28,10 +37,12 @@ pub struct OpenTree {
     pub root: OwnedFd,
     /// The name of the root in messages.
     pub name: PathBuf,
+    /// `NO_XDEV`, or empty if paths may enter other mounts.
     mounts: ResolveFlags,
 }
 
 impl OpenTree {
+    /// A tree below the open directory `root`.
     #[must_use]
     pub fn new(root: OwnedFd, name: &Path) -> Self {
         Self {
@@ -41,7 +52,8 @@ impl OpenTree {
         }
     }
 
-    /// `path` comes from the administrator, so it may contain links.
+    /// Opens the tree at `path`. That path comes from the administrator, so it may contain links. The root is
+    /// not open for reading, as [`OpenTree::sync`] would need it.
     pub fn at(path: &Path) -> Result<Self> {
         Ok(Self::new(
             fs::open(
@@ -53,6 +65,7 @@ impl OpenTree {
         ))
     }
 
+    /// Lets paths lead into other mounts below the root, as the source of an import needs it.
     #[must_use]
     pub fn entering_mounts(self) -> Self {
         Self {
@@ -61,6 +74,7 @@ impl OpenTree {
         }
     }
 
+    /// The tree below the directory `path`, with its root open for reading.
     pub fn subtree(&self, path: &Path) -> Result<Self> {
         Ok(Self::new(self.open(path, OFlags::DIRECTORY)?, &self.show(path)))
     }
@@ -71,6 +85,8 @@ impl OpenTree {
         self.name.join(path).components().collect()
     }
 
+    /// Opens `path`, or the root if that is empty. With `O_PATH`, the last name may be a link, which is then
+    /// opened itself. Only its owner can use a file that this creates.
     pub fn open(&self, path: &Path, flags: OFlags) -> Result<OwnedFd> {
         let path = if path.as_os_str().is_empty() {
             Path::new(".")
@@ -79,6 +95,7 @@ impl OpenTree {
         };
         let mode = Mode::from_raw_mode(if flags.contains(OFlags::CREATE) { 0o600 } else { 0 });
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | self.mounts;
+
         fs::openat2(
             &self.root,
             path,
@@ -100,7 +117,8 @@ impl OpenTree {
         ))
     }
 
-    /// Reads all names first, so that the caller can move them.
+    /// The names in a directory. They are all read first, so that the caller can rename them without
+    /// disturbing the listing.
     pub fn names(&self, path: &Path) -> Result<Vec<PathBuf>> {
         let entries = fs::Dir::new(self.open(path, OFlags::DIRECTORY)?)?.collect::<Result<Vec<_>>>()?;
         let names = entries
@@ -141,13 +159,15 @@ impl OpenTree {
     }
 
     pub fn link(&self, existing: &Path, new: &Path) -> Result<()> {
-        let ((from, name), (to, new_name)) = (self.parent(existing)?, self.parent(new)?);
+        let (from, name) = self.parent(existing)?;
+        let (to, new_name) = self.parent(new)?;
         fs::linkat(from, name, to, new_name, AtFlags::empty())
     }
 
-    /// Replaces nothing.
+    /// Fails with EEXIST if `new` exists.
     pub fn rename(&self, old: &Path, new: &Path) -> Result<()> {
-        let ((from, name), (to, new_name)) = (self.parent(old)?, self.parent(new)?);
+        let (from, name) = self.parent(old)?;
+        let (to, new_name) = self.parent(new)?;
         fs::renameat_with(from, name, to, new_name, RenameFlags::NOREPLACE)
     }
 
@@ -164,20 +184,21 @@ impl OpenTree {
         attributes.write(self.open(path, OFlags::PATH)?).map(drop)
     }
 
-    /// Makes all changes of the filesystem durable. The root must be open for reading, since before those changes:
-    /// the kernel reports only the write errors that follow an open.
+    /// Makes all changes of the filesystem durable. The root must have been opened for reading before those
+    /// changes were made: the kernel reports only the write errors that follow an open.
     pub fn sync(&self) -> Result<()> {
         fs::syncfs(&self.root)?;
-        // Most kernels do not pass syncfs to a FUSE daemon. Bramble takes an fsync of its root for it.
-        let (mut top, flags) = (
-            rustix::io::fcntl_dupfd_cloexec(&self.root, 0)?,
-            OFlags::DIRECTORY | OFlags::CLOEXEC,
-        );
+
+        // Most kernels do not pass syncfs to a FUSE daemon, so Bramble treats an fsync of the mount's root as
+        // one. Climb to that root: there, `..` would leave the mount, or is the same directory.
+        let mut top = rustix::io::fcntl_dupfd_cloexec(&self.root, 0)?;
+        let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
         while let Ok(above) = fs::openat2(&top, "..", flags, Mode::empty(), ResolveFlags::NO_XDEV)
             && fs::fstat(&above)?.st_ino != fs::fstat(&top)?.st_ino
         {
             top = above;
         }
+
         match fs::fsync(top) {
             // Some network filesystems cannot sync a directory.
             Err(Errno::INVAL) => Ok(()),
