@@ -26,7 +26,8 @@ impl BlockDevice {
     #[must_use]
     pub fn under(path: &Path) -> Option<Self> {
         let number = fs::metadata(path).ok()?.dev();
-        let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+        let major = rustix::fs::major(number);
+        let minor = rustix::fs::minor(number);
         Self::find(Path::new("/sys"), &format!("{major}:{minor}"))
     }
 

@@ -24,7 +24,7 @@ const CONFLICTS: &str = "No two sessions hold conflicting leases of one key.";
 const RANGES: &str = "A range is recalled while another session holds an exclusive lease in it.";
 const SESSIONS: &str = "Each session lists exactly the leases that it holds, and counts the recalled ones.";
 const REQUESTS: &str = "Each waiting request is listed by its session and by its keys, and no other one is.";
-/// Otherwise the table would grow with each key that was ever used.
+/// Without this rule, the table would grow with each key that was ever used.
 const ENTRIES: &str = "Each entry has a holder or a waiting request.";
 /// An awaited session may hold any lease, so each grant could conflict with one.
 const REPORTS: &str = "No session has got a grant while a report is awaited.";
