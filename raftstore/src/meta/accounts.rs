@@ -1,4 +1,12 @@
-//! Recounts the accounts of space, which `apply` keeps as running totals.
+//! Checks the accounts of space against the rows that they count. Only tests and the simulation run this.
+//!
+//! `df` and quotas cannot walk the tree, so `apply` keeps running totals: for each file, for each *project*
+//! (a volume or a directory with a quota) and for the cluster. A forgotten update would stay unnoticed and
+//! add up. So after changes of the store, this module reads all inodes, extents, names and attributes, sums
+//! them up again, and compares. [`SpaceAccounts`] lists the rules.
+//!
+//! Besides file data, a project is *charged* for its names, extents, extended attributes and symlink targets.
+//! A *reservation* counts the bytes that a file has allocated and not written.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -26,7 +34,9 @@ const RESERVED: &str = "The cluster's reserved bytes are the sum of all reservat
 /// - A file outside of snapshots reserves exactly its unwritten bytes.
 /// - The cluster's reserved bytes are the sum of all reservations.
 ///
-/// A row counts only once a running row scan, recount or adoption has passed it.
+/// Rows that are older than their project, or than the feature level that counts them, are added to the
+/// accounts in the background: by a row scan, a recount or an adoption. Such a row counts only once that work
+/// has passed it.
 pub(super) struct SpaceAccounts {
     kv: Arc<dyn Read>,
     /// The rows that the last check has read. The engine does not count its rows.
@@ -57,7 +67,7 @@ impl Invariants for SpaceAccounts {
     }
 }
 
-/// What an inode says about itself, beside what its rows say.
+/// The stored counts of an inode (`allocated_bytes` and `reserved_bytes`), beside the sums of its rows.
 #[derive(Debug, Default)]
 struct InodeTally {
     project: ProjectId,
@@ -71,7 +81,7 @@ struct InodeTally {
     row_bytes: u64,
 }
 
-/// The stored accounts, and the rows that they count.
+/// The stored accounts, and the sums of the rows that they count.
 pub(super) struct SpaceTally {
     inodes: BTreeMap<Ino, InodeTally>,
     projects: BTreeMap<ProjectId, Project>,
@@ -81,7 +91,7 @@ pub(super) struct SpaceTally {
     reservation_bytes: u64,
     /// A reservation whose file is gone.
     stray_reservation: Option<Ino>,
-    /// See [`tables::is_charged`].
+    /// Inodes from this number on are charged for their extended attributes and symlink targets.
     first_charged: Option<Ino>,
     rows: usize,
 }
@@ -111,6 +121,7 @@ impl SpaceTally {
         if !tally.projects.is_empty() {
             tally.read_attributes(kv)?;
         }
+
         if !tally.projects.is_empty() && level >= CHARGED_ROWS_LEVEL {
             tally.read_names(kv, &recounts)?;
         }
@@ -245,15 +256,16 @@ impl SpaceTally {
         }
 
         for project in self.projects.values() {
-            // Nothing counts for a project that loses its inodes step by step.
+            // A dissolving project is becoming a plain directory again, and no longer counts its inodes.
             if project.kind == ProjectKind::Dissolving {
                 sums.remove(&project.id);
-            // A snapshot that consists of saved rows has no inodes of its own.
             } else if history::split_ino(project.root).is_none() {
+                // This skips the snapshots that copy nothing: they have no inodes of their own to sum up.
                 let sum = sums.remove(&project.id).unwrap_or_default();
                 require(project.usage == sum, PROJECTS, (project, sum))?;
             }
         }
+        // What is left belongs to inodes whose project has no record.
         require(sums.is_empty(), PROJECTS, &sums)
     }
 
@@ -261,7 +273,7 @@ impl SpaceTally {
         for (ino, file) in &self.inodes {
             let holds = match self.projects.get(&file.project).map(|project| project.kind) {
                 Some(ProjectKind::Snapshot) => file.reserved_bytes == 0,
-                // It may have been a snapshot.
+                // The removed tree may have been a snapshot, whose files reserve nothing.
                 Some(ProjectKind::Removed | ProjectKind::Replaced) => {
                     file.reserved_bytes <= file.unwritten_bytes
                 }
@@ -269,6 +281,7 @@ impl SpaceTally {
             };
             require(holds, RESERVATIONS, (ino, file))?;
         }
+
         require(
             self.stray_reservation.is_none(),
             RESERVATIONS,

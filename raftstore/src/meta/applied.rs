@@ -1,4 +1,8 @@
-//! The last applied log entry and membership. They are written in the same engine batch as the state.
+//! The position of the metadata in Raft's log: the last applied entry, and the last membership.
+//!
+//! The store writes these two records in the same atomic engine batch as the changes of the entries. So after
+//! a crash, they tell exactly which entries Raft must apply again. Their keys begin with a zero byte, the
+//! table that is local to a node.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -67,6 +71,7 @@ impl AppliedState {
     }
 }
 
+/// Reads one of the node's own records. Unlike replicated rows, they have no version byte.
 pub(super) fn read<T: DeserializeOwned>(kv: &dyn Read, key: &[u8]) -> Result<Option<T>, KvError> {
     let Some(value) = kv.get(key)? else {
         return Ok(None);
@@ -79,6 +84,7 @@ pub(super) fn read<T: DeserializeOwned>(kv: &dyn Read, key: &[u8]) -> Result<Opt
     })
 }
 
+/// Encodes one of the node's own records.
 pub(super) fn record<T: Serialize>(key: &'static [u8], value: &T) -> Result<Pair, KvError> {
     let value = postcard::to_vec(value).map_err(|error| KvError::Io(error.to_string()))?;
     Ok((Bytes::from_static(key), value.into()))

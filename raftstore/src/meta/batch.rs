@@ -1,4 +1,11 @@
-//! Batches and flushes: how a node commits the changes that it has made under leases.
+//! The parts of batches and flushes, with which a node commits the changes that it has made under leases.
+//!
+//! A node that holds a file's lease acknowledges changes from memory, and commits them later. A *batch*
+//! ([`Op::Batch`]) puts many such changes into one log entry, so they share one sync. A *flush*
+//! ([`Op::Flush`]) is the item of a batch that stands for any number of writes to one file: it has the
+//! written ranges as [`Piece`]s, and the resulting attributes as a [`FileState`].
+//!
+//! The log stores these types, so the order of their fields and variants must not change.
 
 use serde::{Deserialize, Serialize};
 

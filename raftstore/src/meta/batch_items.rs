@@ -1,10 +1,12 @@
 //! Decodes the items of a batch without recursion, and with a limit on their number.
 //!
-//! The format allows a batch inside a batch, to any depth. `apply` refuses such an item, but a log can contain one, and
-//! every node must be able to read that log. So the decoder skips the contents of an inner batch in a loop.
+//! An item of [`Op::Batch`] contains an [`Op`], so the format allows a batch inside a batch, to any depth.
+//! `apply` refuses such an item, but the leader appends proposals unchecked, so a log can contain one. A
+//! derived decoder would recurse and could overflow the stack, on every node and at every start. This decoder
+//! skips the contents of an inner batch in a loop, and returns that batch empty.
 //!
-//! This relies on two properties of postcard: a sequence is its length followed by its elements, and an enum is the
-//! number of its variant followed by its fields.
+//! It reads the input as a flat series of values. That relies on two properties of postcard: a sequence is
+//! its length followed by its elements, and an enum is the number of its variant followed by its fields.
 
 use std::fmt;
 
@@ -35,9 +37,10 @@ impl<'de> Visitor<'de> for ItemsVisitor {
         let count: u64 = required(values.next_element())?;
         let mut items = Vec::new();
         for _ in 0..count {
-            let (item, mut inner) = next_item(&mut values)?;
-            while inner > 0 {
-                inner = (inner - 1).saturating_add(next_item(&mut values)?.1);
+            let (item, mut nested_left) = next_item(&mut values)?;
+            // Reads and drops the items of an inner batch. Each of them may announce more.
+            while nested_left > 0 {
+                nested_left = (nested_left - 1).saturating_add(next_item(&mut values)?.1);
             }
             // One item above the limit is enough for `apply` to refuse the whole batch.
             if items.len() <= BATCH_ITEMS_MAX {
@@ -51,11 +54,11 @@ impl<'de> Visitor<'de> for ItemsVisitor {
 /// Reads one item. An inner batch is returned empty, with the number of its items, which follow in `values`.
 fn next_item<'de, A: SeqAccess<'de>>(values: &mut A) -> Result<(BatchItem, u64), A::Error> {
     let time = required(values.next_element())?;
-    let (op, inner) = match required(values.next_element())? {
+    let (op, nested_left) = match required(values.next_element())? {
         BATCH_VARIANT => (Op::Batch { items: Vec::new() }, required(values.next_element())?),
         variant => (required(values.next_element_seed(OpVariant(variant)))?, 0),
     };
-    Ok((BatchItem { time, op }, inner))
+    Ok((BatchItem { time, op }, nested_left))
 }
 
 fn required<T, E: Error>(value: Result<Option<T>, E>) -> Result<T, E> {
@@ -74,6 +77,8 @@ impl<'de> DeserializeSeed<'de> for OpVariant {
     }
 }
 
+/// Presents a variant number that was read already, and the input after it, as an enum to the derived decoder
+/// of [`Op`].
 struct VariantFields<D> {
     variant: u32,
     input: D,

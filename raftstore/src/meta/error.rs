@@ -1,4 +1,8 @@
 //! Why the state machine refused a proposal.
+//!
+//! Every node refuses the same proposals for the same reasons, so these errors are part of the replicated
+//! state, and the order of their variants is the stored format. A failure of one node's device is a `KvError`
+//! instead.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +21,8 @@ pub enum MetaError {
     /// The session has expired, and the operation was not done. The node must open another session.
     #[error("session {} has expired", .0.0)]
     SessionExpired(SessionId),
-    /// The number of the proposal is below the session's `ack_low_watermark`. Its answer was deleted.
+    /// The proposal repeats a number below the session's `ack_low_watermark`. The proposer had confirmed the
+    /// answer, so `apply` has deleted it.
     #[error("this proposal was answered long ago")]
     Stale,
     /// The join token does not exist, was used, or has expired.
@@ -105,13 +110,13 @@ pub enum Refusal {
     /// ENOLCK
     #[error("too many locks")]
     NoLocks,
-    /// EXDEV: the two directories belong to different projects
+    /// EXDEV: a rename or a hard link would cross the border of a volume or of a directory with a quota
     #[error("invalid cross-device link")]
     CrossesProjects,
     /// EROFS
     #[error("read-only file system")]
     ReadOnly,
-    /// EBUSY: the directory is a volume's
+    /// EBUSY: for example, the directory is a volume's, or another writer has changed a shared record first
     #[error("device or resource busy")]
     Busy,
 }

@@ -1,4 +1,10 @@
-//! Events by which `apply` tells its node what changed.
+//! Events by which `apply` tells the other parts of its node what a log entry has changed.
+//!
+//! Observers use them to invalidate caches, report to inotify, wake calls that wait for a lock, and keep
+//! track of chunks. Each node computes the events itself, and they are not stored. A refused operation causes
+//! none.
+//!
+//! A *log payload* is the data of a small write, which stays in its log entry and is no chunk yet.
 
 use bytes::Bytes;
 
@@ -25,8 +31,8 @@ pub enum Event {
         /// The session that made the change.
         by: SessionId,
     },
-    /// A name was added or removed, or refers to another inode. A rename removes the old name directly before it adds
-    /// the new one. A tree that is removed as a whole has this event only for its top directory.
+    /// A name was added or removed, or refers to another inode. A rename removes the old name directly before
+    /// it adds the new one. A tree that is removed as a whole has this event only for its top directory.
     Entry {
         parent: Ino,
         name: Bytes,
@@ -37,8 +43,8 @@ pub enum Event {
     },
     /// A lock was released. Nodes that wait for a lock on this inode can try again.
     LockFreed { ino: Ino },
-    /// A lock was refused because another lock owner holds a conflicting one. The holder's node can then let the
-    /// waiting one go first after the release.
+    /// A lock was refused because another lock owner holds a conflicting one. The holder's node can then let
+    /// the waiting one go first after the release.
     LockWanted {
         ino: Ino,
         /// The session whose lock was refused.
@@ -54,16 +60,18 @@ pub enum Event {
     ChunkAdded { id: ChunkId },
     /// A file uses fewer bytes of a chunk that still has references. Not sent for log payloads.
     ChunkShrunk { id: ChunkId },
-    /// A file outside of snapshots uses more bytes of a chunk that had references before. Not sent for log payloads.
+    /// A file outside of snapshots uses more bytes of a chunk that had references before. Not sent for log
+    /// payloads.
     ChunkShared { id: ChunkId },
     /// A chunk lost its last reference. Not sent for log payloads.
     ///
-    /// Keep the bytes until the chunk's session has ended or its `chunk_low_watermark` is above the chunk. Until
-    /// then, a proposal may refer to the chunk again.
+    /// Keep the bytes until the chunk's session has ended or its `chunk_low_watermark` is above the chunk.
+    /// Until then, a proposal may refer to the chunk again.
     ChunkDead { id: ChunkId },
-    /// A restore has given this directory or file its name. Applications may still have an earlier one of that name.
+    /// A restore has given this directory or file its name. Applications may still use the one that had the
+    /// name before.
     Restored { ino: Ino },
-    /// A snapshot was taken or removed.
+    /// A snapshot of a volume or of the plain directories was taken or removed.
     Snapshots,
     /// A session ended.
     SessionExpired { session: SessionId },
@@ -71,7 +79,7 @@ pub enum Event {
     Nodes,
     /// The placement table changed.
     Placement,
-    /// A snapshot replaced the whole state. Everything that was cached is invalid.
+    /// A Raft snapshot from another node has replaced the whole state. Everything that was cached is invalid.
     Reset,
 }
 

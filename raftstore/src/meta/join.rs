@@ -1,4 +1,12 @@
-//! Joins that the new machine has not confirmed yet, and the remaining time of join tokens.
+//! The records and operations with which a machine joins the cluster.
+//!
+//! A join uses up a token and registers the node, before the machine has received and stored its certificate.
+//! If the answer is lost, the machine must be able to repeat its request, although the token is gone. If the
+//! machine never comes up, its node must not stay a member. So the state keeps a [`PendingJoin`] from
+//! [`JoinOp::Begin`] until [`JoinOp::Finish`].
+//!
+//! A token stores its remaining seconds, because no wall clock is trusted. The leader counts them down with
+//! [`JoinOp::ShortenToken`], so that the next leader does not begin again with the full time.
 
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +40,7 @@ pub enum JoinOp {
     Finish {
         /// The new node.
         node: NodeId,
-        /// Removes the node, unless it has a session.
+        /// The machine has not completed the join. This removes the node, unless it has a session.
         failed: bool,
     },
     /// Lowers the validity of a token. Changes nothing if the token was used or removed meanwhile.

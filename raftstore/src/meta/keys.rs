@@ -1,7 +1,12 @@
-//! Keys of the state: a table's number, followed by the parts of the key. Numbers are big-endian, so that
-//! scans return them in order.
+//! Builds the keys of the metadata's rows.
 //!
-//! docs/FORMAT.md describes each key.
+//! All tables share one ordered key-value engine. A key is the table's number, followed by the parts that
+//! identify the row. Numbers are big-endian, so a scan returns the rows in numeric order, and the rows of one
+//! inode or session lie together under a common prefix. The bytes are the stored format: docs/FORMAT.md lists
+//! each key with its value.
+//!
+//! A *project* is a directory tree whose use is counted, such as a volume. Each snapshot also has a project
+//! number, which identifies it here.
 
 use std::ops::Bound;
 
@@ -19,24 +24,36 @@ pub(crate) enum Table {
     Store = 0x00,
     Cluster = 0x01,
     Counter = 0x02,
+    /// Snapshots show the five tables from here to `Extent`. Their keys begin with an inode number.
     Inode = 0x10,
+    /// Each directory entry has a row here, for lookups.
     EntryByName = 0x11,
+    /// Each directory entry has a second row here, in the order of readdir.
     EntryByCookie = 0x12,
     Xattr = 0x13,
     Extent = 0x14,
+    /// Inodes without a name, which the leader frees once no node has them open.
     Orphan = 0x15,
     Project = 0x16,
     Volume = 0x17,
     Snapshot = 0x18,
+    /// The users of each volume, such as containers.
     Hold = 0x19,
+    /// Directories that have lost their name, and whose contents the leader is removing.
     Doomed = 0x1a,
+    /// Files of a new project, whose extents its use does not contain yet.
     UncountedFile = 0x1b,
+    /// The bytes that each file has allocated and not written.
     Reservation = 0x1c,
+    /// Directories of a new project, whose entries have not all joined the project yet.
     UnreadDirectory = 0x1d,
+    /// How many bytes of a chunk each file uses. A chunk without a row is garbage.
     ChunkRef = 0x20,
     Lock = 0x30,
+    /// The inodes on which each session has locks, to release them at its end.
     SessionLock = 0x31,
     Session = 0x38,
+    /// The results of recent proposals, for their repeats.
     Answer = 0x39,
     Suspension = 0x3a,
     Node = 0x40,
@@ -44,17 +61,29 @@ pub(crate) enum Table {
     Token = 0x42,
     PendingJoin = 0x43,
     SharedRecord = 0x44,
+    /// Old versions of rows, which snapshots show.
     SavedRow = 0x50,
+    /// The same rows ordered by snapshot, to find them after its removal.
     SavedKey = 0x51,
+    /// The list of the snapshots of each project.
     History = 0x52,
+    /// The top directory and the source of each snapshot.
     SnapshotTree = 0x53,
+    /// Hard links in one project to files of another.
     CrossProjectFiles = 0x54,
+    /// The positions of the leader's background passes over rows.
     RowScan = 0x55,
+    /// Unfinished clones and restores.
     TreeCopy = 0x56,
+    /// What each unfinished clone or restore has left to do.
     CopyWork = 0x57,
+    /// The directories that each snapshot of the plain directories hides.
     LeftOut = 0x58,
+    /// For a project that was a plain directory: the last snapshot of the plain directories that shows it.
     LastOutside = 0x59,
+    /// The records of removed volumes that still have snapshots.
     RemovedVolume = 0x5a,
+    /// The first log entry that has changed the files of each snapshot.
     FirstChange = 0x5b,
 }
 
@@ -76,14 +105,16 @@ pub(crate) enum Counter {
     PrunePosition = 0x08,
     /// The total of [`Table::Reservation`].
     ReservedBytes = 0x09,
-    /// See [`super::history::OUTSIDE_NUMBERS`].
+    /// The number of the next snapshot of the plain directories. See [`super::history::OUTSIDE_NUMBERS`].
     NextOutsideSnapshot = 0x0a,
 }
 
+/// A key under construction.
 struct Key(Vec<u8>);
 
 impl Key {
     fn new(table: Table) -> Self {
+        // Enough for the key of a lock, the longest one without a name.
         let mut bytes = Vec::with_capacity(34);
         bytes.push(table as u8);
         Self(bytes)
@@ -164,24 +195,29 @@ pub(crate) fn cross_project_name(project: ProjectId, directory: Ino, cookie: u64
         .0
 }
 
-/// The inode that a row belongs to. `None` for the tables that snapshots do not show.
+/// The inode that the row with this key belongs to. `None` for the tables that snapshots do not show.
 pub(crate) fn inode_of(row: &[u8]) -> Option<Ino> {
     let is_shown = (Table::Inode as u8..=Table::Extent as u8).contains(row.first()?);
-    u64_at(row, 1).filter(|_| is_shown)
+    if is_shown { u64_at(row, 1) } else { None }
 }
 
-/// A version of a row. The NUL keeps the rows in their own order, since names contain none.
+/// The old version of the row with the key `row` that is saved for a snapshot.
+///
+/// Names contain no NUL. So with this separator, saved rows sort like the rows themselves, even if one name
+/// is a prefix of another, and the versions of one row lie together, oldest first.
 pub(crate) fn saved_row(row: &[u8], snapshot: ProjectId) -> Vec<u8> {
     let key = Key::new(Table::SavedRow).bytes(row).bytes(b"\0");
     key.bytes(&snapshot.to_be_bytes()).0
 }
 
+/// The inverse of [`saved_row`]: the key of the original row.
 pub(crate) fn row_of_saved_row(key: &[u8]) -> &[u8] {
     let end = key.len().saturating_sub(1 + size_of::<ProjectId>());
     key.get(1..end).unwrap_or_default()
 }
 
-/// The versions of a row for a snapshot and all later ones of its history.
+/// The versions of a row that are saved for this snapshot or a later one. Snapshots of volumes and those of
+/// the plain directories have separate ranges of numbers, and the result stays in the range of `snapshot`.
 pub(crate) fn saved_since(row: &[u8], snapshot: ProjectId) -> KeyRange {
     (
         Bound::Included(saved_row(row, snapshot)),
@@ -189,7 +225,7 @@ pub(crate) fn saved_since(row: &[u8], snapshot: ProjectId) -> KeyRange {
     )
 }
 
-/// The versions of all rows in a range of one table.
+/// The range with the saved versions of all rows in a range of one table.
 pub(crate) fn saved_rows((start, end): &KeyRange) -> KeyRange {
     let before = |row: &[u8]| Key::new(Table::SavedRow).bytes(row).0;
     let start = match start {
@@ -210,16 +246,17 @@ pub(crate) fn saved_key(snapshot: ProjectId, row: &[u8]) -> Vec<u8> {
     Key(of_project(Table::SavedKey, snapshot)).bytes(row).0
 }
 
+/// The inverse of [`saved_key`]: the key of the original row.
 pub(crate) fn row_of_saved_key(key: &[u8]) -> &[u8] {
     key.get(1 + size_of::<ProjectId>()..).unwrap_or_default()
 }
 
-/// An inode of a copy that is not complete.
+/// An inode of an unfinished clone or restore, whose rows are not all copied yet.
 pub(crate) fn copy_task(copy: ProjectId, ino: Ino) -> Vec<u8> {
     Key(of_project(Table::CopyWork, copy)).bytes(&[0]).u64(ino).0
 }
 
-/// A file with several names that is copied already.
+/// A file with several names that a clone or restore has copied already. The value is the new inode.
 pub(crate) fn copied_link(copy: ProjectId, original: Ino) -> Vec<u8> {
     Key(of_project(Table::CopyWork, copy)).bytes(&[1]).u64(original).0
 }
@@ -257,6 +294,7 @@ pub(crate) fn uncounted_file(project: ProjectId, ino: Ino) -> Vec<u8> {
     Key(of_project(Table::UncountedFile, project)).u64(ino).0
 }
 
+/// A directory of a new project, with entries whose inodes have not joined the project yet.
 pub(crate) fn unread_directory(project: ProjectId, ino: Ino) -> Vec<u8> {
     Key(of_project(Table::UnreadDirectory, project)).u64(ino).0
 }

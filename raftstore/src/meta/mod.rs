@@ -1,7 +1,21 @@
 //! The metadata state machine: applies the entries of Raft's log to the replicated metadata.
 //!
-//! [`MetaStore::apply`] runs [`Op`]s. Its result depends only on the state and the proposal. [`Reader`] reads
-//! the state. [`Event`]s tell the node what changed.
+//! Every node keeps all metadata (inodes, names, extents, locks, sessions, volumes) as *rows*: pairs of a key
+//! and a value in a key-value engine. All rows together are *the state*. It changes only when
+//! [`MetaStore::apply`] runs the [`Op`] of a committed log entry. The result depends only on the state and
+//! the entry, so all nodes reach the same state. [`Reader`] reads the state, and [`Event`]s tell the node
+//! what has changed. [`Overlay`] runs the same code ahead of the log, for changes that the node has
+//! acknowledged and not yet committed.
+//!
+//! Read the files in this order:
+//!
+//! 1. `types.rs`, `op.rs` and `volume.rs`: what the state contains, and the operations that change it.
+//! 2. `keys.rs`, `value.rs`, `tables.rs` and `reader.rs`: how rows are stored and read.
+//! 3. `store.rs` and `txn.rs`: how a log entry reaches the engine.
+//! 4. `apply/mod.rs` and `apply/step.rs`, and then the file of the operation that you are interested in.
+//! 5. `overlay/`, `history/` (snapshots of volumes) and `lock_index/`, which build on these.
+//!
+//! Before you change what `apply` does, read `levels.rs`.
 
 mod accounts;
 mod applied;

@@ -1,4 +1,12 @@
 //! Operations that can be proposed to the state machine, and its replies.
+//!
+//! A node wraps an [`Op`] in a [`Proposal`] and sends it to the leader, which appends it to Raft's log. Each
+//! node then runs it with `apply`, and the proposing node passes the [`Reply`] or the [`MetaError`] to its
+//! caller. A refused operation changes no file.
+//!
+//! The journal stores proposals, and the state stores replies, in the format postcard. That format has no
+//! names: the order of fields and variants is the stored format. "Needs feature level N" means that all nodes
+//! must run a binary that knows the operation (`levels.rs`).
 
 use std::fmt;
 
@@ -18,12 +26,14 @@ use crate::clock::Timestamp;
 pub struct Proposal {
     /// The proposing session, or [`SessionId::SYSTEM`] for the cluster itself.
     pub session: SessionId,
-    /// Number of the proposal in its session, from 1 on. A repeat gets the first answer again. 0 with
-    /// `SYSTEM`.
+    /// Number of the proposal in its session, from 1 on. A proposer that has missed the outcome repeats the
+    /// number, and gets the first answer again. 0 with `SYSTEM`.
     pub seq: u64,
-    /// The proposer has received the answers to all its proposals with a lower number.
+    /// The proposer has received the answers to all its proposals with a lower number, so `apply` can delete
+    /// them.
     pub ack_low_watermark: u64,
-    /// No chunk of this session with a lower `seq` is still to be proposed.
+    /// The session promises that no later proposal refers to one of its chunks with a lower `seq`. Nodes can
+    /// then delete such a chunk if no file uses it.
     pub chunk_low_watermark: u64,
     /// The proposer's wall clock. It sets the times of files, and decides nothing.
     pub time: Timestamp,
@@ -46,6 +56,7 @@ impl fmt::Display for Proposal {
     }
 }
 
+/// Where in the file a write begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteAt {
     Offset(u64),
@@ -101,6 +112,7 @@ impl NewInode {
     }
 }
 
+/// What a rename does if the new name exists, as the flags of renameat2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RenameMode {
     /// Replace the entry that has the new name.
@@ -160,7 +172,8 @@ pub enum XattrMode {
     Replace,
 }
 
-/// Extents of a file whose bytes were copied into one new chunk.
+/// Extents of a file whose bytes were copied into one new chunk, to free the journal or a chunk that is
+/// mostly garbage. The file's contents do not change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Merge {
     /// The extents that were copied, in order and without overlap. Extents that have changed since (in
@@ -178,7 +191,7 @@ pub struct FileMerge {
     pub expected: Vec<Extent>,
 }
 
-/// An extent whose bytes were copied into a new chunk.
+/// An extent whose bytes were copied into a new chunk, to free the journal or a chunk that is mostly garbage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relocation {
     pub ino: Ino,
@@ -202,7 +215,8 @@ pub enum Op {
     Create {
         /// Directory of the new entry.
         parent: Ino,
-        /// Name of the new entry. From feature level 10 on, an empty name makes a regular file that is an orphan.
+        /// Name of the new entry. From feature level 10 on, an empty name makes a regular file that is an
+        /// orphan.
         name: Bytes,
         /// Properties of the inode.
         new: NewInode,
@@ -311,9 +325,10 @@ pub enum Op {
         /// Last byte.
         end: u64,
     },
-    /// Frees unlinked inodes that no node has open. Inodes that still have a name are skipped.
+    /// Frees orphans: unlinked inodes that the leader has found to be open on no node. Inodes that have a
+    /// name are skipped. A large file may need several of these operations. Answers [`Reply::Done`].
     Reap { inodes: Vec<Ino> },
-    /// Replaces extents with merged ones. Answers [`Reply::Done`].
+    /// Makes extents refer to a new chunk that has the same bytes. Answers [`Reply::Done`].
     Merge {
         ino: Ino,
         /// The merged extents.
@@ -352,7 +367,8 @@ pub enum Op {
         /// SHA-256 of the token's secret.
         hash: [u8; 32],
     },
-    /// Reserves inode numbers, with which the proposer can create inodes. Answers [`Reply::Reserved`].
+    /// Reserves inode numbers, so that the proposer can acknowledge a create before it is in the log. Answers
+    /// [`Reply::Reserved`].
     ReserveInodes {
         /// How many numbers, 1 to [`RESERVED_INODES_MAX`].
         count: u32,
@@ -396,14 +412,15 @@ pub enum Op {
         /// The files whose bytes it holds, in order.
         files: Vec<FileMerge>,
     },
-    /// Adds a [temporary node](NodeInfo::original) for a node whose device has failed. It replaces an earlier one, and
-    /// gets the node's session and its holds on volumes. Needs feature level 3. Answers [`Reply::Node`].
+    /// Adds a [temporary node](NodeInfo::original) for a node whose device has failed. It replaces an earlier
+    /// one, and gets the node's session and its holds on volumes. Needs feature level 3. Answers
+    /// [`Reply::Node`].
     AddTemporaryNode {
         /// The node whose device has failed.
         original: NodeId,
     },
-    /// Removes a temporary node. The node that has its original node's name now gets its session and its holds on volumes.
-    /// Needs feature level 3. Answers [`Reply::Done`].
+    /// Removes a temporary node. The node that has its original node's name now gets its session and its
+    /// holds on volumes. Needs feature level 3. Answers [`Reply::Done`].
     RemoveTemporaryNode {
         /// The temporary node.
         node: NodeId,
@@ -424,7 +441,8 @@ pub enum Op {
         /// The extents whose bytes it holds.
         extents: Vec<Relocation>,
     },
-    /// Suspends a session, unless it has ended. Needs feature level 12. Answers [`Reply::Done`].
+    /// Suspends the session of a silent node, or resumes it. Changes nothing if the session has ended. Needs
+    /// feature level 12. Answers [`Reply::Done`].
     SetSuspension {
         session: SessionId,
         /// `None` resumes the session.

@@ -10,6 +10,8 @@ impl fmt::Display for Op {
         if let Self::Batch { items } = self {
             return write!(f, "Batch of {} operations", items.len());
         }
+
+        // The first word of the debug form is the name of the variant.
         let debug = format!("{self:?}");
         let kind = debug.split([' ', '(']).next().unwrap_or_default();
         match self {

@@ -1,4 +1,13 @@
-//! Read access to the state.
+//! Read access to the replicated metadata, for all other parts of a node.
+//!
+//! [`Reader`] reads this node's copy, without the network. It is as new as the last log entry that the node
+//! has applied, so a caller that needs more must hold a lease, or wait for Raft's read index. Most methods
+//! only forward to `tables.rs` and `volume_tables.rs`.
+//!
+//! Some terms: A file *shows* the bytes of a chunk that its extents refer to. A *log payload* is the data of
+//! a small write, which stays in its log entry until the leader moves it into a chunk. A *project* is a
+//! directory tree whose use is counted and limited, such as a volume. Bytes are *reserved* if fallocate has
+//! allocated them, and nothing has written them yet.
 
 use std::sync::Arc;
 
@@ -37,10 +46,13 @@ pub struct ChunkUse {
 }
 
 impl ChunkUse {
-    /// How many of the chunk's `used_bytes` only snapshots show. Too few if several files show the same part.
+    /// How many of the chunk's `used_bytes` only snapshots of volumes show. This is a lower bound: the
+    /// references count bytes and do not say which, so a part that several files share is subtracted for
+    /// each.
     #[must_use]
     pub fn only_in_snapshots(&self, used_bytes: u64) -> u64 {
-        let (mut live_bytes, mut saved_bytes) = (0_u64, 0_u64);
+        let mut live_bytes = 0_u64;
+        let mut saved_bytes = 0_u64;
         for (ino, bytes) in &self.files {
             match super::history::split_ino(*ino) {
                 Some(_) => saved_bytes = saved_bytes.saturating_add(*bytes),
@@ -51,9 +63,12 @@ impl ChunkUse {
     }
 }
 
-/// Reads the state: either always the newest, or one consistent snapshot.
-/// [`MetaStore::reader`](super::MetaStore::reader) and [`MetaStore::snapshot`](super::MetaStore::snapshot)
-/// return one or the other. Each call takes a few look-ups in the engine, which may read the device.
+/// Reads the metadata: either always the newest, or a frozen view.
+///
+/// A reader from [`MetaStore::reader`](super::MetaStore::reader) follows the log. The state can change
+/// between two of its reads, also within a method that reads several rows. A reader from
+/// [`MetaStore::snapshot`](super::MetaStore::snapshot) is frozen, and so consistent. Each call takes a few
+/// look-ups in the engine, which may read the device.
 #[derive(Clone)]
 pub struct Reader {
     kv: Arc<dyn Read>,
@@ -115,17 +130,18 @@ impl Reader {
         tables::extents(self.kv.as_ref(), ino, offset, end, extents_max)
     }
 
-    /// Whether a file outside of snapshots has exactly this extent. Unlike a search, this uses the cache of rows.
+    /// Whether a file outside of snapshots has exactly this extent. This reads one key, which the engine's
+    /// cache of rows can serve, whereas [`Reader::extents`] needs a scan.
     pub fn has_extent(&self, ino: Ino, extent: &Extent) -> Result<bool, KvError> {
         tables::has_extent(self.kv(), ino, extent)
     }
 
-    /// The locks on an inode, for searches. They usually come from memory.
+    /// The locks on an inode, indexed to find conflicts. They usually come from memory.
     pub fn file_locks(&self, ino: Ino) -> Result<FileLocks, KvError> {
         lock_index::read(self.kv(), self.locks.as_deref(), ino)
     }
 
-    /// Reads the rows of all locks on an inode.
+    /// The locks on an inode as a plain list. This always reads their rows.
     pub fn locks(&self, ino: Ino) -> Result<Vec<Lock>, KvError> {
         tables::locks_with(self.kv.as_ref(), &keys::locks(ino))
     }
@@ -145,7 +161,8 @@ impl Reader {
         tables::reserved_bytes_of(self.kv(), ino)
     }
 
-    /// The part of [`Reader::reserved_bytes`] that belongs to these projects. Too low if very many files reserve.
+    /// The part of [`Reader::reserved_bytes`] that belongs to these projects. It looks only at the first
+    /// 4,096 files with reservations, so the result is too low if there are more.
     pub fn reserved_bytes_in(&self, projects: &[ProjectId]) -> Result<u64, KvError> {
         const FILES_MAX: usize = 4096;
         let mut bytes = 0_u64;
@@ -160,21 +177,28 @@ impl Reader {
         Ok(bytes)
     }
 
-    /// The reserved bytes that nodes keep free. Unfinished copies and removed volumes get none, so a restore reserves once.
+    /// The part of [`Reader::reserved_bytes`] for which the nodes must keep space free.
+    ///
+    /// That leaves out unfinished clones and restores, which no application can write yet, and removed
+    /// volumes. Otherwise a restore would claim the space twice, for the old files and for their copies. If
+    /// very many files have reservations, the result can be too high, but not too low.
     pub fn claimed_bytes(&self) -> Result<u64, KvError> {
         let bytes = self.reserved_bytes()?;
         if bytes == 0 {
             return Ok(0);
         }
-        let passing = self.projects()?.into_iter().filter(|project| {
-            (project.kind == ProjectKind::Copy || project.kind.is_removed())
-                && project.usage.allocated_bytes > 0
-        });
-        let passing = Vec::from_iter(passing.map(|project| project.id));
-        if passing.is_empty() {
+
+        let without_claim: Vec<ProjectId> = self
+            .projects()?
+            .into_iter()
+            .filter(|project| project.kind == ProjectKind::Copy || project.kind.is_removed())
+            .filter(|project| project.usage.allocated_bytes > 0)
+            .map(|project| project.id)
+            .collect();
+        if without_claim.is_empty() {
             return Ok(bytes);
         }
-        Ok(bytes.saturating_sub(self.reserved_bytes_in(&passing)?))
+        Ok(bytes.saturating_sub(self.reserved_bytes_in(&without_claim)?))
     }
 
     /// Properties that were fixed when the cluster was created. `None` until this entry is applied.
@@ -187,7 +211,8 @@ impl Reader {
         tables::feature_level(self.kv.as_ref())
     }
 
-    /// See [`super::LEVEL_MIN`]. Also true for a blank node that has not caught up.
+    /// Whether the cluster's feature level is too old for this binary to mount ([`super::LEVEL_MIN`]). That
+    /// is also true on a new node, until it has applied the entry that raised the level.
     pub fn is_below_minimum_level(&self) -> Result<bool, KvError> {
         Ok(self.feature_level()? < super::LEVEL_MIN)
     }
@@ -217,7 +242,8 @@ impl Reader {
         tables::session(self.kv.as_ref(), id)
     }
 
-    /// `None` unless the session is suspended.
+    /// `None` unless the leader has suspended the session because its node was silent. `apply` refuses the
+    /// proposals of such a session.
     pub fn suspension(&self, id: SessionId) -> Result<Option<Suspension>, KvError> {
         tables::suspension(self.kv.as_ref(), id)
     }
@@ -227,7 +253,7 @@ impl Reader {
         tables::sessions(self.kv.as_ref())
     }
 
-    /// An expired session that still has locks, because it had more than one log entry may release. Propose
+    /// An expired session that still has locks. One log entry releases only a limited number, so propose
     /// [`super::Op::ExpireSession`] again to release more.
     pub fn expired_lock_holder(&self) -> Result<Option<SessionId>, KvError> {
         tables::expired_lock_holder(self.kv.as_ref())
@@ -280,7 +306,7 @@ impl Reader {
         tables::is_orphan(self.kv.as_ref(), ino)
     }
 
-    /// A project, including its use.
+    /// A project, with its limits and the inodes and bytes that it uses.
     pub fn project(&self, id: ProjectId) -> Result<Option<Project>, KvError> {
         volume_tables::project(self.kv.as_ref(), id)
     }
@@ -294,7 +320,8 @@ impl Reader {
         volume_tables::volume(self.kv.as_ref(), name)
     }
 
-    /// What the last volume of this name was at its removal. It stays as long as the name has snapshots.
+    /// The record that the last volume of this name had at its removal. It stays as long as the name has
+    /// snapshots.
     pub fn removed_volume(&self, name: &str) -> Result<Option<Volume>, KvError> {
         volume_tables::removed_volume(self.kv.as_ref(), name)
     }
@@ -304,6 +331,7 @@ impl Reader {
         volume_tables::volumes(self.kv.as_ref())
     }
 
+    /// A volume's snapshot. This has nothing to do with the frozen view of `MetaStore::snapshot`.
     pub fn snapshot(&self, volume: &str, name: &str) -> Result<Option<Snapshot>, KvError> {
         volume_tables::snapshot(self.kv.as_ref(), volume, name)
     }
@@ -313,7 +341,7 @@ impl Reader {
         volume_tables::snapshots(self.kv.as_ref(), volume)
     }
 
-    /// The users of a volume.
+    /// The users that have mounted a volume, such as containers. They keep it from being removed.
     pub fn holds(&self, volume: &str) -> Result<Vec<VolumeHold>, KvError> {
         volume_tables::holds(self.kv.as_ref(), volume)
     }
@@ -324,19 +352,22 @@ impl Reader {
         Ok(directories.map(|_| volume.options.path_for(&volume.name)))
     }
 
-    /// Whether [`VolumeOp::Recount`] has work to do.
+    /// Whether a new project still has to be charged for the extents that it began with, so that
+    /// [`VolumeOp::Recount`] has work to do.
     pub fn has_recounts(&self) -> Result<bool, KvError> {
         Ok(volume_tables::recounts(self.kv())?
             .iter()
             .any(|recount| !recount.is_adoption()))
     }
 
-    /// The projects between [`VolumeOp::BeginAdoption`] and [`VolumeOp::EndAdoption`].
+    /// The projects that are still taking over the inodes of a large directory: those between
+    /// [`VolumeOp::BeginAdoption`] and [`VolumeOp::EndAdoption`].
     pub fn adoptions(&self) -> Result<Vec<ProjectId>, KvError> {
         volume_tables::adoptions(self.kv())
     }
 
-    /// Whether directory trees are being removed.
+    /// Whether removed volumes or other trees without a name still have contents, so that [`VolumeOp::Prune`]
+    /// has work to do.
     pub fn has_doomed(&self) -> Result<bool, KvError> {
         Ok(volume_tables::prune_position(self.kv())?.is_some()
             || !volume_tables::doomed(self.kv(), 0, 1)?.is_empty())

@@ -1,4 +1,11 @@
-//! Small named values that all nodes share, such as the addresses for alerts. The state machine does not interpret them.
+//! Shared records: small named values that all nodes share, such as the addresses for alerts.
+//!
+//! Other crates keep their cluster-wide settings here, so a new setting needs no change of `apply`, which
+//! does not interpret the values. A write is a compare-and-swap: it carries the next version number, and
+//! `apply` refuses it if another writer came first. The caller then reads the record again.
+//!
+//! [`RecordCopy`] wraps that cycle for a JSON value: read it, change `value`, propose the result of
+//! [`RecordCopy::change`], and confirm it.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -47,6 +54,7 @@ impl SharedRecord {
         }
     }
 
+    /// The operation that stores this record under `name`.
     #[must_use]
     pub fn into_op(self, name: &str) -> Op {
         Op::SetRecord {
@@ -56,6 +64,7 @@ impl SharedRecord {
     }
 }
 
+/// Why a shared record cannot be read or written as JSON.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     #[error(transparent)]
@@ -69,7 +78,7 @@ pub trait RecordValue: Clone + Default + PartialEq + Serialize + DeserializeOwne
 
 impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> RecordValue for T {}
 
-/// The value of a shared record, for reading and changing.
+/// A decoded shared record. It remembers what is stored, to tell whether the caller has changed `value`.
 pub struct RecordCopy<T> {
     pub value: T,
     pub name: &'static str,
@@ -78,6 +87,7 @@ pub struct RecordCopy<T> {
 }
 
 impl<T: RecordValue> RecordCopy<T> {
+    /// Fails for malformed JSON, so that a writer does not replace it with the default value.
     pub fn decode(name: &'static str, stored: SharedRecord) -> Result<Self, RecordError> {
         let value: T = match stored.version {
             0 => T::default(),
@@ -109,12 +119,15 @@ impl<T: RecordValue> RecordCopy<T> {
         Ok(Some(self.stored.successor(json)))
     }
 
-    /// Keeps the top-level fields that `T` does not know, because a later release has written them.
+    /// Encodes `value`, with the stored top-level fields that `T` does not know. A later release has written
+    /// those, and they must survive a change by this one.
     fn encode(&self) -> serde_json::Result<Vec<u8>> {
         let mut json = serde_json::to_value(&self.value)?;
         if let (Value::Object(fields), Ok(Value::Object(stored))) =
             (&mut json, serde_json::from_slice(&self.stored.value))
         {
+            // A stored field is unknown if it gets lost in decoding. A field that the caller has removed is
+            // known, and so stays removed.
             let known = serde_json::to_value(&self.stored_value)?;
             for (name, value) in stored.into_iter().filter(|(name, _)| known.get(name).is_none()) {
                 fields.entry(name).or_insert(value);
@@ -125,7 +138,8 @@ impl<T: RecordValue> RecordCopy<T> {
 
     /// Notes that the result of [`Self::change`] has committed.
     pub fn confirm(&mut self, change: SharedRecord) {
-        (self.stored, self.stored_value) = (change, self.value.clone());
+        self.stored = change;
+        self.stored_value = self.value.clone();
     }
 }
 
@@ -134,7 +148,8 @@ impl Reader {
         RecordCopy::decode(name, self.shared_record(name)?)
     }
 
-    /// Whether listings and inotify leave this name out. A lookup still finds it.
+    /// Whether listings and inotify leave this name out. Only `.snapshots` in the root directory can be
+    /// hidden, by the record `SNAPSHOTS_HIDDEN`. A lookup still finds it.
     pub fn is_hidden(&self, parent: Ino, name: &[u8]) -> Result<bool, KvError> {
         if parent != ROOT_INO
             || name != SNAPSHOTS_DIRECTORY
@@ -142,7 +157,8 @@ impl Reader {
         {
             return Ok(false);
         }
-        // Before the first snapshot, an application can take this name for its own files.
+
+        // Before the first snapshot, an application can take this name for its own files. Those stay visible.
         let inode = self
             .lookup(parent, name)?
             .map(|entry| self.inode(entry.ino))

@@ -1,4 +1,8 @@
-//! Logs what an entry does to files and sessions, at the level `trace`. The simulation checks the rules of leases with it.
+//! Logs what each applied entry does to files and sessions, at the level `trace`.
+//!
+//! The simulation reads these log events to check the rules of leases: they tell it which session has
+//! committed a change of which inode, and when a session was suspended, bypassed, resumed or ended. The field
+//! `rule` names the kind of event. The daemon itself does not use them.
 
 use super::{Event, Op, Proposal, Suspension};
 
@@ -12,12 +16,14 @@ pub(super) fn log_entry(index: u64, proposal: &Proposal, events: &[Event]) {
         };
         tracing::trace!(rule, index, session = session.0);
     }
+
     for event in events {
         match *event {
             Event::SessionExpired { session } => {
                 tracing::trace!(rule = "expired", index, session = session.0)
             }
-            // Commands for volumes change whole trees without their leases.
+            // An operation on volumes changes whole trees without the leases of their inodes, so the rules do
+            // not apply to it.
             _ if matches!(proposal.op, Op::Volume(_)) => {}
             Event::Data { ino, by } | Event::Attr { ino, by } | Event::Entry { parent: ino, by, .. } => {
                 tracing::trace!(rule = "committed", index, session = by.0, ino);

@@ -1,4 +1,19 @@
-//! Stores the metadata in an engine, and gives access to it for `apply` and for readers.
+//! The metadata of one node: applies committed log entries to a key-value engine, and hands out readers.
+//!
+//! Raft's state machine calls [`MetaStore::apply`] with entries in log order. The store collects their
+//! changes in a transaction, and writes it as one atomic batch together with the id of the last entry. It
+//! does not sync, because the entries are durable in Raft's log: after a crash, the engine has some prefix of
+//! them, and Raft applies the rest again.
+//!
+//! A node that lags too far, or whose store is damaged, gets the whole state from a peer as a Raft snapshot.
+//! That becomes a new *generation*: an engine with its own files, which replaces the old one atomically. In
+//! this file, "snapshot" means a Raft snapshot or a frozen view of the engine, never a snapshot of a volume.
+//!
+//! # Invariants
+//! - One thread at a time changes the state. Readers do not take its lock.
+//! - Readers see a change first, then the observers get its events, and then the applied index rises.
+//! - Raft may purge only entries whose changes the engine has flushed.
+//! - A row that cannot be decoded marks the store as damaged, so the next start fetches a peer's state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,9 +40,10 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 pub struct MetaStore {
     dir: Arc<StoreDir>,
     current: Arc<SharedGeneration>,
-    /// Each batch that may change locks must be written through this.
+    /// The file locks in memory. Each batch that may change locks must be written through this.
     locks: Arc<CommittedLocks>,
-    /// Locked while the state changes, which may wait for the device.
+    /// Held during each change of the state, which may wait for the device. In tests and in the simulation,
+    /// its content checks the accounts of space after the change.
     writer: Mutex<Box<Checked<SpaceAccounts>>>,
     state: Mutex<AppliedState>,
     observers: RwLock<Vec<Arc<dyn Observer>>>,
@@ -110,6 +126,7 @@ impl MetaStore {
         }
     }
 
+    /// The store that has the state of this generation.
     fn over(generation: Arc<Generation>) -> Result<Self, KvError> {
         let engine = generation.engine()?;
         let state = AppliedState::read(&**engine)?;
@@ -188,8 +205,8 @@ impl MetaStore {
         self.applied.subscribe()
     }
 
-    /// The current value of [`Self::applied`]. A borrow of that channel blocks the state machine until the caller's
-    /// statement ends, which can deadlock.
+    /// The current value of [`Self::applied`]. A borrow of that channel blocks the state machine until the
+    /// caller's statement ends, which can deadlock.
     #[must_use]
     pub fn applied_index(&self) -> u64 {
         *self.applied().borrow()
@@ -270,6 +287,7 @@ impl MetaStore {
         while answers.len() < entries.len() {
             let done = answers.len();
             let outcome = self.apply_batch(&entries[done..], &mut answers);
+            // The failed batch has changed nothing, but the earlier ones have. So return their answers.
             if matches!(outcome, Err(KvError::Full(_))) && done > 0 {
                 answers.truncate(done);
                 break;
@@ -297,7 +315,8 @@ impl MetaStore {
             answers.push(match &entry.payload {
                 EntryPayload::Blank => None,
                 EntryPayload::Normal(proposal) => {
-                    let (index, earlier_events) = (entry.log_id.index, events.len());
+                    let index = entry.log_id.index;
+                    let earlier_events = events.len();
                     let answer = apply::apply(&mut txn, index, proposal, &mut events)?;
                     super::rule_events::log_entry(
                         index,
@@ -318,15 +337,19 @@ impl MetaStore {
                 break;
             }
         }
+
+        // Observers hear of the changes twice: just before readers can see them, and afterwards.
         let index = next.index();
         for observer in self.observers.read().iter() {
             observer.applying(&events);
         }
+
         self.write(&**engine, txn, next, unfit)?;
         self.announce(index, &events);
         Ok(())
     }
 
+    /// Writes the transaction together with the node's own records, and then updates their copies in memory.
     fn write(
         &self,
         engine: &dyn Engine,
@@ -340,12 +363,14 @@ impl MetaStore {
         if next.membership != self.state().membership {
             put(next.membership_record()?);
         }
-        let is_new = unfit != self.unfit_changes();
-        if is_new {
+
+        let has_new_unfit = unfit != self.unfit_changes();
+        if has_new_unfit {
             put(unfit.to_record()?);
         }
+
         self.locks.write(engine, batch)?;
-        if is_new {
+        if has_new_unfit {
             *self.unfit.lock() = unfit;
         }
         *self.state() = next;
@@ -366,6 +391,8 @@ impl MetaStore {
 
         let (applied, new) = received.parts(&self.dir)?;
         let old = self.current.generation();
+
+        // The count of unfit changes is local to this node, so the peer's state lacks it.
         let unfit = self.unfit_changes();
         let switched = if unfit.count > 0 {
             let (key, value) = unfit.to_record()?;
@@ -375,9 +402,11 @@ impl MetaStore {
             Ok(())
         };
         let switched = switched.and_then(|()| self.dir.switch_to(Some(&old), &new));
+
         let lacks_space = matches!(switched, Err(KvError::Full(_)));
         self.install_lacks_space.store(lacks_space, Ordering::Relaxed);
         switched?;
+
         *self.current.0.write() = new;
         self.locks.reset();
         let index = applied.index();
@@ -386,6 +415,7 @@ impl MetaStore {
         Ok(())
     }
 
+    /// Tells the observers, and then those who wait for the applied index.
     fn announce(&self, index: u64, events: &[Event]) {
         if !events.is_empty() {
             for observer in self.observers.read().iter() {
@@ -410,6 +440,7 @@ impl SharedGeneration {
         self.0.read().clone()
     }
 
+    /// A frozen view of the current state, which keeps its generation's files.
     fn pinned(&self) -> Result<Arc<Pinned>, KvError> {
         let generation = self.generation();
         Ok(Arc::new(Pinned {
@@ -459,7 +490,8 @@ impl Read for Pinned {
 
     fn scan_owned(self: Arc<Self>, range: KeyRange, reverse: bool) -> Scan<'static> {
         let scan = self.read.clone().scan_owned(range, reverse);
-        // Not `self`: an open snapshot may cost the engine more memory than a scan.
+        // The scan keeps only the generation alive, not `self`: an open snapshot may cost the engine more
+        // memory than a scan.
         let generation = Arc::clone(&self.generation);
         Box::new(scan.inspect(move |_| _ = &generation))
     }

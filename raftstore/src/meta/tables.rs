@@ -1,4 +1,15 @@
-//! Typed reads of the state, used by [`super::Reader`] and by `apply`.
+//! Typed reads of the metadata's rows: each function builds a key or a range, and decodes what it finds.
+//!
+//! They take any source of rows, so the same code serves [`super::Reader`], the transaction of `apply` and
+//! the overlay of uncommitted changes. `keys.rs` has the layout of the keys. They begin with one byte for the
+//! table, so their numbers of 8 bytes lie at the offsets 1, 9 and 17.
+//!
+//! An inode in a volume's snapshot has no rows of its own. Its number contains that of the snapshot, which
+//! `split_ino` detects. The function then calls itself on a `SnapshotView`, which shows the volume's rows as
+//! they were, and translates the inode numbers in the result.
+//!
+//! A file *shows* the bytes of a chunk that its extents refer to. A *log payload* is the data of a small
+//! write in its log entry, and counts as a chunk of session 0.
 
 use std::ops::Bound;
 
@@ -28,6 +39,7 @@ pub(crate) struct ExtentValue {
     pub(crate) source: Source,
 }
 
+/// Reads and decodes one row. `what` names it in the error if it is damaged.
 pub(super) fn get<T: DeserializeOwned>(kv: &dyn Read, what: &str, key: &[u8]) -> Result<Option<T>, KvError> {
     kv.get(key)?.map(|coded| value::decode(what, &coded)).transpose()
 }
@@ -59,6 +71,7 @@ pub(crate) fn usage(kv: &dyn Read) -> Result<Usage, KvError> {
     Ok(get(kv, "the usage", &keys::counter(Counter::Usage))?.unwrap_or_default())
 }
 
+/// The bytes that all files have allocated and not written, as by fallocate.
 pub(crate) fn reserved_bytes(kv: &dyn Read) -> Result<u64, KvError> {
     Ok(counter(kv, Counter::ReservedBytes)?.unwrap_or(0))
 }
@@ -67,7 +80,7 @@ pub(crate) fn reserved_bytes_of(kv: &dyn Read, ino: Ino) -> Result<u64, KvError>
     Ok(get(kv, "a reservation", &keys::reservation(ino))?.unwrap_or(0))
 }
 
-/// The first files that have reserved bytes.
+/// Up to `files_max` files that have reserved bytes, from the lowest inode number on.
 pub(crate) fn reserving_files(kv: &dyn Read, files_max: usize) -> Result<Vec<Ino>, KvError> {
     kv.scan(prefix_range(&keys::table(Table::Reservation)), false)
         .take(files_max)
@@ -101,6 +114,7 @@ pub(crate) fn entry(kv: &dyn Read, parent: Ino, name: &[u8]) -> Result<Option<Di
     get(kv, "a directory entry", &keys::entry_by_name(parent, name))
 }
 
+/// Up to `items_max` entries of `parent` with cookies above `after`, in the order of readdir.
 pub(crate) fn list(
     kv: &dyn Read,
     parent: Ino,
@@ -117,9 +131,11 @@ pub(crate) fn list(
         });
         return Ok(found?.unwrap_or_default());
     }
+
     let Some(from) = after.checked_add(1) else {
         return Ok(Vec::new());
     };
+
     let (_, end) = prefix_range(&keys::entry_by_cookie(parent, 0)[..9]);
     let range = (Bound::Included(keys::entry_by_cookie(parent, from)), end);
     kv.scan(range, false)
@@ -175,12 +191,14 @@ pub(crate) fn xattr_names(kv: &dyn Read, ino: Ino) -> Result<Vec<Bytes>, KvError
         .collect()
 }
 
+/// Whether the file has exactly this extent. Not for inodes of snapshots.
 pub(super) fn has_extent(kv: &dyn Read, ino: Ino, wanted: &Extent) -> Result<bool, KvError> {
     let key = keys::extent(ino, wanted.end());
     kv.get(&key)?
         .map_or(Ok(false), |coded| Ok(extent(&key, &coded)? == *wanted))
 }
 
+/// Decodes a row of the table of extents.
 pub(super) fn extent(key: &[u8], coded: &[u8]) -> Result<Extent, KvError> {
     let ExtentValue { len, source } = value::decode("an extent", coded)?;
     let end = number("an extent", key, 9)?;
@@ -208,13 +226,16 @@ pub(crate) fn extents(
 ) -> Result<Vec<Extent>, KvError> {
     if split_ino(ino).is_some() {
         let found = SnapshotView::read(kv, ino, |view, ino| extents(view, ino, offset, end, extents_max))?;
-        // Without extents, an application would read zeros. `apply` finds the file's inode first, so it never gets this error.
+        // An empty list would mean a hole, and an application would read zeros. `apply` never gets this
+        // error, because it fails earlier, when it looks for the file's inode.
         return found.ok_or_else(|| KvError::Io("the snapshot was removed".into()));
     }
+
     let mut found = Vec::new();
     if offset >= end {
         return Ok(found);
     }
+
     for pair in kv
         .scan(keys::extents_ending_after(ino, offset), false)
         .take(extents_max)
@@ -226,7 +247,7 @@ pub(crate) fn extents(
         }
         found.push(extent);
         if extent.end() >= end {
-            // The way to the next row may lead over many deleted ones.
+            // Do not ask for the next row: the engine may have to skip many deleted rows to find it.
             break;
         }
     }
@@ -293,7 +314,7 @@ pub(crate) fn locked_inodes(
         .collect()
 }
 
-/// The first expired session that still has locks.
+/// The first expired session that still has locks. Reads one row for each session with locks.
 pub(crate) fn expired_lock_holder(kv: &dyn Read) -> Result<Option<SessionId>, KvError> {
     let (start, end) = prefix_range(&keys::table(Table::SessionLock));
     let mut from = start;
@@ -354,12 +375,15 @@ pub(crate) fn chunk_ref(kv: &dyn Read, id: ChunkId, ino: Ino) -> Result<u64, KvE
     Ok(get(kv, "a chunk reference", &keys::chunk_ref(id, ino))?.unwrap_or(0))
 }
 
+/// Whether any file or snapshot refers to the chunk.
 pub(crate) fn chunk_is_live(kv: &dyn Read, id: ChunkId) -> Result<bool, KvError> {
     any(kv, &keys::chunk(id))
 }
 
-/// As [`chunk_is_live`], after `ino` has lost its reference. A thousand small files can share a chunk, and applications
-/// change them in order. So the search begins at `ino`, behind the rows that were just deleted.
+/// As [`chunk_is_live`], but faster just after `ino` has lost its reference.
+///
+/// A thousand small files can share a chunk, and applications tend to change them in the order of their
+/// inodes. A scan from the start would then skip ever more deleted rows, so this one begins after `ino`.
 pub(crate) fn chunk_is_live_near(kv: &dyn Read, id: ChunkId, ino: Ino) -> Result<bool, KvError> {
     let later = (
         Bound::Excluded(keys::chunk_ref(id, ino)),
@@ -398,6 +422,7 @@ fn chunks_after(after: Option<ChunkId>) -> Bound<Vec<u8>> {
     }
 }
 
+/// Up to `chunks_max` chunks after `after` that have references. Without log payloads.
 pub(crate) fn chunks(
     kv: &dyn Read,
     after: Option<ChunkId>,
@@ -457,8 +482,10 @@ fn chunk_user(key: &[u8], coded: &[u8]) -> Result<(Ino, u64), KvError> {
     Ok((number(what, key, 17)?, value::decode(what, coded)?))
 }
 
+/// Up to `items_max` references to log payloads, from the log index `from` on.
 pub(crate) fn live_payloads(kv: &dyn Read, from: u64, items_max: usize) -> Result<Vec<LivePayload>, KvError> {
     let start = keys::chunk(ChunkId::payload(from));
+    // The prefix is the table and session 0.
     let (_, end) = prefix_range(&start[..9]);
     let item = |pair: Result<Pair, KvError>| {
         let (key, coded) = pair?;
@@ -469,6 +496,7 @@ pub(crate) fn live_payloads(kv: &dyn Read, from: u64, items_max: usize) -> Resul
             live_bytes,
         })
     };
+
     kv.scan((Bound::Included(start), end), false)
         .take(items_max)
         .map(item)

@@ -1,4 +1,11 @@
-//! Collects changes in memory until they are written to an engine.
+//! The transaction in which `apply` collects its changes, until they go to the engine as one atomic batch.
+//!
+//! An operation must see the changes of earlier ones, and must leave nothing behind if it is refused halfway.
+//! So [`Txn`] keeps the changed rows in a sorted map on top of a read-only base, and merges the two for each
+//! read. An undo list allows a rollback to a [`Savepoint`].
+//!
+//! One transaction can span several log entries. [`Txn::seal`] ends one: it drops the undo list, and resets
+//! the count of work by which `apply` limits an entry. There is no isolation, because only one thread writes.
 
 use std::collections::BTreeMap;
 use std::iter::Peekable;
@@ -15,13 +22,17 @@ use crate::kv::{Batch, KeyRange, KvError, Pair, Read, Scan, is_empty_range, pref
 /// end.
 pub struct Txn<'a> {
     base: &'a dyn Read,
+    /// The new value of each changed key, or `None` if it was deleted.
     changes: BTreeMap<Bytes, Option<Bytes>>,
     /// For rollback: each changed key since the last [`Txn::seal`], with its previous entry in `changes`.
     undo: Vec<(Bytes, PreviousChange)>,
+    /// See [`Txn::bytes`].
     bytes: usize,
     /// Work since the last [`Txn::seal`].
     cost: Cost,
+    /// The base's index of file locks. Without one, the locks are read from their rows.
     base_locks: Option<&'a dyn LockSource>,
+    /// The file locks with this transaction's changes, for the files that it has asked about.
     locks: LockIndex,
 }
 
@@ -40,7 +51,8 @@ impl Cost {
     }
 }
 
-/// A key's entry in [`Txn::changes`]: `None` if the transaction had not changed the key.
+/// What [`Txn::changes`] had for a key before a change: `None` if the transaction had not touched the key,
+/// `Some(None)` if it had deleted it, and otherwise the value that it had put.
 pub(super) type PreviousChange = Option<Option<Bytes>>;
 
 /// A state of the transaction to which [`Txn::rollback`] returns.
@@ -132,6 +144,7 @@ impl<'a> Txn<'a> {
         if is_empty_range(&range) {
             return Box::new(std::iter::empty());
         }
+
         let bounds: (Bound<&[u8]>, Bound<&[u8]>) = (
             range.0.as_ref().map(Vec::as_slice),
             range.1.as_ref().map(Vec::as_slice),
@@ -140,6 +153,7 @@ impl<'a> Txn<'a> {
         if changes.clone().next().is_none() {
             return self.base.scan(range, reverse);
         }
+
         let base = self.base.scan(range.clone(), reverse);
         let changes = changes.map(|(key, change)| (key.clone(), change.clone()));
         if reverse {
@@ -154,7 +168,8 @@ impl<'a> Txn<'a> {
         Savepoint(self.undo.len())
     }
 
-    /// The keys that were changed after a savepoint. [`Txn::value_before`] tells their values at the savepoint.
+    /// The keys that were changed after a savepoint. [`Txn::value_before`] tells their values at the
+    /// savepoint.
     pub(super) fn changed_since(&self, savepoint: Savepoint) -> BTreeMap<Bytes, PreviousChange> {
         // From the end, so that the first change of a key stays in the map.
         let mut changed = BTreeMap::new();
@@ -249,6 +264,7 @@ impl<C: Iterator<Item = KeyChange>> Iterator for Merged<'_, C> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
+            // Which comes first in the scan's direction: the base's key (`Less`), or the changed key.
             let order = match (self.base.peek(), self.changes.peek()) {
                 (_, None) | (Some(Err(_)), _) => return self.base.next(),
                 (None, Some(_)) => std::cmp::Ordering::Greater,
@@ -260,9 +276,11 @@ impl<C: Iterator<Item = KeyChange>> Iterator for Merged<'_, C> {
             if order.is_lt() {
                 return self.base.next();
             }
+            // The change replaces the base's row.
             if order.is_eq() {
                 self.base.next();
             }
+            // A deletion yields no row, so the loop goes on.
             if let (key, Some(value)) = self.changes.next()? {
                 return Some(Ok((key, value)));
             }

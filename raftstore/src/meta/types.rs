@@ -1,4 +1,7 @@
-//! Basic types of the metadata: inodes, directory entries, extents, sessions, nodes.
+//! Basic types of the metadata: inodes, directory entries, extents, locks, sessions and nodes.
+//!
+//! The state and the log store these types in the format postcard, which has no names. So the order of their
+//! fields and variants is the stored format (docs/FORMAT.md).
 
 use std::fmt;
 
@@ -16,7 +19,8 @@ pub type Ino = u64;
 /// The root directory's inode.
 pub const ROOT_INO: Ino = 1;
 
-/// The name of a temporary node is the name of its original node, and this. No other name may contain a plus sign.
+/// The name of a temporary node is that of its original node with this suffix. No other name may contain a
+/// plus sign.
 const TEMPORARY_SUFFIX: &str = "+temporary";
 
 /// Longest name of a directory entry, bytes.
@@ -31,25 +35,30 @@ pub const XATTR_LIST_BYTES_MAX: usize = 65_536;
 pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
 /// Largest number of hard links to a file.
 pub const LINKS_MAX: u32 = 65_000;
-/// Number of placement groups. Fixed when a cluster is created.
+/// Number of placement groups. A hash of a chunk's id selects its group, and all chunks of a group are stored
+/// on the same nodes.
 pub const PLACEMENT_GROUPS: u32 = 64;
 /// Copies of each chunk in a new cluster.
 pub const REPLICAS_DEFAULT: u32 = 3;
 /// Largest chunk, bytes.
 pub const CHUNK_BYTES_MAX: u32 = 1 << 20;
 
-/// One run of a node's daemon. Its proposals are numbered, and its locks and open files end with it. 0 is the
-/// cluster itself.
+/// A node's connection to the cluster. The proposals of a session are numbered, and its leases and locks end
+/// with it. The id is the index of the log entry that opened the session. 0 is the cluster itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct SessionId(pub u64);
 
 impl SessionId {
-    /// The cluster itself. Its proposals can be repeated without harm.
+    /// The cluster itself. `apply` stores no answers for it and does not detect repeats, so its proposals
+    /// must be harmless if they are applied twice.
     pub const SYSTEM: Self = Self(0);
 }
 
-/// A chunk's name: the session that created it, and a number that this session counts up. Session 0 is for
-/// log payloads: `seq` is then the index of the log entry.
+/// The name of a chunk, which is an immutable piece of file data: the session that created it, and a number
+/// that this session counts up.
+///
+/// The data of a small write travels in its log entry, as the *payload*. Extents refer to a payload as to a
+/// chunk, with session 0 and the index of the log entry as `seq`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ChunkId {
     /// The session that created the chunk, or 0.
@@ -115,8 +124,8 @@ pub struct Inode {
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
-    /// Number of links. A directory has 2 plus its subdirectories. 0 means unlinked: the inode stays while a
-    /// session has it open.
+    /// Number of links. A directory has 2 plus its subdirectories. 0 marks an orphan: an inode without a
+    /// name, which stays while a node has it open.
     pub nlink: u32,
     /// Device number of a device node, in the kernel's `new_encode_dev` form, as FUSE carries it.
     pub rdev: u32,
@@ -131,11 +140,15 @@ pub struct Inode {
     pub mtime: Timestamp,
     /// Last change of contents or attributes.
     pub ctime: Timestamp,
+    /// Time of creation.
     pub btime: Timestamp,
-    /// Parent of a directory. The root is its own parent. 0 for other inodes and for removed directories.
+    /// For a directory: its parent, or 0 if it has no name. The root is its own parent. Other inodes have 0,
+    /// or the mark of [`Inode::may_have_outside_name`].
     pub parent: Ino,
+    /// The target of a symlink. Empty for other inodes.
     pub target: Bytes,
-    /// For a directory: the cookie of the next new entry. 0 for a file that has never had a name.
+    /// For a directory: the cookie of the next new entry. Other inodes have [`FIRST_COOKIE`]. The lower
+    /// values are marks of orphans: see [`Inode::awaits_name`] and [`Inode::is_partly_freed`].
     pub next_cookie: u64,
     /// Whether any extended attribute is set.
     pub has_xattrs: bool,
@@ -144,9 +157,10 @@ pub struct Inode {
     /// The mtime that the last change of contents set. The next change sets a later one, even if utimensat
     /// has changed mtime in between.
     pub contents_time: Timestamp,
-    /// The project that counts this inode, or [`super::NO_PROJECT`]. Usually the project of its directory.
-    /// Exceptions are the root of a project, and files that had names in several directories when one of
-    /// these became a project.
+    /// The project that counts this inode, or [`super::NO_PROJECT`]. A project is a directory tree whose use
+    /// is counted and limited, such as a volume. An inode usually has the project of its directory.
+    /// Exceptions are the top directory of a project, and files that had names in several directories when
+    /// one of these became a project.
     pub project: super::ProjectId,
 }
 
@@ -157,19 +171,22 @@ impl Inode {
         self.next_cookie == 0
     }
 
-    /// Whether the leader has begun to free this orphan. A node that was silent can still have it open.
+    /// Whether the leader has begun to free this orphan, so that some of its bytes may be gone. A node that
+    /// was silent at that time can still have it open, and must answer ESTALE.
     #[must_use]
     pub fn is_partly_freed(&self) -> bool {
         self.next_cookie == PARTLY_FREED_COOKIE
     }
 }
 
+/// What a name in a directory refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dirent {
     /// The inode that the name refers to.
     pub ino: Ino,
     pub kind: FileKind,
-    /// Position in the directory's order, from [`FIRST_COOKIE`] on. Never reused in that directory.
+    /// Position in the directory's listing, from [`FIRST_COOKIE`] on. readdir continues after a cookie, so a
+    /// directory never reuses one.
     pub cookie: u64,
 }
 
@@ -221,6 +238,7 @@ impl Extent {
                 offset: offset.saturating_add(skipped),
             },
         };
+
         Self {
             offset: start,
             len: end.min(self.end()).saturating_sub(start),
@@ -253,18 +271,20 @@ pub enum LockKind {
     Posix,
     /// flock locks, always on the whole file.
     Flock,
-    /// Shared: a node runs the file as a binary. Exclusive: it runs the PostgreSQL of this `postmaster.pid`.
-    /// Only from [`EXECUTION_LOCKS_LEVEL`] on.
+    /// Locks that Bramble takes itself, and that no flock or fcntl lock sees. Shared: a node runs the file as
+    /// a binary. Exclusive: a node runs the PostgreSQL of this `postmaster.pid`, or is the holder of the
+    /// exclusive volume with this directory. Only from feature level 4 on.
     Execution,
 }
 
-/// The holder of a lock. The kernel's token is unique on one node while the session lasts.
+/// What a lock belongs to: a process or an open file description on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LockOwner {
     /// The node's session.
     pub session: SessionId,
+    /// The kernel's number for the lock owner. It is unique on one node while the session lasts.
     pub token: u64,
-    /// flock or fcntl.
+    /// Each kind of lock has lock owners of its own.
     pub kind: LockKind,
 }
 
@@ -307,10 +327,11 @@ pub struct NodeInfo {
 }
 
 impl NodeInfo {
-    /// The name of the node whose mount this temporary node continues. `None` if this is not a temporary node.
+    /// The name of the node whose mount this temporary node continues. `None` if this is not a temporary
+    /// node.
     ///
-    /// A temporary node keeps its store in memory, because the device of its original node has failed. So it never votes, and
-    /// stores no chunks.
+    /// A temporary node keeps its store in memory, because the device of its original node has failed. So it
+    /// never votes, and stores no chunks.
     #[must_use]
     pub fn original(&self) -> Option<&str> {
         self.name.strip_suffix(TEMPORARY_SUFFIX)
@@ -340,30 +361,35 @@ pub struct Session {
     pub chunk_low_watermark: u64,
 }
 
-/// The state of a session whose node was silent. It keeps its locks, and `apply` takes none of its proposals.
+/// The state of a session whose node has gone silent. The session keeps its locks, but `apply` refuses its
+/// proposals until the leader resumes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Suspension {
-    /// No other session has got one of its leases.
+    /// The leader has given none of the session's leases to another session.
     LeasesKept,
-    /// A leader grants leases to others without asking it. Only that leader can tell whether they conflict.
+    /// The session is *bypassed*: a leader grants leases to others without recalling them from this session.
+    /// Only that leader knows these grants, and can tell whether they conflict.
     LeasesBypassed,
-    /// The same from feature level 14 on. The next leader asks this one what it has granted.
+    /// As `LeasesBypassed`, from feature level 14 on. It names the leader, so that the next one can ask it
+    /// what it has granted.
     LeasesBypassedBy { leader: NodeId, term: u64 },
 }
 
 impl Suspension {
+    /// Whether other sessions may have got leases that this one held.
     #[must_use]
     pub fn is_bypassed(self) -> bool {
         self != Self::LeasesKept
     }
 }
 
-/// Totals for statfs.
+/// What the whole filesystem or one project uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Usage {
     /// Inodes in use.
     pub inodes: u64,
-    /// Bytes covered by the extents of all files. Replicas do not count.
+    /// Bytes covered by the extents of all files. Replicas do not count. For a project, this also contains
+    /// the charges for its metadata (see [`super::ProjectLimits::bytes`]).
     pub allocated_bytes: u64,
 }
 

@@ -1,5 +1,9 @@
-//! Counts changes that contradict the state. All nodes refuse them alike. The count tells administrators that
-//! the binary has a defect.
+//! Counts the changes that `apply` has refused because they contradict the state ([`MetaError::Unfit`]).
+//!
+//! An example is a name whose inode is missing. All nodes have the same state, so they all refuse the change,
+//! and no peer could repair it. The cause is a defect of the binary, so the node keeps running, and `bramble
+//! status` shows the count. The record is local to the node, and starts at zero with each version of the
+//! binary.
 
 use serde::{Deserialize, Serialize};
 

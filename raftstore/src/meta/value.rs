@@ -1,4 +1,9 @@
-//! Encodes and decodes the values of the state: a version byte, followed by postcard.
+//! Encodes and decodes the values of the metadata's rows: a version byte, followed by the value in the format
+//! postcard.
+//!
+//! Postcard stores fields in their order and without names. So a new field needs a new version, and the
+//! decoder must keep reading the old one. A value that cannot be decoded exactly is damage of this node's
+//! store.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -70,13 +75,14 @@ pub(crate) fn decode_inode(coded: &[u8]) -> Result<Inode, KvError> {
     let what = "an inode";
     match split(what, coded)? {
         (INODE_VERSION, body) => decode_body(what, body),
+        // One more zero byte is the project 0, which means none.
         (VERSION, body) => decode_body(what, &[body, &[0]].concat()),
         (version, _) => Err(unknown(what, version)),
     }
 }
 
-/// Decodes an answer. `None` if an earlier version of the binary stored it: the session that it was for has
-/// ended.
+/// Decodes the stored result of a proposal. `None` if it has version 1: the daemon that made the proposal was
+/// an older binary, so it has ended, and nobody waits for this answer.
 pub(crate) fn decode_answer<T: DeserializeOwned>(coded: &[u8]) -> Result<Option<T>, KvError> {
     let what = "an answer";
     match split(what, coded)? {

@@ -1,4 +1,20 @@
-//! Types and operations for projects, volumes and snapshots.
+//! Types and operations for projects, volumes and their snapshots.
+//!
+//! A *project* is a directory tree whose use `apply` counts and limits, as in XFS. A rename or a hard link
+//! cannot cross its *border*, so no operation has to count a tree again. A *volume* is a project with a name
+//! and options, which Docker can mount. The rest of the tree is called the plain directories, or *outside* in
+//! names.
+//!
+//! A node does nothing else while it applies a log entry. So work on a whole tree takes many small entries,
+//! and its progress is part of the state:
+//!
+//! - An *adoption* turns a large directory into a project, and a *dissolution* makes it plain again.
+//! - A *copy* builds a clone or a restored tree from a snapshot.
+//! - *Pruning* removes the contents of a tree that has lost its name.
+//! - A *recount* charges a new project for the extents that it began with.
+//! - A *row scan* cleans up, for example after the removal of a snapshot.
+//!
+//! The log and the state store these types, so the order of their fields and variants must not change.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +51,7 @@ pub const VOLUME_PATH_BYTES_MAX: usize = 1024;
 pub const TREE_ROWS_MAX: usize = 60_000;
 /// Most bytes that the names, symlink targets and attribute values of these rows may take together.
 pub const TREE_BYTES_MAX: usize = 8 << 20;
-/// From [`ADOPTIONS_LEVEL`] on: most names that one operation assigns to a project.
+/// From feature level 9 on: most names that one operation assigns to a project.
 pub const ADOPTION_ROWS_MAX: usize = 512;
 /// Most names that one [`VolumeOp::Prune`] removes.
 pub const PRUNE_ENTRIES_MAX: u32 = 4096;
@@ -49,10 +65,12 @@ pub const TOGETHER_OPS_MAX: usize = 2 * COPIES_MAX;
 /// Most rows that one [`VolumeOp::Recount`] reads.
 pub const RECOUNT_ROWS_MAX: u32 = 4096;
 
-/// The bytes that an extent adds to the use of its project: about the size of its row and its chunk reference.
+/// The bytes that an extent adds to the use of its project: about the size of its row and its chunk
+/// reference.
 pub const EXTENT_CHARGE_BYTES: usize = 64;
 
-/// The bytes that a name adds to the use of its directory's project: about the size of its two rows and an inode.
+/// The bytes that a name adds to the use of its directory's project: about the size of its two rows and an
+/// inode.
 #[must_use]
 pub const fn name_charge_bytes(name: &[u8]) -> usize {
     128 + 2 * name.len()
@@ -67,7 +85,8 @@ pub const VOLUMES_DIRECTORY: &str = "volumes";
 /// and no other user may enter them.
 pub const HIDDEN_MODE: u32 = 0o700;
 
-/// Stands for the files outside of volumes, wherever a snapshot or a backup has the name of a volume. No volume can have it.
+/// Stands for the plain directories, wherever a snapshot or a backup has the name of a volume. No volume can
+/// have this name.
 pub const OUTSIDE_NAME: &str = "/";
 
 /// The name in [`SNAPSHOTS_DIRECTORY`] under which the snapshots of a volume appear.
@@ -89,6 +108,7 @@ pub fn is_volume_name(name: &str) -> bool {
     first && rest && name.len() <= VOLUME_NAME_BYTES_MAX
 }
 
+/// What a project is used for. That decides whether applications may change it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProjectKind {
     /// A directory with a quota.
@@ -100,7 +120,7 @@ pub enum ProjectKind {
     Snapshots,
     /// A directory tree that is being removed.
     Removed,
-    /// A [`TreeCopy`].
+    /// An unfinished [`TreeCopy`], which has no name yet.
     Copy,
     /// A project that [`VolumeOp::Dissolve`] is ending. Its inodes count as plain ones.
     Dissolving,
@@ -130,8 +150,8 @@ impl ProjectLimits {
         self.bytes > 0 || self.inodes > 0
     }
 
-    /// The limit for changes that add neither data nor names, but split an extent or lengthen a name. Applications
-    /// expect that they can overwrite and rename files on a full disk.
+    /// The limit for changes that add neither data nor names, but split an extent or lengthen a name.
+    /// Applications expect that they can overwrite and rename files on a full disk.
     #[must_use]
     pub fn rewrite_bytes_max(&self) -> u64 {
         self.bytes.saturating_mul(2)
@@ -147,12 +167,13 @@ pub struct Project {
     pub kind: ProjectKind,
     /// Limits on its use.
     pub limits: ProjectLimits,
-    /// Its exact use, counted by `apply`. For a snapshot that copies nothing: the use of its volume at that time.
+    /// Its exact use, counted by `apply`. For a snapshot that copies nothing: the use of its volume at that
+    /// time.
     pub usage: Usage,
 }
 
 impl Project {
-    /// Whether the project has a border, but neither a volume nor limits.
+    /// Whether the project is a directory with neither a volume nor limits, so that it needs no border.
     #[must_use]
     pub fn is_unused(&self) -> bool {
         self.kind == ProjectKind::Directory && !self.limits.any()
@@ -164,7 +185,8 @@ impl Project {
         match self.kind {
             ProjectKind::Directory | ProjectKind::Volume | ProjectKind::Dissolving => false,
             ProjectKind::Snapshot | ProjectKind::Snapshots | ProjectKind::Copy => true,
-            // A file may have another name outside. It stays in the project, because the snapshots need its old rows.
+            // A file of a removed tree may have a hard link outside, and is then still writable. It stays in
+            // the removed project, because `apply` finds the snapshots that need its old rows through that.
             ProjectKind::Removed | ProjectKind::Replaced => {
                 level < SURVIVING_FILES_LEVEL || inode.kind == FileKind::Directory || inode.nlink == 0
             }
@@ -172,10 +194,13 @@ impl Project {
     }
 }
 
-/// The parent of a file that belongs to a project, and may have a hard link outside of it. Other files have the parent 0.
+/// Only directories need [`Inode::parent`], so files use that field for a mark. This value means that the
+/// file belongs to a project, and may have a hard link outside of it. Other files have the parent 0.
 pub(super) const OUTSIDE_NAME_MARK: Ino = ROOT_INO;
 
 impl Inode {
+    /// Whether this file of a project may have a hard link outside of it. Snapshots of the plain directories
+    /// can then show the file, too.
     #[must_use]
     pub fn may_have_outside_name(&self) -> bool {
         self.kind != FileKind::Directory && self.parent == OUTSIDE_NAME_MARK
@@ -197,7 +222,8 @@ pub struct VolumeOptions {
     pub replicas: Option<u32>,
     /// Path of its directory, without a slash at either end. Empty for the default path.
     pub path: String,
-    /// Keep the directory when the volume is removed. `apply` sets it if the directory existed before the volume.
+    /// Keep the directory when the volume is removed. `apply` sets it if the directory existed before the
+    /// volume.
     pub keep: bool,
 }
 
@@ -277,7 +303,7 @@ pub struct TreeCopy {
     pub(super) root: Ino,
     /// The project number of the snapshot.
     pub(super) source: ProjectId,
-    /// The snapshot has no name, and ends with the copy.
+    /// The source is a snapshot without a name that was taken for this copy, and is removed with it.
     pub(super) owns_source: bool,
     /// New inodes with lower numbers are complete.
     pub(super) next_task: Ino,
@@ -372,16 +398,16 @@ pub enum VolumeOp {
         entries_max: u32,
     },
     /// Charges projects for some of the names and extents that they had before they were counted. Answers
-    /// [`super::Reply::Done`]. Needs [`CHARGED_ROWS_LEVEL`].
+    /// [`super::Reply::Done`]. Needs feature level 4.
     Recount {
         /// Most rows to read, up to [`RECOUNT_ROWS_MAX`].
         rows_max: u32,
     },
-    /// Begins a [`TreeCopy`] of a snapshot, or of a volume as it is now. Answers [`super::Reply::Project`]. This
-    /// operation and the following ones need [`SAVED_ROWS_LEVEL`].
+    /// Begins a [`TreeCopy`] of a snapshot, or of a volume as it is now. Answers [`super::Reply::Project`].
+    /// This operation and the following ones need feature level 6.
     BeginCopy { source: TreeSource },
-    /// Copies some rows. Answers [`super::Reply::Done`] once the copy is complete, and [`super::Reply::Partial`]
-    /// before.
+    /// Copies some rows. Answers [`super::Reply::Done`] once the copy is complete, and
+    /// [`super::Reply::Partial`] before.
     ContinueCopy {
         copy: ProjectId,
         /// Most rows to copy. `apply` has a limit of its own.
@@ -396,26 +422,30 @@ pub enum VolumeOp {
         /// Restore it even if it is in use.
         force: bool,
     },
-    /// Moves or deletes some rows of removed snapshots and ended copies. Answers [`super::Reply::Done`].
+    /// Continues a row scan: it cleans up after a removed snapshot, an ended copy, a dissolution or an
+    /// upgrade. Answers [`super::Reply::Done`].
     ScanRows {
         /// Most rows to read. `apply` has a limit of its own.
         rows_max: u32,
     },
     /// Begins to make a directory a project without limits, unless it is one. Until the adoption has ended,
     /// [`VolumeOp::Create`] and [`VolumeOp::SetQuota`] answer [`VolumeError::TooLarge`] for it. Answers
-    /// [`super::Reply::Project`]. This operation and the following ones need [`ADOPTIONS_LEVEL`].
+    /// [`super::Reply::Project`]. This operation and the following ones need feature level 9.
     BeginAdoption { directory: Ino },
-    /// Assigns some inodes. Answers [`super::Reply::Done`] once all are assigned, and [`super::Reply::Partial`] before.
+    /// Assigns some inodes. Answers [`super::Reply::Done`] once all are assigned, and
+    /// [`super::Reply::Partial`] before.
     ContinueAdoption {
         project: ProjectId,
         /// Most names to read, up to [`ADOPTION_ROWS_MAX`].
         rows_max: u32,
     },
-    /// Ends an adoption whose inodes are all assigned. No error if it has ended. Answers [`super::Reply::Done`].
+    /// Ends an adoption whose inodes are all assigned. No error if it has ended. Answers
+    /// [`super::Reply::Done`].
     EndAdoption { project: ProjectId },
-    /// Ends a project that [is unused](Project::is_unused) and has no snapshots. The first proposal removes its border,
-    /// and [`VolumeOp::ScanRows`] then takes its inodes. Answers [`super::Reply::Done`] if the project is gone, and
-    /// [`super::Reply::Partial`] before. This operation and the following one need [`super::DISSOLUTIONS_LEVEL`].
+    /// Ends a project that [is unused](Project::is_unused) and has no snapshots. The first proposal removes
+    /// its border, and [`VolumeOp::ScanRows`] then clears its number from all inodes. Answers
+    /// [`super::Reply::Done`] if the project is gone, and [`super::Reply::Partial`] before. This operation
+    /// and the following one need feature level 12.
     Dissolve { project: ProjectId },
     /// Adds or replaces a label of a volume. Answers [`super::Reply::Volume`].
     SetLabel {
@@ -423,17 +453,18 @@ pub enum VolumeOp {
         key: String,
         value: String,
     },
-    /// Makes all operations or none. The snapshots must come first. Answers [`super::Reply::Done`]. This operation and the following ones
-    /// need feature level 15.
+    /// Applies all operations or none, in one log entry. The snapshots must come first. Answers
+    /// [`super::Reply::Done`]. This operation and the following ones need feature level 15.
     Together(Vec<VolumeOp>),
-    /// Gives a complete copy a name outside of volumes. A directory of that name must be a project, and passes its limits on.
-    /// Answers [`super::Reply::Done`].
+    /// Gives a complete copy the name `entry` in the plain directory `parent`. If a directory has that name,
+    /// it must be a project: the copy replaces it, and gets its limits. Answers [`super::Reply::Done`].
     RestoreDirectory {
         parent: Ino,
         entry: Bytes,
         copy: ProjectId,
     },
-    /// Renames a file outside of volumes, and marks the one that it replaces. Answers [`super::Reply::Done`].
+    /// Renames a restored file to `entry` in the plain directory `parent`. A file that loses its last name
+    /// through this becomes read-only, in a project of the kind `Replaced`. Answers [`super::Reply::Done`].
     RestoreFile {
         parent: Ino,
         entry: Bytes,

@@ -1,4 +1,10 @@
-//! Typed reads of projects, volumes, snapshots and holds.
+//! Typed reads of the rows about volumes, for `Reader` and for `apply`.
+//!
+//! A *project* is a directory tree whose use is counted, such as a volume. A *hold* records a user of a
+//! volume, such as a container. The other rows are the positions of work that takes many log entries: the
+//! removal of *doomed* directories (`apply/prune.rs`), the *adoption* of a large directory as a project
+//! (`apply/adoption.rs`), and the *recount* that charges a project for rows that it began with
+//! (`apply/row_charges.rs`).
 
 use std::ops::{Bound, Range};
 
@@ -66,7 +72,7 @@ pub(crate) fn hold(
     get(kv, "a hold", &keys::hold(volume, node, id))
 }
 
-/// Up to `inodes_max` directories above `after` whose trees are being removed.
+/// Up to `inodes_max` directories whose trees are being removed, with inode numbers above `after`.
 pub(crate) fn doomed(kv: &dyn Read, after: Ino, inodes_max: usize) -> Result<Vec<Ino>, KvError> {
     let (_, end) = prefix_range(&keys::table(Table::Doomed));
     let range = (Bound::Excluded(keys::doomed(after)), end);
@@ -76,8 +82,8 @@ pub(crate) fn doomed(kv: &dyn Read, after: Ino, inodes_max: usize) -> Result<Vec
         .collect()
 }
 
-/// The doomed directory with which the removal continues, and the last cookie that it has removed there. A scan from
-/// the start would pass all deleted rows again.
+/// The doomed directory with which the removal continues, and the last cookie that it has removed there. A
+/// scan from the start would pass all deleted rows again.
 pub(crate) fn prune_position(kv: &dyn Read) -> Result<Option<(Ino, u64)>, KvError> {
     get(
         kv,
@@ -86,11 +92,18 @@ pub(crate) fn prune_position(kv: &dyn Read) -> Result<Option<(Ino, u64)>, KvErro
     )
 }
 
-/// Projects whose use does not contain all of their names and extents yet.
+/// Unfinished work for projects whose use does not contain all of their names and extents yet.
+///
+/// The table of `next_key` tells the phase:
+///
+/// - `UnreadDirectory`: an adoption is still assigning inodes to the project.
+/// - `UncountedFile`: the recount reads the extents of the files that this table lists.
+/// - `EntryByName` or `Extent`: a recount from before feature level 8 reads these two tables as a whole. The
+///   use contains the rows with lower keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Recount {
     pub(crate) projects: Range<ProjectId>,
-    /// The use contains the rows with lower keys. If [`Recount::has_list`], this is a key of that list instead.
+    /// The key at which the work continues.
     pub(crate) next_key: Vec<u8>,
 }
 
@@ -100,7 +113,8 @@ impl Recount {
         self.next_key.first() == Some(&(Table::UncountedFile as u8)) || self.is_adoption()
     }
 
-    /// Whether the project still lacks inodes. Then the key is one of [`Table::UnreadDirectory`], and the recount waits.
+    /// Whether an adoption is still assigning inodes to the project. The counting of extents waits for its
+    /// end.
     pub(crate) fn is_adoption(&self) -> bool {
         self.next_key.first() == Some(&(Table::UnreadDirectory as u8))
     }
@@ -127,7 +141,8 @@ pub(crate) fn awaits_adoption(
     Ok(read.is_some_and(|read| cookie > read))
 }
 
-/// Whether one of the `recounts` will still reach a row of `project`.
+/// Whether one of the `recounts` will still reach the name or extent of `project` with this key. Operations
+/// must not charge or refund such a row, because the recount charges what it finds.
 pub(crate) fn awaits_recount(
     kv: &dyn Read,
     recounts: &[Recount],
@@ -139,8 +154,10 @@ pub(crate) fn awaits_recount(
         .find(|recount| recount.projects.contains(&project))
     {
         Some(recount) if !recount.has_list() => Ok(*key >= *recount.next_key),
+        // The list has the offset up to which each file is counted. Names never wait for a list.
         Some(_) if key.first() == Some(&(Table::Extent as u8)) => {
-            let (ino, end) = (number("an extent", key, 1)?, number("an extent", key, 9)?);
+            let ino = number("an extent", key, 1)?;
+            let end = number("an extent", key, 9)?;
             let counted: Option<u64> = get(kv, "an uncounted file", &keys::uncounted_file(project, ino))?;
             Ok(counted.is_some_and(|counted| end > counted))
         }
@@ -155,7 +172,8 @@ pub(crate) fn recounts(kv: &dyn Read) -> Result<Vec<Recount>, KvError> {
 
 /// The directories on the path of a volume, with its own as the last. `None` if the path leads elsewhere.
 pub(crate) fn volume_directories(kv: &dyn Read, volume: &Volume) -> Result<Option<Vec<Ino>>, KvError> {
-    let (mut at, mut directories) = (ROOT_INO, Vec::new());
+    let mut at = ROOT_INO;
+    let mut directories = Vec::new();
     for name in volume.options.path_for(&volume.name).split('/') {
         let Some(entry) = super::tables::entry(kv, at, name.as_bytes())? else {
             return Ok(None);

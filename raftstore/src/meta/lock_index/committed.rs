@@ -1,4 +1,15 @@
-//! The index of the committed locks.
+//! A cache in memory of the committed file locks, so that a lock request need not scan their rows.
+//!
+//! The thread that applies the log writes each batch through [`CommittedLocks::write`], which updates the
+//! files that the cache has. Any thread that misses a file reads its rows from the engine, and adds it.
+//!
+//! Both may wait for the device, so neither holds the mutex while it uses the engine. A reader could thus add
+//! rows that a batch has just replaced. A counter prevents that, as in a seqlock: it is odd while a batch
+//! with locks is being written, and a reader adds its result only if the counter was even and has not
+//! changed.
+//!
+//! Each cached file carries the counter's value at its last change. The overlay of uncommitted changes
+//! compares that version, to tell whether the locks that it has built on them are still valid.
 
 use std::sync::Arc;
 
@@ -8,7 +19,7 @@ use super::{FileLocks, LockIndex, LockSource, locked_inode};
 use crate::kv::{Batch, Engine, KvError, Read};
 use crate::meta::Ino;
 
-/// One thread writes, and all threads read.
+/// The cache of the committed locks. One thread writes, and all threads read.
 pub(in crate::meta) struct CommittedLocks {
     kv: Arc<dyn Read>,
     state: Mutex<VersionedLocks>,
@@ -40,11 +51,13 @@ impl CommittedLocks {
         if changes.is_empty() {
             return engine.write(batch);
         }
+
         self.state.lock().version += 1;
         let written = engine.write(batch);
         let VersionedLocks { index, version } = &mut *self.state.lock();
         *version += 1;
         written?;
+
         for (ino, (key, value)) in changes {
             index.follow(&key, value.as_ref());
             if let Some(locks) = index.files.get_mut(&ino) {
@@ -54,7 +67,8 @@ impl CommittedLocks {
         Ok(())
     }
 
-    /// A snapshot has replaced the state.
+    /// Empties the cache, after a Raft snapshot has replaced the state. The counter keeps its parity, and its
+    /// change stops readers of the old state from adding their results.
     pub(in crate::meta) fn reset(&self) {
         let mut state = self.state.lock();
         state.index = LockIndex::default();
@@ -71,7 +85,9 @@ impl LockSource for CommittedLocks {
             }
             state.version
         };
+
         let mut locks = super::read(&*self.kv, None, ino)?;
+
         let mut state = self.state.lock();
         // A batch that was written meanwhile may have changed the rows.
         if state.version == before && before.is_multiple_of(2) {

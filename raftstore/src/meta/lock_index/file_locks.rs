@@ -1,4 +1,17 @@
-//! The locks of one file, ordered for the questions that a lock request asks.
+//! The fcntl and flock locks of one file, in memory and ordered for the questions that a lock request asks.
+//!
+//! A file can have thousands of locks, so no request may look at all of them. Each lock is in two sorted
+//! maps:
+//!
+//! - `by_owner` finds the locks that a new lock or an unlock replaces. The locks of one lock owner never
+//!   overlap, so their order by start is enough.
+//! - `by_position` finds conflicts. Locks of different lock owners can overlap, and a long one can begin far
+//!   before the wanted range. So this map groups the locks by the power of two of their length. Within a
+//!   group, a lock that reaches a byte begins at most the group's greatest length before it, and one range
+//!   query for each group finds all candidates.
+//!
+//! The maps are persistent trees. So a clone is cheap, and a transaction can change its clone while other
+//! threads read the original.
 
 use rpds::RedBlackTreeMapSync;
 
@@ -43,6 +56,7 @@ impl LockKey {
     }
 }
 
+/// The fields of a lock that its [`LockKey`] lacks.
 #[derive(Debug, Clone, Copy)]
 struct LockDetails {
     end: u64,
@@ -50,7 +64,7 @@ struct LockDetails {
     exclusive: bool,
 }
 
-/// Orders locks of about the same length by their start. Those that reach a byte then start shortly before it.
+/// The key of a lock in `by_position`. The first three fields are its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct LockPosition {
     kind: LockKind,
@@ -98,7 +112,8 @@ impl LockPosition {
 pub struct FileLocks {
     by_owner: RedBlackTreeMapSync<LockKey, LockDetails>,
     by_position: RedBlackTreeMapSync<LockPosition, LockDetails>,
-    /// One bit for each [`LockPosition::length_bits`] that a lock has or had.
+    /// One bit for each [`LockPosition::length_bits`] that a lock has or had, so that a search skips the
+    /// other groups.
     lengths: u128,
     /// Identifies the committed locks that these are based on, if the store has them in memory.
     pub(super) version: Option<u64>,
@@ -147,7 +162,8 @@ impl FileLocks {
         first.is_some_and(|(key, _)| key.session == session)
     }
 
-    /// The lock that keeps `wanted` from being granted. Of several, all nodes report the one with the first row.
+    /// The lock that keeps `wanted` from being granted. Of several, this is the one with the lowest key,
+    /// because the answer is replicated state and must be the same on all nodes.
     #[must_use]
     pub fn blocker(&self, wanted: &Lock) -> Option<Lock> {
         let blockers = self.near(wanted).filter(|held| {
@@ -156,13 +172,16 @@ impl FileLocks {
         blockers.min_by_key(|held| LockKey::new(held.owner, held.start))
     }
 
-    /// The locks of a conflicting kind and type that may overlap `wanted`.
+    /// The locks that may conflict with `wanted`: they have the same kind, one of the two is exclusive, and
+    /// they begin near enough to overlap. The caller checks the lock owner and the exact range.
     pub(super) fn near(&self, wanted: &Lock) -> impl Iterator<Item = Lock> {
         let lengths = (0..=u64::BITS).filter(|bits| (self.lengths >> bits) & 1 == 1);
         let groups = lengths.flat_map(|bits| [(bits, true), (bits, false)]);
         let conflicting = groups.filter(|(_, exclusive)| *exclusive || wanted.exclusive);
         let found = conflicting.flat_map(|(length_bits, exclusive)| {
+            // The largest `end - start` in this group.
             let reach = u64::MAX.checked_shr(u64::BITS - length_bits).unwrap_or(0);
+            // `owner` is 0 or `u64::MAX`, for the lowest and the highest key with this start.
             let position = |start, owner| LockPosition {
                 kind: wanted.owner.kind,
                 exclusive,
@@ -178,8 +197,10 @@ impl FileLocks {
         found.map(|(position, details)| position.key().lock(*details))
     }
 
+    /// Adds a lock, or replaces the one with the same lock owner and start.
     pub(super) fn put(&mut self, lock: Lock) {
-        let (key, position) = (LockKey::new(lock.owner, lock.start), LockPosition::of(&lock));
+        let key = LockKey::new(lock.owner, lock.start);
+        let position = LockPosition::of(&lock);
         let Lock {
             end, pid, exclusive, ..
         } = lock;

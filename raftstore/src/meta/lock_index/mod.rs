@@ -1,8 +1,14 @@
-//! Keeps the locks of files in memory, so that a lock request reads no rows.
+//! Keeps the file locks (fcntl and flock) in memory, so that a lock request reads no rows.
 //!
-//! The rows cannot answer a request quickly: they are ordered by lock owner, nothing counts them, and a scan also passes
-//! all rows that were deleted lately. So the store, the overlay and a transaction each keep a [`LockIndex`]. It follows
-//! their changes of rows, and can be built from the rows again at any time.
+//! Each lock is a row of the replicated state. But the rows cannot answer a request quickly: they are ordered
+//! by lock owner and not by byte, nothing counts them, and a scan also has to skip all rows that were deleted
+//! lately. So each layer of rows keeps a [`LockIndex`]: the store for the committed rows, the overlay for
+//! this node's uncommitted changes, and a transaction for its own. An upper layer starts from the locks of
+//! the one below, and applies its changed rows.
+//!
+//! The index is only a cache, and never changes a result of `apply`. For each changed row, its layer must
+//! call [`LockIndex::follow`] or [`LockIndex::forget`]. A file that the index lacks is built from the rows
+//! again, so a full index simply starts empty.
 
 mod committed;
 mod file_locks;
@@ -22,7 +28,7 @@ use super::types::*;
 use super::{tables, value};
 use crate::kv::{KvError, Read};
 
-/// Most locks in one index. Two files with the most locks fit.
+/// Most locks in one index. That is enough for two files with the 16,384 locks that `apply` allows.
 const INDEXED_LOCKS_MAX: usize = 36 << 10;
 /// Each file counts as this many more locks, so that files without locks have a limit, too.
 const FILE_WEIGHT_LOCKS: usize = 8;
@@ -55,6 +61,7 @@ pub(super) fn rows_of<T>(rows: &BTreeMap<Bytes, T>, ino: Ino) -> impl Iterator<I
 #[derive(Default)]
 pub(super) struct LockIndex {
     files: BTreeMap<Ino, FileLocks>,
+    /// The number of locks in `files`, plus [`FILE_WEIGHT_LOCKS`] for each file.
     weight_locks: usize,
 }
 
@@ -83,9 +90,11 @@ impl LockIndex {
         Ok(locks)
     }
 
-    /// A row of any table was put or deleted.
+    /// Updates the index after a row was put, or deleted (`None`). Ignores rows of other tables, and files
+    /// that the index lacks.
     pub(super) fn follow(&mut self, key: &[u8], value: Option<&Bytes>) {
-        // If the row is damaged, the next request reads it and reports that.
+        // If the row is damaged, the file stays out of the index. The next request then reads the row, and
+        // reports the damage.
         if let Some(ino) = locked_inode(key)
             && let Some(mut locks) = self.remove(ino)
             && change_row(&mut locks, key, value).is_ok()
@@ -94,14 +103,16 @@ impl LockIndex {
         }
     }
 
-    /// A row of any table has a value that the caller does not know.
+    /// Drops the file of a lock's row from the index, because the row has changed to a value that the caller
+    /// does not know, as in a rollback. Ignores rows of other tables.
     pub(super) fn forget(&mut self, key: &[u8]) {
         if let Some(ino) = locked_inode(key) {
             self.remove(ino);
         }
     }
 
-    /// Finds a file whose locks lack the effect of one of the `rows` that the index has followed.
+    /// For the check of invariants: finds a file whose locks in the index would change if its `rows` were
+    /// applied again.
     pub(super) fn stale_file<T>(
         &self,
         rows: &BTreeMap<Bytes, T>,
@@ -140,7 +151,8 @@ fn weight_locks(locks: &FileLocks) -> usize {
 
 /// The inode whose lock has this key. `None` for keys of other tables.
 fn locked_inode(key: &[u8]) -> Option<Ino> {
-    keys::u64_at(key, 1).filter(|_| key.first() == Some(&(Table::Lock as u8)))
+    let is_lock = key.first() == Some(&(Table::Lock as u8));
+    if is_lock { keys::u64_at(key, 1) } else { None }
 }
 
 fn change_row(locks: &mut FileLocks, key: &[u8], value: Option<&Bytes>) -> Result<(), KvError> {
@@ -153,7 +165,8 @@ fn change_row(locks: &mut FileLocks, key: &[u8], value: Option<&Bytes>) -> Resul
     Ok(())
 }
 
-/// The inverse of [`keys::lock`].
+/// The inverse of [`keys::lock`]. Its key has the table (1 byte), the inode, the session, the kind (1 byte),
+/// the token and the first byte of the lock.
 fn decode_key(key: &[u8]) -> Option<LockKey> {
     let kinds = [LockKind::Posix, LockKind::Flock, LockKind::Execution];
     Some(LockKey {

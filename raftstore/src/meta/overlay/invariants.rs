@@ -1,4 +1,9 @@
-//! Checks the invariants of an [`Overlay`].
+//! Checks that the parts of an [`Overlay`] agree. Only tests and the simulation run this, after its changes.
+//!
+//! The overlay holds the rows that this node has changed and not committed yet. Each row has the number of
+//! its last change. Beside the rows, it keeps four things that must match them: lists of the keys of each
+//! change, an estimate of their memory, a second row for each directory entry, and an index of the file
+//! locks.
 
 use super::layers::Changes;
 use super::{Overlay, inode_of};
@@ -32,8 +37,10 @@ impl Invariants for Overlay {
 }
 
 impl Overlay {
-    /// The overlay finds the rows to drop through the lists of their changes. An unlisted row would hide the committed one for ever.
+    /// The overlay finds the rows of committed changes through `touched` and `kept`. A row that neither lists
+    /// would never be dropped, and would hide the committed row for ever.
     fn check_lists(&self, changes: &Changes) -> Result<(), BrokenInvariant> {
+        // A listed key may have been changed again, so its row can have a higher number.
         for (number, touched) in &self.touched {
             for key in touched {
                 let has_row = changes.rows.get(key).is_some_and(|row| row.number >= *number);
@@ -62,7 +69,8 @@ impl Overlay {
     }
 }
 
-/// One change writes both rows of an entry, so they also leave the overlay together.
+/// A directory entry has one row by name, for lookups, and one by cookie, for readdir. One change writes
+/// both, so they also leave the overlay together.
 fn check_names(changes: &Changes) -> Result<(), BrokenInvariant> {
     let mut by_name = 0;
     let mut by_cookie = 0;

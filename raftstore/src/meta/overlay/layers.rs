@@ -1,4 +1,13 @@
-//! Changes in memory on top of a base, and reads that combine the two.
+//! The storage of the overlay: this node's uncommitted rows in memory, on top of the committed state (the
+//! *base*).
+//!
+//! One thread adds and drops changes, the log changes the base, and any thread reads, all at the same time.
+//! No lock covers both layers. Reads are right because of their order: they look at the changes first, and at
+//! the base afterwards. A change is only dropped once the base contains it, so a read that misses it in the
+//! first layer finds it in the second.
+//!
+//! A scan must not hold the lock of the changes while its caller works. So it copies them in pages, and
+//! merges each page with a new scan of the base.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -19,6 +28,7 @@ const PAGE_ROWS: usize = 128;
 
 /// The last change of a key.
 pub(super) struct Row {
+    /// The number that the overlay's caller has given to the change.
     pub(super) number: u64,
     /// The new value, or `None` if the key was deleted.
     pub(super) value: Option<Bytes>,
@@ -36,12 +46,13 @@ pub(super) struct Changes {
     pub(super) rows: BTreeMap<Bytes, Row>,
     /// Estimate of their memory.
     pub(super) bytes: usize,
-    /// The base's locks with the changes on top.
+    /// A cache of file locks: those of the base, with the changes on top.
     pub(super) locks: Mutex<LockIndex>,
 }
 
 impl Changes {
-    /// Stores a change. Returns whether the key had no change with the same number.
+    /// Stores a change. Returns false if the key's previous change has the same number, so that the caller
+    /// has listed the key under that number already.
     pub(super) fn put(&mut self, key: Bytes, row: Row) -> bool {
         let number = row.number;
         self.locks.get_mut().follow(&key, row.value.as_ref());
@@ -76,8 +87,7 @@ impl Changes {
     }
 }
 
-/// The base with the changes on top. Both may change during a read, so each read checks the changes first: a
-/// change is only dropped once the base contains it.
+/// The base with the changes on top. Each read must look at the changes first.
 pub(super) struct Layers {
     base: Reader,
     changes: RwLock<Changes>,
@@ -105,11 +115,13 @@ impl LockSource for Layers {
         let changes = self.read();
         let mut rows = lock_index::rows_of(&changes.rows, ino).peekable();
         if rows.peek().is_none() {
-            // The base may have to read the device, and the writer need not wait for that.
+            // The base may have to read the device. Release the lock first, so that the writer need not wait.
             drop(rows);
             drop(changes);
             return self.base.file_locks(ino);
         }
+
+        // The cached locks are only valid for the version of the committed locks that they were built on.
         let committed = self.base.file_locks(ino)?;
         let mut index = changes.locks.lock();
         match index.get_based_on(ino, &committed) {
@@ -158,6 +170,7 @@ impl LayeredScan<'_> {
         let Some(range) = self.rest.take().filter(|range| !is_empty_range(range)) else {
             return false;
         };
+
         let changes = self.layers.read().page(&range, self.reverse, PAGE_ROWS);
         let page = match changes.last() {
             Some((last, _)) if changes.len() == PAGE_ROWS => {
@@ -166,6 +179,7 @@ impl LayeredScan<'_> {
             }
             _ => range,
         };
+
         let base = self.layers.base.kv().scan(page, self.reverse);
         self.page = if changes.is_empty() {
             base

@@ -1,4 +1,16 @@
-//! Changes of this node that are not committed yet, on top of the committed state.
+//! The changes of this node that are not committed yet, on top of the committed metadata.
+//!
+//! A node that holds the leases of some inodes acknowledges changes of them at once, and commits them later
+//! (crate `write-behind`). Its own calls must see these changes meanwhile. So the overlay runs each operation
+//! through the code of `apply`, and keeps the resulting rows in memory, where they hide the committed ones.
+//! The leases keep other nodes from changing these inodes, so the log entry later has the same result.
+//!
+//! The caller numbers its changes, and reports with [`Overlay::committed`] up to which number the node has
+//! applied them from the log. Their rows then leave the overlay. A row only leaves once the committed state
+//! has it, so readers never see a change disappear.
+//!
+//! The overlay holds inodes, names, extended attributes, orphans and locks. It has no extents, chunk
+//! references or totals: the caller keeps the written bytes itself.
 
 mod invariants;
 mod layers;
@@ -33,7 +45,8 @@ pub struct Overlay {
     /// The changed keys by the number of their change. A key that was changed under several numbers is listed
     /// under each.
     touched: BTreeMap<u64, Vec<Bytes>>,
-    /// Inodes whose rows [`Overlay::committed`] had to keep, with the number of their last change at that time.
+    /// Inodes whose rows [`Overlay::committed`] had to keep, with the number of their last change at that
+    /// time.
     kept: BTreeMap<Ino, u64>,
 }
 
@@ -52,8 +65,9 @@ impl Overlay {
     /// operation changes nothing.
     ///
     /// The operation must be a write or one that [`super::Op::can_be_batched`]. `Create` needs a reserved
-    /// inode number. If a directory moves, the caller must keep those above its new parent from moving. File data
-    /// is not stored: a write only changes the file's attributes, and `allocated_bytes` is then an estimate.
+    /// inode number. If a directory moves, the caller must keep those above its new parent from moving. File
+    /// data is not stored: a write only changes the file's attributes, and `allocated_bytes` is then an
+    /// estimate.
     pub fn apply(
         &mut self,
         number: u64,
@@ -70,13 +84,15 @@ impl Overlay {
     }
 
     /// Drops rows whose last change has a number up to `number`, because the committed state now contains
-    /// them. The rows of inodes for which `keep` returns true stay until a later call.
+    /// them. If `keep` returns true for an inode, the row with its attributes stays until a later call.
     pub fn committed(&mut self, number: u64, keep: impl Fn(Ino) -> bool) {
         let later = match number.checked_add(1) {
             Some(next) => self.touched.split_off(&next),
             None => BTreeMap::new(),
         };
         let done = std::mem::replace(&mut self.touched, later);
+
+        // The rows of inodes move to `kept`, where `keep` decides about them. All other rows can go.
         let mut forgotten = Vec::new();
         for (number, touched) in done {
             for key in touched {
@@ -86,7 +102,8 @@ impl Overlay {
                 }
             }
         }
-        // `keep` runs without a lock.
+
+        // `keep` is the caller's code, so it runs before the lock of the rows is taken.
         self.kept.retain(|ino, changed| {
             let is_kept = *changed > number || keep(*ino);
             if !is_kept {
@@ -94,6 +111,8 @@ impl Overlay {
             }
             is_kept
         });
+
+        // A row with another number was changed again, and that change is not committed yet.
         let mut changes = self.layers.write();
         for (key, number) in forgotten {
             if changes.rows.get(&key).is_some_and(|row| row.number == number) {
@@ -168,5 +187,5 @@ fn is_overlay_row(key: &[u8]) -> bool {
 /// The inode whose record has this key.
 fn inode_of(key: &[u8]) -> Option<Ino> {
     let is_record = key.first() == Some(&(Table::Inode as u8));
-    keys::u64_at(key, 1).filter(|_| is_record)
+    if is_record { keys::u64_at(key, 1) } else { None }
 }

@@ -1,4 +1,12 @@
-//! Checks that the state is consistent, whatever operations were applied.
+//! An fsck for tests: checks that the rows of the metadata agree, whatever operations were applied.
+//!
+//! The random tests of `apply` and the simulation call [`broken_rules`]. It reads all rows, computes again
+//! what `apply` maintains step by step (link counts, chunk references, the lists of orphans and locks), and
+//! compares. Work that takes many log entries may be half done, so some rules allow for the rows that it has
+//! not reached.
+//!
+//! A *project* is a directory tree whose use is counted, such as a volume. An *adoption* is turning a
+//! directory into a project, and a *dissolving* project is becoming a plain directory again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,9 +34,11 @@ pub fn broken_rules(reader: &Reader) -> Result<Vec<String>, KvError> {
         unnamed: volume_tables::doomed(kv, 0, usize::MAX)?.into_iter().collect(),
         broken: super::check_history::broken_rules(kv)?,
     };
+
     check
         .unnamed
         .extend(history::copies(kv)?.iter().map(|copy| copy.root));
+
     for pair in kv.scan(prefix_range(&keys::table(Table::Inode)), false) {
         let (key, coded) = pair?;
         let inode = value::decode_inode(&coded)?;
@@ -37,10 +47,14 @@ pub fn broken_rules(reader: &Reader) -> Result<Vec<String>, KvError> {
         });
         check.inodes.insert(inode.ino, inode);
     }
+
+    // The inodes of a dissolving project count as plain ones, also while they still have its number.
     for project in dissolving(kv)? {
-        let inodes = check.inodes.values_mut().filter(|inode| inode.project == project);
-        inodes.for_each(|inode| inode.project = NO_PROJECT);
+        for inode in check.inodes.values_mut().filter(|inode| inode.project == project) {
+            inode.project = NO_PROJECT;
+        }
     }
+
     check.entries()?;
     check.cross_project_names()?;
     check.orphans()?;
@@ -56,6 +70,7 @@ pub fn broken_rules(reader: &Reader) -> Result<Vec<String>, KvError> {
     Ok(check.broken)
 }
 
+/// All keys of a table, with their decoded values.
 pub(super) fn rows<T: DeserializeOwned>(kv: &dyn Read, table: Table) -> Result<Vec<(Bytes, T)>, KvError> {
     let row = |pair: Result<(Bytes, Bytes), KvError>| {
         let (key, coded) = pair?;
@@ -73,6 +88,7 @@ pub(super) fn dissolving(kv: &dyn Read) -> Result<Vec<ProjectId>, KvError> {
     Ok(projects.iter().map(|project| project.id).collect())
 }
 
+/// The number at byte `at` of a key. A key that is too short gives `u64::MAX`.
 fn part(key: &[u8], at: usize) -> u64 {
     keys::u64_at(key, at).unwrap_or(u64::MAX)
 }
@@ -100,6 +116,8 @@ impl Check<'_> {
         }
     }
 
+    /// Checks that the state lists exactly the hard links from one project to files of another, unless a row
+    /// scan is still searching for them.
     fn cross_project_names(&mut self) -> Result<(), KvError> {
         let is_searching = self
             .kv
@@ -108,6 +126,7 @@ impl Check<'_> {
         if is_searching || tables::feature_level(self.kv)? < CROSS_PROJECT_NAMES_LEVEL {
             return Ok(());
         }
+
         let project_of = |ino| self.inodes.get(&ino).map_or(NO_PROJECT, |inode| inode.project);
         let mut expected = BTreeSet::new();
         for (key, entry) in rows::<NamedEntry>(self.kv, Table::EntryByCookie)? {
@@ -122,10 +141,12 @@ impl Check<'_> {
                 }
             }
         }
+
         let mut listed = rows::<()>(self.kv, Table::CrossProjectFiles)?;
         for project in dissolving(self.kv)? {
             listed.retain(|(key, ())| !key.starts_with(&keys::of_project(Table::CrossProjectFiles, project)));
         }
+
         self.rule(listed.iter().map(|(key, ())| key).eq(&expected), || {
             "the list of cross-project names differs from the entries".into()
         });
@@ -143,7 +164,8 @@ impl Check<'_> {
         let mut subdirectories: BTreeMap<Ino, u32> = BTreeMap::new();
         let mut sizes: BTreeMap<Ino, u64> = BTreeMap::new();
         for (key, entry) in by_name {
-            let (parent, name) = (part(&key, 1), key.slice(9..));
+            let parent = part(&key, 1);
+            let name = key.slice(9..);
             let twin: Option<NamedEntry> = self
                 .kv
                 .get(&keys::entry_by_cookie(parent, entry.cookie))?
@@ -179,6 +201,7 @@ impl Check<'_> {
                 format!("entry {name:?} of {parent} has a cookie to come")
             });
         }
+
         for (ino, inode) in self.inodes.clone() {
             let found = links.get(&ino).copied().unwrap_or(0);
             if inode.kind == FileKind::Directory {
@@ -204,6 +227,8 @@ impl Check<'_> {
         Ok(())
     }
 
+    /// Whether the parents of a directory lead to the root, or to the top of a tree without a name. A removed
+    /// directory must have no parent.
     fn leads_to_root(&self, ino: Ino) -> bool {
         let mut at = ino;
         for _ in 0..=self.inodes.len() {
@@ -218,6 +243,7 @@ impl Check<'_> {
         false
     }
 
+    /// Checks that the orphans are exactly the inodes without links.
     fn orphans(&mut self) -> Result<(), KvError> {
         let found: BTreeSet<Ino> = rows::<()>(self.kv, Table::Orphan)?
             .iter()
@@ -240,7 +266,8 @@ impl Check<'_> {
         let mut refs = super::check_history::chunk_refs(self.kv)?;
         let mut last = (0, 0);
         for (key, row) in rows::<tables::ExtentValue>(self.kv, Table::Extent)? {
-            let (ino, end) = (part(&key, 1), part(&key, 9));
+            let ino = part(&key, 1);
+            let end = part(&key, 9);
             let start = end.checked_sub(row.len);
             self.rule(row.len > 0 && start.is_some(), || {
                 format!("extent of {ino} has the length {}", row.len)
@@ -263,6 +290,7 @@ impl Check<'_> {
                 });
             }
         }
+
         let mut counted = BTreeMap::new();
         for (key, bytes) in rows::<u64>(self.kv, Table::ChunkRef)? {
             counted.insert(
@@ -276,6 +304,7 @@ impl Check<'_> {
                 bytes,
             );
         }
+
         self.rule(counted == refs, || {
             format!("chunk references are {counted:?}, should be {refs:?}")
         });
@@ -292,6 +321,7 @@ impl Check<'_> {
                 format!("the removal cannot continue at {cookie} of {directory}")
             });
         }
+
         let recounts = volume_tables::recounts(self.kv)?;
         for (key, _) in rows::<u64>(self.kv, Table::UncountedFile)? {
             let holds = recounts.iter().any(|recount| {
@@ -304,6 +334,7 @@ impl Check<'_> {
         Ok(())
     }
 
+    /// Checks that `has_xattrs` is set for exactly the inodes with extended attributes.
     fn xattrs(&mut self) -> Result<(), KvError> {
         let found: BTreeSet<Ino> = rows::<Bytes>(self.kv, Table::Xattr)?
             .iter()
@@ -333,6 +364,7 @@ impl Check<'_> {
                 format!("{session:?} has ended, and is suspended")
             });
         }
+
         let mut locked = BTreeSet::new();
         for (key, lock) in rows::<Lock>(self.kv, Table::Lock)? {
             let ino = part(&key, 1);
@@ -347,6 +379,7 @@ impl Check<'_> {
                 format!("lock on {ino} of no session")
             });
         }
+
         let listed: BTreeSet<(SessionId, Ino)> = rows::<()>(self.kv, Table::SessionLock)?
             .iter()
             .map(|(key, ())| (SessionId(part(key, 1)), part(key, 9)))
@@ -354,6 +387,7 @@ impl Check<'_> {
         self.rule(listed == locked, || {
             format!("locks are {locked:?}, listed are {listed:?}")
         });
+
         for (key, _) in self
             .kv
             .scan(prefix_range(&keys::table(Table::Answer)), false)
@@ -390,10 +424,13 @@ impl Check<'_> {
                 format!("the directory of project {} is {of_root:?}", project.id)
             });
         }
+
         let adoptions = volume_tables::adoptions(self.kv)?;
         for (ino, inode) in self.inodes.clone() {
             let above = self.inodes.get(&inode.parent).map(|parent| parent.project);
             let is_root = roots.get(&inode.project) == Some(&ino) || self.unnamed.contains(&ino);
+            // During an adoption, a directory may not have joined its parent's project yet. Or it has joined,
+            // and was then moved below a directory that has not.
             let is_unread = inode.project == NO_PROJECT
                 && volume_tables::awaits_adoption(
                     self.kv,
@@ -427,11 +464,13 @@ impl Check<'_> {
             let what = (volume.name.clone(), ProjectKind::Volume);
             trees.push((what, volume.root, volume.entry.clone(), project));
         }
+
         for snapshot in volume_tables::snapshots(self.kv, None)? {
             let project = volume_tables::project(self.kv, snapshot.project)?;
             let what = (snapshot.volume, ProjectKind::Snapshot);
             trees.push((what, snapshot.root, snapshot.name.into(), project));
         }
+
         for ((name, kind), root, entry, project) in trees {
             let found = project.map(|project| (project.kind, project.root));
             self.rule(found == Some((kind, root)), || {
@@ -443,6 +482,7 @@ impl Check<'_> {
                 format!("{name} is {root}, but {entry:?} of {parent} is {named:?}")
             });
         }
+
         for (key, hold) in rows::<VolumeHold>(self.kv, Table::Hold)? {
             let of = volumes
                 .iter()

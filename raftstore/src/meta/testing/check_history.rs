@@ -1,4 +1,9 @@
-//! Checks the saved rows of snapshots, and the records that lead to them.
+//! The part of the tests' fsck that checks snapshots: their saved rows, and the records that lead to them.
+//!
+//! A snapshot copies nothing. It is a number in its volume's *history*, and `apply` saves the old version of
+//! each row that changes afterwards under that number. After a removal, a *row scan* (the snapshot GC) cleans
+//! these versions up. A missing record would make a snapshot show wrong files, and a needless one would keep
+//! chunks for ever.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,11 +30,14 @@ pub(super) fn chunk_refs(kv: &dyn Read) -> Result<BTreeMap<(ChunkId, Ino), u64>,
     Ok(refs)
 }
 
+/// Returns a sentence for each inconsistency.
 pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
     let mut broken = Vec::new();
     let mut rule = |holds: bool, what: &str| broken.extend((!holds).then(|| what.to_owned()));
 
-    let (mut readable, mut removed) = (BTreeSet::new(), BTreeSet::new());
+    // Each snapshot in a history has a record of its tree, unless it is removed.
+    let mut readable = BTreeSet::new();
+    let mut removed = BTreeSet::new();
     for (key, points) in rows::<Vec<HistoryPoint>>(kv, Table::History)? {
         rule(
             points.is_sorted_by_key(|point| point.snapshot),
@@ -44,10 +52,12 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
             set.insert((point.snapshot, last_project(&key)?));
         }
     }
+
     let mut trees = BTreeSet::new();
     for (key, tree) in rows::<SnapshotTree>(kv, Table::SnapshotTree)? {
         trees.insert((last_project(&key)?, tree.source));
     }
+
     rule(
         trees == readable,
         "the trees of snapshots differ from the histories",
@@ -62,6 +72,7 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
         );
     }
 
+    // Each readable snapshot has a name, or is the source that a clone has taken for itself.
     let copies = history::copies(kv)?;
     let named = volume_tables::snapshots(kv, None)?;
     let named = named
@@ -77,9 +88,12 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
         "the trees of snapshots differ from those in use",
     );
 
+    // Each removed snapshot has a row scan that will clean it up. The working rows of a copy belong to a
+    // running copy, or something will delete them.
     let mut awaiting_gc = BTreeSet::new();
     let mut working: BTreeSet<_> = copies.iter().map(|copy| copy.project).collect();
     working.extend(dissolving(kv)?);
+
     for (key, scan) in rows::<RowScan>(kv, Table::RowScan)? {
         match scan.kind {
             RowScanKind::SnapshotGc { source } => _ = awaiting_gc.insert((last_project(&key)?, source)),
@@ -87,6 +101,7 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
             _ => {}
         }
     }
+
     rule(
         awaiting_gc == removed,
         "the row scans differ from the removed snapshots",
@@ -96,12 +111,15 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
         rule(working.contains(&copy), "a working row belongs to no copy");
     }
 
+    // Each saved row belongs to a snapshot, and is in that snapshot's list. Once the rows of older feature
+    // levels are cleaned up, none of them is needless.
     let known: BTreeSet<_> = readable.union(&removed).map(|(id, _)| *id).collect();
     let mut expected = BTreeSet::new();
     let is_minimal = tables::feature_level(kv)? >= MINIMAL_HISTORY_LEVEL
         && history::row_scan(kv, history::NEEDLESS_ROWS_SCAN)?.is_none();
     for (key, saved) in rows::<SavedValue>(kv, Table::SavedRow)? {
-        let (row, snapshot) = (keys::row_of_saved_row(&key), last_project(&key)?);
+        let row = keys::row_of_saved_row(&key);
+        let snapshot = last_project(&key)?;
         if is_minimal && used.contains(&snapshot) {
             if saved.is_none() {
                 rule(
@@ -120,6 +138,7 @@ pub(super) fn broken_rules(kv: &dyn Read) -> Result<Vec<String>, KvError> {
         rule(known.contains(&snapshot), "a saved row belongs to no snapshot");
         expected.insert(keys::saved_key(snapshot, row));
     }
+
     let listed = rows::<()>(kv, Table::SavedKey)?;
     rule(
         listed.iter().map(|(key, ())| key).eq(&expected),

@@ -1,4 +1,7 @@
-//! The state machine without Raft, for tests of the code that uses it.
+//! The metadata state machine without Raft, for tests of the code that uses it.
+//!
+//! [`LocalMeta`] gives each proposal the next log index and applies it at once, with the real `apply` and a
+//! store in memory. [`broken_rules`] checks that a state is consistent.
 
 mod check;
 mod check_history;
@@ -26,6 +29,8 @@ pub struct LocalMeta {
     progress: Mutex<Progress>,
 }
 
+/// What Raft and a node's proposer would keep: the last log index, the session with its last proposal number,
+/// and the clock.
 struct Progress {
     log_index: u64,
     session: SessionId,
@@ -50,6 +55,7 @@ impl LocalMeta {
                 nsec: 0,
             },
         };
+
         let store = Arc::new(MetaStore::in_memory()?);
         let mut local = Self {
             store,
@@ -98,7 +104,8 @@ impl LocalMeta {
         match self.system(Op::OpenSession { node: self.node })?.1 {
             Ok(Reply::Session(session)) => {
                 let mut progress = self.progress();
-                (progress.session, progress.seq) = (session, 0);
+                progress.session = session;
+                progress.seq = 0;
                 Ok(session)
             }
             other => Err(unexpected(&other)),
