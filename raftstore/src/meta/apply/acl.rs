@@ -1,5 +1,9 @@
-//! POSIX.1e access control lists. Linux passes them as extended attributes: a little-endian version (2),
-//! followed by entries of tag (u16), permissions (u16) and id (u32).
+//! Decodes, checks and changes POSIX.1e access control lists, for `xattr.rs`.
+//!
+//! Linux passes an ACL as an extended attribute: a little-endian version (2), followed by entries of tag
+//! (u16), permissions (u16) and id (u32). The mode of an inode mirrors three of the entries: the owner's, the
+//! mask (or the group's, if there is no mask), and that of others. So a chmod changes the list, and a new
+//! list changes the mode. This module only keeps the two in step, and checks no access.
 
 use bytes::Bytes;
 
@@ -9,6 +13,7 @@ const VERSION: u32 = 2;
 const HEADER_BYTES: usize = 4;
 const ENTRY_BYTES: usize = 8;
 
+// The tags, as in Linux: the owner, a named user, the owning group, a named group, the mask, and all others.
 const USER_OBJ: u16 = 0x01;
 const USER: u16 = 0x02;
 const GROUP_OBJ: u16 = 0x04;
@@ -33,12 +38,14 @@ impl Acl {
         if coded.is_empty() {
             return Ok(None);
         }
+
         let (version, coded) = coded
             .split_first_chunk::<HEADER_BYTES>()
             .ok_or(Refusal::Invalid)?;
         if u32::from_le_bytes(*version) != VERSION {
             return Err(Refusal::NotSupported);
         }
+
         let (entries, rest) = coded.as_chunks::<ENTRY_BYTES>();
         if !rest.is_empty() {
             return Err(Refusal::Invalid);
@@ -46,6 +53,7 @@ impl Acl {
         if entries.is_empty() {
             return Ok(None);
         }
+
         let acl = Self(entries.iter().map(decode_entry).collect());
         if acl.is_valid() {
             Ok(Some(acl))
@@ -94,6 +102,7 @@ impl Acl {
         self.set(tag, |perm| perm & allowed);
     }
 
+    /// Replaces the permissions of the entries with `tag`. Only the lowest three bits of the result count.
     fn set(&mut self, tag: u16, perm: impl Fn(u32) -> u32) {
         for entry in self.0.iter_mut().filter(|entry| entry.tag == tag) {
             entry.perm = u16::try_from(perm(u32::from(entry.perm)) & 0o7).unwrap_or(0);

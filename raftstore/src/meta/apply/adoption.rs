@@ -1,7 +1,24 @@
-//! Makes a large directory a project in steps, while applications change it.
+//! Adoption: turns a large existing directory into a project, in many log entries and while applications
+//! change it.
 //!
-//! [`Table::UnreadDirectory`] lists the directories of the project whose entries are not all assigned. An inode that gets
-//! a name in a directory of the project is assigned at once. So no rename can take an inode behind the walk.
+//! A *project* is a directory tree whose use is counted, as a volume or a quota needs it. Each inode stores
+//! the number of its project, so all inodes below the directory must be *assigned*: they get the number, and
+//! the project is charged for them. One log entry may do that for only 512 names.
+//!
+//! [`begin`] creates the project, and assigns its top directory. [`Table::UnreadDirectory`] lists the
+//! assigned directories whose entries are not all assigned, each with the position (the cookie) that the walk
+//! has reached. [`proceed`] works through this list, and adds the subdirectories that it finds. [`end`]
+//! starts the counting of the files' extents (`row_charges.rs`). The position of the whole walk is stored in
+//! a `Recount`, which also marks the project as being adopted. The volume or the limits come only afterwards,
+//! so no snapshot or quota meets half a project.
+//!
+//! # Invariants
+//! - An inode that gets a name in an assigned directory is assigned at once. So no rename can take an inode
+//!   to a place that the walk has passed.
+//! - Renames cannot cross the project's border from the first entry on, because `enclosing_project` finds the
+//!   project of an unassigned directory through its parents. So no later entry changes whether a rename
+//!   succeeds, and the walk needs no leases.
+//! - A file that belongs to another project through a hard link stays there.
 
 use std::ops::Bound;
 
@@ -22,12 +39,16 @@ impl Step<'_, '_> {
         Ok(project != NO_PROJECT && self.adoption_position(project)?.is_some())
     }
 
+    /// The key in [`Table::UnreadDirectory`] at which the walk continues. `None` if the project is not being
+    /// adopted.
     fn adoption_position(&mut self, project: ProjectId) -> Result<Option<Vec<u8>>, Fail> {
         let mut recounts = self.recounts()?.iter();
         let adoption = recounts.find(|recount| recount.is_adoption() && recount.projects.start == project);
         Ok(adoption.map(|adoption| adoption.next_key.clone()))
     }
 
+    /// Stores the position of the project's recount. The table of the key also tells whether the adoption
+    /// still runs.
     fn move_recount(&mut self, project: ProjectId, next_key: Vec<u8>) -> Result<(), Fail> {
         let mut recounts = self.recounts()?.to_vec();
         if let Some(recount) = recounts
@@ -39,8 +60,11 @@ impl Step<'_, '_> {
         self.put_recounts(recounts)
     }
 
-    /// The project that a directory has once all adoptions have ended. No step of an adoption changes it. `None` if the
-    /// directory is too deep, or if a node without leases has read a parent that was removed meanwhile.
+    /// The project that a directory will have once all adoptions have ended. That is the side of the border
+    /// on which it lies, and no progress of an adoption changes it.
+    ///
+    /// `None` if the directory is too deep, or if a parent is missing. The latter can happen ahead of the
+    /// log, where a node reads parents without their leases.
     pub(super) fn enclosing_project(&mut self, directory: &Inode) -> Result<Option<ProjectId>, Fail> {
         if directory.project != NO_PROJECT || !self.recounts()?.iter().any(Recount::is_adoption) {
             return self.border_of(directory.project).map(Some);
@@ -49,7 +73,8 @@ impl Step<'_, '_> {
         Ok(top.map(|top| top.project))
     }
 
-    /// Goes up from a directory until `is_wanted`, or to the root directory.
+    /// The first directory from `at` upwards that `is_wanted`, or else the root directory. `None` if one is
+    /// missing, or the tree is too deep.
     fn first_above(
         &mut self,
         mut at: Ino,
@@ -64,7 +89,8 @@ impl Step<'_, '_> {
         Ok(None)
     }
 
-    /// Called when `ino` gets a name in `directory`.
+    /// Assigns `ino`, which has just got a name in `directory`, if that directory's project is being adopted.
+    /// The overlay of uncommitted changes leaves this to the log entry.
     pub(super) fn adopt_if_needed(&mut self, directory: Ino, ino: Ino) -> Result<(), Fail> {
         let project = self.edit(directory)?.project;
         if !self.context.speculative && self.is_adopting(project)? {
@@ -88,6 +114,7 @@ impl Step<'_, '_> {
         Ok(project)
     }
 
+    /// Records that the walk must still read the entries of `directory` after this cookie.
     fn put_unread(&mut self, project: ProjectId, directory: Ino, after_cookie: u64) -> Result<(), Fail> {
         self.txn.put(
             keys::unread_directory(project, directory).into(),
@@ -96,8 +123,8 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// The first unread directory from `position` on. A directory can have a lower number than its parent, so the search
-    /// wraps around.
+    /// The first unread directory from `position` on. A directory can have a lower number than its parent, so
+    /// the search wraps around.
     fn next_unread(&self, project: ProjectId, position: &[u8]) -> Result<Option<Pair>, Fail> {
         let (start, end) = prefix_range(&keys::of_project(Table::UnreadDirectory, project));
         let first = |start| self.txn.scan((start, end.clone()), false).next();
@@ -107,8 +134,11 @@ impl Step<'_, '_> {
     }
 }
 
+/// Begins the adoption of `directory`, or returns its project if it is one. Projects cannot be nested.
 pub(super) fn begin(step: &mut Step<'_, '_>, directory: Ino) -> Result<Reply, Fail> {
     let inode = step.directory(directory)?;
+    // A dissolution makes a project plain again. Until it ends, inodes in this directory may still have its
+    // number.
     if step.has_dissolutions()? {
         return Err(Refusal::Busy.into());
     }
@@ -118,6 +148,8 @@ pub(super) fn begin(step: &mut Step<'_, '_>, directory: Ino) -> Result<Reply, Fa
     if directory == ROOT_INO || step.enclosing_project(&inode)? != Some(NO_PROJECT) {
         return Err(bad_location(INSIDE_PROJECT));
     }
+
+    // Refuses if another project lies below the directory, or if its parents cannot be followed.
     for other in volume_tables::projects(step.txn)? {
         if matches!(other.kind, ProjectKind::Directory | ProjectKind::Volume)
             && other.root != 0
@@ -128,9 +160,11 @@ pub(super) fn begin(step: &mut Step<'_, '_>, directory: Ino) -> Result<Reply, Fa
             return Err(bad_location(CONTAINS_PROJECT));
         }
     }
+
     if volume_tables::adoptions(step.txn)?.len() >= ADOPTIONS_MAX {
         return Err(Refusal::Busy.into());
     }
+
     let project = step.new_project(ProjectKind::Directory, ProjectLimits::default())?;
     step.set_root(project, directory)?;
     step.begin_recount(project..project.saturating_add(1))?;
@@ -139,10 +173,12 @@ pub(super) fn begin(step: &mut Step<'_, '_>, directory: Ino) -> Result<Reply, Fa
     Ok(Reply::Project(step.project(project)?))
 }
 
+/// Assigns the inodes of up to `rows_max` names. Answers `Done` once no unread directory is left.
 pub(super) fn proceed(step: &mut Step<'_, '_>, project: ProjectId, rows_max: u32) -> Result<Reply, Fail> {
     let Some(mut position) = step.adoption_position(project)? else {
         return Ok(Reply::Done);
     };
+
     step.budget = usize::try_from(rows_max).unwrap_or(0).min(ADOPTION_ROWS_MAX);
     while step.has_budget() {
         let Some((key, coded)) = step.next_unread(project, &position)? else {
@@ -163,6 +199,7 @@ pub(super) fn proceed(step: &mut Step<'_, '_>, project: ProjectId, rows_max: u32
             }
         }
         position = key.to_vec();
+        // If budget is left, the listing has ended early, so the directory is complete.
         if step.has_budget() {
             step.spend(1);
             step.txn.delete(key);
@@ -174,6 +211,8 @@ pub(super) fn proceed(step: &mut Step<'_, '_>, project: ProjectId, rows_max: u32
     Ok(Reply::Partial { reached: 0 })
 }
 
+/// Ends an adoption, unless it still has unread directories. Its recount then goes on with the files'
+/// extents.
 pub(super) fn end(step: &mut Step<'_, '_>, project: ProjectId) -> Result<Reply, Fail> {
     if let Some(position) = step.adoption_position(project)? {
         if step.next_unread(project, &position)?.is_some() {

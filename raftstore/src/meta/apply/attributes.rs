@@ -1,4 +1,8 @@
-//! chmod, chown, truncate, utimensat.
+//! Applies `Op::SetAttr`: chmod, chown, truncate and utimensat.
+//!
+//! The proposing node has checked the permissions. If the operation is refused halfway, the caller rolls all
+//! its changes back. A truncation can free more extents than one log entry may. It then answers `Partial`
+//! before it changes any other attribute, and the node proposes the same operation again.
 
 use crate::clock::Timestamp;
 use crate::meta::types::*;
@@ -12,6 +16,7 @@ pub(super) fn set(step: &mut Step<'_, '_>, ino: Ino, change: &AttrChange) -> Res
     if *change == AttrChange::default() {
         return Ok(Reply::Inode(inode));
     }
+
     step.check_writable(&inode)?;
     if let Some(size) = change.size {
         step.file(ino)?;
@@ -20,13 +25,16 @@ pub(super) fn set(step: &mut Step<'_, '_>, ino: Ino, change: &AttrChange) -> Res
             return Ok(Reply::Partial { reached });
         }
     }
+
     step.attributes_changed(ino)?;
     if let Some(uid) = change.uid {
         step.edit(ino)?.uid = uid;
     }
+
     if let Some(gid) = change.gid {
         step.edit(ino)?.gid = gid;
     }
+
     if let Some(mode) = change.mode {
         if inode.kind == FileKind::Symlink {
             return Err(Refusal::NotSupported.into());
@@ -34,14 +42,18 @@ pub(super) fn set(step: &mut Step<'_, '_>, ino: Ino, change: &AttrChange) -> Res
         step.edit(ino)?.mode = mode & 0o7777;
         xattr::mode_changed(step, ino)?;
     }
+
     if change.kill_suid_sgid {
         step.kill_suid_sgid(ino)?;
     }
+
     if let Some(atime) = change.atime {
         let time = resolve(step, atime)?;
         step.edit(ino)?.atime = time;
     }
-    // A new size has already set mtime to the current time, and to a value that is unique for the file.
+
+    // With a new size, `Now` is skipped: the truncation has already set mtime to the current time, and has
+    // made sure that the value differs from earlier ones.
     if let Some(mtime) = change
         .mtime
         .filter(|mtime| change.size.is_none() || *mtime != SetTime::Now)
@@ -56,6 +68,7 @@ pub(super) fn set(step: &mut Step<'_, '_>, ino: Ino, change: &AttrChange) -> Res
     Ok(Reply::Inode(step.inode(ino)?))
 }
 
+/// The time to store. `Now` is the proposer's clock in the log entry, so that all nodes store the same.
 fn resolve(step: &Step<'_, '_>, time: SetTime) -> Result<Timestamp, Fail> {
     match time {
         SetTime::Now => Ok(step.time()),

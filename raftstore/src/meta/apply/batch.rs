@@ -1,4 +1,13 @@
-//! Runs several operations from one log entry.
+//! Applies a batch: many changes of one node in one log entry.
+//!
+//! The node has made these changes in memory under leases, and has acknowledged them to its applications. So
+//! they run in their order, each with the time at which the node made it, and quotas do not refuse them. Each
+//! item is atomic, but the batch is not: a refused item is rolled back and listed in the answer, and the next
+//! ones still run.
+//!
+//! The work of a log entry is limited. If an item does not fit, or is done only in part, the batch ends
+//! there, because later items may depend on it. The node proposes that item and all later ones again. The
+//! first item always starts, so each entry makes progress.
 
 use crate::kv::KvError;
 use crate::meta::txn::Cost;
@@ -31,16 +40,17 @@ pub(super) fn apply(
     if context.payload_len > u64::from(CHUNK_BYTES_MAX) {
         return Ok(Err(malformed("the payload is larger than a chunk")));
     }
+
     let mut refused = Vec::new();
     for (index, BatchItem { time, op }) in (0..).zip(items) {
-        if context.is_limited() && index > 0 && txn.cost().exceeds(BEGIN_COST_MAX) {
+        if context.has_entry_limits() && index > 0 && txn.cost().exceeds(BEGIN_COST_MAX) {
             refused.push((index, MetaError::EntryFull));
             break;
         }
         let answer = if op.can_be_batched() {
             let context = Context {
                 time: *time,
-                enforced: false,
+                enforces_limits: false,
                 ..context
             };
             attempt(txn, context, op, events)?
@@ -48,21 +58,23 @@ pub(super) fn apply(
             Err(malformed("this operation cannot be in a batch"))
         };
         match answer {
-            // The next log entry has space for the item, or continues it.
-            Err(MetaError::TooCostly) if index > 0 => refused.push((index, MetaError::EntryFull)),
-            Ok(Reply::Partial { .. }) => refused.push((index, MetaError::EntryFull)),
-            // The node has granted this lock already, so it must learn of the conflict.
+            // The item may fit as the first one of the next log entry.
+            Err(MetaError::TooCostly) if index > 0 => {
+                refused.push((index, MetaError::EntryFull));
+                break;
+            }
+            // The next log entry continues the item.
+            Ok(Reply::Partial { .. }) => {
+                refused.push((index, MetaError::EntryFull));
+                break;
+            }
+            // The node has granted this lock to an application already, so it must learn of the conflict.
             Ok(Reply::Blocked(_)) if context.level >= SHARED_FLOCKS_LEVEL => {
                 refused.push((index, Refusal::Busy.into()));
-                continue;
             }
-            Err(error) => {
-                refused.push((index, error));
-                continue;
-            }
-            Ok(_) => continue,
+            Err(error) => refused.push((index, error)),
+            Ok(_) => {}
         }
-        break;
     }
     Ok(Ok(Reply::Batch { refused }))
 }

@@ -1,4 +1,13 @@
-//! The cluster's own records: nodes, placement groups, join tokens.
+//! Applies the operations on the cluster's own records: nodes, placement groups, join tokens and the feature
+//! level.
+//!
+//! These rows only describe the cluster. The leader compares them with Raft's membership and with the stored
+//! chunks, and makes the changes there. A *placement group* lists the nodes that store a share of the chunks.
+//! The *feature level* says which rules of `apply` all nodes support (`levels.rs`).
+//!
+//! A node's id is never reused, and its name is unique. A machine that joins under a known name replaces the
+//! earlier node, which loses its sessions. If an operation is refused halfway, the caller rolls all its
+//! changes back.
 
 use crate::meta::history::{NEEDLESS_ROWS_SCAN, RESERVATIONS_SCAN, RowScanKind};
 use crate::meta::keys::{self, Counter};
@@ -17,10 +26,12 @@ const TOKENS_MAX: usize = 1024;
 /// Most nodes of a cluster.
 const NODES_MAX: usize = 1024;
 
+/// Creates the cluster's record and the root directory.
 pub(super) fn init(step: &mut Step<'_, '_>, info: &ClusterInfo) -> Result<Reply, Fail> {
     if tables::cluster(step.txn)?.is_some() {
         return Err(Refusal::Exists.into());
     }
+
     step.txn.put(keys::cluster().into(), value::encode(info)?);
     let time = step.time();
     step.add_inode(Inode {
@@ -55,6 +66,7 @@ fn check_node_text(name: &str, listen: &str) -> Result<(), Fail> {
     Ok(())
 }
 
+/// Uses up the token, if there is one, and adds a node. It replaces a node with the same name.
 pub(super) fn add_node(
     step: &mut Step<'_, '_>,
     name: &str,
@@ -66,10 +78,12 @@ pub(super) fn add_node(
         tables::token(step.txn, &hash)?.ok_or(MetaError::BadToken)?;
         step.txn.delete(keys::token(&hash).into());
     }
+
     let nodes = tables::nodes(step.txn)?;
     for old in nodes.iter().filter(|node| node.name == name) {
         step.retire_node(old.id)?;
     }
+
     if nodes.len() >= NODES_MAX {
         return Err(Refusal::NoSpace.into());
     }
@@ -124,6 +138,8 @@ pub(super) fn expire_token(step: &mut Step<'_, '_>, hash: &[u8; 32]) -> Result<R
     Ok(Reply::Done)
 }
 
+/// Raises the feature level. For each level that the cluster passes, this also converts the existing rows to
+/// that level's rules, or begins the background work that does so.
 pub(super) fn set_feature_level(step: &mut Step<'_, '_>, level: u32) -> Result<Reply, Fail> {
     let old = tables::feature_level(step.txn)?;
     if old < ENTRY_LIMITS_LEVEL && level >= ENTRY_LIMITS_LEVEL {
@@ -133,30 +149,39 @@ pub(super) fn set_feature_level(step: &mut Step<'_, '_>, level: u32) -> Result<R
         step.txn.put(key.into(), value::encode(&next)?);
         volumes::hide_directories(step)?;
     }
+
     if old < CHARGED_ROWS_LEVEL && level >= CHARGED_ROWS_LEVEL {
         row_charges::recount_all(step)?;
     }
+
     if old < KEPT_DIRECTORIES_LEVEL && level >= KEPT_DIRECTORIES_LEVEL {
         volume_directories::keep_adopted(step)?;
     }
+
     if old < SAVED_ROWS_LEVEL && level >= SAVED_ROWS_LEVEL {
         super::cross_project_names::begin_search(step)?;
     }
+
     if old < CROSS_PROJECT_NAMES_LEVEL && level >= CROSS_PROJECT_NAMES_LEVEL {
         super::cross_project_names::replace_marks(step)?;
     }
+
     if old < SURVIVING_FILES_LEVEL && level >= SURVIVING_FILES_LEVEL {
         super::prune::lift_limits(step)?;
     }
+
     if old < MINIMAL_HISTORY_LEVEL && level >= MINIMAL_HISTORY_LEVEL {
         step.begin_upgrade_scan(NEEDLESS_ROWS_SCAN, RowScanKind::NeedlessRows)?;
     }
+
     if old < RESERVATIONS_LEVEL && level >= RESERVATIONS_LEVEL {
         step.begin_upgrade_scan(RESERVATIONS_SCAN, RowScanKind::Reservations)?;
     }
+
     if old < UNDO_LEVEL && level >= UNDO_LEVEL {
         super::cross_project_names::begin_marking(step)?;
     }
+
     if level > old {
         let key = keys::counter(Counter::FeatureLevel);
         step.txn.put(key.into(), value::encode(&u64::from(level))?);
@@ -184,12 +209,14 @@ impl Step<'_, '_> {
         if tables::placement(self.txn, group)? == nodes {
             return Ok(());
         }
+
         match nodes {
             [] => self.txn.delete(keys::placement(group).into()),
             _ => self
                 .txn
                 .put(keys::placement(group).into(), value::encode(&nodes)?),
         }
+
         if !self.events.contains(&Event::Placement) {
             self.events.push(Event::Placement);
         }

@@ -1,6 +1,19 @@
-//! Copies a snapshot in steps, into a directory tree that has no name yet.
+//! Clones and restores: copies a snapshot in many log entries, into a directory tree that has no name yet.
 //!
-//! After each log entry, the copy is a valid tree with exact counts. So it can be removed like any other.
+//! The copy gets new inodes and names, and its extents refer to the same chunks as the snapshot's. A volume
+//! can have far more rows than one entry may write. So the node that runs the command proposes [`begin`], and
+//! then [`proceed`] until it is done. The snapshot does not change meanwhile. One last operation takes the
+//! tree (`take_copy`) and gives it a name, so no application sees half a copy.
+//!
+//! The new inodes belong to a new *project*, the unit for which use is counted. Each one whose attributes,
+//! extents or entries are not all copied has a [`CopyTask`] row with its progress. New inodes get ever higher
+//! numbers, so these rows form a queue, and any node could continue from them.
+//!
+//! Each entry has a *budget* of rows. To read a snapshot means to skip the rows that are newer or older than
+//! it, and those count, too.
+//!
+//! After each log entry, the copy is a valid tree with exact counts. So [`discard`] can remove it like any
+//! other.
 
 use std::ops::Bound;
 
@@ -28,7 +41,8 @@ struct CopyTask {
     original: Ino,
     /// Number of attributes that are copied. `None` once all are.
     xattrs_done: Option<u32>,
-    /// The last row that was copied or skipped: the end of an extent, or the cookie of a name.
+    /// The last row that was copied or skipped: the end of an extent, or the cookie (the position in the
+    /// listing) of a name. `u64::MAX` if all extents were copied with the inode.
     contents_done: u64,
 }
 
@@ -65,7 +79,8 @@ impl Step<'_, '_> {
         Ok(Some((ino, value::decode("a copy's task", &coded)?)))
     }
 
-    /// Copies an inode with one name. Its other rows follow now or in a later log entry.
+    /// Creates the copy of an inode, with the link count of one name, and returns its number. Its other rows
+    /// follow now, or get a task.
     fn copy_inode(
         &mut self,
         original: Inode,
@@ -75,12 +90,15 @@ impl Step<'_, '_> {
     ) -> Result<Ino, Fail> {
         let ino = self.number_for_inode(None)?;
         let is_directory = original.kind == FileKind::Directory;
-        let extents = page.take_extents(original.ino).filter(|_| !is_directory);
+        let read_ahead = page.take_extents(original.ino);
+        let extents = if is_directory { None } else { read_ahead };
         let mut task = CopyTask {
             original: original.ino,
             xattrs_done: original.has_xattrs.then_some(0),
             contents_done: if extents.is_some() { u64::MAX } else { 0 },
         };
+
+        // The counts start empty, and grow with each row that is copied.
         let inode = Inode {
             ino,
             project,
@@ -99,8 +117,9 @@ impl Step<'_, '_> {
             self.spend(1);
             self.put_extent(ino, tables::extent(&key, &coded)?)?;
         }
+
         let is_complete = task.xattrs_done.is_none() && task.contents_done == u64::MAX;
-        // A directory always waits, so that the depth of the tree is not that of the stack.
+        // A directory always gets a task. To copy its entries here would recurse as deep as the tree.
         if !is_complete && (is_directory || !self.work_on(ino, &mut task)?) {
             self.put_task(ino, &task)?;
         }
@@ -118,11 +137,13 @@ impl Step<'_, '_> {
         }
     }
 
+    /// Copies extended attributes until the budget is used up. Returns whether all are copied.
     fn copy_xattrs(&mut self, ino: Ino, task: &mut CopyTask) -> Result<bool, Fail> {
         let Some(done) = task.xattrs_done else {
             return Ok(true);
         };
-        // The limit of a file's attributes also limits this scan.
+
+        // This scan needs no limit of its own, because the attributes of one inode are limited.
         let range = prefix_range(&keys::xattr(row_ino(task.original), b""));
         let page = RowPage::read(self.txn, task.original, range, usize::MAX, usize::MAX)?;
         for (count, (key, coded)) in (0..).zip(page.rows).filter(|(count, _)| *count >= done) {
@@ -138,11 +159,13 @@ impl Step<'_, '_> {
             self.charge_metadata(&inode, signed(tables::xattr_row_bytes(&key, &coded)))?;
             self.txn.put(key.into(), coded);
         }
+
         self.spend_for_skipped(page.skipped);
         task.xattrs_done = None;
         Ok(true)
     }
 
+    /// How many rows that the snapshot does not show a scan may skip with the remaining budget.
     fn skipped_max(&self) -> usize {
         if self.context.level >= BOUNDED_WALKS_LEVEL {
             self.budget.saturating_mul(SKIPPED_PER_ROW)
@@ -151,28 +174,33 @@ impl Step<'_, '_> {
         }
     }
 
-    /// Callers copy the rows of a page first, so that each log entry makes progress.
+    /// Takes the skipped rows from the budget. Callers copy the rows of a page before this, or an entry could
+    /// spend its whole budget on skipping and make no progress.
     fn spend_for_skipped(&mut self, skipped: usize) {
         if self.context.level >= BOUNDED_WALKS_LEVEL {
             self.spend(skipped / SKIPPED_PER_ROW);
         }
     }
 
+    /// Copies extents until the budget is used up. Returns whether all are copied.
     fn copy_extents(&mut self, ino: Ino, task: &mut CopyTask) -> Result<bool, Fail> {
-        // A skipped row can end in the middle of the next extent. So only the copy knows which bytes it has.
+        // `contents_done` may be the end of a skipped row, which can lie in the middle of the snapshot's next
+        // extent. So only the copy's last extent tells which bytes it has.
         let copied_end = match task.contents_done {
             0 => 0,
             _ => tables::last_extents(self.txn, ino, (0, u64::MAX), 1)?
                 .first()
                 .map_or(0, Extent::end),
         };
+
         while self.has_budget() {
             let rows_max = PAGE_ROWS.min(self.budget);
             let range = keys::extents_ending_after(row_ino(task.original), task.contents_done);
             let page = RowPage::read(self.txn, task.original, range, rows_max, self.skipped_max())?;
             for (key, coded) in &page.rows {
                 let extent = tables::extent(key, coded)?;
-                // A merge may have joined the extent with one that an earlier log entry has copied.
+                // The leader may have moved bytes since the last entry, and joined this extent with one that
+                // is copied already.
                 self.put_extent(ino, extent.clip(copied_end, u64::MAX))?;
                 task.contents_done = extent.end();
             }
@@ -187,6 +215,8 @@ impl Step<'_, '_> {
         Ok(false)
     }
 
+    /// Copies the entries of a directory, with their inodes, until the budget is used up. Returns whether all
+    /// are copied.
     fn copy_entries(&mut self, directory: Ino, task: &mut CopyTask) -> Result<bool, Fail> {
         let (snapshot, original) = history::split_ino(task.original).unwrap_or((NO_PROJECT, task.original));
         let bound = |cookie| Bound::Excluded(keys::entry_by_cookie(original, cookie));
@@ -205,6 +235,7 @@ impl Step<'_, '_> {
             for item in &mut items {
                 item.entry.ino = history::snapshot_ino(snapshot, item.entry.ino);
             }
+
             let wanted = items.iter().map(|item| item.entry.ino).collect();
             let mut page = TreePage::read(self.txn, &wanted, self.skipped_max())?;
             for item in &items {
@@ -214,6 +245,7 @@ impl Step<'_, '_> {
                 self.copy_entry(directory, item, &mut page)?;
                 task.contents_done = item.entry.cookie;
             }
+
             self.spend_for_skipped(names.skipped + page.skipped);
             if let Some(key) = names.stopped_at {
                 task.contents_done = tables::number("a directory entry", &key, 9)?;
@@ -225,6 +257,7 @@ impl Step<'_, '_> {
         }
     }
 
+    /// Copies one name into the new `directory`, under its old cookie, together with its inode.
     fn copy_entry(
         &mut self,
         directory: Ino,
@@ -237,10 +270,12 @@ impl Step<'_, '_> {
         };
         let original = original.ok_or_else(|| missing(entry.ino))?;
         let is_directory = original.kind == FileKind::Directory;
+
         let parent = self.edit(directory)?;
         parent.size = parent.size.saturating_add(1);
         parent.nlink = parent.nlink.saturating_add(u32::from(is_directory));
         let project = parent.project;
+
         let ino = if is_directory || original.nlink == 1 {
             self.copy_inode(original, directory, project, page)?
         } else {
@@ -263,6 +298,8 @@ impl Step<'_, '_> {
         Ok(ino)
     }
 
+    /// Deletes the record of a copy, and the snapshot that was taken only for it. The leader deletes its
+    /// other working rows in the background.
     fn end_copy(&mut self, copy: &TreeCopy) -> Result<(), Fail> {
         if copy.owns_source {
             self.end_snapshot(copy.source)?;
@@ -272,8 +309,8 @@ impl Step<'_, '_> {
         self.begin_row_scan(copy.project, RowScanKind::Copy)
     }
 
-    /// Turns a complete copy into the project of a volume. Returns its top directory, which the caller adds to
-    /// `parent`.
+    /// Turns a complete copy into the project of a volume. Returns its top directory, which the caller adds
+    /// to `parent`.
     pub(super) fn take_copy(
         &mut self,
         project: ProjectId,
@@ -284,16 +321,19 @@ impl Step<'_, '_> {
         if self.next_task(&copy)?.is_some() {
             return Err(malformed("the copy is not complete"));
         }
+
         let record = self.project(project)?;
         let exceeds = |used: u64, limit: u64| limit > 0 && used > limit;
         let Usage {
             inodes,
             allocated_bytes,
         } = record.usage;
-        if self.context.enforced && (exceeds(allocated_bytes, limits.bytes) || exceeds(inodes, limits.inodes))
+        if self.context.enforces_limits
+            && (exceeds(allocated_bytes, limits.bytes) || exceeds(inodes, limits.inodes))
         {
             return Err(Refusal::QuotaExceeded.into());
         }
+
         self.end_copy(&copy)?;
         self.edit(copy.root)?.parent = parent;
         self.put_project(Project {
@@ -305,17 +345,21 @@ impl Step<'_, '_> {
     }
 }
 
+/// Begins a copy: creates its project and its top directory. For a volume, this first takes a snapshot
+/// without a name.
 pub(super) fn begin(step: &mut Step<'_, '_>, source: &TreeSource) -> Result<Reply, Fail> {
     if history::copies(step.txn)?.len() >= COPIES_MAX {
         return Err(VolumeError::TooManyCopies.into());
     }
+
     let (snapshot, original) = match source {
         TreeSource::Snapshot { volume, name } => {
             let snapshot = step.snapshot(volume, name)?;
             (snapshot.project, snapshot.root)
         }
         TreeSource::Directory { volume, name, root } => {
-            let (snapshot, top) = (step.snapshot(volume, name)?, step.directory(*root)?);
+            let snapshot = step.snapshot(volume, name)?;
+            let top = step.directory(*root)?;
             if step.context.level < UNDO_LEVEL || top.project != snapshot.project {
                 return Err(malformed("the directory is no part of the snapshot"));
             }
@@ -323,17 +367,17 @@ pub(super) fn begin(step: &mut Step<'_, '_>, source: &TreeSource) -> Result<Repl
         }
         TreeSource::Volume(name) => {
             let volume = step.volume(name)?;
-            if !history::is_available(step.txn, volume.project)? {
+            if !history::can_share_rows(step.txn, volume.project)? {
                 return Err(VolumeError::TooLarge.into());
             }
             let snapshot = step.number_for_project()?;
-            (
-                snapshot,
-                step.begin_snapshot(snapshot, (volume.project, volume.root), 0)?,
-            )
+            // The parent 0 means that the snapshot appears in no directory.
+            let top = step.begin_snapshot(snapshot, (volume.project, volume.root), 0)?;
+            (snapshot, top)
         }
         TreeSource::Copy(_) => return Err(malformed("a copy cannot be copied")),
     };
+
     let project = step.new_project(ProjectKind::Copy, ProjectLimits::default())?;
     let original = step.inode(original)?;
     let root = step.copy_inode(original, 0, project, &mut TreePage::default())?;
@@ -349,6 +393,7 @@ pub(super) fn begin(step: &mut Step<'_, '_>, source: &TreeSource) -> Result<Repl
     Ok(Reply::Project(step.project(project)?))
 }
 
+/// Works on the tasks in their order, for up to `rows_max` rows. Answers `Done` once none is left.
 pub(super) fn proceed(step: &mut Step<'_, '_>, project: ProjectId, rows_max: u32) -> Result<Reply, Fail> {
     let mut copy = step.tree_copy(project)?;
     step.budget = STEP_ROWS_MAX.min(usize::try_from(rows_max).unwrap_or(usize::MAX));
@@ -368,6 +413,7 @@ pub(super) fn proceed(step: &mut Step<'_, '_>, project: ProjectId, rows_max: u32
     Ok(reply)
 }
 
+/// Gives a copy up, complete or not. The leader removes its tree in the background.
 pub(super) fn discard(step: &mut Step<'_, '_>, project: ProjectId) -> Result<Reply, Fail> {
     if let Some(copy) = step.find_tree_copy(project)? {
         step.end_copy(&copy)?;

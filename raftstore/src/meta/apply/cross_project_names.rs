@@ -1,7 +1,16 @@
-//! Lists the names that a project has for files of other projects.
+//! Keeps a list of the hard links from one project to files of other projects.
 //!
-//! Such hard links date from before a directory became a project. While one exists, a snapshot of the project must be
-//! a copy. Below [`CROSS_PROJECT_NAMES_LEVEL`], a project only gets a mark, which outlasts the names.
+//! A *project* is a directory tree whose use is counted, such as a volume, and each inode belongs to one. New
+//! hard links cannot cross a project's border, but older ones can date from before the directory became a
+//! project. They matter for snapshots: `apply` saves the old rows of a file only for the snapshots of its own
+//! project. So while a project has a name for another project's file, its snapshots must be full copies.
+//!
+//! [`Table::CrossProjectFiles`] has a row for each such name. The operations on names add and delete these
+//! rows, so the project gets cheap snapshots again when its last such name goes.
+//!
+//! The rest of this file serves upgrades. At feature level 6, the table had only one *mark* for a whole
+//! project, which outlasted the names. When the cluster reaches a level that needs more, the leader reads all
+//! names in the background (a *row scan*).
 
 use crate::kv::Pair;
 use crate::meta::history::{self, RowScanKind};
@@ -21,7 +30,8 @@ impl Step<'_, '_> {
         Ok(is_cross_project.then_some(project))
     }
 
-    /// The key under which the entry is listed while it exists.
+    /// The key under which this entry of `directory` is listed. `None` if it does not belong in the list, and
+    /// ahead of the log, where the list is not kept.
     pub(super) fn cross_project_name_key(
         &mut self,
         directory: Ino,
@@ -43,6 +53,7 @@ impl Step<'_, '_> {
     ) -> Result<(), Fail> {
         let key = match self.context.level {
             CROSS_PROJECT_NAMES_LEVEL.. => keys::cross_project_name(project, directory, entry.cookie),
+            // This level has only the mark.
             SAVED_ROWS_LEVEL => keys::of_project(Table::CrossProjectFiles, project),
             _ => return Ok(()),
         };
@@ -50,13 +61,15 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Checks one row of the table of names, for a row scan.
+    /// Handles one directory entry for the row scan: lists it if it crosses a border, and marks its file as
+    /// having a name outside of its project.
     pub(super) fn check_for_cross_project_name(&mut self, (key, coded): &Pair) -> Result<(), Fail> {
         let entry: Dirent = value::decode("a directory entry", coded)?;
         let directory = tables::number("a directory entry", key, 1)?;
         self.mark_outside_name(directory, entry.ino)?;
         match self.host_project(directory, entry)? {
-            // An adoption lists its names itself, and may still assign this file.
+            // A project that is still taking over its inodes (an adoption) may yet get this file, and lists
+            // its names itself.
             Some(project) if !self.is_adopting(project)? => {
                 self.note_cross_project_name(project, directory, entry)
             }
@@ -91,7 +104,8 @@ pub(super) fn replace_marks(step: &mut Step<'_, '_>) -> Result<(), Fail> {
     search_again(step, Table::CrossProjectFiles)
 }
 
-/// Begins to mark the files that have a name outside of their project, when the cluster reaches [`UNDO_LEVEL`].
+/// Begins to mark the files that have a name outside of their project, when the cluster reaches
+/// [`UNDO_LEVEL`].
 pub(super) fn begin_marking(step: &mut Step<'_, '_>) -> Result<(), Fail> {
     search_again(step, Table::Project)
 }
@@ -99,7 +113,8 @@ pub(super) fn begin_marking(step: &mut Step<'_, '_>) -> Result<(), Fail> {
 /// Scans all names, unless an empty `table` shows that the row scan would find nothing.
 fn search_again(step: &mut Step<'_, '_>, table: Table) -> Result<(), Fail> {
     if history::is_searching_cross_project_files(step.txn)? {
-        // The first search has applied the rules of an earlier level to the rows that it has passed.
+        // The first search is still running, and has handled its rows so far by the rules of an earlier
+        // level. So it starts again.
         step.begin_row_scan(NO_PROJECT, RowScanKind::CrossProjectFiles)
     } else if history::has_rows(step.txn, &keys::table(table))? {
         step.begin_row_scan(NO_PROJECT, RowScanKind::CrossProjectNames)

@@ -1,4 +1,13 @@
-//! Contents of files: write, fallocate, copy_file_range.
+//! Applies the operations that change a range of a file: write, fallocate and copy_file_range.
+//!
+//! No file data passes through here. The bytes are already durable, in a chunk or in the log entry itself
+//! (its *payload*), and an operation only makes the file's extents refer to them (`extents.rs`). So
+//! copy_file_range shares chunks, and fallocate adds extents of zeros that have no chunk. Most writes do not
+//! reach the log in this form: their node collects them in memory, and commits them as a flush (`flush.rs`).
+//!
+//! One log entry may change only a limited number of extents. Beyond that, fallocate answers how far it came,
+//! copy_file_range copies less than was asked, and a write is refused. The caller rolls back all changes of a
+//! refused operation.
 
 use crate::meta::types::*;
 use crate::meta::{Data, Fallocate, MetaError, Refusal, Reply, WriteAt, tables};
@@ -34,8 +43,8 @@ pub(super) fn write(
     if len > 0 {
         let end = end_of(offset, len)?;
         if step.overwrite(ino, Extent { offset, len, source })? < end {
-            // This operation cannot report a partial write. Nodes write with flushes, which can be done in
-            // parts.
+            // The answer to a write cannot say that only a part is done. The answer to a flush can, and nodes
+            // commit most writes that way.
             return Err(MetaError::TooCostly.into());
         }
         step.contents_changed(ino)?;
@@ -45,6 +54,7 @@ pub(super) fn write(
             step.kill_suid_sgid(ino)?;
         }
     }
+
     Ok(Reply::Written {
         offset,
         inode: step.inode(ino)?,
@@ -86,6 +96,7 @@ pub(super) fn fallocate(
     if len == 0 {
         return Err(Refusal::Invalid.into());
     }
+
     let inode = step.file(ino)?;
     step.check_writable(&inode)?;
     let size = inode.size;
@@ -98,10 +109,13 @@ pub(super) fn fallocate(
             step.overwrite(ino, Extent { offset, len, source })?
         }
     };
+
     let size = match what {
         Fallocate::Allocate | Fallocate::ZeroRange => size.max(reached),
         Fallocate::AllocateKeepSize | Fallocate::PunchHole | Fallocate::ZeroRangeKeepSize => size,
     };
+
+    // To allocate within the size changes no byte that a reader sees, so mtime stays.
     let reads_the_same = matches!(what, Fallocate::Allocate | Fallocate::AllocateKeepSize);
     if reads_the_same && step.inode(ino)?.size == size {
         step.attributes_changed(ino)?;
@@ -109,6 +123,7 @@ pub(super) fn fallocate(
         step.edit(ino)?.size = size;
         step.contents_changed(ino)?;
     }
+
     if reached < end {
         return Ok(Reply::Partial { reached });
     }
@@ -131,10 +146,14 @@ pub(super) fn copy_range(
             inode: target_inode,
         });
     }
+
     end_of(target_offset, len)?;
     if source == target && source_offset.abs_diff(target_offset) < len {
         return Err(Refusal::Invalid.into());
     }
+
+    // The length shrinks twice: to the extents that one operation may share, and then to the part of the
+    // target that it could clear. Holes of the source stay holes.
     let source_end = source_offset + len;
     let shared = tables::extents(step.txn, source, source_offset, source_end, COPY_EXTENTS_MAX)?;
     let copied_end = match shared.last() {
@@ -144,11 +163,13 @@ pub(super) fn copy_range(
     let target_end = target_offset + (copied_end - source_offset);
     let len = step.cut(target, target_offset, target_end)? - target_offset;
     let source_end = source_offset + len;
+
     for extent in shared {
         let extent = extent.clip(source_offset, source_end);
         let offset = target_offset + (extent.offset - source_offset);
         step.insert(target, Extent { offset, ..extent })?;
     }
+
     step.contents_changed(target)?;
     let inode = step.edit(target)?;
     inode.size = inode.size.max(target_offset + len);

@@ -1,7 +1,18 @@
-//! Makes the directory of an unused project plain again, in steps.
+//! Dissolution: makes the directory of an unused project a plain directory again, in many log entries.
 //!
-//! The border falls with the first entry. A row scan then reads the table of inodes, which also finds orphans and moved
-//! files. Adoptions and dissolutions exclude each other, so no adoption meets an inode of a dissolving project.
+//! A *project* is a directory tree whose use is counted. Renames and hard links cannot cross its *border*.
+//! Once it has no volume, no limits and no snapshots, that border only gets in the way. But each of its
+//! inodes stores the project's number, and one entry cannot change them all. A node proposes [`dissolve`]
+//! until it answers `Done`:
+//!
+//! 1. The first entry gives the project the kind `Dissolving`. From then on, `border_of` treats its inodes as
+//!    plain ones, and nothing is counted for it.
+//! 2. A background pass over the table of inodes (a *row scan*) clears the number. Unlike a walk of the tree,
+//!    this also finds orphans, and files that were moved out meanwhile.
+//! 3. The last entries delete the project's remaining rows, and then its record.
+//!
+//! An adoption does the opposite, and turns a directory into a project. The two exclude each other, so no
+//! adoption meets an inode of a dissolving project.
 
 use crate::kv::Pair;
 use crate::meta::history::RowScanKind;
@@ -15,7 +26,8 @@ use super::step::{Fail, Step};
 const CHANGED_INODE_COST: usize = 8;
 
 impl Step<'_, '_> {
-    /// The project whose border surrounds an inode with this number.
+    /// The project that counts for the border checks of an inode which stores `project`. That is none if the
+    /// project is dissolving.
     pub(super) fn border_of(&mut self, project: ProjectId) -> Result<ProjectId, Fail> {
         let is_dissolving = project != NO_PROJECT
             && self.context.level >= DISSOLUTIONS_LEVEL
@@ -33,13 +45,15 @@ impl Step<'_, '_> {
             .any(|project| project.kind == ProjectKind::Dissolving))
     }
 
-    /// Checks one row of the table of inodes, for a row scan.
+    /// Handles one row of the table of inodes for the row scan: makes the inode plain if it belongs to
+    /// `project`.
     pub(super) fn release_inode(&mut self, project: ProjectId, (_, coded): &Pair) -> Result<(), Fail> {
         let inode = value::decode_inode(coded)?;
         if inode.project == project {
             self.spend(CHANGED_INODE_COST);
             let plain = self.edit(inode.ino)?;
             plain.project = NO_PROJECT;
+            // A file uses this field for the mark that it has a name outside of its project.
             if plain.kind != FileKind::Directory {
                 plain.parent = 0;
             }
@@ -48,13 +62,15 @@ impl Step<'_, '_> {
     }
 }
 
+/// Begins the dissolution, waits for its row scan, or finishes it. Answers `Done` once the project is gone.
 pub(super) fn dissolve(step: &mut Step<'_, '_>, id: ProjectId) -> Result<Reply, Fail> {
     match volume_tables::project(step.txn, id)? {
         None => return Ok(Reply::Done),
         Some(project) if project.kind != ProjectKind::Dissolving => begin(step, project)?,
         Some(_) if history::row_scan(step.txn, id)?.is_some() => {}
         Some(_) => {
-            // The scan of the inodes has replaced the scan after the copy that the project may have been.
+            // The project may have begun as a restored copy, whose working rows a row scan deletes. A project
+            // has only one row scan, so that of the dissolution may have replaced it.
             let is_copy_cleaned_up =
                 step.context.level < UNDO_LEVEL || delete_rows(step, Table::CopyWork, id)?;
             if is_copy_cleaned_up && delete_rows(step, Table::CrossProjectFiles, id)? {
@@ -70,10 +86,12 @@ fn begin(step: &mut Step<'_, '_>, project: Project) -> Result<(), Fail> {
     if !project.is_unused() || history::has_snapshots(step.txn, project.id)? {
         return Err(bad_location("the directory has a volume, a quota or snapshots"));
     }
+
     let mut recounts = step.recounts()?.iter();
     if recounts.any(|recount| recount.is_adoption() || recount.projects.contains(&project.id)) {
         return Err(Refusal::Busy.into());
     }
+
     step.begin_row_scan(project.id, RowScanKind::Project)?;
     step.put_project(Project {
         root: 0,
@@ -84,13 +102,15 @@ fn begin(step: &mut Step<'_, '_>, project: Project) -> Result<(), Fail> {
     Ok(())
 }
 
-/// Returns whether none is left.
+/// Deletes as many of the project's rows in `table` as one entry may. Returns whether none is left.
 fn delete_rows(step: &mut Step<'_, '_>, table: Table, project: ProjectId) -> Result<bool, Fail> {
     let prefix = keys::of_project(table, project);
     let rows: Vec<Pair> = tables::prefixed(step.txn, &prefix)
         .take(step.budget)
         .collect::<Result<_, _>>()?;
     let is_last_page = rows.len() < step.budget;
-    rows.into_iter().for_each(|(key, _)| step.txn.delete(key));
+    for (key, _) in rows {
+        step.txn.delete(key);
+    }
     Ok(is_last_page)
 }

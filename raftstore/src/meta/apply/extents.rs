@@ -1,4 +1,22 @@
-//! Inserts, cuts and joins the extents of a file.
+//! Inserts, cuts and joins the extents of a file, for writes, truncations and moves of its bytes.
+//!
+//! An extent maps a range of the file to a range of a chunk, or to allocated zeros. Chunks are immutable, so
+//! an overwrite cuts its range out of the old extents, keeps what is left of them, and inserts a new one.
+//! Neighbours that continue in the same chunk are joined.
+//!
+//! A file can have millions of extents, and a node applies nothing else during a log entry. So each operation
+//! has a *budget* of extents. The functions here stop when it is used up, and return how far they came. A
+//! later entry continues.
+//!
+//! # Invariants
+//! - The extents of a file never overlap.
+//! - Each row goes through `put_extent` or `remove_extent`. These keep all counts exact: the chunk
+//!   references, the allocated and the reserved bytes, and the charge to the file's volume or quota.
+//! - Stopping early shows no application a hole where it had data. A truncation works backwards from the end,
+//!   and an overwrite replaces exactly the part that it has cut.
+//!
+//! Ahead of the log (`speculative`), a node keeps the written bytes in memory and has no extents for them.
+//! Only the file's allocated bytes change there, as an estimate.
 
 use crate::meta::keys;
 use crate::meta::tables::{self, ExtentValue};
@@ -16,9 +34,11 @@ fn signed(bytes: u64) -> i64 {
 }
 
 impl Step<'_, '_> {
+    /// Stores and counts an extent. Its range must be a hole.
     pub(super) fn put_extent(&mut self, ino: Ino, extent: Extent) -> Result<(), Fail> {
         let Extent { len, source, .. } = extent;
-        let (key, project) = (keys::extent(ino, extent.end()), self.edit(ino)?.project);
+        let key = keys::extent(ino, extent.end());
+        let project = self.edit(ino)?.project;
         self.charge_row(project, &key, 1)?;
         self.count_reservation((project, ino), extent, 1)?;
         self.txn
@@ -27,13 +47,16 @@ impl Step<'_, '_> {
     }
 
     fn remove_extent(&mut self, ino: Ino, extent: Extent) -> Result<(), Fail> {
-        let (key, project) = (keys::extent(ino, extent.end()), self.edit(ino)?.project);
+        let key = keys::extent(ino, extent.end());
+        let project = self.edit(ino)?.project;
         self.charge_row(project, &key, -1)?;
         self.count_reservation((project, ino), extent, -1)?;
         self.txn.delete(key.into());
         self.count_extent(ino, extent, -signed(extent.len))
     }
 
+    /// Adds `bytes`, which are negative for a removed extent, to the file's reference to the chunk and to its
+    /// allocated bytes.
     fn count_extent(&mut self, ino: Ino, extent: Extent, bytes: i64) -> Result<(), Fail> {
         if let Source::Chunk { id, .. } = extent.source {
             self.refs.change(id, ino, bytes);
@@ -61,14 +84,18 @@ impl Step<'_, '_> {
         }
     }
 
-    /// Frees all extents after `size`. Works backwards until the budget is used up: after a crash, no bytes
-    /// may follow a hole. Returns the offset after which all extents are freed.
+    /// Frees all extents after `size`, until the budget is used up. Returns the offset after which all
+    /// extents are freed.
+    ///
+    /// It works backwards, so that the file only gets shorter. If the rest is never proposed, as after a
+    /// crash, no old bytes follow a hole.
     pub(super) fn cut_tail(&mut self, ino: Ino, size: u64) -> Result<u64, Fail> {
         if self.context.speculative {
             let inode = self.edit(ino)?;
             inode.allocated_bytes = inode.allocated_bytes.min(size);
             return Ok(size);
         }
+
         // Each page ends where the previous one started. Scanning the freed extents again would take time.
         let mut end = u64::MAX;
         loop {
@@ -88,6 +115,7 @@ impl Step<'_, '_> {
         }
     }
 
+    /// Removes `start..end` from one extent, and keeps its parts before and after that range.
     fn cut_one(&mut self, ino: Ino, extent: Extent, start: u64, end: u64) -> Result<(), Fail> {
         self.remove_extent(ino, extent)?;
         for rest in [extent.clip(0, start), extent.clip(end, u64::MAX)] {
@@ -121,7 +149,8 @@ impl Step<'_, '_> {
         if extent.len == 0 {
             return Ok(());
         }
-        let (start, end) = (extent.offset, extent.end());
+        let start = extent.offset;
+        let end = extent.end();
         let around = tables::extents(self.txn, ino, start.saturating_sub(1), end.saturating_add(1), 2)?;
         self.join(ino, extent, around)
     }
@@ -159,13 +188,18 @@ impl Step<'_, '_> {
             inode.allocated_bytes = more.min(size).max(inode.allocated_bytes);
             return Ok(extent.end());
         }
-        let (start, end) = (extent.offset, extent.end());
+
+        let start = extent.offset;
+        let end = extent.end();
         let page = PAGE_EXTENTS.min(self.budget);
         let affected = self.affected_by(ino, extent, page)?;
         if extent.len == 0 || affected.len() >= page {
             return self.overwrite_in_pages(ino, extent);
         }
-        // Rows, budget and cost must be those of `overwrite_in_pages`, which older nodes use for every write.
+
+        // The usual case: one read has found all extents that the write touches. This shortcut must write the
+        // same rows and spend the same budget as `overwrite_in_pages`, which older binaries use for every
+        // write.
         for old in affected
             .iter()
             .filter(|old| old.offset < end && old.end() > start)
@@ -173,6 +207,7 @@ impl Step<'_, '_> {
             self.cut_one(ino, *old, start, end)?;
             self.spend(1);
         }
+
         let rests = affected
             .iter()
             .flat_map(|old| [old.clip(0, start), old.clip(end, u64::MAX)]);
@@ -190,7 +225,9 @@ impl Step<'_, '_> {
     /// Up to `extents_max` extents that `new` replaces, cuts or may join.
     fn affected_by(&mut self, ino: Ino, new: Extent, extents_max: usize) -> Result<Vec<Extent>, Fail> {
         let id = ChunkId::payload(self.context.log_index);
-        // No neighbour can continue the first extent that the file gets from this entry's payload.
+        // A database overwrites one page after another, and this finds the old page without a scan. If the
+        // file has no reference to this entry's payload yet, no neighbour can continue `new`. If one old
+        // extent also covers all of `new`, no other one is affected.
         if matches!(new.source, Source::Chunk { id: source, .. } if source == id)
             && !self.refs.has_change(id, ino)
             && !self.txn.has_changed(&keys::chunk_ref(id, ino))
@@ -199,15 +236,19 @@ impl Step<'_, '_> {
         {
             return Ok(vec![old]);
         }
-        let (start, end) = (new.offset.saturating_sub(1), new.end().saturating_add(1));
+
+        let start = new.offset.saturating_sub(1);
+        let end = new.end().saturating_add(1);
         self.extents(ino, (start, end), extents_max)
     }
 
-    /// Makes a whole extent refer to another location with the same bytes. Unlike [`Step::overwrite`], this keeps the row
-    /// right for the snapshots that show it.
+    /// Makes a whole extent refer to another location with the same bytes, in a file that snapshots may show.
+    /// Unlike [`Step::overwrite`], this keeps the key of the row, so these snapshots follow the move.
     pub(super) fn repoint(&mut self, ino: Ino, old: Extent, mut new: Extent) -> Result<(), Fail> {
         self.remove_extent(ino, old)?;
-        // Each snapshot must show both rows or neither. Otherwise it would get a hole, or extents that overlap.
+
+        // Joins the left neighbour only if each snapshot shows both rows or neither. A snapshot that shows
+        // only one would get a hole, or extents that overlap.
         if let Some(left) = tables::extent_ending_at(self.txn, ino, new.offset)?
             && left.continues_in(&new)
             && self.last_saved_for(&keys::extent(ino, left.end()))?
@@ -250,9 +291,10 @@ impl Step<'_, '_> {
         Ok(found)
     }
 
-    /// All extents of a file that has none, or only one at its start. A scan would visit every level of the engine.
+    /// All extents of a file, if it has none, or only one at its start. `None` otherwise. This reads one key,
+    /// whereas a scan would visit every level of the engine's LSM tree.
     fn extents_without_scan(&mut self, ino: Ino) -> Result<Option<Vec<Extent>>, Fail> {
-        // The count is the sum of all extents, so an extent of that length is the only one.
+        // `allocated_bytes` is the sum of all extents, so an extent of that length is the only one.
         Ok(match self.find(ino)?.map(|inode| inode.allocated_bytes) {
             Some(0) => Some(Vec::new()),
             Some(bytes) if bytes <= CHUNK_BYTES_MAX.into() => tables::extent_ending_at(self.txn, ino, bytes)?
@@ -302,12 +344,14 @@ impl Step<'_, '_> {
         if size > FILE_BYTES_MAX {
             return Err(Refusal::TooLarge.into());
         }
+
         let old_size = self.inode(ino)?.size;
         let mut reached = size;
         if size <= old_size {
             // Needed even if the size stays the same: fallocate may have allocated extents after the end.
             reached = self.cut_tail(ino, size)?;
         }
+
         self.edit(ino)?.size = if reached > size {
             reached.min(old_size)
         } else {

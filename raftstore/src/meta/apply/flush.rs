@@ -1,4 +1,14 @@
-//! Commits what a node has written to a file under a lease.
+//! Applies a flush: commits everything that a node has written to one file under its lease.
+//!
+//! The node has acknowledged these writes from memory. It does not log them one by one, but only their
+//! result: the lowest length to which the file was truncated (`cut`), the ranges with new bytes (`pieces`),
+//! and the attributes that its applications have seen (`state`). The bytes are in chunks, or in the log entry
+//! itself (its *payload*). A flush first drops the old bytes after the cut, then overwrites the pieces in the
+//! order of their offsets, and then sets the attributes.
+//!
+//! One log entry may change only a limited number of extents. A flush that needs more stops, and answers
+//! `Partial`. The file then has a length up to which its bytes are valid, and the node proposes the same
+//! flush again. That is safe, because a flush sets absolute values, and a repeat has the same result.
 
 use crate::meta::types::*;
 use crate::meta::{FLUSH_PIECES_MAX, FileState, Piece, PieceData, Reply};
@@ -16,12 +26,15 @@ pub(super) fn flush(
     if step.context.payload_len > u64::from(CHUNK_BYTES_MAX) {
         return Err(malformed("the payload is larger than a chunk"));
     }
+
     // The writing node has checked the quota before it acknowledged these bytes.
-    step.context.enforced = false;
+    step.context.enforces_limits = false;
     check_state(state)?;
     check_order(pieces, state.size)?;
     let old_size = step.file(ino)?.size;
-    // After a file's end, only allocated zeros are allowed.
+
+    // Old bytes go from `cut` on, and after the new end if the file has shrunk. A file that has not shrunk
+    // keeps the zeros that fallocate has allocated after its end.
     let shrunk = (state.size < old_size).then_some(state.size);
     let mut size = old_size;
     if let Some(start) = cut.into_iter().chain(shrunk).min() {
@@ -31,6 +44,7 @@ pub(super) fn flush(
             return flushed_partly(step, ino, state, (size, reached));
         }
     }
+
     for piece in pieces {
         let extent = Extent {
             offset: piece.offset,
@@ -71,10 +85,12 @@ fn check_state(state: &FileState) -> Result<(), Fail> {
         .try_for_each(check_time)
 }
 
+/// Refuses pieces that are too many, empty, out of order, overlapping, or beyond the file's new `size`.
 fn check_order(pieces: &[Piece], size: u64) -> Result<(), Fail> {
     if pieces.len() > FLUSH_PIECES_MAX {
         return Err(malformed("a flush has too many pieces"));
     }
+
     let mut end = 0;
     for piece in pieces {
         if piece.len == 0 || piece.offset < end {
@@ -100,6 +116,7 @@ fn source_of(step: &Step<'_, '_>, piece: &Piece) -> Result<Source, Fail> {
             (id, offset, u64::from(CHUNK_BYTES_MAX))
         }
     };
+
     if u64::from(offset) + u64::from(piece.len) > bytes_max {
         return Err(malformed("a piece of a flush is not where its bytes are"));
     }

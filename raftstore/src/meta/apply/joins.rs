@@ -1,4 +1,11 @@
-//! Begins and finishes joins, and shortens join tokens.
+//! Applies the operations with which a machine joins the cluster.
+//!
+//! A join uses up a token and registers the node before the machine has stored its certificate. So `Begin`
+//! also records a pending join, by which the cluster recognises a repeated request. `Finish` deletes that
+//! record. If the machine never came up, it also removes the node. `ShortenToken` stores how long a token is
+//! still valid, so that a new leader continues the countdown.
+//!
+//! `Finish` and `ShortenToken` change nothing if they are applied again.
 
 use crate::meta::{JoinOp, PendingJoin, Reply, keys, tables, value};
 
@@ -28,10 +35,11 @@ pub(super) fn run(step: &mut Step<'_, '_>, op: &JoinOp) -> Result<Reply, Fail> {
             let key = keys::pending_join(*node);
             if tables::get::<PendingJoin>(step.txn, "a pending join", &key)?.is_some() {
                 step.txn.delete(key.into());
-                let runs = tables::sessions(step.txn)?
+                let has_session = tables::sessions(step.txn)?
                     .iter()
                     .any(|session| session.node == *node);
-                if *failed && !runs {
+                // A node with a session has come up after all.
+                if *failed && !has_session {
                     cluster::remove_node(step, *node)?;
                 }
             }

@@ -1,5 +1,16 @@
-//! fcntl and flock locks, with the rules of POSIX. Locks of one lock owner never conflict with each other. A new
-//! lock replaces the lock owner's older locks on the same bytes. Adjacent locks of the same type are joined.
+//! Applies fcntl and flock locks, with the rules of POSIX.
+//!
+//! Locks are rows of the replicated state, so they outlive a change of the leader. They end with their
+//! session. `apply` never waits: a request that conflicts gets `Reply::Blocked`, and its node tries again
+//! after `Event::LockFreed`.
+//!
+//! A *lock owner* is a process or an open file description. Its locks never conflict with each other: a new
+//! lock replaces its older ones on the same bytes.
+//!
+//! # Invariants
+//! - The locks of one lock owner never overlap, and adjacent ones of the same type are joined.
+//! - A second table lists exactly the inodes on which each session has locks, so that the end of a session
+//!   finds them.
 
 use crate::meta::types::*;
 use crate::meta::{Event, Refusal, Reply, keys, tables, value};
@@ -18,7 +29,9 @@ pub(super) fn lock(step: &mut Step<'_, '_>, ino: Ino, lock: Lock) -> Result<Repl
         // locks that both want an exclusive one would block each other.
         if lock.owner.kind == LockKind::Flock {
             let freed = step.take_from(ino, lock.owner, lock.start, lock.end)?;
-            step.locks_given_up(ino, lock.owner.session, !freed.is_empty())?;
+            if !freed.is_empty() {
+                step.locks_given_up(ino, lock.owner.session)?;
+            }
         }
         step.events.push(Event::LockWanted {
             ino,
@@ -26,14 +39,19 @@ pub(super) fn lock(step: &mut Step<'_, '_>, ino: Ino, lock: Lock) -> Result<Repl
         });
         return Ok(Reply::Blocked(blocker));
     }
+
     if held.count() >= LOCKS_PER_INODE_MAX {
         return Err(Refusal::NoLocks.into());
     }
+
     let taken = step.take_from(ino, lock.owner, lock.start, lock.end)?;
-    let weaker = !lock.exclusive && taken.iter().any(|held| held.exclusive);
+    let is_downgrade = !lock.exclusive && taken.iter().any(|held| held.exclusive);
     let whole = step.join_neighbours(ino, lock)?;
     step.put_lock(ino, whole)?;
-    step.locks_given_up(ino, lock.owner.session, weaker)?;
+    if is_downgrade {
+        // Those who wait for a shared lock can get it now.
+        step.locks_given_up(ino, lock.owner.session)?;
+    }
     Ok(Reply::Done)
 }
 
@@ -46,7 +64,9 @@ pub(super) fn unlock(
 ) -> Result<Reply, Fail> {
     check(step, owner, start, end)?;
     let freed = step.take_from(ino, owner, start, end)?;
-    step.locks_given_up(ino, owner.session, !freed.is_empty())?;
+    if !freed.is_empty() {
+        step.locks_given_up(ino, owner.session)?;
+    }
     Ok(Reply::Done)
 }
 
@@ -78,6 +98,7 @@ impl Step<'_, '_> {
         let mut taken = Vec::new();
         for held in self.txn.file_locks(ino)?.of_owner(owner, start, end) {
             self.txn.delete(keys::lock(ino, owner, held.start).into());
+            // The parts of the lock before and after the range stay.
             if let Some(before) = start.checked_sub(1).filter(|last| *last >= held.start) {
                 self.put_lock(ino, Lock { end: before, ..held })?;
             }
@@ -93,10 +114,11 @@ impl Step<'_, '_> {
         Ok(taken)
     }
 
-    /// Removes the lock owner's locks that are adjacent to `lock` and of the same type. Returns a lock that covers
-    /// all of them.
+    /// Removes the lock owner's locks that are adjacent to `lock` and of the same type. Returns a lock that
+    /// covers all of them.
     fn join_neighbours(&mut self, ino: Ino, mut lock: Lock) -> Result<Lock, Fail> {
-        let (before, after) = (lock.start.saturating_sub(1), lock.end.saturating_add(1));
+        let before = lock.start.saturating_sub(1);
+        let after = lock.end.saturating_add(1);
         for held in self.txn.file_locks(ino)?.of_owner(lock.owner, before, after) {
             let touches =
                 held.end.checked_add(1) == Some(lock.start) || lock.end.checked_add(1) == Some(held.start);
@@ -109,14 +131,12 @@ impl Step<'_, '_> {
         Ok(lock)
     }
 
-    /// Sends an event for waiting nodes if locks were released, and updates the list of inodes on which the
-    /// session has locks.
-    fn locks_given_up(&mut self, ino: Ino, session: SessionId, given_up: bool) -> Result<(), Fail> {
-        if given_up {
-            self.events.push(Event::LockFreed { ino });
-            if !self.txn.file_locks(ino)?.has_session(session) {
-                self.txn.delete(keys::session_lock(session, ino).into());
-            }
+    /// Call this after a session has released or downgraded a lock. It wakes the waiting nodes, and takes the
+    /// inode from the session's list if that was its last lock there.
+    fn locks_given_up(&mut self, ino: Ino, session: SessionId) -> Result<(), Fail> {
+        self.events.push(Event::LockFreed { ino });
+        if !self.txn.file_locks(ino)?.has_session(session) {
+            self.txn.delete(keys::session_lock(session, ino).into());
         }
         Ok(())
     }
@@ -134,6 +154,7 @@ impl Step<'_, '_> {
             self.txn
                 .delete(keys::session_lock(lock.owner.session, ino).into());
         }
+
         if !locks.is_empty() {
             self.events.push(Event::LockFreed { ino });
         }

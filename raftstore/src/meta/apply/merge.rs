@@ -1,4 +1,15 @@
-//! Moves a file's bytes into fuller chunks. The contents of the file do not change.
+//! Makes extents refer to a new chunk into which their bytes were copied. The contents of the file do not
+//! change.
+//!
+//! Small writes stay in the log until the leader's merger copies them into chunks, and the cleaner copies the
+//! live bytes out of chunks that are mostly garbage. Both work without leases, so applications can overwrite
+//! a range between the copy and this operation. So each operation lists the extents that were copied
+//! (`expected`), and only the parts that still refer to the same place move. Chunks are immutable, so the
+//! same place means the same bytes. Skipping a part is always safe: it keeps its old chunk.
+//!
+//! A move is no change for snapshots. It rewrites the row in place for all snapshots that show it, and saves
+//! no old version. Otherwise each snapshot would keep the old chunk. A snapshot may show an extent together
+//! with older versions of its neighbours, so such an extent moves only as a whole.
 
 use crate::meta::tables::ExtentValue;
 use crate::meta::types::*;
@@ -14,10 +25,12 @@ const PAGE_EXTENTS: usize = 256;
 enum MergedFile {
     /// In the table of extents. Snapshots may show the rows of a file that `is_shared`.
     Live { inode: Inode, is_shared: bool },
-    /// In the rows that are saved for the inode `ino` of a volume.
+    /// In the old versions of rows that are saved for a snapshot. `ino` is the file's number in the volume.
     Saved { snapshot: ProjectId, ino: Ino },
 }
 
+/// Finds the file whose bytes move. `None` if it is gone. Also marks the operation as one that saves no rows
+/// for snapshots.
 fn find(step: &mut Step<'_, '_>, ino: Ino) -> Result<Option<MergedFile>, Fail> {
     step.only_moves_bytes = true;
     if let Some((snapshot, ino)) = history::split_ino(ino) {
@@ -54,6 +67,7 @@ pub(super) fn merge_files(
     for file in files {
         end = end.saturating_add(bytes_of(&file.expected)?);
     }
+
     check_fits(end)?;
     let mut offset: u32 = 0;
     for file in files {
@@ -125,10 +139,9 @@ fn bytes_of(extents: &[Extent]) -> Result<u64, Fail> {
 
 /// Makes the unchanged parts of `expected` refer to `source`.
 ///
-/// A part is unchanged if it still refers to the same offset in the same chunk, since chunks are immutable.
-/// This is also true for parts of an extent that was cut or split. Zeros that were allocated after the end of
-/// the file are not replaced: only zeros may be there. If the budget is used up, the rest stays for the next
-/// merge.
+/// A part is unchanged if it still refers to the same offset in the same chunk, also if its extent was cut or
+/// split. Nothing after the end of the file is replaced, because only allocated zeros may be there. If the
+/// operation reaches its limit of extents, the rest stays for the next merge.
 fn replace(
     step: &mut Step<'_, '_>,
     (file, is_shared): (&Inode, bool),
@@ -140,7 +153,8 @@ fn replace(
     let mut at = expected.offset;
     loop {
         let found = step.extents(file.ino, (at, end), PAGE_EXTENTS)?;
-        let (complete, last_end) = (found.len() < PAGE_EXTENTS, found.last().map(Extent::end));
+        let is_last_page = found.len() < PAGE_EXTENTS;
+        let last_end = found.last().map(Extent::end);
         step.spend(found.len());
         for whole in found {
             let now = whole.clip(expected.offset, end);
@@ -155,13 +169,14 @@ fn replace(
             }
         }
         match last_end {
-            Some(end) if !complete && step.has_budget() => at = end,
+            Some(end) if !is_last_page && step.has_budget() => at = end,
             _ => return Ok(()),
         }
     }
 }
 
-/// As [`replace`], for a saved extent. It is never cut, but the snapshot GC may have moved it.
+/// As [`replace`], for an extent that is saved for a snapshot. Such a row is never cut. But if the snapshot
+/// was removed, the row may have gone to an older one, and is then skipped.
 fn replace_saved(
     step: &mut Step<'_, '_>,
     (snapshot, ino): (ProjectId, Ino),

@@ -1,4 +1,29 @@
-//! Changes the state for each proposal. There is one file for each group of operations.
+//! `apply`: the function that changes the replicated metadata for one log entry.
+//!
+//! Every node runs it for each committed entry, and all must reach the same rows and the same answer. An
+//! entry goes through these stages:
+//!
+//! 1. `sessions::admit` refuses it if its session has ended or is suspended, and answers a repeat from the
+//!    stored answers.
+//! 2. `dispatch` runs the operation, or each operation of a batch, on a new `Step`. That object collects the
+//!    changes of one operation. Each group of operations has its own file.
+//! 3. `Step::finish` writes what is derived from these changes: counts, chunk references, and the old rows
+//!    that snapshots need.
+//! 4. `sessions::remember` stores the answer.
+//!
+//! A node also runs most operations on files ahead of the log, on its overlay of uncommitted changes
+//! ([`speculate`]). It has then acknowledged them, so `apply` must not refuse them later for a quota or a
+//! similar limit.
+//!
+//! # Invariants
+//! - The only inputs are the state and the entry: no clock, no random number, nothing that is local to a
+//!   node.
+//! - An operation is atomic. It may fail after it has written rows, because `attempt` then rolls the
+//!   transaction back and drops the events.
+//! - Nothing asserts or panics, because all nodes would abort together.
+//! - The work of an entry is limited, because the node applies nothing else meanwhile. A large operation does
+//!   a part, and its proposer or the leader proposes the rest.
+//! - A change of any result, even of an error's text, needs a new feature level (`levels.rs`).
 
 mod acl;
 mod adoption;
@@ -54,7 +79,8 @@ const ENTRY_COST_MAX: Cost = Cost {
 
 /// Applies one proposal. The result depends only on the proposal and on what `txn` reads.
 ///
-/// A refused proposal changes only the records of its session. Events are appended to `events`.
+/// The outer error is a failure of this node's engine. The inner result is the answer, which is the same on
+/// all nodes. A refused proposal changes only the records of its session. Events are appended to `events`.
 pub(crate) fn apply(
     txn: &mut Txn<'_>,
     log_index: u64,
@@ -101,7 +127,7 @@ fn attempt(
 ) -> Result<Result<Reply, MetaError>, KvError> {
     let start = txn.savepoint();
     match run(txn, context, op) {
-        Ok(_) if context.is_limited() && txn.cost().exceeds(ENTRY_COST_MAX) => {
+        Ok(_) if context.has_entry_limits() && txn.cost().exceeds(ENTRY_COST_MAX) => {
             txn.rollback(start);
             Ok(Err(MetaError::TooCostly))
         }
@@ -123,6 +149,7 @@ fn run(txn: &mut Txn<'_>, context: Context, op: &Op) -> Result<(Reply, Vec<Event
     Ok((reply, step.finish()?))
 }
 
+/// Calls the function of the operation. A batch never gets here, except inside another batch.
 fn dispatch(step: &mut Step<'_, '_>, op: &Op) -> Result<Reply, Fail> {
     match op {
         Op::OpenSession { node } => sessions::open(step, *node),

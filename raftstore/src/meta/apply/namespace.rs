@@ -1,4 +1,22 @@
-//! Names of inodes: create, link, unlink, rmdir.
+//! Applies create, link, unlink and rmdir, and has the helpers with which all operations change directory
+//! entries.
+//!
+//! An entry has two rows: one by name, for lookups, and one by *cookie*, its position for readdir. An inode
+//! that loses its last name becomes an *orphan*. It keeps its data until the leader finds that no node has it
+//! open (`reap.rs`).
+//!
+//! Each operation can run twice. A node first runs it ahead of the log (`speculative`), under leases and on
+//! its own uncommitted changes, and acknowledges it. Every node then runs it from the log. If it fails at any
+//! point, the caller rolls back all rows that it has written.
+//!
+//! A *project* is a directory tree whose use is counted, such as a volume. A new inode gets the project of
+//! its directory, each name is charged to that project, and a hard link cannot cross its border. Conditions
+//! on `level` keep the rules of older releases for their log entries (`levels.rs`).
+//!
+//! # Invariants
+//! - The two rows of an entry are written and deleted together.
+//! - The cookies of a directory only grow, and its size is the number of its entries.
+//! - A directory has 2 links plus one for each subdirectory. Exactly the inodes without links are orphans.
 
 use bytes::Bytes;
 
@@ -11,7 +29,8 @@ use crate::meta::{Event, NewInode, RESERVED_INODES_MAX, Refusal, Reply, value};
 use super::step::{Fail, Step, add, malformed, signed, unfit};
 use super::xattr;
 
-/// Refuses invalid names of entries. The kernel only sends the ones that are too long.
+/// Refuses invalid names of entries. An application can cause a name that is too long, so that gets an errno.
+/// The kernel never passes the other invalid names on, so they are a defect of the proposer.
 pub(super) fn check_name(name: &[u8]) -> Result<(), Fail> {
     if name.len() > NAME_BYTES_MAX {
         return Err(Refusal::NameTooLong.into());
@@ -22,11 +41,21 @@ pub(super) fn check_name(name: &[u8]) -> Result<(), Fail> {
     Ok(())
 }
 
+/// What has happened to a directory entry, for [`Event::Entry`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EntryChange {
+    Added,
+    Removed,
+}
+
 /// The lowest inode number after the root's.
 pub(super) const FIRST_INO: Ino = ROOT_INO + 1;
 
 impl Step<'_, '_> {
-    /// Returns the reserved number after checking it, or the next free one.
+    /// The number for a new inode: the `reserved` one after a check, or else the next free one.
+    ///
+    /// A node reserves numbers through the log. It needs one to create an inode ahead of the log, because
+    /// another node might take the next free number first.
     pub(super) fn number_for_inode(&mut self, reserved: Option<Ino>) -> Result<Ino, Fail> {
         let Some(ino) = reserved else {
             if self.context.speculative {
@@ -34,8 +63,10 @@ impl Step<'_, '_> {
             }
             return self.take_numbers(Counter::NextIno, FIRST_INO, 1);
         };
+
         let next = tables::counter(self.txn, Counter::NextIno)?.unwrap_or(FIRST_INO);
-        if ino < FIRST_INO || ino >= next && !self.context.speculative {
+        // Ahead of the log, this node's state may not have the entry with the reservation yet.
+        if ino < FIRST_INO || (ino >= next && !self.context.speculative) {
             return Err(malformed("an inode's number was never reserved"));
         }
         if self.find(ino)?.is_some() {
@@ -64,23 +95,26 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    pub(super) fn report_entry(&mut self, parent: Ino, name: &Bytes, entry: Dirent, is_removed: bool) {
+    /// Adds the event that tells caches and inotify watchers about an entry.
+    pub(super) fn report_entry(&mut self, parent: Ino, name: &Bytes, entry: Dirent, change: EntryChange) {
         self.events.push(Event::Entry {
             parent,
             name: name.clone(),
             entry,
-            is_removed,
+            is_removed: change == EntryChange::Removed,
             by: self.context.session,
         });
     }
 
+    /// Writes an entry, and does what each new name needs. If the directory is just becoming a project, the
+    /// inode joins that. If the file belongs to another project, the name is listed as crossing a border.
     fn put_entry(&mut self, parent: Ino, name: &Bytes, entry: Dirent) -> Result<(), Fail> {
         self.put_entry_rows(parent, name, entry)?;
         self.adopt_if_needed(parent, entry.ino)?;
         if let Some(key) = self.cross_project_name_key(parent, entry)? {
             self.txn.put(key.into(), value::encode(&())?);
         }
-        self.report_entry(parent, name, entry, false);
+        self.report_entry(parent, name, entry, EntryChange::Added);
         self.contents_changed(parent)
     }
 
@@ -121,6 +155,7 @@ impl Step<'_, '_> {
         )
     }
 
+    /// Removes an entry from its directory. The caller changes the link counts.
     pub(super) fn remove_entry(&mut self, parent: Ino, name: &Bytes, entry: Dirent) -> Result<(), Fail> {
         if let Some(key) = self.cross_project_name_key(parent, entry)? {
             self.txn.delete(key.into());
@@ -131,7 +166,7 @@ impl Step<'_, '_> {
         let directory = self.edit(parent)?;
         directory.size = directory.size.saturating_sub(1);
         self.charge_name(parent, name, entry.cookie, -1)?;
-        self.report_entry(parent, name, entry, true);
+        self.report_entry(parent, name, entry, EntryChange::Removed);
         self.contents_changed(parent)
     }
 
@@ -159,10 +194,11 @@ impl Step<'_, '_> {
         inode.nlink = 0;
         inode.parent = 0;
         let inode = inode.clone();
-        self.root_dropped(&inode)?;
+        self.clear_project_root(&inode)?;
         self.orphan(ino)
     }
 
+    /// Lists an inode without links, so that the leader frees it later.
     fn orphan(&mut self, ino: Ino) -> Result<(), Fail> {
         self.txn.put(keys::orphan(ino).into(), value::encode(&())?);
         self.events.push(Event::Orphaned {
@@ -173,6 +209,8 @@ impl Step<'_, '_> {
     }
 }
 
+/// Creates an inode in `parent`. With an empty name, it creates an orphan that can be linked later
+/// (O_TMPFILE).
 pub(super) fn create(
     step: &mut Step<'_, '_>,
     parent: Ino,
@@ -186,22 +224,27 @@ pub(super) fn create(
     if !is_unnamed {
         check_name(name)?;
     }
+
     let directory = step.directory(parent)?;
     if let Some(entry) = step.entry(parent, name)? {
-        return match exclusive {
-            true => Err(Refusal::Exists.into()),
-            false => Ok(Reply::Existing(step.inode(entry.ino)?)),
-        };
+        if exclusive {
+            return Err(Refusal::Exists.into());
+        }
+        return Ok(Reply::Existing(step.inode(entry.ino)?));
     }
+
     step.check_writable(&directory)?;
     check_target(new)?;
     if new.kind == FileKind::Directory && directory.nlink >= LINKS_MAX {
         return Err(Refusal::TooManyLinks.into());
     }
-    // A change that a node has acknowledged must not be refused.
-    if new.kind == FileKind::Directory && step.context.enforced && step.context.is_limited() {
+
+    // The depth is checked before a node acknowledges the mkdir, and not again in its batch. Other nodes may
+    // have moved directories above it meanwhile, and an acknowledged change must not be refused.
+    if new.kind == FileKind::Directory && step.context.enforces_limits && step.context.has_entry_limits() {
         step.check_depth(parent)?;
     }
+
     let ino = step.number_for_inode(reserved)?;
     let inode = Inode {
         project: step.border_of(directory.project)?,
@@ -210,20 +253,24 @@ pub(super) fn create(
     step.charge_metadata(&inode, signed(new.target.len()))?;
     step.add_inode(inode);
     xattr::inherit_acls(step, &directory, ino, new.umask)?;
+
     if is_unnamed {
         let inode = step.edit(ino)?;
-        (inode.nlink, inode.next_cookie) = (0, 0);
+        inode.nlink = 0;
+        // Only directories need a next cookie. In a file, 0 is the mark of `Inode::awaits_name`.
+        inode.next_cookie = 0;
         step.orphan(ino)?;
     } else {
         step.add_entry(parent, name, ino, new.kind)?;
     }
+
     if new.kind == FileKind::Directory {
         step.count_link(parent, 1)?;
     }
     Ok(Reply::Inode(step.inode(ino)?))
 }
 
-/// Reserves inode numbers.
+/// Reserves `count` inode numbers, with which the proposer can create inodes ahead of the log.
 pub(super) fn reserve(step: &mut Step<'_, '_>, count: u32) -> Result<Reply, Fail> {
     if count == 0 || count > RESERVED_INODES_MAX {
         return Err(malformed("that many inode numbers cannot be reserved"));
@@ -233,6 +280,7 @@ pub(super) fn reserve(step: &mut Step<'_, '_>, count: u32) -> Result<Reply, Fail
     })
 }
 
+/// Checks the target of a symlink, with the errors of symlink(2). Other inodes must have none.
 fn check_target(new: &NewInode) -> Result<(), Fail> {
     if new.kind != FileKind::Symlink {
         return if new.target.is_empty() {
@@ -241,6 +289,7 @@ fn check_target(new: &NewInode) -> Result<(), Fail> {
             Err(malformed("only a symlink has a target"))
         };
     }
+
     if new.target.is_empty() {
         return Err(Refusal::NotFound.into());
     }
@@ -253,6 +302,7 @@ fn check_target(new: &NewInode) -> Result<(), Fail> {
     Ok(())
 }
 
+/// The record of a new inode in `directory`. The umask and the default ACL are not applied yet.
 pub(super) fn new_inode(step: &Step<'_, '_>, ino: Ino, directory: &Inode, new: &NewInode) -> Inode {
     let is_directory = new.kind == FileKind::Directory;
     let setgid_parent = directory.mode & 0o2000 != 0;
@@ -293,11 +343,14 @@ pub(super) fn link(step: &mut Step<'_, '_>, ino: Ino, parent: Ino, name: &Bytes)
     if step.entry(parent, name)?.is_some() {
         return Err(Refusal::Exists.into());
     }
+
     step.check_writable(&directory)?;
     let inode = step.find(ino)?.ok_or(Refusal::NotFound)?;
     if inode.kind == FileKind::Directory {
         return Err(Refusal::NotPermitted.into());
     }
+
+    // A file from O_TMPFILE gets its first name. Any other orphan stays one.
     if inode.awaits_name() {
         step.edit(ino)?.next_cookie = FIRST_COOKIE;
         step.txn.delete(keys::orphan(ino).into());
@@ -308,7 +361,9 @@ pub(super) fn link(step: &mut Step<'_, '_>, ino: Ino, parent: Ino, name: &Bytes)
         return Err(Refusal::TooManyLinks.into());
     }
     step.check_link_border(&inode, &directory)?;
-    // The link comes first, because the name can bring the file into a project.
+
+    // The count must rise before the entry is added. If the directory is just becoming a project, `add_entry`
+    // takes the file into it, and tells from the count whether the file may also have a name outside.
     step.count_link(ino, 1)?;
     step.add_entry(parent, name, ino, inode.kind)?;
     step.mark_outside_name(parent, ino)?;
@@ -337,10 +392,12 @@ pub(super) fn rmdir(step: &mut Step<'_, '_>, parent: Ino, name: &Bytes) -> Resul
     if entry.kind != FileKind::Directory {
         return Err(Refusal::NotDirectory.into());
     }
+
     step.check_no_volume(entry, &directory)?;
     if step.inode(entry.ino)?.size > 0 {
         return Err(Refusal::NotEmpty.into());
     }
+
     step.remove_entry(parent, name, entry)?;
     step.drop_directory(entry.ino)?;
     step.count_link(parent, -1)?;

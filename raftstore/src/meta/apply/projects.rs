@@ -1,4 +1,16 @@
-//! Counts what projects use, and checks which inodes may be changed.
+//! Keeps the use of projects exact, enforces their quotas, and checks their borders.
+//!
+//! A *project* is a directory tree whose use is counted, as in XFS: a volume, a directory with a quota, or a
+//! snapshot. Each inode stores the number of its project, or `NO_PROJECT`. An operation adds up its charges
+//! in [`Projects`], and [`Projects::finish`] writes each record once and compares it with the limits. So only
+//! the net change counts, and an operation that frees space succeeds also above the limit.
+//!
+//! The counts stay exact without a walk of the tree, because no inode moves between projects by a rename or a
+//! link. These get EXDEV at a project's *border*, as between filesystems. The kind of a project also decides
+//! whether applications may change its inodes at all.
+//!
+//! Two transitions take many log entries. In an *adoption*, a directory is becoming a project, and some of
+//! its inodes lack the number. A *dissolving* project is becoming plain again, and some inodes still have it.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +26,11 @@ use crate::kv::KvError;
 #[derive(Default)]
 pub(super) struct Projects(BTreeMap<ProjectId, PendingProject>);
 
+/// What the operation has done to one project so far. The numbers are changes, not totals.
 #[derive(Default)]
 struct PendingProject {
     record: Option<Project>,
+    /// The operation has changed `record`.
     edited: bool,
     inodes: i64,
     bytes: i64,
@@ -61,9 +75,9 @@ impl Projects {
         pending.row_bytes += bytes;
     }
 
-    /// Writes the collected changes. With `enforced`, refuses changes after which a project exceeds its
-    /// limits.
-    pub(super) fn finish(mut self, txn: &mut Txn<'_>, enforced: bool) -> Result<(), Fail> {
+    /// Writes the collected changes. With `enforces_limits`, refuses changes after which a project exceeds
+    /// its limits.
+    pub(super) fn finish(mut self, txn: &mut Txn<'_>, enforces_limits: bool) -> Result<(), Fail> {
         for id in self.0.keys().copied().collect::<Vec<_>>() {
             let (pending, project) = self.load(txn, id)?;
             if (pending.inodes, pending.bytes, pending.edited) == (0, 0, false) {
@@ -74,15 +88,19 @@ impl Projects {
                 continue;
             };
             if project.kind == ProjectKind::Dissolving {
-                // It counts nothing, and its record stays until no overlay has its number.
+                // A dissolving project counts nothing. Its record stays until the dissolution deletes it,
+                // because the uncommitted changes of a node may still have its number.
                 txn.put(keys::project(id).into(), value::encode(&project)?);
                 continue;
             }
             let usage = &mut project.usage;
             usage.inodes = add_to_total("inodes of a project", usage.inodes, pending.inodes);
             usage.allocated_bytes = add_to_total("bytes of a project", usage.allocated_bytes, pending.bytes);
+
             let limits = project.limits;
             let too_many = pending.inodes > 0 && limits.inodes > 0 && usage.inodes > limits.inodes;
+            // An operation that adds neither data nor a name gets a higher limit. It only splits an extent or
+            // lengthens a name, and applications expect that to work on a full disk.
             let is_rewrite = pending.bytes <= pending.row_bytes && pending.names <= 0;
             let bytes_max = if is_rewrite {
                 limits.rewrite_bytes_max()
@@ -90,7 +108,7 @@ impl Projects {
                 limits.bytes
             };
             let too_much = pending.bytes > 0 && bytes_max > 0 && usage.allocated_bytes > bytes_max;
-            if enforced && (too_many || too_much) {
+            if enforces_limits && (too_many || too_much) {
                 return Err(Refusal::QuotaExceeded.into());
             }
             if project.root == 0 && usage.inodes == 0 {
@@ -103,6 +121,7 @@ impl Projects {
     }
 }
 
+/// Deletes a project's record, and the rows that only its number identifies.
 pub(super) fn delete_record(txn: &mut Txn<'_>, id: ProjectId) -> Result<(), KvError> {
     txn.delete(keys::project(id).into());
     for table in [keys::Table::CrossProjectFiles, keys::Table::LastOutside] {
@@ -133,7 +152,8 @@ impl Step<'_, '_> {
         pending.edited = true;
     }
 
-    /// Adds bytes of attributes and link target to the use of an inode's project.
+    /// Adds bytes of extended attributes or of a symlink's target to the use of an inode's project. Inodes
+    /// that are older than this rule are never charged for them.
     pub(super) fn charge_metadata(&mut self, inode: &Inode, bytes: i64) -> Result<(), Fail> {
         if bytes != 0 && inode.project != NO_PROJECT && tables::is_charged(self.txn, inode.ino)? {
             self.projects.charge(inode.project, 0, bytes);
@@ -153,12 +173,14 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Checks a directory whose name is to change. EBUSY if it is a volume, EROFS if it contains snapshots:
-    /// the records of volumes and snapshots refer to these names.
+    /// Checks the entry `found` of `directory` before it is renamed or removed. EBUSY if it is a volume's
+    /// directory, and EROFS if it is a snapshot or contains snapshots. The records of volumes and snapshots
+    /// refer to these names.
     pub(super) fn check_no_volume(&mut self, found: Dirent, directory: &Inode) -> Result<(), Fail> {
         if found.kind != FileKind::Directory {
             return Ok(());
         }
+
         let inode = self.inode(found.ino)?;
         if inode.project != directory.project && inode.project != NO_PROJECT {
             let project = self.project(inode.project)?;
@@ -178,8 +200,9 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Marks a project whose top directory is removed. Its record is deleted with its last inode.
-    pub(super) fn root_dropped(&mut self, inode: &Inode) -> Result<(), Fail> {
+    /// Call this when a directory is removed. If it was the top of a project, the project loses its root, and
+    /// its record is deleted with its last inode.
+    pub(super) fn clear_project_root(&mut self, inode: &Inode) -> Result<(), Fail> {
         if inode.project == NO_PROJECT || self.context.speculative {
             return Ok(());
         }
@@ -201,8 +224,10 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// EXDEV if the file and the directory belong to different projects. A file has no parent, so its side of a new border
-    /// is unknown until the adoption ends.
+    /// EXDEV if the file and the directory belong to different projects.
+    ///
+    /// A project that is being adopted does not count yet. A file has no parent that tells on which side of
+    /// the new border it lies, so that is unknown until the adoption ends.
     pub(super) fn check_link_border(&mut self, file: &Inode, directory: &Inode) -> Result<(), Fail> {
         if file.project == directory.project {
             return Ok(());
@@ -221,7 +246,9 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Such a file stays in the removed project only for the snapshots, which need its old rows.
+    /// Whether the file's volume was removed, and a hard link outside has kept the file. It stays in the
+    /// removed project only because the volume's snapshots need its old rows, so it counts as a plain file
+    /// for new links.
     fn has_outlived_project(&mut self, file: &Inode) -> Result<bool, Fail> {
         if self.context.level < SURVIVOR_LINKS_LEVEL
             || file.project == NO_PROJECT

@@ -1,5 +1,12 @@
-//! Removes directory trees whose top directory has lost its name. Each log entry removes a limited number of
-//! names.
+//! Removes whole directory trees in the background: removed volumes, replaced trees and dropped copies.
+//!
+//! A tree can be far too large for one log entry. So its removal only takes the name of the top directory,
+//! and lists that directory as *doomed*. Its *project* (the unit for which its use is counted) becomes
+//! read-only, so no application adds a name meanwhile. The leader then proposes [`prune`] until the list is
+//! empty. Each entry unlinks a limited number of names, and dooms the subdirectories that it finds. Files
+//! become orphans, and are freed like any others once no node has them open.
+//!
+//! The list and the position in it are replicated state, so a new leader continues the work.
 
 use crate::meta::levels::*;
 use crate::meta::types::*;
@@ -21,12 +28,13 @@ impl Step<'_, '_> {
         if project != NO_PROJECT {
             let record = self.project(project)?;
             if record.root == root {
-                let has_limits = self.context.level < SURVIVING_FILES_LEVEL;
+                let keeps_limits = self.context.level < SURVIVING_FILES_LEVEL;
                 self.put_project(Project {
                     root: 0,
                     kind: ProjectKind::Removed,
-                    // No command could change the limits for a file that outlives the tree.
-                    limits: if has_limits {
+                    // A file can outlive the tree through a hard link, and no command could change its limits
+                    // any more.
+                    limits: if keeps_limits {
                         record.limits
                     } else {
                         ProjectLimits::default()
@@ -51,10 +59,11 @@ pub(super) fn lift_limits(step: &mut Step<'_, '_>) -> Result<(), Fail> {
     Ok(())
 }
 
-/// Removes names in these directory trees. A file without other names becomes an orphan, since an application may
-/// have it open.
+/// Removes up to `entries_max` names and empty directories from the doomed trees.
 pub(super) fn prune(step: &mut Step<'_, '_>, entries_max: u32) -> Result<Reply, Fail> {
     let mut left = usize::try_from(entries_max.min(PRUNE_ENTRIES_MAX)).unwrap_or(0);
+    // The directory and the last removed cookie (position in its listing). Without them, each entry would
+    // have to skip all rows that earlier ones have deleted.
     let mut position = volume_tables::prune_position(step.txn)?.unwrap_or_default();
     for directory in volume_tables::doomed(step.txn, position.0.saturating_sub(1), left)? {
         if left == 0 {
@@ -62,7 +71,7 @@ pub(super) fn prune(step: &mut Step<'_, '_>, entries_max: u32) -> Result<Reply, 
         }
         position = position.max((directory, 0));
         let items = tables::list(step.txn, directory, position.1, left)?;
-        let all = items.len() < left;
+        let is_emptied = items.len() < left;
         left -= items.len();
         for item in items {
             position.1 = item.entry.cookie;
@@ -74,19 +83,22 @@ pub(super) fn prune(step: &mut Step<'_, '_>, entries_max: u32) -> Result<Reply, 
                 step.drop_link(item.entry.ino)?;
             }
         }
-        if all {
+        if is_emptied {
             left -= 1;
             step.txn.delete(keys::doomed(directory).into());
             step.drop_directory(directory)?;
         }
     }
-    // Watchers would apply these removals to the tree that has the old one's path by now.
+
+    // Inotify watchers get no events for these names. Another tree may have the old one's path by now, and
+    // they would take the removals for changes of that one.
     step.events.retain(|event| !matches!(event, Event::Entry { .. }));
+
     if step.context.level >= BOUNDED_WALKS_LEVEL {
         let key = keys::counter(keys::Counter::PrunePosition).into();
         match volume_tables::doomed(step.txn, position.0.saturating_sub(1), 1)?.first() {
             Some(next) => step.txn.put(key, value::encode(&position.max((*next, 0)))?),
-            // The next step begins again, with the directories that have lower numbers.
+            // Doomed directories with lower numbers may be left, so the next entry starts from the beginning.
             None => step.txn.delete(key),
         }
     }

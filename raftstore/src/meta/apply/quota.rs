@@ -1,4 +1,13 @@
-//! Quotas of directories, and the creation of projects.
+//! Creates projects, and sets the quotas of directories.
+//!
+//! A *project* is a directory tree whose use is counted, as in XFS. Each of its inodes stores its number. A
+//! quota is a project with limits, and a volume is a project with a name. Projects cannot be nested.
+//! `projects.rs` does the counting, and enforces the limits.
+//!
+//! An existing directory becomes a project in this one log entry if it is small. Otherwise the answer is
+//! `TooLarge`, and the caller rolls the operation back. The proposer then converts the directory in many
+//! entries (an *adoption*, `adoption.rs`), and repeats its operation, which now finds a project and only sets
+//! its limits.
 
 use crate::meta::history::OUTSIDE_NUMBERS;
 use crate::meta::keys::Counter;
@@ -22,6 +31,7 @@ impl Step<'_, '_> {
     /// Takes an unused number of a project.
     pub(super) fn number_for_project(&mut self) -> Result<ProjectId, Fail> {
         let mut number = self.take_numbers(Counter::NextProject, 1, 1)?;
+        // Skips the range that belongs to the snapshots of the plain directories.
         if number >= u64::from(OUTSIDE_NUMBERS.start) && self.context.level >= UNDO_LEVEL {
             number += u64::from(OUTSIDE_NUMBERS.end - OUTSIDE_NUMBERS.start);
         }
@@ -64,6 +74,7 @@ impl Step<'_, '_> {
         if enclosing != NO_PROJECT {
             let project = self.project(enclosing)?;
             return match project.kind {
+                // The proposer must finish the adoption first.
                 _ if project.root == inode.ino && self.is_adopting(project.id)? => {
                     Err(VolumeError::TooLarge.into())
                 }
@@ -81,15 +92,20 @@ impl Step<'_, '_> {
                 _ => Err(bad_location(INSIDE_PROJECT)),
             };
         }
-        // The proposer then ends the dissolutions, as before an adoption in steps.
+
+        // Inodes in this directory may still have the number of a project that is becoming plain again. This
+        // answer makes the proposer finish those dissolutions, and then adopt the directory.
         if self.has_dissolutions()? {
             return Err(VolumeError::TooLarge.into());
         }
+
         let id = self.new_project(kind, limits)?;
         self.set_root(id, inode.ino)?;
         // The directory may already use more than the limit.
-        self.context.enforced = false;
+        self.context.enforces_limits = false;
         tree::assign_to_project(self, inode.ino, id)?;
+        // Even a few files can have too many extents for one entry, so the leader counts those in the
+        // background.
         if self.context.level >= CHARGED_ROWS_LEVEL && inode.size > 0 {
             self.begin_recount(id..id.saturating_add(1))?;
         }

@@ -1,4 +1,13 @@
-//! Frees unlinked inodes.
+//! Frees orphans: inodes that have lost their last name.
+//!
+//! An unlinked file must stay while any node has it open, and the replicated state does not know open files.
+//! So the leader asks the nodes, and proposes `Op::Reap` for the orphans that none has open. This deletes
+//! their extents, extended attributes, locks and finally the inode. Chunks that lose their last reference
+//! become garbage.
+//!
+//! One log entry has a *budget* of rows, so a large file takes several. In between, it stays an orphan with a
+//! part of its bytes. Two marks in `next_cookie`, a field that only directories need otherwise, keep
+//! applications from using it.
 
 use crate::kv::prefix_range;
 use crate::meta::levels::PARTLY_FREED_LEVEL;
@@ -9,6 +18,7 @@ use super::step::{Fail, Step, VALUE_BYTES_PER_EXTENT, signed};
 
 /// Frees inodes until the budget is used up. The others stay orphans, and the next log entry can free them.
 pub(super) fn reap(step: &mut Step<'_, '_>, inodes: &[Ino]) -> Result<Reply, Fail> {
+    // This operation had a budget even at feature level 0, where the others have none.
     step.budget = step.budget.min(step.context.budget());
     // Removed files rarely have locks, and one scan for all costs less than one for each.
     let may_have_locks = tables::has_locks_between(step.txn, inodes)?;
@@ -19,7 +29,8 @@ pub(super) fn reap(step: &mut Step<'_, '_>, inodes: &[Ino]) -> Result<Reply, Fai
         if !tables::is_orphan(step.txn, *ino)? {
             continue;
         }
-        // A large file takes several entries. It must not get a name with a part of its bytes.
+        // A file from O_TMPFILE could still be linked. Clear that mark, or it might get a name with only a
+        // part of its bytes.
         if step.find(*ino)?.is_some_and(|inode| inode.awaits_name()) {
             step.edit(*ino)?.next_cookie = FIRST_COOKIE;
         }
@@ -30,7 +41,8 @@ pub(super) fn reap(step: &mut Step<'_, '_>, inodes: &[Ino]) -> Result<Reply, Fai
             step.txn.delete(keys::orphan(*ino).into());
             step.remove_inode(*ino)?;
         } else if step.context.level >= PARTLY_FREED_LEVEL {
-            // Otherwise an application would read zeros in place of the freed bytes.
+            // A node that was silent may still have the file open. With this mark, its application gets
+            // ESTALE, and not zeros in place of the freed bytes.
             step.edit(*ino)?.next_cookie = PARTLY_FREED_COOKIE;
         }
     }
@@ -44,11 +56,14 @@ impl Step<'_, '_> {
         if !inode.has_xattrs {
             return Ok(true);
         }
-        let (mut found, mut cost, mut all) = (Vec::new(), 0, true);
+
+        let mut found = Vec::new();
+        let mut cost = 0;
+        let mut is_complete = true;
         let mut bytes = 0;
         for pair in self.txn.scan(prefix_range(&keys::xattr(ino, b"")), false) {
-            if self.context.is_limited() && cost >= self.budget {
-                all = false;
+            if self.context.has_entry_limits() && cost >= self.budget {
+                is_complete = false;
                 break;
             }
             let (key, value) = pair?;
@@ -56,12 +71,13 @@ impl Step<'_, '_> {
             bytes += tables::xattr_row_bytes(&key, &value);
             found.push(key);
         }
+
         self.charge_metadata(&inode, -signed(bytes))?;
         self.spend_if_limited(cost);
         for key in found {
             self.txn.delete(key);
         }
-        Ok(all)
+        Ok(is_complete)
     }
 
     /// Deletes all keys that start with `prefix`. Only for tables whose size is limited.

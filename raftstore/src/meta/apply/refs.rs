@@ -1,4 +1,13 @@
-//! Counts the references of files to chunks.
+//! Counts the references of files to chunks, which decide when a chunk is garbage.
+//!
+//! For each chunk and each file that uses it, one row has the number of bytes that the file's extents refer
+//! to (that it *shows*). A chunk is *live* while it has such a row. An extent that is saved for a snapshot
+//! counts like a file of its own. The data of a small write in the log (a *payload*) counts like a chunk, and
+//! keeps its part of the journal.
+//!
+//! An operation collects its changes in [`RefChanges`], and writes their sums at its end. A cut or a move
+//! removes an extent and puts it back, and the chunk must not seem dead in between. The events tell this
+//! node's chunk store what to fetch or delete. Payloads cause none.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +16,7 @@ use crate::meta::{Event, Txn, history, keys, tables, value};
 
 use super::step::{Fail, add};
 
-/// Changes of the number of bytes that each file shows of each chunk. They are collected during an operation
-/// and written at its end. Otherwise a chunk would seem unused for a moment when an extent is cut or moved.
+/// For each chunk and file: by how many bytes the operation has changed the reference.
 #[derive(Default)]
 pub(super) struct RefChanges(BTreeMap<ChunkId, BTreeMap<Ino, i64>>);
 
@@ -19,34 +27,45 @@ impl RefChanges {
         *delta = delta.saturating_add(bytes);
     }
 
+    /// Whether the operation has touched this reference, even if the changes cancel out.
     pub(super) fn has_change(&self, id: ChunkId, ino: Ino) -> bool {
         self.0.get(&id).is_some_and(|files| files.contains_key(&ino))
     }
 
-    /// Writes the changed counts. Sends events for chunks that got their first reference, or a further one, or lost any.
+    /// Writes the changed counts. Sends events for chunks that got their first reference, or a further one,
+    /// or lost any.
     pub(super) fn commit(&mut self, txn: &mut Txn<'_>, events: &mut Vec<Event>) -> Result<(), Fail> {
         for (id, files) in std::mem::take(&mut self.0) {
-            let mut changed = Vec::new();
-            let (mut rows_change, mut had_reference, mut has_reference) = (false, false, false);
+            let mut new_counts = Vec::new();
+            let mut adds_or_deletes_row = false;
+            let mut had_reference = false;
+            let mut has_reference = false;
             let last_ino = files.keys().next_back().copied().unwrap_or_default();
             let has_shrunk = id.payload_index().is_none() && files.values().any(|delta| *delta < 0);
+            // A reference that only passes to a snapshot is no new use of the chunk.
             let has_grown = id.payload_index().is_none()
                 && files
                     .iter()
                     .any(|(ino, delta)| *delta > 0 && history::split_ino(*ino).is_none());
+
+            // `had_reference` and `has_reference` cover only the files that this operation has touched.
             for (ino, delta) in files {
                 let old = tables::chunk_ref(txn, id, ino)?;
                 let new = add("a chunk's count of live bytes", old, delta)?;
-                rows_change |= (old == 0) != (new == 0);
+                adds_or_deletes_row |= (old == 0) != (new == 0);
                 had_reference |= old > 0;
                 has_reference |= new > 0;
                 if old != new {
-                    changed.push((ino, new));
+                    new_counts.push((ino, new));
                 }
             }
-            let may_have_event = has_shrunk || has_grown || (rows_change && id.payload_index().is_none());
+
+            // Other files may refer to the chunk, too. To find that out takes a scan, so it is done only if
+            // an event can depend on it. It must happen before the rows change.
+            let may_have_event =
+                has_shrunk || has_grown || (adds_or_deletes_row && id.payload_index().is_none());
             let was_live = may_have_event && (had_reference || txn.has_prefix(&keys::chunk(id))?);
-            for (ino, live_bytes) in changed {
+            for (ino, live_bytes) in new_counts {
                 let key = keys::chunk_ref(id, ino).into();
                 match live_bytes {
                     0 => txn.delete(key),
@@ -57,10 +76,8 @@ impl RefChanges {
                 events.push(Event::ChunkShared { id });
             }
             if may_have_event {
-                match (
-                    was_live,
-                    has_reference || tables::chunk_is_live_near(txn, id, last_ino)?,
-                ) {
+                let is_live = has_reference || tables::chunk_is_live_near(txn, id, last_ino)?;
+                match (was_live, is_live) {
                     (false, true) => events.push(Event::ChunkAdded { id }),
                     (true, false) => events.push(Event::ChunkDead { id }),
                     (true, true) if has_shrunk => events.push(Event::ChunkShrunk { id }),

@@ -1,15 +1,23 @@
-//! rename, in all its cases.
+//! Applies rename in all its cases: a move, a replacement, and the exchange of two entries.
+//!
+//! `rename` makes the checks that all cases share, and then calls one function for the case. A later check
+//! can still fail, because the caller rolls back all rows of a refused operation. Beyond POSIX, a rename
+//! cannot cross the border of a volume or a quota (EXDEV), and cannot move a volume or a directory above one
+//! (EBUSY).
+//!
+//! The log puts the renames of all nodes in one order, so the check for loops sees each earlier one, and two
+//! nodes cannot move two directories into each other.
 
 use bytes::Bytes;
 
 use crate::meta::types::*;
 use crate::meta::{Refusal, RenameMode, Reply, tables};
 
-use super::namespace::check_name;
+use super::namespace::{EntryChange, check_name};
 use super::step::{Fail, Step, unfit};
 
-/// Most levels of directories. Moving a directory reads all directories above its new parent, while everything
-/// else waits.
+/// Most levels of directories. Moving a directory reads all directories above its new parent, while
+/// everything else waits.
 pub(super) const DEPTH_MAX: u64 = 4096;
 
 /// The location of an entry: its directory and its name.
@@ -34,20 +42,24 @@ pub(super) fn rename(
         (_, Some(found)) if found.ino == moved.ino => return Ok(Reply::Done),
         _ => {}
     }
+
     step.check_writable(&old_directory)?;
     step.check_writable(&new_directory)?;
     step.check_rename_border(&old_directory, &new_directory)?;
     step.check_no_volume(moved, &old_directory)?;
     step.check_above_no_volume(&old_directory, from.1, moved)?;
+
     if let Some(found) = found {
         step.check_no_volume(found, &new_directory)?;
         if mode == RenameMode::Exchange {
             step.check_above_no_volume(&new_directory, to.1, found)?;
         }
     }
+
     if from.0 != to.0 {
         check_no_loop(step, moved, to.0)?;
     }
+
     match (mode, found) {
         (RenameMode::Exchange, Some(found)) => exchange(step, from, moved, to, found)?,
         (_, Some(found)) => replace(step, from, moved, to, found)?,
@@ -68,12 +80,14 @@ fn check_no_loop(step: &mut Step<'_, '_>, moved: Dirent, into: Ino) -> Result<()
     if moved.kind != FileKind::Directory {
         return Ok(());
     }
+
     let mut at = into;
-    // An overlay does not count its inodes.
-    let depth_max = match step.context.is_limited() || step.context.speculative {
-        true => DEPTH_MAX,
-        // No path has more levels than there are inodes.
-        false => tables::usage(step.txn)?.inodes,
+    let depth_max = if step.context.has_entry_limits() || step.context.speculative {
+        DEPTH_MAX
+    } else {
+        // Feature level 0 has no limit, but no path has more levels than there are inodes. That bound would
+        // be wrong ahead of the log, where uncommitted inodes are not counted.
+        tables::usage(step.txn)?.inodes
     };
     for _ in 0..=depth_max {
         if at == moved.ino {
@@ -134,6 +148,8 @@ fn move_directory(step: &mut Step<'_, '_>, moved: Dirent, from: Ino, to: Ino) ->
     Ok(())
 }
 
+/// Moves an entry onto a name that `found` has. That inode loses a link, or is removed if it is an empty
+/// directory.
 fn replace(
     step: &mut Step<'_, '_>,
     from: NameInDirectory<'_>,
@@ -150,6 +166,7 @@ fn replace(
         (true, true) if step.inode(found.ino)?.size > 0 => return Err(Refusal::NotEmpty.into()),
         _ => {}
     }
+
     step.remove_entry(from.0, from.1, moved)?;
     step.replace_entry(to.0, to.1, found, moved)?;
     if found.kind == FileKind::Directory {
@@ -161,6 +178,7 @@ fn replace(
     move_directory(step, moved, from.0, to.0)
 }
 
+/// Swaps the inodes of two entries (RENAME_EXCHANGE).
 fn exchange(
     step: &mut Step<'_, '_>,
     from: NameInDirectory<'_>,
@@ -171,15 +189,19 @@ fn exchange(
     if from.0 != to.0 {
         check_no_loop(step, found, from.0)?;
     }
+
+    // A parent gains a subdirectory only if it gives a file in exchange.
     if found.kind != FileKind::Directory {
         check_link_capacity(step, moved, from.0, to.0)?;
     }
+
     if moved.kind != FileKind::Directory {
         check_link_capacity(step, found, to.0, from.0)?;
     }
-    // Watchers must see each inode leave its name.
-    step.report_entry(from.0, from.1, moved, true);
-    step.report_entry(to.0, to.1, found, true);
+
+    // Inotify watchers must see each inode leave its name, and `replace_entry` reports only the arrival.
+    step.report_entry(from.0, from.1, moved, EntryChange::Removed);
+    step.report_entry(to.0, to.1, found, EntryChange::Removed);
     step.replace_entry(from.0, from.1, moved, found)?;
     step.replace_entry(to.0, to.1, found, moved)?;
     move_directory(step, moved, from.0, to.0)?;

@@ -1,7 +1,13 @@
-//! Counts the bytes that files have allocated and not written. Nodes keep that much space free.
+//! Counts the bytes that files have allocated and not written, as with fallocate.
 //!
-//! After an upgrade, a row scan counts the existing extents in the order of their keys. Operations count only the extents
-//! that it has passed, so each one counts exactly once.
+//! Such an extent of zeros has no chunk, and takes no space yet. But the application expects that a later
+//! write to it succeeds, so the nodes keep that much space free. Each file with such extents has a row with
+//! their sum, its *reservation*, and one counter has the total. An operation collects its changes, and writes
+//! them at its end. Files of snapshots cannot be written, and reserve nothing.
+//!
+//! A cluster from before this rule has extents that were never counted. After the upgrade, the leader counts
+//! them in the background, in the order of their keys (a *row scan*). Operations meanwhile count only the
+//! extents that the scan has passed, so each one counts exactly once.
 
 use crate::kv::Pair;
 use crate::meta::history::{self, RESERVATIONS_SCAN};
@@ -11,7 +17,8 @@ use crate::meta::*;
 use super::step::{Fail, Step};
 
 impl Step<'_, '_> {
-    /// Counts an extent of a file in `project`. `rows` is 1 for a new extent, and -1 for a deleted one.
+    /// Counts an extent of a file if it consists of allocated zeros. `rows` is 1 for a new extent, and -1 for
+    /// a deleted one. `project` is that of the file, and tells whether it is part of a snapshot.
     pub(super) fn count_reservation(
         &mut self,
         (project, ino): (ProjectId, Ino),
@@ -61,7 +68,7 @@ impl Step<'_, '_> {
         let mut total = tables::reserved_bytes(self.txn)?;
         for (ino, change) in std::mem::take(&mut self.reserved_bytes) {
             let old = tables::reserved_bytes_of(self.txn, ino)?;
-            // A file of a removed snapshot frees extents that have never counted.
+            // This can saturate: the files of a removed snapshot free extents that were never counted.
             let new = old.saturating_add_signed(change);
             total = total.saturating_sub(old).saturating_add(new);
             self.put_unless_zero(keys::reservation(ino), new)?;

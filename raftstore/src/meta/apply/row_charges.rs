@@ -1,11 +1,18 @@
-//! Charges projects for the rows of their names and extents, which every node stores.
+//! Charges projects for the rows of their names and extents.
 //!
-//! A project can have more rows than one log entry may read when it is first charged. A [`Recount`] then walks
-//! through both tables in the order of their keys. Operations charge only for rows that it has passed, so each row
-//! counts exactly once.
+//! A *project* is a directory tree whose use is counted and limited, such as a volume. Every node stores all
+//! metadata, so empty files and tiny extents must count for the quota, too. Each name and each extent is
+//! therefore charged as a number of bytes, about the size of its rows.
 //!
-//! From [`BOUNDED_WALKS_LEVEL`] on, a new project pays for its names at once, and lists its files. The recount then reads
-//! only their extents.
+//! A directory that becomes a project can have more extents than one log entry may read. So its files are
+//! only listed ([`Table::UncountedFile`]), each with the offset up to which it is counted, and the leader
+//! counts their extents in the background: a [`Recount`]. The names are charged while the inodes join the
+//! project. A recount from before feature level 8 has no list, and reads the whole tables of names and
+//! extents in the order of their keys.
+//!
+//! Applications go on meanwhile. An operation charges or refunds only rows that the recount has passed, and
+//! the recount charges what it finds when it gets there. So each row counts exactly once. Nothing is charged
+//! ahead of the log (`speculative`).
 
 use std::ops::{Bound, Range};
 
@@ -39,7 +46,8 @@ impl Step<'_, '_> {
         Ok(self.recounts.as_deref().unwrap_or_default())
     }
 
-    /// As [`Step::charge_row`], for an entry of `directory`.
+    /// As [`Step::charge_row`], for an entry of `directory`. If the directory is still becoming a project (an
+    /// adoption), and that walk has not reached the entry, the walk will charge it.
     pub(super) fn charge_name(
         &mut self,
         directory: Ino,
@@ -49,19 +57,22 @@ impl Step<'_, '_> {
     ) -> Result<(), Fail> {
         let project = self.edit(directory)?.project;
         if self.context.speculative
-            || self.is_adopting(project)?
-                && volume_tables::awaits_adoption(self.txn, project, directory, cookie)?
+            || (self.is_adopting(project)?
+                && volume_tables::awaits_adoption(self.txn, project, directory, cookie)?)
         {
             return Ok(());
         }
         self.charge_row(project, &keys::entry_by_name(directory, name), rows)
     }
 
-    /// Charges `project` for the row of a name or an extent. `rows` is 1 for a new row, and -1 for a deleted one.
+    /// Charges `project` for the row of a name or an extent. `rows` is 1 for a new row, and -1 for a deleted
+    /// one.
     pub(super) fn charge_row(&mut self, project: ProjectId, key: &[u8], rows: i64) -> Result<(), Fail> {
         if project == NO_PROJECT || self.context.speculative || self.context.level < CHARGED_ROWS_LEVEL {
             return Ok(());
         }
+
+        // Loads the list. It is then borrowed as a field, so that the transaction can be borrowed beside it.
         self.recounts()?;
         let recounts = self.recounts.as_deref().unwrap_or_default();
         if !volume_tables::awaits_recount(self.txn, recounts, project, key)? {
@@ -115,7 +126,8 @@ pub(super) fn recount_all(step: &mut Step<'_, '_>) -> Result<(), Fail> {
     }
 }
 
-/// Continues the oldest recount.
+/// Continues the oldest recount for up to `rows_max` rows. Skips those of running adoptions, whose lists
+/// still grow.
 pub(super) fn recount(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fail> {
     let mut recounts = volume_tables::recounts(step.txn)?;
     let Some((at, recount)) = recounts
@@ -125,8 +137,9 @@ pub(super) fn recount(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, F
     else {
         return Ok(Reply::Done);
     };
+
     // The rows exist already, even if they exceed a limit.
-    step.context.enforced = false;
+    step.context.enforces_limits = false;
     let rows_max = usize::try_from(rows_max.min(RECOUNT_ROWS_MAX)).unwrap_or(0);
     let next_key = if recount.has_list() {
         count_listed_files(step, recount, rows_max)?
@@ -141,7 +154,8 @@ pub(super) fn recount(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, F
     Ok(Reply::Done)
 }
 
-/// Returns the next key, or `None` at the end.
+/// Charges the extents of the listed files, and takes each complete file from the list. Returns the key at
+/// which to continue, or `None` at the end.
 fn count_listed_files(
     step: &mut Step<'_, '_>,
     recount: &Recount,
@@ -171,7 +185,8 @@ fn count_listed_files(
     Ok(None)
 }
 
-/// Returns the next key, or `None` at the end.
+/// For a recount without a list: charges the next rows of the table of names, and then those of the table of
+/// extents. Returns the key at which to continue, or `None` at the end.
 fn count_tables(
     step: &mut Step<'_, '_>,
     recount: &Recount,

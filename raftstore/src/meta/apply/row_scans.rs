@@ -1,4 +1,15 @@
-//! Row scans clean up after removed snapshots (snapshot GC), ended copies, dissolved projects and upgrades. Each log entry handles a limited number of rows.
+//! Row scans: the background passes that clean up after removed snapshots, ended copies, dissolved projects
+//! and upgrades.
+//!
+//! Such work can touch any number of rows, and a node applies nothing else during a log entry. So the
+//! operation that causes it only stores a [`RowScan`], with its kind and its next key. The leader proposes
+//! [`scan_rows`] until none is left, and each entry handles a limited number of rows. A new leader continues
+//! from the stored key.
+//!
+//! The most important kind is the *snapshot GC*. A snapshot copies nothing: when a row changes, its old
+//! version is saved under the number of the newest snapshot, and older snapshots that have no version of
+//! their own show that one, too. So the rows of a removed snapshot cannot simply be deleted. Each goes to the
+//! next older snapshot (the *heir*) if that shows it, and is deleted otherwise.
 
 use std::ops::Bound;
 
@@ -41,12 +52,14 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Takes a saved row from a removed snapshot. `heir` gets it if it shows that version.
+    /// Takes a saved row from a removed snapshot. `heir` gets it if it may have the row's inode, and has no
+    /// version of its own.
     fn pass_on(&mut self, row: &[u8], snapshot: ProjectId, heir: Option<HistoryPoint>) -> Result<(), Fail> {
         let saved = history::saved(self.txn, row, snapshot)?;
         let saved = saved.ok_or_else(|| unfit(format!("a saved row of snapshot {snapshot} is gone")))?;
         self.spend_for_value(saved.as_ref().map_or(0, |value| value.len()));
         self.delete_saved(row, snapshot, &saved)?;
+
         if let Some(heir) = heir
             && keys::inode_of(row).is_some_and(|ino| ino < heir.next_ino)
         {
@@ -54,6 +67,8 @@ impl Step<'_, '_> {
             if own.is_none() {
                 self.put_saved(row, heir.snapshot, &saved)?;
             }
+            // The heir's version may now equal the next one, as for a name that has come and gone. Without
+            // this, a snapshot that stays for a year would collect the names of all hourly ones.
             if self.context.level >= MINIMAL_HISTORY_LEVEL {
                 self.delete_if_repeated(row, heir.snapshot, &own.unwrap_or(saved))?;
             }
@@ -62,17 +77,23 @@ impl Step<'_, '_> {
     }
 }
 
-/// Continues the row scan with the lowest number. So no removed snapshot is older than the one that the snapshot GC works on.
+/// Continues the row scan with the lowest number, for up to `rows_max` rows.
+///
+/// A snapshot GC is stored under its snapshot's number. So removed snapshots are cleaned up oldest first, and
+/// the heir is never a removed one.
 pub(super) fn scan_rows(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fail> {
     let Some((id, RowScan { kind, next_key })) = history::first_row_scan(step.txn)? else {
         return Ok(Reply::Done);
     };
+
     step.budget = step.budget.min(usize::try_from(rows_max).unwrap_or(usize::MAX));
     let mut points = match kind {
         RowScanKind::SnapshotGc { source } => history::points(step.txn, source)?,
         _ => Vec::new(),
     };
     let heir = points.iter().rfind(|point| point.snapshot < id).copied();
+
+    // Reads one row more than the budget allows, to tell whether the scan ends here.
     let (_, end) = prefix_range(&prefix_of(id, kind));
     let scan = step.txn.scan((Bound::Included(next_key), end), false);
     let rows: Vec<Pair> = scan
@@ -95,12 +116,15 @@ pub(super) fn scan_rows(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply,
             RowScanKind::Project => step.release_inode(id, pair)?,
             RowScanKind::NeedlessRows => {
                 let row = keys::row_of_saved_row(key);
+                // The versions of a row follow each other, and one call handles them all.
                 if last_row.replace(row) != Some(row) {
                     step.delete_needless_versions(row)?;
                 }
             }
         }
     }
+
+    // The scan has reached its end.
     match kind {
         RowScanKind::CrossProjectFiles | RowScanKind::CrossProjectNames => step.end_cross_project_search()?,
         RowScanKind::SnapshotGc { source } => {

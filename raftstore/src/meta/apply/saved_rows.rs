@@ -1,11 +1,34 @@
-//! Saves the rows that an operation replaces, for the snapshots that show them.
+//! The writing side of snapshots: saves the old value of each row that an operation changes, if a snapshot
+//! shows it.
+//!
+//! A snapshot copies nothing. It is a number in the *history* (the list of snapshots) of a *project*, such as
+//! a volume. It shows the first saved version of a row whose number is at least its own, or else the present
+//! row (`history/mod.rs`). So a row must be saved once after each snapshot, at its first change.
+//!
+//! Single operations need not know that. At the end of each, [`Step::save_replaced_rows`] takes the changed
+//! inodes, names, attributes and extents from the transaction's undo list. It saves their old values under
+//! the number of the newest snapshot (the *keeper*), unless that has a version already. A saved extent refers
+//! to its chunk, and so keeps it alive.
+//!
+//! The plain directories, *outside* of all volumes, have a history of their own. A file can be in both: if
+//! its directory became a volume later, or through a hard link. Each history is handled separately.
+//!
+//! These rules keep the saved rows few:
+//!
+//! - Inodes that are newer than the snapshot cost nothing.
+//! - A row that comes and goes between two snapshots leaves nothing.
+//! - The rows of a deleted file that was still open are saved only for the newest snapshot that shows it with
+//!   a name.
+//! - A move of bytes to another chunk saves nothing. The snapshots follow it.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 
-use crate::meta::history::{self, HistoryKind, HistoryPoint, RowScanKind, SavedValue, SnapshotTree};
+use crate::meta::history::{
+    self, HistoryKind, HistoryPoint, RowScanKind, SavedValue, SnapshotTree, VersionOrder,
+};
 use crate::meta::keys::{self, Counter, Table};
 use crate::meta::txn::PreviousChange;
 use crate::meta::*;
@@ -16,15 +39,18 @@ use super::step::{Fail, Step, add_to_total, signed, unfit};
 /// Most snapshots in the history of a project, with removed ones whose rows still wait for the snapshot GC.
 const HISTORY_POINTS_MAX: usize = 4 * SNAPSHOTS_MAX;
 
-/// The newest snapshot of a project that is not removed, followed by the removed ones after it.
+/// The newest snapshot of a history that is not removed, followed by the removed ones after it. Those still
+/// matter, because it shows the versions that are saved under their numbers until the snapshot GC has moved
+/// them.
 pub(super) type HistoryTail = Vec<HistoryPoint>;
 
-/// An inode whose rows an operation may have changed.
+/// What decides which snapshots need the old rows of an inode that an operation has touched.
 #[derive(Clone, Copy)]
 pub(super) struct RowInode {
     pub(super) project: ProjectId,
     /// The inode had no name before the operation.
     pub(super) was_orphan: bool,
+    /// The file belongs to a project, and may have a hard link in a plain directory.
     pub(super) may_have_outside_name: bool,
 }
 
@@ -37,7 +63,8 @@ impl RowInode {
         }
     }
 
-    /// Equal for all inodes that have the same [`HistoryTail`].
+    /// The arguments for `history_tail`. For the history outside, a file with a name there counts as a plain
+    /// file.
     fn tail_key(self, kind: HistoryKind) -> (HistoryKind, ProjectId) {
         match kind {
             HistoryKind::Outside if self.may_have_outside_name => (kind, NO_PROJECT),
@@ -60,6 +87,9 @@ impl Step<'_, '_> {
             HistoryKind::Volume => return Ok(history::points(self.txn, project)?),
             HistoryKind::Outside => history::points(self.txn, NO_PROJECT)?,
         };
+
+        // Snapshots of the plain directories include directories with quotas. They show any other project
+        // only if they were taken while it was still a plain directory.
         if !points.is_empty()
             && project != NO_PROJECT
             && let Some(record) = self.projects.record(self.txn, project)?
@@ -91,7 +121,9 @@ impl Step<'_, '_> {
         Ok(false)
     }
 
-    /// For a plain directory that becomes a volume, or is replaced. Later snapshots of the files outside do not show it.
+    /// Call this when a plain directory becomes a volume, or is replaced by a restore. It records the last
+    /// snapshot of the plain directories that shows the project's files, so that no rows are saved for later
+    /// ones.
     pub(super) fn leave_outside_history(&mut self, project: ProjectId) -> Result<(), Fail> {
         if let Some(last) = history::points(self.txn, NO_PROJECT)?.last() {
             let key = keys::of_project(Table::LastOutside, project);
@@ -100,7 +132,8 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// The parent that a plain inode has once it belongs to a project.
+    /// The field `parent` for a plain inode that joins a project. A file with several names may keep one of
+    /// them outside, so it gets the mark for that.
     pub(super) fn parent_in_project(&self, inode: &Inode) -> Ino {
         if inode.kind != FileKind::Directory && inode.nlink > 1 && self.context.level >= UNDO_LEVEL {
             OUTSIDE_NAME_MARK
@@ -109,7 +142,8 @@ impl Step<'_, '_> {
         }
     }
 
-    /// Marks a file of a project if `directory`, which has a name for it, lies elsewhere.
+    /// Marks the file `ino` as having a name outside of its project, if `directory`, which has a name for it,
+    /// belongs to another project or to none.
     pub(super) fn mark_outside_name(&mut self, directory: Ino, ino: Ino) -> Result<(), Fail> {
         if self.context.level >= UNDO_LEVEL
             && let Some(file) = self.find(ino)?
@@ -133,7 +167,9 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Begins a snapshot of a project and its top directory, under an unused number. Returns the snapshot's top directory.
+    /// Adds the unused number `snapshot` to the history of the project `source`, whose top directory is
+    /// `root`. `parent` is the directory in which the snapshot will appear, or 0. Returns the inode number of
+    /// the snapshot's top directory.
     pub(super) fn begin_snapshot(
         &mut self,
         snapshot: ProjectId,
@@ -144,6 +180,7 @@ impl Step<'_, '_> {
         if points.len() >= HISTORY_POINTS_MAX {
             return Err(Refusal::Busy.into());
         }
+
         points.push(HistoryPoint {
             snapshot,
             next_ino: tables::counter(self.txn, Counter::NextIno)?.unwrap_or(FIRST_INO),
@@ -157,6 +194,7 @@ impl Step<'_, '_> {
             parent,
             saved_bytes: 0,
         };
+
         let key = keys::of_project(Table::SnapshotTree, snapshot);
         self.txn.put(key.into(), value::encode(&tree)?);
         if self.context.level >= FIRST_CHANGES_LEVEL {
@@ -171,8 +209,9 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Records this entry as the first change for the snapshot that has got its first saved row, and for all older ones that
-    /// had none.
+    /// Records this log entry as the first change after `snapshot`, which has just got its first saved row.
+    /// Older snapshots without a change so far get the same. Schedules use this to skip a volume that has not
+    /// changed.
     fn note_first_change(&mut self, source: ProjectId, snapshot: ProjectId) -> Result<(), Fail> {
         let mut points = history::points(self.txn, source)?;
         points.retain(|point| !point.is_removed && point.snapshot <= snapshot);
@@ -195,6 +234,7 @@ impl Step<'_, '_> {
         for point in &mut points {
             point.is_removed |= point.snapshot == snapshot;
         }
+
         self.put_history(source, &points)?;
         self.txn
             .delete(keys::of_project(Table::SnapshotTree, snapshot).into());
@@ -202,6 +242,7 @@ impl Step<'_, '_> {
             self.txn
                 .delete(keys::of_project(Table::FirstChange, snapshot).into());
         }
+
         self.events.push(Event::Snapshots);
         if source == NO_PROJECT {
             self.txn.delete(keys::of_project(Table::LeftOut, snapshot).into());
@@ -211,9 +252,10 @@ impl Step<'_, '_> {
 
     /// Saves the earlier values of the rows that this operation has changed.
     pub(super) fn save_replaced_rows(&mut self, row_inodes: &BTreeMap<Ino, RowInode>) -> Result<(), Fail> {
-        HistoryKind::ALL
-            .into_iter()
-            .try_for_each(|kind| self.save_for_history(kind, row_inodes))
+        for kind in HistoryKind::ALL {
+            self.save_for_history(kind, row_inodes)?;
+        }
+        Ok(())
     }
 
     fn save_for_history(
@@ -221,13 +263,17 @@ impl Step<'_, '_> {
         kind: HistoryKind,
         row_inodes: &BTreeMap<Ino, RowInode>,
     ) -> Result<(), Fail> {
-        let (mut tails, mut keepers) = (BTreeMap::new(), BTreeMap::new());
+        // For each inode that a snapshot may show: its keeper, and the highest number in its history.
+        let mut tails = BTreeMap::new();
+        let mut keepers = BTreeMap::new();
         for (ino, row_inode) in row_inodes {
             let tail = match tails.entry(row_inode.tail_key(kind)) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => new.insert(self.history_tail(row_inode.tail_key(kind))?),
             };
-            if let Some(last) = tail.last().filter(|_| covers(tail, *ino)) {
+            if covers(tail, *ino)
+                && let Some(last) = tail.last()
+            {
                 let keeper = if row_inode.was_orphan && self.context.level >= MINIMAL_HISTORY_LEVEL {
                     self.keeper_of_deleted(*ino, kind)?
                 } else {
@@ -236,9 +282,11 @@ impl Step<'_, '_> {
                 keepers.insert(*ino, (keeper, last.snapshot));
             }
         }
+
         if keepers.is_empty() {
             return Ok(());
         }
+
         for (row, previous) in self.txn.changed_since(self.start) {
             if let Some((keeper, last)) = keys::inode_of(&row).and_then(|ino| keepers.get(&ino)) {
                 self.save_row(&row, previous, *keeper, *last)?;
@@ -247,7 +295,11 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// `keeper` is the newest snapshot that needs the row. `last` is the highest number in the history.
+    /// Saves the old value of a changed row if `keeper` has no version of it yet. If the row was deleted,
+    /// this may instead drop a version that has become needless.
+    ///
+    /// `keeper` is the newest snapshot that needs the row, if any does. `last` is the highest number in the
+    /// history.
     fn save_row(
         &mut self,
         row: &[u8],
@@ -256,16 +308,19 @@ impl Step<'_, '_> {
         last: ProjectId,
     ) -> Result<(), Fail> {
         let new = self.txn.get(row)?;
+        // The version that the keeper shows, if one is saved.
         let first = match keeper {
-            // The usual case needs no scan, which would visit every level of the engine.
+            // The usual case reads one key. A scan would visit every level of the engine's LSM tree.
             Some(keeper) if keeper == last => history::saved(self.txn, row, last)?.map(|saved| (last, saved)),
-            Some(keeper) => history::versions(self.txn, row, keeper, false)
+            Some(keeper) => history::versions(self.txn, row, keeper, VersionOrder::OldestFirst)
                 .next()
                 .transpose()?,
             None => None,
         };
+
         let newest = match (first, keeper) {
-            // After a move, the snapshot shows the same bytes, and need not keep their old location.
+            // The first change since the snapshot. A move of bytes is exempt: the snapshot shows the same
+            // bytes at their new location.
             (None, Some(keeper)) if !self.only_moves_bytes => {
                 let old = self.txn.value_before(row, previous)?;
                 if old != new {
@@ -273,23 +328,39 @@ impl Step<'_, '_> {
                 }
                 return Ok(());
             }
+            // Nothing must be saved. The remaining arms find the newest version of a deleted row.
             _ if new.is_some() => return Ok(()),
             (Some(version), _) if version.0 == last => Some(version),
             _ if self.context.level < MINIMAL_HISTORY_LEVEL => return Ok(()),
-            _ => history::versions(self.txn, row, HistoryKind::of(last).numbers().start, true)
-                .next()
-                .transpose()?,
+            _ => history::versions(
+                self.txn,
+                row,
+                HistoryKind::of(last).numbers().start,
+                VersionOrder::NewestFirst,
+            )
+            .next()
+            .transpose()?,
         };
-        // The row has come and gone, and no snapshot shows it. Otherwise each temporary file would leave rows.
+
+        // That version says that the row did not exist, and now the present state says the same. Without this
+        // deletion, each temporary file would leave rows.
         if let Some((snapshot, None)) = newest {
             self.delete_saved(row, snapshot, &None)?;
         }
         Ok(())
     }
 
-    /// The newest snapshot that may show an inode which has no name now. An inode that has lost its names never gets one again.
+    /// The newest snapshot that may show an inode which has no name now.
+    ///
+    /// An inode that has lost its names never gets one again. So the newest saved version of the inode that
+    /// has links tells up to which snapshot it had a name.
     fn keeper_of_deleted(&self, ino: Ino, kind: HistoryKind) -> Result<Option<ProjectId>, Fail> {
-        for version in history::versions(self.txn, &keys::inode(ino), kind.numbers().start, true) {
+        for version in history::versions(
+            self.txn,
+            &keys::inode(ino),
+            kind.numbers().start,
+            VersionOrder::NewestFirst,
+        ) {
             let (named_until, saved) = version?;
             let inode = saved.map(|coded| value::decode_inode(&coded)).transpose()?;
             if let Some(inode) = inode.filter(|inode| inode.nlink > 0) {
@@ -306,7 +377,8 @@ impl Step<'_, '_> {
         Ok(None)
     }
 
-    /// Deletes a version if the snapshot shows the same without it.
+    /// Deletes the version `saved` of a row if it equals what comes after it: the next version, or the
+    /// present row. The snapshot then shows the same without it.
     pub(super) fn delete_if_repeated(
         &mut self,
         row: &[u8],
@@ -319,11 +391,15 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Applies the rules of [`MINIMAL_HISTORY_LEVEL`] to the versions that earlier levels have saved of a row.
+    /// Applies the rules of [`MINIMAL_HISTORY_LEVEL`] to the versions that earlier levels have saved of a
+    /// row.
     pub(super) fn delete_needless_versions(&mut self, row: &[u8]) -> Result<(), Fail> {
-        let mut versions: Vec<_> =
-            history::versions(self.txn, row, NO_PROJECT, false).collect::<Result<_, _>>()?;
+        let mut versions: Vec<_> = history::versions(self.txn, row, NO_PROJECT, VersionOrder::OldestFirst)
+            .collect::<Result<_, _>>()?;
         self.spend_for_value(versions.iter().flat_map(|(_, saved)| saved).map(Bytes::len).sum());
+
+        // For a deleted file, the versions after its keeper go. The keeper gets the first of them if it has
+        // none of its own.
         if let Some(ino) = keys::inode_of(row)
             && self.find(ino)?.is_none_or(|inode| inode.nlink == 0)
         {
@@ -339,6 +415,7 @@ impl Step<'_, '_> {
                 }
             }
         }
+
         for (snapshot, saved) in versions {
             self.delete_if_repeated(row, snapshot, &saved)?;
         }
@@ -381,7 +458,8 @@ impl Step<'_, '_> {
         self.count_saved(row, snapshot, saved, -1)
     }
 
-    /// Counts the size and the chunk reference of a saved row. `rows` is 1 for a new row, and -1 for a deleted one.
+    /// Counts the size and the chunk reference of a saved row. `rows` is 1 for a new row, and -1 for a
+    /// deleted one.
     fn count_saved(
         &mut self,
         row: &[u8],
@@ -389,6 +467,7 @@ impl Step<'_, '_> {
         saved: &SavedValue,
         rows: i64,
     ) -> Result<(), Fail> {
+        // The key is stored twice: with the value, and in the snapshot's list.
         let mut bytes = signed(2 * row.len() + saved.as_ref().map_or(0, |value| value.len()));
         if let Some(extent) = history::extent_in(row, saved)?
             && let Source::Chunk { id, .. } = extent.source
@@ -399,6 +478,7 @@ impl Step<'_, '_> {
                 .change(id, history::snapshot_ino(snapshot, ino), rows * len);
             bytes = bytes.saturating_add(len);
         }
+
         let total = self.saved_bytes.entry(snapshot).or_default();
         *total = total.saturating_add(rows * bytes);
         Ok(())

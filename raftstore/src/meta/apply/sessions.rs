@@ -1,4 +1,20 @@
-//! Sessions: checks whether they may still propose, and stores the answers to their proposals.
+//! Sessions: decides whether a proposal may be applied, and makes sure that it is applied only once.
+//!
+//! A session is a node's connection to the cluster. A node that misses the outcome of a proposal, as when the
+//! leader fails, proposes it again, so the log can contain it twice. Each proposal therefore has a number in
+//! its session, and `apply` stores its answer. A repeat gets that answer, and changes nothing. Each proposal
+//! also says below which number the node has received all answers (`ack_low_watermark`), and those are
+//! deleted.
+//!
+//! The leader suspends or ends the session of a silent node through the log, before it gives that node's
+//! leases to others. [`admit`] refuses the session's later proposals. So a change that was delayed in the
+//! network cannot overwrite the work of the next holder.
+//!
+//! # Invariants
+//! - A session has at most [`ANSWERS_MAX`] stored answers, and none below its `ack_low_watermark`.
+//! - A refusal by `admit` is not stored, so a resumed session can propose the same number again.
+//! - A node has at most one session. Its id is the index of the log entry that opened it, and so is never
+//!   reused.
 
 use std::ops::{Bound, Range};
 
@@ -23,15 +39,19 @@ pub(super) enum Admission {
     Answered(Box<StoredAnswer>),
 }
 
-/// Checks a proposal against its session. Updates the session's `ack_low_watermark` and `chunk_low_watermark`.
+/// Checks a proposal against its session. Updates the session's `ack_low_watermark` and
+/// `chunk_low_watermark`.
 pub(super) fn admit(txn: &mut Txn<'_>, proposal: &Proposal) -> Result<Admission, KvError> {
     if proposal.session == SessionId::SYSTEM {
         return Ok(Admission::Admitted);
     }
+
     let refuse = |error| Ok(Admission::Answered(Box::new(Err(error))));
     let Some(mut session) = tables::session(txn, proposal.session)? else {
         return refuse(MetaError::SessionExpired(proposal.session));
     };
+
+    // Proposals can reach the log out of order, so the watermarks only rise.
     let ack_low_watermark = session.ack_low_watermark.max(proposal.ack_low_watermark);
     if proposal.seq == 0
         || proposal.ack_low_watermark > proposal.seq
@@ -42,15 +62,19 @@ pub(super) fn admit(txn: &mut Txn<'_>, proposal: &Proposal) -> Result<Admission,
     if proposal.seq < session.ack_low_watermark {
         return refuse(MetaError::Stale);
     }
+
+    // A repeat gets its first answer even while the session is suspended, because the change has happened.
     if let Some(coded) = txn.get(&keys::answer(proposal.session, proposal.seq))? {
         let answer = value::decode_answer(&coded)?;
         return Ok(Admission::Answered(Box::new(
             answer.unwrap_or(Err(MetaError::Stale)),
         )));
     }
+
     if tables::suspension(txn, proposal.session)?.is_some() {
         return refuse(MetaError::SessionSuspended);
     }
+
     let chunk_low_watermark = session.chunk_low_watermark.max(proposal.chunk_low_watermark);
     if (ack_low_watermark, chunk_low_watermark) != (session.ack_low_watermark, session.chunk_low_watermark) {
         for seq in answered_below(txn, &session, ack_low_watermark)? {
@@ -65,14 +89,15 @@ pub(super) fn admit(txn: &mut Txn<'_>, proposal: &Proposal) -> Result<Admission,
 
 /// The sequence numbers below `ack_low_watermark` that may have a stored answer.
 fn answered_below(txn: &Txn<'_>, session: &Session, ack_low_watermark: u64) -> Result<Range<u64>, KvError> {
-    let (start, known_end) = (
-        session.ack_low_watermark,
-        session.ack_low_watermark.saturating_add(ANSWERS_MAX),
-    );
+    let start = session.ack_low_watermark;
+    // `admit` has let no proposal with a higher number in.
+    let known_end = start.saturating_add(ANSWERS_MAX);
     if ack_low_watermark <= known_end || tables::feature_level(txn)? < LISTED_ANSWERS_LEVEL {
         return Ok(start..ack_low_watermark.min(known_end));
     }
-    // A daemon that continues a session skips many numbers. Each deletion would leave a row in the engine.
+
+    // A restarted daemon that continues a session skips many numbers. To delete a key that does not exist
+    // would still leave a tombstone in the engine, so this finds the last answer that exists.
     let range = (
         Bound::Included(keys::answer(session.id, start)),
         Bound::Excluded(keys::answer(session.id, known_end)),
@@ -96,7 +121,10 @@ pub(super) fn remember(txn: &mut Txn<'_>, proposal: &Proposal, answer: &StoredAn
     Ok(())
 }
 
-/// Refuses a chunk whose bytes may be deleted already: its session has ended or has given it up.
+/// Refuses a reference to a chunk whose bytes may be deleted already.
+///
+/// A node stores a chunk first, and proposes the reference afterwards. Nodes keep a chunk without references
+/// only until its session ends, or raises its `chunk_low_watermark` above it.
 pub(super) fn check_chunk(txn: &Txn<'_>, id: ChunkId) -> Result<(), Fail> {
     let writer = SessionId(id.session);
     let session = tables::session(txn, writer)?.ok_or(MetaError::SessionExpired(writer))?;
@@ -106,6 +134,7 @@ pub(super) fn check_chunk(txn: &Txn<'_>, id: ChunkId) -> Result<(), Fail> {
     Ok(())
 }
 
+/// Opens a session for a node, and ends its earlier one.
 pub(super) fn open(step: &mut Step<'_, '_>, node: NodeId) -> Result<Reply, Fail> {
     tables::node(step.txn, node)?.ok_or(Refusal::NotFound)?;
     step.expire_sessions_of(node)?;
@@ -120,16 +149,18 @@ pub(super) fn open(step: &mut Step<'_, '_>, node: NodeId) -> Result<Reply, Fail>
     Ok(Reply::Session(id))
 }
 
+/// Ends a session. If it has ended already, this releases more of its locks.
 pub(super) fn expire(step: &mut Step<'_, '_>, session: SessionId) -> Result<Reply, Fail> {
     if tables::session(step.txn, session)?.is_some() {
         step.expire_session(session)?;
-    } else if step.context.is_limited() {
+    } else if step.context.has_entry_limits() {
         // The session had more locks than the log entry that expired it could release.
         step.release_locks(session)?;
     }
     Ok(Reply::Done)
 }
 
+/// Suspends a session unless it has ended, or resumes it (`None`).
 pub(super) fn set_suspension(
     step: &mut Step<'_, '_>,
     session: SessionId,
@@ -145,8 +176,8 @@ pub(super) fn set_suspension(
 }
 
 impl Step<'_, '_> {
-    /// Releases a session's locks until the budget is used up. The leader proposes the rest:
-    /// [`crate::meta::Reader::expired_lock_holder`].
+    /// Releases as many of a session's locks as one log entry may. The leader finds the rest with
+    /// [`crate::meta::Reader::expired_lock_holder`], and proposes the end of the session again.
     fn release_locks(&mut self, session: SessionId) -> Result<(), Fail> {
         for ino in tables::locked_inodes(self.txn, session, self.budget)? {
             if !self.has_budget() {
@@ -162,7 +193,8 @@ impl Step<'_, '_> {
         self.release_locks(session)?;
         self.delete_all(&keys::answers(session))?;
         self.txn.delete(keys::session(session).into());
-        // Older binaries delete nothing here, and each deletion counts for the entry's limit.
+        // Even the deletion of a missing row counts for the limit of the log entry. Older binaries delete
+        // nothing here, and all nodes must count the same.
         if tables::suspension(self.txn, session)?.is_some() {
             self.txn.delete(keys::suspension(session).into());
         }

@@ -1,4 +1,15 @@
-//! Creates and removes named snapshots.
+//! Creates and removes the named snapshots, which appear as `/.snapshots/VOLUME/NAME`.
+//!
+//! A snapshot usually copies nothing. It gets a number, and `apply` saves each row under that number before
+//! its first later change (`saved_rows.rs`). So it takes one small log entry, and contains exactly the
+//! entries before it. The exception is a volume with hard links to files of another volume or quota. Its
+//! snapshot is a copy of all rows, made in this one entry (`tree.rs`).
+//!
+//! Each snapshot is a read-only *project*, the unit for which use is counted, and its number is that
+//! project's. The plain directories, *outside* of all volumes, have snapshots under the volume name `/`.
+//! These hide the volumes and `.snapshots` itself.
+//!
+//! A removal takes the name at once, and the leader frees the rows in the background.
 
 use bytes::Bytes;
 
@@ -20,7 +31,7 @@ fn snapshots_directory(step: &mut Step<'_, '_>, volume: &str) -> Result<Ino, Fai
         None => {
             let project = step.new_project(ProjectKind::Snapshots, ProjectLimits::default())?;
             let name = Bytes::from_static(SNAPSHOTS_DIRECTORY);
-            let is_hidden = tables::feature_level(step.txn)? >= 1;
+            let is_hidden = tables::feature_level(step.txn)? >= ENTRY_LIMITS_LEVEL;
             let options = VolumeOptions {
                 mode: is_hidden.then_some(HIDDEN_MODE),
                 ..options.clone()
@@ -30,13 +41,16 @@ fn snapshots_directory(step: &mut Step<'_, '_>, volume: &str) -> Result<Ino, Fai
             ino
         }
     };
+
     let top = step.inode(top)?;
-    let ours = top.project != NO_PROJECT && step.project(top.project)?.kind == ProjectKind::Snapshots;
-    if !ours {
+    let is_for_snapshots =
+        top.project != NO_PROJECT && step.project(top.project)?.kind == ProjectKind::Snapshots;
+    if !is_for_snapshots {
         return Err(bad_location(
             "the root directory has a .snapshots that is not Bramble's: give it another name",
         ));
     }
+
     let name = Bytes::copy_from_slice(snapshots_entry(volume).as_bytes());
     match step.entry(top.ino, &name)? {
         Some(entry) => Ok(entry.ino),
@@ -44,38 +58,47 @@ fn snapshots_directory(step: &mut Step<'_, '_>, volume: &str) -> Result<Ino, Fai
     }
 }
 
-/// Returns the number of the snapshot and its top directory.
+/// Takes a snapshot of a volume, which the caller adds to `parent`. Returns the number of the snapshot and
+/// its top directory.
 fn begin_of_volume(step: &mut Step<'_, '_>, source: &Volume, parent: Ino) -> Result<(ProjectId, Ino), Fail> {
-    let is_instant = history::is_available(step.txn, source.project)?;
+    let shares_rows = history::can_share_rows(step.txn, source.project)?;
     let project = step.new_project(ProjectKind::Snapshot, ProjectLimits::default())?;
-    if !is_instant {
+    if !shares_rows {
         step.events.push(Event::Snapshots);
         return Ok((project, tree::copy(step, source.root, parent, project)?));
     }
-    let (usage, record) = (step.project(source.project)?.usage, step.project(project)?);
+
+    // The snapshot has no inodes of its own to count, so it shows the volume's present use.
+    let usage = step.project(source.project)?.usage;
+    let record = step.project(project)?;
     step.put_project(Project { usage, ..record });
-    Ok((
-        project,
-        step.begin_snapshot(project, (source.project, source.root), parent)?,
-    ))
+    let root = step.begin_snapshot(project, (source.project, source.root), parent)?;
+    Ok((project, root))
 }
 
-/// The same for the files outside of volumes.
+/// As [`begin_of_volume`], for the plain directories.
 fn begin_outside(step: &mut Step<'_, '_>, parent: Ino) -> Result<(ProjectId, Ino), Fail> {
-    // Until that row scan has ended, a file with a name outside of its volume may lack its mark.
+    // After an upgrade, this background scan marks the files of volumes that have a hard link outside.
+    // Without the mark, `apply` would not save their rows for this snapshot.
     if history::row_scan(step.txn, NO_PROJECT)?.is_some() {
         return Err(Refusal::Busy.into());
     }
+
     let number = step.take_numbers(Counter::NextOutsideSnapshot, OUTSIDE_NUMBERS.start.into(), 1)?;
     let id = ProjectId::try_from(number)
         .ok()
         .filter(|id| *id < OUTSIDE_NUMBERS.end - 1);
     let id = id.ok_or_else(|| malformed("there are no more numbers of snapshots"))?;
-    let (mut left_out, mut usage) = (vec![step.inode(parent)?.parent], tables::usage(step.txn)?);
+
+    // The snapshot hides `.snapshots` and all volumes. Its use is an estimate: the cluster's, less that of
+    // the volumes.
+    let mut left_out = vec![step.inode(parent)?.parent];
+    let mut usage = tables::usage(step.txn)?;
     for volume in volume_tables::volumes(step.txn)? {
         left_out.push(volume.root);
         let used = step.project(volume.project)?.usage;
-        // Only a project counts its names as bytes.
+        // A volume's use contains a charge for each name, and the cluster's does not. Take the smallest
+        // possible charges out before the subtraction.
         let names_bytes = used
             .inodes
             .saturating_sub(1)
@@ -85,6 +108,7 @@ fn begin_outside(step: &mut Step<'_, '_>, parent: Ino) -> Result<(ProjectId, Ino
             .allocated_bytes
             .saturating_sub(used.allocated_bytes.saturating_sub(names_bytes));
     }
+
     step.txn.put(
         keys::of_project(Table::LeftOut, id).into(),
         value::encode(&left_out)?,
@@ -102,13 +126,18 @@ fn begin_outside(step: &mut Step<'_, '_>, parent: Ino) -> Result<(ProjectId, Ino
 pub(super) fn create(step: &mut Step<'_, '_>, volume: &str, name: &str) -> Result<Reply, Fail> {
     check_volume_name(name)?;
     let is_outside = volume == OUTSIDE_NAME && step.context.level >= UNDO_LEVEL;
-    let source = (!is_outside).then(|| step.volume(volume)).transpose()?;
+    let source = if is_outside {
+        None
+    } else {
+        Some(step.volume(volume)?)
+    };
     if volume_tables::snapshot(step.txn, volume, name)?.is_some() {
         return Err(VolumeError::Exists(format!("snapshot {name} of volume {volume}")).into());
     }
     if volume_tables::snapshots(step.txn, Some(volume))?.len() >= SNAPSHOTS_MAX {
         return Err(VolumeError::TooMany("snapshots of the volume".into()).into());
     }
+
     let parent = snapshots_directory(step, volume)?;
     let (project, root) = match source {
         Some(source) => begin_of_volume(step, &source, parent)?,
@@ -124,6 +153,7 @@ pub(super) fn create(step: &mut Step<'_, '_>, volume: &str, name: &str) -> Resul
         created: step.time(),
         log_index: step.context.log_index,
     };
+
     step.txn
         .put(keys::snapshot(volume, name).into(), value::encode(&snapshot)?);
     Ok(Reply::Snapshot(snapshot))
@@ -136,18 +166,26 @@ pub(super) fn remove(step: &mut Step<'_, '_>, volume: &str, name: &str) -> Resul
         .iter()
         .any(|copy| copy.source == snapshot.project)
     {
-        let (volume, name) = (volume.into(), name.into());
-        return Err(VolumeError::BeingCopied { volume, name }.into());
+        let error = VolumeError::BeingCopied {
+            volume: volume.into(),
+            name: name.into(),
+        };
+        return Err(error.into());
     }
+
     let root = step.detach(directory, &Bytes::copy_from_slice(name.as_bytes()))?;
     if history::split_ino(root).is_some() {
+        // The snapshot consists of saved rows.
         step.end_snapshot(snapshot.project)?;
         step.txn.delete(keys::project(snapshot.project).into());
     } else {
+        // The snapshot is a copy, and is removed like any other tree.
         step.events.push(Event::Snapshots);
         step.doom(root)?;
     }
     step.txn.delete(keys::snapshot(volume, name).into());
+
+    // With the last snapshot go its directory, and the record that a removed volume has left for it.
     let directory = step.inode(directory)?;
     if directory.size == 0 {
         if volume_tables::removed_volume(step.txn, volume)?.is_some() {

@@ -1,4 +1,18 @@
-//! The changes of one operation.
+//! [`Step`]: the working state of one operation while `apply` runs it.
+//!
+//! An operation touches the same inodes and counts many times. A rename, for example, changes two directories
+//! and up to two inodes. So a `Step` loads each inode once, lets the operation edit it in memory, and sums up
+//! the changes of all counts. [`Step::finish`] then writes each of these rows once, derives the events, and
+//! checks the quotas. Names, extents, attributes and locks go to the transaction at once. If the operation
+//! fails at any point, the caller rolls the transaction back and drops the `Step`.
+//!
+//! The other files of `apply` add their methods to `Step`. It gives them three more things:
+//!
+//! - The [`Context`], with the data of the log entry and the rules that hold for it.
+//! - A *budget*. The node applies nothing else meanwhile, so an operation may change only so many extents or
+//!   locks. When the budget is used up, it stops in a consistent state, and a later entry continues.
+//! - File times. They come from the proposer's clock, and the clocks of the nodes differ. So each change sets
+//!   a time that is later than the stored one, unless that one is far in the future.
 
 use std::collections::BTreeMap;
 
@@ -73,20 +87,24 @@ const OLD_BUDGET: usize = 16_384;
 /// Bytes of a value, such as an attribute, that cost as much of the budget as one extent.
 pub(super) const VALUE_BYTES_PER_EXTENT: usize = 256;
 
-/// The data of a proposal that its operation needs.
+/// What an operation must know about its log entry, and which rules hold for it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Context {
     pub(super) log_index: u64,
     pub(super) session: SessionId,
+    /// The proposer's wall clock when it made the change.
     pub(super) time: Timestamp,
+    /// The bytes of file data that travel in the log entry.
     pub(super) payload_len: u64,
     /// The operation is not in the log yet: it runs on a node's [`crate::meta::Overlay`]. It does not change
     /// extents, chunk references and totals, and reserved inode numbers may be unknown to the state.
     pub(super) speculative: bool,
-    /// Refuse the operation if a project then exceeds its limits. False for changes that a node has already
-    /// acknowledged.
-    pub(super) enforced: bool,
-    /// The cluster's feature level.
+    /// Refuse the operation if it exceeds a quota, the greatest depth of directories or a similar limit.
+    /// False for the cluster's own proposals, and for changes that a node has acknowledged already: the node
+    /// has checked these limits before, and a refusal would now lose the change.
+    pub(super) enforces_limits: bool,
+    /// The cluster's feature level. It selects the rules of the release that all nodes ran when the entry was
+    /// written (`levels.rs`).
     pub(super) level: u32,
 }
 
@@ -98,13 +116,14 @@ impl Context {
             time: proposal.time,
             payload_len: proposal.payload.len() as u64,
             speculative: false,
-            enforced: proposal.session != SessionId::SYSTEM,
+            enforces_limits: proposal.session != SessionId::SYSTEM,
             level: tables::feature_level(txn)?,
         })
     }
 
-    /// Whether log entries have limits. Nodes of earlier versions have none.
-    pub(super) fn is_limited(&self) -> bool {
+    /// Whether the work of a log entry is limited. That is false only while a node replays entries of the
+    /// first release, at feature level 0.
+    pub(super) fn has_entry_limits(&self) -> bool {
         self.level >= ENTRY_LIMITS_LEVEL
     }
 
@@ -133,7 +152,9 @@ enum ChangedPart {
 
 struct LoadedInode {
     inode: Inode,
+    /// The greatest change so far. So each time moves at most once in an operation.
     changed: ChangedPart,
+    /// The inode had no name when the operation began.
     was_orphan: bool,
 }
 
@@ -145,13 +166,18 @@ impl LoadedInode {
 
 /// The state as one operation sees and changes it. [`Step::finish`] writes changed inodes, reference counts
 /// and totals once at the end. All other changes go to the transaction at once.
+///
+/// So an operation must read an inode that it may have changed with [`Step::find`], not from the transaction.
 pub(super) struct Step<'a, 'b> {
     pub(super) txn: &'a mut Txn<'b>,
     pub(super) context: Context,
     pub(super) events: Vec<Event>,
+    /// Changes of the bytes that files use of chunks.
     pub(super) refs: RefChanges,
+    /// Changes of the records and the use of projects: volumes, and directories with quotas.
     pub(super) projects: Projects,
-    /// The unfinished recounts, once the operation has read them.
+    /// The projects whose rows are still being counted in the background, once the operation has read that
+    /// list.
     pub(super) recounts: Option<Vec<Recount>>,
     /// Extents and locks that the operation may still change.
     pub(super) budget: usize,
@@ -161,9 +187,11 @@ pub(super) struct Step<'a, 'b> {
     pub(super) only_moves_bytes: bool,
     /// Changes of the size of each snapshot's saved rows.
     pub(super) saved_bytes: BTreeMap<ProjectId, i64>,
-    /// Changes of each file's reservation.
+    /// Changes of the bytes that each file has allocated and not written.
     pub(super) reserved_bytes: BTreeMap<Ino, i64>,
+    /// The inodes that the operation has read, changed or created.
     inodes: BTreeMap<Ino, LoadedInode>,
+    /// The inodes that it has deleted. Snapshots may still need their rows.
     removed: BTreeMap<Ino, RowInode>,
     /// Changes of the cluster's totals.
     inodes_delta: i64,
@@ -185,7 +213,7 @@ impl<'a, 'b> Step<'a, 'b> {
             refs: RefChanges::default(),
             projects: Projects::default(),
             recounts: None,
-            budget: if context.is_limited() {
+            budget: if context.has_entry_limits() {
                 context.budget()
             } else {
                 usize::MAX
@@ -210,9 +238,9 @@ impl<'a, 'b> Step<'a, 'b> {
         self.spend(bytes / VALUE_BYTES_PER_EXTENT);
     }
 
-    /// As [`Step::spend`], for changes that nodes of earlier versions do not count.
+    /// As [`Step::spend`], for changes that were not counted at feature level 0.
     pub(super) fn spend_if_limited(&mut self, changes: usize) {
-        if self.context.is_limited() {
+        if self.context.has_entry_limits() {
             self.spend(changes);
         }
     }
@@ -278,7 +306,8 @@ impl<'a, 'b> Step<'a, 'b> {
 
     /// Marks the attributes as changed: moves ctime.
     pub(super) fn attributes_changed(&mut self, ino: Ino) -> Result<(), Fail> {
-        let (time, level) = (self.time(), self.context.level);
+        let time = self.time();
+        let level = self.context.level;
         let loaded = self.load(ino)?.ok_or(Refusal::Stale)?;
         if loaded.changed < ChangedPart::Attributes {
             loaded.changed = ChangedPart::Attributes;
@@ -290,12 +319,14 @@ impl<'a, 'b> Step<'a, 'b> {
     /// Marks the contents as changed: moves mtime and ctime.
     pub(super) fn contents_changed(&mut self, ino: Ino) -> Result<(), Fail> {
         self.attributes_changed(ino)?;
-        let (time, level) = (self.time(), self.context.level);
+        let time = self.time();
+        let level = self.context.level;
         let loaded = self.load(ino)?.ok_or(Refusal::Stale)?;
         if loaded.changed < ChangedPart::Contents {
             loaded.changed = ChangedPart::Contents;
             let inode = &mut loaded.inode;
             let mut mtime = strictly_later(level, inode.contents_time, time);
+            // utimensat may have set exactly this time, and a change of the contents must change mtime.
             if mtime == inode.mtime {
                 mtime = mtime.successor();
             }
@@ -345,7 +376,7 @@ impl<'a, 'b> Step<'a, 'b> {
 
     /// Adds an inode. Its times must be set already.
     pub(super) fn add_inode(&mut self, inode: Inode) {
-        self.count_inodes(inode.project, 1, 0);
+        self.count_usage(inode.project, 1, 0);
         self.inodes.insert(
             inode.ino,
             LoadedInode {
@@ -359,7 +390,7 @@ impl<'a, 'b> Step<'a, 'b> {
     /// Removes an inode's record. Its extents must be freed already.
     pub(super) fn remove_inode(&mut self, ino: Ino) -> Result<(), Fail> {
         if let Some(inode) = self.find(ino)? {
-            self.count_inodes(inode.project, -1, 0);
+            self.count_usage(inode.project, -1, 0);
             self.charge_metadata(&inode, -signed(inode.target.len()))?;
         }
         if let Some(loaded) = self.inodes.remove(&ino) {
@@ -369,8 +400,8 @@ impl<'a, 'b> Step<'a, 'b> {
         Ok(())
     }
 
-    /// Adds inodes and bytes to the totals of the cluster and of a project. Negative numbers subtract.
-    pub(super) fn count_inodes(&mut self, project: ProjectId, inodes: i64, bytes: i64) {
+    /// Adds inodes and bytes to the use of the cluster and of a project. Negative numbers subtract.
+    pub(super) fn count_usage(&mut self, project: ProjectId, inodes: i64, bytes: i64) {
         self.inodes_delta = self.inodes_delta.saturating_add(inodes);
         self.allocated_delta = self.allocated_delta.saturating_add(bytes);
         self.projects.charge(project, inodes, bytes);
@@ -381,13 +412,15 @@ impl<'a, 'b> Step<'a, 'b> {
         let inode = self.edit(ino)?;
         inode.allocated_bytes = add("an inode's allocated bytes", inode.allocated_bytes, bytes)?;
         let project = inode.project;
-        self.count_inodes(project, 0, bytes);
+        self.count_usage(project, 0, bytes);
         Ok(())
     }
 
     /// Writes the collected changes, and returns the events of the operation.
     pub(super) fn finish(mut self) -> Result<Vec<Event>, Fail> {
         let by = self.context.session;
+        // `row_inodes` gets every inode whose rows may have changed, to save their old versions for
+        // snapshots.
         let mut row_inodes = std::mem::take(&mut self.removed);
         for (ino, loaded) in std::mem::take(&mut self.inodes) {
             if !self.context.speculative {
@@ -396,7 +429,8 @@ impl<'a, 'b> Step<'a, 'b> {
             if loaded.changed == ChangedPart::None {
                 continue;
             }
-            // A flush does not check its file's project, and such an inode has no row to write.
+            // This number belongs to a snapshot, whose inodes have no rows to write. Most operations have
+            // refused it already, but a flush does not check whether its file is read-only.
             if history::split_ino(ino).is_some() {
                 return Err(Refusal::ReadOnly.into());
             }
@@ -410,9 +444,11 @@ impl<'a, 'b> Step<'a, 'b> {
                 ChangedPart::None | ChangedPart::Silent => {}
             }
         }
+
         self.save_replaced_rows(&row_inodes)?;
         self.put_saved_bytes()?;
         self.put_reservations()?;
+
         let totals_change = self.inodes_delta != 0 || self.allocated_delta != 0;
         if totals_change && !self.context.speculative {
             let mut usage = tables::usage(self.txn)?;
@@ -422,9 +458,12 @@ impl<'a, 'b> Step<'a, 'b> {
             self.txn
                 .put(keys::counter(Counter::Usage).into(), value::encode(&usage)?);
         }
+
         if !self.context.speculative {
-            self.projects.finish(self.txn, self.context.enforced)?;
+            self.projects.finish(self.txn, self.context.enforces_limits)?;
         }
+
+        // This comes last, because the saved rows refer to chunks, too.
         self.refs.commit(self.txn, &mut self.events)?;
         Ok(self.events)
     }
@@ -435,8 +474,8 @@ pub(super) fn signed(bytes: usize) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// A stored time that is later than the time of a new change by more than this is wrong: some node's clock
-/// was.
+/// A stored time that is more than a day later than the time of a new change counts as wrong. Otherwise one
+/// write from a node with a clock far ahead would keep the file's times in the future.
 const AHEAD_MAX_S: i64 = 24 * 60 * 60;
 
 /// The later one of a stored time and the time of a change. Ignores a stored time from a wrong clock.

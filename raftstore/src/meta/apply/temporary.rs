@@ -1,16 +1,25 @@
-//! Temporary nodes. Each continues the mount of a node whose device has failed.
+//! Adds and removes temporary nodes.
+//!
+//! If the device of a node fails, its daemon starts again with a store in memory, and continues the mount. It
+//! has lost its Raft log and its votes, so it must join under a new id: as a *temporary node*, whose name is
+//! that of the *original* one with a suffix. It takes over the original node's session, and with it the
+//! locks. It also takes the holds, which record the containers that use volumes. So the applications go on.
+//!
+//! When the temporary node is removed, both go to the node that has the original name by then.
 
 use crate::meta::types::*;
 use crate::meta::{Refusal, Reply, tables};
 
 use super::step::{Fail, Step};
 
-/// The leader allows one temporary node for each node, so [`super::cluster`]'s limit needs no check here.
+/// Adds a temporary node for `original`, which replaces an earlier one. So each node has at most one, and the
+/// limit on the number of nodes needs no check here.
 pub(super) fn add(step: &mut Step<'_, '_>, original: NodeId) -> Result<Reply, Fail> {
     let original = tables::node(step.txn, original)?.ok_or(Refusal::NotFound)?;
     if original.is_temporary() {
         return Err(Refusal::Invalid.into());
     }
+
     let name = original.temporary_name();
     let earlier = tables::nodes(step.txn)?
         .into_iter()
@@ -24,6 +33,7 @@ pub(super) fn add(step: &mut Step<'_, '_>, original: NodeId) -> Result<Reply, Fa
     Ok(Reply::Node(added))
 }
 
+/// Removes a temporary node. Its session ends, unless a node with the original name takes it.
 pub(super) fn remove(step: &mut Step<'_, '_>, node: NodeId) -> Result<Reply, Fail> {
     let Some(node) = tables::node(step.txn, node)? else {
         return Ok(Reply::Done);

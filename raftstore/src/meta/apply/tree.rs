@@ -1,4 +1,21 @@
-//! Operations on whole directory trees: copies them by reference, and assigns them to projects.
+//! Two operations that walk a whole directory tree within one log entry.
+//!
+//! [`copy`] clones a tree: it writes new inodes, names, attributes and extents, and only the chunks are
+//! shared. It makes the snapshots and clones of the rare volumes whose snapshots cannot share their rows,
+//! because of hard links to other volumes. Other clones and restores take many entries (`copies.rs`).
+//!
+//! [`assign_to_project`] turns a small directory into a *project*: a tree whose use is counted, as a volume
+//! or a quota needs it. A large directory takes many entries (`adoption.rs`).
+//!
+//! The node applies nothing else meanwhile, so both walks have a [`Budget`]. If the tree exceeds it, they
+//! fail with `TooLarge`, and the caller rolls back all rows that they have written.
+//!
+//! Both write inodes straight to the transaction, so they must charge the project themselves. Its use has
+//! three parts:
+//!
+//! - Inodes and their allocated bytes, once for each inode, however many names it has.
+//! - *Metadata*: the bytes of extended attributes and symlink targets, also once for each inode.
+//! - *Rows*: a charge for each name and each extent (`charge_row`).
 
 use std::collections::BTreeMap;
 
@@ -27,7 +44,7 @@ struct Budget {
 
 impl Budget {
     fn new(context: &Context) -> Self {
-        let bytes = if context.is_limited() {
+        let bytes = if context.has_entry_limits() {
             TREE_BYTES_MAX
         } else {
             usize::MAX
@@ -38,14 +55,19 @@ impl Budget {
 
     /// Subtracts a row whose name or value has `bytes`.
     fn take(&mut self, bytes: usize) -> Result<(), Fail> {
-        let left = self.rows.checked_sub(1).zip(self.bytes.checked_sub(bytes));
-        (self.rows, self.bytes) = left.ok_or(VolumeError::TooLarge)?;
+        if self.rows == 0 || bytes > self.bytes {
+            return Err(VolumeError::TooLarge.into());
+        }
+        self.rows -= 1;
+        self.bytes -= bytes;
         Ok(())
     }
 
-    /// Reads the rows of one inode before any is written. Fails if they exceed the budget.
+    /// Reads a scan to its end, because the transaction cannot be written during it. Fails if the rows exceed
+    /// the budget, but does not subtract them.
     fn collect(&self, scan: Scan<'_>) -> Result<Vec<Pair>, Fail> {
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         for pair in scan {
             let pair = pair?;
             bytes += pair.1.len();
@@ -64,6 +86,7 @@ impl From<VolumeError> for Fail {
     }
 }
 
+/// The error for a directory entry whose inode does not exist.
 pub(super) fn missing(ino: Ino) -> Fail {
     unfit(format!("inode {ino} is gone, but has a name"))
 }
@@ -71,11 +94,14 @@ pub(super) fn missing(ino: Ino) -> Fail {
 /// Copies the directory `root` and all that it contains, with new inodes in `project`. The copy shares the
 /// chunks of the original. It has no name yet: the caller adds it to `parent`.
 pub(super) fn copy(step: &mut Step<'_, '_>, root: Ino, parent: Ino, project: ProjectId) -> Result<Ino, Fail> {
+    // This inode number belongs to a snapshot that shares its volume's rows. The scans below would not find
+    // them.
     if history::split_ino(root).is_some() {
         return Err(malformed(
             "a snapshot without rows of its own must be copied in steps",
         ));
     }
+
     let first = tables::counter(step.txn, Counter::NextIno)?.unwrap_or(FIRST_INO);
     let budget = Budget::new(&step.context);
     let mut copier = Copier {
@@ -88,22 +114,29 @@ pub(super) fn copy(step: &mut Step<'_, '_>, root: Ino, parent: Ino, project: Pro
         bytes: 0,
         metadata_bytes: 0,
     };
+
     let inode = tables::inode(copier.step.txn, root)?.ok_or_else(|| missing(root))?;
     let copied = copier.add(inode, parent, &mut TreePage::default())?;
     while let Some((from, to)) = copier.directories.pop() {
         copier.copy_entries(from, to)?;
     }
     copier.put_links()?;
-    let (count, bytes, metadata_bytes) = (copier.next - first, copier.bytes, copier.metadata_bytes);
+
+    // The copier has used consecutive numbers from `first` on. Take them from the counter, and charge the
+    // sums.
+    let count = copier.next - first;
+    let bytes = copier.bytes;
+    let metadata_bytes = copier.metadata_bytes;
     let count = u32::try_from(count).map_err(|_| VolumeError::TooLarge)?;
     step.take_numbers(Counter::NextIno, FIRST_INO, count)?;
-    step.count_inodes(project, i64::from(count), bytes);
+    step.count_usage(project, i64::from(count), bytes);
     if tables::is_charged(step.txn, copied)? {
         step.projects.charge(project, 0, signed(metadata_bytes));
     }
     Ok(copied)
 }
 
+/// The state of one [`copy`].
 struct Copier<'s, 'a, 'b> {
     step: &'s mut Step<'a, 'b>,
     project: ProjectId,
@@ -115,8 +148,9 @@ struct Copier<'s, 'a, 'b> {
     links: BTreeMap<Ino, Inode>,
     /// Directories whose entries are not copied yet: original and copy.
     directories: Vec<(Ino, Ino)>,
+    /// The allocated bytes of the files that are copied so far.
     bytes: i64,
-    /// Bytes of attributes and link targets.
+    /// The bytes of their extended attributes and symlink targets.
     metadata_bytes: usize,
 }
 
@@ -131,13 +165,16 @@ impl Copier<'_, '_, '_> {
         if is_directory {
             self.directories.push((old.ino, ino));
         }
+
         if old.has_xattrs {
-            self.copy_rows(&keys::xattr(old.ino, b""), &keys::xattr(ino, b""))?;
+            self.copy_xattrs(old.ino, ino)?;
         }
+
         if old.allocated_bytes > 0 {
             let rows = match page.take_extents(old.ino) {
                 Some(rows) => rows,
                 None => {
+                    // The table's byte and the inode number: the prefix of all extents of the file.
                     let prefix = &keys::extent(old.ino, 0)[..9];
                     self.budget
                         .collect(self.step.txn.scan(prefix_range(prefix), false))?
@@ -147,13 +184,16 @@ impl Copier<'_, '_, '_> {
             let bytes = i64::try_from(old.allocated_bytes).unwrap_or(i64::MAX);
             self.bytes = self.bytes.saturating_add(bytes);
         }
-        let (from, links) = (old.ino, old.nlink);
+
+        let from = old.ino;
+        let links = old.nlink;
         let copy = Inode {
             ino,
             parent: if is_directory { parent } else { 0 },
             project: self.project,
             ..old
         };
+
         if !is_directory && links > 1 {
             // The number of its names in this directory tree is only known at the end.
             self.links.insert(from, Inode { nlink: 1, ..copy });
@@ -169,6 +209,7 @@ impl Copier<'_, '_, '_> {
         Ok(())
     }
 
+    /// Writes the files with several names, whose link counts are final now.
     fn put_links(&mut self) -> Result<(), Fail> {
         for inode in std::mem::take(&mut self.links).into_values() {
             self.put(&inode)?;
@@ -176,11 +217,13 @@ impl Copier<'_, '_, '_> {
         Ok(())
     }
 
+    /// Copies the entries of the directory `from` into its copy `to`, under the same cookies, and the inodes
+    /// that they name. Subdirectories are only queued.
     fn copy_entries(&mut self, from: Ino, to: Ino) -> Result<(), Fail> {
         let mut after = 0;
         loop {
             let items = tables::list(self.step.txn, from, after, PAGE_ENTRIES)?;
-            let complete = items.len() < PAGE_ENTRIES;
+            let is_last_page = items.len() < PAGE_ENTRIES;
             let found = items.iter().map(|item| item.entry.ino);
             let wanted = found.filter(|ino| !self.links.contains_key(ino)).collect();
             let mut page = TreePage::read(self.step.txn, &wanted, usize::MAX)?;
@@ -201,6 +244,7 @@ impl Copier<'_, '_, '_> {
                         self.add(old, to, &mut page)?
                     }
                 };
+
                 let by_name = value::encode(&Dirent { ino, kind, cookie })?;
                 let key = keys::entry_by_name(to, &item.name);
                 self.step.charge_row(self.project, &key, 1)?;
@@ -210,21 +254,22 @@ impl Copier<'_, '_, '_> {
                 let by_cookie = value::encode(&NamedEntry { name, ino, kind })?;
                 txn.put(keys::entry_by_cookie(to, cookie).into(), by_cookie);
             }
-            if complete {
+            if is_last_page {
                 return Ok(());
             }
         }
     }
 
-    /// Copies all rows with the prefix `from`, and gives them the prefix `to`.
-    fn copy_rows(&mut self, from: &[u8], to: &[u8]) -> Result<(), Fail> {
+    /// Copies all extended attributes of the inode `original` to the inode `copy`.
+    fn copy_xattrs(&mut self, original: Ino, copy: Ino) -> Result<(), Fail> {
+        let old_prefix = keys::xattr(original, b"");
         for (key, value) in self
             .budget
-            .collect(self.step.txn.scan(prefix_range(from), false))?
+            .collect(self.step.txn.scan(prefix_range(&old_prefix), false))?
         {
             self.budget.take(value.len())?;
             self.metadata_bytes += tables::xattr_row_bytes(&key, &value);
-            let key = [to, &key[from.len()..]].concat();
+            let key = keys::xattr(copy, &key[old_prefix.len()..]);
             self.step.txn.put(key.into(), value);
         }
         Ok(())
@@ -233,20 +278,21 @@ impl Copier<'_, '_, '_> {
     /// Adds the extents of the original to a copy, and counts their chunk references. No events are needed:
     /// the original refers to the same chunks.
     fn put_extents(&mut self, to: Ino, rows: Vec<Pair>) -> Result<(), Fail> {
-        let mut shown: BTreeMap<ChunkId, u64> = BTreeMap::new();
+        let mut referenced_bytes: BTreeMap<ChunkId, u64> = BTreeMap::new();
         for (key, coded) in rows {
             self.budget.take(coded.len())?;
             let extent @ Extent { len, source, .. } = tables::extent(&key, &coded)?;
             self.step.count_reservation((self.project, to), extent, 1)?;
             if let Source::Chunk { id, .. } = source {
-                let bytes = shown.entry(id).or_default();
+                let bytes = referenced_bytes.entry(id).or_default();
                 *bytes = bytes.saturating_add(len);
             }
             let key = keys::extent(to, extent.end());
             self.step.charge_row(self.project, &key, 1)?;
             self.step.txn.put(key.into(), coded);
         }
-        for (id, bytes) in shown {
+
+        for (id, bytes) in referenced_bytes {
             let key = keys::chunk_ref(id, to).into();
             self.step.txn.put(key, value::encode(&bytes)?);
         }
@@ -265,7 +311,8 @@ impl Step<'_, '_> {
         self.charge_metadata(inode, signed(bytes))
     }
 
-    /// Charges the project of an inode that had none.
+    /// Charges a project for an inode that has just joined it. The extents may be too many to count now, so
+    /// the file is listed for the leader's recount in the background.
     pub(super) fn charge_assigned(&mut self, inode: &Inode) -> Result<(), Fail> {
         let bytes = i64::try_from(inode.allocated_bytes).unwrap_or(i64::MAX);
         self.projects.charge(inode.project, 1, bytes);
@@ -284,24 +331,28 @@ pub(super) fn assign_to_project(step: &mut Step<'_, '_>, root: Ino, project: Pro
     if step.context.level >= ADOPTIONS_LEVEL {
         budget.rows = ADOPTION_ROWS_MAX;
     }
+
+    // The top directory.
     budget.take(0)?;
     step.edit(root)?.project = project;
     step.projects.charge(project, 1, 0);
     let inode = step.inode(root)?;
     step.charge_xattrs(&inode)?;
-    let lists_files = step.context.level >= BOUNDED_WALKS_LEVEL;
+
+    // Before this feature level, the recount in the background charged the names, too.
+    let charges_names = step.context.level >= BOUNDED_WALKS_LEVEL;
     let mut directories = vec![root];
     while let Some(directory) = directories.pop() {
         let mut after = 0;
         loop {
             let items = tables::list(step.txn, directory, after, PAGE_ENTRIES)?;
-            let complete = items.len() < PAGE_ENTRIES;
+            let is_last_page = items.len() < PAGE_ENTRIES;
             for item in items {
                 after = item.entry.cookie;
                 let ino = item.entry.ino;
                 let inode = tables::inode(step.txn, ino)?.ok_or_else(|| missing(ino))?;
                 budget.take(inode.target.len())?;
-                if lists_files {
+                if charges_names {
                     step.charge_row(project, &keys::entry_by_name(directory, &item.name), 1)?;
                 }
                 if inode.kind == FileKind::Directory {
@@ -324,7 +375,7 @@ pub(super) fn assign_to_project(step: &mut Step<'_, '_>, root: Ino, project: Pro
                     step.note_cross_project_name(project, directory, item.entry)?;
                 }
             }
-            if complete {
+            if is_last_page {
                 break;
             }
         }

@@ -1,5 +1,11 @@
-//! Reads the inodes and extents of many files with few scans. Starting a scan costs an engine more than the
-//! rows it returns.
+//! Reads ahead for the copy of a directory: the inodes and extents of many files, with few scans.
+//!
+//! To start a scan costs the engine more than the few rows of a small file. The files of a directory often
+//! have neighbouring inode numbers, so their rows are neighbours, too. [`TreePage`] splits the wanted numbers
+//! into runs without large gaps, and reads each run with one scan for the inodes and one for the extents.
+//!
+//! This is only a cache. If it lacks an inode or the extents of a file, the caller reads them itself. But it
+//! never returns only a part of a file's extents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -19,7 +25,8 @@ const EXTENTS_EACH: usize = 4;
 pub(super) struct TreePage {
     inodes: BTreeMap<Ino, Inode>,
     extents: BTreeMap<Ino, Vec<Pair>>,
-    /// See [`RowPage::skipped`].
+    /// The rows that the scans of a snapshot have skipped, because it does not show them. The caller counts
+    /// them as work.
     pub(super) skipped: usize,
 }
 
@@ -40,14 +47,15 @@ impl TreePage {
         Ok(page)
     }
 
+    /// Reads the inodes of one sorted run of numbers, and the extents of as many of them as the limit allows.
     fn read_run(&mut self, kv: &dyn Read, run: &[Ino], skipped_max: usize) -> Result<(), KvError> {
-        let Some((first, last)) = run
-            .first()
-            .zip(run.last())
-            .filter(|_| self.skipped <= skipped_max)
-        else {
+        let Some((first, last)) = run.first().zip(run.last()) else {
             return Ok(());
         };
+        if self.skipped > skipped_max {
+            return Ok(());
+        }
+
         let mut read = |start, end, rows_max| {
             let range = (Bound::Included(start), Bound::Included(end));
             RowPage::read(
@@ -59,22 +67,29 @@ impl TreePage {
             )
             .inspect(|page| self.skipped += page.skipped)
         };
+
+        // The rows of a snapshot have the inode numbers of its volume.
         let wanted: BTreeSet<Ino> = run.iter().copied().map(row_ino).collect();
-        let (first, last) = (row_ino(*first), row_ino(*last));
+        let first = row_ino(*first);
+        let last = row_ino(*last);
         for (key, coded) in read(keys::inode(first), keys::inode(last), usize::MAX)?.rows {
             if let Some(ino) = keys::u64_at(&key, 1).filter(|ino| wanted.contains(ino)) {
                 self.inodes.insert(ino, value::decode_inode(&coded)?);
             }
         }
+
         let rows_max = run.len() * EXTENTS_EACH;
         let RowPage { rows, stopped_at, .. } =
             read(keys::extent(first, 0), keys::extent(last, u64::MAX), rows_max)?;
-        // The scan may have stopped in the middle of the last file's extents.
+
+        // If the scan has stopped at a limit, it may be in the middle of a file. Only the files before that
+        // one are complete.
         let cut_at = stopped_at.as_ref().or(rows.get(rows_max - 1).map(|(key, _)| key));
         let complete_below = cut_at.map_or(u64::MAX, |key| keys::u64_at(key, 1).unwrap_or(0));
         for ino in wanted.iter().filter(|ino| **ino < complete_below) {
             self.extents.insert(*ino, Vec::new());
         }
+
         for (key, coded) in rows {
             let file = keys::u64_at(&key, 1).and_then(|ino| self.extents.get_mut(&ino));
             if let Some(found) = file {

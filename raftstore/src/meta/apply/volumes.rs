@@ -1,4 +1,13 @@
-//! Volumes, and their holds.
+//! Applies the operations on volumes, and passes the other `VolumeOp`s on to their files.
+//!
+//! A volume is a record with a name and options, which points to a directory. That directory is a *project*:
+//! a tree whose use is counted and limited. A new volume gets an empty directory, takes over an existing one,
+//! or is a copy of a snapshot or of another volume. A *hold* records that a container on some node uses the
+//! volume. It keeps the volume from being removed or restored, unless that is forced.
+//!
+//! A removal or a restore changes only the name of the top directory, so it is atomic and takes one small log
+//! entry. The leader deletes the old tree in the background (`prune.rs`). If an operation is refused halfway,
+//! the caller rolls all its changes back.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +18,15 @@ use crate::meta::keys::{self, Table};
 use crate::meta::types::*;
 use crate::meta::*;
 
-use super::namespace::check_name;
+use super::namespace::{EntryChange, check_name};
 use super::quota::{self, bad_location};
 use super::step::{Fail, Step, malformed};
 use super::{adoption, copies, dissolution, plain_restores, prune, row_charges, row_scans, snapshots, tree};
 
 pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> {
     let reply = run_volume_op(step, op)?;
-    // No kernel has seen these changes, so watchers on the proposing node need them too.
+    // A node tells its inotify watchers only about changes that its own kernel has not made. No kernel has
+    // made these, so they must not count as the proposer's.
     for event in &mut step.events {
         if let Event::Entry { by, .. } = event {
             *by = SessionId::SYSTEM;
@@ -25,6 +35,8 @@ pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail>
     Ok(reply)
 }
 
+/// The arms are in the order in which releases have added the operations. Each check of the feature level
+/// guards all arms below it.
 fn run_volume_op(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> {
     match op {
         VolumeOp::Create {
@@ -98,7 +110,8 @@ fn run_volume_op(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> 
         }
         _ if step.context.level < UNDO_LEVEL => Err(malformed("the operation needs a higher feature level")),
         VolumeOp::Together(ops) => {
-            // `apply` saves rows at the end, so a snapshot cannot show a change of the same entry.
+            // The snapshots must come first. `apply` saves the old rows only at the end of the whole
+            // operation, so a snapshot always shows the state before it.
             let is_in_order = ops.is_sorted_by_key(|op| !matches!(op, VolumeOp::Snapshot { .. }));
             if ops.len() > TOGETHER_OPS_MAX || !is_in_order || !ops.iter().all(VolumeOp::can_be_combined) {
                 return Err(malformed("these operations cannot be combined"));
@@ -145,6 +158,7 @@ fn check_options(step: &Step<'_, '_>, options: &VolumeOptions) -> Result<(), Fai
     if options.path.len() > VOLUME_PATH_BYTES_MAX {
         return bad(format!("a path has at most {VOLUME_PATH_BYTES_MAX} bytes"));
     }
+
     let replicas = tables::cluster(step.txn)?.map_or(1, |cluster| cluster.replicas);
     match options.replicas {
         Some(asked) if asked != replicas => bad(format!(
@@ -189,8 +203,8 @@ impl Step<'_, '_> {
         }
     }
 
-    /// Makes the project of a volume from a copy of `source`. Returns its top directory, which the caller adds to
-    /// `parent`, and its number.
+    /// Makes the project of a volume from a copy of `source`. Returns its top directory, which the caller
+    /// adds to `parent`, and its number.
     fn copy_of(
         &mut self,
         source: &TreeSource,
@@ -227,6 +241,7 @@ impl Step<'_, '_> {
             rdev: 0,
             target: Bytes::new(),
         };
+
         let inode = super::namespace::new_inode(self, ino, parent, &new);
         self.add_inode(Inode {
             project,
@@ -248,20 +263,24 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Gives the name of a project's top directory to `root`, and removes the project in the background.
+    /// Gives the name of `old`, a project's top directory, to the directory `root`. The old tree becomes
+    /// read-only, and the leader removes it in the background.
     pub(super) fn replace_tree(
         &mut self,
         (parent, name): (Ino, &Bytes),
         old: Dirent,
         root: Ino,
     ) -> Result<(), Fail> {
-        self.report_entry(parent, name, old, true);
+        self.report_entry(parent, name, old, EntryChange::Removed);
         self.replace_entry(parent, name, old, Dirent { ino: root, ..old })?;
         self.doom(old.ino)?;
         if self.context.level >= UNDO_LEVEL {
             let project = self.inode(old.ino)?.project;
-            let (record, kind) = (self.project(project)?, ProjectKind::Replaced);
-            self.put_project(Project { kind, ..record });
+            let record = self.project(project)?;
+            self.put_project(Project {
+                kind: ProjectKind::Replaced,
+                ..record
+            });
             self.events.push(Event::Restored { ino: root });
         }
         Ok(())
@@ -307,6 +326,8 @@ impl Step<'_, '_> {
     }
 }
 
+/// Creates a volume at the name `entry` of `parent`. To create an existing volume with the same options
+/// succeeds, and changes nothing.
 fn create(
     step: &mut Step<'_, '_>,
     name: &str,
@@ -319,7 +340,9 @@ fn create(
         if source.is_some() {
             return Err(VolumeError::Exists(format!("volume {name}")).into());
         }
-        // The volume may have got `keep` without a request for it.
+
+        // `apply` itself sets `keep` if the directory existed before. The same request again must still
+        // match.
         let keep = options.keep || keeps_adopted && volume.options.keep;
         check_same(
             &volume,
@@ -330,17 +353,20 @@ fn create(
         )?;
         return Ok(Reply::Volume(volume));
     }
+
     check_options(step, options)?;
     check_name(entry)?;
     if volume_tables::volumes(step.txn)?.len() >= VOLUMES_MAX {
         return Err(VolumeError::TooMany("volumes".into()).into());
     }
+
     let directory = step.directory(parent)?;
     if step.enclosing_project(&directory)? != Some(NO_PROJECT) {
         return Err(bad_location(
             "the place is inside of a volume, of a snapshot or of a directory with a quota",
         ));
     }
+
     let found = step.entry(parent, entry)?;
     let (root, project) = match (found, source) {
         (Some(_), Some(_)) => {
@@ -370,6 +396,7 @@ fn create(
             (root, project)
         }
     };
+
     step.set_root(project, root)?;
     let volume = Volume {
         name: name.into(),
@@ -426,12 +453,15 @@ fn set(step: &mut Step<'_, '_>, name: &str, change: &VolumeChange) -> Result<Rep
 fn remove(step: &mut Step<'_, '_>, name: &str, keep: Option<bool>, force: bool) -> Result<Reply, Fail> {
     let volume = step.volume(name)?;
     step.check_not_in_use(name, force)?;
+
+    // The snapshots outlive the volume. Keep its options, so that it can be brought back from one.
     if step.context.level >= UNDO_LEVEL && history::has_rows(step.txn, &keys::snapshot(name, ""))? {
         step.txn
             .put(keys::removed_volume(name).into(), value::encode(&volume)?);
     }
+
     if keep.unwrap_or(volume.options.keep) {
-        // The quota stays, too.
+        // The directory stays a project, with the volume's limits as its quota.
         let project = step.project(volume.project)?;
         step.put_project(Project {
             kind: ProjectKind::Directory,
@@ -442,6 +472,7 @@ fn remove(step: &mut Step<'_, '_>, name: &str, keep: Option<bool>, force: bool) 
         let root = step.detach(parent, &volume.entry)?;
         step.doom(root)?;
     }
+
     step.delete_all(&keys::holds(name))?;
     step.txn.delete(keys::volume(name).into());
     Ok(Reply::Done)
@@ -466,19 +497,23 @@ pub(super) fn hide_directories(step: &mut Step<'_, '_>) -> Result<(), Fail> {
     Ok(())
 }
 
+/// Replaces the directory of a volume with a copy of `source`.
 fn restore(step: &mut Step<'_, '_>, name: &str, source: &TreeSource, force: bool) -> Result<Reply, Fail> {
     let mut volume = step.volume(name)?;
     if let TreeSource::Snapshot { volume, name } = source {
-        // Answers are stored, so this error must come before the next one on nodes of all versions.
+        // A missing snapshot is reported before a volume in use. Answers are replicated state, so all
+        // versions of the binary must check in this order.
         step.snapshot(volume, name)?;
     }
+
     step.check_not_in_use(name, force)?;
     let parent = step.inode(volume.root)?.parent;
     let old = step.entry(parent, &volume.entry)?.ok_or(Refusal::NotFound)?;
     if step.context.level >= CHARGED_ROWS_LEVEL {
-        // The snapshot of a full volume can exceed the limit.
-        step.context.enforced = false;
+        // A snapshot of a full volume can exceed the quota, and must still be restorable.
+        step.context.enforces_limits = false;
     }
+
     // The copy needs its own project, since the old contents are counted until they are removed.
     let (root, project) = step.copy_of(source, parent, volume.options.limits)?;
     step.set_root(project, root)?;
@@ -489,12 +524,14 @@ fn restore(step: &mut Step<'_, '_>, name: &str, source: &TreeSource, force: bool
     Ok(Reply::Volume(volume))
 }
 
+/// Counts one more mount of the volume by the user `id` on `node`.
 fn hold(step: &mut Step<'_, '_>, volume: &str, node: NodeId, id: &str) -> Result<Reply, Fail> {
     let found = step.volume(volume)?;
     if id.is_empty() || id.len() > HOLD_ID_BYTES_MAX {
         let what = format!("the id of who uses a volume has 1 to {HOLD_ID_BYTES_MAX} bytes");
         return Err(VolumeError::BadOption(what).into());
     }
+
     tables::node(step.txn, node)?.ok_or(Refusal::NotFound)?;
     let count = match volume_tables::hold(step.txn, volume, node, id)? {
         Some(hold) => hold.count.saturating_add(1),
@@ -503,6 +540,7 @@ fn hold(step: &mut Step<'_, '_>, volume: &str, node: NodeId, id: &str) -> Result
         }
         None => 1,
     };
+
     let hold = VolumeHold {
         node,
         id: id.into(),
@@ -513,6 +551,7 @@ fn hold(step: &mut Step<'_, '_>, volume: &str, node: NodeId, id: &str) -> Result
     Ok(Reply::Volume(found))
 }
 
+/// Ends one of the user's mounts, or `all` of them. No error if there is none.
 fn release(step: &mut Step<'_, '_>, volume: &str, node: NodeId, id: &str, all: bool) -> Result<Reply, Fail> {
     if let Some(hold) = volume_tables::hold(step.txn, volume, node, id)? {
         let key = keys::hold(volume, node, id).into();

@@ -1,4 +1,12 @@
-//! Extended attributes. Two of them are access control lists.
+//! Applies setxattr and removexattr, and keeps the two attributes that are POSIX ACLs in step with the mode.
+//!
+//! Each extended attribute is one row. The inode's flag `has_xattrs` says whether it has any, so most files
+//! need no read. Every node stores all these rows, so their size is limited for each inode, and counts for
+//! its volume or quota.
+//!
+//! A new access ACL sets the permission bits, and a chmod changes the ACL. An access ACL that says no more
+//! than the mode is not stored. A new inode inherits the default ACL of its directory in place of the umask.
+//! The proposing node has checked the permissions.
 
 use bytes::Bytes;
 
@@ -32,6 +40,7 @@ pub(super) fn set(
     if name.len() > XATTR_NAME_BYTES_MAX || value.len() > XATTR_BYTES_MAX {
         return Err(Refusal::AttributeTooLarge.into());
     }
+
     let inode = step.inode(ino)?;
     step.check_writable(&inode)?;
     let exists = inode.has_xattrs && tables::xattr(step.txn, ino, name)?.is_some();
@@ -40,6 +49,7 @@ pub(super) fn set(
         (XattrMode::Replace, false) => return Err(Refusal::NoAttribute.into()),
         _ => {}
     }
+
     match &name[..] {
         ACL_ACCESS => set_access_acl(step, &inode, value, kill_sgid)?,
         ACL_DEFAULT => set_default_acl(step, &inode, value)?,
@@ -72,6 +82,7 @@ fn decode_acl(inode: &Inode, value: &[u8]) -> Result<Option<Acl>, Fail> {
 fn set_access_acl(step: &mut Step<'_, '_>, inode: &Inode, value: &[u8], kill_sgid: bool) -> Result<(), Fail> {
     let acl = decode_acl(inode, value)?;
     if let Some(acl) = &acl {
+        // Setuid and the sticky bit stay, and setgid unless it is to be cleared.
         let kept = if kill_sgid { 0o5000 } else { 0o7000 };
         step.edit(inode.ino)?.mode = inode.mode & kept | acl.mode_bits();
     }
@@ -101,6 +112,7 @@ pub(super) fn inherit_acls(
         step.edit(ino)?.mode &= !(umask & 0o777);
         return Ok(());
     };
+
     let access = default.inherited(inode.mode);
     step.edit(ino)?.mode = inode.mode & 0o7000 | access.mode_bits();
     step.put_acl(ino, ACL_ACCESS, Some(access).filter(|acl| !acl.is_minimal()))?;
@@ -137,11 +149,13 @@ impl Step<'_, '_> {
     }
 
     fn put_xattr(&mut self, ino: Ino, name: &[u8], value: &Bytes) -> Result<(), Fail> {
-        let (key, coded) = (keys::xattr(ino, name), value::encode(value)?);
+        let key = keys::xattr(ino, name);
+        let coded = value::encode(value)?;
         let old = self.txn.get(&key)?;
         if old.as_ref().is_none_or(|old| old.len() < coded.len()) {
             self.check_xattr_capacity(ino, name, value)?;
         }
+
         let old_bytes = old.map_or(0, |old| tables::xattr_row_bytes(&key, &old));
         let new_bytes = tables::xattr_row_bytes(&key, &coded);
         self.txn.put(key.into(), coded);
@@ -153,11 +167,13 @@ impl Step<'_, '_> {
 
     /// ENOSPC if an inode has no capacity for a new or a longer attribute.
     ///
-    /// Changes that a node has acknowledged are exempt from the limit on values. Attributes from before this
-    /// limit can still be read, shortened and removed.
+    /// The names must fit into one answer of listxattr. The limit on the sum of the values does not apply to
+    /// changes that a node has acknowledged already. Attributes that are older than this limit can still be
+    /// read, shortened and removed.
     fn check_xattr_capacity(&self, ino: Ino, name: &[u8], value: &Bytes) -> Result<(), Fail> {
-        let values_count = self.context.enforced && self.context.is_limited();
-        let (mut list_bytes, mut value_bytes) = (name.len() + 1, value.len());
+        let limits_values = self.context.enforces_limits && self.context.has_entry_limits();
+        let mut list_bytes = name.len() + 1;
+        let mut value_bytes = value.len();
         let prefix = keys::xattr(ino, b"");
         for pair in self.txn.scan(prefix_range(&prefix), false) {
             let (key, coded) = pair?;
@@ -165,7 +181,7 @@ impl Step<'_, '_> {
                 continue;
             }
             list_bytes += key.len() - prefix.len() + 1;
-            if values_count {
+            if limits_values {
                 value_bytes += value::decode::<Bytes>("an extended attribute", &coded)?.len();
             }
             if list_bytes > XATTR_LIST_BYTES_MAX || value_bytes > XATTRS_BYTES_MAX {
@@ -177,8 +193,11 @@ impl Step<'_, '_> {
 
     /// Removes an attribute if it exists.
     fn remove_xattr(&mut self, ino: Ino, name: &[u8]) -> Result<(), Fail> {
-        let (inode, key) = (self.inode(ino)?, keys::xattr(ino, name));
-        if let Some(old) = self.txn.get(&key)?.filter(|_| inode.has_xattrs) {
+        let inode = self.inode(ino)?;
+        let key = keys::xattr(ino, name);
+        if let Some(old) = self.txn.get(&key)?
+            && inode.has_xattrs
+        {
             self.charge_metadata(&inode, -signed(tables::xattr_row_bytes(&key, &old)))?;
             self.txn.delete(key.into());
             self.edit(ino)?.has_xattrs = tables::any(self.txn, &keys::xattr(ino, b""))?;

@@ -1,14 +1,22 @@
-//! Tells whether a file's bytes would still be needed if all snapshots that expire were gone.
+//! Tells whether the bytes of a chunk would still be needed if all snapshots that expire were gone.
 //!
-//! A chunk reference names the snapshot under which its row is saved. Older snapshots of the same history can show that
-//! row, too: all that have the file, back to the row's previous version. The bytes last if one of these snapshots lasts.
+//! A snapshot that no person has named *expires*: it is removed early if a write needs its space, so `df`
+//! offers that space as free. Other snapshots are *lasting*. To count the space, the chunk store asks for
+//! each reference to a chunk what keeps it in use: its [`Keeper`].
+//!
+//! A snapshot copies nothing. When a row changes, `apply` saves the old version under the newest snapshot's
+//! number, and the chunk reference of a saved extent names only that snapshot. But older snapshots of the
+//! same volume can show the version, too: all that have the file, back to the row's previous saved version.
+//! The bytes last if one of these snapshots lasts.
+//!
+//! In doubt, the answer errs towards lasting, so that `df` offers no space that cannot be freed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{HistoryKind, HistoryPoint, last_project, split_ino, versions};
+use super::{HistoryKind, HistoryPoint, VersionOrder, last_project, split_ino, versions};
 use crate::kv::KvError;
 use crate::meta::keys::{self, Table};
 use crate::meta::tables::prefixed;
@@ -16,8 +24,8 @@ use crate::meta::{Extent, Ino, ProjectId, Reader, value};
 
 const KNOWN_FILES_MAX: usize = 1024;
 
-/// The numbers of the oldest and the newest snapshot of one history that show some bytes. These bytes become free when all
-/// snapshots of the history from `first` to `last` are gone.
+/// The numbers of the oldest and the newest snapshot of one history that show some bytes. These bytes become
+/// free when all snapshots of the history from `first` to `last` are gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotSpan {
     pub first: ProjectId,
@@ -45,10 +53,12 @@ pub enum Keeper {
     Expiring(SnapshotSpan),
 }
 
-/// The snapshots at one moment. It is out of date after [`Event::Snapshots`](crate::meta::Event::Snapshots).
+/// The list of snapshots at one moment, from which the keepers are computed. It is out of date after
+/// [`Event::Snapshots`](crate::meta::Event::Snapshots).
 pub struct Keepers {
     reader: Reader,
-    /// The history of each snapshot, also of the removed ones whose rows still wait for the snapshot GC.
+    /// For each snapshot, all snapshots of its volume, oldest first. This includes removed ones whose saved
+    /// rows are not cleaned up yet.
     histories: BTreeMap<ProjectId, Arc<[HistoryPoint]>>,
     lasting: BTreeSet<ProjectId>,
     /// The expiring snapshots that are copies, and so have inodes of their own.
@@ -58,7 +68,8 @@ pub struct Keepers {
 }
 
 impl Keepers {
-    /// `expiring` has the numbers of the snapshots that expire. The source of a clone has no name, and expires, too.
+    /// `expiring` has the numbers of the snapshots that expire. The source of a clone has no name, and
+    /// expires, too.
     pub fn read(reader: &Reader, expiring: &BTreeSet<ProjectId>) -> Result<Self, KvError> {
         let mut histories = BTreeMap::new();
         for pair in prefixed(reader.kv(), &keys::table(Table::History)) {
@@ -88,7 +99,8 @@ impl Keepers {
         })
     }
 
-    /// Whether a snapshot that lasted for `earlier` is gone. The rows that it showed can then have other keepers.
+    /// Whether a snapshot that was lasting in the `earlier` list is not lasting in this one. The rows that it
+    /// showed can then have other keepers.
     #[must_use]
     pub fn has_lost_lasting(&self, earlier: &Self) -> bool {
         !earlier.lasting.is_subset(&self.lasting)
@@ -100,7 +112,8 @@ impl Keepers {
         self.lasting.contains(&snapshot)
     }
 
-    /// The keeper of all bytes that a chunk reference names. It can name too many snapshots, but never too few.
+    /// The keeper of all bytes of a chunk reference, which names the file `ino`. This does not look at single
+    /// extents, so it can name too many snapshots, but never too few.
     pub fn of_file(&self, ino: Ino) -> Result<Keeper, KvError> {
         if let Some((snapshot, ino)) = split_ino(ino) {
             return Ok(self.of_saved_row(ino, snapshot, self.last_without(ino, snapshot)?));
@@ -130,16 +143,22 @@ impl Keepers {
         Ok(self.of_saved_row(ino, snapshot, previous))
     }
 
-    /// The newest snapshot in the history of `snapshot` that lacks the inode. Its number alone does not tell, because
-    /// nodes reserve their numbers ahead.
+    /// The newest snapshot in the history of `snapshot` that was taken before the inode existed. The inode's
+    /// number alone does not tell, because nodes reserve numbers long before they use them.
     fn last_without(&self, ino: Ino, snapshot: ProjectId) -> Result<Option<ProjectId>, KvError> {
         let kind = HistoryKind::of(snapshot);
         if let Some(known) = self.known_files.lock().get(&(ino, kind)) {
             return Ok(*known);
         }
 
-        let mut versions = versions(self.reader.kv(), &keys::inode(ino), kind.numbers().start, false);
+        let mut versions = versions(
+            self.reader.kv(),
+            &keys::inode(ino),
+            kind.numbers().start,
+            VersionOrder::OldestFirst,
+        );
         let last = match versions.next().transpose()? {
+            // The oldest version says that the inode did not exist at the time of this snapshot.
             Some((number, None)) => Some(number),
             _ => None,
         };
@@ -152,12 +171,14 @@ impl Keepers {
         Ok(last)
     }
 
-    /// No snapshot up to `previous` shows the row.
+    /// The keeper of a row of `ino` that is saved under the number `saved_under`. The snapshots up to
+    /// `previous` show an older version of the row, or none.
     fn of_saved_row(&self, ino: Ino, saved_under: ProjectId, previous: Option<ProjectId>) -> Keeper {
         let Some(history) = self.histories.get(&saved_under) else {
-            // The snapshot is newer than this list.
+            // The snapshot is newer than this list, so it is not known to expire.
             return Keeper::LastingSnapshot;
         };
+
         let showing = history.iter().filter(|point| {
             !point.is_removed
                 && point.snapshot <= saved_under

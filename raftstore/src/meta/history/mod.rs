@@ -1,7 +1,28 @@
-//! Snapshots that copy nothing. `apply` saves a row before the first change after a snapshot.
+//! Snapshots that copy nothing: their records, and how to find the version of a row that one shows.
 //!
-//! A snapshot shows the first saved version of a row whose snapshot number is at least its own. If there is none, the
-//! row has not changed since, and the snapshot shows the volume's row. docs/design/volumes.md gives the reasons.
+//! A snapshot of a volume must take one small log entry, whatever the volume's size. So it is only a new
+//! number in the volume's *history*, the list of its snapshots. Before `apply` first changes a row (an inode,
+//! a name, an attribute or an extent) after a snapshot, it saves the old value under that number
+//! (`apply/saved_rows.rs`). A saved value can also say that the row did not exist.
+//!
+//! A snapshot shows the first saved version of a row whose number is at least its own. If there is none, the
+//! row has not changed since, and the snapshot shows the volume's present row. For example, with the
+//! snapshots 5, 6 and 7 and one version saved under 6, the snapshots 5 and 6 show that version, and 7 shows
+//! the present row.
+//!
+//! A volume is a *project*: a directory tree with a number, which each of its inodes stores. Snapshots take
+//! their numbers from the same counter. The plain directories, which are *outside* of all volumes, have a
+//! history of their own under project 0. A snapshot that cannot use this method (see `can_share_rows`) is a
+//! *copy*, with inodes of its own.
+//!
+//! # Invariants
+//! - The numbers in a history grow, and are never reused.
+//! - The number of an inode in a snapshot contains the snapshot's number. So the kernel and the leases keep
+//!   it apart from the volume's inode.
+//! - A removed snapshot stays in its history until the *snapshot GC* (`apply/row_scans.rs`) has passed its
+//!   saved rows on to the next older snapshot, or has deleted them.
+//!
+//! docs/design/volumes.md describes what other crates build on this.
 
 mod keepers;
 mod view;
@@ -25,12 +46,16 @@ pub(super) use view::{RowPage, SnapshotView};
 const INO_BITS: u32 = 39;
 /// Highest inode number outside of snapshots.
 pub(super) const LIVE_INO_MAX: Ino = (1 << INO_BITS) - 1;
-/// The numbers of the snapshots of the files outside of volumes. No other project has one. Leases need the highest bit of an
-/// inode number. The last number stays free, so that the successor of each one is in this range, too, and
-/// leases use its inode numbers.
+/// The numbers of the snapshots of the plain directories. No other project has one.
+///
+/// This is the top eighth of the numbers that fit between the `INO_BITS` and the highest bit of an inode
+/// number, which the keys of leases need. The last number is never given out: the successor of each
+/// snapshot's number must be in this range, too, and leases use the inode numbers of the last one.
 pub(super) const OUTSIDE_NUMBERS: Range<ProjectId> = 7 << (60 - INO_BITS)..1 << (63 - INO_BITS);
 
-/// A file is in both histories if its directory has become a volume, or has ceased to be one. Each history has its own
+/// Which of the two histories of a file is meant.
+///
+/// A file is in both if its directory has become a volume, or has ceased to be one. Each history has its own
 /// range of numbers, and never reads a version of the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum HistoryKind {
@@ -65,7 +90,8 @@ pub fn snapshot_ino(snapshot: ProjectId, ino: Ino) -> Ino {
     u64::from(snapshot) << INO_BITS | ino
 }
 
-/// The snapshot and the volume's inode number. `None` for an inode that has rows of its own.
+/// For an inode that a snapshot shows: the snapshot's number, and the inode's number in the volume. `None`
+/// for an inode that has rows of its own.
 pub(super) fn split_ino(ino: Ino) -> Option<(ProjectId, Ino)> {
     let snapshot = ProjectId::try_from(ino >> INO_BITS).ok()?;
     (snapshot != NO_PROJECT).then_some((snapshot, ino & LIVE_INO_MAX))
@@ -89,7 +115,8 @@ pub(super) struct HistoryPoint {
     pub(super) snapshot: ProjectId,
     /// The snapshot contains no inode from this number on, so their rows are not saved.
     pub(super) next_ino: Ino,
-    /// The snapshot is removed. Older ones may still need its rows, until the snapshot GC, a [`RowScan`], has moved them.
+    /// The snapshot is removed. Older ones may still need its rows, until the snapshot GC, a [`RowScan`], has
+    /// moved them.
     pub(super) is_removed: bool,
 }
 
@@ -98,8 +125,8 @@ pub(super) fn points(kv: &dyn Read, project: ProjectId) -> Result<Vec<HistoryPoi
     Ok(get(kv, "a history", &keys::of_project(Table::History, project))?.unwrap_or_default())
 }
 
-/// Whether a snapshot shows rows of the project's inodes. These inodes must then stay in the project, because `apply`
-/// finds their snapshots through it.
+/// Whether a snapshot shows rows of the project's inodes. These inodes must then stay in the project, because
+/// `apply` finds their snapshots through it.
 pub(super) fn has_snapshots(kv: &dyn Read, project: ProjectId) -> Result<bool, KvError> {
     Ok(points(kv, project)?.iter().any(|point| !point.is_removed))
 }
@@ -125,20 +152,22 @@ pub(super) fn tree(kv: &dyn Read, snapshot: ProjectId) -> Result<Option<Snapshot
 /// Stands for the first change while there is none.
 pub(super) const NO_CHANGE: u64 = u64::MAX;
 
-/// The index of the first log entry that has changed a snapshot's files. `None` for a snapshot that is a copy, or is older
-/// than [`FIRST_CHANGES_LEVEL`](super::levels::FIRST_CHANGES_LEVEL).
+/// The index of the first log entry that has changed a snapshot's files. `None` for a snapshot that is a
+/// copy, or is older than [`FIRST_CHANGES_LEVEL`](super::levels::FIRST_CHANGES_LEVEL).
 pub(super) fn first_change(kv: &dyn Read, snapshot: ProjectId) -> Result<Option<u64>, KvError> {
     let key = keys::of_project(Table::FirstChange, snapshot);
     get(kv, "the first change after a snapshot", &key)
 }
 
-/// The directories that a snapshot of the files outside of volumes does not show: the volumes and the snapshots.
+/// The directories that a snapshot of the files outside of volumes does not show: the volumes and the
+/// snapshots.
 pub(super) fn left_out(kv: &dyn Read, snapshot: ProjectId) -> Result<Vec<Ino>, KvError> {
     let key = keys::of_project(Table::LeftOut, snapshot);
     Ok(get(kv, "the volumes of a snapshot", &key)?.unwrap_or_default())
 }
 
-/// The newest snapshot of the files outside of volumes that may show the files of a volume or of a removed tree.
+/// For a project that was a plain directory before it became a volume or was replaced: the newest snapshot of
+/// the plain directories that may show its files.
 pub(super) fn last_outside(kv: &dyn Read, project: ProjectId) -> Result<Option<ProjectId>, KvError> {
     let key = keys::of_project(Table::LastOutside, project);
     get(kv, "the last snapshot before a volume", &key)
@@ -152,13 +181,21 @@ pub(super) fn saved(kv: &dyn Read, row: &[u8], snapshot: ProjectId) -> Result<Op
     get(kv, "a saved row", &keys::saved_row(row, snapshot))
 }
 
+/// The order in which [`versions`] returns the versions of a row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum VersionOrder {
+    OldestFirst,
+    NewestFirst,
+}
+
 /// The saved versions of a row from a snapshot's number on, each with the number that it is saved under.
 pub(super) fn versions<'a>(
     kv: &'a dyn Read,
     row: &[u8],
     from: ProjectId,
-    reverse: bool,
+    order: VersionOrder,
 ) -> impl Iterator<Item = Result<(ProjectId, SavedValue), KvError>> + use<'a> {
+    let reverse = order == VersionOrder::NewestFirst;
     kv.scan(keys::saved_since(row, from), reverse).map(|pair| {
         let (key, coded) = pair?;
         Ok((last_project(&key)?, value::decode("a saved row", &coded)?))
@@ -167,7 +204,10 @@ pub(super) fn versions<'a>(
 
 /// The value of a row as the snapshot with this number shows it.
 pub(super) fn shown(kv: &dyn Read, row: &[u8], snapshot: ProjectId) -> Result<SavedValue, KvError> {
-    match versions(kv, row, snapshot, false).next().transpose()? {
+    match versions(kv, row, snapshot, VersionOrder::OldestFirst)
+        .next()
+        .transpose()?
+    {
         Some((_, saved)) => Ok(saved),
         None => kv.get(row),
     }
@@ -175,13 +215,15 @@ pub(super) fn shown(kv: &dyn Read, row: &[u8], snapshot: ProjectId) -> Result<Sa
 
 /// The extent in a saved row. `None` for the rows of other tables.
 pub(super) fn extent_in(row: &[u8], saved: &SavedValue) -> Result<Option<Extent>, KvError> {
-    let coded = saved
-        .clone()
-        .filter(|_| row.first() == Some(&(Table::Extent as u8)));
-    coded.map(|coded| tables::extent(row, &coded)).transpose()
+    let is_extent = row.first() == Some(&(Table::Extent as u8));
+    match saved {
+        Some(coded) if is_extent => tables::extent(row, coded).map(Some),
+        _ => Ok(None),
+    }
 }
 
-/// Work that the leader does in steps, with [`VolumeOp::ScanRows`].
+/// A pass over many rows, which the leader continues with one [`VolumeOp::ScanRows`] after another. It is
+/// stored under the number of the project that it works on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RowScan {
     pub(super) kind: RowScanKind,
@@ -191,23 +233,28 @@ pub(super) struct RowScan {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum RowScanKind {
-    /// Finds the projects that have names for files of other projects. Stored under [`NO_PROJECT`].
+    /// Finds the projects that have hard links to files of other projects. Until it ends, each new snapshot
+    /// is a copy. Stored under [`NO_PROJECT`].
     CrossProjectFiles,
     /// Moves or deletes the saved rows of a removed snapshot of the project `source`.
     SnapshotGc { source: ProjectId },
     /// Deletes the working rows of a [`TreeCopy`] that has ended.
     Copy,
-    /// As `CrossProjectFiles`, but the projects are known. So the snapshots of all others need no copies meanwhile.
+    /// As `CrossProjectFiles`, but an earlier scan has found the projects, and this one only adds details. So
+    /// the snapshots of all other projects need no copies meanwhile.
     CrossProjectNames,
-    /// Counts the reservations of earlier feature levels. Stored under [`RESERVATIONS_SCAN`].
+    /// Counts the bytes that files had allocated and not written before the feature level that counts them.
+    /// Stored under [`RESERVATIONS_SCAN`].
     Reservations,
-    /// Deletes the saved rows of earlier feature levels that no snapshot needs. Stored under [`NEEDLESS_ROWS_SCAN`].
+    /// Deletes the saved rows of earlier feature levels that no snapshot needs. Stored under
+    /// [`NEEDLESS_ROWS_SCAN`].
     NeedlessRows,
-    /// Takes all inodes from a dissolving project.
+    /// Clears the number of a dissolving project from all inodes, so that they are plain again.
     Project,
 }
 
-/// These row scans have the highest numbers, so that a removed snapshot frees its space first.
+/// The row scan with the lowest number runs first. These two have the highest numbers, so that they do not
+/// delay the freeing of a removed snapshot's space.
 pub(super) const RESERVATIONS_SCAN: ProjectId = ProjectId::MAX - 1;
 pub(super) const NEEDLESS_ROWS_SCAN: ProjectId = ProjectId::MAX;
 
@@ -223,17 +270,18 @@ pub(super) fn first_row_scan(kv: &dyn Read) -> Result<Option<(ProjectId, RowScan
     Ok(Some((last_project(&key)?, value::decode("a row scan", &coded)?)))
 }
 
-/// The number at the end of a key.
+/// The number of a project or a snapshot with which a key ends.
 pub(super) fn last_project(key: &[u8]) -> Result<ProjectId, KvError> {
     let number = key.last_chunk().map(|bytes| ProjectId::from_be_bytes(*bytes));
     number.ok_or_else(|| KvError::Damaged(format!("a key of a snapshot has {} bytes", key.len())))
 }
 
-/// Whether a snapshot of the project would copy nothing.
+/// Whether a snapshot of the project can share the project's rows. If not, it must be a copy.
 ///
-/// `apply` saves a row for the snapshots of its inode's project. So a project with a name for a file of another
-/// project needs copies.
-pub(super) fn is_available(kv: &dyn Read, project: ProjectId) -> Result<bool, KvError> {
+/// `apply` saves a row only for the snapshots of its inode's own project. If this project has a hard link to
+/// a file of another project, its snapshots would see that file's later changes. The snapshot's number must
+/// also lie below [`OUTSIDE_NUMBERS`].
+pub(super) fn can_share_rows(kv: &dyn Read, project: ProjectId) -> Result<bool, KvError> {
     let next = tables::counter(kv, keys::Counter::NextProject)?.unwrap_or(1);
     Ok(tables::feature_level(kv)? >= SAVED_ROWS_LEVEL
         && next + 1 < u64::from(OUTSIDE_NUMBERS.start)
@@ -260,7 +308,7 @@ pub(super) fn copies(kv: &dyn Read) -> Result<Vec<TreeCopy>, KvError> {
 impl Reader {
     /// Whether a snapshot of the volume would copy nothing. If not, [`TREE_ROWS_MAX`] limits its size.
     pub fn has_instant_snapshots(&self, volume: &Volume) -> Result<bool, KvError> {
-        is_available(self.kv(), volume.project)
+        can_share_rows(self.kv(), volume.project)
     }
 
     /// The directories that were volumes at the time of a snapshot of the files outside of volumes.
@@ -268,13 +316,14 @@ impl Reader {
         left_out(self.kv(), snapshot.project)
     }
 
-    /// Whether the files outside of volumes can get a snapshot. After an update, the leader first searches for hard links.
+    /// Whether the plain directories can get a snapshot. After an upgrade, the leader must first mark the
+    /// files of volumes that have a hard link outside.
     pub fn has_outside_snapshots(&self) -> Result<bool, KvError> {
         Ok(self.feature_level()? >= UNDO_LEVEL && row_scan(self.kv(), NO_PROJECT)?.is_none())
     }
 
-    /// Size of what has changed between a snapshot and the next one. Removing the snapshot frees at most this.
-    /// `None` for a snapshot that is a copy.
+    /// Size of what has changed between a snapshot and the next one. Removing the snapshot frees at most
+    /// this. `None` for a snapshot that is a copy.
     pub fn snapshot_saved_bytes(&self, snapshot: &Snapshot) -> Result<Option<u64>, KvError> {
         Ok(tree(self.kv(), snapshot.project)?.map(|tree| tree.saved_bytes))
     }
@@ -295,7 +344,8 @@ impl Reader {
             return Ok(present == self.snapshot_source(snapshot)?);
         }
 
-        // A volume that has become a plain directory has changed no row. The list begins with the directory of the snapshots.
+        // A volume can become a plain directory without a change of any row, and a new snapshot would then
+        // show it. So the volumes must still be the hidden ones. The first hidden directory is `.snapshots`.
         let hidden = self.directories_hidden_in(snapshot)?;
         let roots = self.volumes()?.into_iter().map(|volume| volume.root);
         Ok(hidden.into_iter().skip(1).eq(roots))
@@ -326,12 +376,13 @@ impl Reader {
         Ok(copies(self.kv())?.into_iter().map(|copy| copy.source).collect())
     }
 
-    /// Up to `extents_max` extents that end after `offset`, and whose chunk references name `ino`. For a file in a
-    /// snapshot, these are only the extents that are saved under the snapshot's number.
+    /// Up to `extents_max` extents that end after `offset`, and whose chunk references name `ino`. For a file
+    /// in a snapshot, these are only the extents that are saved under the snapshot's number.
     pub fn own_extents(&self, ino: Ino, offset: u64, extents_max: usize) -> Result<Vec<Extent>, KvError> {
         let Some((snapshot, ino)) = split_ino(ino) else {
             return self.extents(ino, offset, u64::MAX, extents_max);
         };
+
         let (start, end) = keys::extents_ending_after(ino, offset);
         let listed = |row: Vec<u8>| keys::saved_key(snapshot, &row);
         let mut found = Vec::new();

@@ -1,4 +1,15 @@
 //! Reads the rows of a volume as they were at the time of a snapshot.
+//!
+//! A snapshot has no rows of its own. When `apply` first changes a row after a snapshot, it saves the old
+//! value, or the fact that the row did not exist, under the newest snapshot's number. So a snapshot shows the
+//! first saved version whose number is at least its own, or else the volume's present (*live*) row.
+//!
+//! [`SnapshotView`] offers that as an ordinary source of rows, which the functions of `tables.rs` read. A
+//! scan merges the live rows with the saved versions, which sort in the same order. Both must come from one
+//! frozen state: a change between the two reads would show through.
+//!
+//! Such a scan may have to skip any number of rows that only other snapshots show. [`RowPage`] puts a limit
+//! on that work, for clones and restores, which read inside a log entry.
 
 use std::iter::Peekable;
 use std::sync::Arc;
@@ -17,15 +28,16 @@ use crate::meta::{ProjectId, keys, value};
 /// One snapshot. Its keys and values have the inode numbers of the volume.
 pub(in crate::meta) struct SnapshotView<'a> {
     kv: &'a dyn Read,
-    /// A row and its saved versions must be read at the same moment, and without uncommitted changes.
+    /// A frozen, committed state, because a row and its saved versions must be read at the same moment, and
+    /// without uncommitted changes. `None` if `kv` is such a state itself.
     pinned: Option<Arc<dyn Read>>,
     snapshot: ProjectId,
     tree: SnapshotTree,
 }
 
 impl<'a> SnapshotView<'a> {
-    /// Runs `read` on the snapshot that contains `ino`, with the volume's number for that inode. `None` if there is
-    /// no such snapshot.
+    /// Runs `read` on the snapshot that contains `ino`, with the volume's number for that inode. `None` if
+    /// there is no such snapshot.
     pub(in crate::meta) fn read<T>(
         kv: &'a dyn Read,
         ino: Ino,
@@ -34,10 +46,12 @@ impl<'a> SnapshotView<'a> {
         let Some((snapshot, ino)) = split_ino(ino) else {
             return Ok(None);
         };
+
         let pinned = kv.pin_committed()?;
         let Some(tree) = tree(pinned.as_deref().unwrap_or(kv), snapshot)? else {
             return Ok(None);
         };
+
         let view = Self {
             kv,
             pinned,
@@ -50,6 +64,7 @@ impl<'a> SnapshotView<'a> {
     /// Gives an inode the numbers that it has in the snapshot.
     pub(in crate::meta) fn show_inode(&self, inode: Inode) -> Inode {
         let parent = match inode.parent {
+            // The top directory hangs below `.snapshots`, not below the volume's parent.
             _ if inode.ino == self.tree.root => self.tree.parent,
             0 => 0,
             parent => snapshot_ino(self.snapshot, parent),
@@ -72,7 +87,9 @@ impl<'a> SnapshotView<'a> {
         self.pinned.as_deref().unwrap_or(self.kv)
     }
 
-    /// Drops the name of a directory that the snapshot leaves out. `apply` does not save the rows below it.
+    /// A snapshot of the plain directories leaves out the volumes and `.snapshots`, because `apply` does not
+    /// save the rows below them for it. Returns `None` if the row is the name of such a directory, and
+    /// otherwise `saved`.
     fn without_volumes(&self, row: &[u8], saved: SavedValue) -> Result<SavedValue, KvError> {
         let (ino, kind) = match (row.first().copied(), &saved) {
             _ if HistoryKind::of(self.snapshot) == HistoryKind::Volume => return Ok(saved),
@@ -86,9 +103,10 @@ impl<'a> SnapshotView<'a> {
             }
             _ => return Ok(saved),
         };
+
         let is_left_out =
             kind == FileKind::Directory && left_out(self.state(), self.snapshot)?.contains(&ino);
-        Ok(saved.filter(|_| !is_left_out))
+        Ok(if is_left_out { None } else { saved })
     }
 
     fn begin_scan(&self, range: KeyRange, reverse: bool) -> SnapshotScan<'_> {
@@ -110,6 +128,7 @@ impl Read for SnapshotView<'_> {
     fn scan(&self, range: KeyRange, reverse: bool) -> Scan<'_> {
         let mut scan = self.begin_scan(range, reverse);
         let rows = std::iter::from_fn(move || scan.next_row().transpose());
+        // Rows without a value did not exist at the time of the snapshot.
         Box::new(rows.filter_map(|row| row.map(|(key, value)| Some((key, value?))).transpose()))
     }
 }
@@ -125,7 +144,8 @@ pub(in crate::meta) struct RowPage {
 }
 
 impl RowPage {
-    /// Reads in the snapshot that contains `ino`, or else in the live rows. Keys and values have the volume's numbers.
+    /// Reads in the snapshot that contains `ino`, or else in the live rows. Keys and values have the volume's
+    /// numbers.
     pub(in crate::meta) fn read(
         kv: &dyn Read,
         ino: Ino,
@@ -138,6 +158,7 @@ impl RowPage {
             page.rows = kv.scan(range, false).take(rows_max).collect::<Result<_, _>>()?;
             return Ok(page);
         }
+
         SnapshotView::read(kv, ino, |view, _| {
             let mut scan = view.begin_scan(range, false);
             while page.rows.len() < rows_max
@@ -172,17 +193,20 @@ impl SnapshotScan<'_> {
         let Some(row) = if self.reverse { keys.max() } else { keys.min() }.cloned() else {
             return Ok(None);
         };
+
         let mut current = None;
         if live.as_ref() == Some(&row) {
             current = self.live.next().transpose()?.map(|(_, value)| value);
             self.keys_read += 1;
         }
+
         let value = self.take_versions(&row)?.unwrap_or(current);
         let value = self.view.without_volumes(&row, value)?;
         Ok(Some((row, value)))
     }
 
-    /// Passes the saved versions of a row. Returns the one that the snapshot shows.
+    /// Consumes all saved versions of a row. Returns the one that the snapshot shows, or `None` if it shows
+    /// the live row.
     fn take_versions(&mut self, row: &[u8]) -> Result<Option<SavedValue>, KvError> {
         let is_version = |pair: &Result<Pair, KvError>| match pair {
             Ok((key, _)) => keys::row_of_saved_row(key) == row,
@@ -194,16 +218,20 @@ impl SnapshotScan<'_> {
         while let Some(pair) = self.saved.next_if(is_version) {
             let (key, coded) = pair?;
             self.keys_read += 1;
+            // The lowest number in the range counts. It comes first in a forward scan, and last in a reverse
+            // one.
             if numbers.contains(&last_project(&key)?) && (self.reverse || shown.is_none()) {
                 shown = Some(coded);
             }
         }
+
         shown
             .map(|coded| value::decode("a saved row", &coded))
             .transpose()
     }
 }
 
+/// The next key of a scan, without consuming its row.
 fn next_key(scan: &mut Peekable<Scan<'_>>) -> Result<Option<Bytes>, KvError> {
     scan.next_if(Result::is_err).transpose()?;
     Ok(scan.peek().and_then(|pair| Some(pair.as_ref().ok()?.0.clone())))

@@ -33,7 +33,7 @@ proptest! {
                     time: Default::default(),
                     payload_len: 32,
                     speculative: false,
-                    enforced: false,
+                    enforces_limits: false,
                     level: FEATURE_LEVEL,
                 };
                 let (mut step, mut progress) = (Step::new(&mut txn, context).unwrap(), Vec::new());
