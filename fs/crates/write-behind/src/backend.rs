@@ -1,4 +1,22 @@
 //! [`LeasedBackend`]: answers calls under leases, and gets the leases that are missing.
+//!
+//! The POSIX layer calls this backend for each read and change. `state.rs` decides under one lock whether the
+//! node can answer from memory, and otherwise says what is missing: a lease, log entries, inode numbers or a
+//! commit. The loop in [`WriteBehindShared::attempt`] waits for that outside of the lock, and then has
+//! everything decided again, because anything may have changed meanwhile.
+//!
+//! A change ends in one of three ways. Most are made in memory, and the flusher commits them later. A
+//! *direct* change is one that only the cluster can decide: the node holds its leases, commits the queue, and
+//! proposes it. A change that needs no lease goes straight to the inner backend, as do the calls about
+//! chunks.
+//!
+//! # Invariants
+//! - Granted leases arrive *pinned*: a recall waits until the call has used them. Otherwise two nodes could
+//!   take a lease from each other forever.
+//! - A call keeps no pins while it waits for other leases, so two nodes never wait for each other. It also
+//!   drops them if this node's log lags for long.
+//! - A direct change runs to its end even if its caller goes away, because its leases must stay until the
+//!   outcome is known.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
@@ -33,33 +51,47 @@ use super::guards::{AwaitedLeases, InodeGate, PinGuard};
 use super::pending::Files;
 use super::state::{Attempt, RequestedChange, WriteBehindState, stopping};
 
-/// How often a write close to a quota's limit waits for a flush, at most.
+/// How often a change close to a quota's limit waits for a flush, at most.
 const QUOTA_FLUSHES_MAX: u32 = 8;
 /// A call keeps its leases from other nodes for this time, while it waits for this node's log.
 const PINNED_WAIT: Duration = Duration::from_secs(1);
-/// The same, once the call has seen that the log lags less than this. A dead node costs the others more.
+/// Replaces [`PINNED_WAIT`] once the call has seen that the log lags less than this. The other nodes would
+/// wait longer for the leases of a dead node.
 const TOLERATED_LAG_MAX: Duration = Duration::from_secs(4);
 /// How often a change that a quota refuses waits for the space of removed files, at most.
 const QUOTA_WAITS_MAX: u32 = 8;
 /// A waiting call tries again after this time, even if no change of the state has woken it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// A swap waits this long for the kernel to forget. An application that changes the same directory holds the kernel up, and itself
-/// waits for the swap.
+/// A swap (see [`is_swap`]) waits at most this long for the kernel to forget the old names. It needs a limit:
+/// an application that changes the same directory holds the kernel up, and itself waits for the swap.
 const SWAP_FORGET_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Whether `op` is the one entry in which a command replaces or removes its parts.
+/// Whether `op` is a *swap*: the one log entry in which a command, such as a restore, replaces or removes all
+/// its volumes or files together. A group of snapshots replaces nothing.
 fn is_swap(op: &Op) -> bool {
     let is_snapshot = |op: &VolumeOp| matches!(op, VolumeOp::Snapshot { .. });
     matches!(op, Op::Volume(VolumeOp::Together(ops)) if !ops.iter().all(is_snapshot))
 }
 
-/// The lock of the state is seldom held for longer.
+/// The lock of the state is seldom held for longer. After this time, a waiting task lets another thread poll
+/// the other tasks.
 const LOCK_TIME: Duration = Duration::from_millis(1);
+
+/// Where a change comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ChangeSource {
+    /// A system call or a command.
+    Call,
+    /// The kernel writes back the changed pages of a shared mapping.
+    MappedPages,
+}
 
 /// State that the parts of a [`LeasedBackend`] share.
 pub(super) struct WriteBehindShared {
+    /// The backend below, which commits each op through Raft.
     pub(super) inner: Arc<dyn Backend>,
     pub(super) clock: Arc<dyn Clock>,
+    /// The last log index that this node has applied.
     pub(super) applied: watch::Receiver<u64>,
     pub(super) options: WriteBehindOptions,
     pub(super) log: Arc<MountLog>,
@@ -68,10 +100,13 @@ pub(super) struct WriteBehindShared {
     /// Notified when the state has changed, so that waiting calls try again.
     pub(super) changed: Notify,
     pub(super) wake_flusher: Notify,
-    /// Whether the devices refuse chunks. The log then carries the accepted bytes, and the cluster counts as full.
+    /// Whether the devices refuse chunks. The log then carries the accepted bytes, and the cluster counts as
+    /// full.
     pub(super) refuses_chunks: watch::Sender<bool>,
     pub(super) open_orphans: OpenOrphans,
+    /// Reads the committed state with the pending changes over it.
     reader: Reader,
+    /// Lets only one call at a time reserve inode numbers.
     reserving_inodes: tokio::sync::Mutex<()>,
     pub(super) kernel_cache: OnceLock<Weak<dyn KernelCache>>,
 }
@@ -81,7 +116,8 @@ impl WriteBehindShared {
         // `parking_lot` does not poison the lock after a panic. Every change of the state is complete before
         // anything can panic.
         //
-        // A thread that reads requests may wait for the device while it has the lock.
+        // A thread that reads the kernel's requests may wait for the device while it has the lock. One thread
+        // polls all tasks, so a task must not simply block here: it would stop the heartbeats, too.
         let lock = self.state.try_lock_for(LOCK_TIME);
         lock.unwrap_or_else(|| blocking::in_place(|| self.state.lock()))
     }
@@ -94,16 +130,18 @@ impl WriteBehindShared {
         self.kernel_cache.get().and_then(Weak::upgrade)
     }
 
+    /// The session has ended: drops its leases, its uncommitted changes and the kernel's pages.
     pub(super) fn end_session(&self, session: SessionId) {
         let kernel_cache = self.kernel_cache();
-        // First, because an application that gets an error may close its files, and open them again.
-        kernel_cache
-            .iter()
-            .for_each(|kernel_cache| kernel_cache.session_over(session));
+        // The layer above must know it before any call fails, because an application that gets an error may
+        // close its files, and open them again.
+        if let Some(kernel_cache) = &kernel_cache {
+            kernel_cache.session_over(session);
+        }
         self.state().end_session(session);
-        kernel_cache
-            .iter()
-            .for_each(|kernel_cache| kernel_cache.drop_all_pages());
+        if let Some(kernel_cache) = &kernel_cache {
+            kernel_cache.drop_all_pages();
+        }
         self.changed.notify_waiters();
         self.wake_flusher.notify_one();
     }
@@ -124,26 +162,36 @@ impl WriteBehindShared {
 
     /// Repeats `try_once` until it succeeds or fails. Between two attempts, this gets what is missing
     /// (leases, inode numbers, log entries), or waits for a change of the state.
+    ///
+    /// `try_once` runs under the lock, and gets the leases that this call has pinned. It returns `Ok(Ok(_))`
+    /// when it is done, and `Ok(Err(_))` with what is missing.
     async fn attempt<T>(
         self: &Arc<Self>,
         mut try_once: impl FnMut(&mut WriteBehindState, &[LeaseKey]) -> Result<Result<T, Attempt>, BackendError>,
     ) -> Result<T, BackendError> {
         let mut pins: Option<PinGuard> = None;
         let mut request: Option<AwaitedLeases> = None;
-        let (mut flushes, mut lag, mut may_evict) = (0, None, true);
+        let mut flushes = 0;
+        let mut lag = None;
+        let mut may_evict = true;
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             // Registered before the attempt, so that it misses no change.
             changed.as_mut().enable();
+
             let outcome = {
                 let mut state = self.state();
                 // Leases of an earlier session do not count: other nodes may have changed these inodes since.
                 let pins = pins.as_ref().filter(|pins| state.leases.are_pinned(&pins.pinned));
                 try_once(&mut state, pins.map_or(&[], |pins| &pins.pinned.keys))?
             };
-            // A grant pins its leases until the call takes it. A call that waits for something else, such as the end
-            // of a recall, would never take it.
-            request.take_if(|_| !matches!(outcome, Err(Attempt::Acquire(_))));
+
+            // A grant pins its leases until the call takes it. A call that now waits for something else, such
+            // as the end of a recall, would never take it. So that call drops its request.
+            if !matches!(outcome, Err(Attempt::Acquire(_))) {
+                drop(request.take());
+            }
+
             match outcome {
                 Ok(done) => return Ok(done),
                 Err(Attempt::Acquire(leases)) => {
@@ -152,11 +200,13 @@ impl WriteBehindShared {
                     drop(pins.take());
                     let mut awaited = match request.take() {
                         Some(awaited) if awaited.leases == leases => awaited,
-                        // With few unused leases, a second eviction would take those that this call has just got.
+                        // Only a call's first request evicts unused leases. If there are few of them, a
+                        // second eviction would take those that this call has just got.
                         _ => self.request(leases, std::mem::take(&mut may_evict)),
                     };
-                    // The change may become possible without the lease: see
-                    // [`WriteBehindState::may_write_back`].
+
+                    // A change of the state also ends the wait, because the write-back of mapped pages may
+                    // become possible without the grant: see `WriteBehindState::may_write_back`.
                     tokio::select! {
                         biased;
                         // Without a grant, the session has ended.
@@ -185,10 +235,13 @@ impl WriteBehindShared {
                     drop(pins.take());
                     self.flush(&Files::These(files)).await?;
                 }
+                // `Attempt::Wait`. The callers handle the remaining variants themselves.
                 Err(_) => {
-                    // A silent node must be able to give these leases up, and so must one that pauses for a snapshot.
+                    // The wait can be long while the leases are invalid, or while changes pause for a
+                    // snapshot. In both cases the node must be able to give these leases up.
                     drop(pins.take_if(|_| {
-                        let (now, state) = (self.now(), self.state());
+                        let now = self.now();
+                        let state = self.state();
                         !state.is_valid(now) || state.pauses.is_active(now)
                     }));
                     let _ = tokio::time::timeout(RETRY_INTERVAL, changed).await;
@@ -197,6 +250,7 @@ impl WriteBehindShared {
         }
     }
 
+    /// Asks the leader for `leases`. With `may_evict`, also releases unused leases if there are too many.
     fn request(self: &Arc<Self>, leases: Vec<Lease>, may_evict: bool) -> AwaitedLeases {
         let mut state = self.state();
         let (message, answer) = state.leases.request(leases.clone());
@@ -212,8 +266,8 @@ impl WriteBehindShared {
         }
     }
 
-    /// Waits until this node has applied `index`. If that takes long, drops `pins`, so that no other node waits for
-    /// this node's log. `lag` is the duration of the call's last long wait.
+    /// Waits until this node has applied `index`. If that takes long, drops `pins`, so that no other node
+    /// waits for this node's log. `lag` is the duration of the call's last long wait.
     async fn catch_up(
         &self,
         index: u64,
@@ -226,9 +280,11 @@ impl WriteBehindShared {
             Some(lag) if lag < TOLERATED_LAG_MAX => TOLERATED_LAG_MAX,
             _ => PINNED_WAIT,
         };
+
         if let Ok(applied) = tokio::time::timeout(patience, self.wait_applied(index)).await {
             return applied;
         }
+
         drop(pins.take());
         self.wait_applied(index).await?;
         *lag = Some(begun.elapsed());
@@ -245,11 +301,13 @@ impl WriteBehindShared {
         });
     }
 
+    /// Reserves numbers for new inodes, unless another call has just done so.
     async fn reserve_inodes(&self) -> Result<(), BackendError> {
         let _turn = self.reserving_inodes.lock().await;
         if !self.state().needs_reserved_inodes() {
             return Ok(());
         }
+
         let count = self.options.reserved_inodes;
         let op = Op::ReserveInodes { count };
         match self.inner.submit(op, Bytes::new()).await? {
@@ -270,7 +328,8 @@ impl WriteBehindShared {
         self.begin_flush(FlushCause::Other, files)?.await
     }
 
-    /// The flush goes on if the caller drops the future.
+    /// Asks the flusher to commit the queue and the bytes of these files, as far as they exist now. The
+    /// future waits for that. The flush goes on if the caller drops it.
     fn begin_flush(
         &self,
         cause: FlushCause,
@@ -286,7 +345,8 @@ impl WriteBehindShared {
         Ok(answer.map(|answer| answer.unwrap_or_else(|_| Err(stopping()))))
     }
 
-    /// Proposes a change that only the cluster can decide, after it has committed all earlier changes.
+    /// Proposes a change that only the cluster can decide, after the queue and the bytes of its files have
+    /// committed. `gate` keeps other changes away from its inodes meanwhile.
     async fn propose_direct(
         self: Arc<Self>,
         gate: InodeGate,
@@ -300,18 +360,21 @@ impl WriteBehindShared {
             self.forget_before_swap(&gate.pinned.keys).await;
         }
         self.state().note_renamed(&op, self.now());
+
         let answer = self.inner.submit_within(Some(session), op.clone(), payload).await;
         if let Err(error) = &answer
             && self.state().is_for_successor(error)
         {
-            // The change may still commit, and the next daemon then reports its success. A node that got the leases
-            // meanwhile would still answer from the old state.
+            // This daemon ends. The change may still commit, and the next daemon then reports its success. So
+            // the leases must stay: a node that got them meanwhile would answer from the old state.
             gate.keep_closed();
             return answer;
         }
+
         let changed = gate.pinned.keys.clone();
         let kernel_cached_until = self.state().leases.kernel_cached_until(&changed);
         drop(gate);
+
         if matches!(op, Op::Volume(_)) {
             // The kernel does not know of this change and may still show the old state.
             for key in changed {
@@ -321,8 +384,11 @@ impl WriteBehindShared {
         answer
     }
 
-    /// Containers restart as soon as a swap is applied, and a name in the kernel's cache would give them the old directory.
-    /// Other nodes forget when they return their leases. The caller's gate keeps new answers from this node's kernel.
+    /// Makes this node's kernel forget what a swap will replace. Containers restart as soon as the swap is
+    /// applied, and a cached name would give them the old directory.
+    ///
+    /// Other nodes make their kernels forget when they return their leases. The caller's gate keeps this
+    /// node's kernel from caching new answers.
     async fn forget_before_swap(self: &Arc<Self>, keys: &[LeaseKey]) {
         let until = self.state().leases.kernel_cached_until(keys);
         let forgetting = keys.iter().map(|&key| {
@@ -333,22 +399,23 @@ impl WriteBehindShared {
         let _ = tokio::time::timeout(SWAP_FORGET_WAIT_MAX, join_all(forgetting)).await;
     }
 
+    /// Makes a change. If a quota refuses it, waits for space that is about to be freed, and tries again.
     async fn submit(
         self: &Arc<Self>,
         required_session: Option<SessionId>,
         op: Op,
         payload: Bytes,
-        from_mapping: bool,
+        source: ChangeSource,
     ) -> Result<Reply, BackendError> {
+        // The kernel repeats the requests that an earlier daemon has not answered. If that daemon has made
+        // the change, it must not happen twice.
         if let Some(reply) = self.log.earlier_answer(&op) {
             return Ok(reply);
         }
+
         let mut waits_left = QUOTA_WAITS_MAX;
         loop {
-            match self
-                .submit_once(required_session, &op, &payload, from_mapping)
-                .await
-            {
+            match self.submit_once(required_session, &op, &payload, source).await {
                 Err(BackendError::Meta(MetaError::Refused(Refusal::QuotaExceeded))) if waits_left > 0 => {
                     let may_free_more = Box::pin(self.wait_for_freed_space(&op)).await?;
                     waits_left = if may_free_more { waits_left - 1 } else { 0 };
@@ -358,13 +425,15 @@ impl WriteBehindShared {
         }
     }
 
+    /// Makes a change in memory, as a direct change, or without a lease, whichever its op needs.
     async fn submit_once(
         self: &Arc<Self>,
         required_session: Option<SessionId>,
         op: &Op,
         payload: &Bytes,
-        from_mapping: bool,
+        source: ChangeSource,
     ) -> Result<Reply, BackendError> {
+        let from_mapping = source == ChangeSource::MappedPages;
         let mut has_waited_for_bytes = false;
         let done = self.attempt(|state, pinned| {
             let attempt = state.attempt(&RequestedChange {
@@ -378,7 +447,10 @@ impl WriteBehindShared {
                 now: self.now(),
                 applied: self.applied(),
             })?;
-            // A shared lease can be enough for these. They are noted under the lock of the state, so before its release.
+
+            // A lock, and the write-back of mapped pages, can happen under a shared lease, which tells the
+            // leader only of a read. But they conflict with a silent node that writes the file. So they are
+            // noted here, under the lock of the state, before the lease can be released.
             match (op, &attempt) {
                 (Op::Lock { ino, .. }, Attempt::Done(..) | Attempt::Direct(..)) => {
                     self.inner.note_conflicting_use(*ino)
@@ -388,10 +460,12 @@ impl WriteBehindShared {
                 }
                 _ => {}
             }
+
             has_waited_for_bytes |= matches!(attempt, Attempt::AwaitBytes(_));
             if state.is_writer_waiting {
                 self.wake_flusher.notify_one();
             }
+
             Ok(match attempt {
                 Attempt::Acquire(_)
                 | Attempt::CatchUp(_)
@@ -403,12 +477,13 @@ impl WriteBehindShared {
                 done => Ok(done),
             })
         });
+
         match done.await? {
             Attempt::Done(reply, events) => {
                 if let Some(kernel_cache) = self.kernel_cache() {
                     kernel_cache.changed_here(&events);
                 }
-                if self.state().is_urgent() {
+                if self.state().must_wake_flusher() {
                     self.wake_flusher.notify_one();
                 }
                 Ok(reply)
@@ -427,6 +502,7 @@ impl WriteBehindShared {
                 ))
                 .await
             }
+            // `Attempt::Unleased`.
             _ => {
                 self.inner
                     .submit_within(required_session, op.clone(), payload.clone())
@@ -435,10 +511,13 @@ impl WriteBehindShared {
         }
     }
 
+    /// Returns once this node's state is current for `read_set`: it holds the leases, and has applied the
+    /// changes of their earlier holders.
     async fn refresh(self: &Arc<Self>, read_set: ReadSet<'_>) -> Result<(), BackendError> {
         if read_set.inodes().count() <= REQUEST_LEASES_MAX {
             return self.refresh_part(read_set).await;
         }
+
         let whole = read_set.whole.chunks(REQUEST_LEASES_MAX).map(ReadSet::whole);
         let attributes = read_set.attributes.chunks(REQUEST_LEASES_MAX);
         for part in whole.chain(attributes.map(ReadSet::attributes)) {
@@ -451,7 +530,8 @@ impl WriteBehindShared {
     async fn refresh_part(self: &Arc<Self>, read_set: ReadSet<'_>) -> Result<(), BackendError> {
         self.attempt(|state, pinned| {
             state.failure()?;
-            let (now, applied) = (self.now(), self.applied());
+            let now = self.now();
+            let applied = self.applied();
             // Leases that have just been granted are enough for one read, even if they are already recalled.
             if pinned.is_empty() || !state.is_valid(now) {
                 match state.check_read(read_set, now, applied) {
@@ -465,7 +545,8 @@ impl WriteBehindShared {
         .await
     }
 
-    /// The uncommitted bytes, without those for which their file has reserved space. Those would count twice.
+    /// The uncommitted bytes, for the count of free space. Bytes for which their file has reserved space are
+    /// left out, because the reservation counts already.
     fn unreserved_dirty_bytes(&self) -> Result<u64, BackendError> {
         let mut bytes = self.state().pending.sizes().cost_bytes as u64;
         if self.reader.reserved_bytes()? > 0 {
@@ -478,6 +559,7 @@ impl WriteBehindShared {
         Ok(bytes)
     }
 
+    /// Serves fsync and syncfs: commits what they cover, and then lets the inner backend sync.
     async fn sync(&self, what: SyncWhat) -> Result<(), BackendError> {
         let files = match what {
             SyncWhat::Everything => Files::All,
@@ -485,6 +567,8 @@ impl WriteBehindShared {
                 let files = {
                     let mut state = self.state();
                     state.leases.note_synced(ino);
+                    // Each fsync commits the queue, so its batches should not wait for chunks of closed
+                    // files.
                     if state.pending.sizes_of(ino).written_bytes > 0 {
                         state.pause_bulk(self.now());
                     }
@@ -496,12 +580,13 @@ impl WriteBehindShared {
                 files
             }
         };
+
         self.begin_flush(FlushCause::Sync, &files)?.await?;
         self.inner.sync(what).await
     }
 }
 
-/// The simulation checks each use of a lease.
+/// Records a read under leases, because the simulation checks each use of a lease.
 fn log_read(read_set: ReadSet<'_>, now: Moment, applied: u64) {
     for ino in read_set.inodes() {
         tracing::trace!(
@@ -565,7 +650,8 @@ impl LeasedBackend {
     /// # Errors
     /// If the log or this node's state cannot be read.
     pub fn continue_session(&self, session: SessionId, earlier: &EarlierLog) -> Result<(), BackendError> {
-        let (applied, now) = (self.shared.applied(), self.shared.now());
+        let applied = self.shared.applied();
+        let now = self.shared.now();
         let changes = self
             .shared
             .state()
@@ -592,12 +678,13 @@ impl LeasedBackend {
         &self.shared
     }
 
-    /// Makes the kernel forget all names and attributes, and cache no new ones. Call this before a stop gives up all
-    /// leases, because the kernel also answers from its cache on a mount that has ended.
+    /// Makes the kernel forget all names and attributes, and cache no new ones. Call this before a stop gives
+    /// up all leases, because the kernel also answers from its cache on a mount that has ended.
     pub async fn end_kernel_caching(&self) {
         let shared = &self.shared;
         shared.state().may_kernel_cache = false;
         let cached = shared.state().leases.kernel_cached(shared.now());
+
         let forget = |key| async move {
             // A recall must not release the lease while the notification is under way.
             let pinned = shared.state().leases.pin(vec![key]);
@@ -629,7 +716,7 @@ impl LeasedBackend {
 impl Propose for LeasedBackend {
     async fn submit(&self, op: Op, payload: Bytes) -> Result<Reply, BackendError> {
         self.quorum_timeout
-            .wait_for(self.shared.submit(None, op, payload, false))
+            .wait_for(self.shared.submit(None, op, payload, ChangeSource::Call))
             .await
     }
 }
@@ -641,7 +728,8 @@ impl Backend for LeasedBackend {
     }
 
     async fn refresh_shared_locks(&self, ino: Ino) -> Result<(), BackendError> {
-        let (shared, lease) = (&self.shared, Lease::of_inode(ino, LeaseMode::Exclusive));
+        let shared = &self.shared;
+        let lease = Lease::of_inode(ino, LeaseMode::Exclusive);
         let held = shared.attempt(|state, pinned| {
             state.failure()?;
             Ok(match state.leases.usable([lease], pinned) {
@@ -655,7 +743,8 @@ impl Backend for LeasedBackend {
     }
 
     fn is_fresh(&self, read_set: ReadSet<'_>) -> bool {
-        let (now, applied) = (self.shared.now(), self.shared.applied());
+        let now = self.shared.now();
+        let applied = self.shared.applied();
         let mut state = self.shared.state();
         let is_fresh = state.is_fresh(read_set, now, applied);
         if is_fresh {
@@ -677,7 +766,8 @@ impl Backend for LeasedBackend {
     }
 
     fn has_exclusive_lease(&self, ino: Ino) -> bool {
-        let (lease, applied) = (Lease::of_inode(ino, LeaseMode::Exclusive), self.shared.applied());
+        let lease = Lease::of_inode(ino, LeaseMode::Exclusive);
+        let applied = self.shared.applied();
         let since = self.shared.state().leases.usable([lease], &[]);
         since.is_some_and(|since| since <= applied)
     }
@@ -701,7 +791,7 @@ impl Backend for LeasedBackend {
         payload: Bytes,
     ) -> Result<Reply, BackendError> {
         self.quorum_timeout
-            .wait_for(self.shared.submit(session, op, payload, false))
+            .wait_for(self.shared.submit(session, op, payload, ChangeSource::Call))
             .await
     }
 
@@ -712,7 +802,10 @@ impl Backend for LeasedBackend {
         payload: Bytes,
     ) -> Result<Reply, BackendError> {
         self.quorum_timeout
-            .wait_for(self.shared.submit(session, op, payload, true))
+            .wait_for(
+                self.shared
+                    .submit(session, op, payload, ChangeSource::MappedPages),
+            )
             .await
     }
 
@@ -754,7 +847,8 @@ impl Backend for LeasedBackend {
 
     async fn space(&self) -> Result<ClusterSpace, BackendError> {
         let mut space = self.shared.inner.space().await?;
-        // The reports of the devices come late, and the journal has no free space for an endless stream.
+        // While the devices refuse chunks, the log carries all accepted bytes, and has no space for an
+        // endless stream. So the cluster counts as full at once, although the devices' reports come later.
         if self.refuses_chunks() {
             space.is_estimated |= space.available_bytes > 0;
             space.available_bytes = 0;
@@ -823,6 +917,7 @@ impl Backend for LeasedBackend {
             return CachePermit::none();
         };
         tracing::trace!(rule = "cached", until_us = (now + time).since_start().as_micros());
+
         let shared = Arc::clone(shared);
         let recorded = is_recorded.then_some(answer);
         let on_drop = move || {
@@ -843,6 +938,7 @@ impl Backend for LeasedBackend {
         if !self.shared.state().close_file(ino, close, now)? {
             return Ok(None);
         }
+
         let flush = self
             .shared
             .begin_flush(FlushCause::Other, &Files::These([ino].into()))?;
@@ -861,6 +957,7 @@ impl Backend for LeasedBackend {
     }
 }
 
+/// Follows the applied log entries for waiting locks, and for data that other nodes have changed.
 impl Observer for LeasedBackend {
     fn applied(&self, _index: u64, events: &[Event]) {
         if events.is_empty() {
@@ -874,8 +971,9 @@ impl Observer for LeasedBackend {
                     state.lock_waits.note_blocked(*ino, is_own, self.shared.now());
                 }
                 Event::LockFreed { ino } => state.lock_waits.note_freed(*ino, self.shared.now()),
-                // Another node had to return its lease before the kernel wrote back mapped pages. These are
-                // committed without a lease, so they change what this node's kernel has cached.
+                // Another node may have had to return its lease before its kernel wrote back mapped pages.
+                // Those pages commit without a lease, so no recall has made this node's kernel forget the
+                // file's attributes.
                 Event::Data { ino, by } if state.session != Some(*by) => {
                     let key = LeaseKey::of_inode(*ino);
                     for lease in [key, key.range()] {

@@ -1,4 +1,12 @@
-//! Written bytes of one file.
+//! A [`Layer`]: a set of uncommitted writes and truncations of one file, reduced to their effect.
+//!
+//! Later bytes replace earlier ones in memory, so a page that a database overwrites a hundred times commits
+//! once. Any sequence of writes and truncations reduces to one truncation, at the smallest size, followed by
+//! ranges that do not overlap. A truncation drops the ranges beyond its size at once, so all remaining ranges
+//! lie on top of it. The file's size is no part of a layer: the inode has it.
+//!
+//! `dirty_file.rs` stacks the layers of a file over its committed contents. [`runs`] joins the ranges of a
+//! layer for their commit.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +15,8 @@ use bytes::{Bytes, BytesMut};
 
 /// Estimated memory for a range, in addition to its bytes.
 pub(super) const RANGE_OVERHEAD_BYTES: usize = 128;
-/// Estimated memory for the record of a change in the mount log, also while that log is being shortened.
+/// Estimated memory for the record of one change in the mount log, also while that log is being shortened.
+/// The mount log keeps each uncommitted change for the next daemon, in case this one ends.
 const RECORD_BYTES: usize = 1024;
 
 /// Changes of a file's contents: first a truncation, then writes.
@@ -17,9 +26,10 @@ pub(super) struct Layer {
     cut: Option<u64>,
     /// Written bytes by offset. They do not overlap.
     ranges: BTreeMap<u64, Bytes>,
+    /// The sum of the lengths in `ranges`.
     bytes: usize,
-    /// Estimated memory for all changes, also for the replaced ones. The mount log keeps them until the commit, and the
-    /// rest of a range keeps its whole buffer.
+    /// Estimated memory for all changes, also for the replaced ones. Replacing bytes does not free their
+    /// memory: the mount log keeps them until the commit, and what remains of a range keeps its whole buffer.
     pub(super) logged_bytes: usize,
 }
 
@@ -28,7 +38,7 @@ impl Layer {
         self.cut.is_none() && self.ranges.is_empty()
     }
 
-    /// Estimated memory.
+    /// Estimated memory for the changes that are still visible.
     pub(super) fn cost_bytes(&self) -> usize {
         self.bytes + (self.ranges.len() + usize::from(self.cut.is_some())) * RANGE_OVERHEAD_BYTES
     }
@@ -89,14 +99,16 @@ impl Layer {
         for (offset, data) in later.ranges {
             self.write(offset, data);
         }
+        // The calls above have counted the later layer's changes again, but the mount log has no new records.
         self.logged_bytes = logged_bytes;
     }
 
-    /// Drops the written bytes in `start..end`.
+    /// Drops the written bytes in `start..end`. A range that reaches beyond keeps its outer parts.
     fn clear(&mut self, start: u64, end: u64) {
         let before = self.ranges.range(..start).next_back().map(|(offset, _)| *offset);
         let inside = self.ranges.range(start..end).map(|(offset, _)| *offset);
         let touched: Vec<u64> = before.into_iter().chain(inside).collect();
+
         for offset in touched {
             let Some(data) = self.ranges.get(&offset).cloned() else {
                 continue;
@@ -105,6 +117,7 @@ impl Layer {
             if data_end <= start {
                 continue;
             }
+
             self.ranges.remove(&offset);
             self.bytes -= data.len();
             let mut keep = |from: u64, to: u64| {
@@ -133,21 +146,26 @@ impl Layer {
     }
 }
 
-/// Joins consecutive ranges into runs of at most `bytes_max`. Copies bytes only if it joins ranges.
+/// Joins ranges that touch each other into *runs* of at most `bytes_max`, each with its offset. Splits longer
+/// ranges. `ranges` must be sorted by offset. Copies bytes only if it joins ranges.
 pub(super) fn runs<'a>(
     ranges: impl Iterator<Item = (u64, &'a Bytes)>,
     bytes_max: usize,
 ) -> Vec<(u64, Bytes)> {
     let mut runs = Vec::new();
     let mut parts: Vec<Bytes> = Vec::new();
-    let (mut start, mut len) = (0, 0);
+    let mut start = 0;
+    let mut len = 0;
     for (mut offset, data) in ranges {
         let mut data = data.clone();
         while !data.is_empty() {
+            // A gap, or a full run, begins a new run.
             if start + len as u64 != offset || len >= bytes_max {
                 runs.extend(join(start, &mut parts));
-                (start, len) = (offset, 0);
+                start = offset;
+                len = 0;
             }
+
             let part = data.split_to(data.len().min(bytes_max - len));
             offset += part.len() as u64;
             len += part.len();
@@ -158,7 +176,7 @@ pub(super) fn runs<'a>(
     runs
 }
 
-/// Joins `parts` into one run.
+/// Empties `parts` into one run that begins at `start`. `None` if there are no parts.
 fn join(start: u64, parts: &mut Vec<Bytes>) -> Option<(u64, Bytes)> {
     if parts.len() < 2 {
         return Some((start, parts.pop()?));

@@ -1,5 +1,17 @@
-//! Uncommitted bytes of one file. Writes go into the newest layer. Below it are *parts*, which are being stored, or have
-//! their position in the queue.
+//! The uncommitted bytes of one file, on their way from a write to its commit.
+//!
+//! An application may go on writing while earlier bytes are being committed. So a [`DirtyFile`] is a stack of
+//! layers, which a read sees over the committed contents. Writes and truncations go into the top one, the
+//! *active* layer. When its bytes must commit, it becomes a *part*, and a new active layer begins. A part
+//! passes these stages:
+//! 1. *Storing*, only for large amounts: a store operation writes its bytes as chunks. The log carries the
+//!    bytes of other parts itself.
+//! 2. *Queued*: it has an entry in the node's queue of changes.
+//! 3. *Batched*: it is in the batch that is being committed. After the commit, it is dropped.
+//!
+//! The parts of a file commit oldest first, so newer bytes always end up on top. A part that is ready
+//! therefore waits for an older one that is still being stored. `Pending` owns all dirty files and the queue,
+//! and makes all calls here. The invariants are at [`DirtyFile`].
 
 mod invariants;
 
@@ -53,9 +65,11 @@ pub(super) struct FileFlush {
 
 /// How the bytes of a [`Part`] reach the cluster.
 enum PartRoute {
+    /// The log entry of its batch carries them.
     Log,
     /// The store operation with this number is storing them as chunks.
     Storing(u64),
+    /// They are in chunks, to which the log entry refers.
     Stored(StoredBytes),
 }
 
@@ -67,6 +81,7 @@ struct Part {
     /// The file's attributes after the last write of this part.
     state: FileState,
     route: PartRoute,
+    /// A close, a rename or a link has covered these bytes, so they count against the limit for closed files.
     is_closed: bool,
     is_batched: bool,
 }
@@ -76,7 +91,7 @@ impl Part {
         Sizes::of(&self.layer, !self.is_batched && self.is_for_log(), self.is_closed)
     }
 
-    /// Keeps the `total` of the file's parts right.
+    /// Edits this part, and keeps the `total` of the file's parts right.
     fn edit(&mut self, total: &mut Sizes, edit: impl FnOnce(&mut Self)) {
         let before = self.sizes();
         edit(self);
@@ -92,7 +107,8 @@ impl Part {
     }
 }
 
-/// Memory and bytes of a [`DirtyFile`], or of all of them. Bytes *wait* if they are neither in a batch nor being stored.
+/// Memory and bytes of a [`DirtyFile`], or of all of them. Bytes *wait* if they are neither in a batch nor on
+/// their way through chunks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Sizes {
     /// Written bytes alone.
@@ -113,14 +129,15 @@ pub(super) struct Sizes {
 
 impl Sizes {
     fn of(layer: &Layer, is_waiting: bool, is_closed: bool) -> Self {
-        let (cost_bytes, logged_bytes) = (layer.cost_bytes(), layer.logged_bytes);
+        let cost_bytes = layer.cost_bytes();
+        let logged_bytes = layer.logged_bytes;
         Self {
             written_bytes: layer.bytes(),
             cost_bytes,
-            waiting_bytes: cost_bytes * usize::from(is_waiting),
-            closed_bytes: cost_bytes * usize::from(is_closed),
+            waiting_bytes: if is_waiting { cost_bytes } else { 0 },
+            closed_bytes: if is_closed { cost_bytes } else { 0 },
             logged_bytes,
-            waiting_logged_bytes: logged_bytes * usize::from(is_waiting),
+            waiting_logged_bytes: if is_waiting { logged_bytes } else { 0 },
             active_files: 0,
         }
     }
@@ -161,11 +178,12 @@ pub(super) struct DirtyFile {
     project: ProjectId,
     /// Oldest first. They are committed in this order.
     parts: VecDeque<Part>,
-    /// Their total. A daemon that continues a mount can have a part for each write.
+    /// The total of `parts`. It is kept up to date, because a sum can be slow: a daemon that continues the
+    /// mount of an earlier one can have a part for each write.
     part_sizes: Sizes,
-    /// So many parts have an entry in the queue. The next one is being stored.
+    /// This many parts at the front have an entry in the queue. The next one is being stored.
     queued: usize,
-    /// So many of those are in the batch that is being committed.
+    /// This many parts at the front are in the batch that is being committed.
     batched: usize,
     /// Bytes that were written after the last part.
     active: Layer,
@@ -174,7 +192,8 @@ pub(super) struct DirtyFile {
     /// Nobody can read the file once all changes up to this number are committed: it has lost its last name
     /// and is not open.
     unreadable_since: Option<u64>,
-    /// The newest bytes travel with no other change: the file has no name, or they are the pages of a database.
+    /// Batches do not take the active bytes along unasked, as they do with other small files. Either the file
+    /// has no name, or it is a database, whose application syncs it when it must be safe.
     pub(super) may_lag: bool,
 }
 
@@ -230,7 +249,7 @@ impl DirtyFile {
         self.active.cost_bytes()
     }
 
-    /// The part of these bytes that probably shrinks in a store.
+    /// How many of the active bytes probably compress.
     pub(super) fn active_shrinking_bytes(&self) -> usize {
         let pieces = self
             .active
@@ -250,9 +269,12 @@ impl DirtyFile {
     }
 
     pub(super) fn sizes(&self) -> Sizes {
+        // The active layer is in no batch, and no close has covered it.
+        let is_waiting = true;
+        let is_closed = false;
         self.part_sizes.plus(Sizes {
             active_files: usize::from(self.is_active()),
-            ..Sizes::of(&self.active, true, false)
+            ..Sizes::of(&self.active, is_waiting, is_closed)
         })
     }
 
@@ -266,12 +288,14 @@ impl DirtyFile {
         self.active.truncate(size);
     }
 
+    /// Remembers `change` if it is the first one in the active layer.
     fn begin(&mut self, change: ChangeStamp) {
         if self.active.is_empty() {
             self.first = change;
         }
     }
 
+    /// What a read of `start..end` must lay over the committed bytes: all layers, the oldest first.
     pub(super) fn view(&self, start: u64, end: u64) -> Unflushed {
         let parts = self.parts.iter().map(|part| &part.layer);
         let layers = parts.chain(std::iter::once(&self.active));
@@ -303,9 +327,14 @@ impl DirtyFile {
         }
     }
 
-    /// Lets the log carry all bytes that are not in chunks yet. A store operation can also have large files of other
-    /// applications, so its result is ignored. If the file has the last entry of the queue, the newest bytes join that one.
-    pub(super) fn route_to_log(&mut self, now: FileState, has_last_entry: bool) {
+    /// Lets the log carry all bytes that are not in chunks yet, and makes a part of the active ones.
+    ///
+    /// That includes parts that are being stored. Their store operation can also have the large files of
+    /// other applications, for which this file must not wait. So its result is ignored.
+    ///
+    /// `has_last_entry` says that the last entry of the queue belongs to this file, and is in no batch. The
+    /// active bytes then join that part.
+    pub(super) fn route_to_log(&mut self, attributes: FileState, has_last_entry: bool) {
         let may_join = has_last_entry && !self.is_storing();
         for part in self
             .parts
@@ -314,53 +343,63 @@ impl DirtyFile {
         {
             part.edit(&mut self.part_sizes, |part| part.route = PartRoute::Log);
         }
+
         match self.parts.back_mut() {
             _ if self.active.is_empty() => {}
             Some(last) if may_join && last.is_for_log() => last.edit(&mut self.part_sizes, |last| {
                 last.layer.absorb(std::mem::take(&mut self.active));
-                last.state = now;
+                last.state = attributes;
             }),
-            _ => self.end_part(now, PartRoute::Log),
+            _ => self.end_part(attributes, PartRoute::Log),
         }
     }
 
-    /// Counts the parts as queued that wait for no store operation, and returns their number. `now` has the file's present
-    /// attributes.
-    pub(super) fn queue_ready_parts(&mut self, now: FileState) -> usize {
-        let (before, layers) = (self.queued, self.parts.len() + usize::from(self.is_active()));
+    /// Counts the next parts as queued, up to the first one that is still being stored. Returns their number,
+    /// and the caller adds as many entries to the queue. `attributes` are the file's present ones.
+    pub(super) fn queue_ready_parts(&mut self, attributes: FileState) -> usize {
+        let before = self.queued;
+        let layers = self.parts.len() + usize::from(self.is_active());
         for part in self
             .parts
             .range_mut(before..)
             .take_while(|part| !part.is_storing())
         {
             self.queued += 1;
-            // The file's mode and times may have changed since these bytes were written. If later bytes
-            // follow, they bring the newer size and version with them.
-            let contents = if self.queued == layers { now } else { part.state };
+            // The part commits after all changes that are in the queue now. So it takes the present mode and
+            // times, or it would undo a later `chmod`. It takes the present size and version only if it is
+            // the top layer. Otherwise the later bytes bring those with them.
+            let contents = if self.queued == layers {
+                attributes
+            } else {
+                part.state
+            };
             part.state = FileState {
                 size: contents.size,
                 data_version: contents.data_version,
-                ..now
+                ..attributes
             };
         }
         self.queued - before
     }
 
+    /// Counts all parts as closed. The caller has made a part of the active bytes before.
     pub(super) fn mark_closed(&mut self) {
         for part in self.parts.iter_mut().rev().take_while(|part| !part.is_closed) {
             part.edit(&mut self.part_sizes, |part| part.is_closed = true);
         }
     }
 
-    /// Drops bytes, because nobody can read the file once all changes up to `number` are committed. Queued parts stay:
-    /// they can be committed before the file loses its name.
+    /// Drops bytes, because nobody can read the file once all changes up to `number` are committed. Queued
+    /// parts stay: they can be committed before the file loses its name.
     pub(super) fn forget(&mut self, number: u64) {
         self.unreadable_since.get_or_insert(number);
         let logged_bytes = self.sizes().logged_bytes;
         self.drop_parts(self.queued..);
         self.active = Layer::default();
+
         let dropped_bytes = logged_bytes - self.part_sizes.logged_bytes;
-        // The mount log frees the changes of a file in their order.
+        // The mount log frees the changes of a file in their order. So the dropped ones take memory there
+        // until the last queued part has committed.
         if let Some(last) = self.parts.back_mut() {
             last.edit(&mut self.part_sizes, |last| {
                 last.layer.logged_bytes += dropped_bytes
@@ -379,12 +418,13 @@ impl DirtyFile {
         next.map_or(0, |part| part.layer.bytes())
     }
 
-    /// Gives that part to a batch.
+    /// Gives the oldest part that is in no batch to the batch that is being formed.
     pub(super) fn batch_part(&mut self, ino: Ino) -> FileFlush {
         assert!(self.batched < self.queued, "an entry of the queue has no part");
         let part = &mut self.parts[self.batched];
         part.edit(&mut self.part_sizes, |part| part.is_batched = true);
         self.batched += 1;
+
         let contents = match &part.route {
             PartRoute::Stored(stored) => Contents::Stored(stored.clone()),
             _ => Contents::InMemory(runs(part.layer.ranges(), RUN_BYTES_MAX)),
@@ -403,14 +443,16 @@ impl DirtyFile {
         self.queued -= std::mem::take(&mut self.batched);
     }
 
-    /// Gives the newest bytes to the store operation `store`, and returns them.
-    pub(super) fn store_active(&mut self, store: u64, now: FileState) -> Vec<(u64, Bytes)> {
+    /// Makes a part of the active bytes, for the store operation with the number `store`. Returns its runs.
+    pub(super) fn store_active(&mut self, store: u64, attributes: FileState) -> Vec<(u64, Bytes)> {
         let store_runs = runs(self.active.ranges(), RUN_BYTES_MAX);
-        self.end_part(now, PartRoute::Storing(store));
+        self.end_part(attributes, PartRoute::Storing(store));
         store_runs
     }
 
-    /// The store operation `store` has ended. If no device has taken its bytes, the log carries them.
+    /// The store operation `store` has ended. `bytes` is `None` if the devices have refused the chunks, and
+    /// the log then carries the part. Does nothing if the part has been dropped or routed to the log
+    /// meanwhile.
     pub(super) fn end_store(&mut self, store: u64, bytes: Option<StoredBytes>) {
         let is_meant = |part: &&mut Part| matches!(part.route, PartRoute::Storing(by) if by == store);
         if let Some(part) = self.parts.iter_mut().find(is_meant) {

@@ -1,5 +1,17 @@
-//! Requests leases ahead for an application that reads or changes one file after the other, such as `cp -a`, `chown -R` or
-//! `rm -r`. Otherwise it would wait for the leader at each file.
+//! Requests leases ahead for an application that reads or changes one file after the other, such as `cp -a`,
+//! `chown -R` or `rm -r`. Otherwise it would wait for the leader at each file.
+//!
+//! A *run* is a series of files that were used in the order in which `find` visits them. Whenever a call
+//! lacks a lease, `state.rs` calls [`RecentRuns::requests_ahead`]. That checks whether a recent run has
+//! expected the file, and otherwise begins a new run. It then walks the tree from that file on, requests the
+//! leases of the next entries, and remembers them as the files that the run expects.
+//!
+//! No call waits for these requests, so a wrong guess cannot make an answer wrong. But it takes leases from
+//! other nodes. Three rules keep that cost small:
+//! - A run gets leases ahead only from [`RUN_FILES_MIN`] files on, and then in proportion to its length.
+//! - Files that the application skips shorten the run, or end it.
+//! - The requests stay in the lowest directory that contains the whole run, so that a neighbouring database
+//!   keeps its leases.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,18 +22,21 @@ use raftstore::meta::{FileKind, Ino, Reader};
 
 use super::tree_walk::{RecentEntries, TreeWalk};
 
+/// Runs that the node follows at a time. A new one replaces the least recent one.
 const RUNS_MAX: usize = 8;
-/// A shorter run gets no leases ahead. An SQLite database has three files.
+/// A shorter run gets no leases ahead. The three files of an SQLite database must not count as a run.
 const RUN_FILES_MIN: usize = 4;
 /// A run gets this many leases for each file that it has used, so a wrong guess takes few from other nodes.
 const AHEAD_FACTOR: usize = 4;
-/// A recall can take 120 ms, for one lease or for many.
+/// The most leases that a run gets ahead at a time. It pays to ask for many: a recall can take 120 ms,
+/// whether for one lease or for many.
 const AHEAD_LEASES_MAX: usize = 1024;
 /// A skipped file cancels this many used ones. A cleanup of old files must not take the leases of the others.
 const SKIP_COST: usize = 4;
 /// A run may continue at one of this many entries after the requested ones.
 const FOLLOWING_ENTRIES: usize = 32;
-/// The leader grants a request as a whole, and checks all its leases after each release.
+/// Leases in one request. The leader grants a request only as a whole, and checks all its leases again after
+/// each release, so a large request is slow.
 const GROUP_LEASES: usize = 64;
 /// With more unanswered leases, the leader or a holder is too slow for guesses.
 const REQUESTED_LEASES_MAX: usize = 2 * AHEAD_LEASES_MAX;
@@ -29,29 +44,35 @@ const REQUESTED_LEASES_MAX: usize = 2 * AHEAD_LEASES_MAX;
 /// Files that were used in the order of a [`TreeWalk`].
 struct FileRun {
     mode: LeaseMode,
-    /// The length up to the last missing lease.
+    /// The length of the run, up to the last file whose lease was missing.
     files: usize,
     /// The directories that contain all these files, the highest first.
     common_path: Vec<Ino>,
+    /// The run has been in more than one directory, so the application probably enters subdirectories.
     is_recursive: bool,
-    /// The files after the last missing lease.
+    /// The files that follow the last one whose lease was missing.
     expected: BTreeMap<LeaseKey, ExpectedFile>,
 }
 
 struct ExpectedFile {
+    /// The file's position among the expected ones.
     distance: usize,
-    /// A run may skip such files. An application that replaces files does not visit the new ones at the listing's end.
+    /// The node had the lease already. Skipping such a file costs the run nothing: an application that
+    /// replaces files does not visit the new ones, which stand at the listing's end.
     was_leased: bool,
+    /// A call has needed the lease since.
     is_used: bool,
 }
 
 impl FileRun {
-    /// The length of the run if it continues with this lease.
+    /// The length of the run if it continues with this lease. `None` if the run does not expect the lease, or
+    /// if the application has skipped too many files on the way to it.
     fn length_with(&self, lease: Lease) -> Option<usize> {
-        let next = self
-            .expected
-            .get(&lease.key)
-            .filter(|_| lease.mode == self.mode)?;
+        if lease.mode != self.mode {
+            return None;
+        }
+
+        let next = self.expected.get(&lease.key)?;
         let passed = || {
             self.expected
                 .values()
@@ -70,6 +91,7 @@ impl FileRun {
     }
 }
 
+/// The runs of this node's applications, and the positions from which a walk can begin.
 #[derive(Default)]
 pub(super) struct RecentRuns {
     pub(super) entries: RecentEntries,
@@ -89,14 +111,15 @@ impl RecentRuns {
         }
     }
 
-    /// Whether the most recent run has yet to use this file.
+    /// Whether the most recent run has yet to use this file. Then its lease must not be evicted as unused.
     pub(super) fn expects(&self, key: LeaseKey) -> bool {
         let run = self.runs.front().filter(|run| run.files >= RUN_FILES_MIN);
         run.and_then(|run| run.expected.get(&key))
             .is_some_and(|file| !file.is_used)
     }
 
-    /// A call lacks a lease. Returns requests for those of the next `entries_max` entries that it will probably need.
+    /// A call lacks the lease `missing`. Returns requests for the leases that its application will probably
+    /// need next, among at most `entries_max` entries.
     pub(super) fn requests_ahead(
         &mut self,
         missing: Lease,
@@ -112,6 +135,8 @@ impl RecentRuns {
                 .filter(|lease| lease.mode >= mode)
                 .map(|lease| lease.key)
         };
+
+        // If the missing lease is requested already, an earlier guess covers this call.
         if cache.requested().nth(REQUESTED_LEASES_MAX).is_some() || requested().any(|key| key == missing.key)
         {
             return Ok(requests);
@@ -119,6 +144,7 @@ impl RecentRuns {
         let Some(mut walk) = missing.key.ino().and_then(|ino| self.entries.walk_after(ino)) else {
             return Ok(requests);
         };
+
         let mut run = self.take_run(missing, walk.path().collect());
         let mut ahead = match run.files {
             ..RUN_FILES_MIN => 0,
@@ -126,6 +152,9 @@ impl RecentRuns {
         };
         let requested: BTreeSet<LeaseKey> = requested().collect();
         let is_missing = |lease: &Lease| cache.usable([*lease], &[]).is_none();
+
+        // The walk requests leases for `ahead` entries. Then it only notes some following files, because the
+        // next missing lease will be among those.
         let mut following = 0;
         let mut group = BTreeSet::new();
         while following < FOLLOWING_ENTRIES
@@ -141,6 +170,7 @@ impl RecentRuns {
                     is_used: false,
                 });
             }
+
             if ahead == 0 || !run.covers(&walk) {
                 following += 1;
                 continue;
@@ -148,8 +178,8 @@ impl RecentRuns {
             ahead -= 1;
             if !was_leased && !requested.contains(&lease.key) {
                 group.insert(lease);
-                // Another node may have created the file and not claimed it yet. It does so before it releases the
-                // directory.
+                // The request includes the file's directories. Another node may have created the file, and
+                // not told the leader of its lease yet. It does so before it releases the directory.
                 let path = walk.path().skip_while(|ino| run.common_path.last() != Some(ino));
                 let mode = LeaseMode::Shared;
                 group.extend(path.map(|ino| Lease::of_inode(ino, mode)).filter(is_missing));
@@ -161,12 +191,14 @@ impl RecentRuns {
         if !group.is_empty() {
             requests.push(group.into_iter().collect());
         }
+
         self.runs.truncate(RUNS_MAX - 1);
         self.runs.push_front(run);
         Ok(requests)
     }
 
-    /// The run that continues with the file at the end of `path`, or a new one. It expects no files yet.
+    /// Removes and returns the run that continues with the lease `missing`, or returns a new one. `path` has
+    /// the directories above that file. The result expects no files yet.
     fn take_run(&mut self, missing: Lease, path: Vec<Ino>) -> FileRun {
         let mut run = FileRun {
             mode: missing.mode,
@@ -175,6 +207,7 @@ impl RecentRuns {
             is_recursive: false,
             expected: BTreeMap::new(),
         };
+
         let mut runs = self.runs.iter().enumerate();
         if let Some((index, files)) = runs.find_map(|(index, run)| Some((index, run.length_with(missing)?)))
             && let Some(earlier) = self.runs.remove(index)

@@ -1,4 +1,15 @@
-//! Flushes that wait until changes of this node are committed.
+//! The flushes that wait until changes of this node are committed.
+//!
+//! A *flush* is the wait of an fsync, a close, a recall or another call. It covers all queued changes that
+//! were made before it, but written bytes only of the files that it names. The flusher reads the waiting
+//! flushes to choose its next batch, and calls [`FlushRequests::complete`] after each step. A flush succeeds
+//! only once all that it covers has committed, and fails if that is lost.
+//!
+//! # Group commit
+//! Threads that sync in a loop would split into two alternating batches, and each thread would wait for both.
+//! So after a batch for which threads waited, the flusher delays the next one until as many flushes have
+//! arrived again. The delay is at most a quarter of the last batch's duration, from 1 to 8 ms. After a batch
+//! of less than 4 ms, it waits only for three threads or more.
 
 use std::time::Duration;
 
@@ -12,14 +23,15 @@ use super::pending::{Files, Pending};
 /// last one can join it.
 const DELAY_SHARE: u32 = 4;
 const DELAY_MAX: Duration = Duration::from_millis(8);
-/// Timers are not more precise. The delay ends earlier if all threads have come back.
+/// The shortest delay, because timers are not more precise. It ends earlier if all threads have come back.
 const DELAY_MIN: Duration = Duration::from_millis(1);
-/// With fast devices, only so many threads are worth [`DELAY_MIN`]. Of two, one often syncs only now and then.
+/// After a fast batch, [`DELAY_MIN`] is more than its share. That pays only for at least this many threads:
+/// of two, one often syncs only now and then.
 const GROUP_THREADS_MIN: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FlushCause {
-    /// An fsync waits. It may take its files ahead of all others.
+    /// An fsync waits. Its files may commit ahead of other open files, which other flushes take along.
     Sync,
     /// Another call waits, or another node waits for a lease.
     Other,
@@ -76,9 +88,9 @@ impl FlushRequests {
 
     /// Notes that a batch or store operation has started for all present requests.
     pub(super) fn mark_batched(&mut self) {
-        self.waiting
-            .iter_mut()
-            .for_each(|request| request.is_batched = true);
+        for request in &mut self.waiting {
+            request.is_batched = true;
+        }
     }
 
     /// Completes the flushes whose changes are committed. Returns their number.
@@ -103,6 +115,7 @@ impl FlushRequests {
     pub(super) fn note_completed(&mut self, count: usize, duration: Duration, now: Moment) {
         let unbatched = self.unbatched();
         self.expected = count + unbatched;
+
         let delay = duration / DELAY_SHARE;
         self.delay_until = if delay < DELAY_MIN && self.expected < GROUP_THREADS_MIN {
             now

@@ -1,4 +1,23 @@
-//! The flusher: commits pending changes in the order that [`super::schedule`] chooses.
+//! The flusher: the task that commits this node's pending changes.
+//!
+//! The node has acknowledged these changes from memory. The flusher wakes when a call or a recall waits for
+//! them, when there are many, and at each tick. It asks [`super::schedule`] for the next step until there is
+//! none, and runs each step as a task of its own:
+//! - A *batch* commits the front of the queue through Raft. It carries small amounts of data in its log
+//!   entry.
+//! - A *store operation* writes larger amounts as chunks, which a later batch commits. Batches continue
+//!   meanwhile. Each chunk takes as many ranges of as many files as fit.
+//!
+//! If too few devices take a chunk, the log carries its bytes instead. From that refusal on, the cluster
+//! counts as full, so that applications get errors, and the flusher tries no further chunk of a file. It
+//! probes with a small chunk until the devices take one again.
+//!
+//! # Invariants
+//! - One batch commits at a time, so changes commit in the order of the queue.
+//! - Acknowledged bytes are never dropped for lack of space.
+//! - Each step belongs to the session under which it was planned. If that has ended, its result is ignored.
+//! - The mount log, which outlives the daemon, has each proposal before the cluster does. So the next daemon
+//!   can find out whether the proposal has committed, and repeats no change twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +40,12 @@ use super::schedule::{FlushPlan, RunningTasks};
 /// How often the flusher checks the age of pending changes and the memory of the process.
 const TICK: Duration = Duration::from_millis(500);
 
-/// While the devices refuse chunks, the flusher offers them a chunk of this size at this interval.
+/// While the devices refuse chunks, the flusher offers them this chunk at each [`PROBE_INTERVAL`].
 const PROBE_CHUNK: Bytes = Bytes::from_static(&[0; 4096]);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The queue waits so long for the chunk of a batch. A refusal can take 30 seconds.
+/// A batch waits this long for the chunk of its closed files, and then carries them in the log. The whole
+/// queue waits meanwhile, and the refusal of a chunk can take 30 seconds.
 const BULK_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Tasks that run while the flusher plans the next one.
@@ -87,6 +107,7 @@ impl LeasedBackend {
         loop {
             shared.wait_for_refusal().await;
             tokio::time::sleep(PROBE_INTERVAL).await;
+
             let has_free_space = shared
                 .inner
                 .space()
@@ -99,7 +120,7 @@ impl LeasedBackend {
         }
     }
 
-    /// Never returns.
+    /// Adapts the memory limits to the size of the process. Never returns.
     async fn watch_memory(&self, resident_bytes: fn() -> u64) {
         loop {
             self.shared().state().update_budget(resident_bytes());
@@ -107,6 +128,7 @@ impl LeasedBackend {
         }
     }
 
+    /// The flusher's main loop. Returns only after an error that no later commit can mend.
     async fn push_when_due(&self) {
         let shared = self.shared();
         let mut was_valid = false;
@@ -115,6 +137,7 @@ impl LeasedBackend {
                 () = shared.wake_flusher.notified() => {}
                 () = task::next_round(TICK) => {}
             }
+
             let is_valid = shared.state().is_valid(shared.now());
             if was_valid && !is_valid {
                 // The leases are not valid any more, so other nodes may change what the kernel has cached.
@@ -123,6 +146,7 @@ impl LeasedBackend {
                 }
             }
             was_valid = is_valid;
+
             if let Err(error) = shared.push_all().await {
                 tracing::error!(%error, "this node can no longer commit changes");
                 shared.state().flusher_failed(error);
@@ -138,10 +162,13 @@ impl WriteBehindShared {
     async fn push_all(self: &Arc<Self>) -> Result<(), BackendError> {
         let mut tasks = FlushTasks::default();
         loop {
+            // Threads that the last batch has released get a moment to sync again, and to join the next one.
+            // There is no such delay while a batch runs, or while stored bytes wait for one.
             let delay = {
                 let state = self.state();
-                let is_free = tasks.committing.is_none() && !state.pending.has_stored();
-                state.flush_requests.batch_delay(self.now()).filter(|_| is_free)
+                let may_delay = tasks.committing.is_none() && !state.pending.has_stored();
+                let delay = state.flush_requests.batch_delay(self.now());
+                if may_delay { delay } else { None }
             };
             if let Some(time) = delay {
                 tokio::select! {
@@ -151,6 +178,7 @@ impl WriteBehindShared {
                 }
                 continue;
             }
+
             let plan = self.state().plan(self.now(), tasks.running())?;
             let this = Arc::clone(self);
             match plan {
@@ -176,16 +204,18 @@ impl WriteBehindShared {
         }
     }
 
+    /// Completes while the devices are known to refuse chunks.
     async fn wait_for_refusal(&self) {
         // The sender lives as long as `self`, so this cannot fail.
         let _ = self.refuses_chunks.subscribe().wait_for(|refuses| *refuses).await;
     }
 
-    /// Stores files' bytes as chunks. The result is empty if too few devices take them. Then the log must carry them.
+    /// Stores files' bytes as chunks. The result is empty if too few devices take them. Then the log must
+    /// carry them.
     ///
     /// # Errors
-    /// If this daemon cannot go on, and another one will follow. The bytes stay uncommitted, so the next daemon stores
-    /// them.
+    /// If this daemon cannot go on, and another one will follow. The bytes stay uncommitted, so the next
+    /// daemon stores them.
     async fn offer_chunks(
         &self,
         session: SessionId,
@@ -193,14 +223,16 @@ impl WriteBehindShared {
     ) -> Result<Vec<StoredBytes>, BackendError> {
         let stored = tokio::select! {
             biased;
-            // Beside an absent node, a refusal takes long. No call should wait for a second one.
+            // While a node is silent, a refusal takes long. So once one chunk has been refused, no call waits
+            // for the refusal of another.
             () = self.wait_for_refusal() => Err(BackendError::NoSpace),
             stored = self.store_chunks(files) => stored,
         };
+
         let state = self.state();
         match stored {
             Ok(stored) => return Ok(stored),
-            // Its changes are lost already.
+            // The session has ended, so these bytes are lost already.
             Err(_) if state.session != Some(session) => {}
             Err(error) if state.is_for_successor(&error) => return Err(error),
             Err(error) => {
@@ -212,6 +244,7 @@ impl WriteBehindShared {
         Ok(Vec::new())
     }
 
+    /// Runs a store operation, and puts its result into the queue.
     async fn store(self: Arc<Self>, session: SessionId, job: StoreJob) -> Result<(), BackendError> {
         let stored = self.offer_chunks(session, &job.files).await?;
         {
@@ -225,9 +258,12 @@ impl WriteBehindShared {
         Ok(())
     }
 
-    /// Stores the bytes of the batch's small files as chunks, if they are too many for the log.
+    /// Stores the bytes that the batch has in memory as chunks, if they are too many for the log. These are
+    /// mostly small closed files (*bulk*), which the leader would otherwise write a second time, when it
+    /// moves them from the log to chunks. After a refusal or a timeout, the batch stays as it is.
     async fn store_bulk(&self, session: SessionId, batch: &mut Batch) -> Result<(), BackendError> {
-        let (mut files, mut locations) = (Vec::<FileRuns>::new(), Vec::new());
+        let mut files = Vec::<FileRuns>::new();
+        let mut locations = Vec::new();
         for entry in &mut batch.entries {
             if let Entry::Bytes(flush) = entry
                 && let Contents::InMemory(runs) = &flush.contents
@@ -236,11 +272,13 @@ impl WriteBehindShared {
                 locations.push(&mut flush.contents);
             }
         }
+
         let runs = files.iter().flat_map(|(_, runs)| runs);
         let bytes: usize = runs.map(|(_, run)| run.len()).sum();
         if bytes <= self.options.inline_bytes_max {
             return Ok(());
         }
+
         match tokio::time::timeout(BULK_WAIT_MAX, self.offer_chunks(session, &files)).await {
             Ok(stored) => {
                 for (contents, stored) in locations.into_iter().zip(stored?) {
@@ -258,27 +296,34 @@ impl WriteBehindShared {
         if self.state().allows_bulk(began) {
             self.store_bulk(session, &mut batch).await?;
         }
+
         let proposals = assemble(batch);
-        // A batch with chunks shares the devices with the next ones, so its duration says little about the queue.
+        // The limit of the queue follows the time that its changes take to commit. A batch with chunks shares
+        // the devices with the next chunks, so its duration says little about that. The value 0 is not
+        // measured.
         let measured_changes = match &proposals[..] {
             [only] if only.chunks.is_empty() => only.items.len(),
             _ => 0,
         };
+
         match self.propose_all(session, proposals).await {
             Ok(()) => {
                 let now = self.now();
                 let mut state = self.state();
                 if state.session == Some(session) {
                     state.pending.change().commit();
-                    // Other nodes can see the new files now, so the leader must know who has their leases.
+                    // This node gave itself the leases of the files that it created. Other nodes can see
+                    // these files now, so the leader must learn of the leases.
                     if let Some(claim) = state.leases.claim() {
                         state.send_to_leader(claim);
                     }
                     // New files come with leases that nobody has requested, so there may be too many now.
                     self.evict(&mut state);
                 }
+
                 state.commit_time = (3 * state.commit_time + now.since(began)) / 4;
                 state.queue_limit.note_batch(measured_changes, now.since(began));
+
                 let completed = state.complete_flushes();
                 if completed > 0 {
                     state
@@ -294,6 +339,7 @@ impl WriteBehindShared {
         Ok(())
     }
 
+    /// Commits the proposals of one batch, one after the other.
     async fn propose_all(
         &self,
         session: SessionId,
@@ -301,7 +347,8 @@ impl WriteBehindShared {
     ) -> Result<(), BackendError> {
         let mut committed = None;
         for proposal in proposals {
-            // The mount's log keeps only the last proposal.
+            // The mount log keeps only the last proposal. So it must first learn that the previous one has
+            // committed.
             if let Some(upto) = committed.replace(proposal.logged.upto) {
                 self.log.queue_committed(upto);
             }
@@ -310,8 +357,8 @@ impl WriteBehindShared {
         Ok(())
     }
 
-    /// If the items do not fit into one log entry, the rest follows in further ones. All of them were acknowledged,
-    /// so none may be left out and the order must stay.
+    /// Commits one proposal. If `apply` does not take all its items in one log entry (`EntryFull`), the rest
+    /// follows in further ones. All items were acknowledged, so none may be left out and the order must stay.
     async fn propose(&self, session: SessionId, proposal: BatchProposal) -> Result<(), BackendError> {
         let BatchProposal {
             mut items,
@@ -320,6 +367,7 @@ impl WriteBehindShared {
             chunks: _guards,
         } = proposal;
         let payload = payload.freeze();
+
         while !items.is_empty() {
             let op = Op::Batch { items: items.clone() };
             self.log.batch(logged.clone());
@@ -331,6 +379,7 @@ impl WriteBehindShared {
                     return Err(BackendError::Meta(MetaError::Malformed(why)));
                 }
             };
+
             let mut done = items.len();
             for (index, error) in refused {
                 let index = index as usize;
@@ -342,8 +391,14 @@ impl WriteBehindShared {
                     refusals::note(&self.losses, &self.inner.reader(), &item.op, error);
                 }
             }
+
             items.drain(..done);
-            if let Some(committed) = logged.items.drain(..done).max().filter(|_| !items.is_empty()) {
+            // The next round replaces the mount log's record of this proposal, so note how far it has
+            // committed.
+            let committed = logged.items.drain(..done).max();
+            if let Some(committed) = committed
+                && !items.is_empty()
+            {
                 self.log.queue_committed(committed);
             }
         }
@@ -352,23 +407,25 @@ impl WriteBehindShared {
 
     /// Stores the bytes as chunks. Returns where each file's bytes are, in the order of `files`.
     async fn store_chunks(&self, files: &[FileRuns]) -> Result<Vec<StoredBytes>, BackendError> {
-        let (packs, locations) = pack(files, self.options.chunk_bytes_max);
+        let (buffers, locations) = fill_chunks(files, self.options.chunk_bytes_max);
         let mut writes = Vec::new();
-        for pack in packs {
-            writes.push(self.inner.write_chunk(pack));
+        for buffer in buffers {
+            writes.push(self.inner.write_chunk(buffer));
         }
+
         let mut storing = stream::iter(writes).buffered(self.options.chunk_writes_max);
         let mut chunks = Vec::new();
         while let Some(chunk) = storing.next().await {
             chunks.push(chunk?);
         }
+
         let chunks = Arc::new(chunks);
         let mut locations = locations.into_iter();
         let stored = files.iter().map(|(_, runs)| {
             let pieces = runs.iter().map(|run| {
-                let (pack, offset) = locations.next().unwrap_or_default();
+                let (buffer, offset) = locations.next().unwrap_or_default();
                 let id = chunks
-                    .get(pack)
+                    .get(buffer)
                     .map_or(ChunkId { session: 0, seq: 0 }, |chunk| chunk.id);
                 piece_of(run, PieceData::Chunk { id, offset })
             });
@@ -380,30 +437,31 @@ impl WriteBehindShared {
     }
 }
 
-/// A file's runs of bytes by offset.
+/// A file with its runs of consecutive bytes, by offset.
 type FileRuns = (Ino, Vec<(u64, Bytes)>);
 
-/// Joins the runs of all files into packs of at most `bytes_max`. Returns the packs, and the pack and offset
-/// of each run. A run that does not fit begins a new pack. A run that fills a pack alone is not copied.
-fn pack(files: &[FileRuns], bytes_max: usize) -> (Vec<Bytes>, Vec<(usize, u32)>) {
-    let mut packs: Vec<Bytes> = Vec::new();
+/// Joins the runs of all files into buffers of at most `bytes_max`, one for each chunk. Returns the buffers,
+/// and for each run the index of its buffer and its offset there. A run that does not fit begins a new
+/// buffer. A run that fills a buffer alone is not copied.
+fn fill_chunks(files: &[FileRuns], bytes_max: usize) -> (Vec<Bytes>, Vec<(usize, u32)>) {
+    let mut buffers: Vec<Bytes> = Vec::new();
     let mut locations = Vec::new();
     let mut filling = BytesMut::new();
     for (_, run) in files.iter().flat_map(|(_, runs)| runs) {
         if !filling.is_empty() && filling.len() + run.len() > bytes_max {
-            packs.push(std::mem::take(&mut filling).freeze());
+            buffers.push(std::mem::take(&mut filling).freeze());
         }
-        locations.push((packs.len(), u32::try_from(filling.len()).unwrap_or(u32::MAX)));
+        locations.push((buffers.len(), u32::try_from(filling.len()).unwrap_or(u32::MAX)));
         if run.len() >= bytes_max {
-            packs.push(run.clone());
+            buffers.push(run.clone());
         } else {
             filling.extend_from_slice(run);
         }
     }
     if !filling.is_empty() {
-        packs.push(filling.freeze());
+        buffers.push(filling.freeze());
     }
-    (packs, locations)
+    (buffers, locations)
 }
 
 #[cfg(test)]
@@ -417,7 +475,7 @@ mod tests {
             (7, runs.collect::<Vec<_>>())
         };
         let files = [file(&[b"abc", b"0123"]), file(&[b"de", b"4567", b"f"])];
-        let (packs, locations) = pack(&files, 4);
+        let (packs, locations) = fill_chunks(&files, 4);
         assert!(packs.iter().all(|pack| (1..=4).contains(&pack.len())));
         let runs = files.iter().flat_map(|(_, runs)| runs);
         let mut found = 0;

@@ -1,7 +1,14 @@
 //! Lets a change that a quota has refused wait for space that applications have just freed.
 //!
-//! A truncation reduces the use of its project when it commits. A removed file counts until the leader has found that no
-//! node has it open.
+//! An application expects that it can write again right after it has removed or truncated a file. But the
+//! usage of a *project*, the directory tree that a quota limits, falls later. A truncation counts when it
+//! commits. A removed file is an *orphan*, and counts until the leader has found that no node has it open,
+//! and frees it.
+//!
+//! So before `backend.rs` returns the refusal, it calls [`WriteBehindShared::wait_for_freed_space`], and
+//! tries the change again. That function commits the project's pending changes. If the project has orphans,
+//! it then waits until its usage falls, or until the leader has had enough time. Orphans that outlast that
+//! time are taken to be open, and are remembered, so that not each refusal waits for them again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,12 +22,12 @@ use raftstore::meta::{Ino, Op, Project, ProjectId, Reader};
 use super::backend::WriteBehindShared;
 use super::pending::Files;
 
-/// The leader frees removed files twice a second. A file that still exists after this time is open.
+/// The leader frees removed files twice a second. A file that still exists after this time counts as open.
 const REAP_TIMEOUT: Duration = Duration::from_secs(3);
-/// For this time, no further change waits for such a file.
+/// For this time, no further change waits for a removed file that counts as open.
 const OPEN_ORPHAN_TTL: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Removed files that are read for one refused change.
+/// The most removed files that are read for one refused change, and that are remembered as open.
 const ORPHANS_MAX: usize = 1024;
 
 /// Removed files that the leader did not free while a change waited, each with the time of that wait.
@@ -28,14 +35,16 @@ const ORPHANS_MAX: usize = 1024;
 pub(super) struct OpenOrphans(Mutex<BTreeMap<Ino, Moment>>);
 
 impl WriteBehindShared {
-    /// Waits until the removals in the project of `op` have taken effect, or until one of them has freed space.
-    /// Returns whether more of them can follow.
+    /// Waits until the removals in the project of `op` have taken effect, or until one of them has freed
+    /// space. Returns true in the second case, in which another wait may free more. The caller should try
+    /// `op` again in both.
     pub(super) async fn wait_for_freed_space(&self, op: &Op) -> Result<bool, BackendError> {
         let limited = grown_inode(op).map(|ino| self.state().limited_project(ino));
         let Some((_, before)) = limited.transpose()?.flatten() else {
             return Ok(false);
         };
         self.flush_project(before.id).await?;
+
         let reader = self.inner.reader();
         let mut orphans = orphans_of(&reader, &before)?;
         {
@@ -46,6 +55,7 @@ impl WriteBehindShared {
         if orphans.is_empty() {
             return Ok(false);
         }
+
         let freed = async {
             while !reader
                 .project(before.id)?
@@ -59,6 +69,8 @@ impl WriteBehindShared {
             freed = freed => return freed,
             () = self.inner.allow_for_reaping(REAP_TIMEOUT) => {}
         }
+
+        // The leader has had its time, and has freed nothing.
         let mut open = self.open_orphans.0.lock();
         let capacity_left = ORPHANS_MAX.saturating_sub(open.len());
         open.extend(
@@ -70,6 +82,7 @@ impl WriteBehindShared {
         Ok(false)
     }
 
+    /// Commits the queue and the project's written bytes, if a pending change can affect its usage.
     async fn flush_project(&self, project: ProjectId) -> Result<(), BackendError> {
         let files = {
             let pending = &self.state().pending;
@@ -96,7 +109,7 @@ fn has_shrunk(before: &Project, now: &Project) -> bool {
     now.usage.inodes < before.usage.inodes || now.usage.allocated_bytes < before.usage.allocated_bytes
 }
 
-/// The removed files that count for a limit of `project`.
+/// The removed files whose end would free something that `project` limits: bytes, or an inode.
 fn orphans_of(reader: &Reader, project: &Project) -> Result<Vec<Ino>, KvError> {
     let mut orphans = Vec::new();
     for ino in reader.orphans(0, ORPHANS_MAX)? {

@@ -1,4 +1,10 @@
-//! Guards that undo something when they are dropped: lease requests, pins and gates.
+//! Guards that end a call's hold on leases when they are dropped.
+//!
+//! A call *pins* the leases that it uses, and the node does not return a pinned lease to the leader. A call's
+//! future can be dropped at any await, for example when its application is killed. A pin that stayed behind
+//! would make other nodes wait forever, so the guards here own the pins of calls.
+//!
+//! Dropping a guard can take the lock of the state, so the caller must not hold that lock then.
 
 use std::sync::Arc;
 
@@ -19,6 +25,7 @@ pub(super) struct AwaitedLeases {
 
 impl Drop for AwaitedLeases {
     fn drop(&mut self) {
+        // After the close, no grant can arrive. So the next line sees each grant that was sent.
         self.answer.close();
         if let Ok(granted) = self.answer.try_recv() {
             drop(PinGuard {
@@ -43,16 +50,18 @@ impl Drop for PinGuard {
     }
 }
 
-/// Inodes that a direct change touches. Until this is dropped, no other change may touch them, and their
-/// leases stay pinned.
+/// The inodes of a *direct* change, which the cluster decides while this node holds the leases. Until this is
+/// dropped, no other change may touch them, and their leases stay pinned.
 pub(super) struct InodeGate {
     pub(super) shared: Arc<WriteBehindShared>,
     pub(super) pinned: Pinned,
 }
 
 impl InodeGate {
-    /// Leaves the inodes gated and their leases pinned until this daemon ends.
+    /// Leaves the inodes gated and their leases pinned until this daemon ends. For a change whose outcome
+    /// only the next daemon will learn.
     pub(super) fn keep_closed(mut self) {
+        // `drop` then finds nothing to undo.
         self.pinned.keys.clear();
     }
 }

@@ -1,7 +1,14 @@
-//! The files on which applications wait for a lock of another node.
+//! The files on which applications wait for a file lock of another node.
 //!
-//! A waiter's node proposes the blocked lock. That log entry tells the holder's node to commit its release at once.
-//! Each committed release wakes all waiters of the file, and those that are still blocked propose their locks again.
+//! A node normally takes and releases locks in memory, and commits that late or never. A waiter on another
+//! node must not wait so long. So the nodes tell each other through the log:
+//! 1. The waiter's node proposes the blocked lock. One such entry serves all its waiters for the file.
+//! 2. The holder's node applies that entry, and from then on commits a release on this file at once.
+//! 3. The committed release wakes all waiters of the file. Those that are still blocked propose their locks
+//!    again.
+//!
+//! `backend.rs` notes these log entries here, and `state.rs` asks before each lock and unlock. The table only
+//! decides how soon a waiter gets its turn, never who holds a lock. So it may forget.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,17 +16,22 @@ use std::time::Duration;
 use raftstore::clock::Moment;
 use raftstore::meta::Ino;
 
-/// If this node forgets a file, its waiters get the lock a little later, when they ask again.
+/// A full table is cleared. The waiters of a forgotten file get the lock a little later, when they ask again.
 const FILES_MAX: usize = 1024;
-/// Within this time, further waiters of this node need no log entry. Later, the holder's daemon may be a new one.
+/// Within this time, further waiters of this node need no log entry. After it they do, because the holder's
+/// daemon may have restarted and forgotten them.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(1);
-/// A waiter on another node learns of a release later than this node's applications. So they let it go first for this time.
+/// A waiter on another node learns of a release later than this node's applications, which would always win.
+/// So for this time after the release, they let it go first.
 const HANDOFF_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 struct FileWaits {
+    /// An application on another node waits for a lock of the file.
     is_wanted_elsewhere: bool,
+    /// Until then, the other nodes know that an application of this node waits.
     announced_until: Moment,
+    /// Until then, this node's applications take no first lock on the file.
     handoff_until: Moment,
 }
 
@@ -40,7 +52,7 @@ impl LockWaits {
         }
     }
 
-    /// The log has the release of a lock.
+    /// The log has the release of a lock. That wakes all waiters, so what was known of them is void.
     pub(super) fn note_freed(&mut self, ino: Ino, now: Moment) {
         if self.0.remove(&ino).is_some_and(|waits| waits.is_wanted_elsewhere) {
             self.0.entry(ino).or_default().handoff_until = now + HANDOFF_TIME;

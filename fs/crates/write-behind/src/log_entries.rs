@@ -1,4 +1,18 @@
-//! Turns a batch into proposals. Each one has at most the payload that a log entry can carry.
+//! Turns a batch into the proposals that commit it.
+//!
+//! A batch is the front of the node's queue: changes of names, attributes and locks, and written bytes of
+//! files. Each change becomes one item of a proposal. The bytes of a file become `Op::Flush` items, whose
+//! *pieces* each say where one range of the file is: in a chunk that is stored already, or in the proposal's
+//! own payload.
+//!
+//! A log entry carries at most `CHUNK_BYTES_MAX` of payload, and an op at most `FLUSH_PIECES_MAX` pieces. So
+//! a batch can need several proposals, and a file several ops. The flusher commits them one after the other.
+//!
+//! # Invariants
+//! - The items keep the order of the batch.
+//! - Only the first op for a file's bytes has their truncation (`cut`). A second one would cut off the pieces
+//!   before it.
+//! - Only the last proposal tells the mount log that the bytes of the batch's files are committed.
 
 use std::sync::Arc;
 
@@ -22,17 +36,21 @@ pub(super) struct BatchProposal {
 }
 
 impl BatchProposal {
+    /// Adds the ops that commit these pieces of a file.
     fn add_flush(&mut self, flush: &mut FileFlush, pieces: &[Piece]) {
         self.items.extend(flush_ops(flush, pieces));
+        // `logged.items` has the number of each item's change in the queue. 0 stands for bytes of a file.
         self.logged.items.resize(self.items.len(), 0);
-        // Further pieces must not cut these off.
+        // If further pieces follow in the next proposal, they must not repeat the truncation.
         flush.cut = None;
     }
 }
 
-/// The proposals for `batch`, in their order. There are several only if its bytes exceed the payload of a log entry.
+/// The proposals for `batch`, in their order. There are several only if its bytes exceed the payload of a log
+/// entry.
 pub(super) fn assemble(batch: Batch) -> Vec<BatchProposal> {
-    let (mut proposals, mut last) = (Vec::new(), BatchProposal::default());
+    let mut proposals = Vec::new();
+    let mut last = BatchProposal::default();
     for entry in batch.entries {
         let mut flush = match entry {
             Entry::Change(number, item) => {
@@ -43,6 +61,7 @@ pub(super) fn assemble(batch: Batch) -> Vec<BatchProposal> {
             }
             Entry::Bytes(flush) => flush,
         };
+
         let mut pieces = Vec::new();
         match std::mem::replace(&mut flush.contents, Contents::InMemory(Vec::new())) {
             Contents::Stored(stored) => {
@@ -51,12 +70,14 @@ pub(super) fn assemble(batch: Batch) -> Vec<BatchProposal> {
             }
             Contents::InMemory(runs) => {
                 for run in &runs {
+                    // The payload is full: end this proposal with the pieces that the file has in it so far.
                     if last.payload.len() + run.1.len() > CHUNK_BYTES_MAX as usize {
                         if !pieces.is_empty() {
                             last.add_flush(&mut flush, &std::mem::take(&mut pieces));
                         }
                         proposals.push(std::mem::take(&mut last));
                     }
+
                     let offset = u32::try_from(last.payload.len()).unwrap_or(u32::MAX);
                     last.payload.extend_from_slice(&run.1);
                     pieces.push(piece_of(run, PieceData::Inline { offset }));
@@ -65,12 +86,14 @@ pub(super) fn assemble(batch: Batch) -> Vec<BatchProposal> {
         }
         last.add_flush(&mut flush, &pieces);
     }
-    (last.logged.upto, last.logged.files) = (batch.upto, batch.files);
+
+    last.logged.upto = batch.upto;
+    last.logged.files = batch.files;
     proposals.push(last);
     proposals
 }
 
-/// Describes a run whose bytes are in `data`.
+/// Describes a run, which is a file's offset and the bytes there. `data` says where these bytes are kept.
 pub(super) fn piece_of((offset, run): &(u64, Bytes), data: PieceData) -> Piece {
     Piece {
         offset: *offset,
@@ -95,6 +118,7 @@ fn flush_ops(file: &FileFlush, pieces: &[Piece]) -> Vec<BatchItem> {
                 state: file.state,
             },
         });
+
         rest = later;
         if rest.is_empty() {
             return items;

@@ -1,4 +1,10 @@
 //! How much may be pending on this node, depending on the memory that its process uses.
+//!
+//! More pending changes let a burst of writes go on without waiting for the device, but the daemon should
+//! stay small. So the flusher measures the process at each tick, and pending changes get what the rest of it
+//! leaves of `memory_bytes_aim`: three quarters for written bytes, and one for the queue of other changes.
+//! Each share stays between a minimum and a maximum, so writers make progress however large the process is. A
+//! change that would pass the budget waits for a commit.
 
 use super::WriteBehindOptions;
 
@@ -28,6 +34,7 @@ impl MemoryBudget {
         pending_bytes: usize,
     ) -> Self {
         let resident_bytes = usize::try_from(resident_bytes).unwrap_or(usize::MAX);
+        // Pending changes do not count against their own budget, or it would shrink as they use it.
         let others = resident_bytes.saturating_sub(pending_bytes);
         let left = options.memory_bytes_aim.saturating_sub(others);
         Self {
@@ -40,8 +47,8 @@ impl MemoryBudget {
         }
     }
 
-    /// Bytes that one store operation may take. It is at most half, so that writers can fill the other half
-    /// meanwhile.
+    /// Bytes that one store operation may take, to write them as chunks. It is at most half of the budget, so
+    /// that writers can fill the other half meanwhile.
     pub(super) fn large_bytes(&self, options: &WriteBehindOptions) -> usize {
         options.large_bytes_max.min(self.dirty_bytes / 2)
     }

@@ -1,4 +1,9 @@
 //! Limits of write-behind, and how they depend on the device.
+//!
+//! A node keeps changes in memory (they are *pending*), and its flusher commits them in batches. Few written
+//! bytes travel *inline*, in the batch's log entry. Larger amounts first become chunks, in a *store
+//! operation*. The options say how much may be pending, when the flusher begins, and which of the two ways it
+//! takes. The daemon derives them from the speed of its device, and the simulation makes them small.
 
 use std::time::Duration;
 
@@ -15,66 +20,75 @@ const BATCH_BYTES_MIN: usize = 512 << 10;
 const BATCH_BYTES_MAX: usize = 2 << 20;
 /// Memory that a batch takes in addition to its bytes, if each write has at least a page.
 const BATCH_OVERHEAD_BYTES: usize = 128 << 10;
-/// Limits of `inline_bytes_max`.
+/// The least and the most that `inline_bytes_max` can be.
 pub(super) const INLINE_BYTES: std::ops::RangeInclusive<usize> = 64 << 10..=512 << 10;
-/// Data that is synced in small amounts is often overwritten soon. About one part in this many still exists
-/// when it would be moved from the log to a chunk.
+/// Data that is synced in small amounts is often overwritten soon. About one byte in this many still exists
+/// when the leader would move it from the log to a chunk, and only that byte is written twice.
 const OVERWRITTEN_PARTS: u32 = 2;
 
-/// With a fast device, the network carries the next bytes of a file while the devices sync the last ones.
+/// Store operations that run at a time with a fast device. The network then carries the next bytes of a file
+/// while the devices sync the last ones.
 const OVERLAPPING_STORES: usize = 3;
 
+/// The limits of one node's pending changes and leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteBehindOptions {
-    /// Written bytes that may always be pending.
+    /// Written bytes that may be pending, however large the process is.
     pub dirty_bytes_min: usize,
     /// Written bytes that may be pending if memory allows. Beyond that, writers wait.
     pub dirty_bytes_max: usize,
-    /// The same if replaced bytes count, too. At half of this, the flusher commits them.
+    /// Limit for all pending writes, including those that later ones have replaced: the mount log keeps each
+    /// write until its commit. At half of this, the flusher commits them. Beyond it, writers wait.
     pub logged_bytes_max: usize,
     /// Additional written bytes for files that applications sync. So a database does not wait for memory that
     /// other applications have filled.
     pub synced_bytes_max: usize,
-    /// Bytes that one store operation takes, and that may be pending in one file meanwhile.
+    /// The most bytes that one store operation takes, and that may gather in one file for the next one.
     pub large_bytes_max: usize,
     /// From this number of pending bytes on, the flusher commits them although nobody waits.
     pub background_bytes: usize,
-    /// The same for the number of files with waiting bytes. Each plan of the flusher visits all dirty files, so thousands
-    /// of them would slow down every fsync. With three times as many, further changes wait.
+    /// From this number of files with waiting bytes on, the flusher commits them although nobody waits. Each
+    /// of its plans visits all dirty files, so thousands of them would slow down every fsync. With three
+    /// times as many, further changes wait.
     pub background_files: usize,
     /// Inode numbers that a node reserves at a time.
     pub reserved_inodes: u32,
-    /// Entries of the queue in one batch. A part with many pieces becomes several operations, so this must stay far
-    /// below `BATCH_ITEMS_MAX`.
+    /// Entries of the queue in one batch. An entry with many ranges of a file becomes several ops, so this
+    /// must stay far below `BATCH_ITEMS_MAX`, the limit of ops in one log entry.
     pub batch_changes_max: usize,
     /// Changes that may wait in the queue, if the cluster commits them quickly.
     pub queued_max: usize,
     /// Memory that the queue and the overlay's rows may always take.
     pub queue_bytes_min: usize,
-    /// Memory that they may take if there is enough.
+    /// Memory that the queue and the overlay's rows may take while the process is small.
     pub queue_bytes_max: usize,
-    /// If the process uses more memory than this, only the minimum may be pending.
+    /// The size that the whole process should not pass. Pending changes get what the rest of the process
+    /// leaves of it, but at least `dirty_bytes_min` and `queue_bytes_min`.
     pub memory_bytes_aim: usize,
     /// A pending change is committed at this age, although nobody waits.
     pub age_max: Duration,
-    /// Bytes that a batch can carry in the log. If there are more, they are stored as chunks. Synced bytes that shrink
-    /// count less.
+    /// Bytes that a batch can carry in the log. If there are more, they are stored as chunks. For a flush,
+    /// bytes that compress well count less.
     pub inline_bytes_max: usize,
-    /// Estimated memory for uncommitted bytes of closed files. Beyond that, a close waits for its commit. Small files
-    /// together may have more while no application syncs.
+    /// Estimated memory for the uncommitted bytes of a closed file. Beyond that, its close waits for the
+    /// commit. The limit also holds for all closed files together, which may have four times as much while no
+    /// application syncs.
     pub closed_bytes_max: usize,
-    /// Early commits of tiny files that a node can make in a row, after a quiet time.
+    /// After a quiet time, a node makes this many commits in a row only because tiny files were closed or
+    /// renamed. See `closed_files.rs`.
     pub early_commits_max: u32,
+    /// The size up to which a store operation fills one chunk.
     pub chunk_bytes_max: usize,
     /// Chunks that one store operation writes in parallel.
     pub chunk_writes_max: usize,
     /// Store operations that run at a time.
     pub file_stores_max: usize,
-    /// Leases that this node holds at most.
+    /// With more leases than this, the node releases unused ones.
     pub leases_max: usize,
-    /// The kernel may cache an answer for at most this time, if it can be made to forget it earlier.
+    /// The kernel may cache a name or attributes for at most this time, if the node can make it forget them
+    /// earlier.
     pub cache_ttl_max: Duration,
-    /// The kernel may cache any other answer for at most this time.
+    /// The kernel may cache any other answer for at most this time. A recall has to wait for its end.
     pub unrecorded_ttl_max: Duration,
 }
 
@@ -114,12 +128,15 @@ impl WriteBehindOptions {
     pub fn for_device(device: &DeviceSpeed) -> Self {
         let mut options = Self::default();
         let bytes_in = |time| usize::try_from(device.bytes_in(time)).unwrap_or(usize::MAX);
-        // A slow device is busy with one store operation, and other applications' syncs would wait behind more chunks.
+
+        // A slow device is busy with one store operation, and other applications' syncs would wait behind
+        // more chunks.
         if bytes_in(BATCH_TIME) >= 2 * BATCH_BYTES_MAX {
             options.file_stores_max = OVERLAPPING_STORES;
             // The chunks in flight need the memory, and a fast device takes a burst as quickly as it comes.
             options.dirty_bytes_max = OVERLAPPING_STORES * (BATCH_BYTES_MAX + BATCH_OVERHEAD_BYTES);
         }
+
         Self {
             background_bytes: bytes_in(BATCH_TIME).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX),
             // Data in the log is written a second time if it survives. Data in a chunk costs one more sync.

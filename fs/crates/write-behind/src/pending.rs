@@ -1,5 +1,23 @@
-//! Changes of this node that are not committed yet: a queue in the order in which they commit, the overlay that shows
-//! their effect, and the written bytes of each file.
+//! Changes of this node that are not committed yet.
+//!
+//! The node has acknowledged these changes, so reads must see them, and they must later commit with the same
+//! effect. [`Pending`] keeps them in three forms:
+//! - The *overlay* has the rows of metadata as the changes have left them. Reads see it over the committed
+//!   state.
+//! - The *queue* has the changes of names, attributes and locks, in the order in which they commit.
+//! - Each *dirty file* has its written bytes. They stay outside of the queue at first, so that later writes
+//!   replace earlier ones, and no change waits for a large file. When they are ready to commit, they form a
+//!   *part*, which gets an entry in the queue (`pending/batch.rs`).
+//!
+//! One counter numbers all changes and entries. A flush or a lease remembers a number, and later asks whether
+//! all up to it has committed.
+//!
+//! A call adds a change with [`Pending::apply`]. The flusher takes the front of the queue as a *batch*, and
+//! calls [`Pending::commit`] once this node has applied its log entry. Only then does the overlay drop the
+//! rows, so no read misses a change in between. Each step is also recorded in the *mount log*, from which the
+//! next daemon repeats the uncommitted changes if this one ends.
+//!
+//! A *project* is a directory tree whose usage is counted, for its quota. The invariants are at [`Pending`].
 
 mod batch;
 mod invariants;
@@ -29,6 +47,7 @@ use bramble_backend::mount_log::{MountLog, result_of};
 /// Estimated memory for a queued change, in addition to its rows in the overlay.
 const QUEUED_BYTES: usize = 256;
 
+/// An entry of the queue.
 struct Queued {
     number: u64,
     item: QueuedItem,
@@ -42,7 +61,7 @@ enum QueuedItem {
 
 /// A change of names, attributes or locks.
 struct QueuedChange {
-    /// The project whose use the change affects, and the most that it adds.
+    /// The project whose usage the change affects, and the most that it adds.
     effect: Option<(ProjectId, Usage)>,
     /// When the change was made.
     at: Moment,
@@ -50,6 +69,7 @@ struct QueuedChange {
     inodes: Vec<Ino>,
     item: BatchItem,
     /// For a lock or an unlock: all locks that its lock owner had on the file before, unless they are many.
+    /// If the lock owner returns to these locks, the change need not commit (`pending/locks.rs`).
     earlier_locks: Option<Box<[Lock]>>,
 }
 
@@ -61,6 +81,7 @@ impl Queued {
         }
     }
 
+    /// The file, if this entry stands for its bytes.
     fn file(&self) -> Option<Ino> {
         match self.item {
             QueuedItem::Change(_) => None,
@@ -92,16 +113,17 @@ pub(super) struct Pending {
     log: Arc<MountLog>,
     overlay: Checked<Overlay>,
     queue: VecDeque<Queued>,
-    /// The names and values in `queue`. The overlay has only the last value of an attribute.
+    /// The bytes of all names and values in `queue`. The overlay's size does not cover them, because it has
+    /// only the last value of an extended attribute.
     value_bytes: usize,
     dirty: BTreeMap<Ino, DirtyFile>,
     /// Total of all files in `dirty`.
     sizes: Sizes,
     /// How many entries at the front of the queue are in the batch that is being committed.
     batched: usize,
-    /// Number of the last store operation.
+    /// Number of the last store operation, which stores bytes of files as chunks.
     stores: u64,
-    /// The queue has the results of store operations up to this number.
+    /// The value of `number` when the last store operation ended. Its results are in the entries up to here.
     stored_upto: u64,
     /// How much each project's usage can grow once everything is committed, at most.
     projects: BTreeMap<ProjectId, PendingUsage>,
@@ -156,7 +178,7 @@ impl Pending {
         self.dirty.get(&ino).map_or(0, DirtyFile::active_cost_bytes)
     }
 
-    /// The part of these bytes that probably shrinks in a store.
+    /// How many of the bytes of [`Pending::active_bytes_of`] probably compress.
     pub(super) fn shrinking_bytes_of(&self, ino: Ino) -> usize {
         self.dirty.get(&ino).map_or(0, DirtyFile::active_shrinking_bytes)
     }
@@ -166,7 +188,7 @@ impl Pending {
         self.queue.len()
     }
 
-    /// Number of those that are in no batch yet.
+    /// Number of entries in the queue that are in no batch yet.
     pub(super) fn unbatched(&self) -> usize {
         self.queue.len().saturating_sub(self.batched)
     }
@@ -212,7 +234,8 @@ impl Pending {
         written.chain(queued).min()
     }
 
-    /// Whether an fsync of `ino` has anything to flush.
+    /// Whether an fsync of `ino` has anything to commit. It also covers all closed files, names and
+    /// attributes.
     pub(super) fn needs_flush(&self, ino: Ino) -> bool {
         self.dirty.contains_key(&ino) || self.sizes.closed_bytes > 0 || self.has_names()
     }
@@ -230,18 +253,18 @@ impl Pending {
 
     /// Whether all changes up to `number` are committed. Written bytes count only for `files`.
     pub(super) fn is_committed(&self, files: &Files, number: u64) -> bool {
-        let later = |file: &DirtyFile| file.oldest().number > number;
-        let queue = self.queue.front().is_none_or(|queued| queued.number > number);
-        queue
+        let is_newer = |file: &DirtyFile| file.oldest().number > number;
+        let is_queue_committed = self.queue.front().is_none_or(|queued| queued.number > number);
+        is_queue_committed
             && match files {
-                Files::All => self.dirty.values().all(later),
-                Files::These(files) => files.iter().all(|ino| self.dirty.get(ino).is_none_or(later)),
+                Files::All => self.dirty.values().all(is_newer),
+                Files::These(files) => files.iter().all(|ino| self.dirty.get(ino).is_none_or(is_newer)),
             }
     }
 
-    /// Finds those of `files` with bytes that changes up to `number` have written and that the flusher must
-    /// take. Returns them with their estimated memory, and whether any of `files` is being stored. Queued
-    /// bytes are not included.
+    /// Finds those of `files` whose bytes a flush up to `number` needs, and that are not in the queue yet.
+    /// Returns them with their estimated memory, and whether any of `files` is being stored. Such a file is
+    /// left out: its newer bytes must follow the stored ones.
     pub(super) fn files_to_flush(&self, files: &Files, number: u64) -> (Vec<(Ino, usize)>, bool) {
         let mut is_storing = false;
         let mut found = Vec::new();
@@ -252,6 +275,7 @@ impl Pending {
                 found.push((*ino, file.active_cost_bytes()));
             }
         };
+
         match files {
             Files::All => self.dirty.iter().for_each(|(ino, file)| check(ino, file)),
             Files::These(files) => files
@@ -274,8 +298,11 @@ impl Pending {
         file.map(|file| file.view(start, end)).unwrap_or_default()
     }
 
-    /// Applies a change in memory, to be committed later. `leases` are those that it needs. A refused
-    /// change has no effect. The queue and the mount log get the result, never the request.
+    /// Applies a change in memory, to be committed later. `leases` are those that it needs. The inner error
+    /// is a refusal, which has no effect.
+    ///
+    /// The queue and the mount log get the result, never the request: an append, for example, with the offset
+    /// that it has got. The same request could have another result on a later state.
     pub(super) fn apply(
         &mut self,
         proposal: &Proposal,
@@ -289,17 +316,21 @@ impl Pending {
             Err(error) => return Ok(Err(error)),
         };
         self.number = number;
+
+        // An op can succeed and change nothing. Then there is nothing to commit.
         let Some(result) = result_of(&proposal.op, &reply) else {
             self.drop_committed_rows();
             return Ok(Ok((reply, events)));
         };
         self.log
             .change(number, proposal.time, leases, &result, &proposal.payload, &reply);
+
         // This reads only rows that the change has just put into the overlay.
         let effect = usage::effect_of(&proposal.op, &reply, &self.overlay.reader())?;
         if let Some((project, added)) = effect {
             self.projects.entry(project).or_default().enqueue(added);
         }
+
         if let Some(op) = self.keep_bytes(result, &proposal.payload, &reply, now) {
             self.value_bytes += batch::value_bytes_of(&op);
             let item = QueuedItem::Change(Box::new(QueuedChange {
@@ -350,6 +381,7 @@ impl Pending {
         }
     }
 
+    /// Makes the newest change to the bytes of `inode`, which becomes dirty if it is not yet.
     fn edit_file(&mut self, inode: &Inode, now: Moment, edit: impl FnOnce(&mut DirtyFile, ChangeStamp)) {
         let change = ChangeStamp {
             number: self.number,
@@ -357,28 +389,34 @@ impl Pending {
         };
         let file = self.dirty.entry(inode.ino);
         let file = file.or_insert_with(|| DirtyFile::new(change, inode.project));
+        // Nobody finds a file without a name after a failover, so its bytes need not keep their position.
         file.may_lag |= inode.nlink == 0;
         self.edit(inode.ino, |file| edit(file, change));
     }
 
     /// An application that syncs the file has overwritten a part of it, as a database does with its pages.
+    /// Such an application decides itself when its bytes must be safe, so batches do not take them along
+    /// unasked.
     pub(super) fn note_pages(&mut self, ino: Ino) {
         if let Some(file) = self.dirty.get_mut(&ino) {
             file.may_lag = true;
         }
     }
 
-    /// Edits a dirty file and updates the totals. `None` if the file is not dirty.
+    /// Edits a dirty file, updates the totals, and drops the file if it is clean afterwards. `None` if the
+    /// file is not dirty.
     fn edit<T>(&mut self, ino: Ino, edit: impl FnOnce(&mut DirtyFile) -> T) -> Option<T> {
         let file = self.dirty.get_mut(&ino)?;
         let before = file.sizes();
         let done = edit(file);
+
         let after = file.sizes();
         self.sizes = self.sizes.with(before, after);
         if file.project() != NO_PROJECT {
             let usage = self.projects.entry(file.project()).or_default();
             usage.files = usage.files.with(before, after);
         }
+
         if file.is_clean() {
             self.dirty.remove(&ino);
             self.log.file_committed(ino, self.number + 1);
@@ -395,7 +433,8 @@ impl Pending {
         }
     }
 
-    /// The bytes of [`Pending::project_usage`], and the charges for the extents that they can become.
+    /// The most bytes that the pending changes can add to a project: those of [`Pending::project_usage`], and
+    /// what the quota charges for the extents of the written ranges. See `pending/usage.rs`.
     pub(super) fn growth_bytes_max(&self, project: ProjectId) -> u64 {
         self.projects.get(&project).map_or(0, |usage| {
             usage.queued.allocated_bytes + as_u64(usage.files.cost_bytes)
@@ -414,6 +453,7 @@ impl Pending {
         let written = written.filter_map(|file| Some((file.project(), file.waiting_since()?)));
         let waiting = self.changes(self.batched);
         let made = waiting.filter_map(|change| Some((change.effect?.0, change.at)));
+
         let mut since: BTreeMap<ProjectId, Moment> = BTreeMap::new();
         for (project, at) in written.chain(made).filter(|(project, _)| *project != NO_PROJECT) {
             let oldest = since.entry(project).or_insert(at);
@@ -434,10 +474,12 @@ impl Pending {
         self.edit(ino, |file| file.forget(number));
     }
 
+    /// The files with uncommitted bytes.
     pub(super) fn uncommitted_files(&self) -> Vec<Ino> {
         self.dirty.keys().copied().collect()
     }
 
+    /// The inodes with uncommitted bytes, names or attributes.
     pub(super) fn uncommitted_inodes(&self) -> BTreeSet<Ino> {
         let changed = self.changes(0).flat_map(|change| &change.inodes);
         self.dirty.keys().chain(changed).copied().collect()
@@ -454,13 +496,14 @@ impl Pending {
     }
 
     /// The files for which [`Pending::is_active`] is true.
-    pub(super) fn dirty_files(&self) -> BTreeSet<Ino> {
+    pub(super) fn active_files(&self) -> BTreeSet<Ino> {
         let active = self.dirty.iter().filter(|(_, file)| file.is_active());
         active.map(|(ino, _)| *ino).collect()
     }
 
-    /// Drops overlay rows that the committed state covers, or that belong to bytes which nobody needed any
-    /// more. Must run before waiters are woken.
+    /// Counts all changes before the front of the queue as committed, and drops their rows from the overlay.
+    /// This covers changes that need no batch, such as cancelled locks and dropped bytes. Must run before
+    /// waiting flushes are woken.
     pub(super) fn drop_committed_rows(&mut self) {
         let upto = self.newest_before(0);
         if upto > self.committed {
@@ -468,7 +511,8 @@ impl Pending {
         }
     }
 
-    /// Number of the newest change before the entry at this position of the queue.
+    /// Number of the newest change before the entry at this position of the queue. If the queue has no such
+    /// entry, that is the newest change of all.
     fn newest_before(&self, position: usize) -> u64 {
         let next = self.queue.get(position).map(|queued| queued.number);
         next.map_or(self.number, |next| next.saturating_sub(1))
@@ -486,12 +530,14 @@ impl Pending {
                 self.projects.entry(project).or_default().dequeue(added);
             }
         }
+
         for ino in files {
             self.edit(ino, DirtyFile::committed);
             if let Some(file) = self.dirty.get(&ino) {
                 self.log.file_committed(ino, file.oldest().number);
             }
         }
+
         self.projects.retain(|_, usage| *usage != PendingUsage::default());
         self.drop_overlay_rows(self.newest_before(0));
         self.log.batch_done();
@@ -504,6 +550,7 @@ impl Pending {
             self.log.queue_committed(upto);
             self.committed = upto;
         }
+
         let dirty = &self.dirty;
         self.overlay
             .change()
@@ -514,6 +561,7 @@ impl Pending {
     pub(super) fn clear(&mut self) -> BTreeSet<Ino> {
         let mut inodes: BTreeSet<Ino> = self.dirty.keys().copied().collect();
         inodes.extend(self.changes(0).flat_map(|change| inodes_of(&change.item.op)));
+
         self.queue.clear();
         self.value_bytes = 0;
         self.dirty.clear();
@@ -540,7 +588,7 @@ fn changed_records(op: &Op, reply: &Reply, leases: &[LeaseKey]) -> Vec<Ino> {
     leases.iter().filter_map(|key| key.ino()).chain(made).collect()
 }
 
-/// The inodes that a queued change names. Empty for locks.
+/// The inodes whose numbers stand in a queued change. Empty for locks.
 pub(super) fn inodes_of(op: &Op) -> Vec<Ino> {
     match op {
         Op::Create { parent, ino, .. } => ino.iter().copied().chain([*parent]).collect(),

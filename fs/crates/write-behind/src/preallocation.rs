@@ -1,16 +1,21 @@
 //! Allocates a small, empty file by writing zeros.
 //!
-//! Only the cluster can decide `fallocate`, so each call waits for two commits. restic and some archivers call it for
-//! each new file, and overwrite the range at once. The zeros then never leave this node's memory.
+//! Only the cluster can decide `fallocate`, so each call waits for two commits: that of the node's earlier
+//! changes, and its own. restic and some archivers call it for each new file, and overwrite the range at
+//! once. For an empty file, a write of zeros has the same effect, and the node can answer it from memory. If
+//! the application then overwrites the zeros, they never leave this node.
 
 use bytes::Bytes;
 use raftstore::kv::KvError;
 use raftstore::meta::{Data, Fallocate, Op, Reader, WriteAt};
 
-/// If an application does not overwrite the range, this many zeros take about as long on a USB stick as two commits.
+/// If an application does not overwrite the range, this many zeros take about as long on a USB stick as two
+/// commits.
 const ZEROS_BYTES_MAX: usize = 512 << 10;
 
-/// The write that has the effect of `op`, with its payload. The result is reliable only under the file's lease.
+/// The write that has the effect of `op`, with its payload. `None` unless `op` allocates a small range at the
+/// start of an empty file. The result is reliable only under the file's lease, so the caller asks again in
+/// each attempt.
 pub(super) fn as_write(op: &Op, reader: &Reader) -> Result<Option<(Op, Bytes)>, KvError> {
     let &Op::Fallocate {
         ino,
@@ -24,6 +29,7 @@ pub(super) fn as_write(op: &Op, reader: &Reader) -> Result<Option<(Op, Bytes)>, 
     let Ok(len @ 1..=ZEROS_BYTES_MAX) = usize::try_from(len) else {
         return Ok(None);
     };
+
     let is_empty = reader.inode(ino)?.is_some_and(|inode| inode.size == 0);
     let write = Op::Write {
         ino,

@@ -1,4 +1,10 @@
-//! Limits the queue of changes by the time that its commit takes. Each fsync and each recall waits for the whole queue.
+//! Limits the queue of uncommitted changes by the time that its commit takes.
+//!
+//! Each fsync and each recall of a lease waits for the whole queue, so a long queue of one application delays
+//! all others. No fixed length suits all clusters. So the flusher reports how long each batch took, and the
+//! limit becomes the number of changes that would commit in [`QUEUE_TIME`] at that rate. It falls at once,
+//! rises by at most an eighth for each batch, and stays between [`QUEUED_MIN`] and the option `queued_max`.
+//! Changes wait while the queue is at its limit.
 
 use std::time::Duration;
 
@@ -10,11 +16,13 @@ const QUEUED_MIN: usize = 1024;
 const MEASURED_CHANGES_MIN: usize = QUEUED_MIN / 4;
 
 pub(super) struct QueueLimit {
+    /// The present limit.
     changes: usize,
     changes_max: usize,
 }
 
 impl QueueLimit {
+    /// Begins with a guess, which holds until the first large batch is measured.
     pub(super) fn new(changes_max: usize) -> Self {
         let changes = changes_max.min(4 * QUEUED_MIN);
         Self { changes, changes_max }

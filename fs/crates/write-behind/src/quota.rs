@@ -1,4 +1,18 @@
 //! Checks quotas on this node, before it acknowledges a change.
+//!
+//! A quota limits the bytes and inodes of a *project*, which is a directory tree. The node answers a change
+//! from memory, and the cluster must not refuse it later. So the check has to happen here: the committed
+//! usage, this node's pending changes and the new change must fit the limit together. `state.rs` calls
+//! [`WriteBehindState::check_quota`] as the last step before it makes a change.
+//!
+//! Pending changes count with an upper bound. If a change fails only because of them, the node commits them,
+//! which gives the exact usage, and checks again.
+//!
+//! The node does not see the pending changes of other nodes, so together they can pass a limit by a little.
+//! To keep that small, each node commits soon while a project is close to its limit.
+//!
+//! Applications expect that they can overwrite and rename files on a full disk. So bytes that replace others
+//! are free. A change that only splits an extent or lengthens a name has a higher limit, `rewrite_bytes_max`.
 
 use std::time::Duration;
 
@@ -16,18 +30,20 @@ use super::state::{Attempt, RequestedChange, WriteBehindState};
 /// nodes together have fewer pending bytes than this. So none of them can exceed the limit by much while
 /// others use the rest of it.
 const CLOSE_BYTES: u64 = 64 << 20;
-/// The same for the number of inodes.
+/// As [`CLOSE_BYTES`], for the number of inodes.
 const CLOSE_INODES: u64 = 65_536;
 /// Pending changes of a close project are committed when they are this old and the flusher checks them.
 const CLOSE_AGE_MAX: Duration = Duration::from_millis(250);
 /// Extents that are read to find out how much new space a write takes. If the range has more of them, it
 /// counts as new as a whole.
 const EXTENTS_MAX: usize = 256;
-/// Writes of whole sectors split a file into so few extents that they can always replace existing bytes.
+/// An overwrite of whole sectors is always free. Such writes cannot split a file into more than one extent
+/// for each sector.
 const SECTOR_BYTES: u64 = 512;
 
 impl WriteBehindState {
-    /// Checks whether a quota forbids the change. `None` if it does not.
+    /// Checks the change against its project's quota. `None` if it may be made. Otherwise returns the
+    /// refusal, or the flush after which the caller must try again.
     pub(super) fn check_quota(
         &self,
         requested: &RequestedChange<'_>,
@@ -55,6 +71,7 @@ impl WriteBehindState {
                 if limit > 0 && project.usage.inodes.saturating_add(pending) >= limit {
                     return Ok(Some(self.quota_exceeded(project.id, pending > 0)));
                 }
+
                 let more = name_charge_bytes(name) + new.target.len();
                 Ok(self.check_growth(&project, more as u64, project.limits.bytes))
             }
@@ -90,7 +107,7 @@ impl WriteBehindState {
         }
     }
 
-    /// Checks that `bytes` more stay within `limit`. A limit of 0 allows everything.
+    /// Checks that `bytes` more stay within `limit`. `None` if they do. A limit of 0 allows everything.
     fn check_growth(&self, project: &Project, bytes: u64, limit: u64) -> Option<Attempt> {
         let without_pending = project.usage.allocated_bytes.saturating_add(bytes);
         let with_pending = without_pending.saturating_add(self.pending.growth_bytes_max(project.id));
@@ -98,7 +115,8 @@ impl WriteBehindState {
             .then(|| self.quota_exceeded(project.id, without_pending <= limit))
     }
 
-    /// The project of `parent`, if it has a limit and `name` does not exist yet.
+    /// The project of `parent`, if it has a limit and `name` does not exist yet. With an existing name, the
+    /// change adds no entry.
     fn project_of_new_name(&self, parent: Ino, name: &[u8]) -> Result<Option<Project>, KvError> {
         Ok(match self.limited_project(parent)? {
             Some((_, project)) if self.reader_ref().lookup(parent, name)?.is_none() => Some(project),
@@ -117,6 +135,8 @@ impl WriteBehindState {
         Ok(limited_project.map(|project| (inode, project)))
     }
 
+    /// Checks a write of `len` bytes at `offset`. It reads the file's extents only if the write would not fit
+    /// as entirely new bytes.
     fn check_bytes(
         &self,
         inode: &Inode,
@@ -127,6 +147,7 @@ impl WriteBehindState {
         if self.check_growth(project, len, project.limits.bytes).is_none() {
             return Ok(None);
         }
+
         // Bytes that replace others take no more space. Most writes of a database do that.
         let end = offset.saturating_add(len);
         let written = self.pending.unflushed(inode.ino, offset, end);
@@ -134,14 +155,17 @@ impl WriteBehindState {
         if more > 0 || offset.is_multiple_of(SECTOR_BYTES) && len.is_multiple_of(SECTOR_BYTES) {
             return Ok(self.check_growth(project, more, project.limits.bytes));
         }
+
+        // An unaligned overwrite adds no data, but up to two extents: its own, and one more if it splits
+        // another. The quota charges for each, or tiny writes could fill the devices with rows.
         let split = 2 * EXTENT_CHARGE_BYTES;
         Ok(self.check_growth(project, split as u64, project.limits.rewrite_bytes_max()))
     }
 
-    /// The change would exceed the limit. If that is only so because pending changes count with their upper
-    /// limit, they are flushed first to get the exact usage.
-    fn quota_exceeded(&self, project: ProjectId, is_pending: bool) -> Attempt {
-        if is_pending {
+    /// The outcome for a change that would exceed the limit. If that may only be so because pending changes
+    /// count with their upper bound, they are flushed first to get the exact usage.
+    fn quota_exceeded(&self, project: ProjectId, may_fit_after_flush: bool) -> Attempt {
+        if may_fit_after_flush {
             Attempt::Flush(self.pending.files_of_project(project))
         } else {
             Attempt::Refused(MetaError::Refused(Refusal::QuotaExceeded))
@@ -168,6 +192,7 @@ impl WriteBehindState {
     }
 }
 
+/// Whether the usage, with this node's `pending` changes, is within the margin of one of the limits.
 fn is_close(project: &Project, pending: Usage) -> bool {
     let close = |limit: u64, used: u64, pending: u64, margin: u64| {
         limit > 0 && used.saturating_add(pending).saturating_add(margin) > limit
@@ -192,6 +217,7 @@ fn new_bytes(
     if extents.len() >= EXTENTS_MAX {
         return Ok(end - start);
     }
+
     let there = extents.iter().map(|extent| (extent.offset, extent.len));
     let gaps = uncovered_ranges(start..end, there.chain(written));
     Ok(gaps.iter().map(|gap| gap.end - gap.start).sum())

@@ -1,4 +1,23 @@
-//! Handles the leader's messages about leases: grants, recalls and validity.
+//! Handles the leader's messages about leases, and returns a lease that another node needs.
+//!
+//! Under a lease, this node may have changed an inode in memory, and its kernel may have cached names,
+//! attributes and pages. The next holder must see those changes, and this node must not show old data
+//! afterwards. So for each *recall*, a task runs [`give_up`], which undoes all reliance on the lease before
+//! it releases it.
+//!
+//! Applications go on meanwhile, and can make the kernel cache the inode again. So the task is a loop.
+//! [`WriteBehindShared::try_release`] checks all conditions under the lock of the state, and either releases
+//! the lease or names the next obstacle. On the way it *closes* the lease, so that no new call can use it.
+//!
+//! A hand-over of a changed inode costs a commit. So a node whose applications are busy with the inode first
+//! keeps the lease for a moment, and one commit pays for many calls.
+//!
+//! # Invariants
+//! When the node releases a lease:
+//! - no call uses it, and all changes under it are committed;
+//! - the kernel has forgotten the names and attributes that rely on it, unless a shared lease remains;
+//! - the kernel's pages have been dropped, unless [`FORGET_TRIES`] tries were not enough;
+//! - the leader has been told of the leases of all files that this node has created.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,19 +33,21 @@ use raftstore::meta::{FileKind, SessionId};
 use super::backend::{LeasedBackend, WriteBehindShared};
 use super::pending::Files;
 
-/// How often the kernel's pages are dropped before a lease is released. Applications can keep reading mapped
-/// pages into the cache.
+/// How often the kernel's pages are dropped before a lease is released all the same. It needs a limit,
+/// because applications can keep reading mapped pages into the cache.
 const FORGET_TRIES: u32 = 8;
 /// While the kernel drops pages, a recall looks for a deadlock at this interval.
 const DEADLOCK_INTERVAL: Duration = Duration::from_secs(2);
-/// A run of changes delays a recall for at most this time, and so do locks.
+/// A series of changes delays a recall for at most this time. So do young locks, which are those that were
+/// taken within this time.
 const HOLD_TIME_MAX: Duration = Duration::from_millis(60);
 /// A pause of this length between two changes ends the hold.
 const HOLD_PAUSE: Duration = Duration::from_millis(2);
-/// A long reader delays a recall for this time. It loses its cached pages with the lease, and the daemon does not see it
-/// use them.
+/// An application that reads through a file delays a recall for this time, because it loses its cached pages
+/// with the lease. The time is fixed: the daemon does not see reads from the kernel's cache.
 const READER_HOLD_TIME: Duration = Duration::from_millis(250);
-/// A reader whose last request is younger than this may only have waited for the lease.
+/// A reader counts as busy if its last request is younger than this. It may only have waited for the lease
+/// since.
 const READER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Handles the leader's messages for a [`LeasedBackend`].
@@ -60,6 +81,9 @@ impl LeaseHolder for WriteBehindHolder {
         self.shared().changed.notify_waiters();
     }
 
+    /// While this node was silent, the leader has granted leases without recalling them here. The session
+    /// ends if the node reports a lease that another node has used for a change. So it keeps only those that
+    /// it cannot do without, and drops the kernel's pages, which may be stale.
     fn bypassed(&self) {
         let Some(kernel_cache) = self.shared().kernel_cache() else {
             return;
@@ -69,7 +93,9 @@ impl LeaseHolder for WriteBehindHolder {
             if state.pending.has_uncommitted(key, last_change) {
                 Some(LeaseMode::Exclusive)
             } else {
-                // A writer does not know of another node's change, and its mapped pages could undo that.
+                // An application that has the file open for writing would not know of another node's change,
+                // and its mapped pages could undo that change. The shared lease makes the leader notice the
+                // conflict.
                 key.ino()
                     .filter(|ino| kernel_cache.has_writer(*ino))
                     .and(Some(LeaseMode::Shared))
@@ -123,17 +149,19 @@ impl LeaseHolder for WriteBehindHolder {
     }
 }
 
-/// Returns a recalled lease to the leader, in these steps:
+/// Returns a recalled lease to the leader. After a short hold for busy applications, it repeats these steps
+/// until nothing prevents the last one:
 /// 1. Make the kernel drop the file's pages. It may write some of them back, so the lease can still be used.
 /// 2. Make the kernel forget names and attributes.
 /// 3. Let no new call use the lease, and wait for those that use it.
 /// 4. Give young locks time to end, once.
-/// 5. Commit the changes that were made under it.
+/// 5. Commit the changes that were made under the lease.
 /// 6. Release it.
 async fn give_up(shared: Arc<WriteBehindShared>, key: LeaseKey) {
     let recall = (shared.now(), key);
     shared.state().recalls.insert(recall);
     shared.hold_while_busy(key).await;
+
     let mut tries = 0;
     loop {
         if let Some((kernel_cache, ino)) = shared.kernel_cache().zip(key.ino())
@@ -148,14 +176,17 @@ async fn give_up(shared: Arc<WriteBehindShared>, key: LeaseKey) {
                 .await
                 .is_err()
             {
-                // A locked page can wait for a lease of the node that waits for this recall. Then only the release ends
-                // the deadlock. Calls on this node still wait for the drop.
+                // The drop waits for a locked page. The call that has locked it may wait for a lease of the
+                // very node that waits for this recall, and then only the release ends the deadlock. So the
+                // recall stops waiting if this node has an unanswered request. Calls on this node still wait
+                // for the drop.
                 let leases = &shared.state().leases;
                 if leases.requested().next().is_some() || !leases.is_recalled(key) {
                     break;
                 }
             }
         }
+
         let mut changed = std::pin::pin!(shared.changed.notified());
         changed.as_mut().enable();
         match shared.try_release(key, tries < FORGET_TRIES) {
@@ -169,7 +200,7 @@ async fn give_up(shared: Arc<WriteBehindShared>, key: LeaseKey) {
                     kernel_cache.note_forced_commit(ino);
                 }
 
-                // The session has ended, and the lease with it.
+                // An error means that the session has ended, and the lease with it.
                 if let Err(error) = shared.flush(&files).await {
                     tracing::debug!(%key, %error, "a recalled lease ended before its changes were committed");
                     break;
@@ -177,6 +208,7 @@ async fn give_up(shared: Arc<WriteBehindShared>, key: LeaseKey) {
             }
         }
     }
+
     shared.state().recalls.remove(&recall);
     shared.changed.notify_waiters();
 }
@@ -196,8 +228,8 @@ enum RecallStep {
 }
 
 impl WriteBehindShared {
-    /// A hand-over costs a commit. So applications that keep changing or reading the inode get a turn, and one commit pays
-    /// for many calls.
+    /// Delays a recall while applications keep changing or reading the inode. A writer keeps the lease until
+    /// it pauses, but at most for as long as a commit takes, which is what the hand-over costs.
     async fn hold_while_busy(&self, key: LeaseKey) {
         let last_write = || self.state().leases.last_write(key, self.now());
         let idle_time = self
@@ -206,15 +238,20 @@ impl WriteBehindShared {
         let Some(since) = self.state().leases.granted_at(key) else {
             return;
         };
+
         let writes = last_write().is_some();
         if !writes && idle_time.is_none_or(|time| time >= READER_WAIT_MAX) {
             return;
         }
-        // The recall can arrive together with the grant. After a failure, no application can use the lease.
+
+        // The recall can arrive together with the grant. The applications' turn begins only when this node
+        // has applied the log up to the grant. An error does not matter, because then nobody can use the
+        // lease.
         let _ = tokio::time::timeout(HOLD_TIME_MAX, self.wait_applied(since)).await;
         if !writes {
             return tokio::time::sleep(READER_HOLD_TIME).await;
         }
+
         let latest = self.now() + self.state().commit_time.min(HOLD_TIME_MAX);
         let busy_until = || Some(latest.min(last_write()? + HOLD_PAUSE));
         while let Some(end) = busy_until().filter(|end| *end > self.now()) {
@@ -222,13 +259,17 @@ impl WriteBehindShared {
         }
     }
 
-    /// A lock that ends before the hand-over needs no commit. A committed one would last for several commits, and
-    /// would overlap with those of the next readers. So new lock owners wait, and young locks get time to end.
-    /// Returns false if there are no such locks, or if they have had their time.
+    /// Begins to *drain* the file's locks: lock owners without a lock wait, and young locks get time to end.
+    /// Returns false if there are no young locks, or if they have had their time.
+    ///
+    /// A lock that ends before the hand-over needs no commit. A committed one would last for several commits,
+    /// and would overlap with the locks of the next readers.
     fn begin_drain(&self, key: LeaseKey) -> bool {
         self.has_young_lock(key) && self.state().leases.drain(key)
     }
 
+    /// Waits up to [`HOLD_TIME_MAX`] for the young locks to end. The lease is open meanwhile, because their
+    /// applications need it to finish and to unlock.
     async fn await_young_locks(&self, key: LeaseKey) {
         self.reopen(key);
         let drained = async {
@@ -239,10 +280,13 @@ impl WriteBehindShared {
         let _ = tokio::time::timeout(HOLD_TIME_MAX, drained).await;
     }
 
+    /// Whether the file has an uncommitted lock that was taken just now, and may end soon.
     fn has_young_lock(&self, key: LeaseKey) -> bool {
-        let (state, mode) = (self.state(), LeaseMode::Exclusive);
+        let state = self.state();
+        let mode = LeaseMode::Exclusive;
         let newest_at = key.ino().and_then(|ino| state.pending.newest_lock_at(ino));
-        // A reader that wants to write waits for this hand-over itself.
+        // If this node has only the shared lease and has requested the exclusive one, the lock will not end:
+        // its application wants to write, and so waits for this very hand-over.
         newest_at.is_some_and(|at| self.now() < at + HOLD_TIME_MAX)
             && (state.leases.mode_of(key) == Some(mode)
                 || !state
@@ -271,8 +315,9 @@ impl WriteBehindShared {
                             None => false,
                         }
                     };
-                    // An application that changes the same directory can hold this up, and may itself wait for the
-                    // lease.
+                    // An application that changes the same directory can hold the notification up, and may
+                    // itself wait for the lease. If the kernel cannot be told, its answers expire at the
+                    // deadline.
                     if tokio::time::timeout_at(deadline, told).await == Ok(true) {
                         self.state().leases.note_told(key, now + left);
                     } else {
@@ -290,8 +335,8 @@ impl WriteBehindShared {
     }
 
     /// Releases a recalled lease if nothing prevents it. Otherwise returns what must happen first.
-    /// `check_pages` says whether pages in the kernel's cache prevent it.
-    fn try_release(&self, key: LeaseKey, check_pages: bool) -> RecallStep {
+    /// `must_drop_pages` says whether pages in the kernel's cache prevent it.
+    fn try_release(&self, key: LeaseKey, must_drop_pages: bool) -> RecallStep {
         let now = self.now();
         let mut state = self.state();
         let number = match state.leases.close(key, now) {
@@ -300,25 +345,30 @@ impl WriteBehindShared {
             Closing::Cached => return RecallStep::Cached,
             Closing::Ready(number) => number,
         };
+
         // The lease is closed, so the kernel cannot get more pages after this check.
         let pages = self
             .kernel_cache()
             .zip(key.ino())
             .is_some_and(|(kernel_cache, ino)| kernel_cache.may_have_pages(ino));
-        if pages && check_pages {
+        if pages && must_drop_pages {
             return RecallStep::PagesCached;
         }
+
         if state.pending.has_uncommitted(key, number) {
             return RecallStep::Flush(Files::These(state.pending.dirty_files_under(key)));
         }
-        // Once this lease is released, other nodes can find new files by name. So the leader must know their
-        // leases first.
+
+        // This node gave itself the leases of the files that it created. Once this lease is released, other
+        // nodes can find those files by name. So the leader must learn of their leases first.
         if let Some(claim) = state.leases.claim() {
             state.send_to_leader(claim);
         }
         if let Some(release) = state.leases.release(key, now) {
             state.send_to_leader(release);
         }
+
+        // The node remembers that another node uses the inode, and lets the kernel cache less of it.
         if !state.leases.holds(key)
             && let Some(ino) = key.ino()
             && let Ok(Some(inode)) = state.reader_ref().inode(ino)

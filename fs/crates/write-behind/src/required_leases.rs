@@ -1,4 +1,22 @@
 //! Which leases a change needs, and whether it can wait in the queue.
+//!
+//! A node acknowledges a queued change before the cluster has seen it. That is safe only if `apply`, the
+//! function of the replicated state machine, later comes to the same result. So the node needs an exclusive
+//! lease of each inode that the change modifies, and a shared lease of all else that `apply` checks. Besides
+//! those of inodes, there are two kinds of leases:
+//! - A *project* is a volume or a directory tree with a quota. All other files together count as one more. A
+//!   queued change holds its project's shared lease. Removing or restoring a project takes the exclusive one,
+//!   and so makes all nodes commit their changes there first.
+//! - Each directory has a *rename lease*, which keeps it under its parent. A move takes that of the moved
+//!   directory as an exclusive one, and those above its target as shared ones. So the moves of two nodes
+//!   never make a loop together.
+//!
+//! A change that the node cannot decide ahead of the log is *direct*: see [`Route`]. These are the operations
+//! on volumes, sharing bytes between files, `fallocate`, locks that concern a waiter on another node, and the
+//! rare cases that [`of`] names.
+//!
+//! `state.rs` calls [`of`] in each attempt of a change. The leases depend on the state, such as the inode
+//! that a name leads to, so only the result of an attempt that holds them all is final.
 
 use bramble_backend::lease::{Lease, LeaseKey, LeaseMode};
 use raftstore::kv::KvError;
@@ -11,10 +29,13 @@ use raftstore::meta::{
 /// batches can commit in between.
 const QUEUED_EXTENTS_MAX: usize = 4096;
 
-/// The move of a directory to a deeper parent is a direct change, because it would need a lease for each level.
+/// The move of a directory to a parent that is deeper than this is a direct change, because it would need a
+/// rename lease for each level.
 const QUEUED_MOVE_DEPTH_MAX: usize = 64;
 
-/// Far below the limit of a file's locks, which the queues of all nodes must not pass together.
+/// With this many locks on a file, a further one needs the exclusive lease. Under shared leases, several
+/// nodes queue locks without seeing each other's. Together they must stay below the limit of a file's locks,
+/// so this is far below it.
 const SHARED_LOCKS_MAX: usize = 128;
 
 /// How a change reaches the cluster.
@@ -22,7 +43,8 @@ const SHARED_LOCKS_MAX: usize = 128;
 pub(super) enum Route {
     /// This node applies it in memory, and the flusher commits it later.
     Queue,
-    /// Only the cluster can decide it. This node proposes it at once, while it holds the leases.
+    /// Only the cluster can decide it. This node commits its queue and then proposes it, while it holds the
+    /// leases.
     Direct,
     /// It needs no lease, so this node proposes it at once.
     Unleased,
@@ -48,7 +70,10 @@ pub(super) fn of(op: &Op, reader: &Reader, is_urgent: bool) -> Result<RequiredLe
             ..
         } => {
             leases.add_exclusive(*parent);
-            if let Some(entry) = reader.lookup(*parent, name)?.filter(|_| !exclusive) {
+            // Without `O_EXCL`, an existing file is the answer, so its attributes must be current.
+            if let Some(entry) = reader.lookup(*parent, name)?
+                && !exclusive
+            {
                 leases.add_shared(entry.ino);
             }
             Route::Queue
@@ -56,7 +81,8 @@ pub(super) fn of(op: &Op, reader: &Reader, is_urgent: bool) -> Result<RequiredLe
         Op::Link { ino, parent, .. } => {
             leases.add_exclusive(*parent);
             leases.add_exclusive(*ino);
-            // Until the name has committed, only the open file keeps the leader from freeing this orphan.
+            // The file is from `O_TMPFILE`. Until its name has committed, only the open descriptor keeps the
+            // leader from freeing it. So the call must not return earlier.
             if reader.inode(*ino)?.is_some_and(|inode| inode.awaits_name()) {
                 Route::Direct
             } else {
@@ -106,7 +132,8 @@ pub(super) fn of(op: &Op, reader: &Reader, is_urgent: bool) -> Result<RequiredLe
             leases.add_exclusive(*ino);
             Route::Queue
         }
-        // A starting daemon keeps only exclusive leases for a proposal that is still undecided.
+        // Even a shared lock takes the exclusive lease here. If the daemon restarts before it has the answer,
+        // the next one keeps only exclusive leases for such an undecided proposal.
         Op::Lock { ino, .. } | Op::Unlock { ino, .. } if is_urgent => {
             leases.add_exclusive(*ino);
             Route::Direct
@@ -125,14 +152,15 @@ pub(super) fn of(op: &Op, reader: &Reader, is_urgent: bool) -> Result<RequiredLe
         }
         Op::CopyRange { source, target, .. } => {
             leases.add_exclusive(*target);
-            // The source's bytes must be committed before files can share them. An exclusive lease would end the session of a
-            // silent node that writes the source.
+            // The source's bytes must be committed before files can share them. An exclusive lease would end
+            // the session of a silent node that writes the source.
             leases.add_shared(*source);
             Route::Direct
         }
         Op::Volume(op) => leases.add_volume(op, reader)?,
         _ => Route::Unleased,
     };
+
     // `apply` checks the project of the first inode: the changed one, or the directory of a name.
     let first_inode = match (op, route, leases.0.first().and_then(|first| first.key.ino())) {
         (Op::Lock { .. } | Op::Unlock { .. }, ..) => None,
@@ -149,8 +177,9 @@ pub(super) fn of(op: &Op, reader: &Reader, is_urgent: bool) -> Result<RequiredLe
     })
 }
 
-/// Only an exclusive lock conflicts with shared ones. Its request recalls all shared leases, and so makes all nodes
-/// commit theirs.
+/// Whether `op` takes or releases only shared locks, for which a shared lease is enough. Only an exclusive
+/// lock conflicts with them. It needs the exclusive lease, whose recalls make all nodes commit their locks
+/// first.
 fn changes_only_shared_locks(op: &Op, reader: &Reader) -> Result<bool, KvError> {
     let Some((ino, owner, start, end)) = op.lock_change() else {
         return Ok(false);
@@ -161,6 +190,7 @@ fn changes_only_shared_locks(op: &Op, reader: &Reader) -> Result<bool, KvError> 
         && locks.of_owner(owner, start, end).all(|held| !held.exclusive))
 }
 
+/// Leases in the order in which they were first added, each in the strongest mode that was asked for.
 #[derive(Default)]
 struct LeaseList(Vec<Lease>);
 
@@ -184,9 +214,9 @@ impl LeaseList {
         self.add(LeaseKey::of_project(project), LeaseMode::Exclusive);
     }
 
-    /// Adds the directories whose entries an operation on volumes changes, and the project that loses inodes. The
-    /// files that it copies need no lease: `apply` reads them from the committed state, and no node knows the
-    /// copies before.
+    /// Adds the directories whose entries an operation on volumes changes, and the project that loses inodes.
+    /// The files that it copies need no lease: `apply` reads them from the committed state, and no node knows
+    /// the copies before.
     fn add_volume(&mut self, op: &VolumeOp, reader: &Reader) -> Result<Route, KvError> {
         match op {
             VolumeOp::Create { parent, entry, .. } => {
@@ -234,7 +264,8 @@ impl LeaseList {
                 self.add_replaced(reader, *parent, entry)?;
             }
             VolumeOp::EndAdoption { .. } => self.add_plain_files(reader)?,
-            // A change of a plain directory can bring an inode of the project into an overlay.
+            // The project's files become plain files. A change of a plain directory can bring one of them
+            // into a node's overlay, so all nodes must commit those changes, too.
             VolumeOp::Dissolve { project } => {
                 self.add_project(*project);
                 self.add_plain_files(reader)?;
@@ -255,27 +286,35 @@ impl LeaseList {
         Ok(Route::Direct)
     }
 
-    /// Adds the rename leases of `moved` and of the directories above `target`. No other node can then move one of them before this
-    /// node's commit, so `apply` can check for a loop ahead of the log. Returns false if only the log can check that.
+    /// Adds the rename leases of `moved`, of `target` and of the directories above it. No other node can then
+    /// move one of them before this node's commit, so `apply` can check for a loop ahead of the log. Returns
+    /// false if `target` is too deep for that.
     ///
-    /// With the leases of these inodes, a new file in any of them would end the session of a silent node.
+    /// The leases of these inodes would also do. But a new file in any of the directories would then conflict
+    /// with them, and end the session of a silent node.
     fn add_move(&mut self, reader: &Reader, moved: Ino, target: Ino) -> Result<bool, KvError> {
         self.add(LeaseKey::of_rename(moved), LeaseMode::Exclusive);
-        let (mut path, mut at) = (Vec::new(), target);
+
+        let mut path = Vec::new();
+        let mut at = target;
         // The root never moves.
-        while let Some(directory) = reader.inode(at)?.filter(|_| at != ROOT_INO) {
+        while let Some(directory) = reader.inode(at)?
+            && at != ROOT_INO
+        {
             if path.len() == QUEUED_MOVE_DEPTH_MAX {
                 return Ok(false);
             }
             path.push(at);
             at = directory.parent;
         }
+
         for ino in path {
             self.add(LeaseKey::of_rename(ino), LeaseMode::Shared);
         }
         Ok(true)
     }
 
+    /// Adds an entry that a restore replaces, and the project that loses its inodes.
     fn add_replaced(&mut self, reader: &Reader, parent: Ino, name: &[u8]) -> Result<(), KvError> {
         if let Some(entry) = self.add_entry(reader, parent, name)?
             && let Some(old) = reader.inode(entry.ino)?
@@ -285,7 +324,8 @@ impl LeaseList {
         Ok(())
     }
 
-    /// Adds a directory that becomes a project, unless it is in one already.
+    /// Adds a directory that is to become a project. Unless it is in a project already, its tree is taken
+    /// from the plain files, so this adds those, too.
     fn add_project_root(&mut self, reader: &Reader, directory: Ino) -> Result<(), KvError> {
         self.add_exclusive(directory);
         if reader
@@ -297,7 +337,8 @@ impl LeaseList {
         Ok(())
     }
 
-    /// Adds the files outside of all projects. Adoptions take inodes from them without a lease, so these count, too.
+    /// Adds the files outside of all projects. An *adoption* moves an existing tree into a new project step
+    /// by step, without leases. So the projects with a running adoption count, too.
     fn add_plain_files(&mut self, reader: &Reader) -> Result<(), KvError> {
         for project in reader.adoptions()?.into_iter().chain([NO_PROJECT]) {
             self.add_project(project);
@@ -305,6 +346,8 @@ impl LeaseList {
         Ok(())
     }
 
+    /// Adds the exclusive leases of a directory and of the inode that `name` leads to, and returns that
+    /// entry.
     fn add_entry(&mut self, reader: &Reader, parent: Ino, name: &[u8]) -> Result<Option<Dirent>, KvError> {
         self.add_exclusive(parent);
         let entry = reader.lookup(parent, name)?;

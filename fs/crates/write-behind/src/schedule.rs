@@ -1,9 +1,26 @@
-//! Chooses what the flusher commits next, and how. There are two ways:
-//! - **Small amounts** of data travel in the log, together with the queue. One batch follows the other, and
-//!   each costs one sync.
-//! - **Larger amounts** are stored as chunks first, which takes the device much longer. Batches continue
-//!   meanwhile, so an application that syncs little data does not wait for what others have written. The next
-//!   batch commits what is stored.
+//! Chooses what the flusher commits next, and how.
+//!
+//! A database that syncs its log must wait neither for a file that is being copied, nor for its own pages. So
+//! the written bytes of a file take one of two ways:
+//! - **Small amounts** travel in the log (*inline*), in a *batch* together with the queue of other changes.
+//!   One batch follows the other, and each costs one sync. If a *flush* waits, such as an fsync or a recall,
+//!   the limit is `inline_bytes_max`: 64 to 512 KiB, depending on the device and on how well the bytes
+//!   compress. If nobody waits, it is 64 KiB.
+//! - **Larger amounts** are first stored as chunks by a *store operation*, which takes the device much
+//!   longer. Batches continue meanwhile, and the next one after its end commits what is stored.
+//!
+//! The flusher calls [`WriteBehindState::plan`] until it returns [`FlushPlan::Idle`]. A plan serves the
+//! waiting flushes first. Then it adds the files that are *due*: nobody waits for them, but they are old, or
+//! much is pending.
+//!
+//! A batch that commits more than the files of an fsync also takes the smallest open files along, up to
+//! 64 KiB, so that they keep their position in the order of changes. There are two exceptions. Nobody finds a
+//! file without a name after a failover. And an application that syncs and overwrites a file decides itself
+//! when its bytes are safe: the pages of a database would otherwise travel with each of its commits.
+//!
+//! # Invariants
+//! - While a flush waits, a batch or a store operation runs.
+//! - No store operation begins while the result of an earlier one waits for a batch.
 
 use std::collections::BTreeSet;
 
@@ -25,6 +42,7 @@ const BACKGROUND_INLINE_BYTES_MAX: usize = 64 << 10;
 pub(super) struct RunningTasks {
     /// A batch is being committed.
     pub(super) committing: bool,
+    /// Number of store operations.
     pub(super) storing_files: usize,
 }
 
@@ -43,7 +61,7 @@ pub(super) enum FlushPlan {
 struct FlushSelection {
     /// Files whose bytes travel in the log.
     small: BTreeSet<Ino>,
-    /// An fsync waits for these.
+    /// The files for which an fsync waits.
     synced: BTreeSet<Ino>,
     /// Files whose bytes must be stored first. Those for which somebody waits come first.
     large: Vec<Ino>,
@@ -58,18 +76,24 @@ impl WriteBehindState {
             self.due.clear();
             return Ok(FlushPlan::Idle);
         };
+
+        // Once the last round of due changes has been taken, the next one can begin. It has all that is
+        // pending now.
         let is_idle = self.due.is_empty() && !self.queue_is_due();
         if is_idle && (self.is_due(now) || self.is_quota_flush_due(now)?) {
-            self.due = self.pending.dirty_files();
+            self.due = self.pending.active_files();
             self.queue_due = self.pending.number();
             self.is_writer_waiting = false;
         }
+
         let large_bytes = self.budget.large_bytes(&self.options);
         let selection = self.select_files(running.storing_files > 0);
         let has_stored = self.pending.has_stored();
+
         if running.storing_files < self.options.file_stores_max && !has_stored {
             let mut files = selection.large;
-            // Other files come first, or one long write would keep them waiting.
+            // A file that is being stored may get a further store operation, so that the network stays busy.
+            // But only if no other file needs one, or one long write would keep the others waiting.
             if files.is_empty() && running.storing_files > 0 {
                 files = self
                     .pending
@@ -84,6 +108,7 @@ impl WriteBehindState {
                 return Ok(FlushPlan::StoreFiles(session, job));
             }
         }
+
         if !running.committing && (selection.needs_batch || has_stored || self.begin_early_commit(now)) {
             for ino in selection.small {
                 self.pending.change().queue_bytes_of(ino)?;
@@ -96,10 +121,13 @@ impl WriteBehindState {
                 return Ok(FlushPlan::Commit(session, batch));
             }
         }
+
         debug_assert!(
             running.committing
                 || running.storing_files > 0
-                || (self.flush_requests.iter())
+                || self
+                    .flush_requests
+                    .iter()
                     .all(|flush| self.pending.is_committed(&flush.files, flush.number)),
             "a flush waits, and no task works for it"
         );
@@ -119,22 +147,28 @@ impl WriteBehindState {
         self.flush_requests.mark_batched();
     }
 
-    /// Selects the files for waiting flushes, and those that are due. `is_storing` says whether a store operation runs.
+    /// Selects the files for waiting flushes, and those that are due. `is_storing` says whether a store
+    /// operation runs.
     fn select_files(&mut self, is_storing: bool) -> FlushSelection {
-        let (mut selection, synced_bytes) = self.select_for_flushes();
+        let (mut selection, flush_bytes) = self.select_for_flushes();
         let mut small = self.small_files();
-        // Their own flushes wait for these files' chunks.
+        // A flush has already chosen chunks for these files.
         for ino in &selection.large {
             small.remove(ino);
         }
-        self.add_due(&mut selection, &small, synced_bytes);
-        // Only an fsync may take its files ahead. So a database alone never carries the bytes of other applications.
+        self.add_due(&mut selection, &small, flush_bytes);
+
+        // The small open files join the batch, unless it has nothing but locks and the files of fsyncs. Only
+        // an fsync may take its files ahead of the others. So a database alone never carries the bytes of
+        // other applications.
         if !self.pending.has_only_locks() || !selection.small.is_subset(&selection.synced) {
             selection.small.append(&mut small);
         }
-        // Nobody waits for these queued changes. If bytes are being stored, they can share the batch that
-        // will commit those.
+
+        // Nobody waits for due changes in the queue. So if bytes are being stored, or are about to be, these
+        // changes share the batch that will commit those.
         selection.needs_batch |= self.queue_is_due() && selection.large.is_empty() && !is_storing;
+
         let small = &selection.small;
         selection.large.retain(|ino| !small.contains(ino));
         selection
@@ -149,17 +183,20 @@ impl WriteBehindState {
         self.options.inline_bytes_max.min(BACKGROUND_INLINE_BYTES_MAX)
     }
 
-    /// Selects the files for waiting flushes. Also returns what the batch carries for them.
+    /// Selects the files for waiting flushes, in the order of their arrival. Also returns how many bytes the
+    /// batch carries for them.
     fn select_for_flushes(&self) -> (FlushSelection, usize) {
         let mut selection = FlushSelection::default();
         let inline_bytes_max = self.options.inline_bytes_max;
         let mut small_bytes = 0;
+        // The files of flushes that are small enough for the log, but do not fit into this batch any more.
         let mut overflow: Vec<Ino> = Vec::new();
         let mut overflow_bytes = 0;
         for request in self.flush_requests.iter() {
             if let (FlushCause::Sync, Files::These(files)) = (request.cause, &request.files) {
                 selection.synced.extend(files);
             }
+
             let (files, is_storing) = self.pending.files_to_flush(&request.files, request.number);
             let new = files.iter().filter(|(ino, _)| !selection.small.contains(ino));
             let bytes = self.inline_cost_bytes(new.copied());
@@ -170,46 +207,55 @@ impl WriteBehindState {
                 overflow.extend(inodes);
                 overflow_bytes += bytes;
             } else {
-                // If the flush must wait for bytes that are being stored, the queue can wait with them.
+                // If the flush only waits for bytes that are being stored, the queue can wait with them.
                 selection.needs_batch |= !is_storing || !files.is_empty();
                 small_bytes += bytes;
                 selection.small.extend(inodes);
             }
         }
+
         if overflow_bytes >= self.options.chunk_bytes_max {
-            // Many small files fill a chunk. Fewer of them wait for the next batch.
+            // Together, these small files fill a chunk. If they were fewer, they would wait for the next
+            // batch.
             selection.large.extend(overflow);
         }
         (selection, small_bytes)
     }
 
-    /// What these files count against `inline_bytes_max`. A chunk's header and its sync do not shrink with its data. So the
-    /// log carries more of data that shrinks.
+    /// What these files, each with its bytes, count against `inline_bytes_max`. Bytes that compress count
+    /// less: they are cheap in the log, while a chunk's header and its sync would cost as much as ever.
     fn inline_cost_bytes(&self, files: impl Iterator<Item = (Ino, usize)> + Clone) -> usize {
         let bytes: usize = files.clone().map(|(_, bytes)| bytes).sum();
-        let (limit_bytes, decoded_bytes_max) = (self.options.inline_bytes_max, *INLINE_BYTES.end());
+        let limit_bytes = self.options.inline_bytes_max;
+        let decoded_bytes_max = *INLINE_BYTES.end();
+        // Compression decides nothing if the bytes fit anyway, or if they are too many for any log entry.
         if !(limit_bytes + 1..=decoded_bytes_max).contains(&bytes) {
             return bytes;
         }
+
         let shrinking_bytes: usize = files.map(|(ino, _)| self.pending.shrinking_bytes_of(ino)).sum();
         let StoredSize(shrunk_bytes) = StoredSize(0).weighted(DecodedSize(shrinking_bytes as u64));
         let stored_bytes = shrunk_bytes as usize + (bytes - shrinking_bytes);
-        // The network carries the decoded bytes, so all flushes of a batch together must stay below their limit.
+        // The network carries the bytes uncompressed. This floor keeps all flushes of a batch together below
+        // `decoded_bytes_max`, however well they compress.
         stored_bytes.max(limit_bytes * bytes / decoded_bytes_max)
     }
 
-    /// Adds the files that are due although nobody waits for them. The `small` ones travel with the next batch anyway.
-    fn add_due(&mut self, selection: &mut FlushSelection, small: &BTreeSet<Ino>, synced_bytes: usize) {
+    /// Adds the files that are due although nobody waits for them. The `small` ones travel with the next
+    /// batch anyway. If the others have many bytes, they are stored as chunks. Otherwise they join the batch,
+    /// if they fit beside the `flush_bytes` that it carries for waiting flushes.
+    fn add_due(&mut self, selection: &mut FlushSelection, small: &BTreeSet<Ino>, flush_bytes: usize) {
         let (due, _) = self
             .pending
             .files_to_flush(&Files::These(std::mem::take(&mut self.due)), u64::MAX);
         let others = due.iter().filter(|(ino, _)| !small.contains(ino));
         let bytes: usize = others.map(|(_, bytes)| bytes).sum();
         self.due = due.into_iter().map(|(ino, _)| ino).collect();
+
         if bytes > self.background_inline_bytes_max() {
             self.due.retain(|ino| !small.contains(ino));
             selection.large.extend(&self.due);
-        } else if synced_bytes + bytes <= self.options.inline_bytes_max {
+        } else if flush_bytes + bytes <= self.options.inline_bytes_max {
             selection.needs_batch |= !self.due.is_empty();
             selection.small.extend(&self.due);
         }

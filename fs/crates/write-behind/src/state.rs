@@ -1,5 +1,26 @@
-//! The leases and pending changes of one node. One lock protects them, so each function here decides in one
-//! step.
+//! The leases and pending changes of one node, and the decision whether a call may use them now.
+//!
+//! A node may answer a call from memory only while no other node can change what the answer rests on.
+//! Recalls, commits and the end of the session can come at any moment. So one lock protects the whole
+//! [`WriteBehindState`], and each function here checks and acts in one step, without waiting for the cluster.
+//! If a call cannot go on, the function returns an [`Attempt`] that says what is missing. `backend.rs` gets
+//! that outside of the lock, and tries again.
+//!
+//! [`WriteBehindState::attempt`] decides a change, and [`WriteBehindState::check_read`] a read. The other
+//! functions follow the session, tell how long the kernel may cache an answer, and apply the limits of
+//! memory.
+//!
+//! # Invariants
+//! - A call uses a lease only before `valid_until`, and only after this node has applied the log up to the
+//!   index of the grant. So it sees all changes of earlier holders. The kernel's write-back of mapped pages
+//!   is exempt from the first condition.
+//! - Each lease knows the number of the last change under it, and is not released before that has committed.
+//! - While a *direct* change, which the cluster decides, is under way, its inodes are *gated*: this node
+//!   makes no other change to them.
+//! - If the session ends, all leases and pending changes end with it, and the loss is recorded.
+//!
+//! A *pinned* lease is one that a call is using, so that a recall must wait. The *mount log* is memory that
+//! outlives the daemon, from which the next daemon repeats the uncommitted changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -34,8 +55,9 @@ use super::sync_series::SyncSeries;
 
 /// If this node holds too many leases, it releases this share of them (one in 32) at once.
 const EVICTED_SHARE: usize = 32;
-/// Pause after a search that left too many leases. A search through fewer leases is cheap enough without it.
+/// After a search for unused leases that has left too many, the next search waits for this time.
 const EVICTION_PAUSE: Duration = Duration::from_millis(50);
+/// A search through at most this many leases is so cheap that it needs no pause.
 const EVICTION_PAUSE_LEASES_MIN: usize = 1024;
 
 /// The outcome of an attempt to answer a call.
@@ -48,7 +70,8 @@ pub(super) enum Attempt {
     Refused(MetaError),
     /// This node needs these leases first.
     Acquire(Vec<Lease>),
-    /// Something else must end first. The caller tries again after the next change of the state.
+    /// Something else must happen first, such as a renewal of the session, or a commit that frees memory. The
+    /// caller tries again after the next change of the state.
     Wait,
     /// The caller tries again after this time.
     Pause(Duration),
@@ -61,9 +84,11 @@ pub(super) enum Attempt {
     Direct(SessionId, Pinned),
     /// The change needs no lease. The caller must propose it.
     Unleased,
-    /// These files must be flushed first. Then this node knows their exact usage.
+    /// The change may exceed a quota. The queue and these files must commit first, so that this node knows
+    /// the exact usage.
     Flush(BTreeSet<Ino>),
-    /// A rename or link must wait for the commit of these files.
+    /// A rename or link must wait for the commit of these files, or their new name could commit before their
+    /// bytes.
     AwaitBytes(BTreeSet<Ino>),
 }
 
@@ -73,10 +98,12 @@ pub(super) struct RequestedChange<'a> {
     pub(super) required_session: Option<SessionId>,
     pub(super) op: &'a Op,
     pub(super) payload: &'a Bytes,
+    /// The kernel writes back pages of a shared mapping. A recall may be waiting for this change, so it must
+    /// not wait for the lease.
     pub(super) from_mapping: bool,
     /// The leases that the caller has pinned.
     pub(super) pinned: &'a [LeaseKey],
-    /// The call has followed an [`Attempt::AwaitBytes`].
+    /// The call has already waited once after an [`Attempt::AwaitBytes`].
     pub(super) has_waited_for_bytes: bool,
     /// Wall clock, for timestamps.
     pub(super) time: Timestamp,
@@ -85,32 +112,37 @@ pub(super) struct RequestedChange<'a> {
     pub(super) applied: u64,
 }
 
+/// Everything that the node's one lock protects.
 pub(super) struct WriteBehindState {
     log: Arc<MountLog>,
     pub(super) options: WriteBehindOptions,
     pub(super) budget: MemoryBudget,
     pub(super) queue_limit: QueueLimit,
+    /// The applications that go through files one after the other, for which leases are requested ahead.
     pub(super) runs: RecentRuns,
     /// When this node last searched for unused leases, and how many leases were left.
     last_eviction: (Moment, usize),
     pub(super) session: Option<SessionId>,
+    /// The connection to the leader, for messages about leases.
     link: Option<LeaseLink>,
     /// Leases may be used until this moment.
     pub(super) valid_until: Moment,
     pub(super) leases: LeaseCache,
     pub(super) pending: Checked<Pending>,
+    /// Reads the committed state with the pending changes over it.
     reader: Reader,
     /// Reads the committed state alone.
     base: Reader,
-    /// Inodes that a direct change is about to touch, each with its beginning. Until it has ended, no other change may
-    /// touch them.
+    /// The leases of the direct changes that are under way, each with the time at which its change began. No
+    /// other change may use them.
     gated: BTreeMap<LeaseKey, Moment>,
     /// Reserved numbers for new inodes.
     reserved_inodes: Range<Ino>,
     pub(super) lock_waits: LockWaits,
     pub(super) pauses: ChangePauses,
     pub(super) early: EarlyCommits,
-    /// See [`WriteBehindState::allows_bulk`].
+    /// Until then, the closed files of a batch travel in the log, and not as a chunk. See
+    /// [`WriteBehindState::allows_bulk`].
     pub(super) bulk_paused_until: Moment,
     /// The unanswered recalls, by the time of their arrival.
     pub(super) recalls: BTreeSet<(Moment, LeaseKey)>,
@@ -120,6 +152,7 @@ pub(super) struct WriteBehindState {
     pub(super) losses: Arc<Losses>,
     /// The daemon is stopping: it refuses new changes, and the flusher still commits pending ones.
     pub(super) is_stopping: bool,
+    /// False once a stopping daemon is about to give up all leases.
     pub(super) may_kernel_cache: bool,
     /// If set, all calls fail with this error.
     failed: Option<BackendError>,
@@ -184,6 +217,7 @@ impl WriteBehindState {
         self.session.is_some() && now < self.valid_until
     }
 
+    /// The leader has confirmed a keep-alive, so the leases of `session` are valid up to `until`.
     pub(super) fn renew(&mut self, session: SessionId, until: Moment) {
         if self.session == Some(session) {
             self.valid_until = self.valid_until.max(until);
@@ -198,6 +232,7 @@ impl WriteBehindState {
             self.session = Some(session);
             self.log.session(session);
         }
+
         let (held, requests) = self.leases.reconnected();
         for request in requests {
             link.send(request);
@@ -220,6 +255,7 @@ impl WriteBehindState {
         if self.leases.count() <= leases_max || is_futile {
             return;
         }
+
         let pending = &self.pending;
         let keep = leases_max - leases_max / EVICTED_SHARE;
         let is_needed = |key: LeaseKey, last_change| {
@@ -227,6 +263,7 @@ impl WriteBehindState {
                 || key.ino().is_some_and(&is_mapped)
                 || self.runs.expects(key)
         };
+
         if let Some(release) = self.leases.evict(keep, now, is_needed) {
             self.send_to_leader(release);
         }
@@ -234,8 +271,10 @@ impl WriteBehindState {
     }
 
     /// How long the kernel may cache `answer`, and the leases on which this relies. They are pinned until
-    /// [`LeaseCache::note_cached`]. `None` if the kernel may cache nothing. `is_recorded` says whether the
-    /// kernel can be made to forget the answer.
+    /// [`LeaseCache::note_cached`]. `None` if the kernel may cache nothing.
+    ///
+    /// `is_recorded` says whether the node records the answer, so that it can make the kernel forget it.
+    /// `stamp` is from before the answer was read: a later grant or change may have made the answer stale.
     pub(super) fn cache_permit(
         &mut self,
         answer: &CachedAnswer,
@@ -254,6 +293,7 @@ impl WriteBehindState {
         {
             return None;
         }
+
         let longest = if is_recorded {
             self.options.cache_ttl_max
         } else {
@@ -263,16 +303,21 @@ impl WriteBehindState {
         let leases: Vec<LeaseKey> = self.leases.covering(answer.read_set()).collect();
         let stamp = (stamp.grants, stamp.number);
         let permit = self.leases.cache_ttl(leases, stamp, now, longest)?;
-        if let (AnswerKind::Name, true, [directory, ..]) = (answer.kind(), is_recorded, &permit.1.keys[..])
+
+        // A rename moves a cached name. So the directory's lease notes how long its names may stay cached.
+        let (ttl, pinned) = &permit;
+        if is_recorded
+            && matches!(answer.kind(), AnswerKind::Name)
+            && let Some(directory) = pinned.keys.first()
             && let Some(directory) = directory.ino()
         {
-            self.leases.note_name(directory, now, permit.0);
+            self.leases.note_name(directory, now, *ttl);
         }
         Some(permit)
     }
 
-    /// The kernel moves what it knows of a name when an application renames it. Must be called while the leases of both
-    /// directories cannot end.
+    /// After a rename, the kernel uses what it has cached of the old name for the new one. So a recall must
+    /// make it forget the new name, too. Must be called while the leases of both directories cannot end.
     pub(super) fn note_renamed(&mut self, op: &Op, now: Moment) {
         if let Op::Rename {
             parent,
@@ -309,8 +354,12 @@ impl WriteBehindState {
         self.link = None;
         self.valid_until = Moment::START;
         self.leases.clear();
+
+        // A flush whose changes have committed already still succeeds.
         self.flush_requests.complete(&self.pending);
-        let (queued, names) = (self.pending.queued(), self.pending.has_names());
+
+        let queued = self.pending.queued();
+        let has_names = self.pending.has_names();
         let lost = self.pending.change().clear();
         if let Some(&ino) = lost.first() {
             tracing::error!(
@@ -318,19 +367,22 @@ impl WriteBehindState {
                 files = lost.len(),
                 "the session of this node has ended: changes that were not fsynced are lost"
             );
-            self.losses.add(lost, names, cause.clone());
-            // With any other cause, this daemon ends.
+            self.losses.add(lost, has_names, cause.clone());
+            // The mount must end (a fence), so that no application builds on the lost changes. With any other
+            // cause, this daemon ends anyway.
             if matches!(cause, BackendError::Meta(MetaError::SessionExpired(_))) {
                 self.log.fence(FenceCause::LostChange, ino);
             }
         }
-        // After the fence: this record makes the log forget the changes.
+
+        // This must follow the fence, because this record makes the mount log forget the changes.
         if let Some(gone) = gone {
             self.log.session_over(gone);
         }
         self.flush_requests.fail(cause);
     }
 
+    /// Ends `session`, unless a newer one has replaced it already.
     pub(super) fn end_session(&mut self, session: SessionId) {
         if self.session == Some(session) {
             self.session_over();
@@ -369,6 +421,7 @@ impl WriteBehindState {
         self.failed.get_or_insert(error);
     }
 
+    /// The error with which all calls fail by now, if there is one.
     pub(super) fn failure(&self) -> Result<(), BackendError> {
         if self.log.is_fenced() {
             return Err(BackendError::Fenced);
@@ -376,7 +429,8 @@ impl WriteBehindState {
         self.failed.clone().map_or(Ok(()), Err)
     }
 
-    /// Adds `count` reserved inode numbers, beginning with `first`.
+    /// Takes `count` inode numbers that the cluster has reserved, beginning with `first`. With them, this
+    /// node creates files without a commit. Numbers that it leaves unused are never used.
     pub(super) fn add_reserved_inodes(&mut self, first: Ino, count: u32) {
         self.reserved_inodes = first..first.saturating_add(u64::from(count));
     }
@@ -399,15 +453,18 @@ impl WriteBehindState {
         is_fresh
     }
 
-    /// Whether this node may answer a read of the `read_set` now.
+    /// Whether this node may answer a read of the `read_set` now. If a lease is missing, this also requests
+    /// leases that the next reads will probably need.
     pub(super) fn check_read(&mut self, read_set: ReadSet<'_>, now: Moment, applied: u64) -> Attempt {
         if !self.is_valid(now) {
             return Attempt::Wait;
         }
+
         shared(read_set.inodes().map(LeaseKey::of_inode)).for_each(|lease| self.runs.note_use(lease));
         match self.leases.usable(shared(self.leases.covering(read_set)), &[]) {
             None => {
                 self.request_ahead(shared(self.leases.covering(read_set)).last());
+                // After many misses among neighbouring inodes, one lease can cover all their attributes.
                 if let Some(range) = self.leases.note_misses(read_set.attributes) {
                     self.send_to_leader(range);
                 }
@@ -425,7 +482,9 @@ impl WriteBehindState {
         if self.is_stopping {
             return Err(stopping());
         }
-        // Session numbers only grow. An older session has ended, and a newer one will be announced here soon.
+
+        // Session numbers only grow. So a required session that is older than this node's has ended, and a
+        // newer one will be connected soon.
         let session = match (self.session, requested.required_session) {
             (Some(session), Some(gone)) if gone < session => {
                 return Ok(Attempt::Refused(MetaError::SessionExpired(gone)));
@@ -433,9 +492,13 @@ impl WriteBehindState {
             (Some(session), required) if required.is_none_or(|required| required == session) => session,
             _ => return Ok(Attempt::Wait),
         };
+        // No signal ends the write-back of mapped pages, and a killed application cannot exit before it. So
+        // the node takes such pages also without a majority. They commit or are lost with the session.
         if !self.is_valid(requested.now) && !requested.from_mapping {
             return Ok(Attempt::Wait);
         }
+
+        // A small `fallocate` becomes a write of zeros, which needs no commit.
         if let Some((op, payload)) = &preallocation::as_write(requested.op, &self.reader)? {
             let write = RequestedChange {
                 op,
@@ -449,6 +512,7 @@ impl WriteBehindState {
                 other => other,
             });
         }
+
         if let Some(delay) = self.delay_new_lock_owner(requested)? {
             return Ok(delay);
         }
@@ -460,21 +524,27 @@ impl WriteBehindState {
         if self.pauses.delays(requested) {
             return Ok(Attempt::Wait);
         }
+
+        // The node must hold all leases, and must have applied the changes of their earlier holders.
         let all = required.leases.iter().copied().chain(required.project);
         let mut keys: Vec<LeaseKey> = required.leases.iter().map(|lease| lease.key).collect();
-        // Nodes that share files take turns with locks and writes, so these form no run.
+        // Only these leases tell which files the application will need next. Nodes that share files take
+        // turns with locks and writes, so those ops cause no requests ahead.
         let visited = match requested.op {
             Op::Lock { .. } | Op::Unlock { .. } | Op::Write { .. } => &[],
             _ => &required.leases[..],
         };
-        visited.iter().for_each(|lease| self.runs.note_use(*lease));
+        for lease in visited {
+            self.runs.note_use(*lease);
+        }
         match self.leases.usable(all, requested.pinned) {
             None if requested.from_mapping && self.may_write_back(&required.leases, requested.applied) => {
                 return Ok(self.gate(session, keys, requested.now));
             }
             None => {
                 self.request_ahead(visited.iter().copied());
-                // A repeated grant of the project's lease would make all changes in the project wait for the log.
+                // The project's lease is requested only if it is missing itself. A repeated grant brings a
+                // new log index, and all changes in the project would wait until this node has applied that.
                 let groups = [&required.leases[..], required.project.as_slice()].into_iter();
                 let missing = groups.filter(|group| self.leases.usable(group.iter().copied(), &[]).is_none());
                 return Ok(Attempt::Acquire(missing.flatten().copied().collect()));
@@ -482,12 +552,17 @@ impl WriteBehindState {
             Some(since) if since > requested.applied => return Ok(Attempt::CatchUp(since)),
             Some(_) => {}
         }
+
+        // A direct change under one of these leases must end first.
         keys.extend(required.project.map(|lease| lease.key));
         if keys.iter().any(|key| self.gated.contains_key(key)) {
             return Ok(Attempt::Wait);
         }
+
+        // The simulation checks each use of a lease.
         for Lease { key, mode } in &required.leases {
-            let (is_exclusive, applied) = (*mode == LeaseMode::Exclusive, requested.applied);
+            let is_exclusive = *mode == LeaseMode::Exclusive;
+            let applied = requested.applied;
             tracing::trace!(
                 rule = "used",
                 ino = key.number(),
@@ -496,9 +571,11 @@ impl WriteBehindState {
                 applied
             );
         }
+
         if required.route == Route::Direct {
             return Ok(self.gate(session, keys, requested.now));
         }
+
         if !self.has_capacity(requested) {
             self.is_writer_waiting = true;
             return Ok(Attempt::Wait);
@@ -509,17 +586,19 @@ impl WriteBehindState {
         Ok(self.change(session, requested, &keys)?)
     }
 
-    /// A call needs these leases. Requests those that the next calls will probably need. No call waits for them.
+    /// A call needs these leases. Requests those that the next calls will probably need. No call waits for
+    /// them.
     fn request_ahead(&mut self, needed: impl IntoIterator<Item = Lease>) {
         for lease in needed {
             if self.leases.usable([lease], &[]).is_some() {
                 continue;
             }
+
             let entries_max = self.options.leases_max / 4;
             let requests = self
                 .runs
                 .requests_ahead(lease, &self.reader, &self.leases, entries_max);
-            // The call itself does not need the directories that cannot be read.
+            // An error is ignored: it concerns a directory that the call itself does not need.
             for leases in requests.unwrap_or_default() {
                 let (message, _) = self.leases.request(leases);
                 self.send_to_leader(message);
@@ -527,11 +606,14 @@ impl WriteBehindState {
         }
     }
 
-    /// Whether another node must learn at once of this lock or unlock.
+    /// Whether another node must learn at once of this lock or unlock. That holds in two cases:
+    /// - A lock of another node blocks the request, and that node does not know yet that somebody waits.
+    /// - Another node waits for a lock of the file, and `op` changes a committed lock.
     fn is_urgent_lock_change(&self, op: &Op, now: Moment) -> Result<bool, KvError> {
         let Some((ino, owner, start, end)) = op.lock_change() else {
             return Ok(false);
         };
+
         if let Op::Lock { lock, .. } = op
             && let Some(blocker) = self.reader.file_locks(ino)?.blocker(lock)
             && blocker.owner.session != owner.session
@@ -539,6 +621,7 @@ impl WriteBehindState {
         {
             return Ok(true);
         }
+
         // Other nodes can wait only for committed locks.
         Ok(self.lock_waits.is_wanted_elsewhere(ino)
             && self
@@ -549,7 +632,11 @@ impl WriteBehindState {
                 .is_some())
     }
 
-    /// An application without a lock on the file lets other nodes go first. A holder never waits, or nobody could go on.
+    /// Delays the first lock of a lock owner on a file while it is the turn of another node: just after a
+    /// release for which that node has waited, or while the file's lease is about to go there.
+    ///
+    /// A lock owner that has a lock on the file already is never delayed, because the other node may be
+    /// waiting for that very lock. Neither is a call to which the lease has just been granted.
     fn delay_new_lock_owner(&self, requested: &RequestedChange<'_>) -> Result<Option<Attempt>, KvError> {
         let Op::Lock { ino, lock } = requested.op else {
             return Ok(None);
@@ -575,6 +662,7 @@ impl WriteBehindState {
             && keys().all(|key| self.leases.is_recalled(key) && !self.gated.contains_key(&key))
     }
 
+    /// Begins a direct change: keeps other changes away from these leases, and keeps the leases on this node.
     fn gate(&mut self, session: SessionId, keys: Vec<LeaseKey>, now: Moment) -> Attempt {
         self.gated.extend(keys.iter().map(|key| (*key, now)));
         Attempt::Direct(session, self.leases.pin(keys))
@@ -587,9 +675,10 @@ impl WriteBehindState {
         }
     }
 
-    /// The files whose bytes must be committed before a direct change under these leases.
+    /// The files whose bytes must be committed before a direct change under these leases: its own files, and
+    /// for most ops also the small open files, which keep their position in the order of changes.
     pub(super) fn files_before_direct(&self, op: &Op, keys: &[LeaseKey]) -> Files {
-        let mut files = BTreeSet::from_iter(keys.iter().filter_map(|key| key.ino()));
+        let mut files: BTreeSet<Ino> = keys.iter().filter_map(|key| key.ino()).collect();
         match op {
             // A snapshot must contain everything that was written on this node before.
             Op::Volume(_) => return Files::All,
@@ -602,17 +691,23 @@ impl WriteBehindState {
     /// Whether the memory limits allow the change. A single write always fits if nothing else is pending.
     fn has_capacity(&self, requested: &RequestedChange<'_>) -> bool {
         let fits = |waiting, bytes_max| waiting == 0 || waiting + requested.payload.len() <= bytes_max;
-        let (sizes, options) = (self.pending.sizes(), &self.options);
+        let sizes = self.pending.sizes();
+        let options = &self.options;
+
+        // A file that an application syncs has an allowance of its own, so that a database does not wait for
+        // memory that other applications have filled.
         if let Op::Write { ino, .. } = requested.op
             && self.leases.is_synced(*ino)
             && fits(self.pending.active_bytes_of(*ino), options.synced_bytes_max)
-            // Not the present budget: it can shrink below the bytes that other applications have written already.
+            // This uses the largest budget. The present one can shrink below the bytes that other
+            // applications have written already.
             && fits(sizes.cost_bytes, options.dirty_bytes_max + options.synced_bytes_max)
             && fits(sizes.logged_bytes, options.logged_bytes_max + options.synced_bytes_max)
         {
             // This write adds nothing to the queue, so the queue may be full.
             return true;
         }
+
         // One store operation takes all waiting bytes of a file. So their number is limited.
         let file_fits = match requested.op {
             Op::Write { ino, .. } => fits(
@@ -635,19 +730,23 @@ impl WriteBehindState {
         self.budget = MemoryBudget::for_process(&self.options, resident_bytes, pending_bytes);
     }
 
-    /// Applies the change in memory.
+    /// Applies the change in memory, under the leases `keys`, and notes it for those leases.
     fn change(
         &mut self,
         session: SessionId,
         requested: &RequestedChange<'_>,
         keys: &[LeaseKey],
     ) -> Result<Attempt, KvError> {
+        // A file's bytes must commit before its new name. Few bytes enter the queue here, ahead of the
+        // change.
         let named = self.named_inodes(requested.op)?;
         let large = self.close_named(&named)?;
-        // After one wait, all uncommitted bytes are newer than the call. A busy log would otherwise never get its new name.
+        // For more bytes the call waits, but only once. All bytes that are uncommitted after that are newer
+        // than the call, and a busy log file would otherwise never get its new name.
         if !large.is_empty() && !requested.has_waited_for_bytes {
             return Ok(Attempt::AwaitBytes(large));
         }
+
         let mut op = requested.op.clone();
         if let Op::Create { ino, .. } = &mut op {
             if self.reserved_inodes.is_empty() {
@@ -655,6 +754,7 @@ impl WriteBehindState {
             }
             *ino = Some(self.reserved_inodes.start);
         }
+        // Only the overlay sees this proposal, so it needs no number and no watermarks.
         let proposal = Proposal {
             session,
             seq: 0,
@@ -664,23 +764,29 @@ impl WriteBehindState {
             op,
             payload: requested.payload.clone(),
         };
+
         self.sync_series.end();
         let answer = self.pending.change().apply(&proposal, keys, requested.now)?;
         let (reply, events) = match answer {
             Ok(done) => done,
             Err(error) => return Ok(Attempt::Refused(error)),
         };
+
         self.note_renamed(&proposal.op, requested.now);
         for inode in &named {
             self.early.note_name(self.pending.number(), inode);
         }
-        // A write that reaches the end may be the next line of a log, which its application syncs only now and then.
+
+        // An overwrite inside of a file that its application syncs marks the file as a database. A write that
+        // reaches the end does not: it may be the next line of a log, which is synced only now and then.
         if let (Op::Write { ino, .. }, Reply::Written { offset, inode }) = (&proposal.op, &reply)
             && offset + (proposal.payload.len() as u64) < inode.size
             && self.leases.is_synced(*ino)
         {
             self.pending.change().note_pages(*ino);
         }
+
+        // A new inode begins with an exclusive lease, because no other node can know it yet.
         if let (Op::Create { .. }, Reply::Inode(inode)) = (&proposal.op, &reply) {
             self.reserved_inodes.start += 1;
             self.leases.add_created(inode.ino, requested.now);
@@ -695,8 +801,9 @@ impl WriteBehindState {
         Ok(Attempt::Done(reply, events))
     }
 
-    /// Continues the session of an earlier daemon: takes its leases over, and makes its uncommitted changes again.
-    /// This node must have applied everything that the session has committed, up to the log index `applied`.
+    /// Continues the session of an earlier daemon: takes its leases over, and makes its uncommitted changes
+    /// again. This node must have applied everything that the session has committed, up to the log index
+    /// `applied`.
     pub(super) fn continue_session(
         &mut self,
         session: SessionId,
@@ -706,11 +813,13 @@ impl WriteBehindState {
     ) -> Result<usize, BackendError> {
         self.session = Some(session);
         self.log.session(session);
+
         let leases = earlier.leases.take();
         let leases = leases.iter().map(Lease::logged);
         // The kernel caches no answer beyond the validity of its leases.
         let cached_until = earlier.leases.valid_until(now + self.options.cache_ttl_max) + CACHE_DELAY_MAX;
         self.leases.take_over(leases, applied, now, cached_until);
+
         let changes = earlier.mount.uncommitted_changes();
         for change in &changes {
             let payload = earlier.payload(change);
@@ -728,8 +837,9 @@ impl WriteBehindState {
                 answer => answer.err(),
             };
             if let Some(error) = refusal {
-                // The leader has suspended the session after this daemon had continued it, and another node has got the lease.
-                // Without the change, that lease would look unused, and the session could resume.
+                // A repeated change can be refused if the leader has suspended the session meanwhile, and
+                // another node has got the lease. Without the change, that lease would look unused, and the
+                // session could resume. So the mount must end.
                 if let Some((inodes, _)) = refusals::loss_of(&self.reader, &change.op, &error)
                     && let Some(ino) = inodes.first()
                     && (self.reader.suspension(session)?.is_some() || self.reader.session(session)?.is_none())
@@ -741,7 +851,9 @@ impl WriteBehindState {
             }
             self.leases
                 .note_change(change.leases.iter().copied(), self.pending.number(), now);
-            // The mount log does not say which bytes were closed, so all keep their position.
+
+            // The mount log does not say which files were closed. So all bytes count as closed, and enter the
+            // queue at their position in the order of changes.
             if let Op::Write { ino, .. } | Op::SetAttr { ino, .. } = change.op
                 && self.pending.is_active(ino)
             {
@@ -762,8 +874,9 @@ impl WriteBehindState {
         if !self.pending.is_dirty(ino) || !self.leases.is_created_here(ino) {
             return Ok(false);
         }
-        // `is_open` must come second. A call that opens the file by name registers this before it reads the
-        // name.
+
+        // `is_open` must come second. A call that opens the file by name registers its open before it reads
+        // the name. So either it finds no name, or `is_open` sees it.
         let unnamed = self.reader.inode(ino)?.is_none_or(|inode| inode.nlink == 0);
         let unreadable = unnamed && !is_open();
         if unreadable {
@@ -778,6 +891,7 @@ impl WriteBehindState {
         self.is_filling_up() || self.pending.waiting_since().is_some_and(is_old)
     }
 
+    /// Whether so much is pending that a commit must begin, before writers have to wait or because one does.
     fn is_filling_up(&self) -> bool {
         let sizes = self.pending.sizes();
         self.is_writer_waiting
@@ -788,9 +902,10 @@ impl WriteBehindState {
             || self.pending.queue_bytes() >= self.budget.queue_bytes / 2
     }
 
-    /// Whether a change must wake the flusher.
-    pub(super) fn is_urgent(&self) -> bool {
-        // Each plan of the flusher visits all dirty files. It makes the next one anyway when its running task ends.
+    /// Whether the caller, which has just made a change, must wake the flusher.
+    pub(super) fn must_wake_flusher(&self) -> bool {
+        // Each plan of the flusher visits all dirty files, so a needless one is costly. A busy flusher makes
+        // the next plan anyway when its running task ends.
         let is_working_on_it = !self.due.is_empty() || self.pending.has_queued(self.queue_due);
         self.is_filling_up() && !is_working_on_it
     }
@@ -818,6 +933,7 @@ pub(super) fn stopping() -> BackendError {
     BackendError::stopped("the daemon is shutting down")
 }
 
+/// The shared leases with these keys.
 fn shared(keys: impl Iterator<Item = LeaseKey>) -> impl Iterator<Item = Lease> {
     let mode = LeaseMode::Shared;
     keys.map(move |key| Lease { key, mode })

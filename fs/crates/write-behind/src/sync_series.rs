@@ -1,11 +1,14 @@
 //! Lets an application that syncs its files one after the other pay for few commits.
 //!
-//! A database does that at a checkpoint, and each call would wait for a commit of its own. A *series* is a row of such calls without any
-//! change on this node between them. Its third call also takes the other files that applications have synced before. Their calls then find
-//! nothing to commit.
+//! A database does that at a checkpoint, and each fsync would wait for a commit of its own. A *series* is a
+//! row of fsyncs that each need a commit, without any change on this node between them. From its third call
+//! on, the commit also takes the other dirty files that applications have synced before. Their own fsyncs
+//! then find nothing to commit.
 //!
-//! Those files may belong to an application that would have overwritten its bytes before its next sync, so an early commit can wear the
-//! devices. But a log's writer never makes a series, because it writes before each call, and concurrent calls do not count.
+//! Committing bytes early is always correct, but can wear the devices: their application might have
+//! overwritten them before its next fsync. So the rule is narrow. The writer of a log never makes a series,
+//! because it writes before each call. And a call that arrives while another flush waits ends the series,
+//! because it is concurrent.
 
 use std::collections::BTreeSet;
 
@@ -14,16 +17,17 @@ use raftstore::meta::Ino;
 use super::pending::Files;
 use super::state::WriteBehindState;
 
-/// Two are common without a third: a database syncs its log, and then its table.
+/// Calls that make a series. Two are common without a third: a database syncs its log, and then its table.
 const SERIES_CALLS_MIN: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct SyncSeries {
+    /// The fsyncs of the present series so far.
     calls: u32,
 }
 
 impl SyncSeries {
-    /// An application has changed something.
+    /// Ends the series, because of a change or a concurrent flush.
     pub(super) fn end(&mut self) {
         self.calls = 0;
     }
@@ -43,7 +47,7 @@ impl WriteBehindState {
             return Files::These(files);
         }
 
-        // The call must not wait longer than for one batch of the background.
+        // The caller waits for these other files, too. So they are limited to one batch of the usual size.
         let mut budget_bytes = self.options.background_bytes;
         let (dirty_files, _) = self.pending.files_to_flush(&Files::All, u64::MAX);
         for (other, bytes) in dirty_files {

@@ -1,14 +1,25 @@
-//! Finds the entries that follow a file in its tree. A call names only an inode, and an inode does not know its name.
+//! Finds the entries that follow a file in its tree, so that `file_runs.rs` can request their leases ahead.
+//!
+//! A call names only an inode, and a file's inode does not know its directory or its name. So
+//! [`RecentEntries`] remembers where applications have recently found inodes: the directory, and the
+//! *cookie*, which is the position in its listing. From these positions of a file and of the directories
+//! above it, a [`TreeWalk`] goes on as `find` would.
+//!
+//! The table has a fixed size, and its positions may be overwritten or outdated. That is harmless, because
+//! the walk is only a guess at which leases will be needed.
 
 use std::collections::VecDeque;
 
 use raftstore::kv::KvError;
 use raftstore::meta::{Dirent, FileKind, Ino, Reader};
 
-/// Slots for files. Directories have as many of their own, because an application stays in one for long.
+/// Slots for files. Directories have as many of their own, so that files do not push them out: an application
+/// stays in one directory for long.
 const SLOTS: usize = 2048;
-/// Old positions can form a cycle, because directories move.
+/// The most levels of a walk. It needs a limit, because directories move, so outdated positions can form a
+/// cycle.
 const DEPTH_MAX: usize = 32;
+/// Entries that a walk reads from a listing at a time.
 const PAGE_ENTRIES: usize = 32;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -28,6 +39,7 @@ impl Default for RecentEntries {
 }
 
 impl RecentEntries {
+    /// Remembers an entry of `directory`. It replaces the inode that had the same slot.
     pub(super) fn note(&mut self, directory: Ino, Dirent { ino, kind, cookie }: Dirent) {
         if let Some(position) = self.0.get_mut(slot(ino, kind)) {
             *position = EntryPosition {
@@ -38,10 +50,12 @@ impl RecentEntries {
         }
     }
 
+    /// A walk that begins after `file`, and can ascend as far as the positions of its directories are known.
     /// `None` for a directory, and for a file whose position is unknown.
     pub(super) fn walk_after(&self, file: Ino) -> Option<TreeWalk> {
         let find = |ino, kind| self.0.get(slot(ino, kind)).filter(|position| position.ino == ino);
         let first = find(file, FileKind::Regular)?;
+
         let mut levels: Vec<_> =
             std::iter::successors(Some(first), |below| find(below.directory, FileKind::Directory))
                 .take(DEPTH_MAX)
@@ -52,14 +66,18 @@ impl RecentEntries {
     }
 }
 
+/// Files have the even slots, and directories the odd ones.
 fn slot(ino: Ino, kind: FileKind) -> usize {
     let index = usize::try_from(ino % SLOTS as u64).unwrap_or_default();
     2 * index + usize::from(kind == FileKind::Directory)
 }
 
+/// A directory that the walk is in.
 struct WalkLevel {
     directory: Ino,
+    /// The position of the last visited entry. 0 is before the first one.
     cookie: u64,
+    /// Entries that are read, and not visited yet.
     page: VecDeque<Dirent>,
 }
 
@@ -83,6 +101,7 @@ impl TreeWalk {
         self.0.iter().map(|level| level.directory)
     }
 
+    /// The next entry. `None` at the end of the highest directory.
     pub(super) fn next_entry(&mut self, reader: &Reader) -> Result<Option<Dirent>, KvError> {
         while let Some(level) = self.0.last_mut() {
             if level.page.is_empty() {

@@ -1,4 +1,10 @@
-//! Checks the invariants of a [`DirtyFile`].
+//! Checks the invariants of a [`DirtyFile`], in the simulation and in unit tests.
+//!
+//! A dirty file has its uncommitted bytes in *parts*, oldest first, and the newest bytes in an *active* layer
+//! above them. A part may first be stored as chunks. Then it gets an entry in the node's queue, and at last
+//! joins the batch that is being committed. If parts passed each other on this way, older bytes would replace
+//! newer ones. The file keeps only counts of how far its parts are, so these checks compare the counts with
+//! the parts themselves. Each constant below is the text of one rule, which a failure reports.
 
 use raftstore::invariants::{BrokenInvariant, require};
 use raftstore::meta::Ino;
@@ -37,6 +43,8 @@ impl DirtyFile {
         self.check_bytes(ino)
     }
 
+    /// Exactly the first `batched` parts are marked as batched. No queued part is being stored, and the first
+    /// part after them is: nothing else may keep a part out of the queue.
     fn check_stages(&self, ino: Ino) -> Result<(), BrokenInvariant> {
         let counts = [self.batched, self.queued, self.parts.len()];
         require(counts.is_sorted(), STAGES, (ino, counts))?;
@@ -50,6 +58,7 @@ impl DirtyFile {
         Ok(())
     }
 
+    /// A close covers all earlier bytes of its file, so the closed parts come first.
     fn check_ages(&self, ino: Ino) -> Result<(), BrokenInvariant> {
         let newest = self.is_active().then_some(self.first.number);
         let numbers = self.parts.iter().map(|part| part.first.number).chain(newest);
@@ -61,6 +70,7 @@ impl DirtyFile {
         )
     }
 
+    /// A clean file must have been dropped, and the total of the parts must not have drifted from their sum.
     fn check_bytes(&self, ino: Ino) -> Result<(), BrokenInvariant> {
         require(!self.is_clean() && self.active.is_consistent(), BYTES, ino)?;
 

@@ -1,7 +1,18 @@
-//! Gives the bytes of files their position in the queue, and forms batches of it.
+//! Gives the bytes of files their position in the queue, and forms batches of the queue.
 //!
-//! Everything commits through the queue, and in its order. A batch is the front of the queue. Bytes enter the queue only
-//! when a batch can commit them, so no entry ever waits for anything but earlier ones.
+//! All pending changes commit through one queue, in its order. A *batch* is the front of the queue, and
+//! usually becomes one log entry. An entry that is not ready would hold up all entries behind it. So the
+//! bytes of a file enter the queue only when a batch can commit them at once. They then form a *part* of the
+//! file, which also carries its size, times and mode. There are two ways:
+//! - [`Pending::queue_bytes_of`]: the log entry will carry the bytes, so they enter at once.
+//! - [`Pending::store_files`]: a *store operation* first writes them as chunks. They enter at
+//!   [`Pending::end_store`], and batches continue without them until then.
+//!
+//! # Invariants
+//! - No entry of the queue waits for anything but earlier entries.
+//! - The parts of one file enter in the order of their writes, also if their store operations end in another
+//!   order.
+//! - There is one batch at a time. Its entries stay in the queue until it has committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +23,10 @@ use raftstore::meta::{BatchItem, CHUNK_BYTES_MAX, FileState, Ino, Op};
 use super::{Pending, Queued, QueuedItem};
 use crate::dirty_file::{DirtyFile, FileFlush, StoredBytes};
 
-/// Estimated bytes of the changes in one batch, without those of files.
+/// Limit for the estimated bytes of the changes in one batch, without the bytes of files.
 const BATCH_BYTES_MAX: usize = 512 << 10;
-/// Bytes of files that one batch takes from memory. The file whose close fills a chunk must fit, too.
+/// Limit for the bytes of files that one batch takes from memory. Closed files gather until they fill a
+/// chunk. The limit is larger than that, so that the file whose close has filled the chunk fits, too.
 const BATCH_FILE_BYTES_MAX: usize = 2 * CHUNK_BYTES_MAX as usize;
 /// Estimated bytes of a change, in addition to its names and values.
 const ITEM_BYTES: usize = 64;
@@ -32,7 +44,8 @@ pub(crate) struct Batch {
     pub(crate) upto: u64,
     /// The elements, in the order in which they must be applied.
     pub(crate) entries: Vec<Entry>,
-    /// For each file with bytes in the batch: once it is committed, all changes of these bytes below this number are.
+    /// Each file with bytes in the batch, with a number. Once the batch is committed, all writes and
+    /// truncations of the file below that number are.
     pub(crate) files: Vec<(Ino, u64)>,
 }
 
@@ -40,7 +53,7 @@ pub(crate) struct Batch {
 /// continue without them meanwhile.
 pub(crate) struct StoreJob {
     pub(crate) number: u64,
-    /// Runs of bytes by offset.
+    /// Each file with its runs of consecutive bytes, by offset.
     pub(crate) files: Vec<(Ino, Vec<(u64, Bytes)>)>,
 }
 
@@ -52,32 +65,40 @@ impl Pending {
 
     /// Puts all bytes of the file into the queue. The log carries those that are not in chunks yet.
     pub(crate) fn queue_bytes_of(&mut self, ino: Ino) -> Result<(), KvError> {
+        // If the file has the last entry of the queue, apart from locks, its new bytes can join that entry
+        // without passing another change. So a file that an application saves in a loop commits once.
         let mut entries = self.queue.range(self.batched..).rev();
         let last = entries.find(|queued| queued.lock_change().is_none());
         let has_last_entry = last.is_some_and(|last| last.file() == Some(ino));
-        self.queue_parts(ino, |file, now| file.route_to_log(now, has_last_entry))
+        self.queue_parts(ino, |file, attributes| {
+            file.route_to_log(attributes, has_last_entry)
+        })
     }
 
-    /// The same for bytes that an application has finished.
+    /// As [`Pending::queue_bytes_of`], for a file that an application has closed, renamed or linked. The
+    /// bytes then count against the limit for closed files.
     pub(crate) fn queue_closed(&mut self, ino: Ino) -> Result<(), KvError> {
         self.queue_bytes_of(ino)?;
         self.edit(ino, DirtyFile::mark_closed);
         Ok(())
     }
 
-    /// Adds an entry for each part that can commit after `prepare`, which gets the file's present attributes.
+    /// Runs `prepare` on the file, with its present attributes. Then adds an entry to the queue for each part
+    /// that has become ready to commit.
     fn queue_parts(
         &mut self,
         ino: Ino,
         prepare: impl FnOnce(&mut DirtyFile, FileState),
     ) -> Result<(), KvError> {
-        let Some(now) = self.state_of(ino)? else {
+        let Some(attributes) = self.state_of(ino)? else {
             return Ok(());
         };
+
         let parts = self.edit(ino, |file| {
-            prepare(file, now);
-            file.queue_ready_parts(now)
+            prepare(file, attributes);
+            file.queue_ready_parts(attributes)
         });
+
         for _ in 0..parts.unwrap_or_default() {
             self.number += 1;
             self.queue.push_back(Queued {
@@ -103,7 +124,9 @@ impl Pending {
     ///
     /// [`Pending::commit`] must follow before the next call.
     pub(crate) fn next_batch(&mut self, entries_max: usize) -> Option<Batch> {
-        let (mut entries, mut change_bytes, mut payload_bytes) = (Vec::new(), 0, 0);
+        let mut entries = Vec::new();
+        let mut change_bytes = 0;
+        let mut payload_bytes = 0;
         while let Some(queued) = self.queue.get(self.batched) {
             match &queued.item {
                 QueuedItem::Change(change) => change_bytes += ITEM_BYTES + value_bytes_of(&change.item.op),
@@ -115,6 +138,7 @@ impl Pending {
             if is_full && self.batched > 0 {
                 break;
             }
+
             self.batched += 1;
             entries.extend(match queued.item {
                 QueuedItem::Change(ref change) => Some(Entry::Change(queued.number, change.item.clone())),
@@ -124,7 +148,10 @@ impl Pending {
         if entries.is_empty() {
             return None;
         }
-        let (upto, mut files) = (self.newest_before(self.batched), BTreeMap::new());
+
+        // For each file, note how far the batch commits its writes.
+        let upto = self.newest_before(self.batched);
+        let mut files = BTreeMap::new();
         entries.retain(|entry| {
             let Entry::Bytes(FileFlush { ino, .. }) = entry else {
                 return true;
@@ -132,9 +159,11 @@ impl Pending {
             let file = &self.dirty[ino];
             let below = file.oldest_unbatched();
             files.insert(*ino, below.map_or(self.number + 1, |change| change.number));
-            // The same batch removes the file, so no state needs its bytes.
+            // If the file has lost its last name by the end of this batch, and is not open, no committed
+            // state needs its bytes.
             !file.is_unreadable_after(upto)
         });
+
         Some(Batch {
             upto,
             entries,
@@ -142,12 +171,16 @@ impl Pending {
         })
     }
 
-    /// The open files whose newest bytes are few enough to travel with other changes, the smallest first.
+    /// The open files whose newest bytes can travel with other changes: the smallest ones, up to `bytes_max`
+    /// together. Databases and files without a name are left out (`may_lag`).
     pub(crate) fn small_files(&self, bytes_max: usize) -> BTreeSet<Ino> {
         let files = self.dirty.iter();
         let files = files.filter(|(_, file)| file.is_active() && !file.is_storing() && !file.may_lag);
-        let mut files = Vec::from_iter(files.map(|(ino, file)| (file.active_cost_bytes(), *ino)));
+        let mut files: Vec<(usize, Ino)> = files
+            .map(|(ino, file)| (file.active_cost_bytes(), *ino))
+            .collect();
         files.sort_unstable();
+
         let mut sum_bytes = 0;
         let small = files.into_iter().take_while(|(bytes, _)| {
             sum_bytes += bytes;
@@ -166,8 +199,8 @@ impl Pending {
             .collect()
     }
 
-    /// Takes the newest bytes of `files` for a store operation. Takes at most `bytes_max`, unless a single file has more.
-    /// `None` if there are none.
+    /// Takes the newest bytes of `files` for a store operation. Takes at most `bytes_max`, unless a single
+    /// file has more. `None` if there are none.
     ///
     /// [`Pending::end_store`] must follow.
     pub(crate) fn store_files(
@@ -176,18 +209,20 @@ impl Pending {
         bytes_max: usize,
     ) -> Result<Option<StoreJob>, KvError> {
         let number = self.stores + 1;
-        let (mut runs, mut bytes) = (Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut bytes = 0;
         for ino in files {
             bytes += self.active_bytes_of(ino);
             if bytes > bytes_max && !runs.is_empty() {
                 break;
             }
             if self.is_active(ino)
-                && let Some(now) = self.state_of(ino)?
+                && let Some(attributes) = self.state_of(ino)?
             {
-                runs.extend(self.edit(ino, |file| (ino, file.store_active(number, now))));
+                runs.extend(self.edit(ino, |file| (ino, file.store_active(number, attributes))));
             }
         }
+
         if runs.is_empty() {
             return Ok(None);
         }
@@ -195,7 +230,9 @@ impl Pending {
         Ok(Some(StoreJob { number, files: runs }))
     }
 
-    /// `stored` has the chunks of the job's files, in their order. It is empty if no device has taken them.
+    /// A store operation has ended, so its parts can enter the queue. `stored` has the chunks of the job's
+    /// files, in their order. It is empty if the devices have refused them, and the log then carries the
+    /// bytes.
     pub(crate) fn end_store(&mut self, job: &StoreJob, stored: Vec<StoredBytes>) -> Result<(), KvError> {
         let mut stored = stored.into_iter();
         for (ino, _) in &job.files {
@@ -207,7 +244,7 @@ impl Pending {
     }
 }
 
-/// The names and values of a change.
+/// The bytes of the names and values in a change.
 pub(super) fn value_bytes_of(op: &Op) -> usize {
     match op {
         Op::Create { name, new, .. } => name.len() + new.target.len(),

@@ -1,4 +1,10 @@
-//! Checks the invariants of [`Pending`].
+//! Checks the invariants of [`Pending`], which has a node's uncommitted changes: a queue of them, the written
+//! bytes of each dirty file, and an overlay that shows their effect to reads.
+//!
+//! `Pending` updates its counters and totals step by step. These checks compute them again from the queue and
+//! the files, so that a mistake shows at the change that makes it. They are too slow for a daemon, and run
+//! only in the simulation and in unit tests. Each constant below is the text of one rule, which a failure
+//! reports.
 
 use std::collections::BTreeMap;
 
@@ -26,12 +32,14 @@ impl Invariants for Pending {
         self.check_overlay()
     }
 
+    /// The size of the structure, from which the caller derives how often it can afford a check.
     fn parts(&self) -> usize {
         self.queue.len() + self.dirty.values().map(|file| file.ranges()).sum::<usize>()
     }
 }
 
 impl Pending {
+    /// `committed` lies below the first entry, and the newest number not below the last one.
     fn check_order(&self) -> Result<(), BrokenInvariant> {
         let mut last = self.committed;
         for queued in &self.queue {
@@ -41,6 +49,8 @@ impl Pending {
         require(last <= self.number, ORDER, (last, self.number))
     }
 
+    /// A file's bytes enter the queue in *parts*, each with one entry. The queue and the file must agree on
+    /// how many are queued, and how many of those are in the batch that is being committed.
     fn check_entries(&self) -> Result<(), BrokenInvariant> {
         require(self.batched <= self.queue.len(), ENTRIES, self.batched)?;
 
@@ -64,6 +74,7 @@ impl Pending {
         require(entries.is_empty(), ENTRIES, &entries)
     }
 
+    /// The totals decide when writers wait, and whether a quota (the limit of a *project*) allows a change.
     fn check_totals(&self) -> Result<(), BrokenInvariant> {
         let mut projects = BTreeMap::<ProjectId, PendingUsage>::new();
         let mut sizes = Sizes::default();
@@ -97,6 +108,7 @@ impl Pending {
         require(counted.eq(&projects), TOTALS, (&self.projects, &projects))
     }
 
+    /// The overlay must neither drop a row too early, nor keep a committed change.
     fn check_overlay(&self) -> Result<(), BrokenInvariant> {
         // Without the record, the file would show its committed size beside its new bytes.
         let unshown = self.dirty.keys().find(|ino| !self.overlay.has_record(**ino));

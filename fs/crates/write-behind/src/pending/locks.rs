@@ -1,4 +1,14 @@
-//! Keeps short locks out of the log. A database takes and releases the same locks for each query.
+//! Keeps short locks out of the log.
+//!
+//! A database takes and releases the same file locks for each query. The node decides locks in memory, and
+//! queues each lock and unlock like any other change. Committing them all would wear the devices for nothing.
+//! So each queued change of locks remembers which locks its *lock owner* (a process or an open file) had on
+//! the file before. When the lock owner is back at the same locks, its changes since then have no effect
+//! together, and leave the queue. `Pending::apply` checks this after each change.
+//!
+//! The queue must still commit without a conflict. So two kinds of changes stay:
+//! - those that are in a batch already;
+//! - a release that another lock owner has used to take a conflicting lock.
 
 use raftstore::clock::Moment;
 use raftstore::kv::KvError;
@@ -8,15 +18,18 @@ use super::{Pending, QueuedChange};
 
 /// A search for changes of locks reads this many of the newest queued changes.
 const SEARCHED_CHANGES_MAX: usize = 64;
-/// The changes of a lock owner with more locks on one file always commit.
+/// The most locks of one lock owner on one file that are remembered and compared. With more, its changes
+/// always commit.
 const COMPARED_LOCKS_MAX: usize = 16;
 
 impl Pending {
-    /// If `op` changes locks: all that its lock owner has on the file, unless they are many.
+    /// All locks that the lock owner of `op` now has on the file. `None` if `op` changes no locks, or if they
+    /// are more than [`COMPARED_LOCKS_MAX`].
     pub(super) fn locks_of_owner(&self, op: &Op) -> Result<Option<Box<[Lock]>>, KvError> {
         let Some((ino, owner, ..)) = op.lock_change() else {
             return Ok(None);
         };
+
         let locks = self.overlay.reader().file_locks(ino)?;
         let held: Box<[Lock]> = locks
             .of_owner(owner, 0, u64::MAX)
@@ -29,7 +42,8 @@ impl Pending {
         Ok((held.len() <= COMPARED_LOCKS_MAX).then_some(held))
     }
 
-    /// The newest changes of the file's locks that are in no batch yet, the newest first, each with its position in the queue.
+    /// The newest changes of the file's locks that are in no batch yet, the newest first, each with its
+    /// position in the queue.
     fn lock_changes(&self, ino: Ino) -> impl Iterator<Item = (usize, &QueuedChange)> {
         let waiting = self.queue.iter().enumerate().skip(self.batched);
         let newest = waiting.rev().take(SEARCHED_CHANGES_MAX);
@@ -38,15 +52,24 @@ impl Pending {
             .filter_map(|(position, queued)| Some((position, queued.change()?)))
     }
 
-    /// If the lock owner of `op` has the same locks as before one of its queued changes, removes its changes from there on.
+    /// Call this after `op` has entered the queue. If its lock owner now has the same locks as before one of
+    /// its queued changes, removes that change and the lock owner's later ones on this file.
     pub(super) fn cancel_undone_locks(&mut self, op: &Op) -> Result<(), KvError> {
-        let (Some((ino, owner, ..)), Some(held)) = (op.lock_change(), self.locks_of_owner(op)?) else {
+        let Some((ino, owner, ..)) = op.lock_change() else {
             return Ok(());
         };
-        let (mut positions, mut undone) = (Vec::new(), 0);
+        let Some(held) = self.locks_of_owner(op)? else {
+            return Ok(());
+        };
+
+        // The search goes from the newest change back. `positions` collects the lock owner's changes, and the
+        // first `undone` of them cancel each other.
+        let mut positions = Vec::new();
+        let mut undone = 0;
         for (position, queued) in self.lock_changes(ino) {
             match &queued.item.op {
-                // This lock was granted only because the lock owner had released its own for a while.
+                // Another lock owner got this lock only because ours had released its own for a while. That
+                // release must commit, so the search ends here.
                 Op::Lock { lock, .. } if held.iter().any(|own| own.conflicts_with(lock)) => break,
                 other if other.lock_change().is_some_and(|(_, by, ..)| by == owner) => {
                     positions.push(position)
@@ -57,7 +80,9 @@ impl Pending {
                 undone = positions.len();
             }
         }
+
         if undone > 0 {
+            // The positions fall, so no removal shifts a later one.
             let removed = positions[..undone]
                 .iter()
                 .filter_map(|position| self.queue.remove(*position));
@@ -70,10 +95,7 @@ impl Pending {
     /// When the newest lock on the file was taken that is in no batch yet.
     pub(crate) fn newest_lock_at(&self, ino: Ino) -> Option<Moment> {
         let mut changes = self.lock_changes(ino).map(|(_, queued)| queued);
-        Some(
-            changes
-                .find(|queued| matches!(queued.item.op, Op::Lock { .. }))?
-                .at,
-        )
+        let newest = changes.find(|queued| matches!(queued.item.op, Op::Lock { .. }))?;
+        Some(newest.at)
     }
 }

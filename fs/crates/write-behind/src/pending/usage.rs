@@ -1,4 +1,14 @@
-//! The effect that pending changes can have on the use of their projects.
+//! Counts how much the pending changes can add to each project, for its quota.
+//!
+//! A *project* is a directory tree whose *usage* (inodes and bytes) is counted and can be limited. The
+//! committed usage lacks what this node has acknowledged and not committed yet. An acknowledged change must
+//! never be refused later, so `quota.rs` checks each new change against the committed usage plus this count.
+//!
+//! The count is an upper bound: a removal frees nothing here, and a replaced value counts in full. That errs
+//! on the safe side. If a change fails only because of this count, the node commits and checks again.
+//!
+//! `Pending` calls [`effect_of`] once for each change, stores the result with the change in the queue, and
+//! subtracts the same value when the change has committed.
 
 use raftstore::kv::KvError;
 use raftstore::meta::{
@@ -9,27 +19,31 @@ use super::as_u64;
 use crate::dirty::RANGE_OVERHEAD_BYTES;
 use crate::dirty_file::Sizes;
 
-// The memory of a written range covers the charges for its own extent and for the one that it splits.
+// The quota charges for each extent. A written range adds up to two: its own, and one more if it splits an
+// older extent. `Pending::growth_bytes_max` does not count them, but uses the estimated memory of the ranges.
+// That is an upper bound only as long as this holds.
 const _: () = assert!(RANGE_OVERHEAD_BYTES >= 2 * EXTENT_CHARGE_BYTES);
 
 /// The pending changes of one project.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct PendingUsage {
-    /// Total of its dirty files.
+    /// The sum of the uncommitted bytes of the project's files. `Pending::edit` keeps it up to date.
     pub(super) files: Sizes,
-    /// Number of its queued changes.
+    /// Number of the project's changes in the queue, including those that add nothing.
     pub(super) changes: usize,
     /// The most that these changes add.
     pub(super) queued: Usage,
 }
 
 impl PendingUsage {
+    /// A change that adds at most `added` enters the queue.
     pub(super) fn enqueue(&mut self, added: Usage) {
         self.changes += 1;
         self.queued.inodes += added.inodes;
         self.queued.allocated_bytes += added.allocated_bytes;
     }
 
+    /// A change has committed. `added` must be the value that [`PendingUsage::enqueue`] has got for it.
     pub(super) fn dequeue(&mut self, added: Usage) {
         self.changes -= 1;
         self.queued.inodes -= added.inodes;
@@ -37,12 +51,18 @@ impl PendingUsage {
     }
 }
 
-/// The project whose use a queued change affects, and the most that it adds.
+/// The project whose usage a change affects, and the most that the change adds. `reply` is the answer that
+/// this node has given from its overlay, and `reader` shows the state after the change.
+///
+/// `None` for a change outside of all projects, and for ops that are not counted here: writes and truncations
+/// count through [`PendingUsage::files`], and locks and other attributes take no space.
 pub(super) fn effect_of(
     op: &Op,
     reply: &Reply,
     reader: &Reader,
 ) -> Result<Option<(ProjectId, Usage)>, KvError> {
+    // `charged` is the inode whose project pays. A rename stays within one project, so it adds only what the
+    // new name is longer.
     let (charged, inodes, bytes) = match (op, reply) {
         (
             Op::Create {
@@ -69,6 +89,7 @@ pub(super) fn effect_of(
         (Op::RemoveXattr { ino, .. }, _) => (ino, 0, 0),
         _ => return Ok(None),
     };
+
     let project = match reply {
         Reply::Inode(inode) => inode.project,
         _ => reader.inode(*charged)?.map_or(NO_PROJECT, |inode| inode.project),
