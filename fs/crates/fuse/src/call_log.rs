@@ -1,4 +1,10 @@
-//! Logs the calls that fail because of the cluster, or that wait for long, with their file and their application.
+//! Logs the calls that fail because of the cluster, or that wait for long, with their file and their
+//! application.
+//!
+//! The administrator needs these lines to explain an application's error. But one outage can fail thousands
+//! of calls, and a line for each would wear the device. So calls of the same kind, errno and file form one
+//! *trouble*. Its first call gets a full line. A task then logs only the number of repeats, at growing
+//! intervals, and forgets the trouble after an interval without any.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,16 +18,25 @@ use raftstore::meta::Ino;
 use super::calling_thread::CallingThread;
 use super::request_times::CallKind;
 
-/// Longer than the failure of another node delays a call.
+/// A call that waits this long is logged. The failure of another node delays a call for less.
 const LONG_WAIT: Duration = Duration::from_secs(10);
-/// The first count of repeats follows after this time. The interval then doubles, to spare the device of the log.
+/// The first count of repeats follows after this time. The interval then doubles, to spare the device of the
+/// log.
 const COUNT_INTERVAL_MIN: Duration = Duration::from_secs(5);
-const COUNT_INTERVAL_MAX: Duration = Duration::from_secs(600);
+const COUNT_INTERVAL_MAX: Duration = Duration::from_mins(10);
 /// With this many troubles, further files share one count for each kind of call and errno.
 const TROUBLES_MAX: usize = 8;
 
-/// The kind of call, its errno unless it still waits, and its file.
-type Trouble = (&'static str, Option<i32>, Option<Ino>);
+/// What the calls have in common that share their lines in the log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Trouble {
+    /// The name of the [`CallKind`].
+    call: &'static str,
+    /// `None` for calls that still wait.
+    errno: Option<i32>,
+    /// `None` for the shared count of further files: see [`TROUBLES_MAX`].
+    file: Option<Ino>,
+}
 
 pub(super) struct CallLog {
     vfs: Arc<Vfs>,
@@ -54,12 +69,13 @@ impl CallLog {
         }
     }
 
-    /// Counts a call. Returns its trouble if that is new.
+    /// Counts a call. Returns its trouble if that is new, and the caller must then log it.
     fn count(&self, mut trouble: Trouble) -> Option<Trouble> {
         let mut repeats = self.repeats.lock();
         if repeats.len() >= TROUBLES_MAX && !repeats.contains_key(&trouble) {
-            trouble.2 = None;
+            trouble.file = None;
         }
+
         let count = repeats
             .entry(trouble)
             .and_modify(|count| *count += 1)
@@ -67,7 +83,8 @@ impl CallLog {
         (*count == 0).then_some(trouble)
     }
 
-    /// A trouble without repeats is over.
+    /// Returns the number of calls since the trouble's last line, and begins a new count. If there were none,
+    /// the trouble is over: this forgets it, and returns `None`.
     fn take_repeats(&self, trouble: Trouble) -> Option<u64> {
         let mut repeats = self.repeats.lock();
         let count = repeats.remove(&trouble).filter(|count| *count > 0)?;
@@ -86,7 +103,7 @@ impl LoggedCall {
         }
     }
 
-    /// Runs while the request waits.
+    /// Logs the request once it has waited for long. The caller drops this future when the request ends.
     pub(super) async fn watch(&self) {
         // Another application may hold a lock for any time.
         if !matches!(self.kind, CallKind::Lock) {
@@ -95,11 +112,20 @@ impl LoggedCall {
         }
     }
 
+    /// Logs the failure with `error`, or the long wait if there is none.
     fn report(&self, error: Option<&FsError>) {
-        let (log, call, ino) = (self.log.clone(), self.kind.name(), self.ino);
-        let Some(trouble) = log.count((call, error.map(FsError::errno), Some(ino))) else {
+        let log = self.log.clone();
+        let call = self.kind.name();
+        let ino = self.ino;
+        let trouble = Trouble {
+            call,
+            errno: error.map(FsError::errno),
+            file: Some(ino),
+        };
+        let Some(trouble) = log.count(trouble) else {
             return;
         };
+
         let what = match error {
             Some(error) => format!(
                 "a request failed with {:?}",
@@ -107,13 +133,16 @@ impl LoggedCall {
             ),
             None => format!("a request has waited for {LONG_WAIT:?}"),
         };
-        // After the reply, the application may be gone.
-        let (error, process) = (error.map(FsError::to_string), self.thread.process());
+
+        // The caller is looked up now, because it may be gone after the reply.
+        let error = error.map(FsError::to_string);
+        let process = self.thread.process();
         let (application, container) = self
             .thread
             .application()
             .map(|application| (application.name, application.container_id))
             .unzip();
+
         task::spawn(async move {
             let file = log.vfs.describe_file(ino).await;
             tracing::warn!(
@@ -125,7 +154,9 @@ impl LoggedCall {
                 error,
                 "{what}"
             );
-            let (file, mut interval) = (trouble.2.map(|_| file), COUNT_INTERVAL_MIN);
+
+            let file = trouble.file.map(|_| file);
+            let mut interval = COUNT_INTERVAL_MIN;
             loop {
                 tokio::time::sleep(interval).await;
                 let Some(repeats) = log.take_repeats(trouble) else {

@@ -1,4 +1,13 @@
-//! What /proc says about the thread that waits for a request. FUSE itself sends only the thread's id.
+//! What /proc says about the thread that waits for a request.
+//!
+//! FUSE sends little more than the thread's id, but some answers depend on the caller:
+//! - The kernel reports that a signal has arrived, but not which. Only some signals may end a request.
+//! - A close waits for a commit, but not for a process that was killed.
+//! - A request does not say which system call has caused it.
+//! - The counters and the log name the application and its container.
+//!
+//! The thread waits in its call meanwhile, so its id is still its own. But /proc may not show it, for example
+//! if it is outside the daemon's process namespace. So each function has a result for "unknown".
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
@@ -8,12 +17,14 @@ use bramble_base::process::container_id;
 use bramble_posix::ProcessFate;
 use bramble_posix::load::CallingApplication;
 
-/// A thread needs a core before it can go to sleep in its call, and only then /proc shows the call.
+/// How often to look for a thread's system call. /proc shows it only once the thread sleeps in it, and the
+/// thread may first have to wait for a core.
 const SLEEP_CHECKS_MAX: u32 = 500;
 const SLEEP_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The number of this capability's bit.
 const CAP_SYS_ADMIN: u32 = 21;
 
 /// Signals whose default action does not end a process.
@@ -28,8 +39,9 @@ const HARMLESS_SIGNALS: [i32; 8] = [
     libc::SIGWINCH,
 ];
 
-/// rename, renameat and renameat2, for 64-bit and for 32-bit applications. In the other table, each number names a
-/// call without a path.
+/// The numbers of rename, renameat and renameat2, on x86 or else on ARM. 64-bit and 32-bit applications
+/// number their calls differently, and the list has both. That causes no false match: for the other kind of
+/// application, each number names a call without a path, which makes no lookup.
 const RENAME_CALLS: &[u64] = if cfg!(target_arch = "x86_64") {
     &[82, 264, 316, 38, 302, 353]
 } else {
@@ -51,8 +63,8 @@ impl CallingThread {
         has_fatal_signal(&self.read("status")?)
     }
 
-    /// Completes once SIGINT or SIGTERM waits for this thread, also if its application handles them. Other handled signals
-    /// are routine, and their applications expect no error.
+    /// Completes once SIGINT or SIGTERM waits for this thread, also if its application handles them. Other
+    /// handled signals are routine, and their applications expect no error.
     pub(super) async fn stop_request(self) {
         let is_pending = || {
             let status = self.read("status")?;
@@ -60,6 +72,7 @@ impl CallingThread {
             let pending = (set("SigPnd:")? | set("ShdPnd:")?) & !set("SigBlk:")?;
             Some(pending & (bit(libc::SIGINT) | bit(libc::SIGTERM)) != 0)
         };
+
         loop {
             tokio::time::sleep(SIGNAL_CHECK_INTERVAL).await;
             if is_pending() == Some(true) {
@@ -68,7 +81,8 @@ impl CallingThread {
         }
     }
 
-    /// A thread that /proc does not show counts as running.
+    /// Whether the thread's process runs, exits or is being killed. A thread that /proc does not show counts
+    /// as running.
     pub(super) fn fate(self) -> ProcessFate {
         match self.exit_status() {
             Some(status) if libc::WIFSIGNALED(status) => ProcessFate::Killed,
@@ -80,19 +94,18 @@ impl CallingThread {
 
     /// What the parent will get from `wait`, if the thread is exiting.
     fn exit_status(self) -> Option<i32> {
-        // `do_exit` drops the memory before it closes the files. No other thread's `stat` may be read: in some kernels,
-        // that takes `exec_update_lock`, which a thread holds while its `exec` waits for a close.
+        // An exiting thread drops its memory before it closes its files, so it has no `VmSize`. This check
+        // must come first. In some kernels, reading `stat` takes `exec_update_lock`, which a thread holds
+        // while its `exec` waits for a close, and so for this daemon.
         if self.read("status")?.contains("\nVmSize:") {
             return None;
         }
-        // proc_pid_stat(5) counts from 1, and the name is field 2.
+
+        // The exit status is field 52 in proc_pid_stat(5). Field 2 is the name, which can contain spaces and
+        // ends at the last parenthesis. So the rest begins with field 3.
         let stat = self.read("stat")?;
-        stat.rsplit_once(')')?
-            .1
-            .split_whitespace()
-            .nth(52 - 3)?
-            .parse()
-            .ok()
+        let (_, after_name) = stat.rsplit_once(')')?;
+        after_name.split_whitespace().nth(52 - 3)?.parse().ok()
     }
 
     /// The effective uid and gid.
@@ -101,12 +114,14 @@ impl CallingThread {
         Some((directory.uid(), directory.gid()))
     }
 
-    /// Whether it has a mount table of its own, as a container or a service with a sandbox has, and cannot leave that. The
-    /// applications that set up such a table can leave it, because they have CAP_SYS_ADMIN on the machine.
+    /// Whether the thread has a mount table of its own, as in a container or a service with a sandbox, and
+    /// cannot leave that. The applications that set up such a table can leave it, because they have
+    /// CAP_SYS_ADMIN on the machine. In another user namespace, that capability does not count.
     pub(super) fn is_sandboxed(self) -> bool {
         let Some(mounts) = self.namespace("mnt") else {
             return false;
         };
+
         let daemon = Self(std::process::id());
         if [daemon, Self(1)]
             .iter()
@@ -124,7 +139,7 @@ impl CallingThread {
         std::fs::read_link(format!("/proc/{}/ns/{kind}", self.0)).ok()
     }
 
-    /// False if /proc cannot tell.
+    /// Whether the thread has certainly ended. False if /proc cannot tell.
     pub(super) fn is_gone(self) -> bool {
         matches!(std::fs::exists(format!("/proc/{}", self.0)), Ok(false))
     }
@@ -137,7 +152,8 @@ impl CallingThread {
             .find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok())
     }
 
-    /// Has the name of the process, because databases name their threads.
+    /// The thread's application and container. The name is that of the process, because databases give their
+    /// threads names of their own.
     pub(super) fn application(self) -> Option<CallingApplication> {
         let name = Self(self.process()?).read("comm")?;
         Some(CallingApplication {
@@ -162,7 +178,7 @@ impl CallingThread {
         command.is_some_and(|command| !matches!(command, libc::F_OFD_SETLK | libc::F_OFD_SETLKW))
     }
 
-    /// Needs CAP_SYS_PTRACE.
+    /// The system call in which the thread sleeps. Reading it needs CAP_SYS_PTRACE.
     async fn system_call(self) -> Option<SystemCall> {
         for _ in 0..SLEEP_CHECKS_MAX {
             let line = self.read("syscall")?;
@@ -188,7 +204,8 @@ impl CallingThread {
 /// Names the application of a process or thread on this machine, as in `python3 (process 55)`.
 #[must_use]
 pub fn describe_process(id: u32) -> Option<String> {
-    let (application, process) = (CallingThread(id).application()?, CallingThread(id).process()?);
+    let application = CallingThread(id).application()?;
+    let process = CallingThread(id).process()?;
     let container = application.container_id.map(|id| format!(", container {id:.12}"));
     // A name can have control characters.
     let name = application.name.escape_debug();
@@ -198,8 +215,11 @@ pub fn describe_process(id: u32) -> Option<String> {
     ))
 }
 
-/// The kernel turns most fatal signals into SIGKILL. It does not if the signal dumps core, or if the thread has a
-/// pending signal already. So all pending signals count.
+/// Whether /proc/ID/status shows a pending signal that ends the process: one that is not blocked, ignored,
+/// caught or harmless.
+///
+/// Looking for SIGKILL would not do. The kernel turns most fatal signals into it, but not if the signal dumps
+/// core, or if the thread has a pending signal already.
 fn has_fatal_signal(status: &str) -> Option<bool> {
     let set = |name| bit_set(status, name);
     let pending = set("SigPnd:")? | set("ShdPnd:")?;
@@ -207,11 +227,13 @@ fn has_fatal_signal(status: &str) -> Option<bool> {
     Some(pending & !(set("SigBlk:")? | set("SigIgn:")? | set("SigCgt:")? | harmless) != 0)
 }
 
+/// Parses the hexadecimal set in the line of /proc/ID/status that begins with `name`.
 fn bit_set(status: &str, name: &str) -> Option<u64> {
     let value = status.lines().find_map(|line| line.strip_prefix(name))?;
     u64::from_str_radix(value.trim(), 16).ok()
 }
 
+/// The bit of a signal in such a set.
 const fn bit(signal: i32) -> u64 {
     1 << (signal - 1)
 }

@@ -1,4 +1,7 @@
-//! Conversion between the kernel's values and Bramble's.
+//! Converts between the kernel's values and Bramble's: attributes, times, flags and lock ranges. A function
+//! returns `None` for a mode that Bramble does not support, and its caller refuses the request.
+//!
+//! One decision is made here, too: [`fopen_flags`] chooses whether an open file uses the kernel's page cache.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,6 +15,7 @@ const PREFERRED_IO_BYTES: u32 = 4096;
 /// The kernel's last byte of a range without an end.
 const KERNEL_END: u64 = i64::MAX as u64;
 
+/// What stat shows of an inode. It counts blocks of 512 bytes.
 pub(super) fn attributes(inode: &Inode) -> FileAttr {
     FileAttr {
         ino: INodeNo(inode.ino),
@@ -32,6 +36,7 @@ pub(super) fn attributes(inode: &Inode) -> FileAttr {
     }
 }
 
+/// What statx shows of an inode.
 pub(super) fn with_birth_time(inode: &Inode) -> StatxAttr {
     StatxAttr {
         btime: Some(system_time(inode.btime)),
@@ -79,6 +84,7 @@ fn timestamp(time: SystemTime) -> Timestamp {
             sec: i64::try_from(since.as_secs()).unwrap_or(i64::MAX),
             nsec: since.subsec_nanos(),
         },
+        // Before 1970, the seconds are negative, but the nanoseconds still count forward.
         Err(before) => {
             let before = before.duration();
             let sec = i64::try_from(before.as_secs()).map_or(i64::MIN, |sec| -sec);
@@ -136,6 +142,7 @@ pub(super) fn xattr_mode(flags: i32) -> Option<XattrMode> {
     }
 }
 
+/// Reads the flags of open(2). `is_mapped_root` depends on the caller, so the handler of `create` sets it.
 pub(super) fn open_flags(flags: i32, kill_suid_sgid: bool) -> OpenFlags {
     let mode = flags & libc::O_ACCMODE;
     OpenFlags {
@@ -153,12 +160,13 @@ pub(super) fn is_synchronous(flags: i32) -> bool {
     flags & (libc::O_DSYNC | libc::O_SYNC) != 0
 }
 
-/// Whether execve opens the file. The kernel passes its own flag `__FMODE_EXEC` on.
+/// Whether execve opens the file. The kernel then passes its own flag `__FMODE_EXEC` on, which is 0x20.
 pub(super) fn is_execution(flags: i32) -> bool {
     flags & 0x20 != 0
 }
 
-/// As [`fopen_flags`]. Also makes the kernel drop the file's pages at the open, unless it may keep them.
+/// The flags of [`fopen_flags`] for the reply to an open. Unless `file` says that the cached pages are
+/// current, they also make the kernel drop those.
 pub(super) fn file_flags(flags: i32, file: &OpenedFile) -> FopenFlags {
     let flags = fopen_flags(flags);
     match file.cache {
@@ -170,7 +178,7 @@ pub(super) fn file_flags(flags: i32, file: &OpenedFile) -> FopenFlags {
 /// An inode number that tells the kernel that the name does not exist.
 const NO_INODE: INodeNo = INodeNo(0);
 
-/// The reply to a lookup of a name that does not exist.
+/// The reply to a lookup of a name that does not exist. Unlike the error ENOENT, the kernel can cache it.
 pub(super) fn no_entry() -> FileAttr {
     FileAttr {
         ino: NO_INODE,
@@ -194,8 +202,8 @@ pub(super) fn no_entry() -> FileAttr {
 /// How the kernel must treat an open file.
 ///
 /// A file that is opened for reading only uses the kernel's page cache. The kernel does not report the close
-/// of such a descriptor: no written bytes can be lost, and its locks end with `release` or with their process.
-/// That saves one request for each small file that is read.
+/// of such a descriptor: no written bytes can be lost, and its locks end with `release` or with their
+/// process. That saves one request for each small file that is read.
 ///
 /// Files that are opened for writing bypass the cache. Otherwise, the kernel would trust its
 /// own idea of a file's end, and it would drop all pages of the file after each write anyway. Mappings still
@@ -215,11 +223,14 @@ fn fopen_flags(flags: i32) -> FopenFlags {
     cache | close
 }
 
+/// A lock's range from the kernel, with both ends included. Bramble marks a range without an end with
+/// `u64::MAX`.
 pub(super) fn lock_range(start: u64, end: u64) -> LockRange {
     let end = if end >= KERNEL_END { u64::MAX } else { end };
     LockRange { start, end }
 }
 
+/// The reverse of [`lock_range`].
 pub(super) fn kernel_range(range: LockRange) -> (u64, u64) {
     (range.start.min(KERNEL_END), range.end.min(KERNEL_END))
 }

@@ -1,4 +1,11 @@
-//! Reads from /proc which files a process has open. Never with stat of `fd/N`: the daemon must not wait for its own mount.
+//! Reads from /proc which files a process has open.
+//!
+//! A lock request does not tell what else its process has open. The daemon needs that to know whether a
+//! lock's file is closed already (`kernel_locks.rs`), and whether a process only reads a database
+//! (`filesystem/locks.rs`).
+//!
+//! This module reads only `/proc/PID/fdinfo`. A stat of `/proc/PID/fd/N` could send a request to the mount,
+//! and the daemon must never wait for its own mount.
 
 use std::fs;
 
@@ -9,7 +16,7 @@ use tokio::task::spawn_blocking;
 const DESCRIPTORS_MAX: usize = 4096;
 
 pub(super) struct ProcessDescriptor {
-    /// It can belong to any filesystem.
+    /// The file's inode number. The file can be on any filesystem, so an equal number alone proves nothing.
     pub(super) ino: Ino,
     mount_id: u64,
     writes: bool,
@@ -27,7 +34,7 @@ impl ProcessDescriptor {
     }
 }
 
-/// Empty if /proc does not show the process.
+/// The first [`DESCRIPTORS_MAX`] descriptors of the process. Empty if /proc does not show it.
 pub(super) fn descriptors_of(pid: u32) -> impl Iterator<Item = ProcessDescriptor> {
     let entries = fs::read_dir(format!("/proc/{pid}/fdinfo")).into_iter().flatten();
     entries
@@ -35,15 +42,21 @@ pub(super) fn descriptors_of(pid: u32) -> impl Iterator<Item = ProcessDescriptor
         .filter_map(|entry| ProcessDescriptor::parse(&fs::read_to_string(entry.ok()?.path()).ok()?))
 }
 
-/// Whether the process of `thread` has `file` open, and certainly only for reading. It must also have `neighbour` open, which
-/// tells the mount.
+/// Whether the process of `thread` has `file` open, and certainly only for reading.
+///
+/// `neighbour` is another file of this filesystem that the process has open. Only a descriptor with the same
+/// mount id proves that the number `file` means a file of this filesystem.
 pub(super) async fn only_reads(thread: u32, file: Ino, neighbour: Ino) -> bool {
-    let search = move || is_only_read(&Vec::from_iter(descriptors_of(thread)), file, neighbour);
+    let search = move || {
+        let all: Vec<ProcessDescriptor> = descriptors_of(thread).collect();
+        is_only_read(&all, file, neighbour)
+    };
     spawn_blocking(search).await.unwrap_or(false)
 }
 
 fn is_only_read(all: &[ProcessDescriptor], file: Ino, neighbour: Ino) -> bool {
     let of = |ino| all.iter().filter(move |open| open.ino == ino);
+    // A list that was cut off at the limit may lack a descriptor that writes.
     all.len() < DESCRIPTORS_MAX
         && of(file).all(|open| !open.writes)
         && of(file).any(|open| of(neighbour).any(|beside| beside.mount_id == open.mount_id))

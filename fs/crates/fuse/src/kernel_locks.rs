@@ -1,7 +1,13 @@
-//! Finds two facts about locks in /proc and fusectl, because the kernel reports them late or never.
+//! Finds two facts about file locks in /proc and fusectl, because the kernel reports them late or never.
 //!
-//! The lock of an open file ends with RELEASE. `close` does not wait for that request, and the kernel queues it behind
-//! mapped pages and read-ahead. So the next lock request can overtake it. The lock of a directory has no request at all.
+//! **A lock whose file is closed.** The lock of an open file, as from flock, ends with the request RELEASE.
+//! `close` does not wait for that request, and the kernel queues it behind mapped pages and read-ahead. So
+//! the next lock request can overtake it, and would be refused although the holder has closed the file.
+//! Before such a refusal, [`KernelLocks::await_release`] therefore waits while a RELEASE may be on the way.
+//! It only delays a request, for at most 5 seconds, and never ends a lock.
+//!
+//! **A lock of a directory.** The kernel grants flock on a directory by itself, without any request. A task
+//! finds these locks in `/proc/locks`, so that `status` can report them.
 
 use std::fs;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -21,9 +27,9 @@ use super::descriptors::descriptors_of;
 
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(2);
-/// Within these checks, the daemon reads a request that the kernel does not hold back.
+/// If the kernel holds no requests back, the daemon reads a RELEASE within this many checks.
 const SHORT_QUEUE_CHECKS_MAX: u32 = 30;
-/// The limit for a daemon without root, which cannot see the kernel's queue.
+/// The number of checks for a daemon without root, which cannot see the kernel's queue.
 const UNKNOWN_QUEUE_CHECKS_MAX: u32 = 300;
 
 pub(super) struct KernelLocks {
@@ -40,7 +46,9 @@ impl KernelLocks {
             numbers: OnceLock::new(),
             fusectl: OnceLock::new(),
         });
-        let (watched, scanned) = (vfs.clone(), mount.clone());
+        let watched = vfs.clone();
+        let scanned = mount.clone();
+
         let scan = move || {
             let mount = scanned.clone();
             async {
@@ -51,6 +59,7 @@ impl KernelLocks {
                     .unwrap_or_default()
             }
         };
+
         let directory_watch = task::spawn(async move { watched.watch_directory_locks(scan).await });
         Arc::new(Self {
             vfs,
@@ -59,19 +68,26 @@ impl KernelLocks {
         })
     }
 
-    /// Waits while a lock of this node blocks `request`, and its RELEASE may be on the way. This never ends a lock,
-    /// because another process may have inherited the file.
+    /// Waits while a lock of this node blocks `request`, and its RELEASE may be on the way. This never ends a
+    /// lock, because another process may have inherited the file.
     pub(super) async fn await_release(&self, request: &LockRequest, thread: u32) -> Result<(), FsError> {
         if self.vfs.closing_blocker(request)?.is_none() {
             return Ok(());
         }
+
         let waited = tokio::time::timeout(RELEASE_TIMEOUT, self.poll_release(request, thread));
         waited.await.unwrap_or(Ok(()))
     }
 
+    /// Returns when the blocking lock has ended, or when no RELEASE of it can be expected any more.
     async fn poll_release(&self, request: &LockRequest, thread: u32) -> Result<(), FsError> {
-        let (ino, mut closed_owner, mut checks) = (request.ino, None, 0);
+        let ino = request.ino;
+        // The lock owner whose descriptors have been searched already, and found closed.
+        let mut closed_owner = None;
+        let mut checks = 0;
         while let Some(blocker) = self.vfs.closing_blocker(request)? {
+            // How many checks are enough. `None` means that the count begins again: the holder's locks are
+            // being changed, or the kernel has so many requests that it may hold the RELEASE back.
             let checks_max = match (
                 self.mount.counter("waiting"),
                 self.mount.counter("max_background"),
@@ -82,11 +98,15 @@ impl KernelLocks {
                 (Some(waiting), Some(limit)) => (waiting <= limit).then_some(SHORT_QUEUE_CHECKS_MAX),
                 _ => Some(UNKNOWN_QUEUE_CHECKS_MAX),
             };
+
             match checks_max {
                 Some(checks_max) if checks >= checks_max => break,
                 Some(_) => checks += 1,
                 None => checks = 0,
             }
+
+            // If the holder still has the file open, its lock is real. The search runs once for each lock
+            // owner.
             if closed_owner.replace(blocker.owner) != Some(blocker.owner)
                 && spawn_blocking(move || has_open(blocker.pid, ino, thread))
                     .await
@@ -94,6 +114,7 @@ impl KernelLocks {
             {
                 break;
             }
+
             tokio::time::sleep(RELEASE_CHECK_INTERVAL).await;
         }
         Ok(())
@@ -115,6 +136,7 @@ fn has_open(pid: u32, ino: Ino, thread: u32) -> bool {
         .is_some()
 }
 
+/// The device number of the mount, by which `/proc/locks` and fusectl name it.
 struct MountDevice {
     path: PathBuf,
     /// Major and minor. They exist only after the mount.
@@ -130,6 +152,8 @@ impl MountDevice {
         })
     }
 
+    /// Reads a number about this mount's FUSE connection from fusectl: `waiting` is the number of its
+    /// unanswered requests, and beyond `max_background` the kernel holds background requests back.
     fn counter(&self, name: &str) -> Option<u32> {
         let (_, minor) = self.numbers()?;
         let fusectl = self
@@ -144,6 +168,7 @@ impl MountDevice {
             .ok()
     }
 
+    /// The flocks that the kernel itself has granted on this mount.
     fn flocks(&self) -> Option<Vec<DirectoryLock>> {
         Some(parse_flocks(
             &fs::read_to_string("/proc/locks").ok()?,
@@ -152,7 +177,8 @@ impl MountDevice {
     }
 }
 
-/// The counters of FUSE connections. Not every machine mounts them, so this makes a mount that is attached nowhere.
+/// Opens fusectl, the filesystem with the counters of FUSE connections. Not every machine mounts it, so this
+/// makes a mount that is attached nowhere.
 fn open_fusectl() -> rustix::io::Result<OwnedFd> {
     let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;
@@ -163,6 +189,9 @@ fn open_fusectl() -> rustix::io::Result<OwnedFd> {
     )
 }
 
+/// Finds the granted flocks of a device in `/proc/locks`. Their lines look like
+/// `1: FLOCK ADVISORY WRITE 70 00:2f:11 0 EOF`, with the inode after the device. The line of a waiter has one
+/// more field, and does not match.
 fn parse_flocks(table: &str, (major, minor): (u32, u32)) -> Vec<DirectoryLock> {
     let device = format!("{major:02x}:{minor:02x}:");
     let parse = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {

@@ -1,4 +1,13 @@
-//! Mounting and unmounting.
+//! Mounts the filesystem, continues the mount of an earlier daemon, and unmounts.
+//!
+//! A FUSE mount lives as long as any process has its connection to the kernel open. The daemon's supervisor
+//! keeps a copy of it, so the mount can outlive the daemon. [`mount`] makes a new connection, and writes what
+//! it has negotiated with the kernel into the *mount log*, which is memory that also outlives the daemon.
+//! [`continue_mount`] takes both over, and makes the kernel repeat all unanswered requests.
+//!
+//! Both then start the same threads: those that invalidate the kernel's cache, the announcer that turns
+//! changes of other nodes into inotify events, and last those that read requests. Dropping the resulting
+//! [`MountHandle`] unmounts.
 
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
@@ -50,9 +59,12 @@ pub struct MountParts {
     pub vfs: Arc<Vfs>,
     /// Requests run as its tasks. It must not be single-threaded.
     pub runtime: Handle,
+    /// What the next daemon needs to continue this mount.
     pub log: Arc<MountLog>,
+    /// The changes of other nodes that wait to become inotify events.
     pub changes: Arc<RemoteChanges>,
-    /// `None` gives inotify no events from other nodes.
+    /// Asks other nodes about the files that they write. With `None`, inotify gets no events from other
+    /// nodes.
     pub writers: Option<Arc<dyn RemoteWriters>>,
 }
 
@@ -100,14 +112,15 @@ pub struct MountHandle {
     path: PathBuf,
     vfs: Arc<Vfs>,
     connection: Arc<OwnedFd>,
+    /// The threads that read requests. `None` after the unmount.
     session: Option<BackgroundSession>,
     notifiers: Vec<JoinHandle<()>>,
     changes: Arc<RemoteChanges>,
     replayers: Arc<ReplayCallers>,
 }
 
-/// Mounts the filesystem on the directory `path`, and blocks until the kernel can use the mount point. Calls wait while
-/// `prepare` runs.
+/// Mounts the filesystem on the directory `path`, and blocks until the kernel can use the mount point. Calls
+/// wait while `prepare` runs.
 ///
 /// # Errors
 /// After an error, nothing is left mounted.
@@ -120,11 +133,13 @@ pub fn mount(
     if let Err(error) = std::fs::metadata(DEVICE) {
         return Err(MountError::NoFuse(error.to_string()));
     }
+
     let path = mount_point::prepare(path)?;
     let replayers = Arc::default();
     let filesystem = parts.filesystem(&path, &replayers);
     let session =
         Session::new(filesystem, &path, &config(options)).map_err(|error| explain(&path, &error))?;
+
     if let Some(negotiated) = session.negotiated() {
         parts.log.connection(Connection {
             version: (negotiated.version.0, negotiated.version.1),
@@ -132,17 +147,20 @@ pub fn mount(
             kernel_capabilities: negotiated.kernel_capabilities.bits(),
         });
     }
+
     prepare();
     serve(parts, replayers, path, session)
 }
 
-/// Whether this kernel repeats unanswered requests. Only then can another daemon continue the mount of this one.
+/// Whether this kernel repeats unanswered requests. Only then can another daemon continue the mount of this
+/// one.
 #[must_use]
 pub fn can_be_continued() -> bool {
     bramble_base::kernel::version() >= Some((6, 9))
 }
 
-/// Serves the mount of an earlier daemon. Applications that use it notice a pause at most.
+/// Serves the mount of an earlier daemon. Applications that use it notice a pause at most. `device` is its
+/// FUSE connection, and `connection` what that daemon has negotiated.
 ///
 /// # Errors
 /// If the kernel does not repeat its requests.
@@ -155,6 +173,7 @@ pub fn continue_mount(
     if let Err(error) = mount_point::set_restrictions(path, options.nosuid, options.nodev) {
         tracing::error!(%error, "cannot apply mount_options to the mount: stop the node and start it again");
     }
+
     let negotiated = Negotiated {
         version: Version(connection.version.0, connection.version.1),
         flags: InitFlags::from_bits_retain(connection.flags),
@@ -163,13 +182,16 @@ pub fn continue_mount(
     parts.vfs.invalidations().attach();
     let replayers = Arc::new(ReplayCallers::with_earlier());
     let filesystem = parts.filesystem(path, &replayers);
-    // Before any request is read: otherwise the kernel would repeat requests that this daemon is working on.
+
+    // This must happen before any request is read. Otherwise the kernel would also repeat requests that this
+    // daemon is working on.
     nix::unistd::write(&device, &notifier::repeat_requests())
         .map_err(|error| explain(path, &error.into()))?;
     let session = Session::resume(filesystem, device, negotiated, &config(options));
     serve(parts, replayers, path.to_owned(), session)
 }
 
+/// Starts the threads of a mount.
 fn serve(
     MountParts {
         vfs,
@@ -184,11 +206,13 @@ fn serve(
 ) -> Result<MountHandle, MountError> {
     let connection = session.as_fd().try_clone_to_owned();
     let connection = connection.map_err(|error| explain(&path, &error))?;
+
     let kernel = Arc::new(FuseNotifier::new(session.notifier(), session.as_fd()));
     let notifiers = notifier::spawn(&kernel, vfs.invalidations()).map_err(|error| explain(&path, &error))?;
     vfs.set_notifier(kernel);
     let probe = InodeProbe(connection.try_clone().map_err(|error| explain(&path, &error))?);
     vfs.set_kernel_inodes(Arc::new(probe), changes.clone());
+
     let device = mount_point::device(&path).ok().flatten().unwrap_or_default();
     let machine = Box::new(ThisMachine::new(path.clone(), device, replayers.clone()));
     let announcer = Announcer::new(vfs.clone(), changes.clone(), writers, machine, log, runtime);
@@ -196,10 +220,12 @@ fn serve(
     thread
         .spawn(|| announcer.run())
         .map_err(|error| explain(&path, &error))?;
+
     let session = session.spawn().map_err(|error| explain(&path, &error))?;
     if let Err(error) = mount_point::set_read_ahead(&path, READ_AHEAD_BYTES) {
         tracing::debug!(%error, "cannot change the kernel's read-ahead");
     }
+
     Ok(MountHandle {
         path,
         vfs,
@@ -235,6 +261,7 @@ fn config(options: MountOptions) -> Config {
     config
 }
 
+/// Turns an error of mounting into one that tells the administrator what to do.
 fn explain(path: &Path, error: &io::Error) -> MountError {
     let text = error.to_string();
     match std::fs::metadata(DEVICE) {
@@ -267,14 +294,14 @@ impl MountHandle {
         self.connection.as_fd()
     }
 
-    /// The result tells whether the kernel has ended the connection.
+    /// Returns a function that tells whether the connection has ended. It does not keep the connection open.
     pub fn end_check(&self) -> impl Fn() -> bool + use<> {
         let connection = Arc::downgrade(&self.connection);
         move || connection.upgrade().is_none_or(mount_point::has_ended)
     }
 
-    /// Unmounts. If applications still use the filesystem, frees the mount point at once, and they can continue.
-    /// Blocks until the kernel has sent its remaining requests.
+    /// Unmounts. If applications still use the filesystem, frees the mount point at once, and they can
+    /// continue. Blocks until the kernel has sent its remaining requests.
     pub fn unmount(mut self) -> Result<Unmounted, MountError> {
         self.take_down()
     }
@@ -283,20 +310,24 @@ impl MountHandle {
         let Some(session) = self.session.take() else {
             return Ok(Unmounted::Clean);
         };
+
         self.changes.close();
         self.replayers.end();
-        // In the last two cases, the session's threads continue until this process ends. `umount_and_join` would
-        // wait for applications for seconds, or unmount another filesystem.
+
+        let failed = |reason: String| MountError::Unmount(self.path.clone(), reason);
+        // Only in the first case has the connection ended, so that the session's threads can be joined. In
+        // the others they continue until this process ends, and the session must not be dropped: its unmount
+        // would wait for applications for seconds, or unmount another filesystem.
         let outcome = match mount_point::unmount_unused(&self.path) {
             UnmountAttempt::Unmounted if mount_point::has_ended(&self.connection) => {
                 let joined = session.umount_and_join().map(|()| Unmounted::Clean);
-                joined.map_err(|error| error.to_string())
+                joined.map_err(|error| failed(error.to_string()))
             }
             UnmountAttempt::InUse => {
                 tracing::info!("the mount is still in use");
                 std::mem::forget(session);
                 let detached = mount_point::detach(&self.path).map(|()| Unmounted::StillInUse);
-                detached.map_err(|error| error.to_string())
+                detached.map_err(|error| failed(error.to_string()))
             }
             // Another mount namespace, for example a container, may still have a copy of the mount.
             UnmountAttempt::Unmounted | UnmountAttempt::NotMounted => {
@@ -304,13 +335,14 @@ impl MountHandle {
                 Ok(Unmounted::StillInUse)
             }
         };
+
         self.vfs.invalidations().detach();
         if let Ok(Unmounted::Clean) = outcome {
             for notifier in self.notifiers.drain(..) {
                 let _ = notifier.join();
             }
         }
-        outcome.map_err(|reason| MountError::Unmount(self.path.clone(), reason))
+        outcome
     }
 }
 

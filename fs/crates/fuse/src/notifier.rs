@@ -1,4 +1,13 @@
 //! Tells the kernel what to drop from its cache.
+//!
+//! The kernel caches names, attributes and pages of the mount. Before another node changes them, and after
+//! some writes of this node, it must forget them. The layers above decide what and when. This module sends
+//! the FUSE notifications.
+//!
+//! A notification about a name or about pages can wait in the kernel, for a directory or a page that an
+//! application has locked. A thread of the daemon should not wait there, so these go through a helper
+//! process: see [`crate::notify_process`]. Without that process, the daemon drops pages itself, and reports
+//! that it cannot make the kernel forget names. The kernel may then cache names only briefly.
 
 use std::io;
 use std::ops::Range;
@@ -13,16 +22,18 @@ use raftstore::meta::Ino;
 
 use super::notify_process::NotifyProcess;
 
-/// The kernel blocks a thread while a page is being read. The other threads continue with other files.
+/// Threads that drop pages. The kernel blocks such a thread while a page is being read, and the others then
+/// continue with other files.
 const THREADS: usize = 4;
 
-/// Starts the threads. They end when `invalidations` is detached.
+/// Starts the threads that drop the pages which `invalidations` names. They end when it is detached.
 pub(super) fn spawn(
     notifier: &Arc<FuseNotifier>,
     invalidations: &Arc<Invalidations>,
 ) -> io::Result<Vec<JoinHandle<()>>> {
     let start = |_| {
-        let (notifier, invalidations) = (Arc::clone(notifier), Arc::clone(invalidations));
+        let notifier = Arc::clone(notifier);
+        let invalidations = Arc::clone(invalidations);
         let thread = std::thread::Builder::new().name("fuse-invalidate".into());
         thread.spawn(move || {
             while let Some((ino, range)) = invalidations.next() {
@@ -38,9 +49,10 @@ pub(super) fn spawn(
 pub(super) struct FuseNotifier {
     /// For notifications that never wait.
     notifier: Notifier,
-    /// For all others. `None` if it could not be started.
+    /// For notifications that can wait. `None` if the process could not be started.
     process: Option<NotifyProcess>,
-    /// Some kernels from 6.19 on ignore notifications about missing names.
+    /// Whether the kernel can be made to forget that a name does not exist. Some kernels from 6.19 on ignore
+    /// that notification.
     forgets_missing_names: bool,
 }
 
@@ -60,9 +72,11 @@ impl FuseNotifier {
 
     /// Makes the kernel drop the pages with these bytes of a file.
     fn drop_pages(&self, ino: Ino, range: Range<u64>) {
-        // For `fuse_reverse_inval_inode`, the length 0 means the rest of the file.
-        let [offset, len] =
-            [range.start, range.end - range.start].map(|bytes| i64::try_from(bytes).unwrap_or(0));
+        // A range without an end is too long for an `i64`. It gets the length 0, which for the kernel's
+        // `fuse_reverse_inval_inode` means the rest of the file.
+        let len = i64::try_from(range.end - range.start).unwrap_or(0);
+        let offset = i64::try_from(range.start).unwrap_or(0);
+
         let process = self.process.as_ref();
         if process.is_some_and(|process| process.notify(&drop_inode(ino, offset, len))) {
             return;
@@ -95,12 +109,15 @@ impl KernelNotifier for FuseNotifier {
     }
 }
 
-/// Asks the kernel through its FUSE connection.
+/// Asks the kernel, through its FUSE connection, whether it still has an inode. A file without a name must
+/// live as long as some kernel has it.
 pub(super) struct InodeProbe(pub(super) OwnedFd);
 
 impl KernelInodes for InodeProbe {
     fn has(&self, ino: Ino) -> bool {
-        // FUSE_NOTIFY_STORE of no bytes. An invalidation would make the kernel discard replies that are on their way.
+        // FUSE_NOTIFY_STORE (4) of no bytes changes nothing, but fails if the kernel does not know the inode.
+        // An invalidation would tell the same, but would make the kernel discard replies that are on their
+        // way.
         let stored = nix::unistd::write(&self.0, &notification(4, &[&ino.to_ne_bytes(), &[0; 16]]));
         !matches!(stored, Err(nix::errno::Errno::ENOENT | nix::errno::Errno::ENODEV))
     }
@@ -126,7 +143,8 @@ pub(super) fn repeat_requests() -> Vec<u8> {
     notification(7, &[])
 }
 
-/// A notification as the kernel expects it: the length of the whole, a code, and 0 in place of a request's number.
+/// A notification as the kernel expects it: the length of the whole, a code, and 0 in place of a request's
+/// number.
 fn notification(code: u32, parts: &[&[u8]]) -> Vec<u8> {
     const HEADER_BYTES: usize = 16;
     let len = HEADER_BYTES + parts.iter().map(|part| part.len()).sum::<usize>();
@@ -134,7 +152,9 @@ fn notification(code: u32, parts: &[&[u8]]) -> Vec<u8> {
     message.extend(u32::try_from(len).unwrap_or(u32::MAX).to_ne_bytes());
     message.extend(code.to_ne_bytes());
     message.extend(0_u64.to_ne_bytes());
-    parts.iter().for_each(|part| message.extend(*part));
+    for part in parts {
+        message.extend(*part);
+    }
     message
 }
 

@@ -1,9 +1,17 @@
-//! The process that sends notifications to the kernel.
+//! The helper process that sends notifications to the kernel, and the daemon's end of it.
 //!
-//! The kernel makes the sender wait while an application has locked the directory or page in question, and this application
-//! may itself wait for the daemon. The kernel cannot kill a thread that waits for such a lock, and it fails the
-//! application's call only when the daemon has ended. So if a thread of the daemon waited there, a killed daemon would
-//! never end.
+//! The kernel makes the sender of a notification wait while an application has locked the directory or page
+//! in question, and this application may itself wait for the daemon. The kernel cannot kill a thread that
+//! waits for such a lock, and it fails the application's call only when the daemon has ended. So if a thread
+//! of the daemon waited there, a killed daemon would never end.
+//!
+//! Therefore the daemon starts its own binary again, with a copy of the FUSE connection. [`NotifyProcess`]
+//! sends each notification over a socket, and blocks until the answer. The process, in [`serve`], writes it
+//! to the kernel. Answers can come in any order, so each message has a number:
+//! - request: the number (8 bytes), the length (4 bytes), and the notification;
+//! - answer: the number, and one byte that is 1 if the kernel has processed the notification.
+//!
+//! Numbers and lengths are little-endian. If the process ends, all waiting and later notifications fail.
 
 use std::collections::HashMap;
 use std::io::{self, BufReader, Read as _, Write as _};
@@ -22,8 +30,9 @@ use tokio::sync::oneshot;
 pub const COMMAND: &str = "notify-kernel";
 /// Largest notification: a name of 255 bytes and some numbers.
 const MESSAGE_BYTES_MAX: usize = 1024;
-/// Notifications that may wait in the kernel at the same time. Others fail at once. Each one occupies a thread that could
-/// apply log entries (`fs/src/task.rs`), so there must be fewer than threads.
+/// Notifications that may wait in the kernel at the same time. Others fail at once. The caller of each one
+/// occupies a blocking thread of the daemon, which also needs such threads to apply log entries. So this must
+/// stay below their number (`BLOCKING_THREADS_MAX` in `fs/crates/base/src/task.rs`).
 const WAITING_MAX: usize = 32;
 const STACK_BYTES: usize = 64 << 10;
 
@@ -31,6 +40,7 @@ const STACK_BYTES: usize = 64 << 10;
 #[derive(Default)]
 struct Callers {
     has_process: bool,
+    /// The number of the last notification.
     last: u64,
     waiting: HashMap<u64, oneshot::Sender<bool>>,
 }
@@ -49,20 +59,24 @@ impl NotifyProcess {
             // This binary is the test harness, which does not know the command.
             return Err(io::ErrorKind::Unsupported.into());
         }
+
         let (socket, theirs) = UnixStream::pair()?;
         let child = Command::new(THIS_BINARY)
             .arg(COMMAND)
             .stdin(Stdio::from(OwnedFd::from(theirs)))
             .stdout(Stdio::from(device.try_clone_to_owned()?))
             .spawn()?;
+
         let callers = Arc::new(Mutex::new(Callers {
             has_process: true,
             ..Callers::default()
         }));
-        let (answers, answered) = (socket.try_clone()?, Arc::clone(&callers));
+        let answers = socket.try_clone()?;
+        let answered = Arc::clone(&callers);
         thread::Builder::new()
             .name("fuse-notified".into())
             .spawn(move || receive_answers(answers, &answered))?;
+
         Ok(Self {
             socket: Mutex::new(socket),
             callers,
@@ -87,6 +101,7 @@ impl NotifyProcess {
             callers.waiting.insert(number, caller);
             number
         };
+
         let mut frame = number.to_le_bytes().to_vec();
         frame.extend(u32::try_from(message.len()).unwrap_or(u32::MAX).to_le_bytes());
         frame.extend(message);
@@ -105,6 +120,7 @@ impl Drop for NotifyProcess {
     }
 }
 
+/// Gives each answer of the process to its caller. Runs on a thread of the daemon until the process ends.
 fn receive_answers(mut answers: UnixStream, callers: &Mutex<Callers>) {
     let mut answer = [0; 9];
     while answers.read_exact(&mut answer).is_ok() {
@@ -139,6 +155,7 @@ pub fn serve_socket(socket: UnixStream, device: OwnedFd) -> io::Result<()> {
         waiting: AtomicUsize::new(0),
         ends,
     };
+
     Arc::new(threads).add()?;
     match end.recv() {
         Ok(error) if error.kind() == io::ErrorKind::InvalidData => Err(error),
@@ -146,18 +163,22 @@ pub fn serve_socket(socket: UnixStream, device: OwnedFd) -> io::Result<()> {
     }
 }
 
-/// The threads take turns at reading a request. Each write of a mapped database waits for a notification, so none starts
-/// a thread or changes to another one.
+/// The threads of the process. They take turns at reading a request, and each then sends its own
+/// notification. Each write to a mapped database waits for a notification, so the usual case neither starts a
+/// thread nor switches to another one. A thread is added only when all others wait in the kernel.
 struct NotifyThreads {
     device: OwnedFd,
-    /// With the number of threads.
+    /// The socket from the daemon, and the number of threads. Whoever has the lock reads the next request.
     requests: Mutex<(BufReader<UnixStream>, usize)>,
     answers: Mutex<UnixStream>,
+    /// The threads that have read a request, and are not done with it.
     waiting: AtomicUsize,
+    /// Gets the first error of a thread, which ends the process.
     ends: mpsc::SyncSender<io::Error>,
 }
 
 impl NotifyThreads {
+    /// Starts one more thread.
     fn add(self: Arc<Self>) -> io::Result<()> {
         let serve = move || {
             loop {
@@ -172,24 +193,30 @@ impl NotifyThreads {
             .map(drop)
     }
 
+    /// Reads one request, passes it to the kernel, and answers it.
     fn serve_next(self: &Arc<Self>) -> io::Result<()> {
         let mut turn = self.requests.lock();
         let (requests, threads) = &mut *turn;
-        let (mut head, mut message) = ([0; 12], [0; MESSAGE_BYTES_MAX]);
+
+        let mut head = [0; 12];
+        let mut message = [0; MESSAGE_BYTES_MAX];
         requests.read_exact(&mut head)?;
         let [number @ .., a, b, c, d] = head;
         let len = usize::try_from(u32::from_le_bytes([a, b, c, d])).unwrap_or(usize::MAX);
         let message = message.get_mut(..len).ok_or(io::ErrorKind::InvalidData)?;
         requests.read_exact(message)?;
+
         let waiting = self.waiting.fetch_add(1, Ordering::Relaxed) + 1;
         if waiting == *threads && waiting <= WAITING_MAX && Arc::clone(self).add().is_ok() {
             *threads += 1;
         }
-        // One thread must stay free for the next request.
+        // One thread must stay free for the next request. If this is the last one, its notification fails.
         let may_wait = waiting < *threads;
         drop(turn);
+
         let done = may_wait && is_done(nix::unistd::write(&self.device, message));
         self.waiting.fetch_sub(1, Ordering::Relaxed);
+
         let [a, b, c, d, e, f, g, h] = number;
         self.answers
             .lock()
@@ -197,7 +224,7 @@ impl NotifyThreads {
     }
 }
 
-/// The kernel does not find what it does not remember.
+/// ENOENT counts as success: the kernel has not cached what it should forget.
 fn is_done(written: nix::Result<usize>) -> bool {
     matches!(written, Ok(_) | Err(nix::errno::Errno::ENOENT))
 }

@@ -1,7 +1,18 @@
 //! Decides which thread reads the kernel's next request.
 //!
-//! Waking a thread on another core costs more than most requests. So only one thread waits for requests, and in a long
-//! burst it polls briefly before it sleeps. The other threads join when requests wait for it.
+//! If several threads slept in a read of the connection, the kernel would wake them in turn, and waking a
+//! thread on another core costs more than most requests. But a single thread would let one slow request delay
+//! all others. So each thread calls [`Readers::receive`] for its next request, and gets one of three roles:
+//! - The *waiter* waits for the next request, and then serves it. Usually it is the same thread each time. In
+//!   a long burst of requests, it polls briefly before it sleeps.
+//! - The *watcher* wakes every 4 ms while the mount is busy. If a request is there and no thread is the
+//!   waiter, it reads that request.
+//! - The other threads sleep until a watcher is needed.
+//!
+//! # Invariants
+//! - There is at most one waiter, and at most one watcher.
+//! - While a thread is free, a request waits for about 4 ms at most.
+//! - On an idle mount, no thread wakes up.
 
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
@@ -12,7 +23,7 @@ use tokio::time::Instant;
 
 /// A request waits at most this long for a thread that is busy, for example with a read from the device.
 const WATCH_INTERVAL: Duration = Duration::from_millis(4);
-/// Enough for an application to wake up and make its next call.
+/// How long the waiter polls. That is enough for an application to wake up and make its next call.
 const POLL_TIME_MAX: Duration = Duration::from_micros(100);
 
 /// The threads that read requests from one connection.
@@ -28,15 +39,15 @@ struct ReadersState {
     has_waiter: bool,
     /// Another thread checks at intervals whether requests wait.
     has_watcher: bool,
-    /// A request was read since the last such check.
+    /// A request was read since the watcher's last sleep began.
     is_active: bool,
     burst: RequestBurst,
     polls: PollBudget,
 }
 
 impl Readers {
-    /// Calls `read` when it is this thread's turn. `may_poll` says that the last caller has its reply, so its next
-    /// request may follow at once.
+    /// Calls `read` when it is this thread's turn. `may_poll` says that the last caller has its reply, so its
+    /// next request may follow at once.
     pub(super) fn receive<T>(
         &self,
         has_request: &dyn Fn() -> bool,
@@ -47,16 +58,21 @@ impl Readers {
         if state.has_waiter {
             self.stand_by(&mut state, has_request);
         }
+
         let request = if has_request() {
-            // Under the lock. Otherwise two threads could see the request, and one would sleep in the kernel.
+            // This read cannot block, and stays under the lock. Otherwise two threads could see the same
+            // request, and one of them would sleep in the kernel as a second waiter.
             read()
         } else {
             let polls = may_poll && state.burst.is_long() && state.polls.allows();
             let start = Instant::now();
             state.has_waiter = true;
-            let (found, request) =
-                MutexGuard::unlocked(&mut state, || (polls.then(|| poll_briefly(has_request)), read()));
+            let (found, request) = MutexGuard::unlocked(&mut state, || {
+                let found = polls.then(|| poll_briefly(has_request));
+                (found, read())
+            });
             state.has_waiter = false;
+
             if may_poll {
                 state.burst.note_wait(start.elapsed());
             }
@@ -65,6 +81,7 @@ impl Readers {
             }
             request
         };
+
         state.burst.note_request();
         state.is_active = true;
         if !state.has_watcher {
@@ -73,14 +90,17 @@ impl Readers {
         request
     }
 
-    /// Returns when a request waits and all other threads are busy.
+    /// Sleeps, and takes turns as the watcher. Returns when a request waits and no thread is the waiter.
     fn stand_by(&self, state: &mut MutexGuard<'_, ReadersState>, has_request: &dyn Fn() -> bool) {
         loop {
-            // An idle mount wakes no thread.
+            // No watcher is needed if there is one, or if the mount is idle: the waiter has got no request
+            // for a whole interval.
             while state.has_watcher || (state.has_waiter && !state.is_active) {
                 self.needs_watcher.wait(state);
             }
-            (state.has_watcher, state.is_active) = (true, false);
+
+            state.has_watcher = true;
+            state.is_active = false;
             MutexGuard::unlocked(state, || std::thread::sleep(WATCH_INTERVAL));
             state.has_watcher = false;
             if !state.has_waiter && has_request() {
@@ -90,7 +110,8 @@ impl Readers {
     }
 }
 
-/// An error counts as a request, because the read must report it.
+/// Whether a read of `device` would return at once. An error counts as a request, because the read must
+/// report it.
 pub(super) fn has_request(device: BorrowedFd<'_>) -> bool {
     poll(&mut [PollFd::new(device, PollFlags::POLLIN)], PollTimeout::ZERO) != Ok(0)
 }
@@ -106,8 +127,9 @@ fn poll_briefly(has_request: &dyn Fn() -> bool) -> bool {
     false
 }
 
-/// Counts requests that follow each other closely. Polling speeds up an application that does little else. A web page makes a
-/// few dozen calls at a time, and spends most of its time between these bursts.
+/// Counts requests that follow each other closely, to tell whether polling pays. It does for an application
+/// that does little else than call the filesystem. It does not for a web page, which makes a few dozen calls
+/// at a time, and spends most of its time between these bursts.
 #[derive(Default)]
 struct RequestBurst {
     requests: u32,
@@ -136,10 +158,12 @@ impl RequestBurst {
     }
 }
 
-/// Stops the polling if it often finds nothing. An application that computes between its calls then costs no more processor
-/// time, and neither does one that waits for this thread's core.
+/// Stops the polling if it often finds nothing. An application that computes between its calls then costs no
+/// more processor time, and neither does one that waits for this thread's core.
 #[derive(Default)]
 struct PollBudget {
+    /// Successful polls earn credit, and failures spend it. A failure without credit stops the polling for
+    /// [`Self::SKIPS`] waits.
     credit: u32,
     /// Waits that must pass without polling.
     skips: u32,
@@ -151,6 +175,7 @@ impl PollBudget {
     const CREDIT_MAX: u32 = 4 * Self::FAILURE_COST;
     const SKIPS: u32 = 32;
 
+    /// Whether the next wait may poll. Each call counts as one wait.
     fn allows(&mut self) -> bool {
         let allows = self.skips == 0;
         self.skips = self.skips.saturating_sub(1);

@@ -1,4 +1,5 @@
-//! What fuser's reply types have in common.
+//! Lets generic code answer any request with an error. Each of fuser's reply types has a method for that, but
+//! they share no trait.
 
 use fuser::Errno;
 

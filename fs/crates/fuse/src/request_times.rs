@@ -1,4 +1,5 @@
-//! Counts and times the kernel's requests.
+//! Counts and times the kernel's requests, in one histogram for each [`CallKind`]. The node's metrics read
+//! them through [`request_times`].
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -7,7 +8,8 @@ use std::time::Duration;
 use raftstore::latency::{Latencies, LatencyCounter};
 use tokio::time::Instant;
 
-/// Requests of similar cost share a histogram, because each one is a dozen series in a monitoring system.
+/// The class of a request. Requests of similar cost share one, because each histogram is a dozen series in a
+/// monitoring system.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum CallKind {
     /// Reads names or attributes.
@@ -27,7 +29,7 @@ const NAMES: [&str; 8] = [
     "lookup", "change", "open", "close", "read", "write", "fsync", "lock",
 ];
 
-/// A daemon serves only one mount.
+/// The histograms, in the order of [`CallKind`]. They can be global, because a daemon serves only one mount.
 static TIMES: LazyLock<[LatencyCounter; NAMES.len()]> = LazyLock::new(Default::default);
 
 impl CallKind {

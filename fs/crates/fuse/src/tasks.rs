@@ -1,4 +1,20 @@
-//! Requests in progress: tasks, interrupts, and the memory that they may use.
+//! Runs the kernel's requests to their reply, and lets signals end them.
+//!
+//! Most requests can be answered at once, but some wait for seconds, or without a majority for ever. The few
+//! threads that read requests must not wait with them. So [`Tasks::serve`] polls a request's future once on
+//! the reading thread. Only if it is not ready does it become a tokio task.
+//!
+//! When a signal arrives for a waiting caller, the kernel sends an interrupt with the request's number.
+//! Applications do not expect EINTR from a file, so the request usually ends only if the signal kills the
+//! caller: see [`InterruptPolicy`].
+//!
+//! The mount can outlive this daemon, and the kernel then repeats all unanswered requests to the next one.
+//! Two rules follow:
+//! - A request that fails only because this daemon ends gets no reply, so the next daemon serves it.
+//! - The *mount log*, which the next daemon reads, keeps the answer of a request's change until the kernel
+//!   has the reply. So a repeated request does not make its change twice.
+//!
+//! This module also limits the memory for the data of reads.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -10,7 +26,7 @@ use bramble_backend::mount_log::{MountLog, for_request};
 use bramble_base::task;
 use bramble_posix::FsError;
 use futures::FutureExt as _;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
@@ -25,23 +41,26 @@ const READ_BYTES_MAX: u32 = 4 << 20;
 /// When a signal ends a request.
 #[derive(Debug, Clone)]
 pub(super) enum InterruptPolicy {
-    /// Ends the request only if the signal ends the thread's process. Applications do not expect EINTR from a file
-    /// on a disk.
+    /// Ends the request only if the signal ends the thread's process. Applications do not expect EINTR from a
+    /// file on a disk.
     IfKilled(CallingThread),
-    /// As `IfKilled`. Also notifies the request, which ends itself if it waits for a lock of another lock owner.
+    /// As `IfKilled`. Also notifies the request, which ends itself if it waits for a lock of another lock
+    /// owner.
     Notify(CallingThread, Arc<Notify>),
     /// Never: nobody sees the reply.
     Never,
 }
 
-/// The kernel reports only the first signal of a request. So the daemon checks for a fatal one at this interval.
+/// The kernel reports only the first signal of a request. So the daemon checks for a fatal one at this
+/// interval.
 const KILL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// If /proc does not show the caller, any signal ends a request that has lasted this long. That is longer than
-/// the failure of a node delays a call.
+/// If /proc does not show the caller, any signal ends a request that has lasted this long. That is longer
+/// than the failure of a node delays a call.
 const UNKNOWN_CALLER_DELAY: Duration = Duration::from_secs(30);
 
-/// If this daemon is about to end, it ends within this time.
+/// A daemon that is about to end does so within this time. If it still runs then, the requests that it has
+/// left for its successor get their error after all.
 const END_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The channel that interrupts each request, by the kernel's number. `None` after it was used.
@@ -53,6 +72,7 @@ pub(super) struct Tasks {
     runtime: Handle,
     log: Arc<MountLog>,
     running: Arc<Mutex<RunningRequests>>,
+    /// See [`Tasks::take_deferral`].
     has_deferred: AtomicBool,
     read_bytes: Arc<Semaphore>,
 }
@@ -68,7 +88,8 @@ impl Tasks {
         }
     }
 
-    /// Runs the request `unique`, and replies to it. `call` is `None` for a replayed call.
+    /// Runs `work` for the request with the kernel's number `unique`. Replies through `answer`, or with the
+    /// error. `call` is `None` for a call of the daemon's own replaying process, which is never logged.
     pub(super) fn serve<R: Refuse, T: Send + 'static>(
         &self,
         unique: u64,
@@ -92,10 +113,12 @@ impl Tasks {
             }
             done => done,
         };
+
         self.has_deferred.store(true, Ordering::Relaxed);
         let (interrupt, interrupted) = oneshot::channel();
-        lock(&self.running).insert(unique, Some(interrupt));
-        let (running, log) = (self.running.clone(), self.log.clone());
+        self.running.lock().insert(unique, Some(interrupt));
+        let running = self.running.clone();
+        let log = self.log.clone();
         task::spawn(async move {
             let (outcome, has_changed) = match done {
                 Some(done) => done,
@@ -103,14 +126,18 @@ impl Tasks {
                     biased;
                     done = work => done,
                     never = log_long_wait(call.as_ref()) => match never {},
+                    // The dropped work may have made a change already, so the mount log is told in any case.
                     () = wait_for_interrupt(interrupted, policy) => (Err(FsError::Interrupted), true),
                 },
             };
+
+            // The daemon normally ends during this sleep, and the kernel repeats the request.
             if is_for_successor(&log, &outcome) {
                 tokio::time::sleep(END_TIMEOUT).await;
             }
-            // Before the reply: the kernel may reuse the number right after it.
-            lock(&running).remove(&unique);
+
+            // This must precede the reply, because the kernel may reuse the number right after it.
+            running.lock().remove(&unique);
             finish(call, reply, outcome, answer);
             if has_changed {
                 log.answered(unique);
@@ -118,14 +145,15 @@ impl Tasks {
         });
     }
 
-    /// Whether a request has become a task since the last call.
+    /// Whether a request has become a task since the last call. Its caller has no reply yet, so it is not
+    /// worth polling for that caller's next request.
     pub(super) fn take_deferral(&self) -> bool {
         self.has_deferred.swap(false, Ordering::Relaxed)
     }
 
     /// A signal arrived for the caller of `unique`. Returns false if there is no such request.
     pub(super) fn interrupt(&self, unique: u64) -> bool {
-        match lock(&self.running).get_mut(&unique) {
+        match self.running.lock().get_mut(&unique) {
             Some(interrupt) => {
                 if let Some(interrupt) = interrupt.take() {
                     let _ = interrupt.send(());
@@ -151,8 +179,8 @@ impl ReadBudget {
     }
 }
 
-/// Whether a request failed only because this daemon is about to end, and another one will continue the mount. The kernel
-/// then sends the request again, unless it was answered.
+/// Whether a request failed only because this daemon is about to end, and another one will continue the
+/// mount. The kernel then sends the request again, unless it was answered.
 fn is_for_successor<T>(log: &MountLog, outcome: &Result<T, FsError>) -> bool {
     log.is_enabled() && outcome.as_ref().is_err_and(FsError::is_end_of_daemon)
 }
@@ -166,13 +194,16 @@ fn finish<R: Refuse, T>(
     match outcome {
         Ok(value) => answer(reply, value),
         Err(error) => {
-            call.inspect(|call| call.note_failure(&error));
+            if let Some(call) = call {
+                call.note_failure(&error);
+            }
             reply.refuse(error.errno());
         }
     }
 }
 
-async fn log_long_wait(call: Option<&LoggedCall>) -> std::convert::Infallible {
+/// Logs the request if it waits for long. Never completes, so that it cannot end the request.
+async fn log_long_wait(call: Option<&LoggedCall>) -> ! {
     if let Some(call) = call {
         call.watch().await;
     }
@@ -185,6 +216,7 @@ async fn wait_for_interrupt(interrupted: oneshot::Receiver<()>, policy: Interrup
     if interrupted.await.is_err() {
         return std::future::pending().await;
     }
+
     let thread = match policy {
         InterruptPolicy::IfKilled(thread) => thread,
         InterruptPolicy::Notify(thread, request) => {
@@ -193,6 +225,7 @@ async fn wait_for_interrupt(interrupted: oneshot::Receiver<()>, policy: Interrup
         }
         InterruptPolicy::Never => return std::future::pending().await,
     };
+
     loop {
         // The pause comes first: most requests end within it, and then their outcome is known.
         tokio::time::sleep(KILL_CHECK_INTERVAL).await;
@@ -203,10 +236,6 @@ async fn wait_for_interrupt(interrupted: oneshot::Receiver<()>, policy: Interrup
             return;
         }
     }
-}
-
-fn lock(running: &Mutex<RunningRequests>) -> MutexGuard<'_, RunningRequests> {
-    running.lock()
 }
 
 #[cfg(test)]

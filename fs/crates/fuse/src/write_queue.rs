@@ -1,8 +1,18 @@
 //! Holds the data of writes until it is their turn. Load delays a write, and never shortens it.
 //!
-//! The threads that read requests must never wait for memory. Without a majority, none becomes free, and nobody could
-//! read the interrupts of applications that are killed. So each write is accepted whole, and data beyond the limits waits
-//! in a temporary file. The kernel writes such a file to its device only if memory is short or the wait is long.
+//! Each writing thread can bring up to 1 MiB, so many writers could use much memory. But the threads that
+//! read requests must never wait for memory. Without a majority, none becomes free, and nobody could read the
+//! interrupts of applications that are killed.
+//!
+//! So [`WriteQueue::accept`] takes each write whole and at once, and puts it into the first place that is
+//! free:
+//! 1. It is *active*: it has its turn, and the filesystem works on it. Small writes always are.
+//! 2. It waits for its turn in memory.
+//! 3. It waits in a temporary file without a name (it is *spilled*). The kernel writes such a file to its
+//!    device only if memory is short or the wait is long.
+//!
+//! The request's task then waits for its turn in [`QueuedWrite::start`]. Each share of memory is a permit of
+//! a semaphore, so an interrupted write frees it by being dropped.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -20,7 +30,7 @@ pub(super) const ACTIVE_BYTES_MAX: usize = 4 << 20;
 const WAITING_BYTES_MAX: usize = 16 << 20;
 /// A write of at most this size needs no turn, so a database does not wait behind uploads.
 const SMALL_WRITE_BYTES_MAX: usize = 64 << 10;
-/// Not /tmp, which can be in memory.
+/// The directory of spilled writes. It is not /tmp, which can be in memory.
 const SPILL_DIRECTORY: &str = "/var/tmp";
 
 pub(super) struct WriteQueue {
@@ -40,29 +50,34 @@ impl Default for WriteQueue {
 /// The data of a write, and its share of [`ACTIVE_BYTES_MAX`].
 type StartedWrite = (Bytes, Option<OwnedSemaphorePermit>);
 
+/// A write that has been accepted.
 pub(super) enum QueuedWrite {
     Started(StartedWrite),
+    /// The write must first get its share of this semaphore, which is that of the active writes.
     Waiting(Arc<Semaphore>, WaitingData),
 }
 
 pub(super) enum WaitingData {
-    /// With its share of [`WAITING_BYTES_MAX`].
+    /// The data, with its share of [`WAITING_BYTES_MAX`]. It has none if spilling has failed.
     Memory(Bytes, Option<OwnedSemaphorePermit>),
+    /// The temporary file, and the length of the data.
     Spilled(File, usize),
 }
 
 impl WriteQueue {
-    /// Copies the data of a request. Pages of a mapping need no turn: the kernel sends few at a time, and a recall
-    /// may wait for them.
+    /// Copies the data of a request. Pages of a mapping need no turn: the kernel sends few at a time, and a
+    /// recall may wait for them.
     pub(super) fn accept(&self, data: &[u8], from_mapping: bool) -> QueuedWrite {
         let copy = || Bytes::copy_from_slice(data);
         if from_mapping || data.len() <= SMALL_WRITE_BYTES_MAX {
             return QueuedWrite::Started((copy(), None));
         }
+
         let share = |limit: &Arc<Semaphore>| limit.clone().try_acquire_many_owned(permits(data.len())).ok();
         if let Some(turn) = share(&self.active) {
             return QueuedWrite::Started((copy(), Some(turn)));
         }
+
         let waiting = match share(&self.waiting) {
             Some(permit) => WaitingData::Memory(copy(), Some(permit)),
             None => spill(data).unwrap_or_else(|error| {
@@ -86,6 +101,7 @@ impl QueuedWrite {
             Self::Started(started) => return Ok(started),
             Self::Waiting(active, waiting) => (active, waiting),
         };
+
         match waiting {
             WaitingData::Memory(data, _permit) => {
                 let turn = active.acquire_many_owned(permits(data.len())).await.ok();
@@ -104,6 +120,7 @@ impl QueuedWrite {
     }
 }
 
+/// The share of a write. It is at most the whole of [`ACTIVE_BYTES_MAX`], or its turn would never come.
 fn permits(bytes: usize) -> u32 {
     u32::try_from(bytes.min(ACTIVE_BYTES_MAX)).unwrap_or(u32::MAX)
 }

@@ -1,4 +1,8 @@
-//! Serves the listings of directories.
+//! Serves the listings of directories: READDIR, and READDIRPLUS, which also brings attributes.
+//!
+//! The kernel asks for one page at a time. Each entry has a *cookie*, which is its position, and the next
+//! request names the last cookie that the kernel has used. So entries that do not fit into a reply can simply
+//! be left out.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -11,7 +15,8 @@ use crate::request_times::CallKind;
 
 /// Directory entries that one request keeps in memory.
 const DIR_ENTRIES_MAX: usize = 512;
-/// The smallest entry with attributes in the kernel's buffer.
+/// The smallest size of an entry with attributes in the kernel's buffer. It bounds how many entries are worth
+/// reading for one reply.
 const PLUS_ENTRY_BYTES_MIN: usize = 160;
 
 impl BrambleFilesystem {
@@ -32,6 +37,7 @@ impl BrambleFilesystem {
                 for entry in entries {
                     let name = OsStr::from_bytes(&entry.name);
                     let kind = convert::file_type(entry.kind);
+                    // `add` returns true if the buffer is full.
                     if reply.add(INodeNo(entry.ino), entry.cookie, kind, name) {
                         break;
                     }
@@ -41,6 +47,8 @@ impl BrambleFilesystem {
         );
     }
 
+    /// An entry comes with attributes only if the node may let the kernel cache them, for the time of their
+    /// `permit`. A listing thus spares the lookups of these entries. The others come as in a plain listing.
     pub(super) fn list_with_attributes(
         &self,
         req: &Request,
@@ -60,6 +68,8 @@ impl BrambleFilesystem {
                 for (entry, cached) in &entries {
                     let name = OsStr::from_bytes(&entry.name);
                     let is_full = match cached {
+                        // The kernel must not cache the name of the snapshots' directory: see
+                        // `is_snapshots_entry`.
                         Some((inode, permit)) if !is_snapshots_entry(ino, &entry.name) => {
                             let attributes = convert::attributes(inode);
                             reply.add(entry.cookie, name, &permit.time, &attributes, GENERATION)

@@ -1,4 +1,13 @@
-//! Runs the kernel's requests: counts them, lets signals end them, and keeps replayed calls apart.
+//! [`BrambleFilesystem`] receives the kernel's requests. This file has what their handlers share.
+//!
+//! The handlers are in `requests.rs`, `listings.rs` and `locks.rs`. Almost all pass their work to
+//! [`BrambleFilesystem::serve`], which counts the request, logs its failure, and runs it so that a fatal
+//! signal can end it.
+//!
+//! Not every request comes from an application. To cause inotify events, a process of the daemon *replays* on
+//! this mount the calls that other nodes have made (`crate::replay`). Those changes have happened already,
+//! and must not happen again. A handler that expects such calls first asks [`BrambleFilesystem::as_replay`],
+//! and only confirms them. As a second guard, `serve` refuses each change from that process.
 
 mod capabilities;
 mod listings;
@@ -32,13 +41,17 @@ use super::request_times::CallKind;
 use super::tasks::{InterruptPolicy, Tasks};
 use super::write_queue::WriteQueue;
 
-/// The kernel must not cache attributes that a change returns.
+/// How long the kernel may cache the name and attributes that a change returns: not at all. Only the answers
+/// to reads come with a permit to cache them.
 const TTL: Duration = Duration::ZERO;
-/// Inode numbers are never reused.
+/// The generation tells apart inodes with the same number. Bramble never reuses a number, so it is always 0.
 pub(super) const GENERATION: Generation = Generation(0);
 
-/// A sandbox that hides a directory must not find it in the snapshots. All applications share the kernel's cache of names, so the
-/// kernel must ask for this one each time. A bind mount of a snapshot needs no such request.
+/// Whether this is the name `.snapshots` in the root directory.
+///
+/// A sandbox that hides a directory must not find it in the snapshots, so the lookup of this name is refused
+/// to sandboxed callers. All applications share the kernel's cache of names, so the kernel must not cache
+/// this one, and asks each time. A bind mount of a snapshot needs no such lookup, and so still works.
 fn is_snapshots_entry(parent: INodeNo, name: &[u8]) -> bool {
     parent.0 == ROOT_INO && name == SNAPSHOTS_DIRECTORY
 }
@@ -76,6 +89,7 @@ impl BrambleFilesystem {
         }
     }
 
+    /// `Some` if the request comes from this daemon's replaying process.
     fn as_replay(&self, req: &Request) -> Option<ReplayRequest<'_>> {
         self.replayers.is_own(req.pid()).then(|| ReplayRequest {
             vfs: self.vfs.clone(),
@@ -85,7 +99,8 @@ impl BrambleFilesystem {
         })
     }
 
-    /// Serves a request that only a fatal signal ends.
+    /// Serves a request that only a fatal signal ends. `work` makes the call of [`Vfs`], and `answer` puts
+    /// its result into the reply. An error is answered with its errno.
     fn serve<R, T, F>(
         &self,
         call: Call<T>,
@@ -98,12 +113,16 @@ impl BrambleFilesystem {
         T: Send + 'static,
         F: Future<Output = Result<T, FsError>> + Send + 'static,
     {
-        let (vfs, thread) = (self.vfs.clone(), req.pid());
-        // Every change passes here, and no replayed call may make one.
+        let vfs = self.vfs.clone();
+        let thread = req.pid();
+
+        // Every change passes here, and no replayed call may make one. The replaying process of an earlier
+        // daemon may still be in its last call, and gets nothing at all.
         let is_change = matches!(call.kind, CallKind::Change | CallKind::Write);
         if self.replayers.is_earlier(thread) || (is_change && self.replayers.is_own(thread)) {
             return reply.refuse(REFUSAL);
         }
+
         let logged = self.call_log.call(call.kind, call.ino.0, thread);
         let count = call.start(&vfs, thread);
         let work = work(self.vfs.clone()).inspect(move |outcome| {
@@ -112,6 +131,7 @@ impl BrambleFilesystem {
                 vfs.note_failure(thread, error);
             }
         });
+
         let policy = InterruptPolicy::IfKilled(CallingThread(thread));
         self.tasks
             .serve(req.request_id().0, Some(logged), policy, reply, work, answer);
@@ -136,10 +156,12 @@ impl BrambleFilesystem {
         );
     }
 
+    /// Serves mknod, mkdir and symlink.
     fn make(&self, req: &Request, parent: INodeNo, name: &OsStr, new: NewInode, reply: ReplyEntry) {
         if let Some(replay) = self.as_replay(req) {
             return replay.make(new.kind, reply);
         }
+
         let name = owned(name);
         self.serve_entry(req, parent, reply, |vfs| async move {
             vfs.make(parent.0, &name, new).await
@@ -147,6 +169,7 @@ impl BrambleFilesystem {
     }
 }
 
+/// Copies a name, because the request's buffer is reused while a task may still need it.
 fn owned(name: &OsStr) -> Bytes {
     Bytes::copy_from_slice(name.as_bytes())
 }

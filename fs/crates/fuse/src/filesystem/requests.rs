@@ -1,4 +1,14 @@
-//! Translates each request of the kernel into a call of [`Vfs`].
+//! Translates each request of the kernel into a call of [`Vfs`], which has the rules of the filesystem.
+//!
+//! fuser calls these handlers on the threads that read requests, so none may wait. Each one copies its
+//! arguments, and gives `serve` two closures: the call, which may continue as a task, and the code that puts
+//! its result into the reply.
+//!
+//! Two things recur:
+//! - `as_replay` finds the requests of the daemon's own process, which repeats the calls of other nodes to
+//!   cause inotify events. They are confirmed without a change (`crate::replay`).
+//! - An answer about a name or attributes comes with a *permit*, which says how long the kernel may cache it.
+//!   The permit also keeps the node's lease from being released, so it must live until the reply is sent.
 
 use std::ffi::OsStr;
 use std::io;
@@ -31,8 +41,9 @@ use crate::reply::Refuse;
 use crate::request_times::CallKind;
 use crate::tasks::InterruptPolicy;
 
+/// The user and group of the calling thread. Unknown ones become `u32::MAX`, which is not root.
 fn caller(req: &Request) -> Caller {
-    // A kernel that allows mounts with mapped ids sends no ids, on any mount.
+    // A kernel that allows mounts with mapped ids sends no ids, on any mount. They then come from /proc.
     let ids = req
         .uid()
         .zip(req.gid())
@@ -77,25 +88,32 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn receive<T>(&self, device: BorrowedFd<'_>, read: impl FnOnce() -> T) -> T {
-        self.readers
-            .receive(&|| has_request(device), !self.tasks.take_deferral(), read)
+        let may_poll = !self.tasks.take_deferral();
+        self.readers.receive(&|| has_request(device), may_poll, read)
     }
 
     fn interrupt(&self, _req: &Request, unique: RequestId) -> Result<(), Errno> {
-        // Another thread may just be making a task of the request. After EAGAIN, fuser asks again.
-        self.tasks.interrupt(unique.0).then_some(()).ok_or(Errno::EAGAIN)
+        // If the request is unknown, another thread may just be making a task of it. After EAGAIN, fuser asks
+        // again.
+        if self.tasks.interrupt(unique.0) {
+            Ok(())
+        } else {
+            Err(Errno::EAGAIN)
+        }
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         if let Some(replay) = self.as_replay(req) {
             return replay.lookup(parent.0, owned(name), reply);
         }
-        let (name, thread) = (owned(name), req.pid());
+        let name = owned(name);
+        let thread = req.pid();
         let is_guarded = is_snapshots_entry(parent, &name);
         if is_guarded && CallingThread(thread).is_sandboxed() {
             return reply.error(Errno::EACCES);
         }
 
+        // A future that reads /proc only if `Vfs` awaits it.
         let is_renaming = CallingThread(thread).is_renaming();
         self.serve(
             CallKind::Lookup.on(parent),
@@ -110,6 +128,8 @@ impl Filesystem for BrambleFilesystem {
         );
     }
 
+    /// The kernel has dropped the inode. If the file has no name either, its uncommitted bytes may be
+    /// needless.
     fn forget(&self, _req: &Request, ino: INodeNo, _lookups: u64) {
         self.vfs.forget_unreadable(ino.0);
     }
@@ -159,6 +179,7 @@ impl Filesystem for BrambleFilesystem {
         if let Some(replay) = self.as_replay(req) {
             return replay.setattr(ino.0, reply);
         }
+
         let change = AttrChange {
             mode: changes.mode.map(|mode| mode.bits().into()),
             uid: changes.uid,
@@ -252,7 +273,8 @@ impl Filesystem for BrambleFilesystem {
             return replay.change_name(reply);
         }
         let name = owned(name);
-        let (processes, thread) = (self.lock_processes.clone(), CallingThread(req.pid()));
+        let processes = self.lock_processes.clone();
+        let thread = CallingThread(req.pid());
         let work = |vfs: Arc<Vfs>| async move {
             if name != PID_FILE_NAME {
                 return vfs.unlink(parent.0, &name).await;
@@ -293,7 +315,9 @@ impl Filesystem for BrambleFilesystem {
         let Some(mode) = convert::rename_mode(flags) else {
             return reply.error(Errno::EINVAL);
         };
-        let (name, new_name) = (owned(name), owned(new_name));
+        let name = owned(name);
+        let new_name = owned(new_name);
+        // `Vfs` follows the lookups of each thread until its call has found all its names.
         self.vfs.end_path_walk(req.pid());
         let work =
             |vfs: Arc<Vfs>| async move { vfs.rename(parent.0, &name, new_parent.0, &new_name, mode).await };
@@ -313,8 +337,11 @@ impl Filesystem for BrambleFilesystem {
         if let Some(replay) = self.as_replay(req) {
             return replay.open(reply);
         }
+
         let open_flags = convert::open_flags(flags.0, kill_suid_sgid);
         let thread = req.pid();
+        // Other nodes must not write to a running binary. The request's number names this run, and stays the
+        // same if the kernel repeats the request to the next daemon.
         let execution = convert::is_execution(flags.0).then(|| mount_log::number_of(req.request_id().0));
         self.serve(
             CallKind::Open.on(ino),
@@ -345,13 +372,17 @@ impl Filesystem for BrambleFilesystem {
         let name = owned(name);
         let new = new_inode(owner, FileKind::Regular, mode, umask);
         let mut open_flags = convert::open_flags(flags.0, kill_suid_sgid);
+        // The new file would belong to root although the caller is not root, because the caller's mount maps
+        // the ids.
         open_flags.is_mapped_root = !open_flags.exclusive && owner.uid == 0 && !caller(req).is_root();
-        let (processes, thread) = (self.lock_processes.clone(), CallingThread(req.pid()));
+        let processes = self.lock_processes.clone();
+        let thread = CallingThread(req.pid());
         self.serve(
             CallKind::Change.on(parent),
             req,
             reply,
             |vfs| async move {
+                // The creator of PostgreSQL's pid file holds a lock of it until its process ends.
                 if claims_pid_file(&name, open_flags)
                     && let Some(pid) = processes.watch_caller(thread)
                 {
@@ -371,6 +402,7 @@ impl Filesystem for BrambleFilesystem {
         );
     }
 
+    /// `O_TMPFILE` is a creation with an empty name.
     fn tmpfile(
         &self,
         req: &Request,
@@ -445,7 +477,8 @@ impl Filesystem for BrambleFilesystem {
         reply: ReplyWrite,
     ) {
         let from_mapping = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        // As with reads, a request for the page cache has no lock owner. Its answer would wait for the page that it locks.
+        // A write(2) without a lock owner has gone through the page cache, which only files that version 0.4
+        // has opened still do. The kernel has locked that page, and the answer would wait to drop it.
         if !from_mapping && lock_owner.is_none() {
             tracing::error!(
                 ino = ino.0,
@@ -453,7 +486,9 @@ impl Filesystem for BrambleFilesystem {
             );
             return reply.error(Errno::EIO);
         }
-        let (queued, len) = (self.writes.accept(data, from_mapping), data.len());
+
+        let queued = self.writes.accept(data, from_mapping);
+        let len = data.len();
         // The flags are also set for a single call with RWF_DSYNC or RWF_SYNC.
         let synchronous = convert::is_synchronous(flags.0);
         let request = move |data| WriteRequest {
@@ -464,6 +499,7 @@ impl Filesystem for BrambleFilesystem {
             from_mapping,
             kill_suid_sgid: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
         };
+
         let call = Call {
             waits_for_sync: synchronous,
             // For a mapping, the kernel also sends an fsync.
@@ -488,6 +524,7 @@ impl Filesystem for BrambleFilesystem {
         );
     }
 
+    /// The kernel sends this at each close of a descriptor, and the close waits for the reply.
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
         let thread = CallingThread(req.pid());
         let fate = move || thread.fate();
@@ -495,6 +532,8 @@ impl Filesystem for BrambleFilesystem {
         self.serve(CallKind::Close.on(ino), req, reply, work, |reply, ()| reply.ok());
     }
 
+    /// The last descriptor and mapping of an open file have ended. No application waits for the reply, so no
+    /// signal can end this request.
     fn release(
         &self,
         req: &Request,
@@ -598,7 +637,8 @@ impl Filesystem for BrambleFilesystem {
         let Some(mode) = convert::xattr_mode(flags.bits()) else {
             return reply.error(Errno::EINVAL);
         };
-        let (name, value) = (owned(name), Bytes::copy_from_slice(value));
+        let name = owned(name);
+        let value = Bytes::copy_from_slice(value);
         let work =
             |vfs: Arc<Vfs>| async move { vfs.set_xattr(ino.0, &name, value, mode, acl_kill_sgid).await };
         self.serve(CallKind::Change.on(ino), req, reply, work, |reply, ()| reply.ok());
@@ -608,6 +648,7 @@ impl Filesystem for BrambleFilesystem {
         if let Some(replay) = self.as_replay(req) {
             return replay.getxattr(name, reply);
         }
+        // The daemon's watchdog only asks whether these threads answer, so this needs no layer below.
         if name == bramble_base::mount::ALIVE_XATTR {
             return answer_xattr(reply, b"yes", size);
         }
@@ -639,6 +680,7 @@ impl Filesystem for BrambleFilesystem {
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        // The replaying process causes IN_ATTRIB with this call.
         if self.replayers.is_own(req.pid()) {
             return reply.ok();
         }
@@ -808,7 +850,8 @@ impl Filesystem for BrambleFilesystem {
             return reply.error(Errno::EINVAL);
         }
         let caller = caller(req);
-        // The kernel locks both files during a request. Applications continue after a short copy.
+        // One request copies at most the whole pages below 4 GiB, because the kernel locks both files during
+        // it. Applications continue after a short copy.
         let len = len.min(u64::from(u32::MAX) & !0xfff);
         self.serve(
             CallKind::Write.moving(target, |len| *len),

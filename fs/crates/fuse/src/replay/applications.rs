@@ -1,4 +1,11 @@
 //! Reads from /proc how applications use the mount, also in containers. This sends the daemon no request.
+//!
+//! The node causes inotify events for the changes of other nodes, by replaying their calls on its own mount.
+//! For that it needs two facts that FUSE does not report:
+//! - **Which inodes are watched.** `/proc/PID/fdinfo` lists the watches of each inotify descriptor. To keep
+//!   the search cheap, it skips processes that have used no processor time since the last one.
+//! - **Which paths have mounts.** A replayed call can make the kernel drop a cached name, and with it the
+//!   mounts there. `/proc/PID/mountinfo` lists them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -13,19 +20,22 @@ use raftstore::clock::{Clock as _, Moment, SystemClock};
 use raftstore::meta::Ino;
 use rustix::fs::{major, minor};
 
-/// Further watches get no events from other nodes.
+/// The most watches that a search finds. Further ones get no events from other nodes.
 const WATCHES_MAX: usize = 262_144;
-/// A burst of events shares one search for mounts.
+/// The result of a search for mounts is used for this time, so that a burst of events shares one search.
 const MOUNTS_AGE_MAX: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 struct ProcessWatches {
     /// A process that has not run since has the same watches.
     processor_time: Option<Duration>,
+    /// Each watched inode, with the mask of the events that are wanted.
     watches: Vec<(Ino, u32)>,
 }
 
+/// The results of the last searches.
 pub(super) struct Applications {
+    /// The device number of the mount, by which /proc names it.
     device: u64,
     processes: BTreeMap<i32, ProcessWatches>,
     mounts: Vec<String>,
@@ -48,10 +58,14 @@ impl Applications {
         }
     }
 
+    /// Searches `processes`. Returns all watched inodes, each with the union of its masks, or `None` if
+    /// nothing has changed since the last search.
     pub(super) fn changed_watches(&mut self, processes: impl Iterator<Item = i32>) -> Option<WatchMasks> {
         let mut earlier = std::mem::take(&mut self.processes);
-        let (own, mut has_changed, mut capacity_left) =
-            (std::process::id().cast_signed(), false, WATCHES_MAX);
+        let own = std::process::id().cast_signed();
+        let mut has_changed = false;
+        let mut capacity_left = WATCHES_MAX;
+
         for id in processes.filter(|id| *id != own) {
             let mut process = earlier.remove(&id).unwrap_or_default();
             let processor_time = processor_time(id);
@@ -66,6 +80,8 @@ impl Applications {
             capacity_left = capacity_left.saturating_sub(process.watches.len());
             self.processes.insert(id, process);
         }
+
+        // What is left in `earlier` are the processes that have ended.
         if !has_changed && earlier.values().all(|ended| ended.watches.is_empty()) {
             return None;
         }
@@ -74,6 +90,7 @@ impl Applications {
                 "programs have over {WATCHES_MAX} inotify watches: some miss the changes of other nodes"
             );
         }
+
         let mut masks = WatchMasks::new();
         for (ino, mask) in self.processes.values().flat_map(|process| &process.watches) {
             *masks.entry(*ino).or_default() |= mask;
@@ -81,6 +98,7 @@ impl Applications {
         Some(masks)
     }
 
+    /// The watches of one process on this filesystem.
     fn watches_of(&self, process: i32, watches_max: usize) -> io::Result<Vec<(Ino, u32)>> {
         let mut watches = Vec::new();
         for entry in fs::read_dir(format!("/proc/{process}/fd"))?.flatten() {
@@ -100,6 +118,8 @@ impl Applications {
         Ok(watches)
     }
 
+    /// The paths in this filesystem that are bound elsewhere, or have a mount on them, for any process.
+    /// `None` if /proc is not mounted.
     pub(super) fn mounted_paths(&mut self) -> Option<Vec<String>> {
         if SystemClock.monotonic() > self.mounts_until {
             self.mounts = self.find_mounts(process_ids()?);
@@ -114,8 +134,10 @@ impl Applications {
 
     fn find_mounts(&self, processes: impl Iterator<Item = i32>) -> Vec<String> {
         let device = format!("{}:{}", major(self.device), minor(self.device));
-        let (mut paths, mut views) = (Vec::new(), BTreeSet::new());
+        let mut paths = Vec::new();
+        let mut views = BTreeSet::new();
         for id in processes {
+            // Processes with the same mount namespace and root have the same table, so one of them is enough.
             let view = ["ns/mnt", "root"].map(|name| fs::read_link(format!("/proc/{id}/{name}")).ok());
             if !views.contains(&view)
                 && let Ok(table) = mount_table::read(Path::new(&format!("/proc/{id}/mountinfo")))
@@ -142,6 +164,7 @@ fn mounted_paths(table: &str, device: &str) -> Vec<String> {
     below.chain(own.iter().map(|mount| mount.root())).collect()
 }
 
+/// The processor time that a process has used so far.
 fn processor_time(process: i32) -> Option<Duration> {
     // Linux derives the number of a process's clock from its id. The 2 selects nanoseconds.
     ClockId::from_raw(!process << 3 | 2)
@@ -150,10 +173,13 @@ fn processor_time(process: i32) -> Option<Duration> {
         .map(Duration::from)
 }
 
+/// Parses a line of fdinfo such as `inotify wd:1 ino:2a sdev:12c mask:108`, with hexadecimal numbers. `None`
+/// for other lines, and for a watch on another device.
 fn parse_watch(line: &str, device: u64) -> Option<(Ino, u32)> {
     let fields = line.strip_prefix("inotify ")?.split(' ');
     let number =
         |name| u64::from_str_radix(fields.clone().find_map(|field| field.strip_prefix(name))?, 16).ok();
+    // `sdev` is in the kernel's own form, with the minor number in the low 20 bits.
     let is_here = number("sdev:")? == u64::from(major(device)) << 20 | u64::from(minor(device));
     is_here.then_some((number("ino:")?, u32::try_from(number("mask:")?).ok()?))
 }

@@ -1,4 +1,18 @@
-//! The process that replays calls on the mount.
+//! The helper process that replays calls on the mount.
+//!
+//! The kernel makes inotify events only for calls on its own mount. So when another node has changed a
+//! watched file, the daemon sends a [`Replay`] to this process, which makes a system call with the same
+//! event. The daemon recognises the resulting FUSE requests, and confirms them without changing anything
+//! (`requests.rs`). Other replays make the kernel drop cached names of removed files.
+//!
+//! The process names files by inode number and opens them by handle, because the paths in the kernel's cache
+//! may be outdated. `process.rs` is the daemon's end of the socket.
+//!
+//! # Invariants
+//! No call may take effect anywhere. So the process
+//! - works in a copy of the mount without the mounts below it, and cannot reach another filesystem;
+//! - first checks that its own daemon answers there;
+//! - opens only regular files for writing.
 
 use std::ffi::CStr;
 use std::io::{self, Read as _, Write as _};
@@ -19,17 +33,19 @@ use rustix::mount::{OpenTreeFlags, open_tree};
 pub const COMMAND: &str = "replay-calls";
 /// The next daemon knows this process by its name.
 pub(super) const PROCESS_NAME: &CStr = c"bramble-replay";
-/// The daemon answers a request for this attribute with [`GREETING`] if it knows the caller as its own process.
+/// The daemon answers a request for this attribute with [`GREETING`] if it knows the caller as its own
+/// process.
 pub(super) const REPLAY_XATTR: &str = "trusted.bramble.replay";
-/// No stored attribute can cause this error.
+/// The daemon's answer to [`REPLAY_XATTR`]. It is an error that no stored attribute can cause.
 pub(super) const GREETING: Errno = Errno::ISCONN;
-/// The process gives its copy of the mount up after this time without a call.
+/// The process gives its copy of the mount up after this time without a call, because the copy keeps the
+/// filesystem in use.
 const IDLE_MS: u16 = 300;
 /// The type of file handle that FUSE uses for an inode without its parent.
 const FILEID_INO64_GEN: i32 = 0x81;
 
-/// Runs the process. Standard input is the socket to the daemon. Each answer is an errno, which is negative if no call
-/// is possible.
+/// Runs the process. Standard input is the socket to the daemon. Each request is a length of 2 bytes and a
+/// [`Replay`]. Each answer is 0 or the call's errno, or a negated errno if no call is possible at all.
 ///
 /// # Errors
 /// If the daemon sends garbage. The end of the daemon is no error.
@@ -42,6 +58,7 @@ pub fn serve(mount: &Path) -> io::Result<()> {
             rustix::process::chdir("/")?;
             copy = None;
         }
+
         let mut len = [0; 2];
         if socket.read_exact(&mut len).is_err() {
             return Ok(());
@@ -50,6 +67,7 @@ pub fn serve(mount: &Path) -> io::Result<()> {
         socket.read_exact(&mut message)?;
         let replay =
             postcard::from_bytes(&message).map_err(|error| io::Error::other(format!("{error:?}")))?;
+
         let errno = match copy.take().map_or_else(|| enter(mount), Ok) {
             Ok(entered) => {
                 copy = Some(entered);
@@ -63,22 +81,28 @@ pub fn serve(mount: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes a copy of the mount the working directory. It has no mounts below it, so no call reaches another filesystem.
+/// Makes a copy of the mount the working directory. It has no mounts below it, so no call reaches another
+/// filesystem.
 fn enter(mount: &Path) -> Result<OwnedFd> {
     let copy = open_tree(
         CWD,
         mount,
         OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC,
     )?;
-    // Any other filesystem or daemon would carry the calls out.
+
+    // Only this process's own daemon gives the greeting. Any other filesystem or daemon would really carry
+    // the calls out.
     if fs::getxattr(path_of(&copy), REPLAY_XATTR, &mut [0_u8; 0]) != Err(GREETING) {
         return Err(Errno::NODEV);
     }
+
     rustix::process::fchdir(&copy)?;
+    // All calls open inodes by handle, so this fails early if that is not possible.
     open_by_handle(ROOT_INO)?;
     Ok(copy)
 }
 
+/// Makes the system call that has the effect of `replay` on the kernel.
 fn call(replay: &Replay) -> Result<()> {
     match replay {
         Replay::Create {
@@ -86,7 +110,8 @@ fn call(replay: &Replay) -> Result<()> {
             is_directory: true,
         } => fs::mkdirat(reach(path.parent)?, &*path.name, Mode::empty()),
         Replay::Create { path, .. } => make_node(path, FileType::RegularFile),
-        // A creation trusts no cached name. The daemon refuses this kind.
+        // The kernel trusts no cached name for a creation, and so asks the daemon again. Nothing is created,
+        // because the daemon refuses a named pipe from this process.
         Replay::Revalidate(path) => match make_node(path, FileType::Fifo) {
             Err(Errno::EXIST) => Ok(()),
             outcome => outcome,
@@ -100,12 +125,15 @@ fn call(replay: &Replay) -> Result<()> {
             fs::unlinkat(reach(path.parent)?, &*path.name, flags)
         }
         Replay::Move { from, to } => {
-            let (old, new) = (reach(from.parent)?, reach(to.parent)?);
+            let old = reach(from.parent)?;
+            let new = reach(to.parent)?;
             fs::renameat_with(old, &*from.name, new, &*to.name, RenameFlags::NOREPLACE)
         }
+        // Setting only the mtime causes IN_MODIFY.
         Replay::Modify(path) => {
-            let [last_access, last_modification] =
-                [fs::UTIME_OMIT, fs::UTIME_NOW].map(|tv_nsec| Timespec { tv_sec: 0, tv_nsec });
+            let special = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
+            let last_access = special(fs::UTIME_OMIT);
+            let last_modification = special(fs::UTIME_NOW);
             let file = find(path)?;
             fs::utimensat(
                 CWD,
@@ -117,10 +145,12 @@ fn call(replay: &Replay) -> Result<()> {
                 AtFlags::empty(),
             )
         }
+        // The removal of any extended attribute causes IN_ATTRIB.
         Replay::Attrib(path) => {
             let file = find(path)?;
             fs::removexattr(path_of(&file), REPLAY_XATTR)
         }
+        // Opening a file for writing and closing it causes IN_CLOSE_WRITE.
         Replay::CloseWrite(path) | Replay::ClosePhantom(path) => {
             let file = find(path)?;
             // The name may belong to a device or a pipe by now, whose open has effects.
@@ -130,6 +160,9 @@ fn call(replay: &Replay) -> Result<()> {
                 AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
                 StatxFlags::TYPE | StatxFlags::INO,
             )?;
+            // `ClosePhantom` is for a binary that may be about to run, and so must not be open for writing.
+            // The daemon answers its lookup with a *phantom*, an inode that only this process sees. But the
+            // kernel may have used the real file from its cache instead.
             let is_cached_binary = matches!(replay, Replay::ClosePhantom(_)) && known.stx_ino != PHANTOM_FILE;
             if is_cached_binary || FileType::from_raw_mode(known.stx_mode.into()) != FileType::RegularFile {
                 return Err(Errno::INVAL);
@@ -145,7 +178,8 @@ fn make_node(path: &EntryPath, kind: FileType) -> Result<()> {
     fs::mknodat(reach(path.parent)?, &*path.name, kind, Mode::empty(), 0)
 }
 
-/// Walks the path that the kernel has cached for an orphan. The kernel drops the first name that is wrong.
+/// Makes the kernel drop its cached name of an *orphan*, a file that has lost its last name. This walks the
+/// path that the kernel has cached for it, and the kernel drops the first name that is wrong.
 fn evict(ino: Ino) -> Result<()> {
     let orphan = reach(ino)?;
     // The kernel ends the watches of an inode only if it knows that no link is left.
@@ -155,9 +189,12 @@ fn evict(ino: Ino) -> Result<()> {
         AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC,
         StatxFlags::NLINK,
     )?;
+
     let path = fs::readlink(path_of(&orphan), Vec::new())?;
-    // If the kernel drops a directory of the path, it keeps the names below it that are in use.
+    // The orphan must not be in use during the walk: if the kernel drops a directory of the path, it keeps
+    // the names below it that are in use.
     drop(orphan);
+
     let mut names = path
         .to_bytes()
         .split(|byte| *byte == b'/')
@@ -166,19 +203,26 @@ fn evict(ino: Ino) -> Result<()> {
     Ok(())
 }
 
-/// The kernel drops unused names below a directory only when that loses its own name. Names that were in use at that
-/// moment stay cached, and no path leads to them. So the directory gets a name again for one lookup.
+/// Makes the kernel drop the unused names below a removed directory.
+///
+/// The kernel does that only at the moment when the directory loses its own name. Names that were in use then
+/// stay cached, and no path leads to them. So the daemon gives the directory a name again for one lookup, and
+/// the second lookup takes it away.
 fn prune(ino: Ino) -> Result<()> {
     let directory = reach(ino)?;
     let path = fs::readlink(path_of(&directory), Vec::new())?;
-    // With a name, it is below another removed directory. That one's turn covers it.
+    // If the directory still has a name in the cache, it is below another removed directory. Pruning that one
+    // covers it.
     let Some(path) = path.to_bytes().strip_suffix(b" (deleted)") else {
         return Ok(());
     };
-    // A working directory keeps its parent, and also its name in /proc unless another file has taken that.
+
+    // A process may have the directory as its working directory. So it gets the name under its old parent,
+    // and if possible its old name, which /proc shows.
     let parent = open_name(&directory, b"..")?;
     let own = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    // A restore finds the bind mounts of a removed directory by its name.
+    // If another file has taken that name, a similar one is next, because a restore finds the bind mounts of
+    // a removed directory by its name.
     let displaced = [own, DISPLACED_SUFFIX.as_bytes()].concat();
     for name in [own, &displaced, SCRATCH_NAME.as_bytes()] {
         if open_name(&parent, name)
@@ -192,6 +236,7 @@ fn prune(ino: Ino) -> Result<()> {
     Ok(())
 }
 
+/// Opens what `path` names, without any effect on it. With an empty name, that is the inode `parent` itself.
 fn find(path: &EntryPath) -> Result<OwnedFd> {
     let parent = reach(path.parent)?;
     if path.name.is_empty() {
@@ -201,8 +246,10 @@ fn find(path: &EntryPath) -> Result<OwnedFd> {
     }
 }
 
+/// Opens an inode by its number, without any effect on it.
 fn reach(ino: Ino) -> Result<OwnedFd> {
-    // The kernel opens a directory only with a path. The daemon lends one to a removed directory.
+    // The kernel opens a directory by handle only if it finds a path to it. A removed directory has none, so
+    // the daemon lends it a name in the root directory that only this process sees.
     open_by_handle(ino).or_else(|error| {
         let lent = open_name(&open_by_handle(ROOT_INO)?, SCRATCH_NAME.as_bytes())?;
         if fs::fstat(&lent)?.st_ino == ino {
@@ -219,7 +266,8 @@ fn open_name(directory: &OwnedFd, name: &[u8]) -> Result<OwnedFd> {
 
 #[expect(unsafe_code, reason = "neither rustix nor nix has this call")]
 fn open_by_handle(ino: Ino) -> Result<OwnedFd> {
-    // The length and type of the handle, then the inode's number and generation.
+    // The length of the handle in bytes and its type, then the high and low half of the inode's number, and
+    // its generation.
     let handle = [12, FILEID_INO64_GEN, (ino >> 32) as i32, ino as i32, 0];
     // SAFETY: the array has the layout of `struct file_handle`, and the kernel only reads it.
     let opened = unsafe {

@@ -1,4 +1,13 @@
-//! Connects the announcer of [`bramble_posix::watches`] with this machine.
+//! Causes inotify events on this machine for the changes of other nodes.
+//!
+//! The kernel makes such events only for calls on its own mount. So a helper process *replays* the calls of
+//! other nodes there, and the daemon confirms them without a change. The announcer in
+//! [`bramble_posix::watches`] decides what to replay and when. This module gives it what it needs of the
+//! machine, as [`ThisMachine`]:
+//! - `applications` finds the watches and mounts of applications in /proc.
+//! - `process` starts the helper process, and sends it the calls.
+//! - `calls` is that process.
+//! - `requests` answers the FUSE requests that its calls cause.
 
 mod applications;
 pub mod calls;
@@ -36,12 +45,12 @@ impl MountHost for ThisMachine {
         let Some(processes) = applications::process_ids() else {
             return (None, Duration::ZERO);
         };
+
+        // The announcer limits its searches by the processor time that they take.
         let used = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
         let before = used();
-        (
-            self.applications.changed_watches(processes),
-            used().saturating_sub(before),
-        )
+        let watches = self.applications.changed_watches(processes);
+        (watches, used().saturating_sub(before))
     }
 
     fn mounted_paths(&mut self) -> Option<Vec<String>> {
@@ -49,7 +58,8 @@ impl MountHost for ThisMachine {
     }
 
     fn call(&mut self, replay: &Replay) -> Result<(), ReplayError> {
-        // A lookup can move a directory, and so change the paths of its mounts.
+        // This call makes the kernel look a name up again. That can move a directory in its cache, and so
+        // change the paths of the mounts below it.
         if matches!(replay, Replay::Revalidate(_)) {
             self.applications.forget_mounts();
         }

@@ -1,6 +1,16 @@
-//! The daemon's end of the process that replays calls.
+//! The daemon's end of the helper process that replays the calls of other nodes, to cause inotify events.
 //!
-//! A thread of the daemon must not wait for the mount: see [`crate::notify_process`].
+//! These calls go to the daemon's own mount, for which no thread of the daemon may wait: a killed daemon
+//! would then never end (see [`crate::notify_process`]). So [`ReplayProcess`] starts a process, sends it one
+//! call at a time over a socket, and waits for the errno.
+//!
+//! The calls come back to the daemon as FUSE requests, and would really change files if they were taken for
+//! those of an application. [`ReplayCallers`] tells them apart by the caller's id.
+//!
+//! # Invariants
+//! - The id is known before the process gets its first call, and until the process has ended.
+//! - A new process starts only after the last one has ended, so one id is enough.
+//! - A daemon that continues a mount finds the processes of earlier daemons before it reads a request.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::OwnedFd;
@@ -19,6 +29,7 @@ use raftstore::clock::{Clock as _, Moment, SystemClock};
 
 use super::calls::{COMMAND, PROCESS_NAME};
 
+/// The least time between two starts of the process.
 const RESTART_PAUSE: Duration = Duration::from_secs(5);
 const EXIT_CHECKS_MAX: u32 = 100;
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
@@ -26,7 +37,7 @@ const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Tells the requests of replayed calls from those of applications.
 #[derive(Default)]
 pub(crate) struct ReplayCallers {
-    /// The id of this daemon's process, or 0.
+    /// The id of this daemon's replaying process, or 0 if there is none. It has one thread, with the same id.
     own: AtomicU32,
     /// The processes of earlier daemons. Each may still be in its last call.
     earlier: Vec<u32>,
@@ -48,10 +59,13 @@ impl ReplayCallers {
         }
     }
 
+    /// Whether `thread` is this daemon's replaying process. The kernel sends 0 for a caller outside the
+    /// daemon's process namespace, which must not match the 0 in `own`.
     pub(crate) fn is_own(&self, thread: u32) -> bool {
         thread != 0 && thread == self.own.load(Ordering::Acquire)
     }
 
+    /// Whether `thread` is the replaying process of an earlier daemon.
     pub(crate) fn is_earlier(&self, thread: u32) -> bool {
         // Another process may have got the id since.
         self.earlier.contains(&thread) && !self.is_own(thread) && has_replay_name(thread)
@@ -63,12 +77,13 @@ impl ReplayCallers {
         self.kill();
     }
 
-    /// Returns false if the process still waits in a call.
+    /// Kills the process, and waits briefly for its end. Returns false if it still waits in a call.
     fn kill(&self) -> bool {
         let mut child = self.child.lock();
         let Some(process) = &mut child.process else {
             return true;
         };
+
         let _ = process.kill();
         for _ in 0..EXIT_CHECKS_MAX {
             if !matches!(process.try_wait(), Ok(None)) {
@@ -105,8 +120,10 @@ impl ReplayProcess {
         }
     }
 
+    /// Has the process make one call, and blocks until its end.
     pub(super) fn call(&mut self, replay: &Replay) -> Result<(), ReplayError> {
-        // Somebody may have killed the process since the last call.
+        // Somebody may have killed the process since the last call. So a failure with an old process gets a
+        // second try, which starts a new one.
         let was_running = self.socket.is_some();
         let answer = self.exchange(replay).or_else(|error| {
             if was_running {
@@ -115,6 +132,7 @@ impl ReplayProcess {
                 Err(error)
             }
         });
+
         match answer.map_err(ReplayError::Unavailable)? {
             0 => Ok(()),
             errno @ 1.. => Err(ReplayError::Failed(io::Error::from_raw_os_error(errno))),
@@ -122,11 +140,15 @@ impl ReplayProcess {
         }
     }
 
+    /// Sends a call, and returns the answer: 0, its errno, or a negated errno if no call is possible. After
+    /// an error the socket is dropped, so the next exchange starts a new process.
     fn exchange(&mut self, replay: &Replay) -> io::Result<i32> {
         let mut socket = self.socket.take().map_or_else(|| self.start(), Ok)?;
+
         let message = postcard::to_vec(replay).map_err(io::Error::other)?;
         let len = u16::try_from(message.len()).map_err(io::Error::other)?;
         socket.write_all(&[&len.to_le_bytes()[..], &message].concat())?;
+
         let mut errno = [0; 4];
         socket.read_exact(&mut errno)?;
         self.socket = Some(socket);
@@ -140,6 +162,7 @@ impl ReplayProcess {
         if !may_start || child.is_unmounting {
             return Err(io::Error::other("the process has ended"));
         }
+
         self.next_start = SystemClock.monotonic() + RESTART_PAUSE;
         let (socket, theirs) = UnixStream::pair()?;
         let process = Command::new(THIS_BINARY)

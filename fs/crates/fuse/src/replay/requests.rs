@@ -1,4 +1,13 @@
-//! Translates the requests of replayed calls.
+//! Answers the FUSE requests of replayed calls.
+//!
+//! To cause inotify events, a helper process of the daemon repeats on this mount the calls that other nodes
+//! have made. The changes have happened already. So the handlers here only give the kernel the answers that
+//! let each call succeed, and [`Vfs`] changes nothing. Those answers can be invented: before a replayed
+//! removal, for example, the name must seem to exist.
+//!
+//! # Invariants
+//! - The kernel may cache no answer, so no application sees an invented one.
+//! - A failure is answered with [`REFUSAL`], which leaves the kernel's cached name alone.
 
 use std::ffi::OsStr;
 use std::sync::Arc;
@@ -17,11 +26,13 @@ use crate::filesystem::GENERATION;
 use crate::reply::Refuse;
 use crate::tasks::{InterruptPolicy, Tasks};
 
-/// After any other error of a lookup, the kernel drops the name that it has cached.
+/// The errno for a replayed call that cannot go on. After any other error of a lookup, the kernel would drop
+/// the name that it has cached, and with it the mounts there.
 pub(crate) const REFUSAL: i32 = libc::ENOMEM;
 /// No open file has this handle, so its release does nothing.
 const NO_HANDLE: FileHandle = FileHandle(0);
 
+/// One request of the replaying process. `unique` is the kernel's number for it.
 pub(crate) struct ReplayRequest<'a> {
     pub(crate) vfs: Arc<Vfs>,
     pub(crate) tasks: &'a Tasks,
@@ -74,8 +85,10 @@ impl ReplayRequest<'_> {
         );
     }
 
+    /// Confirms a creation, with the attributes of the inode that the replay is about.
     pub(crate) fn make(self, kind: FileKind, reply: ReplyEntry) {
-        // The call has only wanted its lookup.
+        // The process creates a named pipe only to make the kernel look the name up again, which has happened
+        // by now.
         if kind == FileKind::Fifo {
             return reply.refuse(REFUSAL);
         }
@@ -84,6 +97,7 @@ impl ReplayRequest<'_> {
         self.serve(reply, work, send_entry);
     }
 
+    /// Confirms an unlink, an rmdir or a rename.
     pub(crate) fn change_name(self, reply: ReplyEmpty) {
         self.serve(
             reply,
@@ -92,6 +106,7 @@ impl ReplayRequest<'_> {
         );
     }
 
+    /// Confirms an open, which only serves the event of its close. The kernel keeps the file's pages.
     pub(crate) fn open(self, reply: ReplyOpen) {
         reply.opened(
             NO_HANDLE,
@@ -99,8 +114,10 @@ impl ReplayRequest<'_> {
         );
     }
 
+    /// Answers the process's check that its own daemon serves the mount, and refuses all other attributes.
     pub(crate) fn getxattr(self, name: &OsStr, reply: ReplyXattr) {
-        // The kernel would cache an ACL that no lease covers. After EACCES, it lets root pass.
+        // The kernel also asks for ACLs. It would cache one, or its absence, although no lease covers that.
+        // After EACCES it caches nothing, and lets root pass.
         reply.refuse(if name == REPLAY_XATTR {
             GREETING.raw_os_error()
         } else {
