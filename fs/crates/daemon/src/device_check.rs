@@ -1,4 +1,8 @@
-//! Finds out whether a failure lies in the device of the store.
+//! Finds out whether the device of the store is to blame for a failure.
+//!
+//! If it is, the next daemon continues the mount without the device (`temporary.rs`, the only caller). There
+//! are two kinds of evidence: [`device_failure`] classifies the error that has ended a daemon, and
+//! [`check_device`] probes the device with a read and a small write.
 
 use std::fmt::Display;
 use std::io;
@@ -16,49 +20,71 @@ use super::upkeep::storage::StorageError;
 
 /// A device that takes longer for a small file counts as failed.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Enough for a segment of the journal and a flush of the engine.
+/// The free space that a start needs: enough for a segment of the journal and a flush of the metadata engine.
 const START_FREE_BYTES: u64 = 64 << 20;
 
+/// Why a device has failed its check.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DeviceCheckError {
+    #[error("it does not respond")]
+    Hangs,
+    /// The thread of an earlier check still waits for the device.
+    #[error("it still does not respond")]
+    StillHangs,
+    #[error(transparent)]
+    NoThread(io::Error),
+    #[error(transparent)]
+    Unreadable(StoreError),
+    #[error("it cannot be written: {0}")]
+    Unwritable(io::Error),
+}
+
+/// Whether the device has too little free space for a start. False if its space cannot be read.
 pub(super) fn is_full(store: &Layout) -> bool {
     let space = store.disk().space(store.root());
     space.is_ok_and(|space| space.available_bytes < START_FREE_BYTES)
 }
 
-/// Checks that the store can be read and written. Blocks for at most [`CHECK_TIMEOUT`]. A device that does not
-/// respond may hold its thread forever, so `is_checking` allows only one.
+/// Checks that the store can be read and written, and returns the identity of the node that it belongs to.
 ///
-/// # Errors
-/// What the device cannot do.
-pub(super) fn check_device(store: &Layout, is_checking: &Arc<AtomicBool>) -> Result<Identity, String> {
+/// Blocks for at most [`CHECK_TIMEOUT`]. The check has its own thread, which a hanging device may hold
+/// forever. `is_checking` is true while such a thread exists, so that repeated checks do not pile up threads.
+pub(super) fn check_device(
+    store: &Layout,
+    is_checking: &Arc<AtomicBool>,
+) -> Result<Identity, DeviceCheckError> {
     if is_checking.swap(true, Ordering::Relaxed) {
-        return Err("it still does not respond".into());
+        return Err(DeviceCheckError::StillHangs);
     }
+
     let (done, result) = std::sync::mpsc::channel();
-    let (layout, is_running) = (store.clone(), Arc::clone(is_checking));
+    let layout = store.clone();
+    let is_running = Arc::clone(is_checking);
     let check = move || {
         let checked = read_and_write(&layout);
         is_running.store(false, Ordering::Relaxed);
         let _ = done.send(checked);
     };
+
     let thread = std::thread::Builder::new().name("check-device".into());
     if let Err(error) = thread.spawn(check) {
         is_checking.store(false, Ordering::Relaxed);
-        return Err(error.to_string());
+        return Err(DeviceCheckError::NoThread(error));
     }
+
     result
         .recv_timeout(CHECK_TIMEOUT)
-        .unwrap_or_else(|_| Err("it does not respond".into()))
+        .unwrap_or(Err(DeviceCheckError::Hangs))
 }
 
-fn read_and_write(layout: &Layout) -> Result<Identity, String> {
-    let identity = Identity::load(layout).map_err(|error| error.to_string())?;
-    let (disk, path) = (&**layout.disk(), layout.probe());
+fn read_and_write(layout: &Layout) -> Result<Identity, DeviceCheckError> {
+    let identity = Identity::load(layout).map_err(DeviceCheckError::Unreadable)?;
+    let disk = &**layout.disk();
+    let path = layout.probe();
     let written = files::replace_file(disk, &path, b"probe", 0o600).and_then(|()| disk.remove(&path));
     match written {
-        // A full device works.
-        Err(error) if error.kind() != io::ErrorKind::StorageFull => {
-            Err(format!("it cannot be written: {error}"))
-        }
+        // A device that is only full has not failed.
+        Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(DeviceCheckError::Unwritable(error)),
         _ => Ok(identity),
     }
 }
@@ -85,6 +111,7 @@ pub(super) fn device_failure(error: &RunError) -> Option<String> {
     is_device.then(|| first_line(error))
 }
 
+/// Whether the store's small files are missing, damaged or unreadable.
 fn is_unreadable(error: &StoreError) -> bool {
     match error {
         StoreError::Missing(_) | StoreError::Damaged { .. } | StoreError::Io { .. } => true,

@@ -1,6 +1,8 @@
 //! Runs daemons inside another binary: the simulation in `tests/simulation`.
 //!
-//! That binary provides the device, and plays the kernel and the service manager.
+//! The simulation runs a whole cluster in one process. It provides simulated devices, and plays both the
+//! kernel and systemd. This module offers it `bramble init`, `join` and `run`, without the steps of `run.rs`
+//! that affect a whole process: signals, locks, the log and the exit.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -48,12 +50,14 @@ pub struct KeptDescriptors {
     pub connection: OwnedFd,
     /// From [`new_mount_log`].
     pub log: OwnedFd,
+    /// The socket on which the node listens for other nodes.
     pub listener: OwnedFd,
 }
 
 /// How a daemon has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DaemonExit {
+    /// `None` after a planned end, and if the daemon only asks to be started again.
     pub error: Option<String>,
     /// False if the daemon has unmounted the filesystem.
     pub keeps_mount: bool,
@@ -69,13 +73,15 @@ impl StoreLocation {
 
     /// As `bramble join`.
     pub async fn join(self, config: &str, peer: &str, token: &str) -> Result<(), SetupError> {
-        let (config, peer, token) = (serde_json::from_str(config)?, peer.parse()?, token.parse()?);
+        let config = serde_json::from_str(config)?;
+        let peer = peer.parse()?;
+        let token = token.parse()?;
         create::join(self.disk, &self.path, &config, &peer, &token).await?;
         Ok(())
     }
 
-    /// As `bramble run` after an earlier daemon. `requests` take the place of signals. The daemon's threads may remain
-    /// when this returns.
+    /// As `bramble run` after an earlier daemon, which has left `kept`. `requests` take the place of signals,
+    /// and a low `feature_level` plays an older binary. The daemon's threads may remain when this returns.
     #[must_use]
     pub fn run(
         self,
@@ -90,6 +96,7 @@ impl StoreLocation {
             (LISTENER, kept.listener),
         ];
         let kept = BTreeMap::from(kept.map(|(name, descriptor)| (name.to_owned(), descriptor)));
+
         let process = ProcessParts {
             plugin: PluginSocket::Off,
             signals: Some(Signals(requests)),
@@ -99,6 +106,8 @@ impl StoreLocation {
         };
         let layout = Layout::new(Arc::clone(&self.disk), &self.path);
         let device = OwnDevice::new(MemoryDir::simulated(layout, self.memory), &kept);
+
+        // After a failure of the device, the daemon runs a temporary node, whose store `run_store` makes.
         let run = || {
             if let Some(mut config) = device.kept_config()? {
                 config.engine = EngineKind::Memory;
@@ -108,11 +117,14 @@ impl StoreLocation {
             let config = store.config.clone();
             run_store(Some(store), &config, &device, process, kept)
         };
+
+        // The simulation mounts before the first daemon starts, so each daemon inherits its mount.
         let decide = |cause| DaemonEnd::decide(cause, MountStage::Inherited);
         let mut end = run().unwrap_or_else(|error| decide(EndCause::Error(error)));
         if matches!(&end.process, ProcessEnd::Failure(error) if device.can_go_on_without(error)) {
             end = decide(EndCause::DeviceFailed);
         }
+
         DaemonExit {
             keeps_mount: end.mount != MountEnd::Unmount,
             error: match end.process {
@@ -123,14 +135,15 @@ impl StoreLocation {
     }
 }
 
-/// The other engines bypass [`Disk`].
+/// Opens the store at `path` with the key-value engine `Memory`. The other engines do not use [`Disk`] for
+/// their files, so a simulated device would not see them.
 pub(super) fn open_in_memory(disk: Arc<dyn Disk>, path: &Path) -> Result<Store, RunError> {
     let mut store = Store::open(disk, path)?;
     store.config.engine = EngineKind::Memory;
     Ok(store)
 }
 
-/// Whether a daemon can continue the mount with this log. If not, it would mount again.
+/// Whether a daemon can continue the mount with this mount log. If not, it would mount again.
 #[must_use]
 pub fn is_continuable(log: OwnedFd) -> bool {
     MountLog::is_valid(log)

@@ -1,4 +1,18 @@
-//! Starts the node, mounts its filesystem, and waits for a cause to end.
+//! The life of a daemon: it starts the node, mounts the filesystem, serves it, and shuts both down.
+//!
+//! `run.rs` calls [`run`] once, with the locked store. The steps are:
+//!
+//! 1. Start the node. This opens the store, repairs it if need be, and starts Raft.
+//! 2. Wait until the node has a session, which needs a majority of the voters. Leases and locks belong to it.
+//! 3. Mount the filesystem, or continue the mount of the *predecessor*, the daemon that ran before this one.
+//! 4. Give systemd a new mount's FUSE connection and its *mount log*, the record in memory of open files,
+//!    locks and uncommitted changes. From then on, the mount outlives this process.
+//! 5. Serve until a signal or a failure comes. `end.rs` then decides what becomes of the mount, and
+//!    `shutdown.rs` does it.
+//!
+//! Steps 1 and 2 can take long, so a signal interrupts them. An inherited mount exists during that time, and
+//! its applications wait. Keep-alives in the predecessor's name preserve their session until the node sends
+//! its own.
 
 use std::io;
 use std::net::TcpListener;
@@ -21,7 +35,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::end::{DaemonEnd, EndCause, MountStage, removal_note};
-use super::mounted::MountedFilesystem;
+use super::mounted::{MachineKind, MountedFilesystem};
 use super::node::RunningNode;
 use super::node::environment::{EarlierMount, Environment, InterfaceBytes, Tuning};
 use super::node::failure::DaemonFailure;
@@ -47,8 +61,9 @@ const CAUSE_PATIENCE: Duration = Duration::from_secs(1);
 /// What the process gives to its node.
 pub(super) struct ProcessParts {
     pub(super) plugin: PluginSocket,
-    /// Without it, the signals of this process end the node.
+    /// The simulation's requests to stop. With `None`, the daemon listens for the signals of this process.
     pub(super) signals: Option<Signals>,
+    /// The highest feature level that this daemon supports.
     pub(super) feature_level: u32,
     pub(super) tuning: Arc<dyn Tuning>,
     pub(super) interface_bytes: InterfaceBytes,
@@ -68,10 +83,11 @@ pub(super) async fn run(
     let has_mount = predecessor.is_some();
     let stage = MountStage::unserved(has_mount);
     let signalled = |request| {
-        // A start that a signal ends has not failed.
+        // A start that a signal ends has not failed, so it must not count towards giving the mount up.
         failed_starts::note_working(device.memory());
         EndCause::Signal(request)
     };
+
     let (log, log_file) = mount_log(predecessor.as_ref())?;
     let binary = ThisBinary::new(Arc::clone(&log));
     task::spawn(malloc::return_free_memory());
@@ -91,7 +107,10 @@ pub(super) async fn run(
         }),
         device_warning: device.warning(),
     };
-    let (layout, mount) = (store.layout.clone(), store.config.mount.clone());
+
+    // Start the node, and keep the predecessor's session open meanwhile.
+    let layout = store.layout.clone();
+    let mount = store.config.mount.clone();
     let is_temporary = store.identity.is_temporary;
     let earlier_session = predecessor.as_ref().and_then(Predecessor::session);
     let keep_alives = earlier_session
@@ -110,6 +129,7 @@ pub(super) async fn run(
         request = signals.next() => return Ok(DaemonEnd::decide(signalled(request), stage)),
     };
     drop(keep_alives);
+
     device.memory().clear_last_error();
     if let Err(error) = PidFile::write(&layout) {
         tracing::warn!(%error, "cannot write the pid file");
@@ -117,6 +137,8 @@ pub(super) async fn run(
     let _web_server = start_web_server(&node);
     let mut failure = node.failure();
     let mut watchdog = Watchdog::start();
+
+    // Wait for a session. Time without a majority does not count as a failed start either.
     let waiting = task::spawn(report_waiting(node.session_state()));
     let working = has_mount
         .then(|| AbortOnDropHandle::new(task::spawn(failed_starts::note_waiting(device.memory().clone()))));
@@ -130,9 +152,14 @@ pub(super) async fn run(
     };
     waiting.abort();
     drop(working);
-    let is_simulated = !device.memory().has_tmpfs();
+
+    let machine = if device.memory().has_tmpfs() {
+        MachineKind::Real
+    } else {
+        MachineKind::Simulated
+    };
     let mounted = match ready {
-        Ok(_) => MountedFilesystem::start(&node, &mount, plugin, Arc::clone(&log), predecessor, is_simulated)
+        Ok(_) => MountedFilesystem::start(&node, &mount, plugin, Arc::clone(&log), predecessor, machine)
             .await
             .map_err(EndCause::Error),
         Err(cause) => Err(cause),
@@ -145,17 +172,21 @@ pub(super) async fn run(
             return Ok(end);
         }
     };
+
+    // The filesystem is mounted. Prepare for the next daemon, and for a failure of the device.
     removal_note::clear(layout.root());
     if let Some(file) = log_file {
         keep_mount(&log, &file, &mounted);
     }
-    // This creates the directory in memory. The counters need it even if no daemon can continue the mount.
+    // This also creates the store's directory in `/run/bramble`. The wear counters are kept there, even if no
+    // daemon can continue the mount.
     failed_starts::note_working(device.memory());
     let _copies = log.is_enabled().then(|| device.keep_copies());
     tracing::info!(mount = %mount.display(), "the filesystem is mounted");
     if let Some(watchdog) = &mut watchdog {
         watchdog.watch_mount(&mount);
     }
+
     let cause = serve(&node, &mut mounted, failure, &mut signals, &binary, device).await;
     let end = DaemonEnd::decide(cause, mounted.stage());
     shut_down(&end, node, Some(mounted), &mut signals, device).await;
@@ -178,18 +209,22 @@ async fn serve(
             .await
             .is_ok();
         if !was_removed {
+            // The session's task has ended. That is no removal, so another branch below names the cause.
             std::future::pending::<()>().await;
         }
     };
     let reporting = report_ready(Arc::clone(node.inspector()));
     let unmounted = mounted.removed_by_others();
-    let (log, is_temporary) = (Arc::clone(&mounted.log), node.store().identity.is_temporary);
+    let log = Arc::clone(&mounted.log);
+    let is_temporary = node.store().identity.is_temporary;
+
     tokio::select! {
         never = reporting => match never {},
         request = signals.next() => EndCause::Signal(request),
         what = next_failure(&mut failure) => diagnose(what, node, mounted.stage(), device).await,
         _ = &mut mounted.flusher => {
-            // The flusher can end a moment before the component that failed reports the cause.
+            // The flusher, which commits the mount's changes, ends only after a failure. It can end a moment
+            // before the component that failed reports the cause.
             let cause = tokio::time::timeout(CAUSE_PATIENCE, next_failure(&mut failure)).await;
             let what = cause
                 .unwrap_or_else(|_| DaemonFailure::Fatal("its changes can no longer be committed".into()));
@@ -199,7 +234,7 @@ async fn serve(
             diagnose(DaemonFailure::Fatal("its device is gone".into()), node, mounted.stage(), device).await
         }
         () = binary.replaced() => EndCause::BinaryReplaced,
-        end = device.ready(node) => match end {
+        end = device.wait_for_end(node) => match end {
             TemporaryEnd::DeviceReady => EndCause::DeviceReady,
             TemporaryEnd::MemoryFull => EndCause::MemoryFull,
         },
@@ -210,7 +245,8 @@ async fn serve(
         }
         () = removed => EndCause::Removed { is_temporary },
         _ = log.fenced() => {
-            // The removal of a node ends its session, too.
+            // The session has ended. If that is because the cluster has removed this node, mounting again
+            // would not help.
             if !is_temporary && node.commands().cluster.directory.was_removed(node.id()) {
                 EndCause::Removed { is_temporary }
             } else {
@@ -220,6 +256,7 @@ async fn serve(
     }
 }
 
+/// Waits for the failure that ends the node. Never returns if the node is dropped without one.
 async fn next_failure(failure: &mut watch::Receiver<Option<DaemonFailure>>) -> DaemonFailure {
     match failure.wait_for(Option::is_some).await.map(|what| what.clone()) {
         Ok(Some(what)) => what,
@@ -227,7 +264,8 @@ async fn next_failure(failure: &mut watch::Receiver<Option<DaemonFailure>>) -> D
     }
 }
 
-/// Records a failure for the next daemon, and finds out whether the device is to blame.
+/// Turns a failure of the node into a cause for the end. Records a refused write for the next daemon, and
+/// finds out whether the device is to blame.
 async fn diagnose(
     what: DaemonFailure,
     node: &RunningNode,
@@ -257,6 +295,8 @@ async fn diagnose(
         },
         DaemonFailure::Fatal(why) => RunError::LeftQuorum(why),
     };
+
+    // A temporary node exists to continue a mount, so the device is only checked if that is possible.
     let must_replace = matches!(error, RunError::ReplaceDevice(_)).then_some(&error);
     if stage == MountStage::Continuable && device.has_failed(must_replace).await {
         return EndCause::DeviceFailed;
@@ -264,7 +304,8 @@ async fn diagnose(
     EndCause::Error(error)
 }
 
-/// Returns the log of the mount, and its file if it is a new one.
+/// Returns the mount log, and its file if systemd does not keep that yet. The log is disabled if no daemon
+/// could use it: the kernel cannot resend requests, or no process keeps descriptors.
 fn mount_log(predecessor: Option<&Predecessor>) -> io::Result<(Arc<MountLog>, Option<OwnedFd>)> {
     match predecessor {
         Some(predecessor) => Ok((MountLog::after(&predecessor.log)?, None)),
@@ -276,7 +317,7 @@ fn mount_log(predecessor: Option<&Predecessor>) -> io::Result<(Arc<MountLog>, Op
     }
 }
 
-/// Keeps the mount for the next daemon.
+/// Gives the log's file and the FUSE connection to systemd or the parent process, for the next daemon.
 fn keep_mount(log: &MountLog, file: &OwnedFd, mounted: &MountedFilesystem) {
     let kept = fd_store::keep(fd_store::LOG, file.as_fd())
         .and_then(|()| fd_store::keep(fd_store::CONNECTION, mounted.connection()));
@@ -286,6 +327,7 @@ fn keep_mount(log: &MountLog, file: &OwnedFd, mounted: &MountedFilesystem) {
     }
 }
 
+/// Serves the status page and the metrics until the result is dropped.
 fn start_web_server(node: &RunningNode) -> AbortOnDropHandle<()> {
     let setting = crate::process::variables::value_of(web::WEB_VARIABLE);
     let listen = node.store().config.listen.clone();

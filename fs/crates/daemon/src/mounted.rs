@@ -1,4 +1,18 @@
-//! The mounted filesystem of a node, and the components that serve it.
+//! Builds the layers between the kernel and a running node, and takes them down again.
+//!
+//! A request passes through FUSE, the filesystem's rules ([`Vfs`]), and the write-behind layer
+//! ([`LeasedBackend`]), which keeps changes in memory under leases. The node's own backend then commits them
+//! through Raft. Beside these run the volumes, Docker's volume plugin, and the *rescue*, which ends and
+//! restarts the applications that have lost an earlier mount.
+//!
+//! `lifecycle.rs` calls [`MountedFilesystem::start`] once the node has a session. If an earlier daemon has
+//! left its mount, the layers get that daemon's state from the mount log ([`take_over`]), before they see the
+//! first request. `shutdown.rs` ends the mount in one of three ways:
+//!
+//! - [`MountedFilesystem::stop`] unmounts, and commits what is left.
+//! - [`MountedFilesystem::abandon`] leaves the mount to the next daemon. A planned restart commits first.
+//! - [`MountedFilesystem::abort`] makes all calls fail. This is for a *fenced* mount, whose session has ended
+//!   while applications relied on it.
 
 use std::os::fd::BorrowedFd;
 use std::path::Path;
@@ -39,6 +53,13 @@ const QUORUM_PATIENCE: Duration = Duration::from_secs(8);
 /// Interval between checks whether the mount still exists.
 const MOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Whether the daemon runs on a machine, or inside the simulation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MachineKind {
+    Real,
+    Simulated,
+}
+
 /// Tells other nodes which files are open on this node.
 struct LocalOpenFiles(Arc<Vfs>);
 
@@ -76,20 +97,20 @@ pub(super) struct MountedFilesystem {
     /// Runs the snapshot schedules, drops abandoned copies and follows restores, until it is dropped.
     scheduler: JoinSet<()>,
     vfs: Arc<Vfs>,
-    /// With its task. A simulated machine has no applications to rescue.
+    /// The rescue and its task. `None` on a simulated machine, which has no real applications.
     rescue: Option<(Arc<ApplicationRescue>, JoinHandle<()>)>,
 }
 
 impl MountedFilesystem {
-    /// Mounts the filesystem of `node`, or continues the mount of `predecessor`. Connects it with the node: leases, open
-    /// files and volumes.
+    /// Mounts the filesystem of `node`, or continues the mount of `predecessor`. Connects it with the node:
+    /// leases, open files and volumes.
     pub(super) async fn start(
         node: &RunningNode,
         mount: &Path,
         plugin: PluginSocket,
         log: Arc<MountLog>,
         predecessor: Option<Predecessor>,
-        is_simulated: bool,
+        machine: MachineKind,
     ) -> Result<Self, RunError> {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let patience = QuorumTimeout(match node.store().config.on_quorum_loss {
@@ -114,11 +135,14 @@ impl MountedFilesystem {
         backend.set_kernel_cache(kernel_cache);
         node.meta().observe(Arc::clone(&backend) as Arc<dyn Observer>);
         node.meta().observe(Arc::clone(&vfs) as Arc<dyn Observer>);
+
+        // The predecessor's changes and leases must be in place before the flusher runs.
         let earlier = match predecessor {
             Some(predecessor) => Some(take_over(node, &backend, &vfs, &log, predecessor)?),
             None => None,
         };
         let flusher = task::spawn(Arc::clone(&backend).run(memory_resident_bytes));
+
         let events = Arc::clone(&node.commands().events);
         let volumes = Arc::new(Volumes::new(VolumesParts {
             node: node.id(),
@@ -134,19 +158,28 @@ impl MountedFilesystem {
             report: Box::new(move |text| events.record(EventKind::Volume, text)),
         }));
         vfs.set_space_reclaimer(Arc::downgrade(&volumes) as Weak<Volumes>);
+
+        // From here on, the node can answer recalls of leases, and questions about open files.
         *node.mount().vfs.lock() = Arc::downgrade(&vfs);
         node.mount().fill(
             write_behind::holder(&backend),
             Arc::new(LocalOpenFiles(Arc::clone(&vfs))),
             Arc::clone(&volumes),
         );
+
+        // Before a new mount, the rescue kills the applications of the last one that must not reach it.
         let docker = plugin.docker();
-        let rescue = (!is_simulated).then(|| new_rescue(node, mount, &plugin, Arc::clone(&volumes)));
-        if let Some(rescue) = rescue.as_ref().filter(|_| earlier.is_none()) {
+        let rescue =
+            (machine == MachineKind::Real).then(|| new_rescue(node, mount, &plugin, Arc::clone(&volumes)));
+        if earlier.is_none()
+            && let Some(rescue) = &rescue
+        {
             rescue.before_mount().await;
         }
+
         let config = &node.store().config;
-        let (path, options) = (mount.to_owned(), mount_options(config));
+        let path = mount.to_owned();
+        let options = mount_options(config);
         let parts = MountParts {
             vfs: Arc::clone(&vfs),
             runtime: tokio::runtime::Handle::current(),
@@ -156,11 +189,12 @@ impl MountedFilesystem {
                 .then(|| Arc::clone(&node.writers)),
         };
         let mounted_vfs = Arc::clone(&vfs);
-        let (guard, runtime) = (rescue.clone(), parts.runtime.clone());
+        let early_rescue = rescue.clone();
+        let runtime = parts.runtime.clone();
         let prepare = move || {
-            guard
-                .iter()
-                .for_each(|guard| runtime.block_on(guard.before_first_request()))
+            if let Some(rescue) = &early_rescue {
+                runtime.block_on(rescue.before_first_request());
+            }
         };
         let mounting = move || match earlier {
             None => fuse::mount(parts, &path, options, prepare),
@@ -176,8 +210,11 @@ impl MountedFilesystem {
         };
         let handle = tokio::task::spawn_blocking(mounting).await??;
         node.mount().set_mounted(true);
+
+        // The filesystem is mounted. Start the tasks that work beside it.
         let rescue = rescue.map(|rescue| {
-            let (vfs, log) = (Arc::clone(&vfs), Arc::clone(&log));
+            let vfs = Arc::clone(&vfs);
+            let log = Arc::clone(&log);
             let locked = move || (!log.is_fenced()).then(|| locks_of(&vfs));
             (Arc::clone(&rescue), rescue.start(Box::new(locked)))
         });
@@ -189,13 +226,20 @@ impl MountedFilesystem {
             node.mount().forecaster.get_or_init(|| forecaster);
             scheduler.spawn_boxed(watch.run(Arc::clone(rescue), Arc::clone(&volumes)));
         }
+
         let name = &node.store().config.name;
         let plugin = DockerPlugin::of_mount(plugin, volumes, mount, name).await;
         if let Some(docker) = docker {
-            let (meta, found) = (Arc::clone(node.meta()), Arc::clone(&node.mount().local_volumes));
-            let is_known = move |name: &str| matches!(meta.reader().volume(name), Ok(Some(volume)) if DockerAccess::of(&volume.labels) != Some(DockerAccess::Hidden));
+            // Warn if one of Docker's local volumes has the name of a volume that Bramble offers to Docker.
+            let meta = Arc::clone(node.meta());
+            let found = Arc::clone(&node.mount().local_volumes);
+            let is_known = move |name: &str| match meta.reader().volume(name) {
+                Ok(Some(volume)) => DockerAccess::of(&volume.labels) != Some(DockerAccess::Hidden),
+                _ => false,
+            };
             task::spawn(local_volumes::watch(docker, is_known, found));
         }
+
         Ok(Self {
             plugin,
             handle,
@@ -208,6 +252,7 @@ impl MountedFilesystem {
         })
     }
 
+    /// Whether the next daemon could continue this mount.
     pub(super) fn stage(&self) -> MountStage {
         if self.log.is_enabled() {
             MountStage::Continuable
@@ -216,10 +261,11 @@ impl MountedFilesystem {
         }
     }
 
-    /// Returns once someone else has unmounted the filesystem, or has ended its connection. `umount -f` of any bind mount
-    /// does the latter, and leaves the dead mount in the list.
+    /// Returns once another process has unmounted the filesystem, or has ended its FUSE connection. `umount
+    /// -f` of any bind mount does the latter, and leaves the dead mount in the kernel's list.
     pub(super) fn removed_by_others(&self) -> impl Future<Output = ()> + 'static {
-        let (mount, has_ended) = (self.handle.path().to_owned(), self.handle.end_check());
+        let mount = self.handle.path().to_owned();
+        let has_ended = self.handle.end_check();
         async move {
             // Reads only the kernel's list of mounts, so it never waits for the filesystem. The list can lack an
             // entry while other mounts change, so one check is not enough.
@@ -258,26 +304,30 @@ impl MountedFilesystem {
 
     /// Leaves the mount to the next daemon, with all uncommitted changes.
     pub(super) fn abandon(self) {
-        // Dropping it would unmount the filesystem.
+        // Dropping the handle would unmount the filesystem.
         std::mem::forget(self.handle);
     }
 
     /// Ends a [fenced](MountLog::fence) mount, and reports why.
     pub(super) async fn abort(mut self, node: &RunningNode) {
-        let ((cause, ino), mount) = (self.log.fenced().await, self.handle.path().to_owned());
+        let (cause, ino) = self.log.fenced().await;
+        let mount = self.handle.path().to_owned();
         self.end_rescue().await;
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || mount_point::abort(&mount)).await {
             tracing::warn!(%error, "cannot abort the mount: it ends with this daemon");
         }
+
         let file = self.vfs.describe_file(ino).await;
         tracing::warn!(?file, %cause, "ending the mount, because its session has ended; the leader's log says why");
         let event = "lost its session, and mounted the filesystem again";
         node.commands().events.record(EventKind::Repair, event);
+
         self.stop_plugin().await;
         self.abandon();
     }
 
-    /// Leaves the next daemon what it must know about the applications of this mount.
+    /// Stops the rescue, and notes for the next daemon's rescue which files were locked, and whether the
+    /// mount was fenced.
     async fn end_rescue(&mut self) {
         if let Some((rescue, task)) = self.rescue.take() {
             task.abort();
@@ -296,11 +346,15 @@ impl MountedFilesystem {
             scheduler,
             ..
         } = self;
+
         drop(scheduler);
-        // First, so that Docker gets no more paths below the mount.
+        // The plugin stops before the unmount, so that Docker gets no more paths below the mount.
         if let Some(plugin) = plugin {
             plugin.stop().await;
         }
+
+        // The node is about to give up its leases, and the kernel would answer from its cache even on a mount
+        // that has ended.
         backend.end_kernel_caching().await;
         let unmounting = tokio::task::spawn_blocking(|| handle.unmount());
         match tokio::time::timeout(STOP_TIMEOUT, unmounting).await {
@@ -310,8 +364,9 @@ impl MountedFilesystem {
             Err(_) => tracing::warn!("unmounting timed out; detaching the mount"),
         }
         predecessor::end_mount(mount);
-        // Applications can still use a mount that was only detached. Their writes would no longer be
-        // committed.
+
+        // Applications can still use a mount that was only detached. Their writes would come after the last
+        // commit, so they must fail.
         backend.refuse_changes();
         match tokio::time::timeout(STOP_TIMEOUT, backend.sync(SyncWhat::Everything)).await {
             Ok(Ok(())) => {}
@@ -322,11 +377,13 @@ impl MountedFilesystem {
                 tracing::error!("no quorum to commit the last changes: what was not fsynced is lost")
             }
         }
+
         flusher.abort();
         backend.close();
     }
 }
 
+/// What applications have locked in this mount.
 fn locks_of(vfs: &Vfs) -> MountLocks {
     MountLocks {
         inodes: vfs.locked_files(),
@@ -346,7 +403,8 @@ fn new_rescue(
         mount_point: mount.to_owned(),
         record_directory: RUN_DIR.into(),
         is_record_in_memory: is_run_dir_in_memory(),
-        // A wrong value must not end the applications that its author wanted to keep.
+        // An invalid `BRAMBLE_END_PROGRAMS` counts as "no": the administrator may have set it to keep these
+        // applications running.
         includes_machine: variables::ends_applications().unwrap_or(false),
         docker: plugin.docker(),
         exclusive_volumes: Box::new(move || {
@@ -364,6 +422,7 @@ fn new_rescue(
     }))
 }
 
+/// Starts the background tasks of the volumes. They end when the result is dropped.
 fn start_scheduler(node: &RunningNode, volumes: Arc<Volumes>) -> JoinSet<()> {
     let cluster = &node.commands().cluster;
     let leadership = Arc::clone(&cluster.leadership);
@@ -375,7 +434,11 @@ fn start_scheduler(node: &RunningNode, volumes: Arc<Volumes>) -> JoinSet<()> {
     tasks
 }
 
-/// Takes over what the last daemon knew of its mount.
+/// Restores what the predecessor's mount log records: open files and, if its session still lives, its leases,
+/// locks and uncommitted changes.
+///
+/// The predecessor's log stays the valid one until the last step. So if this daemon is killed earlier, the
+/// next one repeats the takeover from the same records.
 fn take_over(
     node: &RunningNode,
     backend: &LeasedBackend,
@@ -385,7 +448,10 @@ fn take_over(
 ) -> Result<Predecessor, RunError> {
     let earlier = &mut predecessor.log;
     backend.take_over_losses(earlier);
+
     match (earlier.mount.session, node.continued()) {
+        // The session goes on. `outcomes` says which of the predecessor's unanswered proposals the cluster
+        // has applied.
         (Some(session), Some(outcomes)) => {
             for (number, outcome) in outcomes {
                 earlier.mount.settle(*number, outcome.clone());
@@ -394,9 +460,11 @@ fn take_over(
             backend
                 .continue_session(session, earlier)
                 .map_err(std::io::Error::other)?;
-            // After the session, which begins without locks.
+            // The locks come after `continue_session`, because the session begins without any.
             vfs.take_over(&earlier.mount);
         }
+        // The session has ended between the two daemons. The mount is fenced if that has lost a change or a
+        // lock, or if an application can write. A mount with only readers goes on.
         (Some(session), None) => {
             if let Some(ino) = earlier.mount.uncommitted_inode() {
                 log.fence(FenceCause::LostChange, ino);
@@ -405,8 +473,10 @@ fn take_over(
             vfs.session_over(session);
             log.session_over(session);
         }
+        // The session had ended before the predecessor did, so there are only open files to take over.
         (None, _) => vfs.take_over(&earlier.mount),
     }
+
     log.replace_earlier();
     Ok(predecessor)
 }

@@ -1,4 +1,17 @@
-//! What an earlier daemon has left behind, so that this one can continue its mount.
+//! Finds what the last daemon has left behind, so that this one can continue its mount.
+//!
+//! systemd, or the parent process of `bramble run`, keeps some descriptors while no daemon runs
+//! ([`fd_store`]), and passes them to the next one. The functions here get them as `kept`, by name:
+//!
+//! - The FUSE connection. The mount exists while it is open, and the kernel queues requests meanwhile.
+//! - The *mount log*, a file in memory with the mount's session, open files, locks and uncommitted changes.
+//! - The socket on which the node listens for other nodes.
+//!
+//! A mount can be continued only with both connection and log. If either is unusable, both are released: a
+//! connection that is kept but never served would make applications wait.
+//!
+//! `run.rs` looks for the predecessor at the start. Until `mounted.rs` has taken its state over,
+//! [`keep_session`] and [`EarlierOpenFiles`] stand in for the mount towards the other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
@@ -33,18 +46,19 @@ impl Predecessor {
     /// Returns the daemon that has left these descriptors, if its mount on `mount` can be continued.
     pub(super) fn find(kept: &mut BTreeMap<String, OwnedFd>, mount: &Path) -> Option<Self> {
         let connection = kept.remove(fd_store::CONNECTION)?;
-        let found = Self::with(connection, kept.remove(fd_store::LOG), mount);
+        let found = Self::if_continuable(connection, kept.remove(fd_store::LOG), mount);
         if found.is_none() {
             forget_mount();
         }
         found
     }
 
-    fn with(connection: OwnedFd, log: Option<OwnedFd>, mount: &Path) -> Option<Self> {
+    fn if_continuable(connection: OwnedFd, log: Option<OwnedFd>, mount: &Path) -> Option<Self> {
         let log = log?;
         if !matches!(mount_point::is_mounted(mount), Ok(true)) {
             return None;
         }
+
         let log = match EarlierLog::open(log) {
             Ok(log) => log,
             Err(error) => {
@@ -52,6 +66,8 @@ impl Predecessor {
                 return None;
             }
         };
+
+        // The log must have the result of the kernel's INIT request, which the kernel sends only once.
         log.mount.connection?;
         Some(Self { log, connection })
     }
@@ -79,8 +95,11 @@ impl Predecessor {
     }
 }
 
-/// Keeps the session of `node` open while that starts. `files` has its credentials and the list of members. The
-/// result ends that when it is dropped.
+/// Sends keep-alives for the predecessor's `session` until the result is dropped. A start on a slow device
+/// can take longer than the leader waits for a silent session.
+///
+/// `files` has the credentials of `node` and the list of members. It is the store, or the copies of its small
+/// files in memory.
 pub(super) fn keep_session(
     files: &Layout,
     node: NodeId,
@@ -93,10 +112,12 @@ pub(super) fn keep_session(
             return None;
         }
     };
+
     let members = layout::load_members(files).into_iter();
     let others = members
         .filter(|(id, _)| *id != node)
         .map(|(_, member)| member.listen);
+
     let task = early_keep_alive::keep_alive(
         node,
         session,
@@ -108,14 +129,15 @@ pub(super) fn keep_session(
     Some(AbortOnDropHandle::new(task::spawn(task)))
 }
 
-/// The files that applications have open through a mount that this daemon does not serve yet.
+/// The files that applications have open through a mount that this daemon does not serve yet. Other nodes ask
+/// for these, for example before the leader frees a deleted file.
 pub(super) struct EarlierOpenFiles {
     all: BTreeSet<Ino>,
     written: Vec<Ino>,
 }
 
 impl OpenFiles for EarlierOpenFiles {
-    /// The kernel may use any of them without a handle.
+    /// Reports all `inodes` as in use, because the kernel may use any of them without an open handle.
     fn open_of(&self, inodes: &[Ino]) -> Vec<Ino> {
         inodes.to_vec()
     }
@@ -128,6 +150,7 @@ impl OpenFiles for EarlierOpenFiles {
             .collect()
     }
 
+    /// Reports all `inodes`, because any of them may have a change in the mount log that is not committed.
     fn unfinished_of(&self, inodes: &[Ino]) -> Vec<Ino> {
         inodes.to_vec()
     }
@@ -152,7 +175,7 @@ pub(super) fn listener(kept: &mut BTreeMap<String, OwnedFd>, wanted: &NodeAddres
     is_wanted.then_some(listener)
 }
 
-/// Keeps the socket for the next daemon. Returns false if nobody does that.
+/// Gives the socket to systemd or the parent process, for the next daemon. Returns false if there is neither.
 pub(super) fn keep_listener(listener: &TcpListener) -> bool {
     let kept = fd_store::keep(fd_store::LISTENER, listener.as_fd());
     if let Err(error) = &kept {
@@ -161,7 +184,8 @@ pub(super) fn keep_listener(listener: &TcpListener) -> bool {
     kept.is_ok()
 }
 
-/// Removes a connection that the kernel has ended from `kept`. systemd does not watch it.
+/// Releases the connection and the log if the kernel has ended that connection, for example after `umount
+/// -f`. systemd does not poll the descriptors, so it keeps a dead one, too.
 pub(super) fn drop_ended_connection(kept: &mut BTreeMap<String, OwnedFd>) {
     if kept.get(fd_store::CONNECTION).is_some_and(mount_point::has_ended) {
         tracing::warn!("the kernel has ended the mount of the last daemon");
@@ -171,7 +195,8 @@ pub(super) fn drop_ended_connection(kept: &mut BTreeMap<String, OwnedFd>) {
     }
 }
 
-/// Removes the mount at once. Its calls fail when this process has ended.
+/// Detaches the mount at once. Applications that still use it get errors when this process has ended, because
+/// no process keeps the connection open then.
 pub(super) fn end_mount(mount: &Path) {
     forget_mount();
     if matches!(mount_point::device(mount), Ok(Some(_)))
@@ -181,7 +206,8 @@ pub(super) fn end_mount(mount: &Path) {
     }
 }
 
-/// The mount is gone, so no other daemon can continue it.
+/// Makes systemd or the parent process close the connection and the log. No other daemon can continue the
+/// mount after this.
 pub(super) fn forget_mount() {
     fd_store::release(fd_store::CONNECTION);
     fd_store::release(fd_store::LOG);

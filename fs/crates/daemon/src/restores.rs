@@ -1,4 +1,19 @@
-//! Tells the applications' rescue which files a restore has replaced, and when to look for their users.
+//! Finds the applications on this machine that still use files which a restore has replaced.
+//!
+//! A restore of a snapshot puts new inodes in the place of a volume, a directory or a file. Open files and
+//! bind mounts still refer to the old inodes. An application that goes on could mix both: SQLite would write
+//! to its old database, but create its journal by an absolute path among the restored files. The removal of a
+//! directory leaves bind mounts behind in a similar way.
+//!
+//! [`RestoreWatch`] observes the log entries that this node applies, wherever the restore was started:
+//!
+//! 1. Just before a restore becomes visible, it pauses all changes through this node's mount.
+//! 2. It then starts a *pass*: the crate `processes` scans the machine's processes, ends those with replaced
+//!    files, and starts them again. That crate learns the *fate* of each inode from here ([`FileFates`]).
+//! 3. The pause ends once no application with an old file can write, or after [`PAUSE_TIME_MAX`].
+//!
+//! Passes repeat each second for a while after a restore. Otherwise they are rare, and run only after the
+//! removal of a directory, or while some application still has an old file.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -16,12 +31,15 @@ use raftstore::kv::KvError;
 use raftstore::meta::{COPIES_MAX, Event, FileKind, Ino, Observer, ProjectKind, ROOT_INO};
 use tokio::sync::Notify;
 
-/// The ids of the pauses for snapshots begin with the id of a node.
+/// Names the pause for a restore. Snapshots pause changes too, but their ids have a node's id in the upper
+/// bits, so they never collide with this one.
 const PAUSE_ID: u64 = 1;
-/// Applications wait at most so long for the end of those that still write to replaced files.
+/// After this time, changes go on even if an application with a replaced file has not ended yet.
 const PAUSE_TIME_MAX: Duration = Duration::from_secs(5);
+/// Restored trees that are remembered. The cluster copies at most [`COPIES_MAX`] trees at a time.
 const RESTORED_KEPT_MAX: usize = 4 * COPIES_MAX;
-/// A container that was starting during the restore, or that stops slowly, needs further passes.
+/// Passes that follow a restore. A container that was starting during the restore, or that stops slowly,
+/// needs more than one.
 const BUSY_PASSES: u32 = 40;
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 /// A pass reads all processes, so the removal of directories causes only one in this time.
@@ -29,9 +47,10 @@ const CALM_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(super) struct RestoreWatch {
     backend: Arc<dyn Backend>,
-    /// The top inodes of the last restores.
+    /// The top inode of each recent restore, and when this node applied it. The newest comes last.
     restored: Mutex<VecDeque<(Ino, Moment)>>,
     has_restored: Notify,
+    /// A directory may have been removed since the last pass.
     has_removed: AtomicBool,
 }
 
@@ -41,14 +60,18 @@ impl RestoreWatch {
             backend,
             restored: Mutex::default(),
             has_restored: Notify::new(),
-            // The last daemon may have left applications behind.
+            // This causes a first pass, because the last daemon may have ended before it dealt with all
+            // applications.
             has_removed: AtomicBool::new(true),
         })
     }
 
+    /// Runs the passes until it is dropped.
     pub(super) async fn run(self: Arc<Self>, rescue: Arc<ApplicationRescue>, volumes: Arc<Volumes>) {
         let mut search = ReplacedSearch::new(rescue, Arc::clone(&self) as Arc<dyn FileFates>);
-        let (mut busy_passes, mut worst) = (0_u32, FileFate::Present);
+        let mut busy_passes = 0_u32;
+        // The worst fate of any application's file in the last pass.
+        let mut worst = FileFate::Present;
         loop {
             let is_restore = tokio::select! {
                 biased;
@@ -60,25 +83,32 @@ impl RestoreWatch {
             } else {
                 busy_passes.saturating_sub(1)
             };
+
+            // A restored volume has a new directory, so the lock of an exclusive volume must move there.
             if is_restore && let Err(error) = volumes.move_locks_to_restored().await {
                 tracing::warn!(%error, "cannot take the lock of a restored volume yet");
             }
+
             if self.has_removed.swap(false, Ordering::Relaxed)
                 || busy_passes > 0
                 || worst != FileFate::Present
             {
                 let last = self.restored.lock().back().copied();
-                // The pause of a later restore must last until its own pass.
+                // If another restore comes during this pass, its pause has the same id, and must last until
+                // its own pass.
                 let resume = || {
-                    _ = (is_restore && self.restored.lock().back() == last.as_ref())
-                        && self.backend.resume_changes(PAUSE_ID)
+                    let is_newest = is_restore && self.restored.lock().back() == last.as_ref();
+                    if is_newest {
+                        _ = self.backend.resume_changes(PAUSE_ID);
+                    }
                 };
                 worst = search.pass(is_restore, resume).await;
             }
         }
     }
 
-    /// Ends at the first name that is missing. The path begins at the tree's root.
+    /// The inode of each name in `path`, up to the first name that is missing. The path begins at the tree's
+    /// root.
     fn inodes_along(&self, path: &Path) -> Vec<Ino> {
         let reader = self.backend.reader();
         let inodes = path.iter().skip(1).scan(ROOT_INO, |at, name| {
@@ -88,6 +118,8 @@ impl RestoreWatch {
         inodes.collect()
     }
 
+    /// Whether `ino` is `top`, or lies below it. Only directories know their parent. So another file counts
+    /// only if `top` is the root of its project, the tree (such as a volume) in which its use is counted.
     fn is_below(&self, ino: Ino, top: Ino) -> Result<bool, KvError> {
         let reader = self.backend.reader();
         let Some(inode) = reader.inode(ino)? else {
@@ -101,16 +133,20 @@ impl RestoreWatch {
         Ok(ino == top || project.is_some_and(|project| project.root == top))
     }
 
+    /// What has become of an inode that an application uses. A restore or a removal of a whole tree does not
+    /// touch each inode: it changes the kind of the tree's project.
     fn fate(&self, ino: Ino) -> Result<FileFate, KvError> {
         let reader = self.backend.reader();
         let Some(inode) = reader.inode(ino)? else {
             return Ok(FileFate::Removed);
         };
         Ok(match reader.project(inode.project)?.map(|project| project.kind) {
+            // A hard link outside of the tree may still name the file.
             _ if inode.nlink > 0 && inode.may_have_outside_name() => FileFate::Present,
             Some(ProjectKind::Replaced) => FileFate::Replaced,
             Some(ProjectKind::Removed) => FileFate::Removed,
-            // Editors replace a file that a container has bound all the time.
+            // Only a directory counts as removed. Editors replace single files all the time, also those that
+            // a container has bound.
             _ if inode.nlink == 0 && inode.kind == FileKind::Directory => FileFate::Removed,
             _ => FileFate::Present,
         })
@@ -137,13 +173,18 @@ impl FileFates for RestoreWatch {
 
     fn lies_in(&self, inode: u64, path: &Path) -> bool {
         let along = self.inodes_along(path);
-        let top = along.last().filter(|_| along.len() + 1 == path.iter().count());
-        top.is_some_and(|top| self.is_below(inode, *top).unwrap_or(false))
+        // `path` has one more component than names: the leading `/`.
+        let path_exists = along.len() + 1 == path.iter().count();
+        path_exists
+            && along
+                .last()
+                .is_some_and(|top| self.is_below(inode, *top).unwrap_or(false))
     }
 }
 
 impl Observer for RestoreWatch {
-    /// An application with an old file could write beside it through an absolute path, as SQLite does with its journal.
+    /// Pauses changes before the restored files become visible, so that no application with an old file can
+    /// write among them.
     fn applying(&self, events: &[Event]) {
         if events.iter().any(|event| matches!(event, Event::Restored { .. })) {
             self.backend.pause_changes(PAUSE_ID, PAUSE_TIME_MAX);
@@ -168,6 +209,7 @@ impl Observer for RestoreWatch {
                 } if entry.kind == FileKind::Directory => {
                     self.has_removed.store(true, Ordering::Relaxed);
                 }
+                // A Raft snapshot has replaced the whole state, and may have removed any directory.
                 Event::Reset => self.has_removed.store(true, Ordering::Relaxed),
                 _ => {}
             }

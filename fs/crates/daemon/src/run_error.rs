@@ -1,4 +1,5 @@
-//! Why the daemon did not start, or did not continue.
+//! Why the daemon did not start, or did not continue. `end.rs` derives the exit status and the fate of the
+//! mount from these errors, and `device_check.rs` decides whether the device is to blame.
 
 use std::io;
 
@@ -14,6 +15,7 @@ use tokio::task::JoinError;
 use super::node::start_error::StartError;
 use super::upkeep::repairs::RepairError;
 
+/// An error that ends the daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     #[error(transparent)]
@@ -29,9 +31,10 @@ pub enum RunError {
     Session(#[from] WireError),
     #[error(transparent)]
     Mount(#[from] MountError),
+    /// A running node has stopped taking part in Raft, for example after a failed write. The text says why.
     #[error("this node has left the cluster's quorum: {0}")]
     LeftQuorum(String),
-    /// No later daemon can use this store, so systemd must not start one.
+    /// The cluster has removed this node. No later daemon can use its store, so systemd must not start one.
     #[error("{}", WireError::Removed)]
     Removed,
     /// The daemon must not start again before the administrator has replaced the device.
@@ -44,6 +47,7 @@ pub enum RunError {
         "the device of the store has failed, and the metadata of the cluster does not fit into the memory of this machine: \
          programs here get no files until the device is replaced"
     )]
+    /// A temporary node's store has outgrown its share of the machine's memory.
     MemoryFull,
     #[error(transparent)]
     System(#[from] io::Error),
@@ -51,7 +55,8 @@ pub enum RunError {
     Task(#[from] JoinError),
 }
 
-/// Why no temporary node can start.
+/// Why no temporary node can start: a node with its store in memory, which continues the mount after the
+/// device has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum TemporaryError {
     #[error(transparent)]

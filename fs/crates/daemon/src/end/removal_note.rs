@@ -1,4 +1,8 @@
-//! A file in the store of a removed node. No daemon runs there to tell `bramble wait`, which would keep Docker from starting.
+//! An empty file in the store, which says that the cluster has removed this node.
+//!
+//! Docker starts only after `bramble wait`, which waits for the daemon. A removed node runs no daemon that
+//! could report the removal, so Docker would wait in vain. The last daemon therefore leaves this note, and
+//! `bramble wait` reads it.
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +24,8 @@ pub(crate) fn write(store: &Path) {
     }
 }
 
-/// `bramble recover` can make a new cluster from such a store.
+/// Called once a daemon has mounted. The store of a removed node can work again after `bramble recover` has
+/// made a new cluster from it.
 pub(crate) fn clear(store: &Path) {
     let _ = RealDisk.remove(&path(store));
 }

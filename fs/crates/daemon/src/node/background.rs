@@ -1,4 +1,13 @@
 //! Starts a node's background tasks.
+//!
+//! `RunningNode::start` calls [`start`] and [`start_leases`] once. Every node starts the same tasks, also
+//! those that do the leader's work: they check by themselves whether their node leads. All end with the
+//! node's `JoinSet`.
+//!
+//! The tasks' logic lives in their own modules. Only one decision is made here: when data moves
+//! ([`start_merger`]). Small writes travel as *payload* in Raft's log entries, and the journal cannot drop an
+//! entry while a file uses its payload. So the leader's *merger* copies old payload into chunks. The
+//! *cleaner* frees the space of dead chunks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,9 +45,11 @@ use crate::upkeep::idle::IdleDetector;
 use crate::upkeep::repairs::Repairs;
 use crate::upkeep::reserve::SpaceReserve;
 
-/// The cluster rests after this time without a write. A database that is in use writes more often.
+/// After this time without a write, the cleaner counts the cluster as resting. A database that is in use
+/// writes more often.
 const REST_TIME: Duration = Duration::from_secs(10);
-/// Within this time, the bytes in the page cache hardly change the mean write rate.
+/// The write rate is averaged over this time. It is so long that bytes which have only reached the page cache
+/// hardly change the result.
 const WRITE_RATE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) fn start(
@@ -52,11 +63,16 @@ pub(crate) fn start(
 ) {
     let session = Arc::clone(&shared.session);
     tasks.spawn_boxed(async move { session.run().await });
+    // The leader's work: on membership and placement, on deleted files, and on silent sessions.
     tasks.spawn_boxed(Reconciler::new(shared.cluster()).run());
     tasks.spawn_boxed(Reaper::new(shared.cluster(), Arc::clone(open_files) as Arc<dyn OpenFiles>).run());
     tasks.spawn_boxed(SessionWatch::new(shared.cluster()).run());
+
+    // Watch the speed of the other nodes.
     let cluster = shared.cluster();
     tasks.spawn_boxed(Arc::clone(&shared.fail_slow).run(cluster.directory, cluster.peers));
+
+    // Look after the store.
     let limits = store.config.limits.clone();
     let housekeeping = Housekeeping {
         raft: shared.raft.clone(),
@@ -89,6 +105,7 @@ pub(crate) fn start(
     }
     let leftovers = Arc::clone(&shared.leftovers);
     tasks.spawn_boxed(leftovers.watch(Arc::clone(shared.chunks.store())));
+
     compare_replicas(tasks, shared, store, handles.checkpoints);
     start_merger(tasks, shared, limits, backend, housekeeping_interval);
     follow_membership(tasks, shared);
@@ -97,14 +114,19 @@ pub(crate) fn start(
     tasks.spawn_boxed(former.watch(Arc::clone(&shared.directory), Arc::clone(&shared.peers)));
 }
 
-/// The next start then gives repair and merging their share of the true rate.
+/// Raises the recorded speed of the device if the node really writes much faster, because the measurement at
+/// the first start can be too low. Repair and merging get a share of that speed from the next start on.
 fn correct_device_speed(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store) {
     let Some(mut speed) = shared.device else { return };
-    let (layout, clock) = (store.layout.clone(), Arc::clone(&shared.clock));
-    let (journal, chunks) = (Arc::clone(&shared.journal), Arc::clone(shared.chunks.store()));
+    let layout = store.layout.clone();
+    let clock = Arc::clone(&shared.clock);
+    let journal = Arc::clone(&shared.journal);
+    let chunks = Arc::clone(shared.chunks.store());
+
     tasks.spawn_boxed(async move {
         loop {
-            let (begun, before) = (clock.monotonic(), written_bytes(&journal, &chunks));
+            let begun = clock.monotonic();
+            let before = written_bytes(&journal, &chunks);
             tokio::time::sleep(WRITE_RATE_INTERVAL).await;
             let bytes = written_bytes(&journal, &chunks).saturating_sub(before);
             let bytes_per_s = bytes / clock.monotonic().since(begun).as_secs().max(1);
@@ -117,7 +139,8 @@ fn correct_device_speed(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Sto
 
 /// Compares this node's metadata with that of the other nodes.
 fn compare_replicas(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store, checkpoints: Checkpoints) {
-    let (layout, clock) = (store.layout.clone(), Arc::clone(&shared.clock));
+    let layout = store.layout.clone();
+    let clock = Arc::clone(&shared.clock);
     let parts = ChecksumParts {
         node: shared.id,
         meta: Arc::clone(&shared.meta),
@@ -125,12 +148,15 @@ fn compare_replicas(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store, 
         checkpoints,
         session: Arc::clone(&shared.session),
         leadership: Arc::clone(&shared.leadership),
+        // A node whose checksum differs rebuilds its metadata only if that leaves it a repair for later
+        // damage.
         may_rebuild: Box::new(move || Repairs::new(&layout, &*clock).has_spare()),
     };
     tasks.spawn_boxed(Arc::clone(&shared.checksums).run(parts));
 }
 
-/// Moves payload from the log into chunks while this node leads, runs the cleaner, and raises the chunk low watermark.
+/// Runs three loops: the merger while this node leads, the cleaner, and the one that raises the low watermark
+/// of chunk ids. The closures here tell the first two when to work.
 fn start_merger(
     tasks: &mut JoinSet<()>,
     shared: &NodeParts,
@@ -151,20 +177,29 @@ fn start_merger(
                 .map_or_else(MergerOptions::default, MergerOptions::for_device)
         },
     );
-    let (leadership, journal) = (Arc::clone(&shared.leadership), Arc::clone(&shared.journal));
-    let (session, clock) = (Arc::clone(&shared.session), Arc::clone(&shared.clock));
-    let (backend, maintenance) = (Arc::clone(backend), Arc::clone(&shared.maintenance));
-    let (id, raft) = (shared.id, shared.raft.clone());
+    let leadership = Arc::clone(&shared.leadership);
+    let journal = Arc::clone(&shared.journal);
+    let session = Arc::clone(&shared.session);
+    let clock = Arc::clone(&shared.clock);
+    let backend = Arc::clone(backend);
+    let maintenance = Arc::clone(&shared.maintenance);
+    let id = shared.id;
+    let raft = shared.raft.clone();
     tasks.spawn_boxed(async move {
-        // The names of new chunks contain the session.
+        // Both loops write chunks, and the id of a new chunk contains the session.
         let has_session = || matches!(*session.state().borrow(), SessionState::Open(_));
         let leads = || leadership.is_ready() && leadership.leads() && has_session();
-        let (idle, early) = (IdleDetector::default(), EarlyMerge::default());
+        let idle = IdleDetector::default();
+        let early = EarlyMerge::default();
+
+        // How far the merger should go. It has three reasons to work, and follows the one that reaches
+        // furthest: the cluster is idle, space is short, or the journal is near its limit.
         let target = || {
             let is_idle = idle.is_idle(leadership.proposals(), clock.monotonic());
             if !leads() {
                 return None;
             }
+
             let stats = journal.stats();
             let in_idle_time = is_idle.then(|| idle_merge_target(&stats, &limits)).flatten();
             let free_bytes = backend
@@ -172,7 +207,9 @@ fn start_merger(
                 .map_or(u64::MAX, |model| model.space().available_bytes);
             let for_space = early.target(&stats, free_bytes, clock.monotonic());
             let last = purge_target(&stats, &limits).max(in_idle_time).max(for_space)?;
-            // While the other devices have free space, or the cleaner can free some, a full one keeps its reserve.
+
+            // The origin decides whether a device may use its reserve for these chunks. It may only if the
+            // whole cluster is full, and the cleaner can free nothing either.
             let origin = if free_bytes == 0 {
                 ChunkOrigin::Journal
             } else {
@@ -183,8 +220,11 @@ fn start_merger(
             Some((last + 1, origin))
         };
         let payloads = merger.run(target);
+        // The cleaner needs a session and a leader. If that is this node, it must be ready to lead.
         let leader = || raft::leader(&raft).filter(|leader| has_session() && (*leader != id || leads()));
-        let (cleaner, rest) = (Cleaner::new(&merger), IdleDetector::default());
+
+        let cleaner = Cleaner::new(&merger);
+        let rest = IdleDetector::default();
         let need = || {
             let is_resting = rest.idle_time(maintenance.get()?.written_at(), clock.monotonic()) >= REST_TIME;
             backend
@@ -192,11 +232,12 @@ fn start_merger(
                 .ok()?
                 .cleaning_need(id, leader()?, is_resting)
         };
+
         tokio::join!(payloads, cleaner.run(need), merger.run_low_watermark());
     });
 }
 
-/// Keeps the directory of members up to date with Raft's membership.
+/// Tells the directory of members which nodes are in Raft's membership.
 fn follow_membership(tasks: &mut JoinSet<()>, shared: &NodeParts) {
     let directory = Arc::clone(&shared.directory);
     let raft = shared.raft.clone();
@@ -211,7 +252,8 @@ fn follow_membership(tasks: &mut JoinSet<()>, shared: &NodeParts) {
     tasks.spawn_boxed(async move { raft::follow_roles(&raft, update).await });
 }
 
-/// Keeps the directory of members, and the list in the store, up to date with the replicated state.
+/// Keeps the members' names and addresses up to date with the replicated state, and closes connections to
+/// former members. It also saves the list in the store, because a start needs it before the metadata is open.
 fn follow_members(tasks: &mut JoinSet<()>, shared: &NodeParts, store: &Store) {
     let watch = Arc::new(MemberWatch(Notify::new()));
     shared.meta.observe(Arc::clone(&watch) as Arc<dyn Observer>);
@@ -243,9 +285,11 @@ pub(crate) fn start_leases(tasks: &mut JoinSet<()>, shared: &NodeParts, holder: 
     let lease_manager = Arc::clone(shared.leadership.leases());
     let leadership = Arc::clone(&shared.leadership);
     let raft = shared.raft.clone();
-    // The leader's periodic rounds start the lease manager. Its end must not wait for the next round.
+    // One of the leader's periodic rounds starts the lease manager. But it must end as soon as the node loses
+    // its role, and cannot wait for the next round.
     let end_leases = move || lease_manager.end_unless(|| leadership.leads());
     tasks.spawn_boxed(async move { raft::follow_roles(&raft, end_leases).await });
+
     let client = LeaseClient::new(
         Arc::clone(&shared.leader),
         Arc::clone(&shared.session),

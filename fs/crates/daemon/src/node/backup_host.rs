@@ -1,4 +1,7 @@
-//! Tells the scheduler of backups about this node and the others.
+//! Starts the scheduler of backups, and tells it about this node and the others.
+//!
+//! Each node runs a scheduler, and one of them runs restic when a backup is due. The crate `backup` makes
+//! that choice from the [`HostCondition`] that this module collects.
 
 use std::sync::Arc;
 
@@ -13,7 +16,8 @@ use super::mount_slots::MountSlots;
 use super::parts::NodeParts;
 use crate::upkeep::drain::Drain;
 
-/// restic keeps its cache in the store.
+/// With less free space, this node is the last choice for a backup, because restic keeps its cache in the
+/// store.
 const AVAILABLE_BYTES_MIN: u64 = 1 << 30;
 
 struct ThisHost {
@@ -25,10 +29,12 @@ struct ThisHost {
 
 impl BackupHost for ThisHost {
     fn condition(&self) -> HostCondition {
+        // The leader's latest reports about all nodes, this one among them.
         let view = self.session.view().borrow().clone();
         let own = view.nodes.iter().find(|report| report.node_id == self.cluster.id);
         let stats = own.and_then(|report| report.stats);
         let lacks_free_space = stats.is_some_and(|stats| stats.available_bytes < AVAILABLE_BYTES_MIN);
+
         let members = self.cluster.directory.members();
         HostCondition {
             is_mounted: self.mount.is_mounted(),
@@ -53,6 +59,7 @@ pub(crate) fn start(
     if store.identity.is_temporary {
         return;
     }
+
     let host = ThisHost {
         cluster: shared.cluster(),
         session: Arc::clone(&shared.session),

@@ -1,4 +1,9 @@
-//! Tells the volumes what expiring snapshots hold on this node's device.
+//! Tells the crate `volumes` about the space on this node's device, so that it can remove snapshots early.
+//!
+//! A snapshot that a schedule would remove later anyway is *expiring*. `df` counts the space that only such
+//! snapshots hold as free. So when a write needs that space, the volumes must remove some of them now. Only a
+//! node that stores the chunks knows how much each removal frees, and [`LocalChunks`] reads that from the
+//! chunk store.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -14,9 +19,10 @@ use bramble_volumes::{ChunkDevice, DeviceSpace};
 use raftstore::blocking;
 use raftstore::meta::SnapshotSpan;
 
-/// After this time, the caller chooses the node again.
+/// How long another node has to remove snapshots. After that, the caller can choose a node again.
 const FREE_UP_SPACE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The chunk store of this node, and the way to the other nodes.
 pub struct LocalChunks {
     pub(crate) cluster: ClusterParts,
     pub(crate) session: Arc<SessionKeeper>,
@@ -27,11 +33,13 @@ pub struct LocalChunks {
 
 #[async_trait]
 impl ChunkDevice for LocalChunks {
+    /// `None` until the first count of garbage since the start. The figures would be incomplete before.
     fn space(&self) -> Option<DeviceSpace> {
         let maintenance = self.maintenance.get()?;
         if !maintenance.has_counted_garbage() {
             return None;
         }
+
         let free_space = self.store.free_space();
         Some(DeviceSpace {
             capacity_bytes: free_space.capacity_bytes,
@@ -46,6 +54,8 @@ impl ChunkDevice for LocalChunks {
         })
     }
 
+    /// Counts again, and returns the bytes that only expiring snapshots hold, by the range of snapshots that
+    /// holds them.
     async fn expiring_spans(&self) -> BTreeMap<SnapshotSpan, u64> {
         if let Some(maintenance) = self.maintenance.get() {
             maintenance.count_now().await;
@@ -59,6 +69,8 @@ impl ChunkDevice for LocalChunks {
         }
     }
 
+    /// Asks the live node with the most expiring bytes to remove snapshots. Returns whether the write may fit
+    /// soon.
     async fn ask_for_space(&self, lacking_bytes: u64) -> bool {
         let view = self.session.view().borrow().clone();
         let holders = view.live_nodes().filter_map(|report| {
@@ -69,6 +81,7 @@ impl ChunkDevice for LocalChunks {
         let Some((_, node)) = holders.max() else {
             return false;
         };
+
         match self
             .cluster
             .call(node, FREE_UP_SPACE_TIMEOUT, MakeRoomRequest { lacking_bytes })
@@ -76,6 +89,7 @@ impl ChunkDevice for LocalChunks {
         {
             Ok(answer) => answer.may_fit,
             Err(error) => {
+                // That node may still be at work, so the write should try again and not fail.
                 tracing::debug!(node, %error, "another node has not made room yet");
                 true
             }

@@ -1,4 +1,8 @@
-//! Tells the [`EventRecorder`] about the start of this daemon, and about its contact with the other nodes.
+//! Feeds the [`EventRecorder`], which keeps the history that `bramble events` shows.
+//!
+//! The recorder derives events, such as a crash or the return of a node, from plain observations. This module
+//! supplies them: how this daemon has started ([`open`]), which nodes answer each second ([`start`]), and how
+//! the daemon ends ([`save_end`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +19,11 @@ use super::parts::NodeParts;
 use crate::upkeep::storage::Storage;
 
 const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
-/// A hanging device may be the reason for the end.
+/// How long the daemon waits for its last save. A hanging device may be the very reason for its end.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Opens the recorder, and tells it in which state this daemon has found its store. `authority` is the
+/// fingerprint of the cluster's certificate authority.
 pub(super) fn open(
     store: &Store,
     storage: &Storage,
@@ -35,6 +41,7 @@ pub(super) fn open(
     } else {
         StoreOrigin::Used
     };
+
     let boot_id = MachineReader::of_this_machine().boot_id();
     let start = DaemonStart {
         node: store.config.name.clone(),
@@ -47,6 +54,7 @@ pub(super) fn open(
     }))
 }
 
+/// Starts the tasks that save the events, copy those of other nodes, and observe this node and the others.
 pub(super) fn start(
     tasks: &mut JoinSet<()>,
     shared: &NodeParts,
@@ -55,16 +63,18 @@ pub(super) fn start(
 ) {
     tasks.spawn_boxed(Arc::clone(events).keep_saved());
     tasks.spawn_boxed(copy_from_others(Arc::clone(events), Arc::clone(inspector)));
-    let (id, view, events) = (shared.id, shared.session.view(), Arc::clone(events));
-    let (directory, stall, chunks) = (
-        Arc::clone(&shared.directory),
-        Arc::clone(&shared.stall),
-        Arc::clone(&shared.chunks),
-    );
+
+    let id = shared.id;
+    let view = shared.session.view();
+    let events = Arc::clone(events);
+    let directory = Arc::clone(&shared.directory);
+    let stall = Arc::clone(&shared.stall);
+    let chunks = Arc::clone(&shared.chunks);
     tasks.spawn_boxed(async move {
         loop {
             task::next_round(OBSERVE_INTERVAL).await;
-            let (view, members) = (Arc::clone(&view.borrow()), directory.members());
+            let view = Arc::clone(&view.borrow());
+            let members = directory.members();
             let others = view.nodes.iter().filter(|report| report.node_id != id);
             let silent_s = others.filter_map(|report| {
                 Some((
@@ -82,6 +92,8 @@ pub(super) fn start(
     });
 }
 
+/// Fetches the events of the other nodes whenever the recorder's copy is outdated. A status with events
+/// passes them to the recorder as a side effect, so its result is not needed.
 async fn copy_from_others(events: Arc<EventRecorder>, inspector: Arc<Inspector>) {
     let details = StatusDetails {
         events: true,
@@ -93,7 +105,7 @@ async fn copy_from_others(events: Arc<EventRecorder>, inspector: Arc<Inspector>)
     }
 }
 
-/// Without this, the next daemon reports a crash or a loss of power.
+/// Records how this daemon ends. Without this, the next daemon reports a crash or a loss of power.
 pub(crate) async fn save_end(events: &Arc<EventRecorder>, state: RunState) {
     let events = Arc::clone(events);
     let _ = tokio::time::timeout(

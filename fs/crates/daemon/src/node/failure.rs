@@ -1,4 +1,13 @@
 //! Watches for failures that end a node.
+//!
+//! The journal and the chunk store never repeat a failed write or sync, because a second attempt could
+//! succeed although the data is lost. They are *poisoned* instead, and refuse further writes. The metadata
+//! store and Raft stop in a similar way. One task for each part turns that into a [`DaemonFailure`], and
+//! `lifecycle.rs` then ends the daemon.
+//!
+//! One failure causes others: a poisoned journal soon stops Raft. The daemon needs the cause, because that
+//! decides between a repair and giving up the device. So only the first failure is kept, and Raft's own error
+//! counts only if neither the metadata nor the journal has failed.
 
 use std::time::Duration;
 
@@ -18,7 +27,7 @@ const RAFT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Why a running node cannot continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DaemonFailure {
-    /// This node has left the quorum.
+    /// This node has left the quorum, for a reason that needs no special treatment.
     Fatal(String),
     /// Like [`DaemonFailure::Fatal`], because the device refused a write of the journal.
     JournalUnwritable(String),
@@ -26,7 +35,8 @@ pub enum DaemonFailure {
     ChunksUnwritable(String),
     /// The key-value store is damaged. The node must restart, which repairs it.
     MetadataDamaged(String),
-    /// The store is an older copy. The node must restart, and rejoins under a new id.
+    /// The store is an older copy, such as a restored disk image, and has forgotten votes. The node must
+    /// restart, and rejoins under a new id.
     JournalOutdated(String),
     /// The cluster has removed this node while it was off.
     Removed,
@@ -43,27 +53,31 @@ pub(crate) fn watch_failures(
         DaemonFailure::ChunksUnwritable(format!("the chunk store has stopped: {error}"))
     });
     report_failure(tasks, failure, shared.meta.failure(), metadata_failure);
-    let (sender, metrics) = (failure.clone(), shared.raft.metrics());
-    let (failure, poisoned) = (shared.meta.failure(), shared.journal.poisoned());
+
+    let sender = failure.clone();
+    let metrics = shared.raft.metrics();
+    let meta_failure = shared.meta.failure();
+    let poisoned = shared.journal.poisoned();
     tasks.spawn_boxed(async move {
         loop {
             let state = metrics.borrow_watched().running_state.clone();
             if let Err(error) = state {
-                let metadata = failure.borrow().as_ref().map(metadata_failure);
+                let metadata = meta_failure.borrow().as_ref().map(metadata_failure);
                 let journal = poisoned.borrow().as_ref().map(journal_failure);
                 let what = metadata.or(journal);
                 let what = what.unwrap_or_else(|| DaemonFailure::Fatal(error.to_string()));
                 report(&sender, what);
                 return;
             }
-            // The metrics change very often, and the parts of the node report their own failures at once.
+            // Polling is enough, because the other parts report their own failures at once. Waiting for a
+            // change of the metrics would wake this task very often.
             task::next_round(RAFT_CHECK_INTERVAL).await;
         }
     });
 }
 
-/// Starts Raft once the other nodes have confirmed that the journal is not an older copy. Reports a failure
-/// if it is.
+/// Runs `check`, which starts Raft once the other nodes have confirmed that the journal is not an older copy.
+/// The check returns only if the node must stop, and this reports why.
 pub(crate) fn watch_journal(
     tasks: &mut JoinSet<()>,
     check: JournalCheck,

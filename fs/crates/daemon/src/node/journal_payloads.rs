@@ -1,4 +1,8 @@
-//! Gives the chunk replicator access to payload in the journal.
+//! Lets the crate `chunk` read file data that is still in the journal.
+//!
+//! The bytes of a small write travel as the *payload* of a Raft log entry, and files refer to them by the
+//! entry's index. The chunk replicator reads such data like any chunk, through [`PayloadSource`], and knows
+//! nothing of the journal.
 
 use std::sync::Arc;
 
@@ -10,6 +14,8 @@ use raftstore::journal::{Journal, JournalError};
 pub struct JournalPayloads(pub Arc<Journal>);
 
 impl PayloadSource for JournalPayloads {
+    /// `None` if the journal has no such payload. A damaged one has an error of its own, to tell it from a
+    /// failed read.
     fn payload(&self, log_index: u64) -> Result<Option<Bytes>, PayloadError> {
         match self.0.payload(log_index) {
             Err(JournalError::Damaged { .. }) => Err(PayloadError::Damaged(log_index)),

@@ -1,4 +1,11 @@
-//! Collects the statistics that this node reports to the leader with each keep-alive.
+//! Collects the statistics that this node reports to the leader with each keep-alive of its session.
+//!
+//! The leader passes them on to all nodes. They decide where chunks are placed, how much space `df` offers,
+//! and which node should lead.
+//!
+//! Reading them has side effects, because this is the regular moment at which the device's space is read. The
+//! chunk store learns how much the journal plans to grow, and whether other processes share the device. The
+//! write rate and the device's weight get a new sample.
 
 use std::sync::{Arc, OnceLock};
 
@@ -18,6 +25,7 @@ use raftstore::journal::Journal;
 use crate::upkeep::drain::Drain;
 use crate::upkeep::stall::StallDetector;
 
+/// The parts of the node from which the statistics come.
 pub struct ProcessStats {
     pub layout: Layout,
     pub feature_level: u32,
@@ -26,16 +34,18 @@ pub struct ProcessStats {
     /// Chunk maintenance, once it has started.
     pub maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
     pub clock: Arc<dyn Clock>,
-    /// Gets a sample whenever the statistics are read, which is with each heartbeat.
+    /// Gets a sample whenever the statistics are read, which is with each keep-alive.
     pub rate: Arc<WriteRate>,
     pub drain: Arc<Drain>,
     pub stall: Arc<StallDetector>,
     /// Has the checksum of this node's metadata.
     pub checksums: Arc<MetaChecksums>,
+    /// The size by which this device gets its share of the chunks.
     pub weight: Mutex<DeviceWeight>,
 }
 
-/// An allowance for ext4's reserved blocks and for the metadata. Further used bytes belong to other processes.
+/// The used bytes that a device may have beside packs and journal, and still count as Bramble's alone. The
+/// first term covers the 5 % that ext4 reserves, and the second one the metadata.
 fn overhead_bytes_max(capacity_bytes: u64) -> u64 {
     capacity_bytes / 18 + (capacity_bytes / 18).min(1 << 30)
 }
@@ -48,14 +58,19 @@ impl StatsSource for ProcessStats {
             capacity_bytes,
             available_bytes,
         } = self.chunks.steady_space(device);
+
         let written_bytes = written_bytes(&self.journal, &self.chunks);
         self.rate.sample(self.clock.monotonic(), written_bytes);
         let sum = self.checksums.newest();
+
+        // The usable bytes are free, or used by this node. If much more is missing from the capacity, other
+        // processes use the device too.
         let chunks = self.chunks.stats();
         let usable_bytes =
             device.available_bytes + chunks.live_bytes + chunks.dead_bytes + self.journal.stats().total_bytes;
         let is_shared = capacity_bytes.saturating_sub(usable_bytes) > overhead_bytes_max(capacity_bytes);
         self.chunks.set_shared(is_shared);
+
         NodeStats {
             is_shared,
             memory_resident_bytes: memory_resident_bytes(),
@@ -97,6 +112,7 @@ impl StatsSource for ProcessStats {
         self.feature_level
     }
 
+    /// While this is true, the node sends no keep-alives, so that others can take its leases.
     fn is_stalled(&self) -> bool {
         self.stall.is_stalled()
     }

@@ -1,4 +1,12 @@
-//! Feeds the [`LoadRecorder`] from the mount, the device and Docker.
+//! Feeds the [`LoadRecorder`], from which `bramble top` shows who uses the filesystem and the device.
+//!
+//! Two loops always run. One reads the counters of the mount and the device. The other looks for
+//! *contention*: a file whose lease keeps moving between nodes.
+//!
+//! Names cost more than counts. So they are only looked up while the load is *watched*, which means that a
+//! command has recently asked for it. Then the mount counts calls by application, and two further loops wake
+//! after each reading: one finds the directories of busy files, and one asks Docker for the names of
+//! containers.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,7 +26,8 @@ use tokio::sync::Notify;
 
 use super::mount_slots::MountSlots;
 
-/// After a search for files, the node pauses so many times as long.
+/// After a search for files, the node pauses this many times as long as the search took. That limits the
+/// searches to about 5 % of the time.
 const SEARCH_PAUSE_FACTOR: u32 = 20;
 const CONTAINER_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -45,6 +54,7 @@ impl LoadWatch {
         );
     }
 
+    /// `None` while the filesystem is not mounted.
     fn vfs(&self) -> Option<Arc<Vfs>> {
         self.mount.vfs.lock().upgrade()
     }
@@ -54,7 +64,8 @@ impl LoadWatch {
             task::next_round(READING_INTERVAL).await;
             let reading = DeviceReading {
                 at: self.clock.monotonic(),
-                // Before the daemon's count, so that no write between the two looks like another process.
+                // The device's count is read before the daemon's. A write between the two readings could
+                // otherwise look like that of another process.
                 written_bytes: self.device.as_ref().and_then(BlockDevice::written_bytes),
                 busy_ms: self.device.as_ref().and_then(BlockDevice::busy_ms),
                 syncs: self.journal.sync_times(),
@@ -62,6 +73,7 @@ impl LoadWatch {
             };
             let calls = self.vfs().map(|vfs| vfs.take_counted_calls());
             let is_watched = self.recorder.record(reading, calls.unwrap_or_default());
+
             if let Some(vfs) = self.vfs() {
                 vfs.identify_applications(is_watched);
             }
@@ -83,6 +95,8 @@ impl LoadWatch {
         }
     }
 
+    /// Finds the directories of busy files that were opened without a lookup, such as under an earlier
+    /// daemon.
     async fn locate_files(&self, watched: &Notify) {
         loop {
             watched.notified().await;
@@ -95,6 +109,8 @@ impl LoadWatch {
         }
     }
 
+    /// Names the containers that made calls. Some calls have no known application. They are put down to a
+    /// container if that is the only user of their volume or directory.
     async fn name_containers(&self, watched: &Notify) {
         let Some(docker) = &self.docker else { return };
         loop {
@@ -117,19 +133,21 @@ impl LoadWatch {
         }
     }
 
-    /// `tree` is the name of a volume, or `/DIRECTORY`.
+    /// The name of the running container that uses `tree`, if there is exactly one. `tree` is the name of a
+    /// volume, or `/DIRECTORY`. A bare `/` is the mount's root, which has no such user.
     fn only_user(&self, containers: &[Container], tree: &str) -> Option<String> {
         let directory = self.mount_point.join(match tree.strip_prefix('/') {
             Some("") => return None,
             Some(path) => path.to_owned(),
             None => self.meta.reader().volume(tree).ok()??.options.path_for(tree),
         });
+
         let mut users = containers
             .iter()
             .filter(|found| found.is_active() && (found.has_volume(tree) || found.has_directory(&directory)));
-        users
-            .next()
-            .filter(|_| users.next().is_none())
-            .map(Container::short_name)
+        match (users.next(), users.next()) {
+            (Some(user), None) => Some(user.short_name()),
+            _ => None,
+        }
     }
 }

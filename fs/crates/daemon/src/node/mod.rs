@@ -1,4 +1,19 @@
-//! Starts and stops a node.
+//! Starts and stops a node: the member of the cluster, without its mount.
+//!
+//! [`RunningNode::start`] is the one place that connects storage, Raft, the network, the leader's work and
+//! monitoring. `lifecycle.rs` calls it, and then mounts the filesystem on top. The order of its steps
+//! matters:
+//!
+//! 1. The device is measured before anything else uses it. Then the store is opened, and repaired if need be.
+//! 2. Raft and the shared parts are built (`parts.rs`), and the node answers other nodes (`serving.rs`).
+//! 3. Raft runs only after the journal check: a store that was restored from an old image has forgotten its
+//!    votes, and must not vote again.
+//! 4. The first node founds the cluster, and a recovered one removes the others (`founding.rs`).
+//! 5. The background tasks start (`background.rs`), among them the one that gets the node a session.
+//!
+//! The node answers requests before the filesystem is mounted. `mount_slots.rs` has the parts that the mount
+//! adds later. `failure.rs` reports the first failure that ends the node. Most other files here are adapters:
+//! a lower crate declares a trait for what it needs from the rest of the node, and the file implements it.
 
 pub mod background;
 pub mod backup_host;
@@ -62,6 +77,16 @@ use super::offline::recovery;
 use super::upkeep::stall;
 use super::upkeep::storage::{Storage, StorageError};
 
+/// What a node that stops does with its session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SessionAtStop {
+    /// The node ends it, so other nodes get its leases and locks at once.
+    End,
+    /// The node only falls silent, so other nodes wait until its leases have run out.
+    Keep,
+}
+
+/// A node that takes part in the cluster. Its background tasks end when it is dropped.
 pub struct RunningNode {
     id: NodeId,
     store: Store,
@@ -78,11 +103,14 @@ pub struct RunningNode {
     pub(super) schedule_speed: u32,
     volume_host: Arc<VolumeHost>,
     chunk_device: Arc<LocalChunks>,
+    /// The changes of other nodes, from which the mount makes inotify events.
     pub(super) changes: Arc<RemoteChanges>,
+    /// Asks other nodes about their writes, also for inotify.
     pub(super) writers: Arc<dyn RemoteWriters>,
     monitoring: Monitoring,
     commands: Arc<AdminCommands>,
     failure: watch::Sender<Option<DaemonFailure>>,
+    /// Ends the two servers when it becomes true.
     stop: watch::Sender<bool>,
     tasks: JoinSet<()>,
 }
@@ -94,6 +122,7 @@ impl RunningNode {
         listener: std::net::TcpListener,
         environment: Environment,
     ) -> Result<Self, StartError> {
+        // Open the store.
         let device = parts::measured_device(&store, &environment).await;
         let chunk_options = parts::chunk_options(&store, &*environment.tuning);
         let storage = Storage::open(&mut store, &environment.clock, chunk_options).await?;
@@ -105,6 +134,7 @@ impl RunningNode {
         if level > environment.feature_level {
             return Err(StartError::TooOld(level));
         }
+
         let id = store.identity.node_id;
         Credentials::finish_save(&store.layout)?;
         let credentials = Credentials::load(&store.layout)?;
@@ -113,6 +143,8 @@ impl RunningNode {
         let (failure, _) = watch::channel(None);
         let mut tasks = JoinSet::new();
 
+        // Build Raft and the parts on top of it. After `bramble recover`, Raft must find the entry that makes
+        // this node the only voter in its log.
         recovery::append_takeover(&store, &storage.journal)
             .await
             .map_err(|error| StartError::Takeover(error.to_string()))?;
@@ -123,6 +155,8 @@ impl RunningNode {
         let shared = parts::build(&store, &storage, &environment, (raft, directory, peers), device);
         let maintenance = parts::start_maintenance(&storage, &shared, &*environment.tuning);
         let backend = parts::backend(&store, &storage, &shared, Arc::clone(&environment.mount_log));
+
+        // An inherited mount has open files and leases already, although this daemon does not serve it yet.
         let mount = MountSlots::new(shared.session.mounted_flag());
         if let Some(earlier) = &environment.earlier {
             mount.open_files.set(Arc::clone(&earlier.open_files));
@@ -130,6 +164,7 @@ impl RunningNode {
                 mount.lease_holder.expect_leases();
             }
         }
+
         let ca_fingerprint = credentials.authority.fingerprint()?;
         let events = events::open(&store, &storage, &shared, ca_fingerprint);
         let monitoring = Monitoring::new(
@@ -165,6 +200,7 @@ impl RunningNode {
         let known_journals = Arc::new(KnownJournals::load(&store.layout, Arc::clone(&environment.clock)));
         let docker = environment.docker.clone();
         let stacks = docker.map(|docker| Arc::new(StackNotes::new(docker, store.layout.clone())));
+
         let (stop, _) = watch::channel(false);
         serving::serve(
             &mut tasks,
@@ -192,6 +228,8 @@ impl RunningNode {
             },
             &stop,
         )?;
+
+        // Raft runs once this check has passed. The next two steps need that, because they commit entries.
         let check = JournalCheck {
             cluster: shared.cluster(),
             layout: store.layout.clone(),
@@ -202,6 +240,7 @@ impl RunningNode {
         failure::watch_journal(&mut tasks, check, &failure);
         founding::found_cluster(&mut store, &shared, environment.feature_level).await?;
         founding::remove_others(&mut store, &shared).await?;
+
         let interval = environment.housekeeping_interval;
         background::start(
             &mut tasks,
@@ -233,6 +272,7 @@ impl RunningNode {
         events::start(&mut tasks, &shared, &commands.events, &monitoring.inspector);
         backup_host::start(&mut tasks, &shared, &store, &mount, &monitoring.backups);
         failure::watch_failures(&mut tasks, &shared, &failure);
+
         Ok(Self {
             id,
             store,
@@ -314,14 +354,15 @@ impl RunningNode {
         self.session.state()
     }
 
-    /// If this daemon continues the session of an earlier one: the outcomes of the proposals that were undecided.
+    /// If this daemon continues the session of an earlier one: the outcomes of the proposals that the earlier
+    /// daemon had sent without getting an answer.
     #[must_use]
     pub(super) fn continued(&self) -> Option<&Outcomes> {
         self.session.continued()
     }
 
-    /// Prepares for the end of this process, after which another daemon continues its session: gives leadership to
-    /// another node, and writes the counters and the metadata to the device.
+    /// Prepares for the end of this process, after which another daemon continues its session: gives
+    /// leadership to another node, and writes the counters and the metadata to the device.
     pub(super) async fn prepare_successor(&self) {
         self.transfer.step_down().await;
         let monitoring = self.monitoring.clone();
@@ -332,12 +373,13 @@ impl RunningNode {
         }
     }
 
-    /// Prepares the end of this process. Unlike [`RunningNode::stop_with`], it leaves a temporary node in the cluster.
+    /// Prepares for the end of this process after a fence. The next daemon mounts again, with a new session.
+    /// A temporary node stays in the cluster, because that daemon will run it again.
     pub(super) async fn prepare_new_mount(self) {
         if self.store.identity.is_temporary {
             self.prepare_successor().await;
         } else {
-            self.stop_with(true).await;
+            self.stop_with(SessionAtStop::End).await;
         }
     }
 
@@ -390,15 +432,15 @@ impl RunningNode {
     #[cfg(test)]
     pub async fn stop(self) {
         let closed = self.engine_closed();
-        self.stop_with(true).await;
+        self.stop_with(SessionAtStop::End).await;
         closed.await;
     }
 
-    /// Hands leadership over, ends the session, flushes the metadata, and stops. Without `ends_session`, other nodes
-    /// wait until the leases have run out.
-    pub(super) async fn stop_with(mut self, ends_session: bool) {
+    /// Hands leadership over, ends or keeps the session, stops all tasks and Raft, and flushes the metadata.
+    /// A temporary node also leaves the cluster, because its store in memory will be gone.
+    pub(super) async fn stop_with(mut self, session: SessionAtStop) {
         self.transfer.step_down().await;
-        if ends_session {
+        if session == SessionAtStop::End {
             self.session.end().await;
         }
         if self.store.identity.is_temporary
@@ -406,12 +448,15 @@ impl RunningNode {
         {
             tracing::debug!(%error, "cannot remove this temporary node; the leader does it later");
         }
+
         self.stop.send_replace(true);
         self.tasks.abort_all();
         self.leadership.leases().end();
         let _ = self.raft.shutdown().await;
         while self.tasks.join_next().await.is_some() {}
-        let (meta, journal) = (Arc::clone(&self.meta), Arc::clone(&self.journal));
+
+        let meta = Arc::clone(&self.meta);
+        let journal = Arc::clone(&self.journal);
         let monitoring = self.monitoring;
         let flushed = tokio::task::spawn_blocking(move || {
             if let Err(error) = meta.flush() {

@@ -1,4 +1,8 @@
-//! Connects the parts of a node to [`bramble_status`].
+//! Connects the parts of a node to [`bramble_status`], which collects and judges the cluster's state.
+//!
+//! That crate does not know how a node is assembled. [`Monitoring::new`] gives its [`Inspector`] a handle to
+//! each part, and [`ThisDaemon`] answers its questions about the mount and the process. [`Monitoring::start`]
+//! runs the periodic work: the check for alerts, and the recorders of load, wear, space and Docker's state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,13 +37,14 @@ use crate::upkeep::leftovers::Leftovers;
 use crate::upkeep::repairs::Repairs;
 use crate::upkeep::storage::Storage;
 
+/// What only the daemon knows, for this node's report.
 struct ThisDaemon {
     mount: MountSlots,
     mount_log: Arc<MountLog>,
     drain: Arc<Drain>,
     host: Arc<HostWatch>,
     leftovers: Arc<Leftovers>,
-    /// Describes the repairs at the start.
+    /// Describes the repairs at the start, and the failure of the device if this is a temporary node.
     start_warnings: Vec<String>,
 }
 
@@ -84,6 +89,8 @@ impl DaemonState for ThisDaemon {
         self.mount.lost_applications.fenced_s()
     }
 
+    /// The processes that use a database's shared memory in the mount, with their descriptions, by process
+    /// id.
     fn database_applications(&self) -> BTreeMap<u32, String> {
         let vfs = self.mount.vfs.lock().upgrade();
         let users = vfs.iter().flat_map(|vfs| vfs.shared_memory_users());
@@ -92,14 +99,16 @@ impl DaemonState for ThisDaemon {
             .collect()
     }
 
+    /// Warnings about applications and settings. They are kept apart from those of `warnings`, which stop an
+    /// upgrade.
     fn volume_warnings(&self) -> Vec<NodeWarning> {
         let applications = self.mount.lost_applications.warnings();
-        // Not among the warnings of the node, because those stop an upgrade.
+
         let vfs = self.mount.vfs.lock().upgrade();
-        let mut warnings = Vec::from_iter(
-            vfs.iter()
-                .flat_map(|vfs| vfs.shared_memory_warnings(describe_process)),
-        );
+        let mut warnings: Vec<String> = vfs
+            .iter()
+            .flat_map(|vfs| vfs.shared_memory_warnings(describe_process))
+            .collect();
         warnings.extend(vfs.iter().flat_map(|vfs| vfs.directory_lock_warnings()));
         warnings.extend(crate::process::variables::warnings());
         of_kind(FindingKind::ContainersCutOff, applications)
@@ -112,17 +121,22 @@ fn of_kind(kind: FindingKind, texts: impl IntoIterator<Item = String>) -> impl I
     texts.into_iter().map(move |text| NodeWarning { kind, text })
 }
 
-/// A learner skips so many checks in a row. Each check asks all nodes, and a learner alerts only about a missing quorum.
+/// A learner (a node without a vote) skips this many checks for alerts in a row. Each check asks all nodes,
+/// and a learner alerts only about a missing quorum.
 const LEARNER_SKIPS_MAX: u32 = 8;
 
+/// The parts of a node that report on it.
 #[derive(Clone)]
 pub(crate) struct Monitoring {
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) alerts: Arc<AlertCommands>,
     pub(crate) backups: Arc<BackupService>,
+    /// The history of the bytes written to the device.
     wear: Arc<WearRecorder>,
     load: Arc<LoadWatch>,
+    /// Watches Docker on this machine.
     pub(super) host: Arc<HostWatch>,
+    /// Measures what takes the space, for `bramble df`.
     space: Arc<SpaceMeter>,
 }
 
@@ -136,11 +150,12 @@ impl Monitoring {
         maintenance: &Arc<ChunkMaintenance>,
         events: &Arc<EventRecorder>,
     ) -> Self {
-        let (layout, clock) = (&store.layout, &*shared.clock);
+        let layout = &store.layout;
+        let clock = &*shared.clock;
         let device = blocking::in_place(|| BlockDevice::under(layout.root()));
         let (wear, alerts) = blocking::in_place(|| {
             let memory = MemoryDir::of(layout.root());
-            // Stored histories have the id with its line end.
+            // Stored histories have the boot id with a line feed at its end, and the two must compare equal.
             let boot_id = bramble_base::boot::boot_id("/") + "\n";
             let repaired_at_s = Repairs::new(layout, clock).last_at_s();
             let wear = WearRecorder::open(
@@ -154,6 +169,7 @@ impl Monitoring {
             let alerts = AlertState::load(Arc::new(shared.system_changes()), layout.clone());
             (Arc::new(wear), Arc::new(alerts))
         });
+
         let backups = Arc::new(BackupService {
             cluster_id: store.identity.cluster_id.clone(),
             records: Arc::new(shared.system_changes()),
@@ -188,6 +204,7 @@ impl Monitoring {
             Arc::clone(&shared.meta),
             Arc::clone(&shared.clock),
         ));
+
         let start_warnings = environment.device_warning.iter().chain(&storage.warnings);
         let inspector = Arc::new(Inspector::new(InspectorParts {
             id: shared.id,
@@ -224,6 +241,7 @@ impl Monitoring {
                 start_warnings: start_warnings.cloned().collect(),
             }),
         }));
+
         let sender = Arc::new(ProcessSender {
             mount: store.config.mount.clone(),
             clock: Arc::clone(&shared.clock),
@@ -250,6 +268,7 @@ impl Monitoring {
             tracing::info!("{note}");
         }
         tasks.spawn_boxed(machine.watch_voltage());
+
         let inspector = Arc::clone(&self.inspector);
         let mut watch = AlertWatch::new(
             Arc::clone(&self.alerts.state),
@@ -262,16 +281,19 @@ impl Monitoring {
                 task::next_round(watch.interval()).await;
                 if skips_left > 0 && inspector.is_learner_with_quorum() {
                     skips_left -= 1;
-                    // Records a reading of the device.
+                    // The report is not needed, but making it records a reading of the device.
                     inspector.node_report();
                     continue;
                 }
+
                 let status = inspector.status().await;
                 watch.check(&status).await;
+                // Without a quorum, or with an alert of its own, even a learner makes each check.
                 let is_calm = status.cluster.quorum && !watch.has_own_alert();
                 skips_left = if is_calm { LEARNER_SKIPS_MAX } else { 0 };
             }
         });
+
         tasks.spawn_boxed(Arc::clone(&self.load).run());
         tasks.spawn_boxed(Arc::clone(&self.host).run());
         tasks.spawn_boxed(Arc::clone(&self.wear).keep_saved());

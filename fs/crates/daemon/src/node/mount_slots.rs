@@ -1,5 +1,8 @@
-//! What the mount provides to the rest of the node. A node answers other nodes before its filesystem is
-//! mounted, so these parts are empty at first.
+//! What the mount provides to the rest of the node.
+//!
+//! A node must answer other nodes before its filesystem is mounted, because the mount needs a session, and
+//! that needs a quorum. So its services are built with empty slots, and `mounted.rs` fills them later. An
+//! empty slot answers as a node without a mount would: no open files, and no leases.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -16,19 +19,26 @@ use raftstore::meta::Ino;
 
 use crate::control::volumes::VolumesSlot;
 
+/// The slots. All clones share them.
 #[derive(Clone, Default)]
 pub struct MountSlots {
     pub(crate) open_files: Arc<OpenFilesSlot>,
+    /// Receives the leader's grants and recalls of leases.
     pub(crate) lease_holder: Arc<LeaseHolderSlot>,
     pub(crate) volumes: Arc<VolumesSlot>,
+    /// The applications that have lost an earlier mount, for `status`.
     pub(crate) lost_applications: Arc<LostApplications>,
+    /// Predicts which applications a restore would end.
     pub(crate) forecaster: Arc<OnceLock<RestoreForecaster>>,
+    /// Docker's local volumes that hide one of Bramble's by their name, for `status`.
     pub(crate) local_volumes: Arc<LocalVolumes>,
+    /// The filesystem layer. The reference is weak, so that monitoring does not keep an ended mount alive.
     pub(crate) vfs: Arc<Mutex<Weak<Vfs>>>,
     mounted: Arc<AtomicBool>,
 }
 
 impl MountSlots {
+    /// `mounted` is the flag that the node's session also reads.
     pub(crate) fn new(mounted: Arc<AtomicBool>) -> Self {
         Self {
             mounted,
@@ -43,7 +53,8 @@ impl MountSlots {
         open_files: Arc<dyn OpenFiles>,
         volumes: Arc<Volumes>,
     ) {
-        // First, because the holder ends the start. Other nodes can then ask for a commit, which needs the volumes.
+        // The volumes come first. Once the holder is set, the node no longer counts as starting, and other
+        // nodes can ask it to commit its changes. Without the volumes, it would answer that it has none.
         self.volumes.set(volumes);
         self.lease_holder.set(holder);
         self.open_files.set(open_files);
@@ -59,7 +70,8 @@ impl MountSlots {
     }
 }
 
-/// Tells which files are open through this node's mount. Before the first mount, none are.
+/// Tells which files are open through this node's mount. While the slot is empty, none are. A daemon that
+/// inherits a mount first puts in the files from the last daemon's mount log.
 #[derive(Default)]
 pub struct OpenFilesSlot(Mutex<Option<Arc<dyn OpenFiles>>>);
 
@@ -68,6 +80,7 @@ impl OpenFilesSlot {
         *self.0.lock() = Some(files);
     }
 
+    /// Asks the slot's contents without holding its lock.
     fn ask<T>(&self, question: impl FnOnce(&dyn OpenFiles) -> Vec<T>) -> Vec<T> {
         let files = self.0.lock().clone();
         files.map(|files| question(&*files)).unwrap_or_default()

@@ -1,4 +1,12 @@
 //! Builds the parts of a node that its services and background tasks share.
+//!
+//! This is wiring without decisions. `RunningNode::start` calls the functions in the order of their
+//! dependencies: [`measured_device`], then [`start_raft`] over the open storage, [`build`] for the session
+//! and the chunk replicator, [`start_maintenance`], and last the [`backend`], through which the mount
+//! commits.
+//!
+//! Where a rate or a size depends on the device, the options come from its measured speed. A [`Tuning`] can
+//! then change them, which only tests do.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
@@ -50,27 +58,34 @@ use crate::upkeep::storage::{Storage, StorageError};
 
 /// Handles into Raft's network and state machine.
 pub(crate) struct RaftHandles {
-    /// Snapshots that other nodes are receiving.
+    /// Raft snapshots that other nodes are receiving.
     pub(crate) transfers: Arc<Transfers>,
+    /// The nodes whose applications may be waiting for a commit. The leader reports commits to them at once.
     pub(crate) waiters: Arc<CommitWaiters>,
     /// Metadata states that need a checksum, for the comparison with other nodes.
     pub(crate) checkpoints: Checkpoints,
 }
 
+/// The shared parts. It dereferences to [`ClusterParts`], so `id`, `raft`, `meta` and the others of that
+/// struct read like its own fields.
 pub(crate) struct NodeParts {
     pub(super) cluster: ClusterParts,
     pub(crate) journal: Arc<Journal>,
+    /// Sends requests to whichever node leads.
     pub(crate) leader: Arc<LeaderClient>,
+    /// Opens and renews the session to which this node's leases and locks belong.
     pub(crate) session: Arc<SessionKeeper>,
     pub(crate) fail_slow: Arc<FailSlowDetector>,
     pub(crate) opens: Arc<OpenRecord>,
     pub(crate) chunks: Arc<ChunkReplicator>,
+    /// `None` if the device could not be measured. The defaults apply then.
     pub(crate) device: Option<DeviceSpeed>,
     pub(crate) write_rate: Arc<WriteRate>,
-    /// Number of snapshots installed since the start.
+    /// Number of Raft snapshots installed since the start.
     pub(crate) installed: Arc<AtomicU64>,
     /// Chunk maintenance, once it has started.
     pub(crate) maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
+    /// Whether the administrator prepares this node for maintenance.
     pub(crate) drain: Arc<Drain>,
     /// Detects that the device does not respond.
     pub(crate) stall: Arc<StallDetector>,
@@ -81,6 +96,7 @@ pub(crate) struct NodeParts {
 }
 
 impl NodeParts {
+    /// A way to commit the administrator's changes, which belong to no session.
     pub(crate) fn system_changes(&self) -> SystemChanges {
         SystemChanges {
             leader: Arc::clone(&self.leader),
@@ -105,11 +121,13 @@ impl std::ops::Deref for NodeParts {
 /// Returns the speed of the store's device. The first start measures it, so this must run before anything
 /// else uses the device.
 pub(crate) async fn measured_device(store: &Store, environment: &Environment) -> Option<DeviceSpeed> {
-    let (layout, clock) = (store.layout.clone(), Arc::clone(&environment.clock));
+    let layout = store.layout.clone();
+    let clock = Arc::clone(&environment.clock);
     let measured = tokio::task::spawn_blocking(move || device_of(&layout, &*clock)).await;
     measured.ok().flatten()
 }
 
+/// Reads the traffic of the interface on which the node listens.
 fn interface_counter(store: &Store, environment: &Environment) -> InterfaceCounter {
     let ip = match store.config.listen {
         NodeAddress::Ip(address) => Some(address.ip()),
@@ -119,6 +137,7 @@ fn interface_counter(store: &Store, environment: &Environment) -> InterfaceCount
     Box::new(move || read(ip))
 }
 
+/// Builds the shared parts around the result of [`start_raft`].
 pub(crate) fn build(
     store: &Store,
     storage: &Storage,
@@ -127,7 +146,8 @@ pub(crate) fn build(
     device: Option<DeviceSpeed>,
 ) -> NodeParts {
     let id = store.identity.node_id;
-    let (meta, clock) = (Arc::clone(&storage.meta), Arc::clone(&environment.clock));
+    let meta = Arc::clone(&storage.meta);
+    let clock = Arc::clone(&environment.clock);
     let leadership = Arc::new(Leadership::new(
         id,
         raft.clone(),
@@ -135,6 +155,8 @@ pub(crate) fn build(
         Arc::clone(&directory),
         Arc::clone(&clock),
     ));
+
+    // Maintenance needs the replicator, which is built last. So its users get a cell that is filled later.
     let maintenance = Arc::new(OnceLock::new());
     let write_rate = Arc::<WriteRate>::default();
     let drain = Arc::new(Drain::load(&store.layout));
@@ -150,6 +172,7 @@ pub(crate) fn build(
         Arc::clone(&clock),
         interface_counter(store, environment),
     ));
+
     let cluster = ClusterParts {
         id,
         raft,
@@ -183,6 +206,7 @@ pub(crate) fn build(
             .as_ref()
             .and_then(|earlier| earlier.session.clone()),
     ));
+
     let transport = GrpcChunkTransport::new(cluster.clone(), Arc::clone(&fail_slow));
     let chunks = ChunkReplicator::new(
         ReplicatorParts {
@@ -194,6 +218,7 @@ pub(crate) fn build(
         },
         ReplicatorOptions::default(),
     );
+
     NodeParts {
         cluster,
         journal: Arc::clone(&storage.journal),
@@ -222,12 +247,14 @@ pub(crate) async fn start_raft(
 ) -> Result<(Raft, Arc<Directory>, Arc<Peers>, RaftHandles), StartError> {
     let directory = Arc::new(Directory::new(layout::load_members(&store.layout)));
     if let Some(takeover) = &store.identity.takeover {
+        // After `bramble recover`, the other nodes of the old cluster have another history, and are refused.
         directory.refuse_below(takeover.refused_below, store.identity.node_id);
     }
     directory.set_addresses(address_overrides::load(&store.layout));
     directory
         .update(&storage.meta.reader())
         .map_err(StorageError::from)?;
+
     let peers = Peers::new(credentials.client_config()).with_frames(credentials.frame_client_config()?);
     let peers = Arc::new(peers.with_chunk_runtime(environment.chunk_runtime.clone()));
     let failed = |error: &dyn std::fmt::Display| StartError::Raft(error.to_string());
@@ -240,6 +267,7 @@ pub(crate) async fn start_raft(
         Arc::clone(&transfers),
         Arc::clone(&waiters),
     );
+
     let log = LogStore::new(Arc::clone(&storage.journal));
     let machine = StateMachine::new(Arc::clone(&storage.meta)).with_log(log.clone());
     let raft = Raft::build(
@@ -251,9 +279,11 @@ pub(crate) async fn start_raft(
     )
     .await;
     let raft = raft.map_err(|error| failed(&error))?;
+
     network.attach(&raft);
     raft::watch_roles(&raft);
     machine.set_raft_running();
+
     let handles = RaftHandles {
         transfers,
         waiters,
@@ -262,6 +292,7 @@ pub(crate) async fn start_raft(
     Ok((raft, directory, peers, handles))
 }
 
+/// Starts the task that repairs, scrubs and frees this node's chunks.
 pub(crate) fn start_maintenance(
     storage: &Storage,
     shared: &NodeParts,
@@ -272,11 +303,13 @@ pub(crate) fn start_maintenance(
     if let Some(device) = &shared.device {
         storage.chunks.set_device(device);
     }
+
     let mut options = shared
         .device
         .as_ref()
         .map_or_else(MaintenanceOptions::default, MaintenanceOptions::for_device);
     tuning.maintenance(&mut options);
+
     let maintenance = Arc::new(ChunkMaintenance::start(
         Arc::clone(&shared.chunks),
         watcher,
@@ -286,6 +319,7 @@ pub(crate) fn start_maintenance(
     maintenance
 }
 
+/// Builds the backend that commits changes through Raft, and reads and writes chunks.
 pub(crate) fn backend(
     store: &Store,
     storage: &Storage,

@@ -1,4 +1,8 @@
-//! Serves a node's sockets: one for other nodes, and one for the command line.
+//! Starts a node's two servers.
+//!
+//! Other nodes connect over TCP with TLS. They reach four services: Raft, metadata (proposals, sessions and
+//! leases), chunks, and the cluster's administration. The crate `cluster` implements these. The command line
+//! connects to a Unix socket in the store, and `control/` answers it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -43,6 +47,8 @@ pub(crate) struct ServerParts {
     pub(crate) backups: Arc<BackupService>,
     pub(crate) volumes: Arc<VolumesSlot>,
     pub(crate) swarm: SwarmHost,
+    /// What this node knows of the other nodes' journals. With it, they find out that their store is an old
+    /// copy.
     pub(crate) known_journals: Arc<KnownJournals>,
     pub(crate) waiters: Arc<CommitWaiters>,
     pub(crate) binary: Arc<dyn RunningBinary>,
@@ -79,6 +85,7 @@ pub(crate) fn serve(
             Box::new(parts.swarm),
             parts.known_journals,
             parts.binary,
+            // Gives another node this node's report, for its `status`.
             Box::new(move |details| {
                 let inspector = Arc::clone(&inspector);
                 Box::pin(async move {
@@ -87,6 +94,8 @@ pub(crate) fn serve(
             }),
         ),
     };
+
+    // The server for other nodes.
     let unusable = |error| StartError::Listen(store.config.listen.to_string(), error);
     parts.listener.set_nonblocking(true).map_err(unusable)?;
     let listener = TcpListener::from_std(parts.listener).map_err(unusable)?;
@@ -99,6 +108,8 @@ pub(crate) fn serve(
             tracing::error!(%error, "the server for other nodes failed");
         }
     });
+
+    // The server for the command line.
     let admin = AdminService {
         inspector: parts.inspector,
         commands: parts.commands,

@@ -1,4 +1,11 @@
-//! Keeps the mounts of Docker's stacks in the node's store, so that a removed stack can go back.
+//! Remembers which volumes and directories each of Docker's stacks mounts.
+//!
+//! An administrator can restore a whole stack by its name. But Docker forgets a stack as soon as it is
+//! removed, which may be just the accident to undo. So each node asks its Docker once a minute, and keeps the
+//! answers in a file in its store. [`StackMemory`] decides what is kept, and this module does the polling and
+//! the I/O.
+//!
+//! The notes are a convenience. If Docker or the file cannot be read, the node goes on with what it has.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +16,7 @@ use bramble_data_dir::layout::Layout;
 use bramble_swarm::{DockerSocket, KnownStack, StackMemory, StackMounts};
 use parking_lot::Mutex;
 
-const ROUND_INTERVAL: Duration = Duration::from_secs(60);
+const ROUND_INTERVAL: Duration = Duration::from_mins(1);
 
 pub(crate) struct StackNotes {
     docker: Arc<DockerSocket>,
@@ -27,6 +34,7 @@ impl StackNotes {
         }
     }
 
+    /// Notes Docker's stacks regularly, until it is dropped.
     pub(super) async fn watch(self: Arc<Self>) {
         loop {
             task::next_round(ROUND_INTERVAL).await;
@@ -42,8 +50,9 @@ impl StackNotes {
         self.change(move |memory| memory.add(&seen)).await
     }
 
+    /// `None` if Docker does not run, or does not answer.
     async fn read_mounts(&self) -> Option<StackMounts> {
-        // A connection to systemd's socket would start a stopped Docker.
+        // systemd starts a stopped Docker as soon as a process connects to its socket. So check first.
         if !self.docker.is_running() {
             return None;
         }
@@ -54,7 +63,7 @@ impl StackNotes {
             .ok()
     }
 
-    /// Returns the stacks after the change.
+    /// Applies `change` on a blocking thread, and saves the stacks if they differ. Returns them.
     async fn change(
         self: &Arc<Self>,
         change: impl FnOnce(&mut StackMemory) + Send + 'static,

@@ -1,4 +1,4 @@
-//! Why a node could not start.
+//! Why a node could not start: the errors of `RunningNode::start`.
 
 use std::io;
 
@@ -16,6 +16,7 @@ pub enum StartError {
     Storage(#[from] StorageError),
     #[error(transparent)]
     Tls(#[from] TlsError),
+    /// The address or the path of a socket, and its error.
     #[error("cannot listen on {0}: {1}")]
     Listen(String, io::Error),
     #[error("Raft cannot start: {0}")]
@@ -24,9 +25,12 @@ pub enum StartError {
         "the cluster uses feature level {0}, and this program supports {FEATURE_LEVEL} at most: install the bramble version that \
          the other nodes run"
     )]
+    /// The cluster's log may have operations that this binary cannot apply.
     TooOld(u32),
+    /// The first start after `bramble init` has failed.
     #[error("cannot create the cluster: {0}")]
     Founding(String),
+    /// The first start after `bramble recover` has failed.
     #[error("cannot restart the cluster from this store alone: {0}")]
     Takeover(String),
 }

@@ -1,4 +1,12 @@
 //! Answers other nodes' questions about Docker on this machine, and removes dead machines from its Swarm.
+//!
+//! A command runs on one machine, but often needs Docker on another: to join the Swarm through a manager, or
+//! to find the containers that use a volume before it is removed or restored. Docker listens only on a local
+//! socket. So the command asks that machine's node over the cluster's own connections, and [`SwarmHost`]
+//! passes the question on. [`parse_swarm_report`] is the asking side of one such answer.
+//!
+//! Only `remove` changes anything. It checks with this machine's own view of the Swarm that the other machine
+//! is gone, and can be repeated.
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -15,12 +23,13 @@ use bramble_swarm::{
 
 use super::stack_notes::StackNotes;
 
-/// Attempts to remove a machine that was demoted. It leaves the managers' own consensus in the background.
+/// Attempts to remove a machine. A manager that was just demoted leaves the managers' own consensus in the
+/// background, and Docker refuses its removal until then.
 const REMOVALS_MAX: u32 = 20;
 /// Time between two attempts.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Most containers in one answer.
+/// Most running containers in one answer, and most stopped ones.
 const CONTAINERS_MAX: usize = 64;
 /// Docker has this time to name the container of a bind mount. The asking node waits longer.
 const NAMING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,8 +41,9 @@ pub(crate) struct SwarmHost {
     mount: PathBuf,
     /// The file with the settings of the virtual address.
     vip_settings: PathBuf,
+    /// The stacks that Docker has or had on this machine.
     stacks: Option<Arc<StackNotes>>,
-    /// Empty until the mount.
+    /// Predicts which applications here a restore would end. Empty until the filesystem is mounted.
     forecaster: Arc<OnceLock<RestoreForecaster>>,
 }
 
@@ -53,6 +63,7 @@ impl SwarmHost {
         }
     }
 
+    /// Adds what the plan of a restore asks for.
     pub(crate) fn for_restores(
         self,
         stacks: Option<Arc<StackNotes>>,
@@ -65,6 +76,7 @@ impl SwarmHost {
         }
     }
 
+    /// The names of the running and of the stopped containers for which `is_user` holds.
     async fn containers_where(
         &self,
         is_user: impl Fn(&Container) -> bool,
@@ -74,6 +86,7 @@ impl SwarmHost {
             None => Err(DockerError::Absent),
         };
         let containers = listed.map_err(|error| WireError::NotNow(error.to_string()))?;
+
         let names = |is_active: bool| {
             let users = containers
                 .iter()
@@ -89,6 +102,9 @@ impl SwarmHost {
 
 #[async_trait]
 impl LocalDocker for SwarmHost {
+    /// Describes this machine's place in the Swarm. A manager adds all machines and, if `tokens` is set,
+    /// Swarm's join tokens. An empty answer means that there is no Docker. Errors go into the field
+    /// `trouble`.
     async fn report(&self, tokens: bool) -> proto::SwarmLookResponse {
         let own = match &self.docker {
             None => return proto::SwarmLookResponse::default(),
@@ -104,6 +120,7 @@ impl LocalDocker for SwarmHost {
                 };
             }
         };
+
         let manages = own.swarm_id.is_some() && own.state == SwarmState::Active;
         let mut response = proto::SwarmLookResponse {
             state: own.state.word().to_owned(),
@@ -116,6 +133,7 @@ impl LocalDocker for SwarmHost {
         if !manages {
             return response;
         }
+
         match docker.nodes().await {
             Ok(nodes) => response.nodes = nodes.into_iter().map(to_wire).collect(),
             Err(error) => response.trouble = error.to_string(),
@@ -123,7 +141,8 @@ impl LocalDocker for SwarmHost {
         if tokens {
             match docker.tokens().await {
                 Ok(tokens) => {
-                    (response.manager_token, response.worker_token) = (tokens.manager, tokens.worker)
+                    response.manager_token = tokens.manager;
+                    response.worker_token = tokens.worker;
                 }
                 Err(error) => response.trouble = error.to_string(),
             }
@@ -131,6 +150,8 @@ impl LocalDocker for SwarmHost {
         response
     }
 
+    /// Lists the containers that use a volume by its name or, if the request has its directory, by a bind
+    /// mount.
     async fn volume_containers(
         &self,
         request: &proto::VolumeContainersRequest,
@@ -140,12 +161,16 @@ impl LocalDocker for SwarmHost {
                 .containers_where(|found| found.has_volume(&request.volume))
                 .await;
         }
+
         let directory = self.mount.join(&request.directory);
         let listed = self
             .containers_where(|found| found.has_volume(&request.volume) || found.has_directory(&directory));
         let Some(bind_mount) = find_bind_mount(&self.mount, &request.directory).await else {
             return listed.await;
         };
+
+        // The kernel shows a bind mount, so the directory is in use whatever Docker says. Docker only
+        // supplies a better name, if it answers in time.
         let listed = tokio::time::timeout(NAMING_TIMEOUT, listed).await;
         let mut users = listed.ok().and_then(Result::ok).unwrap_or_default();
         if users.active.is_empty() {
@@ -154,6 +179,8 @@ impl LocalDocker for SwarmHost {
         Ok(users)
     }
 
+    /// Lists what Docker mounts on this machine. For the plan of a restore, it adds the known stacks, and a
+    /// forecast of the applications that would lose the paths in `request.replaced`.
     async fn path_users(
         &self,
         request: &proto::PathUsersRequest,
@@ -164,10 +191,12 @@ impl LocalDocker for SwarmHost {
         };
         let users = match listed {
             Err(DockerError::Absent) => Vec::new(),
-            // The forecast finds the containers without Docker, and the sandboxes must not go unseen.
+            // A failure of Docker must not suppress the forecast. That finds containers without Docker's
+            // help, and also other sandboxes.
             Err(_) if !request.replaced.is_empty() => Vec::new(),
             listed => listed.map_err(|error| WireError::NotNow(error.to_string()))?,
         };
+
         let mut response = proto::PathUsersResponse {
             json: to_json(&users)?,
             mount: self.mount.display().to_string(),
@@ -187,6 +216,7 @@ impl LocalDocker for SwarmHost {
         Ok(response)
     }
 
+    /// The settings of the virtual address on this machine. They are empty if it has none.
     async fn virtual_address(&self) -> Result<proto::VirtualAddressResponse, WireError> {
         let json = match tokio::fs::read_to_string(&self.vip_settings).await {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
@@ -195,6 +225,7 @@ impl LocalDocker for SwarmHost {
         Ok(proto::VirtualAddressResponse { json })
     }
 
+    /// Removes a dead machine from the Swarm. `node_id` is Swarm's id, and not Bramble's.
     async fn remove(&self, node_id: &str) -> Result<(), WireError> {
         let refused = |error: DockerError| WireError::Refused(error.to_string());
         let docker = self.docker.as_ref();
@@ -205,14 +236,17 @@ impl LocalDocker for SwarmHost {
             return Ok(());
         };
         rules::may_remove(&nodes, node).map_err(WireError::Refused)?;
+
         tracing::info!(
             node = node.id,
             name = node.hostname,
             "removing a dead machine from Docker Swarm"
         );
         if node.is_manager {
+            // Docker removes no manager, so it becomes a worker first.
             docker.set_manager(&node.id, false).await.map_err(refused)?;
         }
+
         let mut removed = docker.remove(&node.id).await;
         for _ in 1..REMOVALS_MAX {
             if removed.is_ok() {
@@ -236,15 +270,15 @@ fn to_wire(node: SwarmNode) -> proto::SwarmNode {
     }
 }
 
-/// Parses another node's answer.
+/// Parses another node's answer to `report`. In the message, an empty string stands for a missing value.
 ///
 /// # Errors
 /// If the node's version knows a state that this one does not know.
 pub fn parse_swarm_report(response: proto::SwarmLookResponse) -> Result<SwarmReport, WireError> {
     let state = SwarmState::parse(&response.state)
         .ok_or_else(|| WireError::Malformed(format!("unknown Swarm state {:?}", response.state)))?;
-    let some = |text: String| Some(text).filter(|text| !text.is_empty());
-    let tokens = some(response.manager_token).zip(some(response.worker_token));
+    let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
+    let tokens = non_empty(response.manager_token).zip(non_empty(response.worker_token));
     let nodes = response.nodes.into_iter().map(|node| SwarmNode {
         id: node.id,
         hostname: node.hostname,
@@ -254,11 +288,12 @@ pub fn parse_swarm_report(response: proto::SwarmLookResponse) -> Result<SwarmRep
         is_down: node.down,
         ..SwarmNode::default()
     });
+
     Ok(SwarmReport {
         has_docker: !response.state.is_empty(),
         state,
         trouble: response.trouble,
-        swarm_id: some(response.swarm_id),
+        swarm_id: non_empty(response.swarm_id),
         managers: response.managers,
         nodes: nodes.collect(),
         tokens: tokens.map(|(manager, worker)| JoinTokens { manager, worker }),
