@@ -1,4 +1,10 @@
 //! Answers the requests that the command line sends to its own node.
+//!
+//! Each method unpacks a gRPC request, and passes it to the component that does the work. After a success, a
+//! change is recorded for `bramble events`. Complex requests and answers travel as JSON inside the messages.
+//!
+//! Some requests first call `check_minimum_level`. It refuses them at once while the cluster's feature level
+//! is too low for this binary, that is, until the other nodes are upgraded.
 
 use std::sync::Arc;
 
@@ -37,6 +43,7 @@ pub struct AdminService {
 }
 
 impl AdminService {
+    /// Adds an event, if the command has changed something.
     fn record(&self, change: Option<&str>) {
         if let Some(text) = change {
             self.commands.events.record(EventKind::Command, text);
@@ -64,10 +71,12 @@ impl Admin for AdminService {
     ) -> Result<Response<CreateTokenResponse>, Status> {
         self.session.check_minimum_level()?;
         let CreateTokenRequest { valid_s, for_card } = request.into_inner();
+        // The token of a spare card never expires, and can only replace a dead node.
         let valid_s = if for_card { CARD_VALID_S } else { valid_s };
         if !for_card && !(1..=TOKEN_VALID_S_MAX).contains(&valid_s) {
             return Err(WireError::Refused("a token can be valid for one second to 30 days".into()).into());
         }
+
         let token = self.commands.create_token(valid_s).await?;
         Ok(Response::new(CreateTokenResponse {
             token: token.to_string(),
@@ -145,6 +154,7 @@ impl Admin for AdminService {
         self.session.check_minimum_level()?;
         let action = request.into_inner().action;
         let action = action.ok_or_else(|| WireError::Malformed("a request for volumes is empty".into()))?;
+
         let change = changes::of_volume(&action);
         let json = self.volumes.run(action).await?;
         if let Some((kind, text)) = change {
@@ -154,10 +164,12 @@ impl Admin for AdminService {
     }
 
     async fn health(&self, _request: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
-        let (problem, refusal) = (self.inspector.health().await.err(), self.inspector.vip_refusal());
+        let problem = self.inspector.health().await.err();
+        let refusal = self.inspector.vip_refusal();
         Ok(Response::new(HealthResponse {
             healthy: problem.is_none(),
-            // The checks of all versions give the virtual address up for this.
+            // The field is set for any reason to refuse the virtual address, not only for a drain. The
+            // address's check gives it up for this field in all versions.
             draining: refusal.is_some(),
             removed: Some(problem == Some(WireError::Removed)),
             reason: problem
@@ -178,6 +190,7 @@ impl Admin for AdminService {
         self.session.check_minimum_level()?;
         let command = serde_json::from_str(&request.get_ref().json)
             .map_err(|error| WireError::Malformed(error.to_string()))?;
+
         let change = changes::of_alerts(&command);
         let done = self.alerts.run(command, &self.inspector.status().await).await;
         let text = done.map_err(|error| match error {
@@ -192,6 +205,7 @@ impl Admin for AdminService {
         self.session.check_minimum_level()?;
         let malformed = |error: serde_json::Error| WireError::Malformed(error.to_string());
         let call = serde_json::from_str(&request.get_ref().json).map_err(malformed)?;
+
         let change = changes::of_backups(&call);
         let json = serde_json::to_string(&self.backups.answer(call).await?).map_err(malformed)?;
         self.record(change);
@@ -204,8 +218,10 @@ impl Admin for AdminService {
     }
 
     async fn drain(&self, request: Request<DrainRequest>) -> Result<Response<DrainResponse>, Status> {
-        let (drain, on) = (Arc::clone(&self.commands.drain), !request.into_inner().undo);
+        let drain = Arc::clone(&self.commands.drain);
+        let on = !request.into_inner().undo;
         let change = (drain.is_on() != on).then_some(if on { "was drained" } else { "ended its drain" });
+
         let set = tokio::task::spawn_blocking(move || drain.set(on)).await;
         let set = set.map_err(|error| WireError::NotNow(error.to_string()))?;
         set.map_err(|error| WireError::Refused(error.to_string()))?;
@@ -213,6 +229,7 @@ impl Admin for AdminService {
         Ok(Response::new(DrainResponse {}))
     }
 
+    /// Commits the changes that this node's mount has only in memory.
     async fn commit_changes(
         &self,
         _request: Request<CommitChangesRequest>,

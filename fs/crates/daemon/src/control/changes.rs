@@ -1,4 +1,8 @@
-//! Describes the requests that change the cluster, for the log and the events. The texts have no paths and no secrets.
+//! Describes the administrator's requests that change the cluster, for the log and for `bramble events`.
+//!
+//! `admin.rs` gets the text before it runs a request, and records it after a success. `None` means that the
+//! request is not worth an event, usually because it only reads. The texts have no paths and no secrets, such
+//! as the addresses for alerts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,10 +14,11 @@ use bramble_status::alerts::AlertCommand;
 use bramble_status::events::EventKind;
 use bramble_volumes::{ALL_VOLUMES_OPTION, RestorePart};
 
-/// The volumes themselves report a creation and a removal, because Docker can also ask for these.
+/// Describes a request for volumes. The creation and the removal of a volume have no text here. The crate
+/// `volumes` reports them itself, because Docker can also ask for them.
 pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
     let snapshot = |verb: &str, volume: &str, name: &str| {
-        // Each backup takes and removes one of each volume.
+        // Each backup takes and removes a snapshot with this name in every volume. That is not worth events.
         (name != SNAPSHOT_NAME).then(|| {
             (
                 EventKind::Snapshot,
@@ -21,6 +26,7 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
             )
         })
     };
+
     let text = match action {
         Action::Snapshot(request) => return snapshot("took", &request.volumes.join(","), &request.name),
         Action::Remove(request) if !request.snapshot.is_empty() => {
@@ -28,15 +34,17 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
         }
         Action::Restore(request) => {
             let parts: Vec<RestorePart> = serde_json::from_str(&request.json).ok()?;
-            let sources = BTreeSet::from_iter(parts.iter().filter_map(|part| match part {
+            let sources = parts.iter().filter_map(|part| match part {
                 RestorePart::Tree(_, source) | RestorePart::NewVolume { source, .. } => {
                     Some(format!("{}@{}", source.volume, source.snapshot))
                 }
                 RestorePart::File { .. } => None,
-            }));
-            match sources.is_empty() {
-                true => "restored a file or a directory".into(),
-                false => format!("restored the snapshot {}", human_list(sources)),
+            });
+            let sources: BTreeSet<String> = sources.collect();
+            if sources.is_empty() {
+                "restored a file or a directory".into()
+            } else {
+                format!("restored the snapshot {}", human_list(sources))
             }
         }
         Action::Set(request) if request.name.is_empty() => {
@@ -68,11 +76,11 @@ pub(super) fn of_volume(action: &Action) -> Option<(EventKind, String)> {
     Some((EventKind::Command, text))
 }
 
+/// The options as `name=value`, sorted by name, without the marker of `--all`. `None` if there are none.
 fn options<'a>(given: impl IntoIterator<Item = (&'a String, &'a String)>) -> Option<String> {
-    let sorted = BTreeMap::from_iter(given)
-        .into_iter()
-        .filter(|(name, _)| *name != ALL_VOLUMES_OPTION);
-    let texts: Vec<_> = sorted.map(|(name, value)| format!("{name}={value}")).collect();
+    let sorted: BTreeMap<&String, &String> = given.into_iter().collect();
+    let shown = sorted.into_iter().filter(|(name, _)| *name != ALL_VOLUMES_OPTION);
+    let texts: Vec<_> = shown.map(|(name, value)| format!("{name}={value}")).collect();
     (!texts.is_empty()).then(|| texts.join(" "))
 }
 

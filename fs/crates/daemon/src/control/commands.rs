@@ -1,4 +1,8 @@
-//! Runs the administrator's commands for tokens and nodes.
+//! Runs the administrator's commands for join tokens and nodes.
+//!
+//! A command can arrive at any node, but changes go through the leader. A simple one, such as a new token, is
+//! committed as a single operation ([`SystemChanges`]). One that needs the leader's checks, such as the
+//! removal of a node, is forwarded whole. The node that received the command records it for `bramble events`.
 
 use std::sync::Arc;
 
@@ -19,6 +23,7 @@ use raftstore::meta::{NodeInfo, Op};
 
 use crate::upkeep::drain::Drain;
 
+/// The parts of the node that commands need. `admin.rs` also uses some of them directly.
 pub struct AdminCommands {
     pub cluster: ClusterParts,
     pub changes: SystemChanges,
@@ -31,6 +36,7 @@ pub struct AdminCommands {
 }
 
 impl AdminCommands {
+    /// Creates a token with which a machine can join for `valid_s` seconds. The cluster stores only its hash.
     pub async fn create_token(&self, valid_s: u64) -> Result<JoinToken, WireError> {
         let token = JoinToken::generate(self.ca_fingerprint).map_err(|error| {
             WireError::Refused(format!("the operating system has no random numbers: {error}"))
@@ -56,12 +62,13 @@ impl AdminCommands {
         let (hash, _) = found.ok_or_else(|| {
             WireError::Refused("there is no such token: `bramble token ls` lists the valid ones".into())
         })?;
+
         self.changes.commit(Op::ExpireToken { hash }).await?;
         self.events.record(EventKind::Command, "removed a join token");
         Ok(())
     }
 
-    /// Cancels the removal of a node.
+    /// Cancels the removal of a node that is still leaving. Returns a message for the administrator.
     pub async fn keep_node(&self, name: &str) -> Result<String, WireError> {
         let nodes = self.cluster.meta.reader().nodes()?;
         let Some(node) = nodes.into_iter().find(|node| node.name == name) else {
@@ -72,6 +79,7 @@ impl AdminCommands {
         if !node.leaving {
             return Ok(format!("node {name} is not leaving"));
         }
+
         let staying = NodeInfo {
             leaving: false,
             ..node
@@ -93,7 +101,8 @@ impl AdminCommands {
             .record(EventKind::Command, "changed the address of another node");
     }
 
-    /// Removes this node, which is a temporary one, and gives its session to its original node.
+    /// Removes this node from the cluster. It must be a temporary one, which has continued the mount of a
+    /// node with a failed device. The leader gives its session back to that original node.
     pub async fn remove_temporary(&self) -> Result<(), WireError> {
         let request = RemoveTemporaryNodeRequest {
             node_id: self.cluster.id,
@@ -101,7 +110,8 @@ impl AdminCommands {
         self.ask_leader(request).await.map(drop)
     }
 
-    /// This uses the network even if this node leads, so that there is only one way.
+    /// Sends `request` to the leader. This uses the network even if this node leads, so that both cases take
+    /// the same code path. No leader, or no answer in time, is reported as a missing quorum.
     async fn ask_leader<R: PeerRequest>(&self, request: R) -> Result<R::Answer, WireError> {
         let leader =
             raft::leader(&self.cluster.raft).and_then(|leader| self.cluster.directory.listen(leader));
@@ -119,10 +129,12 @@ impl AdminCommands {
             .inspect(|_| self.events.record(EventKind::Node, &change))
     }
 
+    /// Asks what a change of the nodes would do to space and safety, and changes nothing.
     pub async fn forecast(&self, request: ForecastRequest) -> Result<ForecastResponse, WireError> {
         self.ask_leader(request).await
     }
 
+    /// Sets whether a node stores chunks.
     pub async fn set_node_data(&self, request: SetNodeDataRequest) -> Result<SetNodeDataResponse, WireError> {
         let data = if request.keeps_data { "all" } else { "none" };
         let change = format!("set data={data} for the node {}", request.node);

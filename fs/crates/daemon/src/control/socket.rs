@@ -1,4 +1,5 @@
-//! The Unix socket for the command line.
+//! The Unix socket in the store, on which the daemon listens for the command line. The socket's permissions
+//! are the only access control.
 
 use std::future::Future;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -15,12 +16,11 @@ use tonic::transport::Server;
 use super::admin::AdminService;
 
 /// Returns a short path to a socket: the kernel accepts at most 107 bytes, and a store's path may be longer.
-/// The short path is valid while the returned directory is open.
+/// The short path leads through `/proc/self/fd`, so it is valid only while the returned directory is open.
 pub fn short_socket_path(path: &Path) -> std::io::Result<(PathBuf, OwnedFd)> {
-    let (dir, name) = (
-        path.parent().unwrap_or(Path::new(".")),
-        path.file_name().unwrap_or_default(),
-    );
+    let dir = path.parent().unwrap_or(Path::new("."));
+    let name = path.file_name().unwrap_or_default();
+
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let dir = nix::fcntl::open(dir, flags, Mode::empty())?;
     Ok((
@@ -38,6 +38,7 @@ pub fn control_socket(path: &Path) -> std::io::Result<UnixListener> {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
+
     let (short, _dir) = short_socket_path(path)?;
     let listener = UnixListener::bind(short)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;

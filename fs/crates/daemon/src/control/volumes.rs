@@ -1,4 +1,11 @@
-//! Runs the command line's requests for volumes.
+//! Runs the requests for volumes, snapshots and quotas.
+//!
+//! The crate `volumes` does the work. This module translates the command line's messages into its calls, and
+//! returns their results as JSON. It also passes on two requests of other nodes ([`MountChanges`]): to commit
+//! before a snapshot, and to free space.
+//!
+//! The volumes need the mounted filesystem, but the node answers requests earlier. So they are reached
+//! through a [`VolumesSlot`], which is empty until the mount.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -18,7 +25,7 @@ use raftstore::meta::{OUTSIDE_NAME, ProjectLimits, TreeSource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Longer than an election takes.
+/// A request fails after this time without progress. It is longer than an election takes.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Set once the filesystem is mounted.
@@ -36,7 +43,10 @@ impl VolumesSlot {
             .0
             .get()
             .ok_or_else(|| WireError::NotNow("the filesystem is not mounted yet: try again".into()))?;
-        let late = match action {
+
+        // After a timeout, a request that only reads can simply be repeated. The outcome of a change is
+        // unknown.
+        let timeout_error = match action {
             Action::List(_) | Action::Get(_) | Action::Locate(_) | Action::Survey(_) | Action::TopDirectories(_) | Action::Moments(_) => {
                 WireError::NotNow("no answer within 20 s: see `bramble status`".into())
             }
@@ -44,14 +54,15 @@ impl VolumesSlot {
                 "no answer within 20 s: the change may still be under way (`bramble volume ls` shows its result)".into(),
             ),
         };
+
         let mut answer = std::pin::pin!(run(volumes, action));
         loop {
             let steps = volumes.copy_steps();
             match tokio::time::timeout(TIMEOUT, &mut answer).await {
                 Ok(answer) => return answer,
-                // A clone or a restore of many files takes as long as it needs.
+                // A clone or a restore of many files may take as long as it needs, while it makes progress.
                 Err(_) if volumes.copy_steps() > steps => {}
-                Err(_) => return Err(late),
+                Err(_) => return Err(timeout_error),
             }
         }
     }
@@ -62,7 +73,7 @@ impl MountChanges for VolumesSlot {
     async fn free_up_space(&self, lacking_bytes: u64) -> bool {
         match self.0.get() {
             Some(volumes) => volumes.free_up_space_here(lacking_bytes).await,
-            // The daemon is starting.
+            // The daemon is starting, so the caller should try again.
             None => true,
         }
     }
@@ -74,25 +85,30 @@ impl MountChanges for VolumesSlot {
             pause_ms,
         }: CommitChangesRequest,
     ) -> Result<(), WireError> {
+        // In the message, the id 0 means no pause, and an id with the time 0 ends that pause.
         let request = match (id, Duration::from_millis(pause_ms.into())) {
             (0, _) => CommitRequest::Commit,
             (_, Duration::ZERO) => CommitRequest::Resume { id },
             (_, time) => CommitRequest::Pause { id, time },
         };
+
         // Without a mount, no application can have changed anything.
         let Some(volumes) = self.0.get() else {
             return Ok(());
         };
         let is_done = volumes.answer_commit(request).await.map_err(refused)?;
-        is_done
-            .then_some(())
-            .ok_or_else(|| WireError::Refused("the pause has ended before".into()))
+        if is_done {
+            Ok(())
+        } else {
+            Err(WireError::Refused("the pause has ended before".into()))
+        }
     }
 }
 
 fn refused(error: VolumesError) -> WireError {
     match error {
-        // The command then checks whether the majority is missing.
+        // The cluster has failed, not the request. After `NotNow`, the command checks whether the majority is
+        // missing.
         VolumesError::Filesystem(FsError::Backend(_)) => WireError::NotNow(error.to_string()),
         _ => WireError::Refused(error.to_string()),
     }
@@ -154,6 +170,7 @@ async fn run(volumes: &Volumes, action: Action) -> Result<String, WireError> {
     }
 }
 
+/// Creates a volume. With a source, it is a clone of that volume or snapshot.
 async fn create(volumes: &Volumes, request: VolumeCreate) -> Result<String, WireError> {
     let options = NewVolume::parse(&request.options.into_iter().collect()).map_err(WireError::Refused)?;
     let labels = request.labels.into_iter().collect();
@@ -163,6 +180,7 @@ async fn create(volumes: &Volumes, request: VolumeCreate) -> Result<String, Wire
         (false, name) if name.is_empty() => Some(TreeSource::Volume(volume)),
         (false, name) => Some(TreeSource::Snapshot { volume, name }),
     };
+
     let made = match source {
         None => volumes.create(&request.name, options, labels).await,
         Some(source) => volumes.clone_of(source, &request.name, options, labels).await,
@@ -170,35 +188,47 @@ async fn create(volumes: &Volumes, request: VolumeCreate) -> Result<String, Wire
     json(&made.map_err(refused)?)
 }
 
+/// Changes a volume. The same message also carries four special changes, which are tested first.
 async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError> {
     let mut given: BTreeMap<_, _> = request.options.into_iter().collect();
     let schedule = take_schedule(&mut given).map_err(WireError::Refused)?;
+
+    // `--all`: the default schedule of snapshots.
     if request.name.is_empty() && given.remove(ALL_VOLUMES_OPTION).is_some() {
-        let Some(schedule) = schedule.filter(|_| given.is_empty()) else {
-            return Err(WireError::Refused(
-                "--all takes only --snapshots: set the other options for each volume".into(),
-            ));
-        };
-        volumes.set_default_schedule(&schedule).await.map_err(refused)?;
-        return json(&volumes.list().await.map_err(refused)?);
+        if given.is_empty()
+            && let Some(schedule) = schedule
+        {
+            volumes.set_default_schedule(&schedule).await.map_err(refused)?;
+            return json(&volumes.list().await.map_err(refused)?);
+        }
+        return Err(WireError::Refused(
+            "--all takes only --snapshots: set the other options for each volume".into(),
+        ));
     }
+
+    // The schedule of the plain directories, which are in no volume.
     if request.name == OUTSIDE_NAME {
-        let Some(schedule) = schedule.filter(|_| given.is_empty()) else {
-            return Err(WireError::Refused(
-                "the files outside of volumes take only --snapshots".into(),
-            ));
-        };
-        volumes
-            .set_schedule(OUTSIDE_NAME, &schedule)
-            .await
-            .map_err(refused)?;
-        return json(&volumes.list().await.map_err(refused)?);
+        if given.is_empty()
+            && let Some(schedule) = schedule
+        {
+            volumes
+                .set_schedule(OUTSIDE_NAME, &schedule)
+                .await
+                .map_err(refused)?;
+            return json(&volumes.list().await.map_err(refused)?);
+        }
+        return Err(WireError::Refused(
+            "the files outside of volumes take only --snapshots".into(),
+        ));
     }
+
+    // `bramble volume adopt` hides the volume from Docker's plugin.
     if given.remove(ADOPTED_LABEL).is_some() {
         let hidden = volumes.set_docker_access(&request.name, DockerAccess::Hidden);
         return json(&hidden.await.map_err(refused)?);
     }
-    // Kubernetes's labels need no prefix.
+
+    // A label. Kubernetes's labels begin with `bramble.`, and need no other prefix.
     if let Some((key, value)) = given
         .iter()
         .find(|(key, _)| key.starts_with(LABEL_OPTION_PREFIX) || key.starts_with("bramble."))
@@ -207,6 +237,7 @@ async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError>
         let labelled = volumes.set_label(&request.name, key, value);
         return json(&labelled.await.map_err(refused)?);
     }
+
     let exclusive = take_exclusive(&mut given).map_err(WireError::Refused)?;
     let change = parse_change(&given).map_err(WireError::Refused)?;
     if let Some(is_wanted) = exclusive {
@@ -226,6 +257,8 @@ async fn set(volumes: &Volumes, request: VolumeSet) -> Result<String, WireError>
     json(&volume)
 }
 
+/// Removes a volume or, if the request names one, a snapshot. The volume's project, which counts the use of
+/// its tree, goes too once nothing needs it.
 async fn remove(volumes: &Volumes, request: VolumeRemove) -> Result<String, WireError> {
     let VolumeRemove {
         name,
@@ -242,6 +275,7 @@ async fn remove(volumes: &Volumes, request: VolumeRemove) -> Result<String, Wire
         }
         return Ok(String::new());
     }
+
     let volume = volumes
         .remove(
             &name,
@@ -257,6 +291,7 @@ async fn remove(volumes: &Volumes, request: VolumeRemove) -> Result<String, Wire
     json(&volume)
 }
 
+/// Sets the limits of a plain directory. A limit that is not given is stored as 0, which means none.
 async fn quota(volumes: &Volumes, request: QuotaSet) -> Result<String, WireError> {
     if request.options.contains_key("snapshots") {
         return Err(WireError::Refused(
@@ -271,6 +306,7 @@ async fn quota(volumes: &Volumes, request: QuotaSet) -> Result<String, WireError
             "--{option} is for volumes: a directory that is not a volume has only --size and --inodes"
         )));
     }
+
     let change = parse_change(&request.options.into_iter().collect()).map_err(WireError::Refused)?;
     let limits = ProjectLimits {
         bytes: change.bytes.unwrap_or(0),

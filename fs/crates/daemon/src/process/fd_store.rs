@@ -1,7 +1,12 @@
-//! Descriptors that outlive the daemon, in the file descriptor store of systemd.
+//! Keeps descriptors open beyond the end of the daemon, in the file descriptor store of systemd.
 //!
-//! The parent process of `bramble run` has such a store too, and speaks the same protocol. It passes the descriptors
-//! under any number, and lists them in a variable of the environment.
+//! A FUSE mount ends when the last descriptor of its connection is closed, which a crash would do. So the
+//! daemon sends a duplicate to systemd, over the notification socket and under a name ([`keep`]). systemd
+//! holds it, and passes it to the next daemon ([`take`]). The same goes for the three other descriptors named
+//! below.
+//!
+//! Without systemd, the parent process of `bramble run` has such a store, and accepts the same messages. It
+//! passes the descriptors on under any number, and lists them in a variable of the environment.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -20,9 +25,11 @@ pub const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
 /// The connection to the kernel that serves the mount.
 pub const CONNECTION: &str = "connection";
-/// The [mount's log](bramble_backend::mount_log).
+/// The file in memory with the [mount log](bramble_backend::mount_log): what the next daemon must know to
+/// continue the mount.
 pub const LOG: &str = "log";
-/// The socket for other nodes. While it exists, they do not take this node for dead at once.
+/// The socket for other nodes. While it exists, their connections wait and are not refused, so they do not
+/// take this node for dead at once.
 pub const LISTENER: &str = "listener";
 /// The [locks](super::instance_locks) that keep other daemons away from the store and the mount point.
 pub const LOCKS: &str = "locks";
@@ -48,12 +55,14 @@ pub fn keep(name: &str, descriptor: BorrowedFd<'_>) -> io::Result<()> {
     let sender = UnixDatagram::unbound()?;
     sender.connect(socket)?;
     release(name);
-    // If systemd polled the connection, each request to the filesystem would wake it.
+
+    // `FDPOLL=0`: if systemd polled the FUSE connection, each request to the filesystem would wake it.
     let message = format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}\n");
     let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let descriptors = [descriptor];
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
+
     let parts = [IoSlice::new(message.as_bytes())];
     rustix::net::sendmsg(sender.as_fd(), &parts, &mut control, SendFlags::NOSIGNAL)?;
     Ok(())
@@ -78,6 +87,7 @@ pub fn take() -> BTreeMap<String, OwnedFd> {
         Some((number.parse::<RawFd>().ok()?, name.to_owned()))
     });
     let from_systemd = sd_notify::listen_fds_with_names().into_iter().flatten();
+
     let mut taken = BTreeMap::new();
     for (number, name) in from_parent.chain(from_systemd) {
         if let Some(descriptor) = own(number) {
@@ -87,11 +97,13 @@ pub fn take() -> BTreeMap<String, OwnedFd> {
     taken
 }
 
+/// Takes ownership of an inherited descriptor, and keeps it from child processes. `None` if it is not open.
 fn own(number: RawFd) -> Option<OwnedFd> {
-    // Standard input, output and error belong to somebody else.
+    // Standard input, output and error already have an owner.
     if number <= 2 || !std::path::Path::new(&format!("/proc/self/fd/{number}")).exists() {
         return None;
     }
+
     #[expect(unsafe_code, reason = "a process gets these descriptors by number")]
     // SAFETY: the descriptor is open, and the process that started this one passed it on for this purpose.
     let descriptor = unsafe { OwnedFd::from_raw_fd(number) };

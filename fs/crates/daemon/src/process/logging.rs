@@ -1,4 +1,9 @@
 //! Writes the daemon's log to standard error.
+//!
+//! It adds two things to `tracing`'s usual format. Under systemd, each line begins with its priority, and has
+//! no time, because journald reads the one and adds the other. And module paths are translated to stable
+//! *targets*, such as `bramble::lease`. Administrators use these in `BRAMBLE_LOG` to select lines, so they
+//! must not change when code moves to another crate.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -16,8 +21,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::variables::{self, LOGGED};
 
-/// Module paths, and their targets in the log and in `BRAMBLE_LOG`. Users' settings contain the targets, so these do
-/// not follow a module that moves. The first match counts.
+/// Prefixes of module paths, and what replaces them in the log and for `BRAMBLE_LOG`. The first match counts.
 const TARGETS: &[(&str, &str)] = &[
     ("bramble_backend::lease", "bramble::lease"),
     ("bramble_backend::mount_log", "bramble::mount_log"),
@@ -43,6 +47,7 @@ const TARGETS: &[(&str, &str)] = &[
     ("bramble_", "bramble::"),
 ];
 
+/// Starts the log, and warns about invalid settings. An invalid `BRAMBLE_LOG` counts as unset.
 pub(crate) fn start() {
     let filter = variables::log_filter().unwrap_or_else(|_| LOGGED.parse().unwrap_or_default());
     let format = LineFormat {
@@ -50,6 +55,7 @@ pub(crate) fn start() {
     };
     // Fails if a test has already started a log in this process.
     let _ = subscriber(filter, format, std::io::stderr).try_init();
+
     for warning in variables::warnings() {
         tracing::warn!("{warning}");
     }
@@ -57,7 +63,7 @@ pub(crate) fn start() {
 
 /// Prints the error with which the process ends, whatever `BRAMBLE_LOG` says.
 pub fn print_error(message: &str) {
-    // The reader may have gone.
+    // Unlike `eprintln!`, this does not panic if standard error has no reader any more.
     let _ = if logs_to_journald() {
         write!(std::io::stderr(), "{}", with_priority(Level::ERROR, message))
     } else {
@@ -69,7 +75,8 @@ pub(super) fn logs_to_journald() -> bool {
     std::env::var("JOURNAL_STREAM").is_ok_and(|stream| is_stream(std::io::stderr(), &stream))
 }
 
-/// Processes with a redirected output inherit systemd's variable too. So it names the stream, as DEVICE:INODE.
+/// Whether `output` is the `stream` that systemd has named, as DEVICE:INODE. The variable alone proves
+/// nothing, because a process with a redirected output inherits it too.
 fn is_stream(output: impl AsFd, stream: &str) -> bool {
     rustix::fs::fstat(output).is_ok_and(|stat| stream == format!("{}:{}", stat.st_dev, stat.st_ino))
 }
@@ -79,12 +86,14 @@ fn subscriber(
     format: LineFormat,
     output: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
 ) -> impl Subscriber + Send + Sync {
+    // With the highest wanted level as a hint, more verbose statements are skipped without a translation.
     let levels = targets
         .iter()
         .map(|(_, level)| level)
         .chain(targets.default_level());
     let level_max = levels.max().unwrap_or(LevelFilter::OFF);
     let filter = filter_fn(move |line| targets.would_enable(&target_of(line.target()), line.level()));
+
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(output)
         .with_ansi(false);
@@ -93,6 +102,7 @@ fn subscriber(
         .with(lines.event_format(format))
 }
 
+/// The stable target of a module path. Those of other projects' crates stay as they are.
 fn target_of(module: &str) -> Cow<'_, str> {
     let translate = |(path, target): &(&str, &str)| Some(format!("{target}{}", module.strip_prefix(path)?));
     TARGETS
@@ -101,7 +111,7 @@ fn target_of(module: &str) -> Cow<'_, str> {
         .map_or(module.into(), Cow::Owned)
 }
 
-/// journald reads a priority of syslog(3) at the start of each line.
+/// Puts the priority of syslog(3) before each line of `text`, where journald reads it.
 fn with_priority(level: Level, text: &str) -> String {
     let priority = match level {
         Level::ERROR => 3,
@@ -127,7 +137,8 @@ where
         mut output: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let (format, mut line) = (Format::default(), String::new());
+        let format = Format::default();
+        let mut line = String::new();
         if self.for_journald {
             // journald records the time itself.
             format
@@ -137,6 +148,7 @@ where
         } else {
             format.format_event(context, Writer::new(&mut line), event)?;
         }
+
         let module = event.metadata().target();
         output.write_str(&line.replacen(module, &target_of(module), 1))
     }

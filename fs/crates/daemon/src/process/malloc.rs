@@ -1,8 +1,11 @@
-//! Settings of malloc, and when it returns free memory to the kernel.
+//! Sets up malloc, and decides when it returns free memory to the kernel.
 //!
 //! Each node copies a chunk through several buffers of its size. If the kernel has to provide and take back
-//! their pages each time, this takes a third of the processor time of a sequential write. So malloc keeps the
-//! buffers, and returns them only when the process has become large.
+//! their pages each time, this takes a third of the processor time of a sequential write. So [`set_up`] makes
+//! malloc keep such buffers for reuse.
+//!
+//! But the daemon should stay below 100 MB. So [`return_free_memory`] checks the size of the process
+//! regularly, and trims the heap when it is large and has grown since the last time.
 
 use std::time::Duration;
 
@@ -11,9 +14,11 @@ use bramble_status::process::memory_resident_bytes;
 
 use super::memory_lock;
 
-/// Further arenas shrink with `madvise`, which fails on locked pages. glibc ignores the error, so those pages would stay.
+/// Only the main arena. Further ones shrink with `madvise`, which fails on the pages that the daemon has
+/// locked into memory. glibc ignores the error, so those pages would stay.
 const ARENAS_MAX: libc::c_int = 1;
-/// Larger than any buffer that is allocated often.
+/// From this size on, an allocation gets fresh pages of its own. It is larger than any buffer that is
+/// allocated often.
 const MMAP_THRESHOLD_BYTES: libc::c_int = 4 << 20;
 /// Free memory that malloc keeps at the end of the arena: a few chunks.
 const TRIM_THRESHOLD_BYTES: libc::c_int = 8 << 20;

@@ -1,7 +1,10 @@
 //! Keeps this process in memory.
 //!
-//! When memory runs short, the kernel drops code and swaps data. One thread polls all tasks, so each page fault would
-//! delay all applications on the mount, and the keep-alives.
+//! When memory runs short, the kernel drops code and swaps data. One thread polls all tasks, so each page
+//! fault would delay all applications on the mount, and the keep-alives of the node's session.
+//!
+//! So the daemon calls `mlockall` at its start. That locks only the pages that it really uses. Without the
+//! permission, it warns and runs unlocked.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,10 +19,12 @@ static IS_LOCKED: AtomicBool = AtomicBool::new(false);
 /// If the process has neither `CAP_IPC_LOCK` nor an unlimited `RLIMIT_MEMLOCK`.
 pub fn lock() -> io::Result<()> {
     let limit = getrlimit(Resource::Memlock);
-    // At a finite limit, a later allocation would fail and abort the process. With a limit of 0, the kernel locks only a
-    // process to which no limit applies.
+    // With a finite limit, the lock could succeed now, and a later allocation would fail and abort the
+    // process. So a finite limit is lowered to 0 for the call. It then succeeds only if no limit applies to
+    // this process, that is with `CAP_IPC_LOCK`.
     let current = limit.current.map(|_| 0);
     setrlimit(Resource::Memlock, Rlimit { current, ..limit })?;
+
     #[expect(
         unsafe_code,
         reason = "mlockall has no safe wrapper among the enabled features"
@@ -28,17 +33,20 @@ pub fn lock() -> io::Result<()> {
     // Without MCL_ONFAULT, the 512 MiB of the mount log and all stacks would become resident.
     let locked = unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_FUTURE | libc::MCL_ONFAULT) };
     let locked = nix::errno::Errno::result(locked);
+
     setrlimit(Resource::Memlock, limit)?;
     locked?;
     IS_LOCKED.store(true, Ordering::Relaxed);
     Ok(())
 }
 
-/// Runs `work` without the lock, because the kernel refuses to take locked pages back.
+/// Runs `work` without the lock. This is for returning free memory, because the kernel refuses to take locked
+/// pages back.
 pub(crate) fn while_unlocked(work: impl FnOnce()) {
     if !IS_LOCKED.swap(false, Ordering::Relaxed) {
         return work();
     }
+
     #[expect(
         unsafe_code,
         reason = "munlockall has no safe wrapper among the enabled features"
@@ -47,6 +55,7 @@ pub(crate) fn while_unlocked(work: impl FnOnce()) {
     unsafe {
         libc::munlockall();
     }
+
     work();
     lock_or_warn();
 }

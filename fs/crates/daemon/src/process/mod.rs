@@ -1,4 +1,8 @@
-//! The daemon as a process: its signals, log, locks and service manager. Nothing here starts or stops a node.
+//! The daemon as a process: its signals, log, locks, memory and supervisor. Nothing here starts or stops a
+//! node.
+//!
+//! The supervisor is systemd. Without systemd, `bramble run` is a small parent process that speaks the same
+//! protocol, and starts the daemon as its child.
 
 pub(crate) mod binary;
 pub mod failed_starts;

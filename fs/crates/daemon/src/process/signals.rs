@@ -1,4 +1,8 @@
-//! The signals that stop or restart the daemon.
+//! Turns signals into requests to stop or to restart the daemon.
+//!
+//! The difference matters to applications. A stop unmounts the filesystem, and a restart leaves the mount to
+//! the next daemon. SIGINT stops, and SIGUSR1 restarts. SIGTERM can mean either, so the daemon asks systemd
+//! whether it is restarting the service.
 
 use bramble_base::task;
 use tokio::signal::unix::{SignalKind, signal};
@@ -9,11 +13,13 @@ use super::{fd_store, systemd};
 /// What a signal asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StopRequest {
+    /// No daemon follows.
     Stop,
     /// Another daemon follows.
     Restart,
 }
 
+/// The stream of requests. The simulation feeds it without signals.
 pub(crate) struct Signals(pub(crate) mpsc::Receiver<StopRequest>);
 
 impl Signals {
@@ -22,7 +28,9 @@ impl Signals {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut restart = signal(SignalKind::user_defined1())?;
         let (sender, requests) = mpsc::channel(1);
-        // In a task, because a caller that stops waiting during the question to systemd would lose the signal.
+
+        // This is a task of its own, because the question to systemd takes time. A caller of `next` may stop
+        // waiting meanwhile, and the signal would be lost with its future.
         task::spawn(async move {
             loop {
                 let request = tokio::select! {
@@ -38,13 +46,15 @@ impl Signals {
         Ok(Self(requests))
     }
 
+    /// Waits for a request. If none can come any more, that counts as a stop.
     pub(crate) async fn next(&mut self) -> StopRequest {
         self.0.recv().await.unwrap_or(StopRequest::Stop)
     }
 }
 
 async fn meaning_of_sigterm() -> StopRequest {
-    // A parent process ends with its service, so it cannot keep the mount over a restart of that service.
+    // If the parent process of `bramble run` keeps the mount, a restart of the service ends that process too.
+    // No daemon could continue the mount then.
     if !fd_store::belongs_to_parent() && systemd::may_be_restarting().await {
         StopRequest::Restart
     } else {

@@ -1,4 +1,9 @@
-//! Notifies systemd that the daemon is ready, what it waits for, and that it has not hung.
+//! Talks to systemd: sends the daemon's state, asks whether a stop is part of a restart, and feeds the
+//! watchdog.
+//!
+//! systemd restarts a daemon that sends no notification for a minute. That helps only against a daemon that
+//! has hung. A restart brings back neither a majority nor a slow device, so the [`Watchdog`] checks nothing
+//! that depends on these.
 
 use std::path::Path;
 use std::time::Duration;
@@ -28,8 +33,10 @@ pub(crate) fn set_status(what: &str) {
     notify(&[NotifyState::Status(&what.replace('\n', " "))]);
 }
 
-/// Whether systemd stops this service only to start it again. Also true without an answer: an unmount would take the
-/// files away from all applications, and bramble.service sends another signal for a stop.
+/// Whether systemd stops this service only to start it again. False if the process is in no service.
+///
+/// If systemd does not answer, this assumes a restart. A wrong unmount would take the files away from all
+/// applications. And this is asked after SIGTERM, while bramble.service sends SIGINT for a stop.
 pub(crate) async fn may_be_restarting() -> bool {
     let Some(unit) = own_unit() else { return false };
     let jobs = systemctl(&["list-jobs", "--no-legend", "--plain"]);
@@ -37,13 +44,13 @@ pub(crate) async fn may_be_restarting() -> bool {
         Ok(Ok(jobs)) => has_restart(&jobs, &unit),
         answer => {
             tracing::warn!(?answer, "systemd does not say whether it restarts this service");
-            // A container may show the service of its host, and have no systemd itself.
+            // But without a running systemd there is no restart. A container may see the service of its host.
             sd_notify::booted().unwrap_or(true)
         }
     }
 }
 
-/// The unit of this process.
+/// The service of this process, from the last part of its cgroup's path.
 fn own_unit() -> Option<String> {
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
     let last = groups.lines().filter_map(|line| line.rsplit('/').next());
@@ -52,7 +59,7 @@ fn own_unit() -> Option<String> {
         .next()
 }
 
-/// Whether this list of jobs has a restart of `unit`.
+/// Whether the output of `systemctl list-jobs` has a restart of `unit`. Its lines are `ID UNIT TYPE STATE`.
 fn has_restart(jobs: &str, unit: &str) -> bool {
     let mut jobs = jobs.lines().map(|line| line.split_whitespace().skip(1));
     jobs.any(|mut job| job.next() == Some(unit) && job.next() == Some("restart"))
@@ -84,7 +91,8 @@ impl Watchdog {
 
     /// From now on, notifies only if the threads that serve the mount answer, too.
     pub(crate) fn watch_mount(&mut self, mount: &Path) {
-        let (every, probe) = (self.every, MountProbe::new(mount, ProbeTarget::Threads));
+        let every = self.every;
+        let probe = MountProbe::new(mount, ProbeTarget::Threads);
         let notifications = async move {
             loop {
                 match probe.ask(every).await {
@@ -97,6 +105,7 @@ impl Watchdog {
                 tokio::time::sleep(every).await;
             }
         };
+
         self.task.abort();
         self.task = task::spawn(notifications);
     }

@@ -1,4 +1,11 @@
-//! Reads the variables of `/etc/bramble/environment`. systemd passes a comment on as a part of the value.
+//! Reads the daemon's settings from its environment variables, and explains mistakes in them.
+//!
+//! Administrators set them in `/etc/bramble/environment`, which systemd reads. That looks like a shell
+//! script, but is none: systemd passes a trailing comment on as a part of the value, and drops a line that
+//! begins with `export`. So the parsers here tolerate comments, quotes and either case.
+//!
+//! No mistake keeps the daemon from starting. Each one gives a warning in the log and in `status`
+//! (`warnings`), and so does a line of the file whose name seems misspelt.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -9,12 +16,15 @@ use tracing_subscriber::filter::Targets;
 
 use crate::node::environment::Tuning;
 
-/// Log lines that are written unless `BRAMBLE_LOG` says otherwise. With four cores, `lsm_tree::tree` would warn at each start
-/// that unpartitioned filters do not fit its cache. Ours are partitioned or pinned.
+/// Log lines that are written unless `BRAMBLE_LOG` says otherwise. `lsm_tree::tree` is muted, because with
+/// four cores it would warn at each start that unpartitioned filters do not fit its cache. That does not
+/// apply: Bramble's filters are partitioned or pinned.
 pub(super) const LOGGED: &str = "info,openraft=error,lsm_tree=warn,lsm_tree::tree=error";
+/// A filter without a default level may name only these. See [`parse_log_filter`].
 const LOGGING_CRATES: [&str; 6] = ["bramble", "raftstore", "openraft", "fjall", "lsm_tree", "fuser"];
 
 const FILE: &str = "/etc/bramble/environment";
+/// All variables that Bramble reads.
 const NAMES: [&str; 9] = [
     "BRAMBLE_LOG",
     web::WEB_VARIABLE,
@@ -26,11 +36,12 @@ const NAMES: [&str; 9] = [
     "BRAMBLE_SCHEDULE_SPEED",
     "BRAMBLE_TOKEN",
 ];
-/// A name with more typos belongs to another tool.
+/// A name that is further from all of ours probably belongs to another tool, unless it begins with `BRAMBLE`.
 const TYPOS_MAX: usize = 2;
 const LINE_WARNINGS_MAX: usize = 8;
 
-/// systemd drops a wrong line, so only the file shows it. Like the variables, it counts as it was at the start.
+/// Warnings about lines of the file. A dropped or misspelt line sets none of our variables, so only the file
+/// shows it. The file is read once, because the variables do not change after the start either.
 static LINE_WARNINGS: LazyLock<Vec<String>> = LazyLock::new(|| {
     let text = std::fs::read(FILE).unwrap_or_default();
     String::from_utf8_lossy(&text)
@@ -53,16 +64,14 @@ pub struct VariableError {
 /// Empty if the variable is not set. The case of its name does not matter.
 pub(crate) fn value_of(name: &str) -> String {
     let in_other_case = || {
-        Some(
-            std::env::vars_os()
-                .find(|(given, _)| given.eq_ignore_ascii_case(name))?
-                .1,
-        )
+        let (_, value) = std::env::vars_os().find(|(given, _)| given.eq_ignore_ascii_case(name))?;
+        Some(value)
     };
     let value = std::env::var_os(name).or_else(in_other_case).unwrap_or_default();
     value.to_string_lossy().into()
 }
 
+/// Parses the variable `name`. `parser` gets an empty text if it is not set, and chooses the default then.
 fn read<T>(
     name: &'static str,
     expected: &'static str,
@@ -80,6 +89,7 @@ pub(super) fn log_filter() -> Result<Targets, VariableError> {
     read("BRAMBLE_LOG", "error, warn, info or debug", parse_log_filter)
 }
 
+/// How long Docker's start waits for the filesystem.
 pub fn docker_wait() -> Result<Duration, VariableError> {
     let expected = "a time such as 10m, `no` for no wait, or `none` for no limit";
     read("BRAMBLE_DOCKER_WAIT", expected, |text| {
@@ -87,7 +97,8 @@ pub fn docker_wait() -> Result<Duration, VariableError> {
     })
 }
 
-/// Whether the daemon may end and start the applications outside of containers that have lost the mount.
+/// Whether the daemon may end and start the applications outside of containers that have lost the mount. The
+/// default is yes.
 pub(crate) fn ends_applications() -> Result<bool, VariableError> {
     read("BRAMBLE_END_PROGRAMS", "yes or no", |text| {
         parse::boolean(text)
@@ -106,6 +117,7 @@ impl Tuning for VariableTuning {
     }
 }
 
+/// A message for each invalid value, and for each line of the file that has no effect.
 pub(crate) fn warnings() -> impl Iterator<Item = String> {
     let errors = [log_filter().err(), docker_wait().err(), ends_applications().err()];
     errors
@@ -116,7 +128,8 @@ pub(crate) fn warnings() -> impl Iterator<Item = String> {
         .chain(LINE_WARNINGS.clone())
 }
 
-/// Leaves the value out, because it can be a secret.
+/// Says why a line of the file has no effect, if it seems meant for Bramble or begins with `export`. The
+/// message leaves the value out, because it can be a secret.
 fn line_warning(line: &str) -> Option<String> {
     let typed = line.split_once('=')?.0.trim();
     let name = typed.to_ascii_uppercase();
@@ -124,6 +137,7 @@ fn line_warning(line: &str) -> Option<String> {
         .iter()
         .map(|known| (strsim::osa_distance(&name, known), known))
         .min()?;
+
     let remedy = if name.starts_with(['#', ';']) || typos == 0 {
         return None;
     } else if name.split_whitespace().next() == Some("EXPORT") {
@@ -133,12 +147,14 @@ fn line_warning(line: &str) -> Option<String> {
     } else {
         return None;
     };
+
     Some(format!(
         "the line {typed:?} is ignored. In {FILE}, {remedy}. Then restart the daemon"
     ))
 }
 
-/// `Duration::MAX` means no limit. `never` is refused, because it can mean "never wait" or "never give up".
+/// Parses a time. "no" means no wait. "yes", "none" and an empty text mean no limit, which is
+/// `Duration::MAX`. "never" is refused, because it can mean "never wait" or "never give up".
 pub fn parse_wait_limit(text: &str) -> Result<Duration, ValueError> {
     parse::duration(text).or_else(|error| match parse::boolean(text) {
         Ok(false) => Ok(Duration::ZERO),
@@ -156,7 +172,9 @@ fn parse_log_filter(text: &str) -> Option<Targets> {
         "" => LOGGED.parse().ok()?,
         text => text.parse().ok()?,
     };
-    // The parser takes a mistyped level for a module, and would switch all other modules off.
+
+    // The parser takes a mistyped level for the name of a module, and would switch all other modules off. So
+    // a filter needs a default level, or must name only crates that really log.
     let is_known = |(target, _): (&str, _)| LOGGING_CRATES.iter().any(|name| target.starts_with(name));
     (filter.default_level().is_some() || filter.iter().all(is_known)).then_some(filter)
 }
