@@ -1,4 +1,19 @@
-//! `init` and `join`: they create a node's store. After a failure, they leave nothing behind.
+//! Creates a node's store, for `bramble init` and `bramble join`.
+//!
+//! [`init`] makes the first store of a new cluster, with the cluster's certificate authority. It only marks
+//! the node as the founder, and the first start of the daemon commits the cluster's state.
+//!
+//! [`join`] needs a running node and a join token, which has a secret and the fingerprint of the authority:
+//!
+//! 1. It checks the configuration and the device, fetches the authority's certificate, and compares it with
+//!    the fingerprint. So the secret goes only to the right cluster.
+//! 2. It prepares the store, and then asks to join. That uses the token up, and returns an id and
+//!    credentials.
+//! 3. It completes the store, and tells the cluster whether that has worked. The cluster removes a new node
+//!    that neither confirms nor starts.
+//!
+//! A failure leaves no store behind, because a [`NewStore`] counts only once it is committed. The exception
+//! is a lost confirmation in step 3.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -30,7 +45,7 @@ pub const FIRST_NODE: NodeId = 1;
 const STORE_BYTES_MIN: u64 = 64 << 20;
 /// How long to wait for a peer's answer.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A node with data joins without its forecast after this time.
+/// How long to wait for the forecast of a join's effects.
 const FORECAST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a node could not be created.
@@ -60,6 +75,7 @@ pub enum CreateError {
     /// The cluster refused for now. Nothing has changed, and the token is still valid.
     #[error("the cluster cannot accept the node now: {0}")]
     NotYet(String),
+    /// The cluster has accepted the node, but its store could not be written.
     #[error("{0}. The token is used up: `bramble token` prints another one")]
     NotStored(Box<CreateError>),
     #[error(
@@ -80,12 +96,14 @@ pub fn init(
     config.validate()?;
     check_listen(&config.listen)?;
     check_free_space(&*disk, store)?;
+
     let new = NewStore::prepare(disk, store)?;
     let cluster_id = random_hex()?;
     let authority = Authority::create(&cluster_id)?;
     let token =
         JoinToken::generate(authority.fingerprint()?).map_err(|e| CreateError::Random(e.to_string()))?;
     Credentials::issue(&authority, &config.name, FIRST_NODE)?.save(new.layout())?;
+
     let identity = Identity {
         format_version: FORMAT_VERSION,
         cluster_id,
@@ -121,7 +139,8 @@ pub async fn join(
         .await
 }
 
-/// A machine that has found its cluster, and has changed nothing yet.
+/// A machine that has found its cluster, and has changed nothing yet. The command can show a forecast before
+/// it goes on.
 pub struct JoinAttempt<'a> {
     disk: Arc<dyn Disk>,
     store: &'a Path,
@@ -133,6 +152,7 @@ pub struct JoinAttempt<'a> {
 }
 
 impl<'a> JoinAttempt<'a> {
+    /// Makes all checks that need no change, and verifies that `peer` belongs to the token's cluster.
     pub async fn begin(
         disk: Arc<dyn Disk>,
         store: &'a Path,
@@ -142,11 +162,13 @@ impl<'a> JoinAttempt<'a> {
     ) -> Result<Self, CreateError> {
         config.validate()?;
         let listen = if MemoryDir::of(store).is_in_use() {
-            // The daemon of this machine works without a device. It listens there, and will use the new store.
+            // A temporary node runs here, because the device has failed. It already listens on this address,
+            // so a test would find it taken. Its daemon will use the new store.
             config.listen.resolve(&SystemResolver)?
         } else {
             check_listen(&config.listen)?
         };
+
         let peer = peer.resolve(&SystemResolver)?;
         let space = check_free_space(&*disk, store)?;
         if peer == listen {
@@ -159,6 +181,7 @@ impl<'a> JoinAttempt<'a> {
                 "other machines cannot reach this node at {listen}: give an address of this machine in their network with --listen"
             )));
         }
+
         let authority_pem = tls::fetch_authority(peer, token.ca_fingerprint, PEER_TIMEOUT).await?;
         Ok(Self {
             disk,
@@ -171,7 +194,8 @@ impl<'a> JoinAttempt<'a> {
         })
     }
 
-    /// Asks what the join would do to space and safety. `None` after any failure, because the join reports its own.
+    /// Asks what the join would do to space and safety. `None` after any failure, because the join itself
+    /// will report what is wrong.
     pub async fn forecast(&self, keeps_data: Option<bool>) -> Option<ForecastResponse> {
         let request = ForecastRequest {
             change: NodeChange::Join.into(),
@@ -184,7 +208,8 @@ impl<'a> JoinAttempt<'a> {
         tokio::time::timeout(FORECAST_TIMEOUT, answer).await.ok()?.ok()
     }
 
-    /// Without `keeps_data`, the node keeps data unless it replaces one without.
+    /// Joins, and returns the new node's id. `keeps_data` says whether the node stores chunks. With `None` it
+    /// does, unless it replaces a node that did not.
     pub async fn join(self, keeps_data: Option<bool>) -> Result<NodeId, CreateError> {
         let peer = self.peer;
         let refused = |error: WireError| match error {
@@ -200,7 +225,9 @@ impl<'a> JoinAttempt<'a> {
             authority_pem,
             ..
         } = self;
-        // The store is prepared before the token is used up, because most of what can fail here fails now.
+
+        // The store is prepared before the token is used up. So most local problems show while the token is
+        // still valid.
         let new = NewStore::prepare(disk, store)?;
         let request = KeyRequest::create(&config.name)?;
         let call = JoinRequest {
@@ -217,6 +244,7 @@ impl<'a> JoinAttempt<'a> {
         let response = joiner::join(peer, tls::joiner_config(&authority_pem), call)
             .await
             .map_err(refused)?;
+
         let authority = Authority {
             certificate_pem: response.ca_certificate_pem,
             key_pem: response.ca_key_pem,
@@ -236,18 +264,22 @@ impl<'a> JoinAttempt<'a> {
             takeover: None,
             is_temporary: false,
         };
-        let members = response.members.into_iter().map(|m| {
+        let members = response.members.into_iter().map(|member| {
             (
-                m.node_id,
+                member.node_id,
                 Member {
-                    name: m.name,
-                    listen: m.listen,
+                    name: member.name,
+                    listen: member.listen,
                 },
             )
         });
+
+        // A failure is returned only after the cluster has heard of it, so that it can remove the node at
+        // once.
         let stored = credentials.save(new.layout()).map_err(CreateError::from);
         let stored = stored.and_then(|()| Ok(new.commit(config, &identity, &members.collect::<Vec<_>>())?));
-        let (node_id, failed) = (response.node_id, stored.is_err());
+        let node_id = response.node_id;
+        let failed = stored.is_err();
         let mut finished = Ok(());
         if response.is_pending {
             finished = joiner::finish(
@@ -257,13 +289,16 @@ impl<'a> JoinAttempt<'a> {
             )
             .await;
         }
+
         stored.map_err(|error| CreateError::NotStored(Box::new(error)))?;
-        // The confirmation may have arrived, so the store must stay.
+        // The store stays even after this error: the confirmation may have arrived, and only its answer was
+        // lost.
         finished.map_err(CreateError::Unconfirmed)?;
         Ok(node_id)
     }
 }
 
+/// The message for a failed request to join.
 fn explain(error: &WireError, peer: SocketAddr) -> String {
     match error {
         WireError::Refused(why) => format!("the cluster refuses: {why}"),
@@ -292,7 +327,8 @@ fn check_free_space(disk: &dyn Disk, store: &Path) -> Result<Option<Space>, Crea
     Ok(Some(space))
 }
 
-/// Space for chunks, for the join request. There 0 means unknown, so a full device reports one byte.
+/// The free space for chunks, for the join request. In that request 0 means unknown, so a full device reports
+/// one byte.
 fn space_for_chunks(space: Option<Space>, reserve_percent: u8) -> u64 {
     space.map_or(0, |space| {
         StoreOptions {

@@ -1,5 +1,14 @@
-//! Gives a node a certificate of a new authority. The administrator carries the authority from node to node in a file, because a
-//! thief who has the old key can forge any connection between nodes.
+//! Replaces the cluster's certificate authority, for `bramble rekey`.
+//!
+//! Every store has the authority's key, so a thief of one device can pose as any node. The nodes cannot
+//! exchange a new key over their own connections, because the thief could forge those. So the administrator
+//! carries it in a file:
+//!
+//! 1. [`RekeyFile::create`] makes a new authority, and lists the present members.
+//! 2. With the daemons stopped, [`RekeyFile::install`] issues a new certificate on each node, and replaces
+//!    the old credentials in its store.
+//!
+//! The file is installed only if it is intact, belongs to this cluster, and lists this node.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -40,10 +49,11 @@ pub enum RekeyError {
 #[derive(Serialize, Deserialize)]
 pub struct RekeyFile {
     cluster_id: String,
-    /// Their names, by id.
+    /// The names of the nodes that may install the file, by id.
     members: BTreeMap<NodeId, String>,
     authority: Authority,
-    /// A damaged authority can still sign, but no other node would accept the certificate.
+    /// Detects a damaged copy of the file. A damaged authority may still sign a certificate, but no other
+    /// node would accept that.
     authority_sha256: String,
 }
 
@@ -59,7 +69,7 @@ impl RekeyFile {
     }
 
     pub fn parse(bytes: &[u8]) -> Result<Self, RekeyError> {
-        // The error of the parser could quote the key.
+        // The parser's error is dropped, because it could quote the key.
         let file = serde_json::from_slice::<Self>(&parse::edited_file(bytes)).ok();
         file.filter(|file| file.authority_sha256 == sha256(&file.authority))
             .ok_or(RekeyError::Damaged)
@@ -68,7 +78,8 @@ impl RekeyFile {
     /// Replaces the credentials in the store at `path`. The node keeps its id. Returns its name.
     pub fn install(&self, path: &Path) -> Result<String, RekeyError> {
         let memory = MemoryDir::of(path);
-        // Only root can open the locks, and only root can have a mount.
+        // The lock shows a daemon, and also a mount that waits for the next one. Only root can open the
+        // locks, but only root can have a mount.
         let locks = instance_locks::open(&memory).ok();
         let is_kept = locks
             .as_ref()
@@ -76,17 +87,22 @@ impl RekeyFile {
         if is_kept || memory.is_in_use() {
             return Err(RekeyError::Running);
         }
+
         let store = Store::open(Arc::new(RealDisk), path)?;
-        let (name, id) = (store.config.name.clone(), store.identity.node_id);
+        let name = store.config.name.clone();
+        let id = store.identity.node_id;
         if store.identity.cluster_id != self.cluster_id {
             return Err(RekeyError::OtherCluster);
         }
         if !self.members.contains_key(&id) {
             return Err(RekeyError::NoMember { name, id });
         }
+
         let credentials = Credentials::issue(&self.authority, &name, id)?;
         let copies = memory.copies().root();
-        // A temporary node would start with the old authority.
+
+        // Remove the copies of the old credentials in `/run/bramble`. After a failure of the device, a
+        // temporary node would start with them.
         if copies.exists() {
             memory.remove().map_err(|error| StoreError::io(copies, error))?;
         }

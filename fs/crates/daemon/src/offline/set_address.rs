@@ -1,4 +1,11 @@
-//! Changes a node's address while the cluster itself cannot: see [`addresses`].
+//! Changes a node's address in one store, without the cluster.
+//!
+//! Nodes find each other by the addresses in the replicated state, which only a leader can change. If all
+//! machines have new addresses, they cannot elect one. So the administrator tells each store directly.
+//!
+//! A node's own address is in its configuration. For another node, the store gets an *override*
+//! ([`address_overrides`]), which names the address that it replaces. It applies only while the replicated
+//! state still has that old address, so it cannot hide a later change.
 
 use bramble_data_dir::address::NodeAddress;
 use bramble_data_dir::address_overrides::{self, SetAddress};
@@ -42,6 +49,7 @@ pub fn set_address(
         saved.map_err(|error| StoreError::io(&layout.config(), error))?;
         return Ok(ChangedAddress::Own);
     }
+
     let mut members = layout::load_members(layout);
     let names: Vec<&str> = members.iter().map(|(_, member)| member.name.as_str()).collect();
     let names = names.join(", ");
@@ -51,21 +59,23 @@ pub fn set_address(
             names,
         });
     };
-    let mut all = address_overrides::load(layout);
-    let earlier = all
+
+    let mut overrides = address_overrides::load(layout);
+    let earlier = overrides
         .iter()
         .find(|set| set.name == name && set.listen == member.listen);
     let set = SetAddress {
         name: name.to_owned(),
         listen: listen.to_string(),
-        // `member.listen` may be an earlier address that was set here. The replicated state does not contain
-        // that one, but the address before it.
+        // After an earlier override, `member.listen` is that override's address, which the replicated state
+        // has never had. The new override must replace the same address as the earlier one.
         instead_of: earlier.map_or_else(|| member.listen.clone(), |set| set.instead_of.clone()),
     };
+
     member.listen.clone_from(&set.listen);
-    all.retain(|other| other.name != name);
-    all.push(set);
-    layout::save_json(layout, &layout.addresses(), &all)?;
+    overrides.retain(|other| other.name != name);
+    overrides.push(set);
+    layout::save_json(layout, &layout.addresses(), &overrides)?;
     layout::save_members(layout, &members)?;
     Ok(ChangedAddress::Other)
 }

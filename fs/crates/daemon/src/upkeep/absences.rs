@@ -1,7 +1,16 @@
-//! Decides whether a node that is away will get a snapshot instead of the log entries that it has missed.
+//! Decides whether a node that is away will get a Raft snapshot instead of the log entries that it has
+//! missed.
 //!
-//! Raft sends a snapshot only if the leader has purged an entry that the node needs. The log's size says little about
-//! the time of its replay: one small entry can change a thousand files.
+//! The log's size says little about the time of its replay: one small entry can change a thousand files. A
+//! node that returns can then need longer for the log than for a copy of all metadata. But Raft sends a
+//! snapshot only if the leader has purged an entry that the node needs.
+//!
+//! So the leader counts the changes that it applies ([`ChangeCounter`]), and notes the count at which each
+//! node went away ([`Absences`]). From the difference it estimates the time of the replay, and compares that
+//! with the time of a snapshot. If the snapshot is faster, `housekeeping.rs` purges the log through an entry
+//! that the node lacks.
+//!
+//! This only chooses between two correct ways to catch up, so rough estimates are enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,6 +40,7 @@ impl ChangeCounter {
 
 impl Observer for ChangeCounter {
     fn applied(&self, _index: u64, events: &[Event]) {
+        // Events that only concern the accounting of chunks do not count.
         let changes = events
             .iter()
             .filter(|event| !matches!(event, Event::ChunkShrunk { .. } | Event::ChunkShared { .. }));
@@ -52,15 +62,17 @@ pub struct MissedLog {
     pub node: NodeId,
     /// An entry that the node lacks.
     pub index: u64,
-    /// The changes that a snapshot spares it.
+    /// The work that a snapshot saves: the missed changes, less the cost of fetching each entry's payload.
     spared_changes: u64,
 }
 
 impl MissedLog {
-    /// `device` is that of the leader. Most clusters have the same kind in all nodes.
+    /// Whether receiving `state_bytes` of metadata takes less time than the replay. `device` is that of the
+    /// leader, and stands in for the absent node's: most clusters have the same kind in all nodes.
     #[must_use]
     pub fn is_snapshot_faster(&self, state_bytes: u64, device: Option<&DeviceSpeed>) -> bool {
-        // The engine writes a received row again when it merges its files.
+        // Only half of the device's rate counts, because the engine writes a received row again when it
+        // merges its files.
         let bytes_per_s = device.map_or(SNAPSHOT_BYTES_PER_S, |device| {
             device.share(2, 1..=SNAPSHOT_BYTES_PER_S)
         });
@@ -73,7 +85,9 @@ impl MissedLog {
 pub struct Absences(BTreeMap<NodeId, LogProgress>);
 
 impl Absences {
-    /// Notes which nodes are `away`. Returns the longest replay that the log still allows, if it is a long one.
+    /// Notes which nodes are `away` at the log's end `now`. Returns the node that a snapshot would spare the
+    /// most work, if that is much. A node is left out if the log is already purged through an entry that it
+    /// lacks, because it gets a snapshot anyway.
     pub fn update(
         &mut self,
         away: &BTreeSet<NodeId>,
@@ -81,6 +95,7 @@ impl Absences {
         purged_index: u64,
     ) -> Option<MissedLog> {
         self.0.retain(|node, _| away.contains(node));
+
         let missed = away.iter().map(|node| {
             let since = self.0.entry(*node).or_insert(now);
             let entries = now.last_index.saturating_sub(since.last_index);
@@ -90,6 +105,7 @@ impl Absences {
                 spared_changes: (now.changes - since.changes).saturating_sub(entries * ENTRY_COST_CHANGES),
             }
         });
+
         missed
             .filter(|missed| missed.index > purged_index && missed.spared_changes >= REPLAY_CHANGES_MIN)
             .max_by_key(|missed| missed.spared_changes)

@@ -1,4 +1,12 @@
 //! Starts the compression of the store, once the node can no longer go back to a release without it.
+//!
+//! An older binary would take compressed records for damage, or for data. So a store in the old format stays
+//! uncompressed during an upgrade, while the node may still be downgraded. That ends when the cluster has
+//! reached this binary's minimum feature level.
+//!
+//! The node then raises the format version in its identity file, durably, and compresses only after that.
+//! Every release checks this version first, and refuses a newer store. So no binary reads records that it
+//! does not know.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,14 +17,15 @@ use raftstore::blocking;
 use raftstore::journal::Journal;
 use raftstore::meta::MetaStore;
 
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(60);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_mins(1);
 
+/// A background task, which each start of the node runs.
 pub struct CompressionStart {
     pub layout: Layout,
     pub identity: Identity,
     pub meta: Arc<MetaStore>,
     pub journal: Arc<Journal>,
-    /// `None` if the administrator wants raw chunks.
+    /// `None` if the administrator has switched compression off. That affects only chunks.
     pub chunks: Option<Arc<ChunkStore>>,
 }
 
@@ -25,7 +34,7 @@ impl CompressionStart {
     pub async fn run(self) {
         if self.identity.format_version < COMPRESSED_FORMAT_VERSION {
             bramble_cluster::minimum_level::reached(&self.meta).await;
-            // Each release checks this version first. Without it, one would take compressed records for damage or for data.
+
             let identity = Identity {
                 format_version: COMPRESSED_FORMAT_VERSION,
                 ..self.identity
@@ -35,7 +44,9 @@ impl CompressionStart {
                 tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
             }
         }
-        // The leader limits all journals by the size of its own, so they must shrink alike.
+
+        // Every node compresses its journal, whatever its setting. The leader decides by the size of its own
+        // journal when data moves out of all journals, so the others must not be larger.
         self.journal.start_compression();
         if let Some(chunks) = self.chunks {
             chunks.start_compression();

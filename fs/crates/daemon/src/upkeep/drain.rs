@@ -1,5 +1,8 @@
-//! Draining prepares a node for a shutdown or for maintenance. The node gives away what moves quickly, such
-//! as leadership. Its data stays, and it continues to serve its mount.
+//! Remembers that `bramble drain` has prepared this node for a shutdown or for maintenance.
+//!
+//! A draining node gives away what moves quickly: leadership and the virtual address. Its data stays, and it
+//! continues to serve its mount. This module only holds the flag, which those parts read. It is a file in the
+//! node's own store, so it can be changed without a quorum, and survives a reboot.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -30,7 +33,8 @@ impl Drain {
 
     /// Starts or ends draining, durably.
     pub fn set(&self, on: bool) -> Result<(), StoreError> {
-        let (disk, path) = (&**self.layout.disk(), self.layout.draining());
+        let disk = &**self.layout.disk();
+        let path = self.layout.draining();
         let done = if on {
             let text = b"This node is draining; `bramble drain --undo` ends that.\n";
             files::replace_file(disk, &path, text, 0o644)
@@ -41,6 +45,7 @@ impl Drain {
                 Ok(()) => files::sync_parent(disk, &path),
             }
         };
+
         done.map_err(|error| StoreError::io(&path, error))?;
         self.on.store(on, Ordering::Relaxed);
         Ok(())

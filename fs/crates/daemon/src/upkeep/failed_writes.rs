@@ -1,5 +1,12 @@
-//! Records writes that the device refused. A bad sector can often still be read, so a node that only restarts
-//! would soon write to the same sector again.
+//! Records writes that the device has refused, so that the next daemon does not repeat them forever.
+//!
+//! A failed write ends the daemon. But a bad sector can often still be read, so the next start finds no
+//! damage. The journal reuses its files, and would soon write to the same sector again.
+//!
+//! So the daemon notes each failure of the journal before it ends. If the texts of the last two are equal,
+//! the next start replaces the journal (`storage.rs`). The record is in the journal's directory, and goes
+//! away with it. A refused chunk only counts as one of the few repairs that a device gets in a week
+//! (`repairs.rs`).
 
 use bramble_data_dir::files;
 use bramble_data_dir::layout::{Layout, save_json};
@@ -23,13 +30,14 @@ pub fn note_journal(layout: &Layout, what: &str) {
     failures.0.push(what.to_owned());
     let surplus = failures.0.len().saturating_sub(KEPT_MAX);
     failures.0.drain(..surplus);
+
     if let Err(error) = save_json(layout, &layout.journal_failures(), &failures) {
         tracing::warn!(%error, "cannot record the journal's write failure");
     }
 }
 
 /// Returns what the journal could not do twice in a row. The journal must be replaced then. Its files are
-/// moved aside, and no other file gets the bad sectors while they exist.
+/// moved aside and not deleted, so that no other file gets the bad sectors while they exist.
 #[must_use]
 pub fn repeated_in_journal(layout: &Layout) -> Option<String> {
     let mut failures = load(layout).0;
@@ -43,6 +51,7 @@ pub fn count_chunks(layout: &Layout, clock: &dyn Clock, what: &str) -> Result<()
     Repairs::new(layout, clock).count(&format!("the chunks: {what}"))
 }
 
+/// Empty if the record is missing or damaged.
 fn load(layout: &Layout) -> Failures {
     files::read(&**layout.disk(), &layout.journal_failures())
         .ok()

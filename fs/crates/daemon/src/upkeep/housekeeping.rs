@@ -1,11 +1,23 @@
-//! Keeps the journal within its limits: purges old entries from Raft's log.
+//! Keeps the journal within its limits, by purging old entries from Raft's log.
 //!
-//! An entry may be purged once the key-value engine has its changes on the device, and no file uses payload
-//! at or below it. So a node that installs a snapshot finds the data of that snapshot's files either in
-//! chunks, which are replicated and repaired, or in the log that follows the snapshot.
+//! The journal holds Raft's log, and its entries also carry the bytes of small writes, their *payload*. So an
+//! entry may be purged only when two things hold:
 //!
-//! The leader purges earlier for a node that has missed many changes ([`super::absences`]). The journal then keeps the
-//! payload of purged entries, and that node fetches it as it fetches missing chunks.
+//! - The metadata engine has the entry's changes on the device. A flush of the engine achieves that. It is
+//!   what Raft calls a snapshot here, so `metrics.snapshot` is the last flushed entry.
+//! - No file uses payload at or below it. The leader's *merger* achieves that, by copying old payload into
+//!   chunks. The functions at the end of this file tell it how far to go.
+//!
+//! So a node that installs a Raft snapshot finds the data of that snapshot's files either in chunks, which
+//! are replicated and repaired, or in the log that follows the snapshot.
+//!
+//! Each node runs [`Housekeeping`] for its own journal. It begins a purge at three quarters of the limit in
+//! bytes, or at the limit in entries, and leaves half. It holds back for a node that is receiving a snapshot,
+//! unless the journal has reached twice its limit.
+//!
+//! There is one exception to the second rule. The leader purges early for a node that has missed many
+//! changes, so that Raft sends it a snapshot ([`super::absences`]). The journal then keeps the payload of the
+//! purged entries, and that node fetches it as it fetches missing chunks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,15 +50,18 @@ const PURGE_ENTRIES_MIN: u64 = 64;
 
 /// Voters begin the flush for a purge this long after each other.
 const FLUSH_TURN: Duration = Duration::from_secs(2);
+/// The voters are spread over this many turns.
 const FLUSH_TURNS: usize = 3;
 
+/// The background task that purges this node's log.
 pub struct Housekeeping {
     pub raft: Raft,
     pub meta: Arc<MetaStore>,
     pub journal: Arc<Journal>,
     pub chunks: Arc<ChunkStore>,
-    /// For a while, the log keeps the entries that a node needs after one of these snapshots.
+    /// The Raft snapshots that this node is sending. Their receivers will need the entries that follow them.
     pub transfers: Arc<Transfers>,
+    /// Each purge also triggers a comparison of the metadata with that of the other nodes.
     pub checksums: Arc<MetaChecksums>,
     pub layout: Layout,
     pub device: Option<DeviceSpeed>,
@@ -59,7 +74,9 @@ impl Housekeeping {
     pub async fn run(self) {
         let changes = Arc::new(ChangeCounter::default());
         self.meta.observe(changes.clone());
-        let (mut absences, mut low_watermark) = (Absences::default(), 0);
+        let mut absences = Absences::default();
+        let mut low_watermark = 0;
+
         loop {
             tokio::select! {
                 () = task::next_round(self.interval) => {}
@@ -76,17 +93,20 @@ impl Housekeeping {
     /// Purges an entry that an absent node lacks, if a snapshot is faster for that node than the log.
     async fn purge_for_absent(&self, absences: &mut Absences, changes: u64) {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        // Only a leader has these times.
+        // Only a leader knows when each node last answered. On other nodes, nobody counts as away.
         let answers = metrics.heartbeat.iter().flatten();
         let away = answers
             .filter(|(id, at)| **id != metrics.id && at.is_none_or(|at| at.elapsed() >= FOLLOWS_WITHIN))
             .map(|(id, _)| *id)
             .collect();
+
         let last_index = metrics.last_log_index.unwrap_or(0);
         let purged = metrics.purged.map_or(0, |id| id.index);
         let Some(missed) = absences.update(&away, LogProgress { last_index, changes }, purged) else {
             return;
         };
+
+        // The purge must not take entries that a present node or the receiver of a snapshot still needs.
         let present = metrics
             .replication
             .iter()
@@ -100,6 +120,7 @@ impl Housekeeping {
             // Another node would need a snapshot, too.
             return;
         }
+
         let layout = self.layout.clone();
         let state_bytes = tokio::task::spawn_blocking(move || bytes_of(&**layout.disk(), &layout.meta()));
         if let Ok(state_bytes) = state_bytes.await
@@ -114,18 +135,24 @@ impl Housekeeping {
         }
     }
 
+    /// Purges as far as the limits ask and the rules allow. `low_watermark` is the log index below which no
+    /// file uses payload, as the last check has found it.
     async fn check(&self, low_watermark: &mut u64) -> Result<(), KvError> {
         *low_watermark = payload_low_watermark(&self.meta, *low_watermark)?;
         self.journal.set_payload_low_watermark(*low_watermark);
+
         let stats = self.journal.stats();
         let limits = limits_within(self.chunks.free_space().free_bytes(), &stats, &self.limits);
         let Some(wanted) = purge_target(&stats, &limits) else {
             return Ok(());
         };
+
+        // Keep the payload that files use, and then the entries that the receiver of a snapshot needs.
         let wanted = wanted.min(low_watermark.saturating_sub(1));
         self.await_flush_turn(wanted).await;
         let held = self.transfers.purge_limit();
         let target = wanted.min(transfer_limit(held, &stats, &self.limits));
+
         let purged = self
             .raft
             .metrics()
@@ -136,13 +163,18 @@ impl Housekeeping {
             let reached = self.purge(target).await;
             self.checksums.log_is_cut();
             if is_far_over(&stats, &self.limits) {
+                // Raft itself keeps entries that it is still sending to a slow node. This ends those streams.
                 self.transfers.set_overdue(reached);
             }
         }
         Ok(())
     }
 
-    /// All journals are due together. A node waits only for its own clock, and only while its journal has free space.
+    /// Delays the flush for a purge up to `target`, so that the voters do not all flush at once.
+    ///
+    /// All journals have the same entries, so they are due together. A flush slows its device's journal, and
+    /// commits stay fast only while a majority does not flush. Each voter derives its turn from its position
+    /// in the membership, without a message. It stops waiting as soon as its journal is full.
     async fn await_flush_turn(&self, target: u64) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let turn = metrics
@@ -151,6 +183,7 @@ impl Housekeeping {
             .position(|id| id == metrics.id)
             .unwrap_or(0)
             % FLUSH_TURNS;
+
         let has_free_space = |stats: JournalStats| {
             stats.space == SpaceCondition::Ok && stats.weighted_bytes() < self.limits.journal_bytes_max
         };
@@ -164,19 +197,24 @@ impl Housekeeping {
         }
     }
 
-    /// Purges the log up to `target`, or as far as the engine has its changes on the device. Returns the last such entry.
+    /// Flushes the engine if need be, and purges the log up to `target`, or as far as the flush has come.
+    /// Returns the index up to which it has asked Raft to purge.
     async fn purge(&self, target: u64) -> u64 {
         let flushed = |metrics: &RaftMetrics<TypeConfig>| metrics.snapshot.map_or(0, |id| id.index);
         let flushed_now = || flushed(&self.raft.metrics().borrow_watched());
-        let (trigger, target) = (self.raft.trigger(), target.min(self.meta.applied_index()));
+        let trigger = self.raft.trigger();
+        let target = target.min(self.meta.applied_index());
         if flushed_now() < target && trigger.snapshot().await.is_ok() {
-            // On a full device, the flush waits for the segments that the next check frees.
+            // The wait is limited. On a full device, the flush needs the space of segments that only the next
+            // check frees.
             let wait = self.raft.wait(Some(self.interval));
             let _ = wait
                 .metrics(|metrics| flushed(metrics) >= target, "a flush")
                 .await;
         }
-        // Under steady writes, the target can stay ahead of each slow flush.
+
+        // Purge what is flushed, even if that is less than `target`. Under steady writes, the target can stay
+        // ahead of each slow flush, and nothing would ever be purged.
         let reached = flushed_now().min(target);
         if let Err(error) = trigger.purge_log(reached).await {
             tracing::debug!(%error, "Raft has stopped");
@@ -185,8 +223,8 @@ impl Housekeeping {
     }
 }
 
-/// The log index below which no file uses payload. It never falls, so the search begins at the `last` result. Below that,
-/// the engine may have a deleted row for each synced write.
+/// The log index below which no file uses payload. It never falls, so the search begins at the `last` result.
+/// That matters: below it, the search would have to skip a deleted row for each synced write.
 fn payload_low_watermark(meta: &MetaStore, last: u64) -> Result<u64, KvError> {
     // Read before the payloads: one that is applied in between has a higher index.
     let applied = meta.applied_index();
@@ -198,7 +236,8 @@ fn payload_low_watermark(meta: &MetaStore, last: u64) -> Result<u64, KvError> {
     Ok(oldest.unwrap_or(applied + 1))
 }
 
-/// A journal that has not reached its limit must not grow into the reserve, so it reuses the segments that it has.
+/// Lowers the journal's limit to its present size plus the device's `free_bytes`. On a full device, the
+/// journal then reuses the segments that it has, and does not grow into the device's reserve.
 fn limits_within(free_bytes: u64, stats: &JournalStats, limits: &ResourceLimits) -> ResourceLimits {
     let fitting_bytes = stats.total_bytes.saturating_add(free_bytes);
     ResourceLimits {
@@ -213,26 +252,31 @@ fn limits_within(free_bytes: u64, stats: &JournalStats, limits: &ResourceLimits)
 /// half of what is allowed, so that the engine is flushed rarely.
 #[must_use]
 pub fn purge_target(stats: &JournalStats, limits: &ResourceLimits) -> Option<u64> {
-    let (first, last) = (stats.first_index?, stats.last_index?);
+    let first = stats.first_index?;
+    let last = stats.last_index?;
     let entries = last.saturating_sub(first) + 1;
     let over_entries = entries > limits.journal_entries_max;
     let over_bytes = stats.weighted_bytes() > limits.journal_bytes_max / 4 * 3;
+
     let keep_entries = limits.journal_entries_max / 2;
     let mut keep = entries;
     if over_entries {
         keep = keep.min(keep_entries);
     }
     if over_bytes {
+        // Assume that all entries have the same size.
         let half = u128::from(limits.journal_bytes_max / 2);
         let share = u128::from(entries) * half / u128::from(stats.weighted_bytes().max(1));
         keep = keep.min(u64::try_from(share).unwrap_or(u64::MAX));
     }
+
     (keep < entries).then(|| last.saturating_sub(keep))
 }
 
 /// Whether a purge of the entries after `purged` and up to `target` is worth a flush of the engine.
 fn is_worth_purging(purged: u64, target: u64, stats: &JournalStats, limits: &ResourceLimits) -> bool {
-    // A few large entries can fill several segments, which would stay until more entries follow.
+    // A purge usually waits for many entries. But a few large ones can fill several segments, which would
+    // keep the journal above its limit until more entries follow.
     let is_over = stats.total_bytes > limits.journal_bytes_max;
     let frees_segment = stats
         .oldest_segment_last_index
@@ -243,7 +287,10 @@ fn is_worth_purging(purged: u64, target: u64, stats: &JournalStats, limits: &Res
 /// The last entry that may be purged while another node receives a snapshot that ends at entry `held`. A log
 /// that has grown to twice its limit is purged all the same; the other node then needs another snapshot.
 fn transfer_limit(held: Option<u64>, stats: &JournalStats, limits: &ResourceLimits) -> u64 {
-    held.filter(|_| !is_far_over(stats, limits)).unwrap_or(u64::MAX)
+    match held {
+        Some(last) if !is_far_over(stats, limits) => last,
+        _ => u64::MAX,
+    }
 }
 
 fn is_far_over(stats: &JournalStats, limits: &ResourceLimits) -> bool {
@@ -259,10 +306,12 @@ const IDLE_MIN_PART: u64 = 16;
 /// space in the journal for when they do. `None` if the journal holds little.
 #[must_use]
 pub fn idle_merge_target(stats: &JournalStats, limits: &ResourceLimits) -> Option<u64> {
-    let (first, last) = (stats.first_index?, stats.last_index?);
+    let first = stats.first_index?;
+    let last = stats.last_index?;
     if stats.weighted_bytes() <= limits.journal_bytes_max / IDLE_MIN_PART {
         return None;
     }
+
     let entries = u128::from(last.saturating_sub(first) + 1);
     let keep =
         entries * u128::from(limits.journal_bytes_max / IDLE_KEEP_PART) / u128::from(stats.weighted_bytes());
@@ -270,7 +319,8 @@ pub fn idle_merge_target(stats: &JournalStats, limits: &ResourceLimits) -> Optio
         .filter(|cut| *cut >= first)
 }
 
-/// `df` counts payload only once it is in a chunk. So on nearly full devices, all payload moves early.
+/// Chooses the merger's target on nearly full devices. `df` counts payload only once it is in a chunk, so it
+/// could offer space that the payload in the journal will need. All payload then moves early.
 #[derive(Default)]
 pub struct EarlyMerge {
     /// The target, and the time until which it stays.
@@ -281,9 +331,13 @@ impl EarlyMerge {
     /// The last entry whose payload should move. `None` while the whole journal fits into the cluster's `free_bytes`.
     pub fn target(&self, stats: &JournalStats, free_bytes: u64, now: Moment) -> Option<u64> {
         let (target, until) = &mut *self.chosen.lock();
-        // A target that followed each write would make a chunk for each.
+        // The target stays for a while. One that followed each write would make a tiny chunk for each.
         if now >= *until {
-            *target = stats.last_index.filter(|_| stats.live_bytes > free_bytes);
+            *target = if stats.live_bytes > free_bytes {
+                stats.last_index
+            } else {
+                None
+            };
             *until = now + INTERVAL / 2;
         }
         *target

@@ -1,4 +1,8 @@
-//! Detects pauses in which work that can wait does not disturb applications.
+//! Detects pauses in which background work does not disturb applications.
+//!
+//! The merger and the cleaner move data on the device, and prefer to do that while nobody writes. Each polls
+//! an [`IdleDetector`] with a number that changes with every write, such as the count of proposals. A pause
+//! is the time since a poll first saw the present value.
 
 use std::time::Duration;
 

@@ -1,5 +1,13 @@
-//! Damaged data that a repair or a start has moved aside, so that it can be examined. `status` shows it. It
-//! is deleted after a month, or as soon as the device is full.
+//! Lists and expires *leftovers*: damaged data that a repair or a start has moved aside.
+//!
+//! Damaged files are renamed and not deleted, so that an administrator can examine them, and `status` shows
+//! them. But they must not fill the device. So a background task finds them by their names, and deletes each
+//! after a month, or as soon as the device is full. Unreadable segments of the journal are the exception:
+//! they stay, so that no other file gets their bad sectors.
+//!
+//! A deletion must not rest on the wall clock, which may be wrong after a start. So the age of a leftover is
+//! the number of hourly scans that have seen it. A file in the store keeps these counts. If it is lost, they
+//! begin at zero again, which only keeps the data longer.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,17 +20,17 @@ use bramble_status::Leftover;
 use parking_lot::{Mutex, MutexGuard};
 use raftstore::disk::Disk;
 
-/// A leftover is kept while the daemon runs for 30 days. The wall clock is not used, because it may be wrong
-/// after a start.
+/// A leftover is kept until the daemon has run for this long.
 const KEPT_HOURS: u32 = 30 * 24;
 /// How often the device's space is checked.
-const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// Checks of the space in an hour.
 const SPACE_CHECKS: u32 = 60;
 /// The size of a leftover includes directories down to this depth.
 const DEPTH_MAX: u32 = 8;
 
-/// Directories with leftovers, the prefix of their names, and whether they stay.
+/// Where leftovers are: the directory within the store, the prefix of their names, and whether they stay
+/// forever.
 const LOCATIONS: [(&str, &str, bool); 3] = [
     ("", "damaged-", false),
     ("chunks", "damaged-", false),
@@ -65,15 +73,18 @@ impl Leftovers {
     /// Scans for leftovers every hour, and deletes the expired ones. If the device is full, it deletes all
     /// that need not stay.
     pub async fn watch(self: Arc<Self>, chunks: Arc<ChunkStore>) {
-        // Zero for the first scan: a daemon that restarts often must not add an hour each time.
+        // The age that a scan adds. It is zero for the first one: a daemon that restarts often must not add
+        // an hour each time.
         let mut hours = 0;
         loop {
             let leftovers = Arc::clone(&self);
             let _ = tokio::task::spawn_blocking(move || leftovers.scan(hours)).await;
             hours = 1;
+
             for _ in 0..SPACE_CHECKS {
                 tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
-                let (leftovers, chunks) = (Arc::clone(&self), Arc::clone(&chunks));
+                let leftovers = Arc::clone(&self);
+                let chunks = Arc::clone(&chunks);
                 let check = move || {
                     if leftovers.can_free_up_space() && chunks.is_full() {
                         leftovers.remove(|_| true);
@@ -88,7 +99,7 @@ impl Leftovers {
         self.found().iter().any(|leftover| !leftover.stays)
     }
 
-    /// Scans for leftovers, `hours` after the last scan.
+    /// Finds the leftovers, adds `hours` to the age of those that were known, and deletes the expired ones.
     fn scan(&self, hours: u32) {
         let known = self.load();
         let mut found = Vec::new();
@@ -107,11 +118,13 @@ impl Leftovers {
                 });
             }
         }
+
         let is_news = found != known;
         *self.found() = found;
         if is_news {
             self.save();
         }
+
         self.remove(|leftover| leftover.hours >= KEPT_HOURS);
     }
 
@@ -128,11 +141,14 @@ impl Leftovers {
 
     /// Deletes a leftover. Returns whether that succeeded.
     fn try_remove(&self, Leftover { name, bytes, .. }: &Leftover) -> bool {
-        let (disk, path) = (self.layout.disk(), self.layout.root().join(name));
+        let disk = self.layout.disk();
+        let path = self.layout.root().join(name);
+        // Only a directory can be listed.
         let removed = match disk.list(&path) {
             Ok(_) => disk.remove_dir_all(&path),
             Err(_) => disk.remove(&path),
         };
+
         match &removed {
             Ok(()) => tracing::warn!(name, bytes, "removed damaged data that a repair had moved aside"),
             Err(error) => {

@@ -1,5 +1,12 @@
-//! Counts how often this node had to repair what its device lost. A device that keeps losing data is about to
-//! fail.
+//! Counts how often this node had to repair what its device lost, and refuses the fourth repair in a week.
+//!
+//! A node rebuilds a damaged journal or damaged metadata from the other nodes by itself. That would hide a
+//! device that keeps losing data and is about to fail. So each repair is recorded in a file in the store.
+//! After too many, [`RepairError::ReplaceDevice`] tells the administrator to replace the device.
+//!
+//! A repair is recorded before it begins, and marked as done afterwards. So one that is interrupted, for
+//! example because the other nodes are off, counts only once however often the daemon starts. The first write
+//! also shows that the device accepts writes at all.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -60,9 +67,10 @@ impl<'a> Repairs<'a> {
     pub fn begin(&self, what: &str) -> Result<(), RepairError> {
         let mut repairs = self.load();
         if repairs.last().is_some_and(|last| !last.done) {
-            // This also checks that the device accepts writes.
+            // Nothing has changed, but saving checks that the device accepts writes.
             return self.save(&repairs);
         }
+
         let lately = self.lately(&repairs);
         if lately.len() >= REPAIRS_MAX {
             let mut history = String::new();
@@ -74,6 +82,7 @@ impl<'a> Repairs<'a> {
                 record: self.layout.repairs(),
             });
         }
+
         repairs.push(Repair {
             at_s: self.clock.wall().sec,
             what: what.to_owned(),
@@ -111,6 +120,7 @@ impl<'a> Repairs<'a> {
         self.load().last().map(|repair| repair.at_s)
     }
 
+    /// The repairs of the last week.
     fn lately<'r>(&self, repairs: &'r [Repair]) -> Vec<&'r Repair> {
         let since = self.clock.wall().sec.saturating_sub(WINDOW_S);
         repairs.iter().filter(|repair| repair.at_s >= since).collect()

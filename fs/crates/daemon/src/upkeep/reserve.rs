@@ -1,5 +1,10 @@
-//! Reserves some of the device's space with a file. When other processes have filled the device, the node
-//! deletes the file, so that it can write its metadata and start.
+//! Sets some of the device's space aside in a file, for the moment when other processes have filled the
+//! device.
+//!
+//! Even deleting data needs space first: the node must write a log entry and flush its metadata. On a
+//! completely full device, it could neither do that nor start. So it keeps a file of up to 64 MiB, and
+//! deletes it when the journal or the metadata lacks space. It creates the file again once the device has
+//! plenty.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +23,7 @@ const RESERVE_PART: u64 = 64;
 /// The file is created only while this fraction of the device is free: 1/8.
 const PLENTY_PART: u64 = 8;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Checks without a lack of space before the file is created again.
+/// Checks in a row without a lack of space, before the node tries to create the file again.
 const PLENTY_CHECKS: u32 = 30;
 
 pub struct SpaceReserve {
@@ -33,8 +38,8 @@ impl SpaceReserve {
         }
     }
 
-    /// Deletes the reserve if the device has less free space than that. Must run first at the start, before
-    /// anything else needs space.
+    /// Deletes the file if the device has less free space than the file's size. Must run first at the start,
+    /// before anything else needs space.
     pub fn release_if_full(&self) {
         let disk = self.layout.disk();
         let space = disk.space(self.layout.root());
@@ -55,7 +60,8 @@ impl SpaceReserve {
         }
     }
 
-    /// Must run before the node first reports its space. Otherwise `df` would fall later.
+    /// Creates the file if there is space for it. At the start, this must run before the node first reports
+    /// its space. Otherwise the free space that `df` shows would drop later, without a write.
     pub fn create(&self) {
         if let Err(error) = self.fill() {
             tracing::debug!(%error, "cannot reserve space for a full device");
@@ -64,17 +70,20 @@ impl SpaceReserve {
 
     /// Creates the file if the device has plenty of space.
     fn fill(&self) -> io::Result<()> {
-        let (disk, path) = (self.layout.disk(), self.layout.reserve());
+        let disk = self.layout.disk();
+        let path = self.layout.reserve();
         let space = disk.space(self.layout.root())?;
         if space.available_bytes < space.capacity_bytes / PLENTY_PART {
             return Ok(());
         }
+
         let bytes = RESERVE_BYTES.min(space.capacity_bytes / RESERVE_PART);
         let file = disk.open(&path, Open::Any)?;
         // A crash can leave a file that is too short.
         if file.len()? >= bytes {
             return Ok(());
         }
+
         // `set_len` alone allocates no blocks.
         file.reserve(bytes);
         file.set_len(bytes)
@@ -89,6 +98,7 @@ impl SpaceReserve {
             let lacks_space =
                 meta.lacks_space() || matches!(journal.stats().space, SpaceCondition::NoSpace { .. });
             checks = if lacks_space { 0 } else { checks + 1 };
+
             let reserve = Arc::clone(&reserve);
             let work = move || {
                 if lacks_space {

@@ -1,4 +1,21 @@
-//! Opens and checks what a node keeps on its device. Repairs damage with the help of the other nodes.
+//! Opens what a node keeps on its device: the journal, the metadata and the chunks. Repairs damage with the
+//! help of the other nodes.
+//!
+//! [`Storage::open`] runs at each start, before Raft. The two repairs differ in what the node has lost:
+//!
+//! - The metadata can be derived from the log. If it is damaged, the node replays its journal if that is
+//!   still complete, or else fetches a Raft snapshot from another node. It keeps its id.
+//! - The journal holds the node's votes and the entries that it has acknowledged. If it is damaged, missing
+//!   or an old copy, or has twice refused the same write, the node can no longer keep those promises. So it
+//!   *rejoins*: it gets a new id from the leader, and starts with an empty journal and empty metadata.
+//!
+//! Damaged chunks are repaired later, while the node runs. These rules hold throughout:
+//!
+//! - The journal is given up only after the cluster has granted the new id. It is moved to `damaged-N`, not
+//!   deleted.
+//! - A fetched snapshot must include every entry that this node has purged, so that no gap remains before its
+//!   log.
+//! - Each repair of damage is counted first (`repairs.rs`), and a device that needs too many is refused.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,7 +44,7 @@ use super::failed_writes;
 use super::repairs::{RepairError, Repairs};
 use super::reserve::SpaceReserve;
 
-/// The engine's write buffer has one of this many sizes, from two thirds of its limit on.
+/// The engine's write buffer has one of this many sizes, between two thirds of its limit and the limit.
 const BUFFER_SIZES: u64 = 8;
 
 /// How long a node asks the others for help with a repair.
@@ -52,6 +69,7 @@ pub enum StorageError {
     Chunks(String),
     #[error(transparent)]
     Repair(#[from] RepairError),
+    /// A temporary node, which has its store in memory, would have to rejoin.
     #[error("the store in memory cannot be used: {0}")]
     TemporaryLost(String),
     #[error(
@@ -74,6 +92,23 @@ pub enum StorageError {
         /// Why the other nodes could not help.
         why: String,
     },
+}
+
+/// Why another node has not supplied a usable snapshot.
+#[derive(Debug, thiserror::Error)]
+enum PullError {
+    #[error(transparent)]
+    Wire(#[from] WireError),
+    #[error("no answer in time")]
+    Silent,
+    #[error("it stopped sending its metadata")]
+    Stalled,
+    #[error(transparent)]
+    Kv(#[from] KvError),
+    #[error(transparent)]
+    Snapshot(#[from] snapshot::SnapshotError),
+    #[error("its state ends at entry {0}, before this node's log begins")]
+    TooOld(u64),
 }
 
 /// The open parts of a store.
@@ -99,6 +134,8 @@ impl Storage {
         if !store.identity.is_temporary {
             reserve.create();
         }
+
+        // The last daemon may have found that the journal must go: it is an old copy, or cannot be written.
         if let Some(why) = journal_check::outdated(&store.layout) {
             tracing::error!(
                 why,
@@ -110,12 +147,13 @@ impl Storage {
         if let Some(why) = failed_writes::repeated_in_journal(&store.layout) {
             warnings.extend(replace_unwritable(store, clock, &why).await?);
         }
+
         let (journal, recovery) = match open_journal(store, clock) {
             Ok(opened) => opened,
             Err(error @ (JournalError::Damaged { .. } | JournalError::Missing(_))) => {
                 tracing::error!(%error, "cannot use the journal; this node discards it and rejoins the cluster");
-                // This comes before the rejoin: a device that refuses all writes must not cost the node its
-                // id.
+                // The repair is recorded before the rejoin, so that a device that refuses all writes fails
+                // here, and does not cost the node its id.
                 let damage = format!("the journal: {error}");
                 Repairs::new(&store.layout, &**clock).begin(&damage)?;
                 rejoin(store, &error.to_string()).await?;
@@ -125,10 +163,13 @@ impl Storage {
             }
             Err(error) => return Err(error.into()),
         };
+
+        // From now on, a missing journal means damage, and not a new node.
         if !store.identity.started {
             store.identity.started = true;
             store.identity.save(&store.layout)?;
         }
+
         let purged = recovery.last_purged.as_ref().map_or(0, |id| id.index);
         let meta = match open_meta(store, purged)? {
             OpenedStore::Ready(meta) => meta,
@@ -144,6 +185,7 @@ impl Storage {
                 meta
             }
         };
+
         let chunks = ChunkStore::open(
             Arc::clone(store.layout.disk()),
             &store.layout.chunks(),
@@ -172,6 +214,7 @@ async fn replace_unwritable(
         damage,
         "this node discards its journal and metadata, and rejoins the cluster"
     );
+
     let layout = store.layout.clone();
     let repairs = Repairs::new(&layout, &**clock);
     repairs.begin(&format!("the journal: {damage}"))?;
@@ -189,7 +232,9 @@ async fn replace_unwritable(
 }
 
 fn open_journal(store: &Store, clock: &Arc<dyn Clock>) -> Result<(Arc<Journal>, Recovery), JournalError> {
-    let (identity, limits) = (&store.identity, &store.config.limits);
+    let identity = &store.identity;
+    let limits = &store.config.limits;
+    // The configuration has bytes, and the journal counts segments.
     let segments =
         |bytes: u64| usize::try_from(bytes / limits.journal_segment_bytes.max(1)).unwrap_or(usize::MAX);
     let segments_max = segments(limits.journal_bytes_max);
@@ -204,11 +249,13 @@ fn open_journal(store: &Store, clock: &Arc<dyn Clock>) -> Result<(Arc<Journal>, 
         cache_bytes_max: 2 << 20,
         ..defaults
     };
+
     let store_identity = StoreIdentity {
         cluster_id: identity.cluster_id.clone(),
         node_id: identity.node_id,
     };
-    let (disk, clock) = (Arc::clone(store.layout.disk()), Arc::clone(clock));
+    let disk = Arc::clone(store.layout.disk());
+    let clock = Arc::clone(clock);
     Journal::open(disk, clock, store.layout.journal(), store_identity, options)
 }
 
@@ -226,20 +273,25 @@ pub fn meta_options(config: &Config, root: PathBuf) -> MetaOptions {
     }
 }
 
-/// All nodes apply the same changes. With buffers of different sizes, they seldom flush together, so a majority stays fast.
+/// The options for this node's metadata, with a write buffer whose size depends on the node's id.
+///
+/// All nodes apply the same changes, so equal buffers would fill up and be flushed at the same moment. With
+/// different sizes, the nodes seldom flush together, and a majority stays fast.
 fn own_meta_options(store: &Store) -> MetaOptions {
     let mut options = meta_options(&store.config, store.layout.meta());
-    // Ids that follow each other get sizes far apart.
+    // The factor 3 gives consecutive ids sizes that are far apart: 0, 3, 6, 1 ... steps below the limit.
     let steps = store.identity.node_id.wrapping_sub(1) % BUFFER_SIZES * 3 % BUFFER_SIZES;
     options.engine.write_buffer_bytes_max -=
         options.engine.write_buffer_bytes_max / (3 * BUFFER_SIZES) * steps;
     options
 }
 
+/// Opens the metadata. It counts as damaged if it lacks an entry up to `purged`, the last one that the log no
+/// longer has (0 if none).
 fn open_meta(store: &Store, purged: u64) -> Result<OpenedStore, StorageError> {
     let open = || MetaStore::open_or_damaged(Arc::clone(store.layout.disk()), own_meta_options(store));
     let opened = match open() {
-        // The store's directory itself is damaged.
+        // The metadata's directory itself is damaged, so the repair must begin with an empty one.
         Err(error @ KvError::Damaged(_)) => {
             tracing::error!(%error, "cannot open the metadata");
             set_aside(store, &[store.layout.meta()])?;
@@ -258,6 +310,7 @@ fn open_meta(store: &Store, purged: u64) -> Result<OpenedStore, StorageError> {
 async fn rebuild_meta(store: &Store, damaged: DamagedStore, purged: u64) -> Result<MetaStore, StorageError> {
     let why = damaged.why().to_string();
     if purged == 0 {
+        // Raft applies the whole log again to empty metadata.
         drop(damaged);
         set_aside(store, &[store.layout.meta()])?;
         return Ok(MetaStore::open(
@@ -265,10 +318,12 @@ async fn rebuild_meta(store: &Store, damaged: DamagedStore, purged: u64) -> Resu
             own_meta_options(store),
         )?);
     }
+
     let (peers, others) = other_members(store)?;
     if others.is_empty() {
         return use_readable(damaged, purged).ok_or(StorageError::NoPeers(why));
     }
+
     let mut last_error = String::new();
     let pull = async {
         loop {
@@ -282,6 +337,7 @@ async fn rebuild_meta(store: &Store, damaged: DamagedStore, purged: u64) -> Resu
             tokio::time::sleep(REPAIR_INTERVAL).await;
         }
     };
+
     match tokio::time::timeout(REPAIR_TIMEOUT, pull).await {
         Ok(received) => Ok(damaged.replace_with(received)?),
         Err(_) => use_readable(damaged, purged).ok_or(StorageError::NoHelp {
@@ -324,34 +380,32 @@ async fn drop_conflicting_tail(journal: &Journal, meta: &MetaStore) -> Result<()
     Ok(())
 }
 
+/// Fetches the metadata of the node at `listen`, and stores it beside the `damaged` one. It must include the
+/// entry `purged`.
 async fn pull_snapshot(
     peers: &Peers,
     listen: &str,
     damaged: &DamagedStore,
     purged: u64,
-) -> Result<snapshot::ReceivedSnapshot, String> {
-    let channel = peers
-        .channel(listen, Lane::Bulk)
-        .map_err(|error| error.to_string())?;
+) -> Result<snapshot::ReceivedSnapshot, PullError> {
+    let channel = peers.channel(listen, Lane::Bulk)?;
     let mut client = RaftClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let call = client.fetch_snapshot(FetchSnapshotRequest {});
     let response = tokio::time::timeout(PEER_TIMEOUT, call)
         .await
-        .map_err(|_| "no answer in time".to_owned())?;
-    let frames = snapshot_frames::served(response.map_err(|s| WireError::from(s).to_string())?.into_inner());
+        .map_err(|_| PullError::Silent)?;
+
+    let frames = snapshot_frames::served(response.map_err(WireError::from)?.into_inner());
     let frames = frames.timeout(PEER_TIMEOUT).map(|frame| match frame {
-        Ok(frame) => frame.map_err(|error| error.to_string()),
-        Err(_) => Err("it stopped sending its metadata".to_owned()),
+        Ok(frame) => frame.map_err(PullError::Wire),
+        Err(_) => Err(PullError::Stalled),
     });
-    let receiver = damaged.receiver().map_err(|error| error.to_string())?;
-    let received = snapshot::receive(receiver, frames)
-        .await
-        .map_err(|error| error.to_string())?;
+    let receiver = damaged.receiver()?;
+    let received = snapshot::receive(receiver, frames).await?;
+
     let reaches = received.meta().last_log_id.as_ref().map_or(0, |id| id.index);
     if reaches < purged {
-        return Err(format!(
-            "its state ends at entry {reaches}, before this node's log begins"
-        ));
+        return Err(PullError::TooOld(reaches));
     }
     Ok(received)
 }
@@ -361,13 +415,15 @@ async fn pull_snapshot(
 /// the cluster.
 async fn rejoin(store: &mut Store, damage: &str) -> Result<(), StorageError> {
     if store.identity.is_temporary {
-        // It would take the name and the place of its original node.
+        // A temporary node only stands in for a node with a failed device, and has the same name. A rejoin
+        // would replace that original node.
         return Err(StorageError::TemporaryLost(damage.to_owned()));
     }
     let (peers, others) = other_members(store)?;
     if others.is_empty() {
         return Err(StorageError::NoPeers(damage.to_owned()));
     }
+
     let request = RejoinRequest {
         node_id: store.identity.node_id,
         reason: damage.to_owned(),
@@ -390,6 +446,7 @@ async fn rejoin(store: &mut Store, damage: &str) -> Result<(), StorageError> {
             tokio::time::sleep(REPAIR_INTERVAL).await;
         }
     };
+
     let no_help = |why: String| StorageError::NoHelp {
         damage: damage.to_owned(),
         why,
@@ -400,6 +457,8 @@ async fn rejoin(store: &mut Store, damage: &str) -> Result<(), StorageError> {
         Ok(Err(error)) => return Err(no_help(error.to_string())),
         Err(_) => return Err(no_help(last_error)),
     };
+
+    // The cluster has retired the old id. The new one needs its own certificate, and an empty journal.
     let old = Credentials::load(&store.layout)?;
     set_aside(store, &[store.layout.journal(), store.layout.meta()])?;
     Credentials::issue(&old.authority, &store.config.name, node_id)?.save(&store.layout)?;
@@ -425,7 +484,8 @@ fn other_members(store: &Store) -> Result<(Peers, Vec<Member>), StorageError> {
 
 /// Moves damaged directories to `damaged-N`, so that they can be examined.
 fn set_aside(store: &Store, dirs: &[PathBuf]) -> Result<(), StoreError> {
-    let (disk, root) = (store.layout.disk(), store.layout.root());
+    let disk = store.layout.disk();
+    let root = store.layout.root();
     let names = disk.list(root).map_err(|error| StoreError::io(root, error))?;
     let free = (1_u32..)
         .map(|n| format!("damaged-{n}"))
@@ -433,6 +493,7 @@ fn set_aside(store: &Store, dirs: &[PathBuf]) -> Result<(), StoreError> {
     let Some(aside) = free.map(|name| root.join(name)) else {
         return Ok(());
     };
+
     disk.create_dir_all(&aside)
         .map_err(|error| StoreError::io(&aside, error))?;
     for dir in dirs.iter().filter(|dir| disk.list(dir).is_ok()) {
@@ -440,6 +501,7 @@ fn set_aside(store: &Store, dirs: &[PathBuf]) -> Result<(), StoreError> {
         disk.rename(dir, &target)
             .map_err(|error| StoreError::io(dir, error))?;
     }
+
     tracing::warn!(place = %aside.display(), "moved damaged data aside; delete it once you no longer need it");
     disk.sync_dir(root).map_err(|error| StoreError::io(root, error))
 }

@@ -1,4 +1,16 @@
-//! Copies the files out of a store.
+//! Copies the files out of a store into an ordinary directory, for `bramble export`.
+//!
+//! This is the last resort when no cluster can run. It needs no mount: it walks the directory tree in the
+//! metadata, depth first, and reads each file's extents from the chunks and the log. The copies keep their
+//! owner, mode, times, extended attributes, hard links and holes.
+//!
+//! The store may be damaged, so the export saves what it can, and reports each loss:
+//!
+//! - Only bytes with a valid checksum are copied. The others become zeros, and the file counts as incomplete.
+//! - A file that cannot be created is reported and skipped.
+//!
+//! The end of this file has a helper for an earlier step: it copies the metadata's directory, so that opening
+//! the metadata does not change the store.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -18,7 +30,8 @@ use super::{ClosedStore, RecoveryError, path_of_name};
 const COPY_BYTES: usize = 1 << 20;
 /// Rows that are read at a time.
 const ROWS: usize = 1024;
-/// A damaged chunk is read in pieces of this size, because each piece has its own checksum.
+/// A damaged chunk is read in pieces of this size. Each piece has its own checksum, so the intact ones are
+/// saved.
 const PIECE_BYTES: u32 = 4096;
 
 /// What [`export`] has copied.
@@ -44,19 +57,23 @@ pub fn export(
     meter: ProgressMeter,
     tell: &mut dyn FnMut(&Path, &str),
 ) -> Result<ExportReport, RecoveryError> {
+    // Estimate the total for the progress meter.
     let reader = store.reader();
     let mut total_bytes = reader.usage()?.allocated_bytes;
     // Damaged rows of snapshots must not prevent the rescue.
     for snapshot in reader.snapshots(None).unwrap_or_default() {
         let project = reader.project(snapshot.project).ok().flatten();
         let bytes = project.map_or(0, |project| project.usage.allocated_bytes);
-        // The use of the cluster includes only the snapshots that are copies.
+        // A snapshot either shares its rows with the volume (`Some`), or is a copy (`None`). The cluster's
+        // usage includes only the copies. So add the former if they are exported, and subtract the latter if
+        // not.
         match (snapshots, reader.snapshot_saved_bytes(&snapshot)) {
             (true, Ok(Some(_))) => total_bytes = total_bytes.saturating_add(bytes),
             (false, Ok(None)) => total_bytes = total_bytes.saturating_sub(bytes),
             _ => {}
         }
     }
+
     let at_target = |error: rustix::io::Errno| RecoveryError::Io(target.to_owned(), error.into());
     let mut copy = Copier {
         store,
@@ -64,12 +81,14 @@ pub fn export(
             .and_then(|tree| tree.subtree(Path::new("")))
             .map_err(at_target)?,
         report: ExportReport::default(),
+        copies_snapshots: snapshots,
         links: HashMap::new(),
         tell,
         meter,
         done_bytes: 0,
         total_bytes,
     };
+
     let mut steps = vec![CopyStep::Enter(ROOT_INO, PathBuf::new())];
     while let Some(step) = steps.pop() {
         match step {
@@ -77,19 +96,23 @@ pub fn export(
                 if let Some(inode) = store.reader().inode(ino)? {
                     steps.push(CopyStep::Leave(Box::new(inode), path.clone()));
                 }
-                copy.entries(ino, &path, &mut steps, ino == ROOT_INO && !snapshots)?;
+                copy.copy_entries(ino, &path, &mut steps)?;
             }
             // A directory gets its mode and times last: a read-only mode would prevent the copy, and new
             // files would change its times.
             CopyStep::Leave(inode, path) => copy.attributes(&inode, &path)?,
         }
     }
+
     copy.target.sync().map_err(at_target)?;
     Ok(copy.report)
 }
 
+/// What remains to do for a directory, with its path below the target.
 enum CopyStep {
+    /// Copy its entries.
     Enter(Ino, PathBuf),
+    /// Set its attributes, after everything below it is copied.
     Leave(Box<Inode>, PathBuf),
 }
 
@@ -97,6 +120,7 @@ struct Copier<'a> {
     store: &'a ClosedStore,
     target: OpenTree,
     report: ExportReport,
+    copies_snapshots: bool,
     /// The first name of each file that has several.
     links: HashMap<Ino, PathBuf>,
     tell: &'a mut dyn FnMut(&Path, &str),
@@ -106,13 +130,14 @@ struct Copier<'a> {
 }
 
 impl Copier<'_> {
-    fn entries(
+    /// Copies the entries of the directory `dir`. Subdirectories are created empty, and added to `steps`.
+    fn copy_entries(
         &mut self,
         dir: Ino,
         path: &Path,
         steps: &mut Vec<CopyStep>,
-        skip_snapshots: bool,
     ) -> Result<(), RecoveryError> {
+        let skip_snapshots = dir == ROOT_INO && !self.copies_snapshots;
         let reader = self.store.reader();
         let mut after = 0;
         loop {
@@ -138,38 +163,44 @@ impl Copier<'_> {
         }
     }
 
-    /// Creates a copy of `inode` at `path`.
+    /// Creates a copy of `inode` at `path`, or a hard link if the inode was copied under another name.
     fn make(&mut self, inode: &Inode, path: &Path) -> io::Result<()> {
         self.report.names += 1;
         if let Some(first) = self.links.get(&inode.ino) {
             return Ok(self.target.link(first, path)?);
         }
+
         let special = |kind| {
             self.target
                 .make_special(path, kind, device(inode.rdev), &inode.target)
         };
         match inode.kind {
             FileKind::Directory => return Ok(self.target.make_directory(path)?),
-            FileKind::Regular => self.contents(inode, path)?,
+            FileKind::Regular => self.copy_contents(inode, path)?,
             FileKind::Symlink => special(FileType::Symlink)?,
             FileKind::Fifo => special(FileType::Fifo)?,
             FileKind::Socket => special(FileType::Socket)?,
             FileKind::CharDevice => special(FileType::CharacterDevice)?,
             FileKind::BlockDevice => special(FileType::BlockDevice)?,
         }
+
         if inode.nlink > 1 {
             self.links.insert(inode.ino, path.to_owned());
         }
         self.attributes(inode, path).map_err(io::Error::other)
     }
 
-    fn contents(&mut self, inode: &Inode, path: &Path) -> io::Result<()> {
+    /// Copies a regular file. It gets its full size first, so whatever is not written reads as zeros.
+    fn copy_contents(&mut self, inode: &Inode, path: &Path) -> io::Result<()> {
         let file = File::from(
             self.target
                 .open(path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?,
         );
         file.set_len(inode.size)?;
-        let (reader, mut from, mut missing) = (self.store.reader(), 0, 0);
+
+        let reader = self.store.reader();
+        let mut from = 0;
+        let mut missing_bytes = 0;
         while from < inode.size {
             let extents = reader.extents(inode.ino, from, inode.size, ROWS);
             let extents = extents.map_err(io::Error::other)?;
@@ -188,26 +219,29 @@ impl Copier<'_> {
                     file.write_all_at(&bytes, extent.offset)?;
                     continue;
                 }
+
+                // The extent cannot be read whole. Save the pieces that can.
                 let end = offset.saturating_add(len);
                 let mut at = offset;
                 while at < end {
                     let next = (at / PIECE_BYTES + 1).saturating_mul(PIECE_BYTES).min(end);
                     match self.store.read(id, at, next - at) {
                         Some(bytes) => file.write_all_at(&bytes, extent.offset + u64::from(at - offset))?,
-                        None => missing += u64::from(next - at),
+                        None => missing_bytes += u64::from(next - at),
                     }
                     at = next;
                 }
             }
             from = last;
         }
+
         self.report.bytes += inode.size;
-        if missing > 0 {
+        if missing_bytes > 0 {
             self.report.incomplete += 1;
             self.meter.erase();
             (self.tell)(
                 &self.target.show(path),
-                &format!("{missing} of {} bytes are missing", inode.size),
+                &format!("{missing_bytes} of {} bytes are missing", inode.size),
             );
         }
         Ok(())
@@ -230,6 +264,7 @@ impl Copier<'_> {
                 xattrs.0.insert(name.into(), value.unwrap_or_default().into());
             }
         }
+
         let Inode {
             uid,
             gid,
@@ -259,6 +294,7 @@ impl Copier<'_> {
         ) {
             return Err(RecoveryError::Io(self.target.show(path), error));
         }
+
         self.report.failed += 1;
         self.meter.erase();
         (self.tell)(&self.target.show(path), &format!("{what}: {error}"));
@@ -266,7 +302,8 @@ impl Copier<'_> {
     }
 }
 
-/// A device number as mknod takes it.
+/// Converts a device number from the kernel's 32-bit format, in which 12 bits of the major number lie between
+/// the two parts of the minor one, to the format that mknod takes.
 fn device(rdev: u32) -> u64 {
     rustix::fs::makedev((rdev >> 8) & 0xfff, (rdev & 0xff) | ((rdev >> 12) & 0xf_ff00))
 }
@@ -282,7 +319,8 @@ pub(super) fn copy_metadata(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(
             if name.starts_with("damaged-") {
                 continue;
             }
-            let (from, to) = (from.join(&name), to.join(&name));
+            let from = from.join(&name);
+            let to = to.join(&name);
             if disk.list(&from).is_ok() {
                 dirs.push((from, to));
             } else {
@@ -294,7 +332,8 @@ pub(super) fn copy_metadata(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(
 }
 
 fn copy_file(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
-    let (source, target) = (disk.open(from, Open::Read)?, disk.open(to, Open::New)?);
+    let source = disk.open(from, Open::Read)?;
+    let target = disk.open(to, Open::New)?;
     let len = source.len()?;
     let mut buffer = vec![0; COPY_BYTES];
     let mut offset = 0;

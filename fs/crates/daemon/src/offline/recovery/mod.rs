@@ -1,5 +1,19 @@
-//! Works on a store whose daemon does not run: reports what it holds and what is missing, copies its files
-//! out, and restarts a cluster from it.
+//! Works on a store whose daemon does not run, when its cluster has lost the majority for good.
+//!
+//! A [`ClosedStore`] opens the journal, the metadata and the chunks without Raft. It applies the log entries
+//! that the metadata lacks, so that it shows the newest files. `survey.rs` then reports what the store holds
+//! and what is missing. Two commands build on that, and open the store in different ways:
+//!
+//! - `bramble recover` restarts a cluster from the store (`takeover.rs`). It opens the store in place, and
+//!   applies only committed entries. The administrator may still decline, and the node must then be able to
+//!   start as usual.
+//! - `bramble export` copies the files out (`export.rs`). It saves as much as it can: uncommitted entries
+//!   too, the intact entries of a damaged journal, and data from other nodes' stores (`second_store.rs`). It
+//!   never writes to the store. The metadata is opened as a copy, and all other writes stay in memory
+//!   (`overlay.rs`).
+//!
+//! File data is either in a chunk or, after a small write, in the *payload* of a log entry. A [`ChunkId`] can
+//! name both.
 
 mod export;
 mod overlay;
@@ -64,6 +78,15 @@ pub enum RecoveryError {
     Io(PathBuf, std::io::Error),
 }
 
+/// How much of the log is applied when a store is opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Replay {
+    /// Only the entries that the node knows to be committed. A damaged journal is an error.
+    Committed,
+    /// All entries. Of a damaged journal, those that are intact.
+    Everything,
+}
+
 /// The parts of a store whose daemon does not run.
 pub struct ClosedStore {
     store: Store,
@@ -73,11 +96,13 @@ pub struct ClosedStore {
     salvage: Salvage,
     meta: MetaStore,
     chunks: ChunkStore,
+    /// Stores of other nodes, which supply data that this one lacks.
     second_stores: Vec<SecondStore>,
     /// Messages about parts that could not be used.
     warnings: Vec<String>,
     /// The last entry that the metadata contained before this process applied more.
     applied_before: u64,
+    /// The payload that was read last, with its log index.
     last_payload: Mutex<Option<(u64, Bytes)>>,
 }
 
@@ -87,7 +112,7 @@ impl ClosedStore {
         let disk = Arc::clone(store.layout.disk());
         let meta = store.layout.meta();
         // Only committed entries may be applied, because this node may still start as usual.
-        Self::open_parts(store, disk, &meta, false).await
+        Self::open_parts(store, disk, &meta, Replay::Committed).await
     }
 
     /// Opens a store without changing anything in it. `scratch` is a directory for a copy of its metadata.
@@ -95,20 +120,23 @@ impl ClosedStore {
         let base = Arc::clone(store.layout.disk());
         let meta = scratch.join("meta");
         export::copy_metadata(&*base, &store.layout.meta(), &meta)?;
-        Self::open_parts(store, Arc::new(OverlayDisk::new(base)), &meta, true).await
+        Self::open_parts(store, Arc::new(OverlayDisk::new(base)), &meta, Replay::Everything).await
     }
 
+    /// Opens the journal and the chunks through `disk`, and the metadata in the directory `meta`.
     async fn open_parts(
         store: Store,
         disk: Arc<dyn Disk>,
         meta: &Path,
-        whole_log: bool,
+        replay: Replay,
     ) -> Result<Self, RecoveryError> {
-        let (layout, mut warnings, mut salvage) = (&store.layout, Vec::new(), Salvage::default());
+        let layout = &store.layout;
+        let mut warnings = Vec::new();
+        let mut salvage = Salvage::default();
         let journal = match open_journal(&disk, &store) {
             Err(
                 error @ (JournalError::Damaged { .. } | JournalError::Missing(_) | JournalError::Io { .. }),
-            ) if whole_log => {
+            ) if replay == Replay::Everything => {
                 warnings.push(format!(
                     "the log is damaged, so some of the newest changes and small files may be missing: {error}"
                 ));
@@ -118,21 +146,28 @@ impl ClosedStore {
             }
             opened => Some(opened?),
         };
+
         let options = storage::meta_options(&store.config, meta.to_owned());
         let opened = MetaStore::open_or_damaged(Arc::clone(layout.disk()), options)?;
+        // The first of the journal's ends is the last purged entry.
         let log_is_whole = journal.as_ref().is_some_and(|journal| journal.ends().0.is_none());
         let meta = match opened {
             OpenedStore::Ready(meta) => meta,
-            // The log still has every entry since the first.
+            // The log still has every entry since the first, so its replay rebuilds all metadata.
             OpenedStore::Damaged(_) if log_is_whole => MetaStore::in_memory()?,
             OpenedStore::Damaged(damaged) => {
                 return Err(RecoveryError::MetadataDamaged(damaged.why().to_string()));
             }
         };
+
+        // Bring the metadata up to date. The entries of a damaged journal apply only up to the first gap.
         let applied_before = meta.applied_index();
         if let Some(journal) = &journal {
             let (_, last) = journal.ends();
-            let end = if whole_log { last } else { journal.committed() };
+            let end = match replay {
+                Replay::Committed => journal.committed(),
+                Replay::Everything => last,
+            };
             if let Some(end) = end {
                 apply_log(journal, &meta, end.index).await?;
                 journal.note_committed(end);
@@ -141,6 +176,7 @@ impl ClosedStore {
         while let Some(entry) = salvage.entry(next_index(&meta)) {
             meta.apply(&[entry])?;
         }
+
         let chunks = open_chunks(disk, &store)?;
         Ok(Self {
             store,
@@ -166,14 +202,15 @@ impl ClosedStore {
         &self.warnings
     }
 
-    /// The names of the cluster's witnesses and workers.
+    /// The names of the nodes that store no chunks: the cluster's witnesses and workers.
     pub fn members_without_data(&self) -> Result<Vec<String>, KvError> {
         let without_data = roles::names_without_data(&self.reader())?;
         let names = self.reader().nodes()?.into_iter().map(|node| node.name);
         Ok(names.filter(|name| without_data.contains(name)).collect())
     }
 
-    /// A witness can have the longest log. But a cluster that continued from it would refuse all stores with data.
+    /// Fails if this node stores no chunks. Such a node can have the longest log, and so look like the best
+    /// one to recover from. But the recovered cluster would refuse all other nodes, which have the data.
     pub fn check_keeps_data(&self) -> Result<(), RecoveryError> {
         let name = &self.store.config.name;
         if roles::names_without_data(&self.reader())?.contains(name) {
@@ -202,9 +239,11 @@ impl ClosedStore {
     /// Verified bytes of a chunk or log payload; `None` if there is no good copy here.
     fn read(&self, id: ChunkId, offset: u32, len: u32) -> Option<Bytes> {
         if let Some(payload) = id.payload_index().and_then(|index| self.payload(index)) {
-            let (start, end) = (offset as usize, offset as usize + len as usize);
+            let start = offset as usize;
+            let end = offset as usize + len as usize;
             return (end <= payload.len()).then(|| payload.slice(start..end));
         }
+
         let elsewhere = || {
             self.second_stores
                 .iter()
@@ -219,6 +258,7 @@ impl ClosedStore {
         if let Some((_, payload)) = last.as_ref().filter(|(known, _)| *known == index) {
             return Some(payload.clone());
         }
+
         let payload = match &self.journal {
             Some(journal) => journal.payload(index).ok().flatten(),
             None => self.salvage.payload(index),
@@ -245,7 +285,8 @@ fn open_chunks(disk: Arc<dyn Disk>, store: &Store) -> Result<ChunkStore, Recover
 }
 
 fn open_journal(disk: &Arc<dyn Disk>, store: &Store) -> Result<Arc<Journal>, JournalError> {
-    let (config, layout) = (&store.config, &store.layout);
+    let config = &store.config;
+    let layout = &store.layout;
     let options = JournalOptions {
         segment_bytes: config.limits.journal_segment_bytes,
         // Keep them all: the daemon decides how many it needs.

@@ -1,12 +1,21 @@
-//! A disk that reads a store, and keeps everything that is written in memory. So a store can be opened on a
-//! read-only device, or without a change.
+//! A [`Disk`] that reads from a store's device, and keeps everything that is written in memory.
+//!
+//! Opening a journal or a chunk store writes, for example to cut off a torn record or to prepare a segment.
+//! But `bramble export` must not change a store, which may be the last copy, or lie on a read-only device.
+//! Through this disk, the usual code can open it all the same. (It is unrelated to the overlay of uncommitted
+//! changes in the write-behind layer.)
+//!
+//! It is copy-on-write at two levels. A table of paths records which files were created, renamed or removed.
+//! Each file has the pages that were written, and reads all others from the device. The device is only ever
+//! opened for reading. Only what opening a store needs is supported: directories cannot be renamed or
+//! removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use raftstore::disk::{Disk, DiskFile, Open, Space};
 
 /// Changes are kept in pages of this size.
@@ -21,9 +30,11 @@ pub struct OverlayDisk {
 struct Changes {
     /// Files that were opened here, by their present path; `None` for a removed one.
     files: BTreeMap<PathBuf, Option<Arc<ChangedFile>>>,
+    /// Directories that were created here.
     dirs: BTreeSet<PathBuf>,
 }
 
+/// The state of a file that all its handles share. It follows the file through renames.
 struct ChangedFile {
     /// Its path on the device; `None` for a new file.
     origin: Option<PathBuf>,
@@ -34,20 +45,18 @@ struct ChangedFile {
 struct Pages {
     /// Length of the file, if that was changed.
     len: Option<u64>,
-    /// The device's file counts only up to here, because the rest was cut off.
+    /// The shortest length to which the file was ever cut. The device's bytes count only up to here, so that
+    /// they do not come back when the file grows again.
     origin_end: Option<u64>,
-    /// Written pages; `None` is a page of zeros.
+    /// Written pages, by their number. `None` is a page of zeros.
     written: BTreeMap<u64, Option<Box<[u8; PAGE_BYTES]>>>,
 }
 
+/// An open file.
 struct OverlayFile {
     /// The device's file.
     base: Option<Arc<dyn DiskFile>>,
     changed: Arc<ChangedFile>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 fn error(kind: io::ErrorKind, path: &Path) -> io::Error {
@@ -64,13 +73,15 @@ impl OverlayDisk {
         }
     }
 
-    /// The file that is at `path` now.
+    /// The file that is at `path` now. A file of the device is entered in `changes` at its first use.
     fn resolve(&self, changes: &mut Changes, path: &Path) -> io::Result<Arc<ChangedFile>> {
         match changes.files.get(path) {
             Some(Some(changed)) => return Ok(Arc::clone(changed)),
             Some(None) => return Err(error(io::ErrorKind::NotFound, path)),
             None => {}
         }
+
+        // Fails if the device has no such file either.
         self.base.open(path, Open::Read)?;
         let changed = Arc::new(ChangedFile {
             origin: Some(path.to_owned()),
@@ -83,7 +94,7 @@ impl OverlayDisk {
 
 impl Disk for OverlayDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
-        let mut changes = lock(&self.changes);
+        let mut changes = self.changes.lock();
         let changed = match (self.resolve(&mut changes, path), how) {
             (Ok(_), Open::New) => return Err(error(io::ErrorKind::AlreadyExists, path)),
             (Ok(changed), _) => changed,
@@ -97,6 +108,7 @@ impl Disk for OverlayDisk {
             }
             (Err(error), _) => return Err(error),
         };
+
         let base = match &changed.origin {
             Some(origin) => Some(self.base.open(origin, Open::Read)?),
             None => None,
@@ -105,7 +117,7 @@ impl Disk for OverlayDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let changes = lock(&self.changes);
+        let changes = self.changes.lock();
         let mut names: BTreeSet<String> = match self.base.list(dir) {
             Ok(names) => names.into_iter().collect(),
             Err(error) if error.kind() == io::ErrorKind::NotFound && changes.dirs.contains(dir) => {
@@ -113,6 +125,7 @@ impl Disk for OverlayDisk {
             }
             Err(error) => return Err(error),
         };
+
         for (path, file) in changes
             .files
             .iter()
@@ -133,12 +146,12 @@ impl Disk for OverlayDisk {
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        lock(&self.changes).dirs.insert(dir.to_owned());
+        self.changes.lock().dirs.insert(dir.to_owned());
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut changes = lock(&self.changes);
+        let mut changes = self.changes.lock();
         self.resolve(&mut changes, path)?;
         changes.files.insert(path.to_owned(), None);
         Ok(())
@@ -149,7 +162,7 @@ impl Disk for OverlayDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut changes = lock(&self.changes);
+        let mut changes = self.changes.lock();
         let changed = self.resolve(&mut changes, from)?;
         changes.files.insert(from.to_owned(), None);
         changes.files.insert(to.to_owned(), Some(changed));
@@ -203,14 +216,16 @@ fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> 
 
 impl DiskFile for OverlayFile {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        let pages = lock(&self.changed.pages);
+        let pages = self.changed.pages.lock();
         if offset + buf.len() as u64 > self.len_of(&pages)? {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         self.read_base(&pages, buf, offset)?;
         if pages.written.is_empty() {
             return Ok(());
         }
+
         let mut at = 0;
         for (page, start, len) in pieces(offset, buf.len()) {
             match pages.written.get(&page) {
@@ -224,8 +239,9 @@ impl DiskFile for OverlayFile {
     }
 
     fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        let mut pages = lock(&self.changed.pages);
+        let mut pages = self.changed.pages.lock();
         let len_before = self.len_of(&pages)?;
+
         let mut at = 0;
         for (page, start, len) in pieces(offset, buf.len()) {
             let bytes = &buf[at..at + len];
@@ -235,6 +251,8 @@ impl DiskFile for OverlayFile {
                 pages.written.insert(page, None);
                 continue;
             }
+
+            // Pages are kept whole, so the rest of this one must have its present bytes.
             let mut whole = match pages.written.remove(&page) {
                 Some(Some(whole)) => whole,
                 Some(None) => Box::new([0; PAGE_BYTES]),
@@ -247,17 +265,19 @@ impl DiskFile for OverlayFile {
             whole[start..start + len].copy_from_slice(bytes);
             pages.written.insert(page, Some(whole));
         }
+
         pages.len = Some(len_before.max(offset + buf.len() as u64));
         Ok(())
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.len_of(&lock(&self.changed.pages))
+        self.len_of(&self.changed.pages.lock())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut pages = lock(&self.changed.pages);
+        let mut pages = self.changed.pages.lock();
         let unit = PAGE_BYTES as u64;
+        // Drop the pages beyond the new end, and clear the tail of the page in which it lies.
         drop(pages.written.split_off(&len.div_ceil(unit)));
         pages.origin_end = Some(pages.origin_end.unwrap_or(u64::MAX).min(len));
         if let Some(Some(last)) = pages.written.get_mut(&(len / unit)) {

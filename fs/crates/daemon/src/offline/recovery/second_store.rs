@@ -1,4 +1,13 @@
-//! Reads the file data that a store lacks from the store of another node.
+//! Reads the file data that a store lacks from the store of another node, for `bramble export --chunks-from`.
+//!
+//! The first store supplies all metadata, and so names the data that is needed. A second store only supplies
+//! bytes, and these must be the ones that the first store means:
+//!
+//! - An ordinary chunk is immutable, and its id is never used again. So any copy in the same cluster is
+//!   right.
+//! - The *payload* of a small write is named by the index of its log entry, and two logs can differ at an
+//!   index. So it is taken only if both stores have the same history, and from the second journal only if the
+//!   entry is committed there.
 
 use std::sync::Arc;
 
@@ -12,23 +21,28 @@ use raftstore::meta::ChunkId;
 use super::overlay::OverlayDisk;
 use super::{ClosedStore, RecoveryError, open_chunks, open_journal};
 
-/// Its metadata stays closed, so it may be old or damaged.
+/// The data of another node's store. Its metadata is never opened, so that may be old or damaged.
 pub(super) struct SecondStore {
     chunks: ChunkStore,
     journal: Option<Arc<Journal>>,
-    /// After a recovery, two logs have different entries with the same index.
+    /// Whether both stores have the same history. After `bramble recover`, the recovered node and the others
+    /// have different entries with the same index.
     shares_log: bool,
+    /// Holds the store's lock.
     _locked: Store,
 }
 
 impl SecondStore {
-    /// Another leader may have replaced an entry that is not committed.
+    /// The journal, if it has the payload of the entry `index` and may supply it. An entry that is not
+    /// committed does not count, because another leader may have replaced it.
     fn journal_with(&self, index: u64) -> Option<&Journal> {
         let journal = self.journal.as_deref()?;
         (self.shares_log && index <= journal.committed()?.index && journal.has_payload(index))
             .then_some(journal)
     }
 
+    /// The chunk store, if it may supply `id`. It can also hold copies of payload, which need the same
+    /// history.
     fn chunks_for(&self, id: ChunkId) -> Option<&ChunkStore> {
         (self.shares_log || id.payload_index().is_none()).then_some(&self.chunks)
     }
@@ -52,10 +66,14 @@ impl SecondStore {
 impl ClosedStore {
     /// From here on, the data of `other` fills the gaps of this store. Changes nothing in `other`.
     pub fn add_chunks_from(&mut self, other: Store) -> Result<(), RecoveryError> {
-        let (own, name) = (&self.store.identity, &other.config.name);
+        let own = &self.store.identity;
+        let name = &other.config.name;
         if other.identity.cluster_id != own.cluster_id {
             return Err(RecoveryError::OtherCluster(other.layout.root().to_owned()));
         }
+
+        // The histories have parted if this store no longer lists the other node, or if the other one was
+        // recovered without this one. A recovered node refuses all ids below `refused_below`.
         let is_member = self
             .reader()
             .nodes()?
@@ -72,6 +90,7 @@ impl ClosedStore {
                  that have changed since then"
             ));
         }
+
         let disk: Arc<dyn Disk> = Arc::new(OverlayDisk::new(Arc::clone(other.layout.disk())));
         let journal = open_journal(&disk, &other)
             .inspect_err(|error| {
@@ -85,6 +104,7 @@ impl ClosedStore {
                 "the store of {name} is newer: give that one with --store for the newest files"
             ));
         }
+
         self.second_stores.push(SecondStore {
             chunks: open_chunks(disk, &other)?,
             journal,

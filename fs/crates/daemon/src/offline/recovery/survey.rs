@@ -1,4 +1,12 @@
 //! Reports how recent a store is, and which data it lacks.
+//!
+//! `bramble recover` and `bramble export` show this first, so that the administrator can choose the best of
+//! the stores that are left. A store has all metadata, but may lack file data: not every node stores every
+//! chunk.
+//!
+//! The survey goes through all data that files use: the chunks, and the *payload* of small writes in the log.
+//! It looks each one up in the store's indexes, and sums the missing bytes by inode. A file does not know its
+//! names, so a last walk through the directories finds paths for the first of those files.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,9 +23,10 @@ use super::{ClosedStore, RecoveryError, path_of_name};
 const ROWS: usize = 1024;
 /// Files that are listed by name. All are counted.
 const FILES_NAMED_MAX: usize = 100;
-/// The last entry with a time is searched among this many.
+/// How far back from the log's end an entry with a time is searched.
 const TIMED_ENTRIES: u64 = 1024;
 
+/// What a store holds, and what it lacks.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Survey {
     /// The last entry of its log.
@@ -25,10 +34,10 @@ pub struct Survey {
     /// When that entry was proposed, or the last one before it that has a time. This is the wall clock of the
     /// node that proposed it.
     pub last_time: Option<Timestamp>,
-    /// The last entry that its metadata contains.
+    /// The last entry that its metadata contained on the device.
     pub applied_index: u64,
     pub usage: Usage,
-    /// Chunks that files need and that have no good copy here.
+    /// Chunks and payloads that files need, and that have no good copy here.
     pub missing_chunks: u64,
     /// Number of files that need those chunks.
     pub missing_files: u64,
@@ -52,9 +61,11 @@ impl ClosedStore {
         let last = self.journal.as_ref().and_then(|journal| journal.ends().1);
         let last_index = last.map(|id| id.index).or(self.salvage.last_index());
         let last_index = last_index.unwrap_or(self.applied_before);
+
         let mut missing = BTreeMap::new();
         let missing_chunks = self.missing_chunks(&mut missing)? + self.missing_payloads(&mut missing)?;
         let missing_files = missing.len() as u64;
+
         Ok(Survey {
             last_index,
             last_time: self.last_time(last_index).await?,
@@ -66,13 +77,16 @@ impl ClosedStore {
         })
     }
 
+    /// The time of the newest entry that has one.
     async fn last_time(&self, last_index: u64) -> Result<Option<Timestamp>, RecoveryError> {
         let Some(journal) = &self.journal else {
             let last = self.salvage.entry(last_index);
             return Ok(last.as_ref().and_then(time_of));
         };
+
         let first = last_index.saturating_sub(TIMED_ENTRIES);
-        let (mut next, mut time) = (first, None);
+        let mut next = first;
+        let mut time = None;
         while next <= last_index {
             let entries = journal.read(next..last_index + 1, super::READ_BYTES_MAX).await?;
             let Some(last) = entries.last() else { break };
@@ -84,7 +98,9 @@ impl ClosedStore {
 
     /// Adds the missing bytes of each file to `files`. Returns the number of missing chunks.
     fn missing_chunks(&self, files: &mut BTreeMap<Ino, u64>) -> Result<u64, KvError> {
-        let (reader, mut after, mut count) = (self.reader(), None, 0);
+        let reader = self.reader();
+        let mut after = None;
+        let mut count = 0;
         loop {
             let uses = reader.chunk_uses(after, ROWS)?;
             for chunk in uses.iter().filter(|chunk| !self.has(chunk.id)) {
@@ -100,15 +116,19 @@ impl ClosedStore {
         }
     }
 
-    /// Like [`ClosedStore::missing_chunks`], for payload in the log.
+    /// Like [`ClosedStore::missing_chunks`], for payload in the log. The metadata has one row for each file
+    /// that uses a payload, in the order of the log.
     fn missing_payloads(&self, files: &mut BTreeMap<Ino, u64>) -> Result<u64, KvError> {
-        let (reader, mut from, mut count) = (self.reader(), 0, 0);
+        let reader = self.reader();
+        let mut from = 0;
+        let mut count = 0;
         let mut rows = ROWS;
         loop {
             let mut payloads = reader.live_payloads(from, rows)?;
             let is_full = payloads.len() == rows;
-            if let (true, Some(last)) = (is_full, payloads.last().map(|last| last.log_index)) {
-                // The last payload may have more rows than this read returned.
+            if is_full && let Some(last) = payloads.last().map(|last| last.log_index) {
+                // The last payload may have more rows than this read returned, so leave all of them to the
+                // next read. If they have filled the whole read, that one must be larger.
                 payloads.retain(|payload| payload.log_index != last);
                 if payloads.is_empty() {
                     rows *= 2;
@@ -116,6 +136,8 @@ impl ClosedStore {
                 }
                 from = last;
             }
+
+            // The rows of one payload follow each other. Count it at the first.
             let mut counted = None;
             for payload in payloads {
                 if self.has(ChunkId::payload(payload.log_index)) {
@@ -153,6 +175,9 @@ impl ClosedStore {
                 }
             }
         }
+
+        // If the list still has room, the walk was complete. So the remaining files are deleted ones that
+        // were still open.
         let nameless = files.into_values().map(|bytes| MissingFile { path: None, bytes });
         named.extend(nameless.take(FILES_NAMED_MAX.saturating_sub(named.len())));
         Ok(named)

@@ -1,9 +1,18 @@
-//! Restarts a cluster from its last store.
+//! Restarts a cluster from one store, after it has lost its majority for good.
 //!
-//! `bramble recover` only marks the store, in one atomic step. At its next start, the node appends a log
-//! entry that makes it the only voter, leads alone, and removes the other nodes from the replicated state. It
-//! refuses their calls from the beginning, because a node with one of the old ids may come back with an older
-//! state.
+//! Raft cannot change its membership without a majority. So the remaining node forces the change, in three
+//! steps:
+//!
+//! 1. `bramble recover` checks that no other member answers ([`running_members`]). It then only marks the
+//!    store, in one atomic write ([`take_over`]).
+//! 2. At its next start, before Raft runs, the node appends a log entry that makes it the only voter, and
+//!    declares it committed ([`append_takeover`]). After a crash, it simply appends another one.
+//! 3. It leads alone, removes the other nodes from the replicated state, and clears the mark
+//!    (`node/founding.rs`).
+//!
+//! This deliberately breaks Raft's rules: what only the other nodes had is lost, and their logs now have
+//! another history. So the mark also has the first node id that was unused at the time. The node refuses all
+//! other nodes below that id from its first moment on, and forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,12 +43,13 @@ pub enum TakeoverError {
     Journal(#[from] JournalError),
     #[error("its log is empty")]
     Blank,
-    /// This would be a defect.
+    /// Raft has refused a membership of one node. This would be a defect.
     #[error("the membership is malformed: {0}")]
     Membership(String),
 }
 
-/// Those of `members` whose daemons answer now, as "NAME at IP:PORT".
+/// Those of `members` whose daemons answer now, as "NAME at IP:PORT". Even a refusal shows that a daemon
+/// runs.
 pub async fn running_members(
     store: &Store,
     mut members: Vec<(NodeId, Member)>,
@@ -48,6 +58,7 @@ pub async fn running_members(
     members.retain(|(id, _)| *id != store.identity.node_id);
     let listens = members.iter().map(|(_, member)| &*member.listen).collect();
     let answers = peers.call_all(listens, ANSWER_TIMEOUT, MembersRequest {}).await;
+
     let running = members.iter().zip(answers).filter_map(|((_, member), answer)| {
         let note = match answer.map_err(WireError::from) {
             Err(error) if error.is_other_authority() => {
@@ -94,23 +105,28 @@ pub async fn append_takeover(store: &Store, journal: &Journal) -> Result<(), Tak
     {
         return Ok(());
     }
+
     let id = store.identity.node_id;
     let (_, last) = journal.ends();
     let last = last.ok_or(TakeoverError::Blank)?;
+    // The entry needs a term after all that this node has seen, as if it had won an election.
     let voted = journal.vote().map_or(0, |vote| vote.leader_id.term);
     let term = voted.max(last.leader_id.term) + 1;
+
     let member = Member {
         name: store.config.name.clone(),
         listen: store.config.listen.to_string(),
     };
     let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, member)]));
     let membership = membership.map_err(|error| TakeoverError::Membership(error.to_string()))?;
+
     let log_id = LogId::new(CommittedLeaderIdOf::<TypeConfig>::new(term), last.index + 1);
     journal.save_vote(Vote::new(term, id)).await?;
     let entry = Entry::new_membership(log_id, membership);
     journal.append([entry], Box::new(|_| {})).await?;
     journal.sync().await?;
     journal.note_committed(log_id);
+
     tracing::warn!(
         term,
         index = log_id.index,
