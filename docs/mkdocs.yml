@@ -21,26 +21,29 @@ nav:
       - Move from GlusterFS: docs/GLUSTERFS.md
   - Tasks:
       - Run a cluster: docs/OPERATIONS.md
-      - Spare card: docs/SPARE-CARD.md
+      - Bring files back: docs/RESTORE.md
+      - Recover from a failure: docs/RECOVERY.md
       - Diagnosis: docs/DIAGNOSIS.md
       - Volumes: docs/VOLUMES.md
       - Backups: docs/BACKUP.md
       - Alerts: docs/ALERTS.md
       - Monitoring: docs/MONITORING.md
       - Cluster sizes: docs/CLUSTER-SIZES.md
-      - Samba: docs/SHARE.md
-      - Recovery: docs/RECOVERY.md
+      - Spare card: docs/SPARE-CARD.md
+      - Share with laptops: docs/SHARE.md
   - Reference:
       - Commands: docs/COMMANDS.md
       - Settings: docs/SETTINGS.md
       - Tested applications: docs/APPLICATIONS.md
       - What applications can rely on: docs/SEMANTICS.md
+      - Limits: docs/LIMITS.md
       - Measurements: docs/PERFORMANCE.md
       - Security: SECURITY.md
       - Changelog: CHANGELOG.md
   - Design:
       - Architecture and glossary: ARCHITECTURE.md
       - Decisions: docs/design/README.md
+      - Promises and their tests: docs/design/promises.md
       - Formats: docs/FORMAT.md
       - Contributing: CONTRIBUTING.md
       - Benchmarks: bench/README.md
