@@ -1,4 +1,17 @@
-//! Collects what `status` reports.
+//! Collects the [`Status`], and this node's [`NodeReport`].
+//!
+//! The daemon has one [`Inspector`]. Commands, the web server and the periodic check for alerts ask it for
+//! the status, and other nodes ask it for the node report. A status combines three sources:
+//!
+//! - The parts of this node, and its local copy of the metadata.
+//! - The leader's *view*: each node sends figures with its keep-alives, and the leader returns those of all
+//!   nodes. The view is seconds old, and older without a quorum.
+//! - A probe of each other node (`probe.rs`), which proves that the node answers now, and brings its report.
+//!
+//! A status is needed most when something is broken, so collecting one never fails. The check of the quorum
+//! and the probes run at the same time and have timeouts. A part that cannot be read stays empty.
+//!
+//! The submodules answer smaller questions without a whole status.
 
 mod address;
 mod health;
@@ -37,7 +50,7 @@ use raftstore::kv::KvError;
 use raftstore::meta::{FEATURE_LEVEL, MetaStore, NodeId, NodeInfo};
 use raftstore::raft::Member;
 
-use super::alerts::AlertState;
+use super::alerts::{AlertState, ListedAlerts};
 use super::chunk_growth::ChunkGrowth;
 use super::commit::commit;
 use super::copies;
@@ -78,10 +91,11 @@ pub trait DaemonState: Send + Sync + 'static {
 
     /// For [`Status::volume_warnings`].
     fn volume_warnings(&self) -> Vec<NodeWarning>;
-    /// The time of the last fence.
+    /// When this node has last ended its mount after a lost session: seconds of the monotonic clock.
     fn fenced_s(&self) -> Option<u64>;
 }
 
+/// The parts of a running node that the [`Inspector`] reads.
 pub struct InspectorParts {
     pub id: NodeId,
     pub cluster_id: String,
@@ -93,6 +107,7 @@ pub struct InspectorParts {
     pub chunks: Arc<ChunkReplicator>,
     /// Maintains the chunks of this node.
     pub maintenance: Arc<ChunkMaintenance>,
+    /// The names and addresses of the members.
     pub directory: Arc<Directory>,
     pub peers: Arc<Peers>,
     pub leader: Arc<LeaderClient>,
@@ -108,18 +123,21 @@ pub struct InspectorParts {
     pub events: Arc<EventRecorder>,
     pub backups: Arc<BackupService>,
     pub write_rate: Arc<WriteRate>,
-    /// Number of snapshots installed since the start.
+    /// The number of Raft snapshots that this node has installed since the daemon started.
     pub installed: Arc<AtomicU64>,
     pub clock: Arc<dyn raftstore::clock::Clock>,
     /// Compares this node's metadata with that of the other nodes.
     pub checksums: Arc<MetaChecksums>,
 }
 
+/// Reads the parts of a node, and remembers the few things that need more than one reading.
 pub struct Inspector {
     parts: InspectorParts,
+    /// Tests whether the mount answers.
     probe: MountProbe,
     store_in_memory: bool,
     store_device: Option<StoreDevice>,
+    /// The web server reports its state here.
     web: Mutex<WebStatus>,
     samples: Mutex<SampleMemory>,
     growth: Mutex<ChunkGrowth>,
@@ -142,11 +160,12 @@ impl Inspector {
         }
     }
 
-    /// Returns whether the state has changed.
+    /// Stores the state of the web server. Returns whether it has changed.
     pub(super) fn set_web(&self, web: &WebStatus) -> bool {
         std::mem::replace(&mut *self.web.lock(), web.clone()) != *web
     }
 
+    /// Whether a node of the cluster listens on this address.
     pub(super) fn has_member_at(&self, listen: &str) -> bool {
         self.parts
             .directory
@@ -155,10 +174,12 @@ impl Inspector {
             .any(|member| member.listen == listen)
     }
 
+    /// The status without the details that are collected only on request.
     pub async fn status(&self) -> Status {
         self.status_with(StatusDetails::default()).await
     }
 
+    /// The status with the requested `details`. Asks all other nodes.
     pub async fn status_with(&self, details: StatusDetails) -> Status {
         let parts = &self.parts;
         let own_report = async {
@@ -176,7 +197,10 @@ impl Inspector {
             own_report,
             probe_others(parts.id, &parts.directory, &parts.peers, details)
         );
+
         let node = self.node(report.mounted);
+
+        // This takes the events out of the node reports, because the status lists them only once.
         let events = parts
             .events
             .collect(details.events, probed.values_mut().flatten());
@@ -187,22 +211,25 @@ impl Inspector {
                 ..report
             }),
         );
+
         let mut warning_kinds = WarningKinds::default();
         let mut volume_warnings = warning_kinds.note(self.volume_warnings());
         let volumes = self.volumes().unwrap_or_else(|error| {
             volume_warnings.push(format!("the volumes cannot be read: {error}"));
             Vec::new()
         });
+
         let held = parts.daemon.leases();
         let cluster = self.cluster(
             quorum.err().map(|error| error.to_string()),
             probed,
             other_authority,
         );
-        let swarm = cluster.swarm().filter(|_| details.space);
+        let swarm = if details.space { cluster.swarm() } else { None };
         let sites = swarm.and_then(|swarm| {
             super::site_reach::of_stacks(&parts.meta.reader(), swarm, &parts.config.mount).ok()
         });
+
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             commit: commit(),
@@ -235,7 +262,11 @@ impl Inspector {
             files: details.space.then(|| parts.space.files().ok()).flatten(),
             largest_snapshots: super::snapshot_use::largest(&self.parts.meta.reader()).unwrap_or_default(),
             snapshot_shortage: self.snapshot_shortage(),
-            alerts: parts.alerts.status_with(details.events),
+            alerts: parts.alerts.status_with(if details.events {
+                ListedAlerts::All
+            } else {
+                ListedAlerts::Newest
+            }),
             events,
             backups: parts.backups.status(),
             web: self.web.lock().clone(),
@@ -244,7 +275,8 @@ impl Inspector {
         }
     }
 
-    /// Other nodes wait only briefly for the answer, so no detail may wait for the device or for Docker.
+    /// The node report with the requested `details`. Other nodes wait only briefly for it, so it asks for new
+    /// measurements of Docker and of the device, but does not wait until a slow one has ended.
     pub async fn node_report_with(&self, details: StatusDetails) -> NodeReport {
         if details.docker {
             self.parts.daemon.host().request_reading();
@@ -252,6 +284,7 @@ impl Inspector {
         if details.space {
             self.parts.space.refresh().await;
         }
+
         let mut report = self.node_report();
         if details.load {
             let now = self.parts.clock.monotonic();
@@ -262,7 +295,7 @@ impl Inspector {
         report
     }
 
-    /// Also adds a reading to the history of the device.
+    /// The node report without details. Each call also adds a reading to the history of the device.
     pub fn node_report(&self) -> NodeReport {
         let parts = &self.parts;
         let (times, wear) = parts.wear.record(|| DaemonCounters {
@@ -276,17 +309,23 @@ impl Inspector {
                 requests: request_times(),
             },
         });
-        let (stored, spare_bytes) = (parts.chunks.store().stats(), parts.chunks.store().spare_bytes());
+
+        let stored = parts.chunks.store().stats();
+        let spare_bytes = parts.chunks.store().spare_bytes();
         let now_s = parts.clock.monotonic().since_start().as_secs();
         let chunks_full_in_s = self.growth.lock().forecast(now_s, stored.live_bytes, spare_bytes);
+
         let sync_time = parts.journal.stats().sync_latency.max(parts.journal.waited());
         let covering_mount =
             mount_point::find_cover(&mount_table::read_own().unwrap_or_default(), &parts.config.mount);
-        let (mut warnings, mut warning_kinds) = (self.warnings(), WarningKinds::default());
+
+        let mut warnings = self.warnings();
+        let mut warning_kinds = WarningKinds::default();
         warnings.extend(self.volume_warnings());
         warnings.extend(
             super::findings::scrub_warning(&parts.maintenance.scrub_progress()).map(NodeWarning::from),
         );
+
         NodeReport {
             commit: commit(),
             mounted: parts.daemon.is_mounted() && covering_mount.is_none(),
@@ -336,7 +375,8 @@ impl Inspector {
         }
     }
 
-    /// The id under which this node is in the list. A temporary node is not there, but its original node is.
+    /// This node's id in the list of nodes. The list has no temporary nodes, so a temporary node takes the id
+    /// of its original node, which has the same name.
     fn listed_id(&self) -> NodeId {
         let members = self.parts.directory.members();
         let mut originals = members
@@ -345,6 +385,8 @@ impl Inspector {
         originals.next().map_or(self.parts.id, |(id, _)| *id)
     }
 
+    /// Joins the membership, the leader's view and the answers of the nodes. `no_quorum` says why there is no
+    /// quorum. `probed` includes this node.
     fn cluster(
         &self,
         no_quorum: Option<String>,
@@ -354,6 +396,7 @@ impl Inspector {
         let reachable: Vec<_> = probed.keys().copied().collect();
         let parts = &self.parts;
         let members = parts.directory.members();
+
         let metrics = self.raft_metrics();
         let applied = parts.meta.applied_state();
         let membership = match metrics.membership_config.log_id() {
@@ -363,6 +406,7 @@ impl Inspector {
         };
         let voters: Vec<NodeId> = membership.voter_ids().collect();
         let learners: Vec<NodeId> = membership.non_write_voter_ids().collect();
+
         let view = parts.session.view().borrow().clone();
         let age_ms = view.at.map(|at| parts.clock.monotonic().since(at).as_millis());
         let newest = view
@@ -371,6 +415,7 @@ impl Inspector {
             .map(|node| node.applied_index)
             .max()
             .unwrap_or(0);
+
         let reader = parts.meta.reader();
         let records = reader.nodes().unwrap_or_default();
         let table = reader.placement_table().unwrap_or_default();
@@ -378,10 +423,13 @@ impl Inspector {
         let replicas = replicas.map_or(1, |cluster| cluster.replicas as usize);
         let without_data = bramble_chunk::roles::nodes_without_data(&reader).unwrap_or_default();
         let placed_at = parts.maintenance.placed_at();
-        let temporary = |name: &str| {
+
+        // A machine whose device has failed goes on as a temporary node, with its store in memory.
+        let reachable_temporary = |name: &str| {
             let temporary = records.iter().find(|node| node.original() == Some(name))?;
             reachable.contains(&temporary.id).then_some(temporary.id)
         };
+
         let member = |(id, member): (&NodeId, &Member)| {
             let report = view.nodes.iter().find(|report| report.node_id == *id);
             let role = match id {
@@ -391,8 +439,11 @@ impl Inspector {
                 _ => "joining",
             };
             let status = member_status(*id, member, report, newest, age_ms);
+
+            // Until a node has applied the last change of the placement, it does not know which chunks it
+            // lacks.
             let knows_placement = report.is_some_and(|report| report.applied_index >= placed_at);
-            let has_device = temporary(&member.name).is_none();
+            let has_device = reachable_temporary(&member.name).is_none();
             let mut node_report = probed.remove(id).flatten();
             let slow = view.fail_slow.slow_nodes.get(id);
             let cut_from = members
@@ -403,12 +454,15 @@ impl Inspector {
                 slow_link_bits_per_s: slow.and_then(|slow| slow.link_bits_per_s),
                 cut_from: cut_from.map(|(_, other)| other.name.clone()).collect(),
                 role: role.to_owned(),
-                // Its temporary node answers at its address.
+                // A temporary node answers at the address of its original node, which must not count as
+                // reachable.
                 reachable: reachable.contains(id) && has_device,
                 lacks_device: !has_device,
                 machine: node_report.as_mut().and_then(|report| report.machine.take()),
-                report: node_report.filter(|_| has_device),
+                report: if has_device { node_report } else { None },
                 leaving: records.iter().any(|node| node.id == *id && node.leaving),
+                // A node with data is not complete while a placement group with too few replicas has yet to
+                // be placed on it.
                 chunks_complete: status.chunks_complete
                     && knows_placement
                     && (without_data.contains(id) || !placement::is_needed(&table, *id, replicas)),
@@ -416,23 +470,29 @@ impl Inspector {
                 ..status
             }
         };
-        let own = members.iter().filter(|(id, _)| {
+
+        let listed = members.iter().filter(|(id, _)| {
             let record = records.iter().find(|node| node.id == **id);
             !record.is_some_and(NodeInfo::is_temporary)
         });
-        let mut nodes: Vec<MemberStatus> = own.map(member).collect();
+        let mut nodes: Vec<MemberStatus> = listed.map(member).collect();
         copies::apply_reports(&mut nodes);
         let now_s = parts.clock.monotonic().since_start().as_secs();
         self.samples.lock().update(&mut nodes, now_s);
+
         let synced = parts
             .chunks
             .durable_copies(table.iter().map(Vec::len).max().unwrap_or(0));
         let waiting_for = no_quorum.map(|why| explain(&why, &voters, &reachable, &nodes));
         let usage = reader.usage().unwrap_or_default();
         let leader = metrics.current_leader.and_then(|leader| members.get(&leader));
-        let feature_level = reader.feature_level().ok().filter(|_| !records.is_empty());
+        let stored_level = reader.feature_level().ok();
+        // A blank store has no records of nodes, and does not know the cluster's level.
+        let feature_level = if records.is_empty() { None } else { stored_level };
         let holds_level =
             |node: &&NodeInfo| feature_level < Some(FEATURE_LEVEL) && view.holds_level_back(node.id);
+        let free_bytes = parts.space.free_bytes();
+
         ClusterStatus {
             feature_level,
             level_held_by: records
@@ -443,7 +503,7 @@ impl Inspector {
             id: parts.cluster_id.clone(),
             leader: leader.map(|leader| leader.name.clone()),
             quorum: waiting_for.is_none(),
-            free_bytes: parts.space.free_bytes().filter(|_| waiting_for.is_none()),
+            free_bytes: if waiting_for.is_none() { free_bytes } else { None },
             overwrite_limit_bytes_per_s: parts.space.overwrite_limit_bytes_per_s(),
             reserved_bytes: reader.claimed_bytes().unwrap_or(0),
             waiting_for,
@@ -467,7 +527,8 @@ impl Inspector {
         groups.iter().map(|group| group.len()).min().unwrap_or(0)
     }
 
-    /// Returns a copy. A borrow would stop Raft for as long as the caller waits for metadata from the device.
+    /// A copy of Raft's metrics. A borrow would block Raft while the caller waits for metadata from the
+    /// device.
     fn raft_metrics(&self) -> RaftMetrics<TypeConfig> {
         self.parts.raft.metrics().borrow_watched().clone()
     }
@@ -507,13 +568,16 @@ impl Inspector {
         }
     }
 
+    /// The stored record says that a snapshot has made a write fail. The free space says whether that still
+    /// happens.
     fn snapshot_shortage(&self) -> SnapshotShortage {
         let mut shortage = SnapshotShortage::read(&self.parts.meta.reader()).unwrap_or_default();
         shortage.is_refusing = shortage.refused_for.is_some() && self.parts.space.is_full_beside_snapshots();
         shortage
     }
 
-    /// Garbage and expiring snapshots give way, so they must not look like a device that fills up.
+    /// The space of the device. Garbage and the data of expiring snapshots count as available, because they
+    /// are freed when a write needs the space.
     fn device_space(&self) -> Space {
         let mut space = self.parts.layout.device_space();
         let store = self.parts.chunks.store();
@@ -555,7 +619,8 @@ impl Inspector {
     }
 
     fn chunks(&self) -> ChunksStatus {
-        let (store, chunks) = (self.parts.chunks.store().stats(), self.parts.chunks.stats());
+        let store = self.parts.chunks.store().stats();
+        let chunks = self.parts.chunks.stats();
         let repair = self.parts.maintenance.repair_progress();
         ChunksStatus {
             count: store.chunks,
@@ -573,8 +638,10 @@ impl Inspector {
         }
     }
 
+    /// The use of each volume. In the metadata, a limit of 0 means none.
     fn volumes(&self) -> Result<Vec<VolumeUse>, KvError> {
-        let (reader, mut volumes) = (self.parts.meta.reader(), Vec::new());
+        let reader = self.parts.meta.reader();
+        let mut volumes = Vec::new();
         for volume in reader.volumes()? {
             volumes.extend(reader.project(volume.project)?.map(|project| VolumeUse {
                 name: volume.name,
@@ -593,9 +660,11 @@ impl Inspector {
         warnings
     }
 
+    /// The problems of this node itself: first those that the daemon knows, then those of the parts.
     fn warnings(&self) -> Vec<NodeWarning> {
-        let mut warnings = Vec::from_iter(self.parts.checksums.warning());
+        let mut warnings: Vec<String> = self.parts.checksums.warning().into_iter().collect();
         warnings.extend(self.parts.alerts.warning());
+
         if self.parts.meta.lacks_space() {
             warnings.push("no space: the metadata stays in memory until the device has room for it".into());
         }
@@ -604,6 +673,7 @@ impl Inspector {
                 "no space: the device has no room for the journal ({error})"
             ));
         }
+
         if let SessionState::Opening(why) = &*self.parts.session.state().borrow() {
             warnings.push(format!("no session is open: {why}"));
         }
@@ -613,6 +683,7 @@ impl Inspector {
         if let Some(error) = self.parts.chunks.store().poisoned().borrow().as_ref() {
             warnings.push(format!("the chunk store has stopped: {error}"));
         }
+
         for ino in self.parts.chunks.damaged_files().iter().take(DAMAGED_FILES_SHOWN) {
             let mount = self.parts.config.mount.display();
             warnings.push(format!(
@@ -620,6 +691,7 @@ impl Inspector {
                  cannot shrink: find the file with `find {mount} -inum {ino}`, then write it again or delete it"
             ));
         }
+
         let unfit = self.parts.meta.unfit_changes();
         if unfit.count > 0 {
             warnings.push(format!(
@@ -628,6 +700,7 @@ impl Inspector {
                 unfit.count, unfit.log_index, unfit.what
             ));
         }
+
         let of_daemon = self.parts.daemon.warnings().into_iter();
         of_daemon
             .chain(warnings.into_iter().map(NodeWarning::from))
@@ -647,6 +720,8 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Fills the fields that come from the leader's view. `report` is the node's entry in that view, `newest` the
+/// highest log index that any node has applied, and `age_ms` the age of the view.
 fn member_status(
     id: NodeId,
     member: &Member,
@@ -654,9 +729,11 @@ fn member_status(
     newest: u64,
     age_ms: Option<u128>,
 ) -> MemberStatus {
+    // An entry without `silent_ms` is from a leader that has not heard from the node yet.
     let heard = report.filter(|report| report.silent_ms.is_some());
     let stats = heard.and_then(|report| report.stats).unwrap_or_default();
     let since = u64::try_from(age_ms.unwrap_or(0)).unwrap_or(u64::MAX);
+
     MemberStatus {
         id,
         name: member.name.clone(),
@@ -684,13 +761,15 @@ fn member_status(
     }
 }
 
-/// Reports the missing voters, if they are the reason.
+/// Says why there is no quorum. Lists the unreachable voters if they are the reason, and otherwise returns
+/// `why`.
 fn explain(why: &str, voters: &[NodeId], reachable: &[NodeId], nodes: &[MemberStatus]) -> String {
     let needed = voters.len() / 2 + 1;
     let (up, down): (Vec<NodeId>, Vec<NodeId>) = voters.iter().partition(|voter| reachable.contains(voter));
     if voters.is_empty() || up.len() >= needed {
         return why.to_owned();
     }
+
     let name = |id: &NodeId| {
         let node = nodes.iter().find(|node| node.id == *id);
         node.map_or_else(

@@ -1,4 +1,8 @@
 //! `bramble alert ack`: adds, removes and lists acknowledgements.
+//!
+//! With an acknowledgement, the administrator says that he knows a finding. It then causes no alert, and does
+//! not count for the urgency (`findings/acknowledgement.rs`). This module only edits the list and words the
+//! answer. `commands.rs` commits the list.
 
 use std::fmt::Write as _;
 
@@ -8,22 +12,33 @@ use super::commands::{AlertError, typed_rule};
 use crate::document::Status;
 use crate::findings::Acknowledgement;
 
-/// With the longest names, these fill less than a shared record.
+/// Even with the longest names, so many acknowledgements fit into the one replicated record that holds them.
 pub(super) const ACKNOWLEDGEMENTS_MAX: usize = 500;
 
-/// Without a subject, this applies to all present findings of that name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AckAction {
+    Acknowledge,
+    Undo,
+}
+
+/// Applies `action` to the present findings of the kind `name`, and returns the text for the administrator.
+/// Without a `subject`, it applies to all of them. After an error, `known` may be partly changed, and must be
+/// discarded.
 pub(super) fn change(
     known: &mut Vec<Acknowledgement>,
     status: &Status,
     name: &str,
     subject: Option<&str>,
-    undo: bool,
+    action: AckAction,
 ) -> Result<String, AlertError> {
-    let (kind, mut findings) = (typed_rule(name)?.kind, status.all_findings());
+    let kind = typed_rule(name)?.kind;
+    let mut findings = status.all_findings();
     findings.retain(|finding| finding.kind == kind);
     if let Some(subject) = subject.map(parse::bare) {
         findings.retain(|finding| finding.subject.eq_ignore_ascii_case(subject));
-        // The names of two volumes can differ only in case.
+
+        // Case is ignored unless the subject matches exactly, because the names of two volumes can differ
+        // only in case.
         if findings.iter().any(|finding| finding.subject == subject) {
             findings.retain(|finding| finding.subject == subject);
         }
@@ -31,10 +46,11 @@ pub(super) fn change(
     if findings.is_empty() {
         return Err(AlertError::AbsentFinding);
     }
+
     let mut text = String::new();
     for finding in &findings {
         known.retain(|known| !known.is_about(finding));
-        if undo {
+        if action == AckAction::Undo {
             let _ = writeln!(text, "Not acknowledged: {}", finding.text);
         } else if !finding.can_be_acknowledged() {
             return Err(AlertError::Urgent(finding.text.clone()));
@@ -45,19 +61,22 @@ pub(super) fn change(
             let _ = writeln!(text, "Acknowledged: {}", finding.text);
         }
     }
-    if !undo
-        && findings
+
+    if action == AckAction::Acknowledge {
+        let are_jobs = findings
             .iter()
-            .all(|finding| Acknowledgement::of(finding).is_for_job)
-    {
-        text += "This lasts as long as the service. It counts again if the service ends in another way.";
-    } else if !undo {
-        text += "A finding counts again if it gets worse, or if it ends and returns.";
+            .all(|finding| Acknowledgement::of(finding).is_for_job);
+        if are_jobs {
+            text += "This lasts as long as the service. It counts again if the service ends in another way.";
+        } else {
+            text += "A finding counts again if it gets worse, or if it ends and returns.";
+        }
     }
     Ok(text.trim_end().into())
 }
 
-/// Each finding with its command, because `status` does not show the names.
+/// Each finding that can be acknowledged, with the command for that, because `status` does not show the names
+/// of findings.
 pub(super) fn list(status: &Status) -> String {
     let findings = status.all_findings();
     let lines = findings

@@ -1,4 +1,8 @@
-//! Runs `bramble alert` in the daemon. So a test message meets the same sandbox and network as a real one.
+//! Runs the commands of `bramble alert`.
+//!
+//! They run in the daemon, so that a test message meets the same sandbox and network as a real one. A command
+//! reads the settings from the replicated state, changes a copy, and commits that. An address is saved only
+//! after a test message to it has been delivered.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -8,7 +12,7 @@ use bramble_cluster::client::wire::WireError;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::acknowledge::{self, ACKNOWLEDGEMENTS_MAX};
+use super::acknowledge::{self, ACKNOWLEDGEMENTS_MAX, AckAction};
 use super::executable::SendError;
 use super::message::AlertMessage;
 use super::rules::{AlertRule, NEVER_S, OTHER_DELAY_S, URGENT_DELAY_S_MAX};
@@ -21,14 +25,16 @@ use crate::findings::FindingKind;
 
 const TARGETS_MAX: usize = 16;
 
+/// What the command line sends to the daemon.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AlertCommand {
     Add(AlertTarget),
     /// Takes the number of an address, or the address.
     Remove(String),
+    /// Sets the address that gets a regular sign of life, or switches that off.
     Heartbeat(Option<WebAddress>),
-    /// Without a time, the rule's delay applies again.
+    /// Sets how long a finding must last for its alert. Without a time, the default applies again.
     Delay {
         finding: String,
         delay_s: Option<u64>,
@@ -76,7 +82,9 @@ impl AlertCommands {
     /// Returns the text for the administrator.
     pub async fn run(&self, command: AlertCommand, status: &Status) -> Result<String, AlertError> {
         let records = &*self.state.records;
-        // Reading and testing also work without a quorum.
+
+        // Catch up with the leader, which needs a quorum. Listing and testing also work without one, from the
+        // local copy.
         if status.cluster.quorum
             || !matches!(
                 command,
@@ -85,6 +93,7 @@ impl AlertCommands {
         {
             records.refresh().await?;
         }
+
         let mut record = self.state.settings()?;
         let settings = &mut record.value;
         let text = match command {
@@ -110,7 +119,13 @@ impl AlertCommands {
                 undo,
             } => {
                 let mut known = self.state.acknowledgements()?;
-                let text = acknowledge::change(&mut known.value, status, &finding, subject.as_deref(), undo)?;
+                let action = if undo {
+                    AckAction::Undo
+                } else {
+                    AckAction::Acknowledge
+                };
+                let text =
+                    acknowledge::change(&mut known.value, status, &finding, subject.as_deref(), action)?;
                 records.commit(&mut known).await?;
                 text
             }
@@ -118,10 +133,14 @@ impl AlertCommands {
             AlertCommand::Test => self.test(settings, status).await?,
             AlertCommand::List => list(settings),
         };
+
+        // This commits nothing if the settings are unchanged.
         records.commit(&mut record).await?;
         Ok(text)
     }
 
+    /// Tests the target, and adds it. A known address keeps its number, and gets the new login or mail
+    /// account.
     async fn add(
         &self,
         settings: &mut AlertSettings,
@@ -137,6 +156,7 @@ impl AlertCommands {
             }
         };
         self.sender.send(&target, &AlertMessage::test(status)).await?;
+
         let hint = match &target {
             AlertTarget::Ntfy(address) => &format!(
                 "Subscribe to the topic {} in the ntfy app, and check that the test message has reached you.",
@@ -150,12 +170,14 @@ impl AlertCommands {
         Ok(text)
     }
 
+    /// Sends a test message to all targets and to the address of the heartbeat.
     async fn test(&self, settings: &AlertSettings, status: &Status) -> Result<String, AlertError> {
         let heartbeat = settings.heartbeat.clone().map(AlertTarget::Webhook);
         let targets: Vec<_> = settings.targets.values().chain(&heartbeat).collect();
         if targets.is_empty() {
             return Err(AlertError::NoTargets);
         }
+
         let message = AlertMessage::test(status);
         let outcomes = join_all(targets.iter().map(|target| self.sender.send(target, &message))).await;
         let lines = targets
@@ -174,6 +196,7 @@ impl AlertCommands {
     }
 }
 
+/// `text` is the number of an address, or the address.
 fn remove(settings: &mut AlertSettings, text: &str) -> Result<String, AlertError> {
     let number = parse::count(text)
         .ok()
@@ -184,6 +207,7 @@ fn remove(settings: &mut AlertSettings, text: &str) -> Result<String, AlertError
     Ok(format!("The address {target} was removed."))
 }
 
+/// The rule for a name as the administrator has typed it: in any case, and with `-` or spaces for `_`.
 pub(super) fn typed_rule(name: &str) -> Result<AlertRule, AlertError> {
     AlertRule::named(&parse::keyword(name).replace(['-', ' '], "_"))
         .ok_or_else(|| AlertError::UnknownFinding(name.into()))
@@ -227,8 +251,11 @@ fn list(settings: &AlertSettings) -> String {
             _ => writeln!(text, "address {number:<9}{target}"),
         };
     }
+
     let heartbeat = settings.heartbeat.as_ref().map_or("off", |address| &address.0);
     let _ = writeln!(text, "{:<17}{heartbeat}", "heartbeat");
+
+    // Show the kinds with an alert of their own, and those others whose delay the administrator has set.
     let changed = settings.delays_s.keys().filter_map(|name| AlertRule::named(name));
     let rules = FindingKind::ALL
         .iter()

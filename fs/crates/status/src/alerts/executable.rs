@@ -1,4 +1,12 @@
-//! Runs an executable that delivers a message, with limits on its time and its output.
+//! Runs an executable that delivers a message: curl, or the administrator's own.
+//!
+//! The daemon runs as root and serves files, so the executable must be unable to take it over or to hang it:
+//!
+//! - `check` accepts the administrator's executable only if no other user can replace it, and if it is not on
+//!   the cluster filesystem, which may hang just when the alert is due.
+//! - The executable gets only a few variables of the environment.
+//! - It runs in a process group of its own, which is killed after `RUN_TIMEOUT`.
+//! - Only the beginning of its output is kept.
 
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
@@ -13,11 +21,14 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
 
 pub(super) const RUN_TIMEOUT: Duration = Duration::from_secs(20);
+/// The kept part of the standard error, which becomes the text of a failure.
 const OUTPUT_BYTES_MAX: usize = 400;
-/// Enough for all answers of a mail server.
+/// The kept part of the standard output. It is enough for all answers of a mail server.
 const ANSWER_BYTES_MAX: usize = 8192;
+/// The write bits of the group and of all others.
 const WRITABLE_BY_OTHERS: u32 = 0o022;
-/// The other variables of the daemon would let an executable speak for it to systemd.
+/// The variables that an executable inherits. Others, such as `NOTIFY_SOCKET`, would let it speak to systemd
+/// in the daemon's name.
 const PASSED_VARIABLES: [&str; 6] = [
     "PATH",
     "LANG",
@@ -53,7 +64,8 @@ pub enum SendError {
 /// Checks that root can safely run the administrator's executable. Blocks.
 pub(super) fn check(executable: &Path, mount: &Path) -> Result<(), SendError> {
     let missing = |error| SendError::Start(executable.to_owned(), error);
-    // Resolving such a path would wait for the quorum.
+
+    // Test the path as given first, because resolving a path on the mount would wait for the quorum.
     if executable.starts_with(mount) {
         return Err(SendError::OnMount);
     }
@@ -61,8 +73,13 @@ pub(super) fn check(executable: &Path, mount: &Path) -> Result<(), SendError> {
     if resolved.starts_with(mount) {
         return Err(SendError::OnMount);
     }
+
+    // Whoever can change the file, or any directory on either path, can replace the executable.
     for path in resolved.ancestors().chain(executable.ancestors()) {
         let found = path.symlink_metadata().map_err(missing)?;
+
+        // The mode of a symlink means nothing. In a sticky directory such as /tmp, only an entry's owner can
+        // replace it.
         let is_protected = found.is_symlink() || (found.is_dir() && found.mode() & libc::S_ISVTX != 0);
         let is_open = found.mode() & WRITABLE_BY_OTHERS != 0 && !is_protected;
         if is_open || ![0, geteuid().as_raw()].contains(&found.uid()) {
@@ -72,6 +89,7 @@ pub(super) fn check(executable: &Path, mount: &Path) -> Result<(), SendError> {
     Ok(())
 }
 
+/// A command with a clean environment, whose standard output is discarded.
 pub(super) fn command(executable: impl AsRef<Path>) -> Command {
     let mut command = Command::new(executable.as_ref());
     let passed = PASSED_VARIABLES
@@ -85,7 +103,7 @@ pub(super) fn command(executable: impl AsRef<Path>) -> Command {
     command
 }
 
-/// A file that needs no device.
+/// A file with this text that lies in memory, so it works while the device is full or hangs.
 pub(super) fn in_memory(text: &str) -> io::Result<File> {
     let mut file = File::from(memfd_create("alert", MemfdFlags::CLOEXEC)?);
     file.write_all(text.as_bytes())?;
@@ -93,7 +111,8 @@ pub(super) fn in_memory(text: &str) -> io::Result<File> {
     Ok(file)
 }
 
-/// Reads to the end, so that the executable does not block.
+/// Keeps the first `bytes_max` bytes of the pipe. Reads the rest too, so that the executable does not block
+/// on a full pipe.
 async fn keep_beginning(mut pipe: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>, bytes_max: usize) {
     let mut buffer = [0; 1024];
     while let Some(pipe) = &mut pipe
@@ -113,11 +132,13 @@ pub(super) async fn run(
     let executable = PathBuf::from(command.as_std().get_program());
     command.stdin(in_memory(input)?).stderr(Stdio::piped());
     command.process_group(0).kill_on_drop(true);
+
     // Starting an executable waits for the device that holds it.
     let started = tokio::task::spawn_blocking(move || command.spawn())
         .await
         .map_err(io::Error::other)?;
     let mut child = started.map_err(|error| SendError::Start(executable, error))?;
+
     let mut output = Vec::new();
     let read = futures::future::join(
         keep_beginning(child.stderr.take(), &mut output, OUTPUT_BYTES_MAX),
@@ -127,7 +148,8 @@ pub(super) async fn run(
         let mut read = std::pin::pin!(read);
         tokio::select! {
             _ = &mut read => {}
-            // A process that the executable has left in the background keeps the pipe open.
+            // A process that the executable has left in the background keeps the pipes open. So read for only
+            // one more second.
             _ = child.wait() => drop(tokio::time::timeout(Duration::from_secs(1), read).await),
         }
         child.wait().await
@@ -138,6 +160,7 @@ pub(super) async fn run(
         }
         return Err(SendError::Timeout);
     };
+
     let output = String::from_utf8_lossy(&output)
         .replace(char::is_control, " ")
         .trim()

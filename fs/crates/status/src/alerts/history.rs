@@ -1,4 +1,12 @@
-//! The last events, and how many of them each address has received.
+//! The last events of alerts, the open alerts, and how many events each target has received.
+//!
+//! An event opens an alert, makes it more urgent, or ends it. Events are numbered by a count that only grows,
+//! and a target's *receipt* is the count up to which it has them. So any node that has the history knows what
+//! is left to send. `state.rs` stores it as JSON, and `watch.rs` changes it.
+//!
+//! - At most one alert is open for a name and a subject. Recording the same event again changes nothing, so
+//!   each check can offer all events that are due.
+//! - The history is bounded. A target that is far behind misses the events that were dropped.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::settings::AlertSettings;
 use crate::document::{AlertEvent, Urgency};
 
-/// With the longest names, these events and the open alerts fill less than a shared record.
+/// Even with the longest names, so many events and the open alerts fit into one replicated record.
 const EVENTS_MAX: usize = 100;
 /// More alerts of one kind wait until others are over.
 const OPEN_OF_KIND_MAX: usize = 40;
@@ -21,8 +29,9 @@ pub(super) struct AlertHistory {
     pub(super) events: VecDeque<AlertEvent>,
     /// Number of all events, including those that were dropped.
     pub(super) count: u64,
-    /// By the number of the address.
+    /// By the number that the target has in the settings.
     pub(super) receipts: BTreeMap<u64, AlertReceipt>,
+    /// Why heartbeats do not arrive, after several failures in a row.
     pub(super) heartbeat_error: Option<String>,
 }
 
@@ -43,7 +52,8 @@ pub(super) struct AlertReceipt {
 }
 
 impl AlertHistory {
-    /// A new address gets only later events: its test message has told it the current state.
+    /// Gives each target of the settings a receipt, and drops those of removed targets. A new target gets
+    /// only later events, because its test message has told it the current state.
     pub(super) fn follow(&mut self, settings: &AlertSettings) {
         self.receipts
             .retain(|number, _| settings.targets.contains_key(number));
@@ -62,11 +72,15 @@ impl AlertHistory {
             .open
             .iter()
             .position(|open| open.name == event.name && open.subject == event.subject);
+
         match (known, event.urgency) {
-            (Some(at), Urgency::Ok) => drop(self.open.remove(at)),
+            (Some(at), Urgency::Ok) => {
+                self.open.remove(at);
+            }
             (Some(at), urgency) if urgency > self.open[at].urgency => self.open[at].urgency = urgency,
             (None, urgency) if urgency > Urgency::Ok && of_kind < OPEN_OF_KIND_MAX => {
-                let (name, subject) = (event.name.clone(), event.subject.clone());
+                let name = event.name.clone();
+                let subject = event.subject.clone();
                 self.open.push(OpenAlert {
                     name,
                     subject,
@@ -75,6 +89,7 @@ impl AlertHistory {
             }
             _ => return,
         }
+
         tracing::info!(urgency = event.urgency.word(), "alert: {}", event.text);
         self.count += 1;
         self.events.push_back(event);
@@ -88,11 +103,13 @@ impl AlertHistory {
             .rfind(|event| event.name == open.name && event.subject == open.subject)
     }
 
-    /// The last two events are an alert and its end. An address that lacks exactly these will get neither.
+    /// Call this when the last two events are an alert and its end, and another node reports them. A target
+    /// that lacks exactly these two then gets neither. One that has the alert still gets its end.
     pub(super) fn withdraw_last_alert(&mut self) {
         for receipt in self.receipts.values_mut() {
             if self.count.saturating_sub(receipt.count) == 2 {
-                (receipt.count, receipt.error) = (self.count, None);
+                receipt.count = self.count;
+                receipt.error = None;
             }
         }
     }

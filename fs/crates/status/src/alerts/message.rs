@@ -1,4 +1,7 @@
-//! The text of an alert.
+//! Words the messages that targets get: for one event, for several events together, as a test, and as a
+//! heartbeat.
+//!
+//! Each message also says in which state the cluster is now, because it may arrive long after its events.
 
 use std::fmt::Write as _;
 
@@ -7,7 +10,8 @@ use bramble_base::human::calendar::shown_time;
 use crate::document::{AlertEvent, Status, Urgency};
 use crate::findings::FindingKind;
 
-/// Leaves space for the last lines within the 2,000 characters that chat services take.
+/// The limit for a list of events. It leaves space for the last lines within the 2,000 characters that chat
+/// services take.
 const LIST_BYTES_MAX: usize = 1200;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -16,21 +20,25 @@ pub struct AlertMessage {
     /// One line of ASCII, because it is also a header of mail and HTTP.
     pub(super) title: String,
     pub(super) text: String,
-    /// The sender.
+    /// The name of the sending node.
     pub(super) node: String,
+    /// For webhooks and executables, which get the message as JSON.
     pub(super) events: Vec<AlertEvent>,
 }
 
 impl AlertMessage {
-    /// An outdated event gets neither its urgency nor its advice.
+    /// The message for these events, the oldest first. `is_outdated` says that one of them reports a problem
+    /// that is no longer present. The message then has the urgency of the present state, and no advice.
     pub(super) fn of(events: &[AlertEvent], is_outdated: bool, status: &Status) -> Self {
-        // The end of an outage tells all of it. Its beginning would blame the nodes that this one could not reach.
+        // Leave out the beginning of a lost majority if events follow it. The event for its end describes the
+        // whole outage, and the beginning would blame the nodes that this one could not reach.
         let told = events.iter().enumerate().filter(|(at, event)| {
             event.name != FindingKind::NoQuorum.name()
                 || event.urgency == Urgency::Ok
                 || at + 1 == events.len()
         });
         let told: Vec<_> = told.map(|(_, event)| event).collect();
+
         let message = match told[..] {
             [event] if is_outdated && event.urgency > Urgency::Ok => {
                 Self::of_state("1 event", &list(&told), status)
@@ -47,6 +55,8 @@ impl AlertMessage {
                         let _ = writeln!(text, "{prefix}{line}");
                     }
                 }
+
+                // The title is the first sentence.
                 let first = event
                     .text
                     .split(". ")
@@ -57,6 +67,7 @@ impl AlertMessage {
             }
             _ => Self::of_state(&format!("{} events", told.len()), &list(&told), status),
         };
+
         Self {
             events: events.to_vec(),
             ..message
@@ -97,7 +108,8 @@ impl AlertMessage {
     }
 }
 
-/// `OK` would claim that the whole cluster is well.
+/// The first word for an event. The end of an alert says `OVER`, because `OK` would claim that the whole
+/// cluster is well.
 fn word(event: &AlertEvent) -> &'static str {
     match event.urgency {
         Urgency::Ok => "OVER",

@@ -1,4 +1,12 @@
-//! Sends each address the events that it lacks, and tries again without a flood.
+//! Sends each target the events that it lacks, and tries again after a failure without flooding the target.
+//!
+//! Each check of `watch.rs` calls `AlertOutbox::send` with a history. The history has a receipt for each
+//! target: the number of events that the target has received. The outbox itself lies in memory, and adds the
+//! pauses.
+//!
+//! - A receipt advances only after the delivery, so a failure repeats a message and loses none.
+//! - After a failure, the pause doubles. Events that have piled up leave as one message, a *digest*.
+//! - Targets are independent: the failure of one does not keep a message from another.
 
 use std::collections::BTreeMap;
 
@@ -18,25 +26,30 @@ const SEPARATE_EVENTS_MAX: usize = 3;
 /// The pause after a failure doubles from the first value up to the second.
 const RETRY_S_MIN: u64 = 10;
 const RETRY_S_MAX: u64 = 900;
-/// Covers the time until the next probe, and the time that the nodes need to find each other when the network returns.
+/// For how long a failed probe holds an alert back. This covers the time until the next probe, and the time
+/// that the nodes need to find each other when the network returns.
 const RECONNECT_S: u64 = 45;
 
+/// By the number of each target.
 #[derive(Default)]
 pub(super) struct AlertOutbox(BTreeMap<u64, TargetProgress>);
 
 #[derive(Default)]
 struct TargetProgress {
-    /// Ahead of the history while that cannot be saved. Without it, each check would send the same message.
+    /// A copy of the history's receipt. It is ahead while the history cannot be saved. Without it, each check
+    /// would then send the same message.
     receipt: AlertReceipt,
     pause_s: u64,
+    /// By the monotonic clock, like all times here.
     retry_at_s: u64,
     /// Until then, a problem that is still present is not reported.
     held_until_s: u64,
 }
 
 impl AlertOutbox {
-    /// Holds back the alert for each address that is out of reach. Otherwise the alert would leave in the seconds
-    /// between the return of the network and the return of the majority.
+    /// While this node has no majority: tests whether the targets that still lack the alert can be reached,
+    /// and holds the alert back for those that cannot. Otherwise it would leave in the seconds between the
+    /// return of the network and the return of the majority, when it is about to become untrue.
     pub(super) async fn probe(
         &mut self,
         sender: &dyn AlertSender,
@@ -51,6 +64,7 @@ impl AlertOutbox {
                     .get(number)
                     .is_some_and(|receipt| receipt.count == history.count)
         };
+
         let waiting = settings.targets.iter().filter(|(number, _)| !has_alert(*number));
         let probes = waiting.map(|(number, target)| async move { (*number, sender.reaches(target).await) });
         for (number, is_reached) in join_all(probes).await {
@@ -71,20 +85,27 @@ impl AlertOutbox {
         now_s: u64,
     ) {
         self.0.retain(|number, _| settings.targets.contains_key(number));
+
+        // Take over the receipts of the history. One that is ahead means that another leader has reached the
+        // target, so the pause ends.
         for (number, receipt) in &history.receipts {
             let progress = self.0.entry(*number).or_default();
             if receipt.count > progress.receipt.count {
-                (progress.pause_s, progress.retry_at_s) = (0, 0);
+                progress.pause_s = 0;
+                progress.retry_at_s = 0;
             }
             if receipt.count >= progress.receipt.count {
                 progress.receipt = receipt.clone();
             }
         }
+
         let sending = self.0.iter_mut().filter_map(|(number, progress)| {
             let target = settings.targets.get(number)?;
             (progress.receipt.count < history.count && now_s >= progress.retry_at_s).then(|| {
-                // A message must not tell its reader that it does not arrive.
-                let (mut status, history) = (status.clone(), &*history);
+                // Hide this target's own failure, or the message would tell its reader that it does not
+                // arrive.
+                let mut status = status.clone();
+                let history = &*history;
                 status
                     .alerts
                     .targets
@@ -97,6 +118,7 @@ impl AlertOutbox {
             })
         });
         join_all(sending).await;
+
         history.receipts = self
             .0
             .iter()
@@ -106,6 +128,7 @@ impl AlertOutbox {
 }
 
 impl TargetProgress {
+    /// Sends the events that this target lacks, unless they must wait.
     async fn send(
         &mut self,
         sender: &dyn AlertSender,
@@ -119,16 +142,21 @@ impl TargetProgress {
         let must_wait = if events.iter().any(|event| tracker.is_present(event)) {
             now_s < self.held_until_s
         } else {
-            // A late alert must arrive together with its end.
+            // The problem has gone before its alert could be sent. Wait for the event of its end, so that one
+            // message has both.
             events.iter().any(|event| tracker.is_ending(event, history))
         };
         if must_wait {
             return;
         }
+
         let is_outdated = events
             .iter()
             .any(|event| event.urgency > Urgency::Ok && !tracker.is_present(event));
         let is_digest = is_outdated || events.len() > SEPARATE_EVENTS_MAX || self.receipt.error.is_some();
+
+        // The count before the first of these events. It is above the receipt if the history has dropped
+        // events.
         let mut count = history.count.saturating_sub(events.len() as u64);
         for events in events.chunks(if is_digest { usize::MAX } else { 1 }) {
             if let Err(error) = sender
@@ -142,7 +170,8 @@ impl TargetProgress {
                 return;
             }
             count += events.len() as u64;
-            (self.receipt, self.pause_s) = (AlertReceipt { count, error: None }, 0);
+            self.receipt = AlertReceipt { count, error: None };
+            self.pause_s = 0;
         }
     }
 }

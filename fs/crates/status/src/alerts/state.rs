@@ -1,7 +1,9 @@
 //! Where the settings and the histories of alerts are kept.
 //!
-//! The settings and the cluster's history are shared records. A missing quorum cannot be recorded there, so each node has
-//! a history of its own for that.
+//! The settings, the acknowledgements and the cluster's history are *shared records*: small named values in
+//! the replicated state. Each node reads its local copy, and a change needs a quorum. So the alert about a
+//! missing quorum cannot be recorded there. For that one alert, each node has a history of its *own*, in a
+//! file of its store.
 
 use std::sync::Arc;
 
@@ -20,6 +22,14 @@ use crate::findings::Acknowledgement;
 
 const EVENTS_SHOWN: usize = 20;
 
+/// Which events of alerts a status has.
+#[derive(Clone, Copy)]
+pub(crate) enum ListedAlerts {
+    Newest,
+    All,
+}
+
+/// Shared by the periodic check, the commands and the inspector.
 pub struct AlertState {
     pub(super) records: Arc<dyn SharedRecords>,
     layout: Layout,
@@ -29,7 +39,7 @@ pub struct AlertState {
 }
 
 impl AlertState {
-    /// Blocks.
+    /// Reads this node's own history. A missing or damaged file gives an empty one. Blocks.
     #[must_use]
     pub fn load(records: Arc<dyn SharedRecords>, layout: Layout) -> Self {
         let own = files::read_json(&**layout.disk(), &layout.alerts()).unwrap_or_default();
@@ -62,10 +72,12 @@ impl AlertState {
         self.own.lock().clone()
     }
 
+    /// Replaces this node's own history, and saves it if it has changed.
     pub(super) async fn set_own_history(&self, history: AlertHistory) {
         if std::mem::replace(&mut *self.own.lock(), history.clone()) == history {
             return;
         }
+
         let layout = self.layout.clone();
         let save = move || files::replace_json(&**layout.disk(), &layout.alerts(), &history);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(save).await {
@@ -82,15 +94,21 @@ impl AlertState {
     /// Empty if the records cannot be read. [`AlertState::warning`] then says so.
     #[must_use]
     pub fn status(&self) -> AlertsStatus {
-        self.status_with(false)
+        self.status_with(ListedAlerts::Newest)
     }
 
-    pub(crate) fn status_with(&self, has_all_events: bool) -> AlertsStatus {
-        let events_max = if has_all_events { usize::MAX } else { EVENTS_SHOWN };
+    pub(crate) fn status_with(&self, listed: ListedAlerts) -> AlertsStatus {
+        let events_max = match listed {
+            ListedAlerts::Newest => EVENTS_SHOWN,
+            ListedAlerts::All => usize::MAX,
+        };
         let (Ok(settings), Ok(cluster)) = (self.settings(), self.cluster_history()) else {
             return AlertsStatus::default();
         };
-        let (settings, cluster, own) = (settings.value, cluster.value, self.own_history());
+        let settings = settings.value;
+        let cluster = cluster.value;
+        let own = self.own_history();
+
         let targets = settings.targets.iter().map(|(number, target)| TargetStatus {
             label: target.label(*number),
             error: [&cluster, &own]
@@ -102,6 +120,7 @@ impl AlertState {
             error: cluster.heartbeat_error.clone(),
         });
         let targets = targets.chain(heartbeat).collect();
+
         let mut events: Vec<_> = cluster.events.into_iter().chain(own.events).collect();
         events.sort_by_key(|event| event.at_s);
         AlertsStatus {

@@ -1,4 +1,11 @@
-//! The addresses that alerts can go to.
+//! The targets that alerts can go to, which commands call addresses: how they are parsed, stored and shown.
+//!
+//! A target is a topic of the push service ntfy, a webhook, a mailbox or an executable. The parsers accept
+//! what people paste, such as quotes and capitals. An address can contain secrets, so there are three forms:
+//!
+//! - The stored form has everything.
+//! - `Display` hides the password. It is for root, because a path or a topic can be a secret too.
+//! - `AlertTarget::label` has only the number and the kind, and may be shown to anybody.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -14,6 +21,7 @@ const NTFY_TOPIC_BYTES_MAX: usize = 64;
 /// On this port, a mail server expects TLS from the first byte.
 const SMTPS_PORT: u16 = 465;
 
+/// Why a text is no address. Each message says what to type.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TargetError {
     #[error("give ntfy, ntfy:TOPIC, https://HOST/PATH, mail:NAME@DOMAIN or run:/PATH/TO/PROGRAM")]
@@ -62,8 +70,14 @@ impl FromStr for WebAddress {
             .parse::<Uri>()
             .ok()
             .and_then(|uri| uri.into_parts().scheme);
+
         // A `/`, `?` or `#` in a password ends the host early, so the password's beginning looks like a port.
-        let port = host.rsplit_once(':').filter(|_| !host.ends_with(']'));
+        // The colons of an IPv6 address in brackets separate no port.
+        let port = if host.ends_with(']') {
+            None
+        } else {
+            host.rsplit_once(':')
+        };
         let has_bad_port = port.is_some_and(|(_, port)| port.contains(|c: char| !c.is_ascii_digit()));
         if login.contains('@')
             || (!login.is_empty() && scheme.is_none())
@@ -71,6 +85,7 @@ impl FromStr for WebAddress {
         {
             return Err(TargetError::Login);
         }
+
         let is_valid = scheme.is_some_and(|scheme| matches!(scheme.as_str(), "http" | "https"))
             && text.len() <= ADDRESS_BYTES_MAX;
         is_valid.then_some(address).ok_or(TargetError::Web)
@@ -86,11 +101,13 @@ impl WebAddress {
         (scheme, login, host, rest)
     }
 
+    /// The scheme and the host with its port, in lower case.
     pub(super) fn origin(&self) -> String {
         let (scheme, _, host, _) = self.parts();
         format!("{scheme}://{host}").to_ascii_lowercase()
     }
 
+    /// Without the query, the fragment and a slash at the end.
     pub(super) fn path(&self) -> &str {
         let (.., rest) = self.parts();
         rest.split(['?', '#'])
@@ -99,7 +116,7 @@ impl WebAddress {
             .trim_end_matches('/')
     }
 
-    /// The login becomes a part of the address.
+    /// The same address with this login, which is percent-encoded into it.
     pub fn with_login(&self, user: &str, password: &str) -> Result<Self, TargetError> {
         let encode = |byte: u8| {
             if byte.is_ascii_alphanumeric() {
@@ -118,7 +135,8 @@ impl WebAddress {
 impl fmt::Display for WebAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (scheme, login, host, rest) = self.parts();
-        let (scheme, host) = (scheme.to_ascii_lowercase(), host.to_ascii_lowercase());
+        let scheme = scheme.to_ascii_lowercase();
+        let host = host.to_ascii_lowercase();
         match login.split_once(':') {
             Some((user, _)) => write!(f, "{scheme}://{user}:***@{host}{rest}"),
             None if login.is_empty() => write!(f, "{scheme}://{host}{rest}"),
@@ -152,6 +170,7 @@ impl MailAccount {
             .authority()
             .filter(|authority| !authority.as_str().contains('@'));
         let authority = authority.ok_or(TargetError::MailServer)?;
+
         let server = match (uri.scheme_str(), uri.port_u16()) {
             (Some("smtps"), _) | (None | Some("smtp"), Some(SMTPS_PORT)) => format!("smtps://{authority}"),
             // Providers take mail with a login on the port for submission.
@@ -159,6 +178,7 @@ impl MailAccount {
             (None | Some("smtp"), _) => format!("smtp://{authority}"),
             _ => return Err(TargetError::MailServer),
         };
+
         // Providers accept only the account's own address as the sender.
         let own = login.as_ref().and_then(|(user, _)| mailbox(user).ok());
         let from = from.map(mailbox).transpose()?.or(own);
@@ -166,6 +186,7 @@ impl MailAccount {
     }
 }
 
+/// Checks that `text` is one `NAME@DOMAIN`, without characters that have a meaning in a mail header.
 fn mailbox(text: &str) -> Result<String, TargetError> {
     let address = unquoted(text).trim_start_matches('<').trim_end_matches('>');
     let is_allowed = |c: char| c.is_ascii_graphic() && !"@<>()\\\",;:".contains(c);
@@ -190,7 +211,7 @@ pub enum AlertTarget {
 }
 
 impl AlertTarget {
-    /// Whether this is the manual's example, which everybody can read.
+    /// Whether this is the manual's example `ntfy:TOPIC`, typed literally. Everybody can read that topic.
     #[must_use]
     pub fn is_placeholder(&self) -> bool {
         matches!(self, Self::Ntfy(address) if address.origin() == NTFY_SERVER && address.path().eq_ignore_ascii_case("/topic"))
@@ -218,7 +239,8 @@ impl FromStr for AlertTarget {
         let (kind, rest) = unquoted(text).split_once(':').ok_or(TargetError::Kind)?;
         let rest = unquoted(rest);
         match keyword(kind).as_str() {
-            // The app shows a topic in this form. As a webhook, it would display raw JSON.
+            // ntfy's app shows a topic in this form. If it counted as a webhook, the app would display raw
+            // JSON.
             "https" if rest.to_ascii_lowercase().starts_with("//ntfy.sh/") => text.parse().map(Self::Ntfy),
             "http" | "https" => text.parse().map(Self::Webhook),
             "ntfy" if rest.contains("://") => rest.parse().map(Self::Ntfy),

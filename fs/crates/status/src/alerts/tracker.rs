@@ -1,5 +1,17 @@
-//! Times the findings, and decides when an alert begins and ends. Every voter does this, so that a new leader need not
-//! start its timers again.
+//! Times the findings, and decides when an alert begins and ends.
+//!
+//! Findings come and go with each reboot, and only one that lasts deserves a message. So each check
+//! (`watch.rs`) passes its status to `AlertTracker::observe`, which keeps a timer for each *cause*: the kind
+//! of a finding with its subject. `due` then returns an event for each cause that has lasted for its delay,
+//! and `over` one for each open alert whose cause has stayed away. The timers lie in memory. Every voter
+//! keeps them, so that a new leader need not start them again.
+//!
+//! - A check finds a cause present, absent or *unknown*. It is unknown if the status could not show it, as
+//!   while its node is away or there is no quorum. The timer then pauses. Otherwise each reboot would end the
+//!   alert for a worn device, and begin it again.
+//! - Only observed time counts: that between two checks in a row that agree, and are not far apart.
+//! - Timers use the monotonic clock, because a Pi has no clock battery. The wall clock dates the events, and
+//!   tells whether a threshold was crossed twice within days.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +27,13 @@ use crate::host::ServiceVerdict;
 
 /// An alert ends when its finding has been absent for its delay, but at most this long.
 const CALM_S: u64 = 60;
-/// If a value crosses its threshold again within this time, it must then stay below for as long.
+/// If a value crosses its threshold again within this time after the end of its alert, the second alert ends
+/// only when the value has stayed below for as long.
 const REPEAT_S: u64 = 8 * DAY_S;
-/// Work on a drained node may take this long.
+/// The least delay for the findings that work on a drained node is expected to cause.
 const PLANNED_WORK_S: u64 = 2 * 3600;
-/// After a blackout, one machine boots first. Until its first quorum, the delay is this many times as long.
+/// After a blackout, one machine boots first and waits for the others. So until this daemon has seen a
+/// quorum, the delay of `no_quorum` is this many times as long.
 const START_FACTOR: u64 = 5;
 /// A longer gap between two checks means that this process was paused, and has seen nothing.
 const GAP_S_MAX: u64 = 60;
@@ -31,6 +45,7 @@ type AlertCause = (String, String);
 struct CauseTimer {
     /// The urgency in the last check: `Ok` without the finding, and `None` if that could not be known.
     seen: Option<Urgency>,
+    /// For how long the finding has been present, has had the urgency ACT, and has been absent.
     present_s: u64,
     urgent_s: u64,
     absent_s: u64,
@@ -39,7 +54,8 @@ struct CauseTimer {
 }
 
 impl CauseTimer {
-    /// Counts only the time between two checks that agree.
+    /// Adds `elapsed_s` to each time whose condition held in this check and in the last one, and resets those
+    /// whose condition has ended. An unknown state changes none.
     fn advance(&mut self, seen: Option<Urgency>, elapsed_s: u64) {
         let before = std::mem::replace(&mut self.seen, seen);
         let Some(seen) = seen else { return };
@@ -59,19 +75,24 @@ impl CauseTimer {
 #[derive(Default)]
 pub(super) struct AlertTracker {
     timers: BTreeMap<AlertCause, CauseTimer>,
+    /// The findings of the last check that are not acknowledged.
     findings: BTreeMap<AlertCause, Finding>,
     /// The causes of which all findings are acknowledged.
     acknowledged: BTreeSet<AlertCause>,
-    /// Here, `Act` stands for a finding that has become worse.
+    /// Decide when an acknowledgement expires. In these timers, `Look` means that it still covers its
+    /// finding, `Act` that the finding has become worse, and `Ok` that the finding is absent.
     acknowledgement_timers: BTreeMap<Acknowledgement, CauseTimer>,
-    /// A new leader does not know that a node which is away was drained.
+    /// The names of the drained nodes. A node stays here while it is away, because a new leader does not know
+    /// that it was drained.
     drained: BTreeSet<String>,
+    /// Whether any check of this daemon has found a quorum.
     had_quorum: bool,
     checked_s: u64,
 }
 
 impl AlertTracker {
-    /// Advances the timers to `now_s` of the monotonic clock.
+    /// Advances the timers to `now_s` of the monotonic clock. `open` has the open alerts, which need a timer
+    /// for their end even if this daemon has never seen their finding.
     pub(super) fn observe<'a>(
         &mut self,
         status: &Status,
@@ -81,6 +102,7 @@ impl AlertTracker {
         let elapsed_s = now_s.saturating_sub(std::mem::replace(&mut self.checked_s, now_s));
         let elapsed_s = if elapsed_s > GAP_S_MAX { 0 } else { elapsed_s };
         self.had_quorum |= status.cluster.quorum;
+
         let drained = status
             .cluster
             .nodes
@@ -91,7 +113,9 @@ impl AlertTracker {
         let mut findings = status.all_findings();
         findings.extend(status.notices());
         self.time_acknowledgements(status, &findings, elapsed_s);
-        // The most urgent finding of a cause comes last, and so stays.
+
+        // A map keeps the last value for a key. The findings are reversed, so that the most urgent one of a
+        // cause stays.
         let by_cause = findings.into_iter().rev().map(|finding| {
             (
                 (finding.kind.name().into(), finding.common_subject().into()),
@@ -105,6 +129,7 @@ impl AlertTracker {
             .filter(|cause| !others.contains_key(cause))
             .collect();
         self.findings = others;
+
         let open: BTreeSet<_> = open.map(cause_of).collect();
         for cause in open.iter().chain(self.findings.keys()) {
             self.timers.entry(cause.clone()).or_insert_with(|| CauseTimer {
@@ -112,6 +137,8 @@ impl AlertTracker {
                 ..CauseTimer::default()
             });
         }
+
+        // Advance each timer. Forget an absent cause, unless its alert has yet to be ended.
         self.timers.retain(|cause, timer| {
             let found = self.findings.get(cause).map(|finding| finding.urgency);
             timer.advance(
@@ -128,6 +155,8 @@ impl AlertTracker {
             let seen = match findings.iter().find(|finding| known.is_about(finding)) {
                 Some(finding) if known.covers(finding) => Some(Urgency::Look),
                 Some(_) => Some(Urgency::Act),
+                // A job's finding is absent during each run. Its acknowledgement lasts as long as the service
+                // exists.
                 None if known.is_for_job && has_service(status, &known.subject) => Some(Urgency::Look),
                 None => can_tell(status, &(known.name.clone(), known.subject.clone())).then_some(Urgency::Ok),
             };
@@ -137,7 +166,7 @@ impl AlertTracker {
         }
     }
 
-    /// Whether its finding is over, or has become worse.
+    /// Whether the acknowledgement should be removed, because its finding is over or has become worse.
     pub(super) fn has_expired(&self, known: &Acknowledgement) -> bool {
         self.acknowledgement_timers
             .get(known)
@@ -177,7 +206,8 @@ impl AlertTracker {
         (timer.seen > Some(Urgency::Ok)).then_some(timer.present_s)
     }
 
-    /// Time since the finding began. After a restart, only the wall clock of its event is left.
+    /// Time since the finding of an open alert began. If that was before this daemon started, the time since
+    /// its last event has to do, by the wall clock `at_s`.
     pub(super) fn age_s(&self, open: &OpenAlert, history: &AlertHistory, at_s: i64) -> u64 {
         match self.timers.get(&cause_of(open)).and_then(|timer| timer.began_s) {
             Some(began_s) => self.checked_s.saturating_sub(began_s),
@@ -187,17 +217,22 @@ impl AlertTracker {
         }
     }
 
-    /// Whether a finding has begun or ended lately. Frequent checks then tell one long outage from several short ones.
+    /// Whether a finding has begun or ended lately. The node then checks more often, to tell one long outage
+    /// from several short ones.
     pub(super) fn is_changing(&self) -> bool {
         self.timers
             .values()
             .any(|timer| timer.seen.is_some() && timer.present_s.max(timer.absent_s) < CALM_S)
     }
 
-    /// An event for each finding that has lasted for its delay.
+    /// An event for each finding that has lasted for its delay, also if its alert is open already. The
+    /// history ignores repeats.
     pub(super) fn due(&self, status: &Status, settings: &AlertSettings, at_s: i64) -> Vec<AlertEvent> {
         let due = |(cause, finding): (&AlertCause, &Finding)| {
-            let (rule, timer) = (AlertRule::named(&cause.0)?, self.timers.get(cause)?);
+            let rule = AlertRule::named(&cause.0)?;
+            let timer = self.timers.get(cause)?;
+
+            // Absences that are expected get more time.
             let extended_s = |delay_s: u64| match rule.kind {
                 FindingKind::NoQuorum if status.node.draining => delay_s.max(PLANNED_WORK_S),
                 FindingKind::NoQuorum if !self.had_quorum => delay_s.saturating_mul(START_FACTOR),
@@ -213,6 +248,7 @@ impl AlertTracker {
                 }
                 _ => delay_s,
             };
+
             let is_urgent = finding.urgency == Urgency::Act
                 && timer.urgent_s >= extended_s(settings.urgent_delay_s(&rule));
             (is_urgent || timer.present_s >= extended_s(settings.delay_s(&rule))).then(|| AlertEvent {
@@ -237,12 +273,14 @@ impl AlertTracker {
         at_s: i64,
     ) -> Vec<AlertEvent> {
         let over = |open: &OpenAlert| {
-            let (rule, timer) = (AlertRule::named(&open.name)?, self.timers.get(&cause_of(open))?);
+            let rule = AlertRule::named(&open.name)?;
+            let timer = self.timers.get(&cause_of(open))?;
             let calm_s = if rule.has_threshold() && is_repeat(history, open) {
                 REPEAT_S
             } else {
                 settings.delay_s(&rule).min(CALM_S)
             };
+
             (timer.seen == Some(Urgency::Ok) && timer.absent_s >= calm_s).then(|| AlertEvent {
                 at_s,
                 name: open.name.clone(),
@@ -302,10 +340,12 @@ fn can_tell(status: &Status, (name, subject): &AlertCause) -> bool {
         ) => status.cluster.swarm().is_some() || status.cluster.has_no_swarm(),
         _ => true,
     };
+
     is_reported
         && status.cluster.quorum
         && node.is_none_or(|node| {
-            // A new leader reports no capacity until it has heard from the node.
+            // A new leader reports no capacity until it has heard from the node, and `device_full` is absent
+            // until then.
             node.capacity_bytes > 0 && node.report.as_ref().is_some_and(|report| report.mounted)
         })
 }
@@ -324,6 +364,7 @@ fn is_repeat(history: &AlertHistory, open: &OpenAlert) -> bool {
         .is_some_and(|(began, ended)| began.at_s.abs_diff(ended.at_s) < REPEAT_S)
 }
 
+/// The sentence that says from when to when this node had no majority.
 fn outage_text(now_s: i64, began_s_ago: u64, ended_s_ago: u64) -> String {
     let [from_s, to_s] =
         [began_s_ago.max(ended_s_ago), ended_s_ago].map(|ago_s| now_s.saturating_sub_unsigned(ago_s));
@@ -341,6 +382,7 @@ fn outage_text(now_s: i64, began_s_ago: u64, ended_s_ago: u64) -> String {
     )
 }
 
+/// The text for the end of an alert.
 fn over_text(status: &Status, rule: &AlertRule, open: &OpenAlert, history: &AlertHistory) -> String {
     let subject = open.subject.as_str();
     if rule.is_about_node(subject) && status.cluster.nodes.iter().all(|node| node.name != subject) {

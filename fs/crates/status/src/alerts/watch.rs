@@ -1,4 +1,20 @@
-//! One check of a node: turns the status into events, and sends them.
+//! The periodic check of a node: turns a status into events of alerts, and sends them.
+//!
+//! The daemon collects a status after each [`AlertWatch::interval`], and calls [`AlertWatch::check`]. Every
+//! node times the findings (`tracker.rs`), but a target should get each message once. So there are two
+//! histories:
+//!
+//! - The *cluster's* history is in the replicated state, and only the leader changes it. The leader commits
+//!   an event, sends it, and then commits the receipt. If it fails before the receipt, its successor sends a
+//!   second message. The other order could lose the only one. A record is accepted only with the next version
+//!   number, so a deposed leader cannot overwrite its successor.
+//! - A missing quorum cannot be committed. Each node records that one alert in its *own* history, and sends
+//!   it itself. `majority.rs` avoids duplicates afterwards.
+//!
+//! Committing an unchanged record does nothing, so an idle, healthy cluster writes nothing for alerts.
+//!
+//! The leader also sends the *heartbeat*: a regular message to a service outside of the cluster, which raises
+//! the alarm when the messages stop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +36,10 @@ use crate::document::Status;
 use crate::findings::FindingKind;
 
 const CHECK_INTERVAL_S: u64 = 20;
+/// The interval while a finding has just begun or ended.
 const CHANGING_INTERVAL_S: u64 = 5;
-/// Probes hold back the alert about a lost majority for about this long, in case they fail where a message would pass.
+/// While a target seems out of reach, probes hold back the alert about a lost majority. They stop this long
+/// after its delay, in case they fail where a message would pass.
 const PROBING_S_MAX: u64 = 600;
 const HEARTBEAT_INTERVAL_S: u64 = 300;
 const HEARTBEAT_RETRY_S: u64 = 60;
@@ -35,6 +53,7 @@ pub struct AlertWatch {
     tracker: AlertTracker,
     own_outbox: AlertOutbox,
     cluster_outbox: AlertOutbox,
+    /// When the next heartbeat is due, by the monotonic clock.
     heartbeat_at_s: u64,
     heartbeat_failures: u32,
 }
@@ -55,7 +74,8 @@ impl AlertWatch {
         }
     }
 
-    /// The time until the next check.
+    /// The time until the next check. It is no longer than the shortest delay that the administrator has set,
+    /// but at least a second.
     #[must_use]
     pub fn interval(&self) -> Duration {
         let usual_s = if self.tracker.is_changing() {
@@ -77,6 +97,7 @@ impl AlertWatch {
         !self.state.own_history().open.is_empty()
     }
 
+    /// Never fails. If this node could not send an alert, its next status has a warning that says why.
     pub async fn check(&mut self, status: &Status) {
         let warning = match self.record_and_send(status).await {
             Ok(settings) => self.missing_executable(&settings).await,
@@ -86,11 +107,10 @@ impl AlertWatch {
     }
 
     async fn record_and_send(&mut self, status: &Status) -> Result<AlertSettings, WireError> {
-        let (settings, cluster) = (self.state.settings()?.value, self.state.cluster_history()?.value);
-        let (own, now_s) = (
-            self.state.own_history(),
-            self.clock.monotonic().since_start().as_secs(),
-        );
+        let settings = self.state.settings()?.value;
+        let cluster = self.state.cluster_history()?.value;
+        let own = self.state.own_history();
+        let now_s = self.clock.monotonic().since_start().as_secs();
         self.tracker
             .observe(status, own.open.iter().chain(&cluster.open), now_s);
         self.watch_majority(status, &settings, own, now_s).await;
@@ -102,6 +122,7 @@ impl AlertWatch {
         Ok(settings)
     }
 
+    /// Records and sends the alert `no_quorum`, with this node's `own` history.
     async fn watch_majority(
         &mut self,
         status: &Status,
@@ -118,10 +139,14 @@ impl AlertWatch {
             if outage_s >= delay_s {
                 self.state.majority.lock().kept_since_s = Some(now_s);
             }
+
+            // Begin to probe before the alert is due, so that a dead network is known by then.
             if (delay_s / 2..delay_s.saturating_add(PROBING_S_MAX)).contains(&outage_s) {
                 self.own_outbox.probe(&*self.sender, settings, &own, now_s).await;
             }
         }
+
+        // Take the age first, because `record` may close the alert.
         let age_s = own
             .open
             .first()
@@ -129,6 +154,7 @@ impl AlertWatch {
         self.record(status, settings, &mut own, |name| {
             name == FindingKind::NoQuorum.name()
         });
+
         if !own.open.is_empty() {
             self.state.majority.lock().alerted_at_s = Some(now_s);
         } else if age_s.is_some_and(|age_s| is_left_to_others(status, age_s)) {
@@ -141,11 +167,14 @@ impl AlertWatch {
         self.state.set_own_history(own).await;
     }
 
+    /// The leader's part: removes expired acknowledgements, records and sends all other alerts, and sends the
+    /// heartbeat.
     async fn lead(&mut self, status: &Status, settings: &AlertSettings, now_s: u64) -> Result<(), WireError> {
         let records = Arc::clone(&self.state.records);
         // A new leader may not have applied the last receipts of its predecessor yet.
         records.refresh().await?;
         let mut history = self.state.cluster_history()?;
+
         let mut known = self.state.acknowledgements()?;
         known.value.retain(|known| !self.tracker.has_expired(known));
         records.commit(&mut known).await?;
@@ -158,6 +187,7 @@ impl AlertWatch {
             name != FindingKind::NoQuorum.name()
         });
         records.commit(&mut history).await?;
+
         self.cluster_outbox
             .send(
                 &*self.sender,
@@ -169,6 +199,7 @@ impl AlertWatch {
             )
             .await;
         records.commit(&mut history).await?;
+
         self.beat(status, settings, &mut history.value, now_s).await;
         records.commit(&mut history).await
     }
@@ -190,6 +221,7 @@ impl AlertWatch {
         }
     }
 
+    /// Sends the heartbeat if it is due.
     async fn beat(
         &mut self,
         status: &Status,
@@ -205,10 +237,12 @@ impl AlertWatch {
         if now_s + CHECK_INTERVAL_S <= self.heartbeat_at_s {
             return;
         }
+
         let target = AlertTarget::Webhook(address.clone());
         match self.sender.send(&target, &AlertMessage::heartbeat(status)).await {
             Ok(()) => {
-                (self.heartbeat_failures, history.heartbeat_error) = (0, None);
+                self.heartbeat_failures = 0;
+                history.heartbeat_error = None;
                 self.heartbeat_at_s = now_s + HEARTBEAT_INTERVAL_S;
             }
             Err(error) => {
@@ -223,7 +257,8 @@ impl AlertWatch {
         }
     }
 
-    /// Any node can become the sender, but the test message has left from only one.
+    /// A warning if this machine cannot run the executable of a target. Any node can become the sender, but
+    /// the test message has left from only one.
     async fn missing_executable(&self, settings: &AlertSettings) -> Option<String> {
         for (number, target) in &settings.targets {
             if let Err(error) = self.sender.check(target).await {

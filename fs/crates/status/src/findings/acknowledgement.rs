@@ -1,4 +1,10 @@
-//! Findings that the administrator knows. They do not count for the urgency.
+//! Acknowledgements: findings that the administrator knows, and has accepted with `bramble alert ack`.
+//!
+//! An acknowledged finding is still shown, but causes no alert and does not count for the urgency. An
+//! acknowledgement must not hide a new or a worse problem. So it covers a finding only while the kind, the
+//! subject and the fingerprint are the same, the extent has not grown beyond a margin, and the finding has
+//! not become urgent. `finding.rs` explains these fields. The leader removes an acknowledgement whose finding
+//! is over or worse (`alerts/tracker.rs`).
 
 use serde::{Deserialize, Serialize};
 
@@ -8,11 +14,14 @@ use crate::document::Status;
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Acknowledgement {
+    /// The name of the finding's kind.
     pub name: String,
     pub subject: String,
     fingerprint: u32,
+    /// The finding counts again when its extent exceeds this.
     extent_max: u64,
-    /// A job ends again after each run, so this lasts as long as its service.
+    /// Whether the finding is about a service that may be a job. A job ends again after each run, so its
+    /// acknowledgement lasts as long as the service.
     pub(crate) is_for_job: bool,
 }
 
@@ -27,12 +36,14 @@ impl Acknowledgement {
         }
     }
 
+    /// Whether this is the same problem, even if it has become worse.
     pub(crate) fn is_about(&self, finding: &Finding) -> bool {
         self.name == finding.kind.name()
             && self.subject == finding.common_subject()
             && self.fingerprint == finding.fingerprint
     }
 
+    /// Whether this is the same problem, and it has not become worse.
     pub(crate) fn covers(&self, finding: &Finding) -> bool {
         self.is_about(finding) && finding.can_be_acknowledged() && finding.extent <= self.extent_max
     }

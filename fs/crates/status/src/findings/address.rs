@@ -1,4 +1,8 @@
-//! Findings about the virtual address.
+//! Findings about the virtual address: the one IP address under which visitors reach the sites.
+//!
+//! keepalived runs on each machine, and gives the address to one of them. Exactly one node should hold it,
+//! and the others should be ready to take it. A cluster in which no node has such an address has no findings
+//! here.
 
 use bramble_base::human::human_list;
 
@@ -13,18 +17,18 @@ pub(super) fn all(cluster: &ClusterStatus) -> impl Iterator<Item = Finding> {
     unready.chain(misplaced(cluster))
 }
 
+/// A node that could not take the address over.
 fn unready(cluster: &ClusterStatus, node: &MemberStatus) -> Option<Finding> {
-    let (name, ip) = (
-        &node.name,
-        cluster.nodes.iter().find_map(MemberStatus::address)?.ip,
-    );
+    let name = &node.name;
+    let ip = cluster.nodes.iter().find_map(MemberStatus::address)?.ip;
     let why = match node.host()?.address {
         Some(address) if address.runs_keepalived => return None,
         Some(_) => "keepalived does not run there",
-        // The sites would not answer on this machine.
+        // This machine should not take the address, because the sites would not answer on it.
         None if cluster.is_outside_of_swarm(node) => return None,
         None => "it is not set up for it",
     };
+
     let text = format!("{name} cannot take the virtual address {ip}, because {why}");
     Some(
         Finding::new(FindingKind::KeepalivedDown, name, text)
@@ -33,6 +37,7 @@ fn unready(cluster: &ClusterStatus, node: &MemberStatus) -> Option<Finding> {
     )
 }
 
+/// The address is on no node, on several, or on one that does not serve the sites.
 fn misplaced(cluster: &ClusterStatus) -> Option<Finding> {
     let ip = cluster.nodes.iter().find_map(MemberStatus::address)?.ip;
     let holds = |node: &&MemberStatus| {
@@ -42,7 +47,9 @@ fn misplaced(cluster: &ClusterStatus) -> Option<Finding> {
     let finding = |text: String| Finding::new(FindingKind::AddressDown, "", text);
     let holders: Vec<_> = cluster.nodes.iter().filter(holds).collect();
     let names = human_list(holders.iter().map(|node| &node.name));
+
     Some(match holders.as_slice() {
+        // A machine that does not report may hold the address.
         [] if cluster.nodes.iter().any(MemberStatus::is_host_unknown) => return None,
         [] => finding(format!("No node has the virtual address {ip}"))
             .urgent()

@@ -1,4 +1,8 @@
-//! Findings about backups. Each one covers all volumes, so that one cause sends one message.
+//! Findings about backups: they fail, are overdue, are not proven, or leave files out.
+//!
+//! A backup is *proven* when a trial restore of it has passed. The *parts* of a backup are the volumes, and
+//! the files outside of volumes. Each finding covers all parts, so that one cause sends one message. Errors
+//! can contain paths and secrets, so the public texts leave them out.
 
 use bramble_backup::{BackupsStatus, VolumeBackupStatus, shown_backup_name};
 use bramble_base::human::printable;
@@ -7,14 +11,16 @@ use bramble_base::human::{DAY_S, human_time};
 use super::{Finding, FindingKind};
 use crate::document::Status;
 
-/// One missed night causes no finding of this kind.
+/// A backup is overdue at this age. Backups run nightly, and one missed night is tolerated.
 const SAVE_AGE_S_MAX: u64 = 2 * DAY_S + 2 * 3600;
-/// One missed week causes none either.
+/// A trial restore is overdue at this age. One missed week is tolerated.
 const TRIAL_AGE_S_MAX: u64 = 15 * DAY_S;
 const NAMES_SHOWN: usize = 4;
 
 pub(super) fn all(status: &Status) -> impl Iterator<Item = Finding> {
     let backups = &status.backups;
+
+    // These three have the same kind, so only the worst is reported.
     let unproven = damaged(backups)
         .or_else(|| doubtful(backups))
         .or_else(|| untried(status));
@@ -34,6 +40,7 @@ fn names<'a>(volumes: impl IntoIterator<Item = &'a VolumeBackupStatus>) -> Strin
     }
 }
 
+/// The last run has failed, as a whole or for some parts.
 fn failing(backups: &BackupsStatus) -> Option<Finding> {
     let failed = || backups.parts().filter(|volume| volume.save_error.is_some());
     let (text, error) = match (failed().next(), &backups.error) {
@@ -43,6 +50,7 @@ fn failing(backups: &BackupsStatus) -> Option<Finding> {
         ),
         (_, error) => ("The last backup has failed".to_owned(), error.as_ref()?),
     };
+
     let advice = "Is the repository reachable, and does it have space? `bramble backup now` tries again";
     let finding = Finding::new(FindingKind::BackupFailing, "", format!("{text}: {error}"));
     Some(
@@ -56,6 +64,8 @@ fn failing(backups: &BackupsStatus) -> Option<Finding> {
 
 fn overdue(status: &Status) -> Option<Finding> {
     let backups = &status.backups;
+
+    // A part without a backup has waited since it was created, or since backups were switched on.
     let age_s = |volume: &VolumeBackupStatus| {
         status.age_s(
             volume
@@ -71,6 +81,7 @@ fn overdue(status: &Status) -> Option<Finding> {
         format!("There has been no backup of {} for {time}", names(late())),
     )
     .extent(late().count() as u64, 0);
+
     Some(match &backups.running_on {
         Some(node) => finding.advise(format!(
             "{node} still works on a backup. Is the connection to the repository too slow?"
@@ -81,6 +92,7 @@ fn overdue(status: &Status) -> Option<Finding> {
     })
 }
 
+/// A trial restore or the check of the repository has failed.
 fn damaged(backups: &BackupsStatus) -> Option<Finding> {
     let failed = backups.parts().find(|volume| volume.trial_error.is_some());
     let (text, error, command) = match failed {
@@ -98,6 +110,7 @@ fn damaged(backups: &BackupsStatus) -> Option<Finding> {
             "bramble backup test".to_owned(),
         ),
     };
+
     let advice = format!(
         "`{command}` tries again. If the repository is damaged, keep it, and start a new one with \
          `bramble backup to REPOSITORY`"
@@ -106,6 +119,7 @@ fn damaged(backups: &BackupsStatus) -> Option<Finding> {
     Some(finding.about(&text).in_public(text).advise(advice).run(command))
 }
 
+/// The backups work, but have left warnings about the repository.
 fn doubtful(backups: &BackupsStatus) -> Option<Finding> {
     (!backups.warnings.is_empty()).then(|| {
         Finding::new(FindingKind::BackupUnproven, "", backups.warnings.join(" "))
@@ -117,6 +131,7 @@ fn doubtful(backups: &BackupsStatus) -> Option<Finding> {
     })
 }
 
+/// No trial restore of any part has passed for too long.
 fn untried(status: &Status) -> Option<Finding> {
     let backups = &status.backups;
     let first_s = backups.parts().map(|volume| volume.created_at_s).min()?;
@@ -130,6 +145,7 @@ fn untried(status: &Status) -> Option<Finding> {
     })
 }
 
+/// Files outside of volumes that the backups leave out.
 fn outside(backups: &BackupsStatus) -> Option<Finding> {
     let text = "Some files belong to no volume, and no backup has them yet";
     let advice = "`bramble backup now` saves them. If the files need no backup, run \

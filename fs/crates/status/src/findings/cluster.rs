@@ -1,4 +1,6 @@
-//! Findings about the cluster as a whole.
+//! Findings about the cluster as a whole: its quorum, its size, its versions, its free space and its alerts.
+//!
+//! Each function is one rule, and returns nothing if all is well. `mod.rs` calls them.
 
 use bramble_base::human::human_bytes;
 
@@ -8,6 +10,7 @@ use crate::document::{Status, TargetStatus};
 /// With fewer nodes, none may fail.
 pub(super) const NODES_MIN: usize = 3;
 
+/// No majority confirms a leader. The text and the advice depend on the reason.
 pub(super) fn no_quorum(status: &Status) -> Option<Finding> {
     let why = status.cluster.waiting_for.as_ref()?;
     let voters = || status.cluster.nodes.iter().filter(|node| node.votes());
@@ -15,9 +18,11 @@ pub(super) fn no_quorum(status: &Status) -> Option<Finding> {
         .filter(|node| !node.reachable)
         .map(|node| node.name.as_str())
         .collect();
-    let (all, needed) = (voters().count(), voters().count() / 2 + 1);
+    let all = voters().count();
+    let needed = voters().count() / 2 + 1;
     let here = all - away.len();
     let finding = |text: String| Finding::new(FindingKind::NoQuorum, "", text).urgent();
+
     if !status.cluster.other_authority.is_empty() {
         return Some(
             other_authority(
@@ -28,11 +33,14 @@ pub(super) fn no_quorum(status: &Status) -> Option<Finding> {
             .urgent(),
         );
     }
+
+    // Enough voters answer, so they are probably starting, or electing a leader.
     if here >= needed || all == 0 {
         let text = "The files cannot be used now";
         let advice = "After a start or a failure, this lasts some seconds. `journalctl -u bramble` says more";
         return Some(finding(format!("{text}: {why}")).in_public(text).advise(advice));
     }
+
     let answer = if here == 1 { "answers" } else { "answer" };
     let text = format!(
         "Only {here} of {all} nodes {answer}, and {needed} are needed. Programs that use the files wait until then"
@@ -43,7 +51,8 @@ pub(super) fn no_quorum(status: &Status) -> Option<Finding> {
     )))
 }
 
-/// The usual advice for silent nodes, a recovery or a replacement, would do harm here.
+/// The finding for nodes that run, but have missed a change of the keys. It replaces the usual advice for
+/// silent nodes, because a recovery or a replacement would do harm here.
 pub(super) fn other_authority(kind: FindingKind, subject: &str, names: &str) -> Finding {
     let text =
         format!("{names} cannot talk to this node, because one side has another certificate authority");
@@ -68,6 +77,7 @@ pub(super) fn unreachable_data(status: &Status) -> Option<Finding> {
     })
 }
 
+/// Former members run a cluster of their own since a recovery.
 pub(super) fn split_cluster(status: &Status) -> Option<Finding> {
     let split_nodes = status.cluster.split_nodes.join(" and ");
     let text = format!(
@@ -82,11 +92,14 @@ pub(super) fn split_cluster(status: &Status) -> Option<Finding> {
     })
 }
 
+/// All nodes but one are witnesses or workers.
 pub(super) fn one_data_node(status: &Status) -> Option<Finding> {
     let witness = status.cluster.nodes.iter().find(|node| node.without_data)?;
-    let [only] = Vec::from_iter(status.cluster.data_nodes())[..] else {
+    let data_nodes: Vec<_> = status.cluster.data_nodes().collect();
+    let [only] = data_nodes[..] else {
         return None;
     };
+
     let text = format!("Only {} keeps data, so older files have one copy", only.name);
     let advice = format!(
         "Add a node: `bramble token` prints a token. Or, if the data fits on {0}: `bramble node set {0} --data all`",
@@ -115,8 +128,10 @@ pub(super) fn too_small(status: &Status) -> Option<Finding> {
     )
 }
 
+/// The nodes that run another version than this one. An empty version is not known yet.
 pub(super) fn other_versions(status: &Status) -> impl Iterator<Item = Finding> {
-    let (nodes, here) = (status.cluster.nodes.iter(), &status.version);
+    let nodes = status.cluster.nodes.iter();
+    let here = &status.version;
     let others = nodes.filter(move |node| !node.version.is_empty() && node.version != *here);
     others.map(move |node| {
         let text = format!("{} runs version {}, this node {here}", node.name, node.version);
@@ -124,15 +139,17 @@ pub(super) fn other_versions(status: &Status) -> impl Iterator<Item = Finding> {
     })
 }
 
+/// Alerts or heartbeats do not arrive at this address.
 pub(super) fn failing_target(target: &TargetStatus) -> Option<Finding> {
-    let (label, error) = (&target.label, target.error.as_ref()?);
+    let label = &target.label;
+    let error = target.error.as_ref()?;
     let text = format!("Messages to {label} do not arrive");
     let advice = "Bramble keeps trying. `bramble alert test` tries now";
     let finding = Finding::new(FindingKind::AlertsFailing, label, format!("{text}: {error}"));
     Some(finding.in_public(text).advise(advice).run("bramble alert test"))
 }
 
-/// For the causes that no full device explains.
+/// The mount has no free space. `mod.rs` asks only if no full device explains that.
 pub(super) fn no_space(status: &Status) -> Option<Finding> {
     let text = match (status.cluster.free_bytes?, status.cluster.reserved_bytes) {
         (1.., _) => return None,
@@ -144,7 +161,7 @@ pub(super) fn no_space(status: &Status) -> Option<Finding> {
     };
     Some(
         Finding::new(FindingKind::NoSpace, "", text)
-            .urgent_if(true)
+            .urgent()
             .advise("Delete files or volumes. `bramble df` shows their sizes")
             .run("bramble df"),
     )

@@ -1,4 +1,8 @@
-//! Findings about space, wear and damage of devices.
+//! Findings about the device of a node: it is full, slow, worn or damaged, or the store lies in memory.
+//!
+//! Each function is one rule, and returns nothing if all is well. The trends come from the node's own history
+//! of its device (`wear/history.rs`). Chunks that a node merely lacks are no damage, because a node that was
+//! off fetches chunks too.
 
 use bramble_base::device::volatile::IN_MEMORY_ADVICE;
 use bramble_base::human::{DAY_S, human_bytes};
@@ -8,24 +12,29 @@ use super::{Finding, FindingKind};
 use crate::device_space::{NEARLY_FULL_PERCENT, URGENTLY_FULL_PERCENT, use_suffix, used_percent};
 use crate::document::{MemberStatus, SnapshotUse, Status};
 
-/// Enough time to order a larger device.
+/// A device that will be full within so many days is reported. That is enough time to order a larger one.
 const FORECAST_DAYS: u64 = 14;
 /// A device is slow if its syncs take this many times as long as in its first week.
 const SLOW_FACTOR: u64 = 3;
 /// Faster syncs vary more with the load than with the device, and disturb nobody.
 const SLOW_SYNC_US_MIN: u64 = 10_000;
+/// An acknowledged full device counts again when it has grown by more than this part of its capacity.
 const ACKNOWLEDGED_GROWTH_PERCENT: u64 = 4;
 const WORN_PERCENT: u64 = 90;
 /// A repeated repair is reported for this long.
 const REPAIR_REPORTED_S: u64 = 30 * DAY_S;
 
+/// The device is full, nearly full, or forecast to fill soon. The advice depends on what fills it, and on the
+/// node's role.
 pub(super) fn full(status: &Status, node: &MemberStatus) -> Option<Finding> {
-    // If a snapshot that stays for its reader keeps repair waiting, the finding about that snapshot has the remedy.
+    // `node.full` means no space for missing chunks. If a snapshot that stays for its readers holds that
+    // space, the finding about that snapshot has the remedy.
     let is_full = node.full && !status.snapshot_shortage.is_refusing;
     let lacks_space = is_full || node.lacks_space || node.is_full_without_data();
     let is_handoff_node = status.cluster.is_handoff_node(node);
     let fills_soon =
         is_handoff_node && !lacks_space && node.chunks_full_in_s().is_some_and(|left_s| left_s < DAY_S);
+
     let percent = used_percent(node).unwrap_or(0);
     let forecast = node.report.as_ref().and_then(|report| report.wear.full_in_days);
     let forecast = match forecast {
@@ -35,13 +44,16 @@ pub(super) fn full(status: &Status, node: &MemberStatus) -> Option<Finding> {
         _ if lacks_space || percent >= NEARLY_FULL_PERCENT => String::new(),
         _ => return None,
     };
-    let (name, free) = (&node.name, human_bytes(node.available_bytes));
+
+    let name = &node.name;
+    let free = human_bytes(node.available_bytes);
     let uses = use_suffix(node);
     let text = format!("The device of {name} is {percent} % full, with {free} left{uses}{forecast}");
     let finding = Finding::new(FindingKind::DeviceFull, name, text)
         .extent(percent, ACKNOWLEDGED_GROWTH_PERCENT)
         .run("bramble df")
         .urgent_if(lacks_space || percent >= URGENTLY_FULL_PERCENT);
+
     let deletion = deletion_advice(node, &status.largest_snapshots);
     Some(if is_handoff_node {
         finding.advise("Large writes need room there until a node with data is back. Delete what other programs keep on that device")
@@ -73,6 +85,7 @@ pub(super) fn full(status: &Status, node: &MemberStatus) -> Option<Finding> {
     })
 }
 
+/// Says what to delete, by the largest part of the store.
 fn deletion_advice(node: &MemberStatus, snapshots: &[SnapshotUse]) -> String {
     let mut advice = String::from(match node.device_parts() {
         None => "Delete files in the cluster, or what other programs keep on that device",
@@ -84,12 +97,15 @@ fn deletion_advice(node: &MemberStatus, snapshots: &[SnapshotUse]) -> String {
         }
         Some(_) => "Delete files in the cluster. `bramble df` lists the largest volumes",
     });
+
     if !snapshots.is_empty() {
         let named = snapshots
             .iter()
             .map(|snapshot| format!("{} ({})", snapshot.name, human_bytes(snapshot.saved_bytes)));
         advice += ". Snapshots keep deleted files. The largest: ";
         advice += &named.collect::<Vec<_>>().join(", ");
+
+        // The sizes above are before compression, so they would promise too much.
         let compressed = node.device_parts().filter(|parts| parts.saved_bytes > 0);
         if let Some(bytes) = compressed.and_then(|parts| parts.snapshots_bytes) {
             advice += &format!(
@@ -113,8 +129,10 @@ pub(super) fn in_memory(node: &MemberStatus) -> Option<Finding> {
     })
 }
 
+/// The device has been far slower than those of the other nodes for an hour (`load/slowness.rs`).
 pub(super) fn slower_than_others(status: &Status, node: &MemberStatus) -> Option<Finding> {
-    let (name, slowness) = (&node.name, status.slowness_for_an_hour(node)?);
+    let name = &node.name;
+    let slowness = status.slowness_for_an_hour(node)?;
     let text = format!("For an hour or more, the device of {name} has been {slowness}");
     let finding = Finding::new(FindingKind::DeviceSlow, name, text)
         .about("others")
@@ -123,9 +141,11 @@ pub(super) fn slower_than_others(status: &Status, node: &MemberStatus) -> Option
     Some(finding.run("bramble top"))
 }
 
-/// Signs that a device will fail.
+/// Signs that a device will fail: repeated damage, syncs far slower than in its first week, and its own
+/// estimate.
 pub(super) fn aging(node: &MemberStatus) -> Vec<Finding> {
-    let (name, mut findings) = (&node.name, Vec::new());
+    let name = &node.name;
+    let mut findings = Vec::new();
     let Some(wear) = node.report.as_ref().map(|report| &report.wear) else {
         return findings;
     };
@@ -138,9 +158,13 @@ pub(super) fn aging(node: &MemberStatus) -> Vec<Finding> {
                 .run(command),
         );
     };
+
     if wear.repair_days > 1 && wear.repaired_s_ago.is_some_and(|ago_s| ago_s < REPAIR_REPORTED_S) {
         let text = format!("{name} has repaired damage again");
-        // The time covers repairs of the journal and the metadata, and the count those within a day.
+
+        // The extent must grow with each new repair, to end an acknowledgement. The time of the last repair
+        // also covers the journal and the metadata, but advances only once a day. The count of chunks covers
+        // the repairs in between.
         let repaired_at_s = wear.running_s.saturating_sub(wear.repaired_s_ago.unwrap_or(0));
         let extent = repaired_at_s.saturating_add(wear.chunks_repaired);
         add(
@@ -150,6 +174,7 @@ pub(super) fn aging(node: &MemberStatus) -> Vec<Finding> {
             (extent, 0),
         );
     }
+
     if let (Some(new_us), Some(day_us @ SLOW_SYNC_US_MIN..)) = (wear.sync_new_us, wear.sync_day_us)
         && let Some(factor @ SLOW_FACTOR..) = day_us.checked_div(new_us)
     {
@@ -161,6 +186,7 @@ pub(super) fn aging(node: &MemberStatus) -> Vec<Finding> {
             (factor, factor),
         );
     }
+
     if let Some(percent @ WORN_PERCENT..) = wear.life_used_percent {
         let text = format!("The device of {name} reports that {percent} % of its life is used");
         add(
@@ -173,7 +199,7 @@ pub(super) fn aging(node: &MemberStatus) -> Vec<Finding> {
     findings
 }
 
-/// `location` is the name of the node, or "this node".
+/// Damaged chunks on the node `name`. `location` stands in the text: that name again, or "this node".
 pub(super) fn unrepaired(name: &str, location: &str, chunks: u64) -> Option<Finding> {
     let text = |location| format!("{chunks} chunks are damaged on {location} and not repaired yet");
     let advice = "If this lasts, the device is full, or no node that answers has a good copy";
@@ -191,7 +217,11 @@ impl Status {
 
 /// Reports damage that the current scrub has found, or else the last one.
 pub(crate) fn scrub_warning(scrub: &ScrubProgress) -> Option<String> {
-    let pass = Some(scrub.pass).filter(|pass| pass.bad > 0).or(scrub.last)?;
+    let pass = if scrub.pass.bad > 0 {
+        scrub.pass
+    } else {
+        scrub.last?
+    };
     let ScrubPass { bad, repaired, .. } = pass;
     (bad > 0).then(|| {
             format!(

@@ -1,4 +1,7 @@
-//! Findings about nodes that answer, but do not keep up.
+//! Findings about fail-slow nodes, which answer but do not keep up, and about pairs of nodes without a link.
+//!
+//! The crate `cluster` detects both, and the leader passes the result to all nodes. This module only words
+//! it, and names the likely cause.
 
 use bramble_base::human::{human_millis, human_time};
 
@@ -10,6 +13,7 @@ pub(crate) fn all(status: &Status) -> impl Iterator<Item = Finding> {
     nodes.flat_map(|node| slow(node).into_iter().chain(cut_pairs(node)))
 }
 
+/// Blames the link if that was measured as slow, and otherwise the device or the processor.
 fn slow(node: &MemberStatus) -> Option<Finding> {
     if !node.is_slow {
         return None;
@@ -20,6 +24,7 @@ fn slow(node: &MemberStatus) -> Option<Finding> {
         0 => format!("{name} has only just caught up with the others"),
         lag_s => format!("{name} is {} behind the others", human_time(lag_s)),
     };
+
     let device_advice = "`bramble top` shows whether its device or its processor is busy";
     let (cause, advice, command) = match (node.slow_link_bits_per_s, node.sync_us()) {
         (Some(0), _) => (
@@ -39,6 +44,7 @@ fn slow(node: &MemberStatus) -> Option<Finding> {
         ),
         (None, None) => (String::new(), device_advice, "bramble top"),
     };
+
     Some(
         Finding::new(FindingKind::NodeSlow, name, state + &cause)
             .advise(advice)
@@ -46,7 +52,7 @@ fn slow(node: &MemberStatus) -> Option<Finding> {
     )
 }
 
-/// Each pair has one finding, whose subject is the later name.
+/// Both nodes of a pair list each other. The pair gets one finding, whose subject is the later name.
 fn cut_pairs(node: &MemberStatus) -> impl Iterator<Item = Finding> {
     let name = &node.name;
     node.cut_from

@@ -1,4 +1,13 @@
-//! Something that an administrator should know.
+//! A finding: a present problem that the administrator should know, with its urgency, its text and advice.
+//!
+//! A rule begins with `Finding::new`, which has the urgency LOOK, and adds what applies with the other
+//! methods. Beside the words, a finding has two kinds of hidden fields:
+//!
+//! - A *public text*, if the full text can contain paths, secrets or the names of applications. The page and
+//!   the alerts show that one.
+//! - A *fingerprint* and an *extent*, for acknowledgements (`acknowledgement.rs`). The fingerprint tells
+//!   apart problems of the same kind and subject. The extent is a number that grows when the problem gets
+//!   worse, such as the percentage of a device in use.
 
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
@@ -60,7 +69,8 @@ impl Finding {
         self
     }
 
-    /// Only the administrator knows whether this is an outage. So he can acknowledge it at any urgency.
+    /// Marks a state that may be an outage or may be intended, such as a service that has ended and may be a
+    /// job. Only the administrator knows, so he can acknowledge it at any urgency.
     pub(super) fn unless_intended(mut self) -> Self {
         self.may_be_intended = true;
         self
@@ -79,31 +89,36 @@ impl Finding {
         self
     }
 
+    /// Sets the command that the administrator should run next.
     pub(super) fn run(mut self, command: impl Into<String>) -> Self {
         self.command = command.into();
         self
     }
 
-    /// An acknowledgement ends when `extent` has grown by more than `margin`.
+    /// Says how bad the problem is. An acknowledgement ends when `extent` has grown by more than `margin`.
     pub(super) fn extent(mut self, extent: u64, margin: u64) -> Self {
-        (self.extent, self.extent_margin) = (extent, margin);
+        self.extent = extent;
+        self.extent_margin = margin;
         self
     }
 
-    /// An acknowledgement covers only the finding with this detail, which must be the same on all nodes.
+    /// Sets the fingerprint: an acknowledgement covers only the finding with this `detail`. It must be the
+    /// same on all nodes.
     pub(super) fn about(mut self, detail: &str) -> Self {
         let hash = Sha256::digest(detail);
         self.fingerprint = u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]]);
         self
     }
 
-    /// For a finding whose text, advice or command can contain paths, secrets or the names of applications.
+    /// Sets the public text, for a finding whose text, advice or command can contain paths, secrets or the
+    /// names of applications.
     pub(super) fn in_public(mut self, text: impl Into<String>) -> Self {
         self.public_text = Some(sentence(text.into()));
         self
     }
 
-    /// The subject on which all nodes agree. Of two nodes with different versions, each names the other.
+    /// The subject for alerts and acknowledgements, on which all nodes must agree. Two nodes with different
+    /// versions each name the other, so that finding has none.
     pub(crate) fn common_subject(&self) -> &str {
         match self.kind {
             FindingKind::VersionDiffers => "",

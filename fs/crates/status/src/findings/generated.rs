@@ -1,4 +1,7 @@
-//! Writes the table of findings into the manual, and into the files for Prometheus and Zabbix.
+//! Tests that keep the manual and the files for Prometheus and Zabbix in step with the table in `kinds.rs`.
+//!
+//! Each test builds the text that belongs between the marks `generated:begin` and `generated:end` of a file,
+//! and fails if the file differs. With the variable `BRAMBLE_GENERATE`, it writes the file instead.
 
 use std::collections::BTreeSet;
 

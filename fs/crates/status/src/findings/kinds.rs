@@ -1,4 +1,17 @@
-//! The table of all kinds of findings. `generated.rs` writes it into the manual, and the files for Prometheus and Zabbix.
+//! The table of all kinds of findings. A macro turns it into [`FindingKind`], and the tests in `generated.rs`
+//! write it into the manual and into the files for Prometheus and Zabbix.
+//!
+//! A row begins with the variant, its published name, and `of` what its subject is. A kind with an alert of
+//! its own goes on:
+//!
+//! - `after`: the seconds for which the finding must last before the alert.
+//! - `over`: the message when the alert ends.
+//! - `manual`: its description in docs/ALERTS.md.
+//! - `monitor`: the summary and the advice in Prometheus and Zabbix.
+//! - `zabbix`: the priority, the scope, and the UUIDs of the item and of the trigger.
+//!
+//! The short rows at the end get the general delay of `alerts/rules.rs`. The conditions of the findings are
+//! in the other files of this directory.
 
 use bramble_base::human::DAY_S;
 use serde::{Deserialize, Serialize};

@@ -1,11 +1,15 @@
-//! Findings and notes about the machines under the nodes.
+//! Judges the facts that `machine/mod.rs` reads about the machines under the nodes.
+//!
+//! Low voltage and a wrong clock are findings. Facts that do no harm by themselves are only *notes*, which
+//! `status --verbose`, `bootstrap` and the daemon's log show.
 
 use bramble_base::human::{DAY_S, human_time};
 
 use super::{Finding, FindingKind};
 use crate::document::{MachineFacts, MemberStatus, Status};
 
-/// More than a day, so that a drop during each nightly backup stays one alert.
+/// A drop is reported for this long. It is more than a day, so that a drop during each nightly backup stays
+/// one alert.
 const LOW_VOLTAGE_REPORTED_S: u64 = 2 * DAY_S;
 const CLOCK_DIFFERENCE_S_MAX: u64 = 120;
 const CLOCK_ADVICE: &str =
@@ -40,6 +44,7 @@ impl MachineFacts {
                 CLOCK_ADVICE,
             ),
         ];
+
         let notes = notes.iter().filter(|(applies, ..)| *applies);
         notes
             .map(|(_, fact, remedy)| format!("{fact}. {remedy}"))
@@ -61,6 +66,9 @@ impl Status {
 fn low_voltage(node: &MemberStatus) -> Option<Finding> {
     let name = &node.name;
     let ago_s = node.machine?.low_voltage_s_ago?;
+
+    // The time of the drop is the extent, so a later drop ends an acknowledgement. The margin allows for
+    // small steps of the clock.
     let dropped_at_s = node.machine?.clock_s.unsigned_abs().saturating_sub(ago_s);
     let text = match ago_s {
         0 => format!("The voltage of {name} is too low"),
@@ -77,13 +85,19 @@ fn low_voltage(node: &MemberStatus) -> Option<Finding> {
 
 /// A clock counts as right if most clocks agree with it. So of two that differ, both are reported.
 fn wrong_clock(node: &MemberStatus, nodes: &[MemberStatus]) -> Option<Finding> {
-    let (name, own_s) = (&node.name, node.machine?.clock_s);
+    let name = &node.name;
+    let own_s = node.machine?.clock_s;
     let clocks = nodes
         .iter()
         .filter_map(|other| Some((&other.name, other.machine?.clock_s)));
     let (near, far): (Vec<_>, Vec<_>) =
         clocks.partition(|(_, other_s)| own_s.abs_diff(*other_s) <= CLOCK_DIFFERENCE_S_MAX);
-    let &(other, other_s) = far.first().filter(|_| far.len() >= near.len())?;
+    // `near` includes the node itself.
+    if far.len() < near.len() {
+        return None;
+    }
+
+    let &(other, other_s) = far.first()?;
     let direction = if own_s < other_s { "behind" } else { "ahead of" };
     let difference = human_time(own_s.abs_diff(other_s));
     let text =

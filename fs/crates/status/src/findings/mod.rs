@@ -1,4 +1,14 @@
 //! Judges the status. Every view shows these findings, and judges nothing itself.
+//!
+//! A finding is a present problem with an urgency, a text and advice (`finding.rs`). `kinds.rs` lists all
+//! kinds. The other files each have the rules and thresholds of one topic, and `Status::all_findings` calls
+//! them.
+//!
+//! - Findings depend on nothing but the [`Status`], and have no memory. How long one has lasted is the
+//!   concern of `alerts/`.
+//! - One cause should have one finding. So a rule stays silent if another one reports the cause.
+//! - Findings of equal urgency keep the order of the calls below, which puts causes before their effects. The
+//!   first one becomes the headline.
 
 mod acknowledgement;
 mod address;
@@ -30,7 +40,7 @@ pub use self::kinds::FindingKind;
 use super::document::{Status, Urgency};
 
 impl Status {
-    /// The most urgent first, also the acknowledged ones.
+    /// All findings, also the acknowledged ones. The most urgent come first.
     pub(crate) fn all_findings(&self) -> Vec<Finding> {
         let mut findings: Vec<_> = cluster::no_quorum(self).into_iter().collect();
         // Without a quorum, the first finding reports the missing nodes, and explains missing mounts.
@@ -40,6 +50,7 @@ impl Status {
             findings.extend(cluster::unreachable_data(self));
             findings.extend(nodes::not_mounted_here(self));
         }
+
         for node in &self.cluster.nodes {
             if has_quorum {
                 findings.extend(nodes::away(self, node).or_else(|| nodes::changing(self, node)));
@@ -52,12 +63,15 @@ impl Status {
             findings.extend(devices::slower_than_others(self, node));
             findings.extend(devices::aging(node));
         }
+
+        // A device that is urgently full already explains why applications cannot write.
         if !findings
             .iter()
             .any(|finding| (finding.kind, finding.urgency) == (FindingKind::DeviceFull, Urgency::Act))
         {
             findings.extend(cluster::no_space(self));
         }
+
         findings.extend(self.machine_findings());
         if has_quorum {
             findings.extend(fail_slow::all(self));
@@ -72,6 +86,7 @@ impl Status {
                     .filter_map(|node| nodes::handoff_node(self, node)),
             );
         }
+
         findings.extend(failures::blackouts(self));
         findings.extend(nodes::own_warnings(self));
         findings.extend(cluster::other_versions(self));
@@ -84,16 +99,19 @@ impl Status {
         findings.extend(volumes::snapshot_shortage(&self.snapshot_shortage));
         findings.extend(self.alerts.targets.iter().filter_map(cluster::failing_target));
         findings.extend(backups::all(self));
+
         findings.sort_by_key(|finding| Reverse(finding.urgency));
         findings
     }
 
-    /// Recent events that cause an alert. They are over, so `status` lists only what they have left behind.
+    /// Recent incidents that cause an alert and a metric, but no finding in `status`: they are over, and
+    /// `status` lists only the problems that they have left behind.
     pub fn notices(&self) -> impl Iterator<Item = Finding> {
         self.cluster.nodes.iter().filter_map(failures::fenced)
     }
 
-    /// Advice for a small third device that still has free space. It is no finding, because all data has three copies.
+    /// The advice to make a node with a small device a witness, while that device still has free space. It is
+    /// no finding, because all data has three copies until then.
     pub(crate) fn witness_hint(&self) -> Option<String> {
         let small = self.cluster.proposed_witness()?;
         devices::full(self, small)

@@ -1,4 +1,8 @@
-//! Findings about single nodes.
+//! Findings about single nodes: they are away, are changing their role, lack their mount, or report problems
+//! themselves.
+//!
+//! Each function is one rule, and `mod.rs` calls them. The node that has collected the status is *this node*.
+//! Its problems come from the top level of the [`Status`], and those of the others from their node reports.
 
 use bramble_base::human::{human_bytes, human_time};
 use bramble_cluster::minimum_level::UPDATE_STEPS;
@@ -9,15 +13,19 @@ use super::devices::unrepaired;
 use super::{Finding, FindingKind};
 use crate::document::{MemberStatus, Status};
 
+/// This node cannot reach `node`. The advice has the command that replaces it.
 pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
-    // Other nodes reach such a node, and it has its own finding.
+    // If the node is fail-slow, or only its link to this node is down, other nodes reach it, and
+    // `fail_slow.rs` reports it.
     if node.reachable || node.is_slow || node.cut_from.contains(&status.node.name) {
         return None;
     }
+
     let name = &node.name;
     if status.cluster.other_authority.contains(name) {
         return Some(other_authority(FindingKind::NodeAway, name, name));
     }
+
     let peer = status.cluster.nodes.iter().find(|peer| peer.reachable);
     let peer = peer.map_or("NODE", |peer| &peer.listen);
     let options = format!("--name {name} --peer {peer} --token TOKEN");
@@ -35,6 +43,7 @@ pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
                 .run(command),
         );
     }
+
     let text = match node.silent_ms {
         Some(silent_ms) => format!("{name} has been away for {}", human_time(silent_ms / 1000)),
         None => format!("{name} is away"),
@@ -48,6 +57,7 @@ pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
                 .run(command),
         );
     }
+
     let disk = status.cluster.disk_option();
     let advice = format!(
         "Is it powered and connected? To replace it, run `bramble bootstrap{disk}` on a blank machine with the name {name}"
@@ -60,6 +70,7 @@ pub(super) fn away(status: &Status, node: &MemberStatus) -> Option<Finding> {
     )
 }
 
+/// A node without data keeps copies of new chunks, because too few nodes with data are reachable.
 pub(super) fn handoff_node(status: &Status, node: &MemberStatus) -> Option<Finding> {
     status.cluster.is_handoff_node(node).then(|| {
         let space = match node.chunks_full_in_s() {
@@ -94,6 +105,7 @@ pub(super) fn changing(status: &Status, node: &MemberStatus) -> Option<Finding> 
             .advise(advice)
             .run(format!("bramble node rm {name}"))
     } else if node.role == "joining" || (!node.votes() && status.raft.voters < NODES_MIN as u64) {
+        // A node without a vote also counts as joining while the cluster has fewer than three voters.
         finding(FindingKind::NodeJoining, "is joining the cluster").advise("Wait until it has joined")
     } else if !node.chunks_complete && !node.full {
         let progress = match node.chunks_missing {
@@ -117,18 +129,20 @@ pub(super) fn changing(status: &Status, node: &MemberStatus) -> Option<Finding> 
     })
 }
 
+/// This node has no mount. A mount that is only hidden by another one is left to `covered`.
 pub(super) fn not_mounted_here(status: &Status) -> Option<Finding> {
     let is_covered = status.own_member().and_then(covered).is_some();
     let finding =
         (!status.node.mounted && !is_covered).then(|| not_mounted(&status.node.name, "this node"))?;
-    Some(match is_below_minimum_level(status) {
-        true => finding
-            .urgent()
-            .advise(format!("The cluster is from an older release: {UPDATE_STEPS}")),
-        false => finding.urgent(),
-    })
+    let finding = finding.urgent();
+
+    if is_below_minimum_level(status) {
+        return Some(finding.advise(format!("The cluster is from an older release: {UPDATE_STEPS}")));
+    }
+    Some(finding)
 }
 
+/// Whether the cluster's feature level is older than the oldest that this binary can work beside.
 fn is_below_minimum_level(status: &Status) -> bool {
     status
         .cluster
@@ -136,9 +150,11 @@ fn is_below_minimum_level(status: &Status) -> bool {
         .is_some_and(|level| level < LEVEL_MIN)
 }
 
-/// This is urgent on any node, because applications there write to the wrong files.
+/// Another mount hides the filesystem. That is urgent on any node, because applications there write to the
+/// wrong files.
 fn covered(node: &MemberStatus) -> Option<Finding> {
-    let (name, point) = (&node.name, node.report.as_ref()?.covering_mount.as_ref()?);
+    let name = &node.name;
+    let point = node.report.as_ref()?.covering_mount.as_ref()?;
     let command = format!("umount --lazy '{}'", point.replace('\'', r"'\''"));
     let text = format!("Another mount hides the filesystem on {name}, so programs there use other files");
     let advice = format!(
@@ -149,6 +165,7 @@ fn covered(node: &MemberStatus) -> Option<Finding> {
     Some(finding.urgent().advise(advice).run(command))
 }
 
+/// `location` stands in the text: the node's name again, or "this node".
 fn not_mounted(name: &str, location: &str) -> Finding {
     let text = |location| format!("The filesystem is not mounted on {location}");
     Finding::new(FindingKind::NotMounted, name, text(location))
@@ -170,10 +187,12 @@ fn stuck(name: &str, stuck_s: u64) -> Finding {
 
 /// The problems that a node has reported.
 pub(super) fn reported(status: &Status, node: &MemberStatus) -> Vec<Finding> {
-    let (name, mut findings) = (&node.name, Vec::new());
+    let name = &node.name;
+    let mut findings = Vec::new();
     let Some(report) = &node.report else {
         return findings;
     };
+
     if report.files_damaged > 0 {
         let text = format!("{name} has found damaged files of which no node has a good copy");
         let advice = "Restore them from a backup. `bramble status` says how to find them";
@@ -185,7 +204,9 @@ pub(super) fn reported(status: &Status, node: &MemberStatus) -> Vec<Finding> {
     }
     findings.extend(covered(node));
     findings.extend(report.stuck_s.map(|stuck_s| stuck(name, stuck_s)));
-    // The status has the rest about this node itself, even if its daemon is too old for node reports.
+
+    // For this node, `mod.rs` takes the rest from the top level of the status, which even a daemon without
+    // node reports fills.
     if node.id == status.node.id {
         return findings;
     }
@@ -202,8 +223,10 @@ pub(super) fn reported(status: &Status, node: &MemberStatus) -> Vec<Finding> {
     findings
 }
 
+/// The warnings of this node. Those about the node itself are urgent if its journal has stopped.
 pub(super) fn own_warnings(status: &Status) -> impl Iterator<Item = Finding> {
-    let (name, has_stopped) = (&status.node.name, status.journal.poisoned.is_some());
+    let name = &status.node.name;
+    let has_stopped = status.journal.poisoned.is_some();
     let judge = move |text: &str| warning(status, name, status.warning_kinds.of(text), text);
     let of_node = status
         .warnings
@@ -217,7 +240,8 @@ pub(super) fn own_warnings(status: &Status) -> impl Iterator<Item = Finding> {
     of_node.chain(others.map(move |text| judge(&text)))
 }
 
-/// Puts the names of applications into a warning that mentions processes of other nodes.
+/// A node knows only the id of a process on another node. This replaces such ids in a warning by the names
+/// from the node reports.
 fn with_applications(status: &Status, text: &str) -> String {
     let mut text = text.to_owned();
     for node in &status.cluster.nodes {
@@ -236,6 +260,8 @@ fn with_applications(status: &Status, text: &str) -> String {
     text
 }
 
+/// The finding for a warning of the node `name`. Warnings can contain paths, so each kind has a fixed public
+/// text.
 fn warning(status: &Status, name: &str, kind: FindingKind, text: &str) -> Finding {
     let public = match kind {
         FindingKind::ContainersCutOff => {
@@ -247,6 +273,7 @@ fn warning(status: &Status, name: &str, kind: FindingKind, text: &str) -> Findin
         FindingKind::KubernetesFailing => format!("The service for Kubernetes fails on {name}"),
         _ => format!("{name} has a warning"),
     };
+
     let text = with_applications(status, text);
     let location = if name == status.node.name {
         String::new()

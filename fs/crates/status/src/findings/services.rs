@@ -1,4 +1,12 @@
-//! Findings about Swarm's services. Each service that is not proven to run has one.
+//! Findings about Swarm's services: they do not run, their update has failed, or they keep files outside of
+//! Bramble.
+//!
+//! Swarm runs a service as *tasks*: one container for each wanted replica. "Replica" has Swarm's meaning in
+//! this file. `host/verdict.rs` decides whether a service is proven to run, and each one that is not has a
+//! finding. A start and an unknown state have no alert of their own, because their cause has one if it lasts.
+//!
+//! Files outside of Bramble are a problem because Swarm may move a task to another machine, where it would
+//! start without them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -34,7 +42,7 @@ pub(super) fn all(cluster: &ClusterStatus) -> Vec<Finding> {
     findings
 }
 
-/// This has no alert of its own. A start that does not end becomes `service_down`.
+/// One finding for all services that are starting. A start that does not end becomes `service_down`.
 fn starting(cluster: &ClusterStatus) -> Option<Finding> {
     let names = cluster.services_with(ServiceVerdict::Starting);
     let text = match names.as_slice() {
@@ -45,7 +53,8 @@ fn starting(cluster: &ClusterStatus) -> Option<Finding> {
     Some(Finding::new(FindingKind::ServiceStarting, "", &text).about(&text))
 }
 
-/// The finding about the node or about Swarm has the advice and the alert.
+/// One finding for all services whose state nobody can confirm. The finding about the silent node or about
+/// Swarm has the advice and the alert.
 fn unknown(cluster: &ClusterStatus) -> Option<Finding> {
     let names = cluster.services_with(ServiceVerdict::Unknown);
     let what = match names.as_slice() {
@@ -53,12 +62,13 @@ fn unknown(cluster: &ClusterStatus) -> Option<Finding> {
         [name] => format!("the service {name} runs"),
         _ => format!("the services {} run", service_names(&names)),
     };
+
     let why = match cluster.swarm() {
         Some(swarm) => {
             let services = swarm.services.iter();
             let tasks = services.flat_map(|service| cluster.task_verdicts(swarm, service));
             let silent = tasks.filter(|(_, verdict)| *verdict == ServiceVerdict::Unknown);
-            let machines = BTreeSet::from_iter(silent.map(|(machine, _)| cluster.name_of(machine)));
+            let machines: BTreeSet<_> = silent.map(|(machine, _)| cluster.name_of(machine)).collect();
             format!("nothing confirms the tasks on {}", human_list(machines))
         }
         None => "no manager of Swarm answers".into(),
@@ -67,11 +77,14 @@ fn unknown(cluster: &ClusterStatus) -> Option<Finding> {
     Some(Finding::new(FindingKind::ServiceUnknown, "", &text).about(&text))
 }
 
+/// The service's tasks have ended with status 0, and Swarm does not restart them. That is an outage for a
+/// server, but normal for a job.
 fn ended(service: &ServiceReport) -> Finding {
     let ServiceReport {
         name, steady, wanted, ..
     } = service;
-    // A new restart policy would run a job without pause.
+
+    // The command starts it only once. Changing its restart policy would make a job run without pause.
     let command = format!("docker service update --detach --force {name}");
     let text = format!(
         "The service {name} has ended with status 0, and its restart policy leaves it down: {steady} of {wanted} replicas work"
@@ -87,6 +100,7 @@ fn ended(service: &ServiceReport) -> Finding {
         .run(command)
 }
 
+/// An update of a service was paused or rolled back, or a job has failed.
 fn setback(
     Setback {
         service,
@@ -108,21 +122,24 @@ fn setback(
         .run(command)
 }
 
+/// Swarm counts the service as running, but a task that needs Bramble's files runs on a machine without the
+/// mount.
 fn without_files(cluster: &ClusterStatus, swarm: &SwarmView, service: &ServiceReport) -> Option<Finding> {
     let tasks = cluster.task_verdicts(swarm, service);
-    let machines = Vec::from_iter(
-        tasks.filter_map(|(machine, verdict)| (verdict == ServiceVerdict::WithoutFiles).then_some(machine)),
-    );
-    let (name, first) = (&service.name, machines.first()?);
-    let locations = human_list(BTreeSet::from_iter(
-        machines.iter().map(|machine| cluster.name_of(machine)),
-    ));
+    let machines: Vec<_> = tasks
+        .filter_map(|(machine, verdict)| (verdict == ServiceVerdict::WithoutFiles).then_some(machine))
+        .collect();
+    let name = &service.name;
+    let first = machines.first()?;
+    let names: BTreeSet<_> = machines.iter().map(|machine| cluster.name_of(machine)).collect();
+    let locations = human_list(names);
     let finding = |why: &str| {
         let text = format!("The service {name} runs without its files on {locations}, {why}");
         Finding::new(FindingKind::ServiceDown, name, text)
             .about(&locations)
             .urgent_if(machines.len() == service.running_on.len())
     };
+
     Some(match cluster.node_on(first) {
         // The finding about the mount has the advice.
         Some(_) => finding("where the filesystem is not mounted"),
@@ -137,6 +154,7 @@ fn without_files(cluster: &ClusterStatus, swarm: &SwarmView, service: &ServiceRe
     })
 }
 
+/// Swarm itself has fewer working tasks than the service wants. That is urgent if none works.
 fn lacking(service: &ServiceReport) -> Option<Finding> {
     let ServiceReport {
         name,
@@ -161,6 +179,7 @@ fn lacking(service: &ServiceReport) -> Option<Finding> {
         }
         ReplicaState::Stuck => ("does not start", show_tasks, "says why"),
     };
+
     let text = format!("The service {name} {trouble}: {steady} of {wanted} replicas work");
     let cause = if error.is_empty() {
         String::new()
@@ -180,13 +199,16 @@ fn lacking(service: &ServiceReport) -> Option<Finding> {
     })
 }
 
+/// A service that can move writes to a bind mount, to a volume without a name, or to a volume of another
+/// plugin.
 fn outside(
     cluster: &ClusterStatus,
     swarm: &SwarmView,
     service: &ServiceReport,
     files: &ServiceFiles,
 ) -> Finding {
-    let (name, path) = (&service.name, printable(&files.path));
+    let name = &service.name;
+    let path = printable(&files.path);
     let public = match files.volume.as_str() {
         "" if path.is_empty() => "a volume without a name".into(),
         "" => "a bind mount".into(),
@@ -207,6 +229,7 @@ fn outside(
     )
     .in_public(text(&public))
     .about(&format!("{} {path}", files.volume));
+
     let acknowledge = format!("bramble alert ack volume_local {name}");
     let otherwise = format!("If the service does not need that, run `{acknowledge}`");
     let Some(last) = Path::new(&path).file_name() else {
@@ -216,17 +239,19 @@ fn outside(
             ))
             .run(format!("docker service inspect --pretty {name}"));
     };
+
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-".contains(letter);
     let volume = format!(
         "{name}-{}",
         last.to_string_lossy().replace(|letter| !is_plain(letter), "-")
     );
-    let command = match path.chars().all(is_plain) {
-        true => format!("bramble import {path} --volume {volume}"),
-        false => format!(
+    let command = if path.chars().all(is_plain) {
+        format!("bramble import {path} --volume {volume}")
+    } else {
+        format!(
             "bramble import '{}' --volume {volume}",
             path.replace('\'', r"'\''")
-        ),
+        )
     };
     let machine = cluster.task_verdicts(swarm, service).next();
     let machine = machine.map_or("the machine with the files", |(machine, _)| {
@@ -240,27 +265,32 @@ fn outside(
         .run(command)
 }
 
+/// A service that can move uses a named volume that lies in Docker's own directory on a machine.
 fn not_shared(files: &LocalFiles<'_>) -> Option<Finding> {
     let ((node, directory), others) = files.copies.split_first()?;
-    let (name, volume, service) = (&node.name, files.volume, &files.services.first()?.name);
+    let name = &node.name;
+    let volume = files.volume;
+    let service = &files.services.first()?.name;
     let mut text = format!(
         "The service {service} keeps its volume {volume} only on {name}, outside of Bramble. On another machine, it starts \
          without these files"
     );
     if !others.is_empty() {
-        let names = Vec::from_iter(others.iter().map(|(node, _)| &node.name));
+        let names: Vec<_> = others.iter().map(|(node, _)| &node.name).collect();
         text += &format!(
             ". Another volume of this name is on {}: check which has the right files",
             human_list(names)
         );
     }
-    let stopped = String::from_iter(
-        files
-            .services
-            .iter()
-            .map(|service| format!(" {}=0", service.name)),
-    );
-    // With the same name, `docker volume rm` would remove the local volume on one machine, and the new one on another.
+
+    let stopped: String = files
+        .services
+        .iter()
+        .map(|service| format!(" {}=0", service.name))
+        .collect();
+
+    // The new volume gets another name. With the same one, `docker volume rm` would remove the local volume
+    // on one machine, and the new one on another.
     let command = format!("bramble import {} --volume {volume}-shared", directory.display());
     Some(
         Finding::new(FindingKind::VolumeLocal, service, &text)

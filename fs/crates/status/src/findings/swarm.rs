@@ -1,4 +1,11 @@
-//! Findings about Docker and Swarm.
+//! Findings about Docker and Swarm, which start the sites again on another machine after a failure.
+//!
+//! Swarm has a membership of its own. This file calls Swarm's members *machines*, and Bramble's *nodes*.
+//! Swarm's *managers* need a majority and a leader, as Bramble's voters do. Each node reports its own Docker,
+//! and a manager also reports its view of the Swarm (`host/`).
+//!
+//! A boot or a restart of Docker looks like a failure for a while. Such states get a finding without advice,
+//! because the usual remedies would disturb the start.
 
 use std::net::SocketAddr;
 
@@ -12,7 +19,7 @@ use crate::host::SwarmView;
 
 const DOCKER_LOG: &str = "journalctl -u docker";
 
-/// Causes come before their effects.
+/// Causes come before their effects: first Docker, then Swarm.
 pub(super) fn all(cluster: &ClusterStatus) -> Vec<Finding> {
     let mut findings: Vec<_> = cluster
         .nodes
@@ -35,12 +42,16 @@ pub(super) fn all(cluster: &ClusterStatus) -> Vec<Finding> {
     findings
 }
 
+/// The node's Docker does not answer, or is not in the Swarm. A dead Docker is urgent if no other one may
+/// work.
 fn of_docker(cluster: &ClusterStatus, node: &MemberStatus) -> Option<Finding> {
-    let (name, docker) = (&node.name, node.docker()?);
+    let name = &node.name;
+    let docker = node.docker()?;
     if docker.error.is_some() && node.is_starting() {
         let text = format!("{name} is starting, and its Docker does not answer yet");
         return Some(Finding::new(FindingKind::DockerDown, name, text).about("starting"));
     }
+
     if let Some(error) = &docker.error {
         let is_last = !cluster
             .nodes
@@ -58,6 +69,7 @@ fn of_docker(cluster: &ClusterStatus, node: &MemberStatus) -> Option<Finding> {
                 .run("systemctl restart docker"),
         );
     }
+
     cluster.is_outside_of_swarm(node).then(|| {
         Finding::new(
             FindingKind::SwarmDegraded,
@@ -70,11 +82,13 @@ fn of_docker(cluster: &ClusterStatus, node: &MemberStatus) -> Option<Finding> {
     })
 }
 
+/// No manager has a view of the Swarm, and some Docker reports an error about it.
 fn no_leader(cluster: &ClusterStatus) -> Option<Finding> {
     let text = "No manager of Swarm works, so Swarm starts no container";
     let managers_may_work = cluster.nodes.iter().any(MemberStatus::is_host_unknown);
     let (node, error) = cluster.swarm_error()?;
-    // The advice below would split a Swarm whose managers are only late.
+
+    // The advice below, to force a new Swarm, would split one whose managers are only late.
     let starting = cluster.nodes.iter().filter(|node| node.is_starting());
     let starting = human_list(starting.map(|node| &node.name));
     if !starting.is_empty() {
@@ -82,7 +96,9 @@ fn no_leader(cluster: &ClusterStatus) -> Option<Finding> {
         return Some(Finding::new(FindingKind::SwarmDown, "", text).about("starting"));
     }
     let finding = Finding::new(FindingKind::SwarmDown, "", format!("{text}: {error}"));
-    // Without this option, Docker stops the manager, and then refuses to choose between two addresses.
+
+    // The advice needs `--advertise-addr`. Without it, Docker stops the manager, and then refuses to choose
+    // between two addresses.
     let address = node
         .listen
         .parse()
@@ -100,23 +116,30 @@ fn no_leader(cluster: &ClusterStatus) -> Option<Finding> {
     )
 }
 
+/// Swarm does not reach the machine, or starts no container on it.
 fn of_machine(cluster: &ClusterStatus, swarm: &SwarmView, machine: &SwarmNode) -> Option<Finding> {
     let node = cluster.node_on(machine);
     let name = cluster.name_of(machine);
     if machine.is_down || (machine.is_manager && !machine.is_reachable) {
         return lost_machine(cluster, machine, name, node);
     }
+
     let is_last = !swarm.machines.iter().any(SwarmNode::takes_tasks);
-    // A node that `bramble drain` has drained has its own finding.
+
+    // Unless no machine takes tasks any more, two drained machines are left out: one that is no node, and one
+    // that `bramble drain` has drained, which has its own finding.
     if machine.is_active() || (!is_last && node.is_none_or(|node| node.draining)) {
         return None;
     }
+
     let is_restarting = |node: &MemberStatus| !node.reachable || node.stops_docker() || node.is_starting();
     if machine.is_drained_for_shutdown() && node.is_some_and(is_restarting) {
         let text =
             format!("{name} is stopping or starting its Docker, and its drain in Swarm ends by itself");
         return Some(Finding::new(FindingKind::NodeDrained, name, text).about("restart"));
     }
+
+    // A drain by Bramble has noted the earlier availability, which `drain --undo` restores.
     let (command, location) = match machine.availability_before_drain() {
         Some("active") if machine.is_manager => ("bramble drain --undo".to_owned(), name.as_str()),
         _ => (
@@ -142,6 +165,7 @@ fn of_machine(cluster: &ClusterStatus, swarm: &SwarmView, machine: &SwarmNode) -
     )
 }
 
+/// Swarm reports the machine as down or unreachable. `node` is the node on it, if there is one.
 fn lost_machine(
     cluster: &ClusterStatus,
     machine: &SwarmNode,
@@ -171,6 +195,7 @@ fn lost_machine(
     }
 }
 
+/// Swarm has fewer than three managers, and enough workers to promote.
 fn few_managers(swarm: &SwarmView) -> Option<Finding> {
     let missing = NODES_MIN.saturating_sub(swarm.managers());
     let workers = swarm
@@ -190,8 +215,11 @@ fn few_managers(swarm: &SwarmView) -> Option<Finding> {
     })
 }
 
+/// Docker keeps the options with which it first created a volume. So a local volume can bind another
+/// directory than its stack file now says.
 fn outdated_volumes(node: &MemberStatus) -> Option<Finding> {
-    let (name, volumes) = (&node.name, node.docker()?.outdated_volumes.join(" "));
+    let name = &node.name;
+    let volumes = node.docker()?.outdated_volumes.join(" ");
     (!volumes.is_empty()).then(|| {
         let command = format!("docker volume rm {volumes}");
         let text = format!("On {name}, these local volumes have another directory than their stack file says: {volumes}");

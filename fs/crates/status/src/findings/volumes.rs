@@ -1,4 +1,11 @@
-//! Findings about the limits and the snapshots of volumes.
+//! Findings about the quotas of volumes, and about snapshots that compete with writes for space.
+//!
+//! Snapshots that no person has named count as free space, and are removed early when a write needs it. The
+//! administrator should learn what that has cost:
+//!
+//! - An *undo*: the snapshot that could take back a removal or a restore.
+//! - *History*: the scheduled snapshots of a volume, if less than a day of them is left.
+//! - A write, if a snapshot had to stay because an application has read it within the last day.
 
 use std::collections::BTreeSet;
 
@@ -13,11 +20,13 @@ use crate::document::VolumeUse;
 const NAMED_UNDOS_MAX: usize = 3;
 const NEARLY_FULL_PERCENT: u128 = 90;
 
+/// The volume is at or near its limit for bytes or for inodes. The advice doubles the limit that is closer.
 pub(super) fn full(volume: &VolumeUse) -> Option<Finding> {
     let percent =
         |used: u64, limit: Option<u64>| limit.map(|limit| u128::from(used) * 100 / u128::from(limit.max(1)));
     let of_bytes = percent(volume.used_bytes, volume.limit_bytes);
     let of_inodes = percent(volume.inodes, volume.inodes_max);
+
     let state = if volume.is_full() {
         "full"
     } else if of_bytes.max(of_inodes)? >= NEARLY_FULL_PERCENT {
@@ -25,8 +34,10 @@ pub(super) fn full(volume: &VolumeUse) -> Option<Finding> {
     } else {
         return None;
     };
+
     let (used, option) = if of_bytes >= of_inodes {
-        let (used, limit) = (volume.used_bytes, volume.limit_bytes?);
+        let used = volume.used_bytes;
+        let limit = volume.limit_bytes?;
         let size = match used.max(limit).saturating_mul(2) {
             bytes if bytes >= 1 << 30 => format!("{}G", bytes.div_ceil(1 << 30)),
             bytes => format!("{}M", bytes.div_ceil(1 << 20)),
@@ -36,12 +47,14 @@ pub(super) fn full(volume: &VolumeUse) -> Option<Finding> {
             format!("--size {size}"),
         )
     } else {
-        let (used, limit) = (volume.inodes, volume.inodes_max?);
+        let used = volume.inodes;
+        let limit = volume.inodes_max?;
         (
             format!("{used} of {limit} files"),
             format!("--inodes {}", used.max(limit).saturating_mul(2)),
         )
     };
+
     let name = &volume.name;
     let command = format!("bramble volume set {name} {option}");
     let finding = Finding::new(
@@ -51,6 +64,7 @@ pub(super) fn full(volume: &VolumeUse) -> Option<Finding> {
     );
     Some(
         finding
+            // An acknowledgement of "nearly full" ends when the volume is full.
             .extent(volume.is_full().into(), 0)
             .advise(format!("Delete files in it, or run `{command}`"))
             .run(command),
@@ -93,6 +107,7 @@ fn lost_undos(losses: &[&SnapshotLoss]) -> Option<Finding> {
     if losses.len() > NAMED_UNDOS_MAX {
         names.push(format!("{} more", losses.len() - NAMED_UNDOS_MAX));
     }
+
     let text = format!(
         "A removal or a restore can no longer be undone, because writes needed the room of its snapshot: {}, last at {}",
         human_list(names),
@@ -100,13 +115,15 @@ fn lost_undos(losses: &[&SnapshotLoss]) -> Option<Finding> {
     );
     let finding = Finding::new(FindingKind::SnapshotsGivenUp, "", text)
         .about("undo")
+        // Each later loss ends an acknowledgement.
         .extent(last.at_s.unsigned_abs(), 0)
         .advise("If you need those files, take them from a backup. Keep more room on the devices")
         .run("bramble df");
     Some(finding)
 }
 
-/// The volume that holds most gives way first. So the one that has given way most often is the largest writer.
+/// Also names the largest writer. The volume whose snapshots hold most loses one first, so that is the volume
+/// with the most losses.
 fn lost_history(losses: &[&SnapshotLoss]) -> Option<Finding> {
     let largest = losses.iter().rev().max_by_key(|loss| loss.repeats)?;
     let last = losses.last()?;
