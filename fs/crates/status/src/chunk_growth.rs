@@ -1,12 +1,17 @@
-//! Measures how fast the chunks of this node grow. A witness can fill within hours, and the wear history counts in days.
+//! Forecasts when this node's device will take no more chunks, from their growth within the last hour.
+//!
+//! A witness normally stores no file data. While a node with data is away, it takes copies of new chunks, and
+//! its device can fill within hours. The forecast in `wear/history.rs` counts in days, which is too slow for
+//! that. Each node report adds a sample here.
 
 use std::collections::VecDeque;
 
 const SAMPLE_INTERVAL_S: u64 = 60;
-/// Small writes leave the journal in bursts, which a shorter time would miss.
+/// The rate is the mean over this time. Small writes move from the journal into chunks in bursts, which a
+/// shorter window would miss.
 const WINDOW_S: u64 = 3600;
 
-/// Monotonic seconds and stored bytes, the oldest first.
+/// The samples, the oldest first: monotonic seconds, and the bytes of chunks that were stored then.
 #[derive(Default)]
 pub(super) struct ChunkGrowth(VecDeque<(u64, u64)>);
 
@@ -14,10 +19,13 @@ impl ChunkGrowth {
     /// Adds a sample, and returns the seconds until `spare_bytes` are used. `None` unless the chunks grow.
     pub(super) fn forecast(&mut self, now_s: u64, stored_bytes: u64, spare_bytes: u64) -> Option<u64> {
         self.0.retain(|(at_s, _)| now_s <= at_s + WINDOW_S);
-        // The time before the growth would lower the rate.
+
+        // Nothing has grown since the oldest sample. Begin anew, or the idle time would lower the rate of a
+        // later growth.
         if self.0.front().is_some_and(|(_, bytes)| stored_bytes <= *bytes) {
             self.0.clear();
         }
+
         if self
             .0
             .back()
@@ -25,6 +33,8 @@ impl ChunkGrowth {
         {
             self.0.push_back((now_s, stored_bytes));
         }
+
+        // time left = spare bytes * elapsed time / growth. Without growth, the division yields `None`.
         let (since_s, before_bytes) = *self.0.front()?;
         spare_bytes
             .saturating_mul(now_s.saturating_sub(since_s).max(1))

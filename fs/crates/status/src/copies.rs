@@ -1,4 +1,11 @@
-//! Counts the copies of file data that the reachable nodes have.
+//! Counts the copies of file data on the reachable nodes, so that `outlook.rs` can say how many nodes may
+//! fail.
+//!
+//! A quorum keeps the metadata available, but not every node has every chunk. Each chunk belongs to a
+//! placement group, whose *replicas* are the nodes that should store it. An fsync returns as soon as
+//! `CopiesStatus::synced` devices have a new chunk, and the other replicas get it later. Nothing here lists
+//! chunks. The counts are lower bounds that follow from the placement table and from each node's
+//! `CopiesReport`.
 
 use bramble_chunk::CopiesReport;
 use raftstore::meta::NodeId;
@@ -10,6 +17,8 @@ impl MemberStatus {
         self.report.as_ref()?.copies
     }
 
+    /// Whether the device is too full for metadata or for new chunks. Without a node report, the older figure
+    /// of the node's keep-alive decides.
     pub(super) fn lacks_free_space(&self) -> bool {
         self.lacks_space
             || self
@@ -17,19 +26,25 @@ impl MemberStatus {
                 .map_or(self.full, |report| report.lacks_free_space)
     }
 
-    /// Such a node never reports `full`, because it misses no chunks.
+    /// Whether this is a witness or a worker with a full device. `full` is never set for such a node: that
+    /// flag means no space for missing chunks, and the node is a replica of none.
     pub(super) fn is_full_without_data(&self) -> bool {
         self.without_data && self.lacks_free_space()
     }
 }
 
-/// Corrects the figures of the keep-alives with what the nodes have answered just now.
+/// Corrects the figures from the keep-alives, which are seconds old, with what the nodes have answered just
+/// now.
 pub(super) fn apply_reports(nodes: &mut [MemberStatus]) {
     let reports = nodes.iter().filter_map(MemberStatus::copies_report);
     let last_chunk_index = reports.map(|report| report.last_chunk_index).max().unwrap_or(0);
+
     for node in nodes {
         if let Some(report) = node.copies_report() {
             node.chunks_complete &= !report.lacks_chunks;
+
+            // A node that has not applied the newest chunk's log entry does not know yet that it awaits that
+            // chunk.
             node.awaits_chunks =
                 report.awaits_chunks || (!node.without_data && report.applied_index < last_chunk_index);
         }
@@ -37,7 +52,7 @@ pub(super) fn apply_reports(nodes: &mut [MemberStatus]) {
 }
 
 impl CopiesStatus {
-    /// `table` has the replicas of each placement group.
+    /// `table` has the replicas of each placement group. `None` if no group has a replica yet.
     pub(super) fn count(table: &[Vec<NodeId>], nodes: &[MemberStatus], synced: usize) -> Option<Self> {
         let reachable = |replicas: &Vec<NodeId>| {
             nodes
@@ -46,6 +61,7 @@ impl CopiesStatus {
                 .count()
         };
         let placed = table.iter().filter(|replicas| !replicas.is_empty());
+
         Some(Self {
             synced,
             reachable_replicas_min: placed.map(reachable).min()?,
@@ -61,7 +77,9 @@ impl ClusterStatus {
     /// The fewest reachable copies of any synced chunk, if no reachable node lacks older chunks.
     pub(super) fn reachable_copies_min(&self) -> Option<usize> {
         let copies = self.copies.as_ref()?;
-        // Until all its replicas have a new chunk, each absent node can have one of the copies that fsync has counted.
+
+        // While a reachable node may still await a new chunk, only `synced` copies of that chunk are certain,
+        // and each absent node may have one of them.
         let may_await =
             |node: &MemberStatus| node.reachable && (node.awaits_chunks || node.copies_report().is_none());
         let absent = if self.nodes.iter().any(may_await) {
@@ -69,6 +87,7 @@ impl ClusterStatus {
         } else {
             0
         };
+
         Some(
             copies
                 .reachable_replicas_min
@@ -76,7 +95,8 @@ impl ClusterStatus {
         )
     }
 
-    /// Reachable nodes beyond those that an fsync needs. A leaving node takes no chunks, nor does a full one.
+    /// The number of reachable nodes beyond those that an fsync needs. Leaving and full nodes do not count,
+    /// because they take no chunks.
     pub(super) fn spare_nodes(&self) -> Option<usize> {
         let staying = self.count_nodes(|node| node.reachable && !node.leaving && !node.lacks_free_space());
         Some(staying.saturating_sub(self.copies.as_ref()?.synced))
@@ -85,19 +105,26 @@ impl ClusterStatus {
     /// Whether some data is only on nodes that are away.
     pub(super) fn has_unreachable_data(&self) -> bool {
         let Some(copies) = &self.copies else { return false };
-        // After an hour, the groups of absent nodes get other replicas. Those then find no copy to fetch.
+
+        // After an hour, the placement groups of absent nodes get other replicas, and look healthy in the
+        // table. But such a new replica reports that it finds no copy to fetch.
         let lacks_source = self
             .nodes
             .iter()
             .filter_map(MemberStatus::copies_report)
             .any(|report| report.lacks_source);
         let absent = self.count_nodes(|node| !node.reachable);
-        // Beside a witness, the only reachable replica can be a new one.
+
+        // Some group has no reachable replica. While a node lacks a source, a single one is not enough
+        // either: in a cluster with a witness, it can be that new and empty replica.
         let lacks_replica = copies.reachable_replicas_min <= usize::from(lacks_source);
+
+        // In the second case, so many nodes are away that they can have all synced copies of a chunk.
         (lacks_replica && absent > 0) || (lacks_source && absent >= copies.synced)
     }
 
-    /// Whether enough devices have free space for the log and for chunks.
+    /// Whether applications can write: a majority of the voters has space for the log, and the mount has free
+    /// space for data.
     pub(super) fn has_free_space(&self) -> bool {
         let majority = self.count_nodes(MemberStatus::votes) / 2 + 1;
 

@@ -1,11 +1,17 @@
-//! Tells witnesses and workers from the nodes with data.
+//! Answers questions about the nodes that keep no file data: witnesses, which vote, and workers, which do
+//! not.
+//!
+//! Such a node is in no replica set. But an fsync needs a fixed number of copies of each new chunk. While too
+//! few nodes with data are reachable, a node without data keeps the missing copies as a *handoff node*, and
+//! can fill up. The findings and the text of `status` use these methods to report that, and to propose a
+//! witness.
 
 use bramble_cluster::forecast::small_third;
 
 use super::document::{ClusterStatus, MemberStatus};
 
 impl MemberStatus {
-    /// `None` for a node with data.
+    /// The word for the node's role. `None` for a node with data.
     pub(super) fn role_without_data(&self) -> Option<&'static str> {
         self.without_data
             .then(|| if self.votes() { "witness" } else { "worker" })
@@ -16,6 +22,7 @@ impl MemberStatus {
         self.report.as_ref()?.chunks_full_in_s
     }
 
+    /// The command that makes this node a witness.
     pub(super) fn witness_command(&self) -> String {
         format!("bramble node set {} --data none", self.name)
     }
@@ -31,30 +38,35 @@ impl MemberStatus {
 }
 
 impl ClusterStatus {
-    /// Leaves out the nodes that are leaving.
+    /// The nodes that keep data, except for those that are leaving.
     pub(super) fn data_nodes(&self) -> impl Iterator<Item = &MemberStatus> {
         self.nodes
             .iter()
             .filter(|node| !node.without_data && !node.leaving)
     }
 
-    /// Copies of each new chunk for which no node with data is reachable.
+    /// How many of the copies that an fsync needs must go to nodes without data, because too few nodes with
+    /// data are reachable.
     pub(super) fn copies_for_witnesses(&self) -> usize {
         let synced = self.copies.as_ref().map_or(0, |copies| copies.synced);
         synced.saturating_sub(self.data_nodes().filter(|node| node.reachable).count())
     }
 
-    /// Whether `node` has no data of its own, but must take new chunks.
+    /// Whether `node` keeps no data of its own, but must take copies of new chunks now.
     pub(super) fn is_handoff_node(&self, node: &MemberStatus) -> bool {
         self.quorum && node.without_data && node.reachable && !node.leaving && self.copies_for_witnesses() > 0
     }
 
-    /// The node with the smallest of three devices, if the cluster would protect more data without it.
+    /// The node that should become a witness. With exactly three nodes with data, each chunk belongs on all
+    /// three. So a device that is less than half as large as the others limits how much data gets all its
+    /// copies.
     pub(super) fn proposed_witness(&self) -> Option<&MemberStatus> {
         let small = small_third(self.data_nodes().map(|node| (node, node.capacity_bytes)))?;
         let has_more_space =
             |node: &MemberStatus| node.reachable && node.available_bytes > small.available_bytes;
         let mut others = self.data_nodes().filter(|node| node.id != small.id);
+
+        // A capacity of 0 means that the node has not reported yet.
         (small.capacity_bytes > 0 && others.all(has_more_space)).then_some(small)
     }
 }

@@ -1,4 +1,5 @@
-//! How full the nodes' devices are, for `status`.
+//! How full the nodes' devices are: the thresholds, and the lines of `status --verbose`.
+//! `findings/devices.rs` uses the same thresholds.
 
 use bramble_base::human::human_bytes;
 
@@ -9,8 +10,8 @@ pub(super) const NEARLY_FULL_PERCENT: u64 = 85;
 /// From this percentage in use on, a device soon accepts no more data.
 pub(super) const URGENTLY_FULL_PERCENT: u64 = 95;
 
-/// From this percentage in use on, `status` lists a device. Then follow the word for the urgency, and what to
-/// do.
+/// The levels at which `status` lists a device, the highest first: the percentage in use, the word for the
+/// urgency, and the advice.
 const LEVELS: [(u64, &str, &str); 3] = [
     (
         URGENTLY_FULL_PERCENT,
@@ -29,7 +30,8 @@ pub fn used_percent(node: &MemberStatus) -> Option<u64> {
     (node.capacity_bytes > 0).then(|| u64::try_from(percent).unwrap_or(100))
 }
 
-/// Ends a sentence about a full device. Empty if the node has not reported the parts.
+/// The end of a sentence about a full device, which says who uses the space. Empty if the node has not
+/// reported that.
 pub(super) fn use_suffix(node: &MemberStatus) -> String {
     node.device_parts().map_or_else(String::new, |parts| {
         let [bramble, others] = [parts.bramble_bytes(), parts.other_processes_bytes].map(human_bytes);
@@ -49,6 +51,7 @@ pub fn full_devices(nodes: &[MemberStatus]) -> Vec<String> {
         })
         .collect();
     full.sort_by_key(|(percent, ..)| std::cmp::Reverse(*percent));
+
     let line = |(percent, node, (_, urgency, advice)): (u64, &MemberStatus, &(u64, &str, &str))| {
         let advice = if node.without_data && !advice.is_empty() {
             ". It needs room for the journal, and for handoff copies"

@@ -1,4 +1,12 @@
-//! The state of the cluster as one value. `status --json` prints it, so fields may be added but never changed.
+//! The state of the cluster as one value, the [`Status`].
+//!
+//! These types are plain data. `inspect.rs` fills them, and other modules add the methods that judge and
+//! format them. `status --json` prints the value, and nodes of different versions send each other a
+//! [`NodeReport`] as JSON. So fields may be added but never changed: later fields have `serde(default)`, and
+//! `serde(rename)` keeps a published name. The comments say `null` for `None`.
+//!
+//! The figures of a [`MemberStatus`] have two sources. Most come from the keep-alives that each node sends to
+//! the leader, and are seconds old. [`MemberStatus::report`] is what the node has answered just now.
 
 use std::collections::BTreeMap;
 
@@ -30,25 +38,28 @@ pub struct Status {
     pub device: DeviceStatus,
     pub leases: LeasesStatus,
     pub pending: PendingStatus,
-    /// Problems for the administrator.
+    /// Problems of this node, as texts for the administrator. They prevent an upgrade.
     pub warnings: Vec<String>,
     /// Problems of containers with their volumes. They do not prevent an upgrade.
     #[serde(default)]
     pub volume_warnings: Vec<String>,
+    /// The kind of finding for each text in `warnings` and `volume_warnings`.
     #[serde(default)]
     pub warning_kinds: crate::WarningKinds,
     pub config: Option<Config>,
     #[serde(default)]
     pub volumes: Vec<VolumeUse>,
-    /// Only with the details of the space.
+    /// The sizes of volumes and snapshots. Only if the request had `StatusDetails::space`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<FilesUse>,
     /// The few snapshots that hold most, largest first.
     #[serde(default)]
     pub largest_snapshots: Vec<SnapshotUse>,
+    /// The snapshots that were given up for lack of space, and one that has made a write fail.
     #[serde(default)]
     pub snapshot_shortage: SnapshotShortage,
-    /// Only with the details of the space.
+    /// How far back the snapshots can take each stack of Swarm. Only if the request had
+    /// `StatusDetails::space`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sites: Vec<crate::site_reach::SiteReach>,
     #[serde(default)]
@@ -65,6 +76,7 @@ pub struct Status {
     pub at_s: i64,
 }
 
+/// The space that a snapshot holds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SnapshotUse {
     /// As `VOLUME@SNAPSHOT`.
@@ -111,6 +123,7 @@ impl Urgency {
     }
 }
 
+/// The use of a volume, and its quotas. A limit is `null` if the volume has none.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeUse {
@@ -131,6 +144,7 @@ pub struct AlertsStatus {
     pub acknowledgements: Vec<crate::findings::Acknowledgement>,
 }
 
+/// An address that gets alerts or the heartbeat.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TargetStatus {
@@ -140,7 +154,7 @@ pub struct TargetStatus {
     pub error: Option<String>,
 }
 
-/// A finding has lasted long enough for an alert, or is over. It contains no paths and no secrets.
+/// A finding has lasted long enough for an alert, or is over. `text` has no paths and no secrets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AlertEvent {
     /// Seconds since 1970, by the wall clock of the node that noticed it.
@@ -155,6 +169,7 @@ pub struct AlertEvent {
     pub command: String,
 }
 
+/// The node that has collected the status.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeStatus {
     pub id: u64,
@@ -163,6 +178,7 @@ pub struct NodeStatus {
     /// 0 while no session is open.
     pub session: u64,
     pub mounted: bool,
+    /// Whether `bramble drain` has prepared the node for a shutdown.
     #[serde(default)]
     pub draining: bool,
     pub pid: u32,
@@ -184,7 +200,8 @@ pub struct ClusterStatus {
     /// Bytes that applications can still write. `null` without a quorum or a mount.
     #[serde(default)]
     pub free_bytes: Option<u64>,
-    /// The rate to which each node slows overwrites, until the cleaner has freed up space. Mostly `null`.
+    /// The rate to which each node slows overwrites, until the cleaner has freed up space. `null` while there
+    /// is no such limit.
     #[serde(default, rename = "paced_bytes_per_s")]
     pub overwrite_limit_bytes_per_s: Option<u64>,
     /// Bytes that files have allocated and not written. `free_bytes` does not include them.
@@ -267,6 +284,7 @@ pub struct MemberStatus {
     /// Whether its device has no space for the missing chunks.
     #[serde(default)]
     pub full: bool,
+    /// Whether `bramble drain` has prepared it for a shutdown.
     #[serde(default)]
     pub draining: bool,
     /// Whether it will be removed once the other nodes have its chunks.
@@ -278,8 +296,8 @@ pub struct MemberStatus {
     /// Whether its device is too full for metadata.
     #[serde(default)]
     pub lacks_space: bool,
-    /// Whether its device has failed, and its applications go on with the files of the other nodes. It then counts as
-    /// unreachable.
+    /// Whether its device has failed, and a temporary node continues its mount with the files of the other
+    /// nodes. It then counts as unreachable.
     #[serde(default)]
     pub lacks_device: bool,
     /// `null` if the node cannot be reached.
@@ -293,15 +311,19 @@ pub struct MemberStatus {
     pub machine: Option<MachineFacts>,
 }
 
+/// Facts about a node's machine that can hurt the node. `machine/mod.rs` reads them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MachineFacts {
     /// The wall clock: seconds since 1970.
     pub clock_s: i64,
+    /// When the running binary was built. A wall clock before that time is wrong.
     #[serde(rename = "program_built_s")]
     pub binary_built_s: Option<i64>,
-    /// `null` if no daemon has seen a drop since the boot.
+    /// Time since the voltage of a Raspberry Pi was too low. `null` if no daemon has seen a drop since the
+    /// boot.
     pub low_voltage_s_ago: Option<u64>,
+    /// Whether the kernel's control groups cannot limit memory.
     pub lacks_memory_controller: bool,
     /// Whether the kernel is too old to hand the mount to the next daemon.
     pub cannot_continue_mount: bool,
@@ -321,20 +343,22 @@ pub struct NodeReport {
     pub covering_mount: Option<String>,
     /// For how long a change has waited for its commit although the node has had a majority. `null` below a minute.
     pub stuck_s: Option<u64>,
-    /// `null` in the first seconds of a daemon.
+    /// Docker, Swarm and the virtual address on its machine. `null` in the first seconds of a daemon.
     pub host: Option<crate::host::HostReport>,
     /// The services of its last view of Swarm. Unlike `host`, also known while Docker does not answer.
     pub known_services: Vec<String>,
     pub store_device: Option<crate::StoreDevice>,
     /// When the node has last ended its mount after a lost session. `null` if not since the boot.
     pub fenced_s_ago: Option<u64>,
-    /// By process id: the applications that keep a SQLite or LMDB database to this node. Other nodes know only the id.
+    /// The names of the applications that keep a SQLite or LMDB database to this node, by process id. Other
+    /// nodes know only the id, and look the name up here for their warnings.
     #[serde(rename = "database_programs", skip_serializing_if = "BTreeMap::is_empty")]
     pub database_applications: BTreeMap<u32, String>,
     /// Whether a power cut loses the store.
     pub store_in_memory: bool,
-    /// These texts can contain paths.
+    /// All warnings of the node, also those about volumes. These texts can contain paths.
     pub warnings: Vec<String>,
+    /// The kind of finding for each text in `warnings`.
     pub warning_kinds: crate::WarningKinds,
     /// Chunks that are damaged now.
     pub chunks_damaged: u64,
@@ -343,15 +367,17 @@ pub struct NodeReport {
     pub copies: Option<CopiesReport>,
     /// Time until the device takes no more chunks, at the rate of the last hour. `null` unless they grow.
     pub chunks_full_in_s: Option<u64>,
-    /// `null` until the node has read its store.
+    /// What uses the bytes of its device. `null` until the node has measured its store.
     pub space: Option<DeviceParts>,
-    /// Only with the details of the space.
+    /// Deleted files that its applications have open. Only if the request had `StatusDetails::space`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deleted_files: Option<Vec<DeletedFile>>,
+    /// Lets the nodes agree on which of them reports a past loss of the majority.
     pub majority: crate::alerts::MajorityReport,
-    /// Smoothed over about ten syncs, or the time of the sync in progress if that is longer.
+    /// Time of a sync of the journal: smoothed over about ten syncs, or that of the sync in progress if that
+    /// is longer.
     pub sync_us: Option<u64>,
-    /// Only on request.
+    /// Only if the request had `StatusDetails::load`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub load: Option<crate::load::NodeLoad>,
     pub times: NodeTimes,
@@ -406,10 +432,11 @@ pub struct WearStatus {
     pub samples: Vec<DeviceSample>,
 }
 
+/// What the device has done within up to half an hour.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeviceSample {
-    /// The wall clock at the last reading;
+    /// The wall clock at the sample's last reading: seconds since 1970.
     pub end_s: Option<i64>,
     pub duration_s: u64,
     pub written_bytes: u64,
@@ -462,6 +489,7 @@ pub struct JournalStatus {
     pub poisoned: Option<String>,
 }
 
+/// The key-value engine that holds this node's copy of the metadata.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct MetadataStatus {
     pub engine: String,
@@ -475,6 +503,7 @@ pub struct MetadataStatus {
     pub read_s_ago: Option<u64>,
 }
 
+/// The file data in this node's store.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ChunksStatus {
     pub count: u64,

@@ -1,10 +1,12 @@
-//! The status as JSON, with its findings.
+//! The output of `status --json`: the status together with its judgement, so that a script need not repeat
+//! the rules.
 
 use serde::Serialize;
 
 use super::document::{Status, Urgency};
 use super::findings::Finding;
 
+/// One JSON object: the derived fields, followed by those of the status.
 #[derive(Serialize)]
 struct JudgedStatus<'a> {
     urgency: Urgency,

@@ -1,4 +1,7 @@
-//! Remembers the history of each node's device, which is needed most when the node does not answer.
+//! Remembers the last day of each node's device, so that the page can still draw it when the node does not
+//! answer.
+//!
+//! Each status updates the memory. Nothing is stored, so a restart of this daemon forgets the samples.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +13,7 @@ use crate::document::{DeviceSample, MemberStatus};
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LastSeen {
+    /// Time since that answer.
     pub age_s: u64,
     pub samples: Vec<DeviceSample>,
 }

@@ -1,4 +1,13 @@
-//! Derives from the status how many nodes may fail, and what is wrong.
+//! Derives from the status how many nodes may fail now, and says in a sentence whether the files can be used.
+//!
+//! Counting voters is not enough. After the failures, the cluster must still have all of these:
+//!
+//! - A majority of voters that keep up and reach each other, to commit.
+//! - A copy of each chunk, to read.
+//! - As many nodes with free space as an fsync needs, to write.
+//!
+//! [`ClusterStatus::fault_tolerance`] takes the smallest of these margins, and `copies.rs` counts the last
+//! two. `host/outlook.rs` asks the same question for Docker, Swarm and the virtual address.
 
 use bramble_base::human::{human_bytes, human_list};
 
@@ -30,6 +39,7 @@ impl ClusterStatus {
         ))
     }
 
+    /// The fault tolerance as a number. 0 without a quorum.
     #[must_use]
     pub fn nodes_may_fail(&self) -> usize {
         match self.fault_tolerance() {
@@ -38,6 +48,7 @@ impl ClusterStatus {
         }
     }
 
+    /// Checks the conditions of the module's header in turn, and reports the first that leaves no margin.
     #[must_use]
     pub fn fault_tolerance(&self) -> FaultTolerance {
         let voters = self.nodes.iter().filter(|node| node.votes());
@@ -46,6 +57,7 @@ impl ClusterStatus {
             let names: Vec<_> = nodes.iter().map(|node| node.name.as_str()).collect();
             names.join(", ")
         };
+
         let majority = (reachable.len() + away.len()) / 2 + 1;
         let may_fail = reachable.len().saturating_sub(majority);
         if may_fail == 0 {
@@ -55,7 +67,9 @@ impl ClusterStatus {
                 format!("{} cannot be reached", names(&away))
             });
         }
-        // A commit needs a majority that keeps up, and whose nodes reach each other.
+
+        // A commit needs a majority that keeps up, and whose nodes reach each other. So a fail-slow node
+        // counts as failed. Of two nodes without a link, only one does: that with the later name.
         let is_slow_or_cut =
             |node: &&MemberStatus| node.is_slow || node.cut_from.iter().any(|other| *other < node.name);
         let slow_or_cut: Vec<_> = reachable.iter().copied().filter(is_slow_or_cut).collect();
@@ -63,6 +77,7 @@ impl ClusterStatus {
         if may_fail == 0 {
             return FaultTolerance::None(format!("{} is slow, or has a bad link", names(&slow_or_cut)));
         }
+
         // The node that fails may have the only copy of a chunk that another node has yet to copy.
         let copying: Vec<_> = self
             .nodes
@@ -72,11 +87,12 @@ impl ClusterStatus {
         if !copying.is_empty() {
             return FaultTolerance::None(format!("{} has not got all chunks yet", names(&copying)));
         }
-        let full = Vec::from_iter(
-            self.nodes
-                .iter()
-                .filter(|node| node.reachable && node.lacks_free_space()),
-        );
+
+        let full: Vec<_> = self
+            .nodes
+            .iter()
+            .filter(|node| node.reachable && node.lacks_free_space())
+            .collect();
         match (self.reachable_copies_min(), self.spare_nodes()) {
             (Some(0 | 1), _) => {
                 FaultTolerance::None("some data has no second copy on the reachable nodes".into())
@@ -94,13 +110,14 @@ impl ClusterStatus {
     }
 }
 
-/// A write is refused as a whole, so up to this much stays free in a full volume.
+/// The size of a large write. A write is refused as a whole, so up to this much stays free in a full volume.
 pub(crate) const WRITE_BYTES_MAX: u64 = 1 << 20;
 
 impl VolumeUse {
     /// Whether the volume refuses more data or more files.
     #[must_use]
     pub fn is_full(&self) -> bool {
+        // The eighth keeps a tiny volume from counting as full while it is empty.
         let lacks_bytes =
             |limit: u64| limit.saturating_sub(self.used_bytes) <= WRITE_BYTES_MAX.min(limit / 8);
         self.limit_bytes.is_some_and(lacks_bytes) || self.inodes_max.is_some_and(|limit| self.inodes >= limit)
@@ -113,18 +130,19 @@ impl Status {
         self.cluster.nodes.iter().find(|node| node.id == self.node.id)
     }
 
-    /// What works, and how many nodes may fail. `None` without a quorum, a mount or commits, because the first finding
-    /// then says enough.
+    /// Sentences that say what works, and how many nodes may fail. `None` if there is no quorum, this node
+    /// has no mount, or a node's changes are stuck: the first finding then says enough.
     #[must_use]
     pub fn state(&self) -> Option<String> {
         let cluster = &self.cluster;
-        let mut report = cluster.nodes.iter().filter_map(|node| node.report.as_ref());
-        let is_stuck = report.clone().any(|report| report.stuck_s.is_some());
+        let mut reports = cluster.nodes.iter().filter_map(|node| node.report.as_ref());
+        let is_stuck = reports.clone().any(|report| report.stuck_s.is_some());
         if cluster.waiting_for.is_some() || !self.node.mounted || is_stuck {
             return None;
         }
+
         let has_damage = self.chunks.damaged > 0
-            || report.any(|report| report.files_damaged > 0 || report.chunks_damaged > 0);
+            || reports.any(|report| report.files_damaged > 0 || report.chunks_damaged > 0);
         let has_warning = !self.warnings.is_empty() || !self.volume_warnings.is_empty();
         let files = if cluster.has_unreachable_data() {
             "The other files are"
@@ -138,6 +156,7 @@ impl Status {
         } else {
             "available, but there is no space for new data"
         };
+
         let away = cluster.nodes.iter().any(|node| !node.reachable);
         let unprotected = human_list(cluster.unprotected_parts());
         let tolerance = match cluster.fault_tolerance() {
@@ -155,6 +174,7 @@ impl Status {
             FaultTolerance::None(_) if away => "NO other node may fail now.".to_owned(),
             FaultTolerance::None(_) => "NO node may fail now.".to_owned(),
         };
+
         let rate_limit = cluster
             .rate_limit_text()
             .map(|text| format!(" {text}"))

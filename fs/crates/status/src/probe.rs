@@ -1,4 +1,5 @@
-//! Asks the other nodes whether they are there, and how they are.
+//! Asks all other nodes at once for their node reports. Each status does that, and a node counts as reachable
+//! if it answers in time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +19,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 /// The nodes that answer now. `None` stands for a node report that cannot be read.
 pub(super) type ProbedNodes = BTreeMap<NodeId, Option<NodeReport>>;
 
-/// Also returns the names of the nodes that have another authority.
+/// Returns the nodes that have answered, and the names of those that cannot be asked because they use another
+/// certificate authority.
 pub(super) async fn probe_others(
     own: NodeId,
     directory: &Directory,
@@ -31,10 +33,14 @@ pub(super) async fn probe_others(
         let answer = probe(peers, &member.listen, details);
         probes.push(async move { (*id, &member.name, answer.await) });
     }
-    let (mut probed, mut other_authority) = (ProbedNodes::new(), Vec::new());
+
+    let mut probed = ProbedNodes::new();
+    let mut other_authority = Vec::new();
     for (id, name, answer) in join_all(probes).await {
         match answer {
-            Ok(report) => drop(probed.insert(id, report)),
+            Ok(report) => {
+                probed.insert(id, report);
+            }
             Err(error) if error.is_other_authority() => other_authority.push(name.clone()),
             Err(_) => {}
         }

@@ -1,4 +1,4 @@
-//! Measures what this process uses of the machine.
+//! Measures what this process uses of the machine: its memory, its I/O, and its rate of writes to the store.
 
 use std::collections::VecDeque;
 use std::io::Read as _;
@@ -12,13 +12,15 @@ use raftstore::kv;
 /// Resident memory of this process; 0 if unknown.
 #[must_use]
 pub fn memory_resident_bytes() -> u64 {
-    // Seven numbers. Unlike `/proc/self/status`, the kernel need not format 60 lines for them.
+    // `statm` has seven numbers, of which the second is the resident pages. For `/proc/self/status`, the
+    // kernel would format 60 lines.
     let mut text = [0; 128];
     #[expect(
         clippy::disallowed_methods,
         reason = "the kernel's figures, not a file of the store"
     )]
     let read = std::fs::File::open("/proc/self/statm").and_then(|mut file| file.read(&mut text));
+
     let text = text
         .get(..read.unwrap_or(0))
         .and_then(|text| std::str::from_utf8(text).ok());
@@ -61,6 +63,7 @@ impl WriteRate {
         let (Some((from, before)), Some((to, after))) = (samples.front(), samples.back()) else {
             return 0;
         };
+
         let time = to.since(*from).as_secs_f64();
         if time > 0.0 {
             (after.saturating_sub(*before) as f64 / time) as u64

@@ -1,11 +1,15 @@
-//! Judges whether this node commits its changes, without a guess at the cause.
+//! Notices that this node's changes do not commit although it has a majority, whatever the cause is.
+//!
+//! The age of the oldest uncommitted change would raise a false alarm after each outage, because the change
+//! has then waited for a good reason. So only the time counts in which all checks have found a majority.
+//! `inspect/health.rs` notes each check here, and the result becomes the finding `changes_stuck`.
 
 use std::time::Duration;
 
 use raftstore::clock::Moment;
 
-/// A change normally commits within 5 seconds.
-const PENDING_TIME_MAX: Duration = Duration::from_secs(60);
+/// A change that has waited so long is stuck. It normally commits within 5 seconds.
+const PENDING_TIME_MAX: Duration = Duration::from_mins(1);
 /// The alerts check the majority every 20 seconds. After a longer gap, this daemon may have been frozen.
 const CHECK_GAP_MAX: Duration = Duration::from_secs(40);
 
@@ -14,18 +18,20 @@ const CHECK_GAP_MAX: Duration = Duration::from_secs(40);
 pub(super) struct MajoritySpan(Option<(Moment, Moment)>);
 
 impl MajoritySpan {
+    /// Notes the result of a check. One without a majority ends the span.
     pub(super) fn note(&mut self, has_majority: bool, now: Moment) {
         let since = self.start(now).unwrap_or(now);
         self.0 = has_majority.then_some((since, now));
     }
 
+    /// The beginning of the span. `None` without one, or if its last check is too long ago.
     fn start(&self, now: Moment) -> Option<Moment> {
         let (since, last) = self.0?;
         (now.since(last) <= CHECK_GAP_MAX).then_some(since)
     }
 
-    /// For how long a change of this `age` has waited beside a majority, if that is too long. An outage does not count,
-    /// because the node needs a moment to commit after it.
+    /// For how long a change of this `age` has waited while there was a majority. `None` below
+    /// `PENDING_TIME_MAX`.
     pub(super) fn stuck_time(&self, age: Duration, now: Moment) -> Option<Duration> {
         Some(age.min(now.since(self.start(now)?))).filter(|time| *time >= PENDING_TIME_MAX)
     }

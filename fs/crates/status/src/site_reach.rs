@@ -1,4 +1,9 @@
-//! Finds out how far back the snapshots can take each stack of Swarm.
+//! Finds out how far back the snapshots can take each stack of Swarm, for `status --verbose` and the page.
+//!
+//! A stack is the set of services that make up one site. It can write to several *parts* of the tree:
+//! volumes, and directories outside of volumes. To take the site back, a restore needs a *moment*: a time at
+//! which snapshots have all of these parts. This module collects the writable mounts of each stack, maps them
+//! to parts, and counts such moments. It also notices the stacks that cannot be restored as a whole.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -13,9 +18,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::SwarmView;
 
-/// Each status looks into each snapshot of these.
+/// Limits the work, because each of these stacks costs a search of each snapshot.
 const SITES_MAX: usize = 32;
 
+/// The moments to which one stack can go back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SiteReach {
@@ -24,7 +30,8 @@ pub struct SiteReach {
     pub moments: usize,
     /// The times of the oldest and of the newest one: seconds since 1970.
     pub span_s: Option<(i64, i64)>,
-    /// It also writes outside of the tree, in a part of a volume, or where another stack writes. So `--stack` refuses it.
+    /// Whether the stack also writes outside of Bramble, in only a part of a volume, or where another stack
+    /// writes. A restore with `--stack` then refuses it.
     pub is_split: bool,
 }
 
@@ -48,13 +55,16 @@ impl SiteReach {
     }
 }
 
+/// Covers the stacks that write to Bramble. `mount` is the mount point of the filesystem.
 pub(crate) fn of_stacks(reader: &Reader, swarm: &SwarmView, mount: &Path) -> Result<Vec<SiteReach>, KvError> {
+    // Collect each stack's writable mounts in Bramble, and note the stacks that also write elsewhere.
     let mut stacks = BTreeMap::<_, BTreeSet<_>>::new();
     let mut split = BTreeSet::new();
     for service in &swarm.services {
         let Some(stack) = &service.stack else { continue };
         for files in &service.files {
-            // Only the containers know what a template stands for.
+            // Swarm fills in a template such as `{{.Task.Slot}}` for each container, so its path is unknown
+            // here.
             if !files.is_writable || files.path.contains("{{") || files.volume.contains("{{") {
                 continue;
             }
@@ -74,6 +84,7 @@ pub(crate) fn of_stacks(reader: &Reader, swarm: &SwarmView, mount: &Path) -> Res
         return Ok(Vec::new());
     }
 
+    // Find the parts that a restore would replace (targets), and the paths that the stack really uses.
     let search = PartSearch::new(reader)?;
     let mut targets_of = BTreeMap::new();
     let mut paths_of = BTreeMap::new();
@@ -96,21 +107,22 @@ pub(crate) fn of_stacks(reader: &Reader, swarm: &SwarmView, mount: &Path) -> Res
 
     let mut sites = Vec::new();
     for (stack, targets) in targets_of {
-        let tops = Vec::from_iter(targets.iter().map(|target| search.path_of(target)));
+        let tops: Vec<_> = targets.iter().map(|target| search.path_of(target)).collect();
         let is_in_part = |path: &PathBuf| tops.iter().any(|top| path.starts_with(top));
         let own = &paths_of[stack];
+
+        // The stack uses whole parts: each of its paths lies in a part, and it mounts the top of each part.
         let is_exact = own.iter().all(is_in_part) && tops.iter().all(|top| own.contains(top));
         let is_shared = paths_of
             .iter()
             .any(|(other, paths)| *other != stack && paths.iter().any(is_in_part));
 
-        let times_s = Vec::from_iter(
-            search
-                .moments(&targets)?
-                .iter()
-                .filter(|moment| moment.is_whole() && !moment.is_last_resort())
-                .map(|moment| moment.created_s),
-        );
+        let times_s: Vec<_> = search
+            .moments(&targets)?
+            .iter()
+            .filter(|moment| moment.is_whole() && !moment.is_last_resort())
+            .map(|moment| moment.created_s)
+            .collect();
         sites.push(SiteReach {
             stack: stack.clone(),
             moments: times_s.len(),

@@ -1,4 +1,7 @@
-//! Names the device of a node's store.
+//! Finds the device under a node's store in the table of mounts.
+//!
+//! `status --verbose` shows it. The advice for replacing a node also needs it: if the stores have disks of
+//! their own, the new machine should get one too.
 
 use std::fmt;
 use std::path::Path;
@@ -19,23 +22,23 @@ pub struct StoreDevice {
 }
 
 impl StoreDevice {
+    /// `None` if the table of mounts or the store's path cannot be read.
     #[must_use]
     pub fn under(store: &Path) -> Option<Self> {
         Self::in_table(&mount_table::read_own().ok()?, &store.canonicalize().ok()?)
     }
 
     fn in_table(table: &str, store: &Path) -> Option<Self> {
-        let (own, root) = (
-            mount_table::containing(table, store)?,
-            mount_table::containing(table, Path::new("/")),
-        );
+        let own = mount_table::containing(table, store)?;
+        let root = mount_table::containing(table, Path::new("/"));
         Some(Self {
             name: own.source(),
             has_system: root.is_some_and(|root| root.device == own.device),
         })
     }
 
-    /// The option that gives another machine a disk for its store, if this store has one. It begins with a space.
+    /// The option of `bramble bootstrap` that gives a new machine a disk for its store, with a leading space.
+    /// Empty if this store shares the system's device.
     #[must_use]
     pub fn disk_option(&self) -> &'static str {
         if self.has_system { "" } else { " --disk DISK" }
@@ -54,7 +57,8 @@ impl fmt::Display for StoreDevice {
 }
 
 impl ClusterStatus {
-    /// For the replacement of a dead node, which cannot tell of its own device.
+    /// The option for replacing a dead node. That node cannot report its device, so this is not empty if any
+    /// node that answers has a disk of its own.
     #[must_use]
     pub fn disk_option(&self) -> &'static str {
         let devices = self

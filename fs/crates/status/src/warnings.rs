@@ -1,4 +1,9 @@
-//! The problems that a node reports about itself.
+//! The problems that a node reports about itself as free text. `findings/nodes.rs` makes a finding of each.
+//!
+//! Most warnings become findings of the general kind `node_warning`. A few have a kind, and so an alert, of
+//! their own. The published JSON has warnings as lists of plain strings, which scripts and older nodes read,
+//! so a list cannot carry the kinds. They travel beside it in [`WarningKinds`], a map from the text to the
+//! name of the kind. A text must therefore not change between `WarningKinds::note` and `WarningKinds::of`.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::FindingKind;
 
+/// A warning with its kind, before the two are separated for the JSON.
 #[derive(Debug, Clone)]
 pub struct NodeWarning {
     pub kind: FindingKind,
@@ -22,7 +28,8 @@ impl From<String> for NodeWarning {
     }
 }
 
-/// The name of the kind by the text of a warning. Scripts read the warnings as lists of texts, so the kinds lie beside them.
+/// The name of each warning's kind, by its text. General warnings have no entry. The names stay strings, so
+/// that the report of a newer node with an unknown kind can still be read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WarningKinds(BTreeMap<String, String>);
 
@@ -37,7 +44,8 @@ impl WarningKinds {
         warnings.into_iter().map(|warning| warning.text).collect()
     }
 
-    /// A kind of a newer binary counts as a plain warning.
+    /// The kind of the warning with this text. A kind that only a newer binary knows counts as a general
+    /// warning.
     pub(crate) fn of(&self, text: &str) -> FindingKind {
         let kind = self.0.get(text).and_then(|name| FindingKind::named(name));
         kind.unwrap_or(FindingKind::NodeWarning)

@@ -1,4 +1,4 @@
-//! One event, and its kinds.
+//! One entry of `bramble events`, and the kinds of entries. Nodes store and exchange them as JSON.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,21 +8,26 @@ use serde::{Deserialize, Serialize};
 pub enum EventKind {
     /// The machine has booted, and nobody had stopped the daemon.
     PowerLoss,
+    /// The daemon has ended without a request to stop.
     Crash,
-    /// The other nodes kept their majority.
+    /// The node reached no leader, while the other nodes kept their majority.
     CutOff,
+    /// The node was away while it waited for its device.
     DeviceStall,
     /// The daemon got no processor time.
     Freeze,
+    /// The device has failed, and a temporary node has continued the mount.
     DeviceFailure,
     /// The daemons ran, but none reached a majority.
     NetworkDown,
+    /// The node had no leader, because too many other nodes were away.
     NoMajority,
     Repair,
     Alert,
     AlertOver,
     Restart,
     Upgrade,
+    /// A change of a node, such as its first start or a new address.
     Node,
     Volume,
     Snapshot,
@@ -33,6 +38,7 @@ pub enum EventKind {
 }
 
 impl EventKind {
+    /// Whether the event reports a problem, and no routine.
     #[must_use]
     pub fn is_trouble(self) -> bool {
         self.cause().is_some() || matches!(self, Self::Repair | Self::Alert)
@@ -60,17 +66,20 @@ impl EventKind {
     }
 }
 
+/// `number` and `node` together identify an event.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeEvent {
-    /// Larger than that of each event that the node knew, even if its clock is wrong.
+    /// Orders the events. It is larger than that of each event that the node knew, even if its clock is
+    /// wrong.
     pub(super) number: u64,
     pub(super) node: String,
-    /// Grows when the node corrects the event.
+    /// Grows when the node corrects the event. A merge keeps the highest revision.
     pub(super) revision: u32,
     /// Seconds since 1970. For an absence, this is its end.
     pub(super) at_s: i64,
     pub(super) kind: EventKind,
     /// Follows the name of the node. It has no paths and no secrets.
     pub(super) text: String,
+    /// The length of an absence, if it is known.
     pub(super) away_s: Option<u64>,
 }

@@ -1,4 +1,17 @@
-//! Records the events of this node, takes those of the others, and keeps all in the store.
+//! Records the events of this node, merges those of the other nodes, and keeps all in the file `events` of
+//! the store.
+//!
+//! Events spread without Raft. Each node report has a digest of its node's events. When a status shows an
+//! unknown digest, or a node has just returned, [`EventRecorder::outdated`] wakes the daemon. The daemon then
+//! collects a status with the events of all nodes, which `collect` merges.
+//!
+//! Some facts are known only later: the right time of day after a boot, the length of an absence, or that a
+//! failed device was the reason for a crash. The node then *corrects* its event.
+//!
+//! - Only the node of an event corrects it, and it raises the revision, so that the correction replaces all
+//!   copies.
+//! - Recording never waits for the device. A background task saves the file, so a crash can lose the newest
+//!   events, unless another node has them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
@@ -20,12 +33,13 @@ use super::set::{EventSet, bounded_line};
 use super::start::{DaemonSetup, DaemonStart, RunState, unplanned};
 use crate::document::NodeReport;
 
-/// Many events in a row must not wear the device.
+/// The pause after each save, so that many events in a row do not wear the device.
 const SAVE_PAUSE: Duration = Duration::from_secs(5);
-/// A Pi boots with an old time. A step forward within this time after the start is its correction.
+/// A Pi boots with an old time. If the wall clock steps forward within this time after the start, it has been
+/// set, and this daemon's events move with it.
 const CLOCK_SET_WITHIN_S: u64 = HOUR_S;
 const CLOCK_STEP_S_MIN: i64 = 10;
-/// A scrub finds damaged chunks one by one. One event counts those of this time.
+/// A scrub finds damaged chunks one by one. So there is at most one event for repairs in this time.
 const REPAIRS_JOINED_S: u64 = HOUR_S;
 
 /// The answer of a node to a request for events.
@@ -40,8 +54,10 @@ pub struct NodeEvents {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct EventsFile {
+    /// That of the daemon which has written the file.
     setup: Option<DaemonSetup>,
-    /// The first event of this store.
+    /// The number of the first event that was recorded with this store. Earlier events under this node's name
+    /// are those of a machine that it has replaced.
     first_number: Option<u64>,
     events: EventSet,
 }
@@ -50,13 +66,16 @@ struct EventsFile {
 struct RecorderState {
     file: EventsFile,
     contact: ContactWatch,
-    /// The first event of this daemon.
+    /// The number of this daemon's first event, which says how the last daemon has ended.
     start_number: u64,
+    /// Whether the other nodes have been asked about the absence before the start.
     is_start_explained: bool,
     /// The wall clock at the start, as the present clock gives it.
     started_at_s: i64,
-    /// A newer binary may keep other events, so its digest can differ for good.
+    /// The digests that the other nodes had at the last merge. They cause no further merge: a newer binary
+    /// may keep other events, so its digest can differ for good.
     merged_digests: BTreeSet<u32>,
+    /// The repairs that have an event already.
     chunks_repaired: u64,
     next_repairs_s: u64,
 }
@@ -67,7 +86,7 @@ pub struct EventRecorder {
     clock: Arc<dyn Clock>,
     started: Moment,
     state: Mutex<RecorderState>,
-    /// The last state that this daemon has saved. Locked while it writes the files.
+    /// The last state that this daemon has saved. `save` holds this lock while it writes the files.
     saved: Mutex<Option<RunState>>,
     unsaved: Notify,
     outdated: Notify,
@@ -80,6 +99,7 @@ impl EventRecorder {
         let mut file: EventsFile = files::read_json(&**layout.disk(), &layout.events()).unwrap_or_default();
         let events = start.events(file.setup.as_ref(), RunState::load(&layout));
         file.setup = Some(start.setup);
+
         let recorder = Self {
             node: start.node,
             layout,
@@ -111,14 +131,18 @@ impl EventRecorder {
         self.add(&mut self.state.lock(), kind, text, None);
     }
 
+    /// Logs and records an event of this node, and returns its number.
     fn add(&self, state: &mut RecorderState, kind: EventKind, text: &str, away_s: Option<u64>) -> u64 {
-        let (node, text, at_s) = (self.node.clone(), bounded_line(text), self.clock.wall().sec);
+        let node = self.node.clone();
+        let text = bounded_line(text);
+        let at_s = self.clock.wall().sec;
         let line = sentence(&node, &text, away_s);
         if kind.is_trouble() {
             tracing::warn!("{line}");
         } else {
             tracing::info!("{line}");
         }
+
         let number = state.file.events.next_number(at_s);
         self.merge(
             state,
@@ -141,6 +165,7 @@ impl EventRecorder {
         }
     }
 
+    /// Applies `change` to this node's events with these numbers, as new revisions.
     fn correct(
         &self,
         state: &mut RecorderState,
@@ -163,8 +188,9 @@ impl EventRecorder {
         time.since(self.started).as_secs()
     }
 
-    /// Call this each second. `answered` is the time of the leader's last answer. `silent_s` has each other node, with
-    /// its silence at that time.
+    /// Call this each second. `answered` is the time of the leader's last answer. `silent_s` has each other
+    /// node, with its silence at that time. `is_stalled` says that this node waits for its device, and
+    /// `chunks_repaired` counts since the daemon started.
     pub fn observe(
         &self,
         answered: Option<Moment>,
@@ -172,14 +198,14 @@ impl EventRecorder {
         is_stalled: bool,
         chunks_repaired: u64,
     ) {
-        let (state, now_s) = (
-            &mut *self.state.lock(),
-            self.since_start_s(self.clock.monotonic()),
-        );
+        let state = &mut *self.state.lock();
+        let now_s = self.since_start_s(self.clock.monotonic());
         let answered_s = answered.map(|time| self.since_start_s(time));
         if state.contact.observe(now_s, answered_s, silent_s, is_stalled) {
             self.outdated.notify_one();
         }
+
+        // The wall clock minus the running time stays the same, unless somebody sets the clock.
         let started_at_s = self.clock.wall().sec.saturating_sub_unsigned(now_s);
         let step_s = started_at_s.saturating_sub(std::mem::replace(&mut state.started_at_s, started_at_s));
         if step_s >= CLOCK_STEP_S_MIN && now_s < CLOCK_SET_WITHIN_S {
@@ -188,9 +214,11 @@ impl EventRecorder {
                 event.at_s = event.at_s.saturating_add(step_s).min(now_at_s)
             });
         }
+
         let chunks = chunks_repaired.saturating_sub(state.chunks_repaired);
         if chunks > 0 && now_s >= state.next_repairs_s {
-            (state.chunks_repaired, state.next_repairs_s) = (chunks_repaired, now_s + REPAIRS_JOINED_S);
+            state.chunks_repaired = chunks_repaired;
+            state.next_repairs_s = now_s + REPAIRS_JOINED_S;
             let plural = if chunks == 1 { "" } else { "s" };
             self.add(
                 state,
@@ -207,10 +235,14 @@ impl EventRecorder {
         let absences =
             file.events
                 .absences_of_day(&self.node, file.first_number.unwrap_or(0), self.clock.wall().sec);
-        // Only a node that kept running can tell the length.
+
+        // Only a node that kept running can tell the length of an absence. Without one, all nodes were off.
         let is_unseen = |event: &&NodeEvent| event.kind == EventKind::PowerLoss && event.away_s.is_none();
-        // A failed device looks like a crash until the other nodes have answered. An alert would report the wrong cause.
+
+        // Leave out the event of the start until the other nodes have answered. Before that, a failed device
+        // looks like a crash, and an alert would report the wrong cause.
         let is_certain = |event: &&NodeEvent| state.is_start_explained || event.number != state.start_number;
+
         NodePresence {
             up_s: self.since_start_s(self.clock.monotonic()),
             absences: absences
@@ -231,15 +263,17 @@ impl EventRecorder {
         }
     }
 
-    /// If the events were asked for, takes them out of the reports of the other nodes, and returns all. Otherwise only
-    /// notes whether these nodes have news.
+    /// Each status calls this with the reports of the other nodes. If it has asked them for their events,
+    /// this takes the events out of the reports, merges them, explains this node's last absence, and returns
+    /// all events. Otherwise it only compares the digests.
     pub(crate) fn collect<'a>(
         &self,
         were_asked: bool,
         others: impl Iterator<Item = &'a mut NodeReport>,
     ) -> Option<Vec<NodeEvent>> {
         let state = &mut *self.state.lock();
-        let (mut digests, mut contacts) = (BTreeSet::new(), Vec::new());
+        let mut digests = BTreeSet::new();
+        let mut contacts = Vec::new();
         for report in others {
             digests.extend(report.presence.as_ref().map(|presence| presence.events_digest));
             if let Some(NodeEvents { events, contact }) = report.events.take() {
@@ -247,6 +281,7 @@ impl EventRecorder {
                 contacts.push(contact);
             }
         }
+
         if !were_asked {
             digests.remove(&state.file.events.digest());
             if !digests.is_subset(&state.merged_digests) {
@@ -254,6 +289,7 @@ impl EventRecorder {
             }
             return None;
         }
+
         state.merged_digests = digests;
         self.note_returned_device(state);
         if state.contact.has_settled() {
@@ -268,24 +304,32 @@ impl EventRecorder {
                 self.add(state, kind, &unplanned(kind).1, Some(away_s));
             }
         }
+
         Some(state.file.events.events().to_vec())
     }
 
-    /// A daemon cannot record its end on a failed device. Only the other nodes know of the temporary node.
+    /// Corrects the event of the start if the device had failed. A daemon cannot record its end on a failed
+    /// device, so the next one assumes a crash or a loss of power. Only the other nodes have the event of the
+    /// temporary node that ran in between.
     fn note_returned_device(&self, state: &mut RecorderState) {
         use EventKind::{Crash, DeviceFailure, Node, PowerLoss, Restart, Upgrade};
-        let (number, text) = (state.start_number, "got the device back");
-        let starts = state
+        let number = state.start_number;
+        let text = "got the device back";
+        let starts: Vec<_> = state
             .file
             .events
             .of_node(&self.node)
             .filter(|event| event.number <= number)
             .map(|event| event.kind)
-            .filter(|kind| matches!(kind, PowerLoss | Crash | DeviceFailure | Restart | Upgrade | Node));
-        if matches!(Vec::from_iter(starts)[..], [PowerLoss | Crash, DeviceFailure, ..]) {
+            .filter(|kind| matches!(kind, PowerLoss | Crash | DeviceFailure | Restart | Upgrade | Node))
+            .collect();
+
+        // The newest comes first: this start, and before it that of the temporary node.
+        if matches!(starts[..], [PowerLoss | Crash, DeviceFailure, ..]) {
             tracing::info!("{} {text}, whose failure had ended the daemon", self.node);
             self.correct(state, number..=number, |event| {
-                (event.kind, event.text) = (Restart, text.into())
+                event.kind = Restart;
+                event.text = text.into();
             });
         }
     }
@@ -295,7 +339,8 @@ impl EventRecorder {
         self.outdated.notified().await;
     }
 
-    /// The state of a daemon that ends because a leader has ended its session.
+    /// The state to save for a daemon that ends because a leader has ended its session. It passes the cause
+    /// of the absence on to the next daemon.
     #[must_use]
     pub fn state_without_session(&self) -> RunState {
         let cause = self.state.lock().contact.unreported_cause();
@@ -307,13 +352,17 @@ impl EventRecorder {
         let mut saved = self.saved.lock();
         let file = self.state.lock().file.clone();
         let mut written = files::replace_json(&**self.layout.disk(), &self.layout.events(), &file);
-        // An event during the shutdown must not undo the end. `Running` is true only with the setup of this daemon.
+
+        // An end is always saved. `Running` is saved only as the first state, so that an event during the
+        // shutdown cannot undo the end. And it needs the file above, because the next daemon compares the
+        // boot id in there to tell a crash from a loss of power.
         if run != RunState::Running || (saved.is_none() && written.is_ok()) {
             written = run
                 .save(&self.layout)
                 .inspect(|()| *saved = Some(run))
                 .and(written);
         }
+
         if let Err(error) = written {
             tracing::warn!(%error, "cannot save the events");
         }

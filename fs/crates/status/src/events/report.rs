@@ -1,4 +1,8 @@
-//! The answer of `bramble events`.
+//! The answer of `bramble events`, which the page shows too: a headline, advice, and one list of the nodes'
+//! events and the alerts.
+//!
+//! Each node records an outage for itself. The list joins such events, so that a blackout is one line.
+//! Everything here is derived from a [`Status`] that was collected with events.
 
 use std::cmp::Reverse;
 use std::fmt::Write as _;
@@ -15,11 +19,12 @@ use crate::findings::FindingKind;
 const BLACKOUT_SPREAD_S: u64 = 600;
 /// After an outage, the nodes find the leader within this time.
 const OUTAGE_SPREAD_S: u64 = 30;
+/// The headline looks back so far.
 const SUMMED_DAYS: u64 = 30;
 const SHOWN_OF_KIND_MAX: usize = 5;
 const TEXT_COLUMNS_MAX: usize = 80;
 
-/// It has no paths and no secrets.
+/// `events --json` prints this. It has no paths and no secrets.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct EventReport {
     pub headline: String,
@@ -57,7 +62,7 @@ impl Status {
         }
     }
 
-    /// An outage of several nodes becomes one event.
+    /// The events of the nodes as whole sentences. An outage of several nodes becomes one event.
     fn listed_node_events(&self) -> Vec<ListedEvent> {
         let mut listed: Vec<ListedEvent> = Vec::new();
         for event in self.events.iter().flatten() {
@@ -72,6 +77,7 @@ impl Status {
                 }),
             }
         }
+
         for event in &mut listed {
             event.nodes.sort();
             event.text = sentence(&self.nodes_text(&event.nodes), &event.text, event.away_s) + ".";
@@ -88,7 +94,8 @@ impl Status {
         }
     }
 
-    /// Reports the nodes that are away, or else the most frequent absence of the last day, or of the last month.
+    /// The headline and its advice. It reports the nodes that are away now. Otherwise it reports the most
+    /// frequent absence of the last day, or else of the last month, or else the last other problem.
     fn events_answer(&self, events: &[ListedEvent]) -> (String, &'static str) {
         let away = self
             .cluster
@@ -103,6 +110,7 @@ impl Status {
                 "A node reports the cause when it is back. `bramble status` says what to do.",
             );
         }
+
         let within = |days: u64| {
             events
                 .iter()
@@ -117,7 +125,8 @@ impl Status {
                     within(days).filter(|other| (other.kind, &other.nodes) == (event.kind, &event.nodes));
                 Some((event, event.kind.cause()?, same.count()))
             });
-            // A missing majority follows from other absences.
+
+            // A missing majority ranks last, because it only follows from other absences.
             let worst = absences
                 .max_by_key(|(event, _, count)| (event.kind != EventKind::NoMajority, *count, event.at_s));
             if let Some((event, (cause, advice), count)) = worst {
@@ -135,6 +144,7 @@ impl Status {
                 );
             }
         }
+
         let text = match within(SUMMED_DAYS).find(|event| event.kind.is_trouble()) {
             Some(event) => format!(
                 "The last problem was {} ago. {}",
@@ -161,9 +171,11 @@ impl Status {
     }
 }
 
+/// Whether `event` is another node's record of the outage `listed`.
 fn is_same_outage(listed: &ListedEvent, event: &NodeEvent) -> bool {
     let spread_s = match event.kind {
-        // Only nodes that kept running can tell the length.
+        // Only a node that kept running can tell the length. So without a length, this was a blackout of all
+        // nodes.
         EventKind::PowerLoss if listed.away_s.or(event.away_s).is_none() => BLACKOUT_SPREAD_S,
         EventKind::NetworkDown | EventKind::NoMajority => OUTAGE_SPREAD_S,
         _ => return false,
@@ -188,6 +200,7 @@ fn listed_alert(alert: &AlertEvent) -> ListedEvent {
     }
 }
 
+/// An event as a sentence, without the full stop.
 pub(super) fn sentence(nodes: &str, text: &str, away_s: Option<u64>) -> String {
     let away = away_s.map(|away_s| format!(" (away for {})", human_time(away_s)));
     format!("{nodes} {text}{}", away.unwrap_or_default())
@@ -206,6 +219,7 @@ impl EventReport {
         shown
     }
 
+    /// With `shows_all`, it lists all events, and otherwise [`Self::newest`].
     #[must_use]
     pub fn to_text(&self, shows_all: bool) -> String {
         let lines = [&self.headline, &self.advice].into_iter().chain(&self.notes);
@@ -213,6 +227,7 @@ impl EventReport {
             .filter(|line| !line.is_empty())
             .map(|line| format!("{line}\n"))
             .collect();
+
         let shown = if shows_all {
             self.events.iter().collect()
         } else {
@@ -227,6 +242,7 @@ impl EventReport {
                 let _ = writeln!(text, "{:16}  {line}", std::mem::take(&mut time));
             }
         }
+
         if let more @ 1.. = self.events.len() - shown.len() {
             let _ = writeln!(text, "\n`bramble events --all` shows {more} more.");
         }

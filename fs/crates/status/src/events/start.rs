@@ -1,4 +1,9 @@
-//! Finds out how the last daemon has ended, and what has changed since.
+//! Finds out at the start of a daemon how the last one has ended, and what has changed since.
+//!
+//! A daemon that crashes or loses power records nothing. So a running daemon keeps the file `running` in its
+//! store, and a clean stop removes it. If the next daemon finds the file, the kernel's boot id tells the
+//! rest: the same id means a crash, and another one a loss of power. Comparing the two daemons'
+//! [`DaemonSetup`] also reveals an upgrade, a new address and new keys.
 
 use std::io;
 
@@ -13,8 +18,11 @@ use crate::commit::{commit, version_text};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RunState {
+    /// The daemon runs, or has ended without a chance to say so.
     Running,
+    /// The daemon has ended itself after an error.
     Failed,
+    /// A clean stop. It is stored as the absence of the file.
     Stopped,
     /// The daemon has lost its session during this absence, and has ended before it could report that absence.
     Away(EventKind),
@@ -26,10 +34,12 @@ impl RunState {
     }
 
     pub(super) fn save(self, layout: &Layout) -> io::Result<()> {
-        let (disk, path) = (&**layout.disk(), layout.running());
+        let disk = &**layout.disk();
+        let path = layout.running();
         if self != Self::Stopped {
             return files::replace_json(disk, &path, &self);
         }
+
         // A removal also works on a full device.
         match disk.remove(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -62,11 +72,15 @@ impl DaemonSetup {
     }
 }
 
+/// In which state the daemon has found its store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreOrigin {
+    /// As an earlier daemon has left it.
     Used,
     Empty,
+    /// Its journal or its metadata had to be rebuilt.
     Repaired,
+    /// `bramble recover` has made it the start of a cluster without the other nodes.
     Recovered,
     /// The store of a temporary node.
     Memory,
@@ -76,18 +90,22 @@ pub struct DaemonStart {
     pub node: String,
     pub setup: DaemonSetup,
     pub origin: StoreOrigin,
+    /// Whether the node was drained for a shutdown. Pulling its plug then counts as a planned reboot.
     pub is_drained: bool,
 }
 
 impl DaemonStart {
-    /// The first event explains the absence.
+    /// The events of this start. `last` and `end` describe the last daemon. The first event explains the
+    /// absence, and the others report changes.
     pub(super) fn events(&self, last: Option<&DaemonSetup>, end: RunState) -> Vec<(EventKind, String)> {
         let now = &self.setup;
         let differs = |fact: fn(&DaemonSetup) -> &[u8]| last.is_some_and(|last| fact(last) != fact(now));
         let has_booted = differs(|setup| setup.boot_id.as_bytes());
-        // Older binaries leave no setup.
+
+        // A used store without a setup is from a binary that did not record one yet.
         let is_upgrade =
             differs(|setup| setup.version.as_bytes()) || (last.is_none() && self.origin == StoreOrigin::Used);
+
         let absence = match end {
             _ if self.origin == StoreOrigin::Memory => Some(unplanned(EventKind::DeviceFailure)),
             _ if last.is_none() && self.origin == StoreOrigin::Empty => {
@@ -98,9 +116,11 @@ impl DaemonStart {
             RunState::Running if !self.is_drained && has_booted => Some(unplanned(EventKind::PowerLoss)),
             RunState::Running if !has_booted => Some(unplanned(EventKind::Crash)),
             _ if has_booted => Some((EventKind::Restart, "rebooted as planned".into())),
+            // The event of the upgrade explains the restart.
             _ if is_upgrade => None,
             _ => Some((EventKind::Restart, "restarted the daemon as planned".into())),
         };
+
         let changes = [
             (
                 is_upgrade,
@@ -128,6 +148,7 @@ impl DaemonStart {
                 "recovered the cluster without the other nodes".into(),
             ),
         ];
+
         let changes = changes
             .into_iter()
             .filter_map(|(applies, kind, text)| applies.then_some((kind, text)));
@@ -135,6 +156,7 @@ impl DaemonStart {
     }
 }
 
+/// The kind and the standard text for an unplanned absence.
 pub(super) fn unplanned(kind: EventKind) -> (EventKind, String) {
     (kind, kind.cause().unwrap_or_default().0.into())
 }

@@ -1,4 +1,8 @@
-//! Reads the kernel's network tables in /proc. The daemon's sandbox has no netlink sockets.
+//! Reads the kernel's network tables: whether this machine has the virtual address, whether keepalived works,
+//! and how much an interface has carried.
+//!
+//! It parses the text files in /proc, because the daemon's sandbox allows no netlink sockets. A table that
+//! cannot be read counts as empty.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -9,7 +13,8 @@ fn table(name: &str) -> String {
     std::fs::read_to_string(format!("/proc/self/net/{name}")).unwrap_or_default()
 }
 
-/// Whether a process on this machine speaks VRRP. A keepalived without a configuration does not.
+/// Whether a process on this machine has a raw socket for VRRP, the protocol with which keepalived moves the
+/// address. Looking for the process would not do: it also exists without a configuration.
 #[must_use]
 pub fn runs_keepalived() -> bool {
     ["raw", "raw6"].iter().any(|name| has_vrrp_socket(&table(name)))
@@ -20,7 +25,8 @@ fn has_vrrp_socket(table: &str) -> bool {
     locals.any(|local| local.ends_with(VRRP_SUFFIX))
 }
 
-/// A bind to the address would prove nothing on a machine with `ip_nonlocal_bind`.
+/// Whether an interface of this machine has the address. Trying to bind it would prove nothing on a machine
+/// with `ip_nonlocal_bind`.
 pub(super) fn has_address(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => has_local_route(&table("fib_trie"), &ip.to_string()),
@@ -28,6 +34,7 @@ pub(super) fn has_address(ip: IpAddr) -> bool {
     }
 }
 
+/// In `fib_trie`, each leaf begins with `|-- ADDRESS`, and lists its routes in the next lines.
 fn has_local_route(trie: &str, ip: &str) -> bool {
     let mut leaves = trie.split("|-- ");
     leaves.any(|leaf| leaf.lines().next() == Some(ip) && leaf.contains("/32 host LOCAL"))
@@ -40,7 +47,8 @@ pub fn interface_bytes(ip: Option<IpAddr>) -> Option<u64> {
         ip if ip.is_loopback() => return None,
         IpAddr::V4(ip) => routed_interface(&table("route"), ip)?.to_owned(),
         IpAddr::V6(ip) => {
-            let (addresses, wanted) = (table("if_inet6"), format!("{:032x} ", ip.to_bits()));
+            let addresses = table("if_inet6");
+            let wanted = format!("{:032x} ", ip.to_bits());
             addresses
                 .lines()
                 .find(|line| line.starts_with(&wanted))?
@@ -52,12 +60,16 @@ pub fn interface_bytes(ip: Option<IpAddr>) -> Option<u64> {
     carried_bytes(&table("dev"), &name)
 }
 
-/// The longest prefix wins. Among equal ones, the table has the preferred route first.
+/// The interface of the route to `ip`. The longest prefix wins. Among equal ones, the table has the preferred
+/// route first.
 fn routed_interface(routes: &str, ip: Ipv4Addr) -> Option<&str> {
     let matching = routes.lines().filter_map(|line| {
-        let fields = Vec::from_iter(line.split_whitespace());
+        let fields: Vec<_> = line.split_whitespace().collect();
         let number = |at: usize| u32::from_str_radix(fields.get(at)?, 16).ok();
-        let (destination, mask) = (number(1)?, number(7)?);
+
+        // The table prints these two columns as hexadecimal numbers in the machine's byte order.
+        let destination = number(1)?;
+        let mask = number(7)?;
         (u32::from_ne_bytes(ip.octets()) & mask == destination).then(|| (mask.count_zeros(), fields[0]))
     });
     matching

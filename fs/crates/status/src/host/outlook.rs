@@ -1,4 +1,13 @@
-//! Combines the reports of all machines.
+//! Combines the nodes' reports about their machines, and says which parts of the sites would not survive a
+//! failure.
+//!
+//! The files may survive the loss of a node while the sites do not: Swarm may lack a majority of managers, or
+//! no other machine may be able to take the virtual address. [`ClusterStatus::unprotected_parts`] lists such
+//! parts for the headline of `status`.
+//!
+//! Swarm's members are *machines* here, and Bramble's are *nodes*. Each manager of Swarm reports a *view* of
+//! all machines and services, and the newest view counts. Swarm notices a death later than the nodes do, so a
+//! machine counts only if its node agrees.
 
 use bramble_swarm::{ShutdownStep, SwarmNode};
 
@@ -8,7 +17,8 @@ use crate::document::{ClusterStatus, MemberStatus};
 
 const MANAGERS: &str = "Swarm's managers";
 const SERVICES: &str = "Swarm's services";
-/// A manager answers at once while Swarm has a leader. One that stays silent so long may have an outdated view.
+/// A manager answers at once while Swarm has a leader. If its Docker has left a question open for longer than
+/// this, its last view may be outdated, and is ignored. That can only turn "runs" into "unknown".
 const WAITING_MS_MAX: u64 = 5000;
 /// A start of Docker that takes longer needs the administrator.
 const STARTING_S_MAX: u64 = 300;
@@ -35,6 +45,7 @@ impl MemberStatus {
             .is_some_and(|host| host.shutdown.is_some() || host.is_docker_stopping)
     }
 
+    /// Whether systemd is starting the machine's Docker, and has not taken too long yet.
     pub(crate) fn is_starting(&self) -> bool {
         let starting_s = self.host().and_then(|host| host.starting_s);
         starting_s.is_some_and(|starting_s| starting_s <= STARTING_S_MAX)
@@ -57,13 +68,14 @@ impl MemberStatus {
         self.docker()?.swarm_node_id.as_ref()
     }
 
-    /// Whether the machine runs, but does not report: the node is starting, or has no device. No
-    /// finding rests on such a node.
+    /// Whether the machine runs, but does not report: the node is starting, or has no device. The rules
+    /// assume the best of such a machine, so that it causes no false finding.
     #[must_use]
     pub fn is_host_unknown(&self) -> bool {
         (self.reachable || self.lacks_device) && self.host().is_none()
     }
 
+    /// Whether the machine is known to be in no Swarm: it has no Docker, or one that answers and says so.
     pub(super) fn is_in_no_swarm(&self) -> bool {
         self.host().is_some()
             && self
@@ -99,7 +111,8 @@ impl ClusterStatus {
         newest.map(|(_, view)| view)
     }
 
-    /// A dead machine and its replacement can both be listed.
+    /// Swarm's entry for the node's machine. A dead machine and its replacement can both be listed, and then
+    /// the live one counts.
     #[must_use]
     pub fn machine_of(&self, node: &MemberStatus) -> Option<&SwarmNode> {
         let machines = self.swarm()?.machines.iter();
@@ -108,17 +121,20 @@ impl ClusterStatus {
             .min_by_key(|machine| machine.is_down)
     }
 
+    /// The name of the node on this machine, or else its host name.
     pub(crate) fn name_of<'a>(&'a self, machine: &'a SwarmNode) -> &'a String {
         self.node_on(machine).map_or(&machine.hostname, |node| &node.name)
     }
 
-    /// Swarm notices a dead machine and a stopped Docker later than the nodes do.
+    /// The machines, without those whose node knows better: Swarm notices a dead machine and a stopped Docker
+    /// later than the nodes do.
     fn answering<'a>(&'a self, swarm: &'a SwarmView) -> impl Iterator<Item = &'a SwarmNode> {
         let machines = swarm.machines.iter();
         machines.filter(|machine| self.node_on(machine).is_none_or(MemberStatus::may_run_tasks))
     }
 
-    /// Without an answer from its Docker, only the name or the address identifies a node.
+    /// The node that runs on this machine. Swarm's id identifies it. If its Docker has not told that id, its
+    /// name or its IP address has to do.
     #[must_use]
     pub fn node_on(&self, machine: &SwarmNode) -> Option<&MemberStatus> {
         self.nodes.iter().find(|node| match node.swarm_node_id() {
@@ -143,29 +159,34 @@ impl ClusterStatus {
         self.nodes.iter().all(MemberStatus::is_in_no_swarm)
     }
 
-    /// Reports what may stop if as many nodes fail as the files allow.
+    /// Names the parts of the sites that may stop if as many nodes fail as the files allow.
     #[must_use]
     pub fn unprotected_parts(&self) -> Vec<String> {
-        let (failures, mut parts) = (self.nodes_may_fail(), Vec::new());
+        let failures = self.nodes_may_fail();
+        let mut parts = Vec::new();
         if failures == 0 {
             return parts;
         }
+
         let count = |is_so: fn(&MemberStatus) -> bool| self.nodes.iter().filter(|node| is_so(node)).count();
         if count(|node| node.reachable && node.report.as_ref().is_none_or(|report| report.mounted))
             <= failures
         {
             parts.push("the mount".into());
         }
+
         let has_dead_docker = count(|node| node.docker().is_some() && !node.runs_docker()) > 0;
         if has_dead_docker && count(|node| node.runs_docker() || node.is_host_unknown()) <= failures {
             parts.push("Docker".into());
         }
+
         match self.swarm() {
             Some(swarm) => parts.extend(self.unprotected_in_swarm(swarm, failures)),
             None if self.swarm_error().is_some() => parts.push(MANAGERS.into()),
             None if !self.services_with(ServiceVerdict::Unknown).is_empty() => parts.push(SERVICES.into()),
             None => {}
         }
+
         if count(|node| node.address().is_some()) > 0 && count(MemberStatus::may_take_address) <= failures {
             parts.push("the virtual address".into());
         }
@@ -175,9 +196,12 @@ impl ClusterStatus {
     fn unprotected_in_swarm(&self, swarm: &SwarmView, failures: usize) -> Vec<String> {
         let mut parts = Vec::new();
         let running = || self.answering(swarm);
+
+        // After the failures, more than half of the managers must be left.
         if running().filter(|machine| machine.is_reachable).count() <= swarm.managers() / 2 + failures {
             parts.push(MANAGERS.into());
         }
+
         if running().filter(|machine| machine.takes_tasks()).count() <= failures {
             parts.push(SERVICES.into());
         } else {
@@ -206,13 +230,15 @@ impl ClusterStatus {
             let reachable = self
                 .answering(swarm)
                 .filter(|machine| machine.is_manager && machine.is_reachable);
-            let (reachable, managers) = (reachable.count(), swarm.managers());
+            let reachable = reachable.count();
+            let managers = swarm.managers();
             lines.push(format!(
                 "Swarm: {reachable} of {managers} managers answer.{services}"
             ));
         } else if !services.is_empty() {
             lines.push(format!("Swarm: no manager answers.{services}"));
         }
+
         let holders = self.nodes.iter().filter(|node| node.holds_address());
         lines.extend(holders.filter_map(|node| {
             Some(format!(

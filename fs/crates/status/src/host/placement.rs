@@ -1,4 +1,9 @@
-//! Judges where Swarm's tasks run: whether they would fit on the other machines, and how they are spread.
+//! Judges where Swarm's tasks (the containers of its services) run, for two hints in `status`.
+//!
+//! - A service can reserve memory, and Swarm starts it only on a machine that has so much left. After a
+//!   failure, it may fit nowhere.
+//! - Swarm does not move a running task to a machine that has returned. So one machine can be crowded while
+//!   another is idle.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +14,7 @@ use bramble_swarm::SwarmNode;
 use super::report::{ServiceReport, SwarmView};
 use crate::document::ClusterStatus;
 
-/// A machine is crowded if it runs this many tasks more than twice those of another one.
+/// A machine is crowded if it runs at least this many tasks more than twice those of another one.
 const CROWDING_TASKS: usize = 3;
 
 impl SwarmView {
@@ -24,28 +29,39 @@ impl SwarmView {
         })
     }
 
+    /// Leaves out global services, which have one task on each machine.
     fn movable_tasks_on<'a>(&'a self, machine: &'a SwarmNode) -> impl Iterator<Item = &'a ServiceReport> {
         self.tasks_on(machine).filter(|service| !service.is_global)
     }
 
     /// The services that stop with their machine, because their reservation fits on no other one.
+    ///
+    /// This plays through the loss of each machine. Its services move, the largest first, each to the allowed
+    /// machine with the most unreserved memory.
     pub(super) fn without_memory(&self) -> BTreeSet<&String> {
-        let unreserved = BTreeMap::from_iter(self.machines.iter().map(|machine| {
-            let reserved = self.tasks_on(machine).map(|service| service.reserved_bytes);
-            (
-                &machine.id,
-                reserved.fold(machine.memory_bytes, u64::saturating_sub),
-            )
-        }));
+        let unreserved: BTreeMap<_, _> = self
+            .machines
+            .iter()
+            .map(|machine| {
+                let reserved = self.tasks_on(machine).map(|service| service.reserved_bytes);
+                (
+                    &machine.id,
+                    reserved.fold(machine.memory_bytes, u64::saturating_sub),
+                )
+            })
+            .collect();
+
         let mut names = BTreeSet::new();
         for lost in &self.machines {
             let mut unreserved = unreserved.clone();
             unreserved.remove(&lost.id);
-            let mut moving = Vec::from_iter(self.movable_tasks_on(lost));
-            // One replica keeps a service alive.
+            let mut moving: Vec<_> = self.movable_tasks_on(lost).collect();
+
+            // A service with a task on another machine stays alive. For the others, one moved task is enough.
             moving.retain(|service| service.running_on.iter().all(|id| *id == lost.id));
             moving.dedup_by_key(|service| &service.name);
             moving.sort_by_key(|service| Reverse(service.reserved_bytes));
+
             for service in moving {
                 let candidates = unreserved
                     .iter_mut()
@@ -53,6 +69,7 @@ impl SwarmView {
                 match candidates.map(|(_, bytes)| bytes).max() {
                     Some(bytes) if *bytes >= service.reserved_bytes => *bytes -= service.reserved_bytes,
                     Some(_) => names.extend([&service.name]),
+                    // No other machine is allowed at all. `lacks_machines` reports that.
                     None => {}
                 }
             }
@@ -66,7 +83,7 @@ impl ClusterStatus {
         let Some(swarm) = self.swarm() else {
             return Vec::new();
         };
-        let names = Vec::from_iter(swarm.without_memory());
+        let names: Vec<_> = swarm.without_memory().into_iter().collect();
         let memory = (!names.is_empty()).then(|| {
             format!(
                 "No other machine has the memory for {}. Lower the `reservations` in your stacks.",
@@ -76,15 +93,19 @@ impl ClusterStatus {
         memory.into_iter().chain(self.crowding_line(swarm)).collect()
     }
 
-    /// This is no finding, because each reboot leaves its machine empty.
+    /// Proposes a service that could safely move from the most crowded machine to the idlest. This is a hint
+    /// and no finding, because each reboot leaves its machine empty.
     fn crowding_line(&self, swarm: &SwarmView) -> Option<String> {
         let tasks = |machine: &&SwarmNode| swarm.movable_tasks_on(machine).count();
         let active = || swarm.machines.iter().filter(|machine| machine.takes_tasks());
-        let (crowded, idle) = (active().max_by_key(tasks)?, active().min_by_key(tasks)?);
-        let (most, least) = (tasks(&crowded), tasks(&idle));
+        let crowded = active().max_by_key(tasks)?;
+        let idle = active().min_by_key(tasks)?;
+        let most = tasks(&crowded);
+        let least = tasks(&idle);
         if most < 2 * least + CROWDING_TASKS {
             return None;
         }
+
         let service = swarm.movable_tasks_on(crowded).find(|service| {
             service.machine_ids.contains(&idle.id)
                 && !service.running_on.contains(&idle.id)

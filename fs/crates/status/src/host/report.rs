@@ -1,4 +1,8 @@
-//! A node's report about its machine. `status --json` prints it, so fields may be added but never changed.
+//! A node's report about its machine: Docker, Swarm and the virtual address. `watch.rs` fills it.
+//!
+//! It is a part of the node report, and `status --json` prints it, so fields may be added but never changed.
+//! The terms are Swarm's: a *service* wants a number of *replicas*, each of which runs as a *task* on a
+//! *machine*.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,7 +36,7 @@ pub struct DockerReport {
     pub socket: PathBuf,
     /// Why Docker does not answer.
     pub error: Option<String>,
-    /// `null` if the machine is in no Swarm.
+    /// Swarm's id for this machine. `null` if it is in no Swarm, and empty if the id is unknown.
     pub swarm_node_id: Option<String>,
     /// Why the machine cannot work in its Swarm.
     pub swarm_error: Option<String>,
@@ -48,12 +52,14 @@ pub struct DockerReport {
     pub images: Option<Vec<String>>,
 }
 
+/// The whole Swarm, as one manager sees it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SwarmView {
     pub machines: Vec<SwarmNode>,
     /// The services that should run.
     pub services: Vec<ServiceReport>,
+    /// Updates that were paused or rolled back, and jobs that have failed.
     pub setbacks: Vec<Setback>,
 }
 
@@ -72,13 +78,14 @@ pub struct ServiceReport {
     pub machines: usize,
     /// The last error of a task. It can contain paths.
     pub error: String,
-    /// That of the worst replica.
+    /// The state of the worst replica.
     pub state: ReplicaState,
     pub image: String,
     /// Swarm's ids of the machines that could run it now.
     pub machine_ids: Vec<String>,
     /// The machine of each running replica.
     pub running_on: Vec<String>,
+    /// Whether it runs one task on each machine.
     pub is_global: bool,
     /// Seconds until the first health check of a task.
     pub first_check_s: u64,
@@ -96,6 +103,7 @@ pub struct ServiceReport {
     pub files: Vec<ServiceFiles>,
 }
 
+/// The virtual address, which keepalived moves between the machines.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct AddressReport {
     pub ip: IpAddr,

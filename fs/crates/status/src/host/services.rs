@@ -1,4 +1,12 @@
-//! Reports on Swarm's services, and says whether another machine could start them.
+//! Condenses Docker's lists into a [`SwarmView`], and says whether another machine could start a service.
+//!
+//! The state of a service comes from Swarm's records of its tasks (`fs/crates/swarm/src/tasks.rs`), so all
+//! managers agree, also after a restart. Docker's own count of replicas would include the tasks of dead
+//! machines. The view travels in each node report, so its lists are bounded.
+//!
+//! A machine that lacks a service's image must download it before it can take over, so it does not count as a
+//! substitute. `status` only advises the download: no node fetches an image unasked, because devices are
+//! small.
 
 use std::path::Path;
 
@@ -8,13 +16,14 @@ use bramble_swarm::{FilesLocation, SwarmNode, SwarmService, SwarmTask, has_image
 use super::report::{ServiceReport, SwarmView};
 use crate::document::{ClusterStatus, MemberStatus};
 
-/// A report has the services in the worst states.
+/// A view has at most so many services: those in the worst states.
 const SERVICES_MAX: usize = 512;
 const MOUNTS_MAX: usize = 32;
 /// A sentence names so many services.
 const NAMES_SHOWN: usize = 32;
 const ERROR_CHARS_MAX: usize = 300;
-/// A later first health check is a large part of a failover.
+/// Swarm sends visitors to a task only after its first health check. A later check than this is a large part
+/// of a failover.
 const FIRST_CHECK_S_MAX: u64 = 4;
 
 impl SwarmView {
@@ -30,19 +39,22 @@ impl SwarmView {
         let report = |service: &SwarmService| {
             let replicas = service.replicas(tasks, &machines, now_s);
             let error = replicas.error.replace(char::is_control, " ");
-            let mut files = Vec::from_iter(
-                service
-                    .files(mount)
-                    .filter(|files| files.location != FilesLocation::System),
-            );
-            // The limit must not drop the only mount that stays behind.
+            let mut files: Vec<_> = service
+                .files(mount)
+                .filter(|files| files.location != FilesLocation::System)
+                .collect();
+
+            // Writable mounts outside of Bramble come first, so that the limit does not drop the one that
+            // would stay behind.
             files.sort_by_key(|files| !files.is_writable || files.location == FilesLocation::Bramble);
             files.truncate(MOUNTS_MAX);
+
             let is_movable = service.is_movable(&machines);
             let plain = files
                 .iter()
                 .filter(|files| is_movable && files.is_writable && files.location == FilesLocation::ByName);
             let plain_volumes = plain.map(|files| files.volume.clone()).collect();
+
             (replicas.wanted > 0).then(|| ServiceReport {
                 name: service.name.clone(),
                 stack: service.stack.clone(),
@@ -70,6 +82,7 @@ impl SwarmView {
                 files,
             })
         };
+
         let setbacks = services
             .iter()
             .filter_map(|service| service.setback(tasks))
@@ -85,13 +98,15 @@ impl SwarmView {
         }
     }
 
+    /// Names the services whose first health check delays a failover.
     pub(crate) fn slow_check_hint(&self) -> Option<String> {
         let slow = self
             .services
             .iter()
             .filter(|service| service.first_check_s > FIRST_CHECK_S_MAX && !service.is_global);
-        let names =
-            Vec::from_iter(slow.map(|service| format!("{} ({} s)", service.name, service.first_check_s)));
+        let names: Vec<_> = slow
+            .map(|service| format!("{} ({} s)", service.name, service.first_check_s))
+            .collect();
         (!names.is_empty()).then(|| {
             format!(
                 "After a failover, visitors wait for the first health check of {}. /usr/share/doc/bramble/stacks/README.md \
@@ -132,12 +147,14 @@ impl ClusterStatus {
                 .any(|other| Some(other.id) == node.map(|node| node.id))
                 || self.uses_bramble(service) && !node.is_some_and(MemberStatus::has_mount)
         };
+
         let machines = self.swarm().into_iter().flat_map(|swarm| &swarm.machines);
         let allowed = machines.filter(|machine| service.machine_ids.contains(&machine.id));
         service.machines <= failures + allowed.filter(is_unfit).count()
     }
 
-    /// The advice for each service that a missing image leaves unprotected. The page omits it: it can name a private registry.
+    /// The advice for each service that a missing image leaves unprotected. The page omits it, because it can
+    /// name a private registry.
     pub(crate) fn image_lines(&self) -> impl Iterator<Item = String> {
         let services = self.swarm().into_iter().flat_map(|swarm| &swarm.services);
         services
@@ -148,7 +165,11 @@ impl ClusterStatus {
     /// Says where the service's image is missing, and how to fetch it.
     #[must_use]
     pub fn image_advice(&self, service: &ServiceReport) -> Option<String> {
-        let names = Vec::from_iter(self.nodes_without_image(service).iter().map(|node| &node.name));
+        let names: Vec<_> = self
+            .nodes_without_image(service)
+            .iter()
+            .map(|node| &node.name)
+            .collect();
         (!names.is_empty()).then(|| {
             format!(
                 "The image of {} is missing on {}. Run `docker pull {}` there.",

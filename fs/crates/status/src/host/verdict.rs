@@ -1,10 +1,18 @@
-//! Decides whether a service runs. Swarm's word is not enough: it knows nothing of the mount, and learns late of a death.
+//! Decides whether a service of Swarm is proven to run, and words the result for `status` and the page.
+//!
+//! Swarm's word is not enough. It knows nothing of Bramble's mount, and it learns late of a death: the tasks
+//! of its dead leader count as running until the election has ended. So each task that Swarm lists as running
+//! is checked against the node on its machine. That node must answer, and must have the mount if the service
+//! uses Bramble's files. A service gets the worst verdict of Swarm's own state and of its tasks.
+//!
+//! Without a view of Swarm, as after a blackout, the services that the managers remember are unknown.
 
 use std::collections::BTreeSet;
 
 use bramble_base::human::human_list;
 use bramble_swarm::{ReplicaState, SwarmNode};
 
+use super::files::Audience;
 use super::report::{ServiceReport, SwarmView};
 use super::services::service_names;
 use crate::document::{ClusterStatus, MemberStatus};
@@ -24,7 +32,7 @@ pub enum ServiceVerdict {
 }
 
 impl MemberStatus {
-    /// A temporary node continues the mount of a node without its device.
+    /// A node without its device counts too, because a temporary node continues its mount.
     pub(crate) fn has_mount(&self) -> bool {
         self.lacks_device || self.report.as_ref().is_some_and(|report| report.mounted)
     }
@@ -41,13 +49,17 @@ impl ClusterStatus {
         if machine.is_unconfirmed || node.is_some_and(|node| !node.may_run_tasks()) {
             return ServiceVerdict::Unknown;
         }
+
         let has_files = self.waiting_for.is_none() && node.is_some_and(MemberStatus::has_mount);
         if has_files || !self.uses_bramble(service) {
             return ServiceVerdict::Runs;
         }
+
+        // The task needs the files, and nothing proves that it has them. Is there proof that it lacks them?
         let lacks_mount = match node {
             Some(node) => node.report.as_ref().is_some_and(|report| !report.mounted),
-            // A silent node may be this machine under another name.
+            // The machine seems to be no node. That is certain only if each node's machine is known, because
+            // a silent node may be this machine under another name.
             None => self.nodes.iter().all(|node| {
                 node.is_in_no_swarm()
                     || node.swarm_node_id().is_some_and(|id| !id.is_empty())
@@ -84,7 +96,8 @@ impl ClusterStatus {
         of_tasks.fold(of_swarm, Ord::max)
     }
 
-    /// Without a view of Swarm, each service that a manager remembers is unknown.
+    /// The sorted names of the services with this verdict. Without a view of Swarm, each service that a
+    /// manager remembers is unknown.
     pub(crate) fn services_with(&self, verdict: ServiceVerdict) -> Vec<&String> {
         let names: BTreeSet<_> = match self.swarm() {
             Some(swarm) => {
@@ -110,6 +123,7 @@ impl ClusterStatus {
             ),
             _ => String::new(),
         };
+
         for (verdict, before, after_one, after_many) in [
             (ServiceVerdict::Starting, "", " is starting", " are starting"),
             (
@@ -127,7 +141,9 @@ impl ClusterStatus {
             ),
         ] {
             let mut names = self.services_with(verdict);
-            // Such a service may be a job, so only its finding speaks of it.
+
+            // A service that has ended may be a job that is done. Only its finding speaks of it, which can be
+            // acknowledged.
             names.retain(|name| {
                 !self.swarm().is_some_and(|swarm| {
                     swarm
@@ -147,19 +163,22 @@ impl ClusterStatus {
     }
 
     /// The name, the state, the machines and the files of each service, the worst first.
-    pub(crate) fn service_rows(&self, shows_paths: bool) -> Vec<[String; 4]> {
+    pub(crate) fn service_rows(&self, audience: Audience) -> Vec<[String; 4]> {
         let Some(swarm) = self.swarm() else {
             let names = self.services_with(ServiceVerdict::Unknown).into_iter();
-            return Vec::from_iter(names.map(|name| [name, "unknown", "", ""].map(String::from)));
+            return names
+                .map(|name| [name, "unknown", "", ""].map(String::from))
+                .collect();
         };
-        let mut services = Vec::from_iter(
-            swarm
-                .services
-                .iter()
-                .map(|service| (self.verdict(swarm, service), service)),
-        );
+
+        let mut services: Vec<_> = swarm
+            .services
+            .iter()
+            .map(|service| (self.verdict(swarm, service), service))
+            .collect();
         services.sort_by(|one, other| (other.0, &one.1.name).cmp(&(one.0, &other.1.name)));
-        Vec::from_iter(services.into_iter().map(|(verdict, service)| {
+
+        let rows = services.into_iter().map(|(verdict, service)| {
             let state = match verdict {
                 ServiceVerdict::Runs => "runs".into(),
                 ServiceVerdict::Starting => "starting".into(),
@@ -169,13 +188,14 @@ impl ClusterStatus {
                 ServiceVerdict::WithoutFiles => "lacks its files".into(),
             };
             let machines = self.task_verdicts(swarm, service);
-            let machines = BTreeSet::from_iter(machines.map(|(machine, _)| self.name_of(machine)));
+            let machines: BTreeSet<_> = machines.map(|(machine, _)| self.name_of(machine)).collect();
             [
                 service.name.clone(),
                 state,
                 human_list(machines),
-                self.files_text(service, shows_paths),
+                self.files_text(service, audience),
             ]
-        }))
+        });
+        rows.collect()
     }
 }

@@ -1,4 +1,13 @@
-//! Asks this machine's Docker in the background, so that no status waits long for it.
+//! Asks this machine's Docker in the background, and keeps the last *reading* for the node report.
+//!
+//! Docker can hang for a long time, and other nodes wait less than a second for a node report. If the report
+//! asked Docker itself, a hanging Docker would make its node look absent. So [`HostWatch::run`] reads
+//! periodically and on request, and `report` returns the last reading with its age.
+//!
+//! When Docker does not answer, it cannot say whether anything depends on it. So the watch keeps a *note* in
+//! the store while Docker has a part in the cluster, which means that it is in a Swarm, or has containers
+//! that use the mount. On a manager, the note lists the services. After a boot or a blackout, it tells a
+//! broken Docker from one that nobody needs, and names the services that should run.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -21,7 +30,9 @@ use super::network::{has_address, runs_keepalived};
 use super::report::{AddressReport, DockerReport, HostReport, SwarmView};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
+/// For the main questions. Without their answers, the reading reports an error.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// For the questions that a reading can do without.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 const IMAGE_NAMES_MAX: usize = 1024;
 const VOLUME_NAMES_MAX: usize = 256;
@@ -37,14 +48,17 @@ struct HostReading {
 }
 
 pub struct HostWatch {
+    /// `None` if this daemon does not use Docker.
     docker: Option<Arc<DockerSocket>>,
     layout: Layout,
     mount: PathBuf,
     meta: Arc<MetaStore>,
     clock: Arc<dyn Clock>,
+    /// Starts a reading before its time.
     wanted: Notify,
     last: watch::Sender<Option<HostReading>>,
-    /// When the open question about Swarm was sent.
+    /// When the open question about Swarm was sent. Other nodes ignore this manager's view if that is long
+    /// ago.
     asked_at: Mutex<Option<Moment>>,
     known_services: Mutex<Vec<String>>,
 }
@@ -88,7 +102,8 @@ impl HostWatch {
                 .is_some_and(|docker| docker.is_stop_announced()),
             docker: reading.docker,
             shutdown: self.docker.as_ref().and_then(|docker| docker.shutdown_step()),
-            // The address moves within seconds, so all nodes must look at the same moment.
+            // Read now, and not in the background: the address moves within seconds, so readings of different
+            // ages could show it on two nodes or on none.
             address: reading.ip.map(|ip| AddressReport {
                 ip,
                 is_held: has_address(ip),
@@ -122,17 +137,20 @@ impl HostWatch {
 
     /// Waits briefly for a new reading.
     pub(crate) async fn refresh(&self) {
-        let (now, mut last) = (self.clock.monotonic(), self.last.subscribe());
+        let now = self.clock.monotonic();
+        let mut last = self.last.subscribe();
         self.request_reading();
         let is_new = |last: &Option<HostReading>| last.as_ref().is_some_and(|last| last.began_at >= now);
         let _ = timeout(REFRESH_TIMEOUT, last.wait_for(is_new)).await;
     }
 
+    /// Takes readings until the node stops.
     pub async fn run(self: Arc<Self>) {
         if self.docker.is_some() {
             let noted = self.on_store(noted_services).await;
             *self.known_services.lock() = noted.unwrap_or_default();
         }
+
         loop {
             let began_at = self.clock.monotonic();
             let docker = self.read_docker().await;
@@ -145,6 +163,7 @@ impl HostWatch {
                 ip,
             }));
             *self.asked_at.lock() = None;
+
             tokio::select! {
                 () = task::next_round(CHECK_INTERVAL) => {}
                 () = self.wanted.notified() => {}
@@ -152,6 +171,7 @@ impl HostWatch {
         }
     }
 
+    /// Runs `work` on a blocking thread, because it waits for the device.
     async fn on_store<T: Default + Send + 'static>(
         &self,
         work: impl FnOnce(&Layout) -> T + Send + 'static,
@@ -162,32 +182,42 @@ impl HostWatch {
             .unwrap_or_default()
     }
 
-    /// Asks systemd only if its answer can explain something, because each question starts a process.
+    /// Since when systemd has had a job that starts Docker. The time since the boot would not do: it would
+    /// miss a restart of Docker, and would hide a Docker that has failed at once.
+    ///
+    /// Asks systemd only if Docker has trouble that a start could explain, because each question starts a
+    /// process.
     async fn read_start(&self, report: Option<&DockerReport>, now: Moment) -> Option<Moment> {
-        let (docker, report) = (self.docker.as_ref()?, report?);
+        let docker = self.docker.as_ref()?;
+        let report = report?;
         let mut machines = report.swarm.iter().flat_map(|swarm| &swarm.machines);
         let own = machines.find(|machine| Some(&machine.id) == report.swarm_node_id.as_ref());
         let has_trouble = report.error.is_some()
             || report.swarm_error.is_some()
             || own.is_some_and(|own| !own.takes_tasks());
+
         let is_starting = has_trouble && timeout(LIST_TIMEOUT, docker.is_starting()).await == Ok(true);
         let earlier = self.last.borrow().as_ref().and_then(|last| last.starting_at);
         is_starting.then(|| earlier.unwrap_or(now))
     }
 
-    /// `services` is `None` if Docker has no part in the cluster.
+    /// Updates the note, in memory and in the store. `services` is `None` if Docker has no part in the
+    /// cluster.
     async fn note_use(&self, services: Option<Vec<String>>) {
         *self.known_services.lock() = services.clone().unwrap_or_default();
         self.on_store(move |layout| note_docker_use(layout, services))
             .await;
     }
 
+    /// `None` if there is no Docker, or if it does not answer and has no part in the cluster.
     async fn read_docker(&self) -> Option<DockerReport> {
         let docker = self.docker.as_ref()?;
         let mut report = DockerReport {
             socket: docker.path().to_owned(),
             ..DockerReport::default()
         };
+
+        // First ask Docker for its own state in the Swarm.
         *self.asked_at.lock() = Some(self.clock.monotonic());
         let asked = in_time(docker, async {
             docker.check_running()?;
@@ -199,10 +229,13 @@ impl HostWatch {
                 self.known_services.lock().clear();
                 return None;
             }
-            // During an election, Docker waits 20 s for Swarm's leader. A restart would stop a good manager.
+
+            // Docker lives, but waits for Swarm's leader, for 20 s during an election. Blame Swarm, because
+            // the advice to restart Docker would stop a good manager.
             Err(_) if answers_ping(docker).await => {
                 let last = self.last.borrow().clone().and_then(|last| last.docker);
-                // An empty id says that it is unknown.
+
+                // Keep the id of the last reading. Without a good one, an empty id says that it is unknown.
                 report.swarm_node_id = last
                     .filter(|last| last.error.is_none())
                     .map_or(Some(String::new()), |last| last.swarm_node_id);
@@ -214,18 +247,23 @@ impl HostWatch {
             }
             Err(error) => {
                 report.error = Some(error.to_string());
-                // The administrator deletes the note if he has switched Docker off for good.
+
+                // A dead Docker is reported only if there is a note. The administrator deletes the note if he
+                // has switched Docker off for good.
                 let noted = self.on_store(noted_services).await;
                 *self.known_services.lock() = noted.clone().unwrap_or_default();
                 return noted.map(|_| report);
             }
         };
+
         if own.state == SwarmState::Inactive
             && let Ok(all) = in_time(docker, docker.containers()).await
         {
             let is_used = all.iter().any(|found| found.uses_filesystem(&self.mount));
             self.note_use(is_used.then(Vec::new)).await;
         }
+
+        // Only a manager knows the Swarm's id, and can list the Swarm.
         report.swarm_error = match own.state {
             SwarmState::Inactive => return Some(report),
             _ if !own.error.is_empty() => Some(own.error),
@@ -237,6 +275,7 @@ impl HostWatch {
             state => Some(format!("its state is {}", state.word())),
         };
         report.swarm_node_id = Some(own.node_id);
+
         let mut services = match &report.swarm {
             Some(swarm) => swarm
                 .services
@@ -244,17 +283,20 @@ impl HostWatch {
                 .map(|service| service.name.clone())
                 .collect(),
             None if report.swarm_error.is_some() => self.known_services(),
-            // A worker would never learn that a service was removed.
+            // A worker of Swarm remembers no services, because it would never learn that one was removed.
             None => Vec::new(),
         };
         services.sort_unstable();
         self.note_use(Some(services)).await;
+
         let (images, volumes, device_volumes) = tokio::join!(
             timeout(LIST_TIMEOUT, docker.image_names()),
             timeout(LIST_TIMEOUT, docker.own_disk_volumes()),
             timeout(LIST_TIMEOUT, docker.device_volumes(&self.mount))
         );
-        // An empty list would say that the services have their volumes on Bramble.
+
+        // If Docker does not list its volumes in time, keep the last lists. Empty ones would say that the
+        // services have their volumes on Bramble.
         let last = self
             .last
             .borrow()
@@ -275,7 +317,8 @@ impl HostWatch {
         Some(report)
     }
 
-    /// The time of the newest snapshot that undoes a restore.
+    /// The time of the last restore, from the snapshot that can undo it. Crashes of a service before a
+    /// restore no longer count.
     fn last_restore_s(&self) -> Option<i64> {
         let snapshots = blocking::in_place(|| self.meta.reader().snapshots(None)).ok()?;
         let undos = snapshots
@@ -284,13 +327,17 @@ impl HostWatch {
         undos.map(|snapshot| snapshot.created.sec).max()
     }
 
+    /// Adds a manager's view of the Swarm, and the outdated volumes, to `report`.
     async fn read_swarm(&self, docker: &DockerSocket, report: &mut DockerReport) -> Result<(), DockerError> {
         let (machines, services, mut tasks) =
             tokio::try_join!(docker.nodes(), docker.services(), docker.tasks())?;
-        // Docker can wait long for a volume plugin. That says nothing about Swarm.
+
+        // Swarm has answered. The next question can wait long for a volume plugin, which says nothing about
+        // Swarm.
         *self.asked_at.lock() = None;
         let volumes = timeout(LIST_TIMEOUT, docker.local_volumes()).await;
         let volumes = volumes.ok().and_then(Result::ok).unwrap_or_default();
+
         let is_outdated = |volume: &&DockerMount| {
             let mut wanted = services.iter().flat_map(|service| &service.mounts);
             wanted.any(|wanted| {
@@ -303,11 +350,13 @@ impl HostWatch {
             .filter(is_outdated)
             .map(|volume| volume.name.clone())
             .collect();
+
         if let Some(restored_s) = self.last_restore_s() {
             for service in &services {
                 service.note_restore(&mut tasks, &self.mount, restored_s);
             }
         }
+
         report.swarm = Some(SwarmView::new(
             machines,
             &services,
@@ -336,20 +385,23 @@ async fn in_time<T>(
     timeout(ANSWER_TIMEOUT, call).await.map_err(late)?
 }
 
+/// The virtual address, from the settings that `bramble vip` has stored.
 fn configured_ip(layout: &Layout) -> Option<IpAddr> {
     let settings: serde_json::Value = files::read_json(&**layout.disk(), &layout.vip())?;
     settings["address"]["ip"].as_str()?.parse().ok()
 }
 
-/// `None` if Docker has no part in the cluster. An older binary leaves the note empty.
+/// Reads the note. `None` without one, which means that Docker has no part in the cluster. An older binary
+/// leaves the note empty.
 fn noted_services(layout: &Layout) -> Option<Vec<String>> {
     let note = files::read(&**layout.disk(), &layout.docker_used()).ok()?;
     Some(String::from_utf8_lossy(&note).lines().map(String::from).collect())
 }
 
-/// After a boot, only this note tells a broken Docker from one that nobody needs, and reports the services that wait for it.
+/// Writes the note, or removes it for `None`. Touches the device only if the note changes.
 fn note_docker_use(layout: &Layout, services: Option<Vec<String>>) {
-    let (disk, path) = (&**layout.disk(), layout.docker_used());
+    let disk = &**layout.disk();
+    let path = layout.docker_used();
     let noted = match services {
         _ if services == noted_services(layout) => Ok(()),
         Some(names) => files::replace_file(disk, &path, names.join("\n").as_bytes(), 0o600),

@@ -1,11 +1,12 @@
-//! Whether this node may have the virtual address.
+//! Decides whether this node may have the virtual address: the one IP address under which visitors reach the
+//! sites. keepalived moves it between the machines, and asks each node with `bramble health --vip`.
 
 use bramble_proto::MemberState;
 
 use super::Inspector;
 
 impl Inspector {
-    /// Why this node must not have the virtual address even if it is healthy.
+    /// Why this node must not have the virtual address even if it is healthy. `None` if it may have it.
     #[must_use]
     pub fn vip_refusal(&self) -> Option<String> {
         match self.parts.directory.split_nodes().first() {
@@ -19,7 +20,8 @@ impl Inspector {
         }
     }
 
-    /// Whether this node lags, and most nodes are not fail-slow. If all refused the address, no site would answer.
+    /// Whether this node lags behind the log, while most nodes answer and are neither fail-slow nor draining.
+    /// Without the second condition, all nodes could refuse the address, and no site would answer.
     fn has_better_peers(&self) -> bool {
         let view = self.parts.session.view().borrow().clone();
         let is_better = |node: &&MemberState| {
@@ -27,7 +29,8 @@ impl Inspector {
                 && !view.fail_slow.slow_nodes.contains_key(&node.node_id)
                 && node.stats.is_some_and(|stats| !stats.draining)
         };
-        // A slow probe alone is no reason: a move of the address would break each download.
+
+        // Only a real lag counts, not a slow probe alone, because a move of the address breaks each download.
         let own = view.nodes.iter().find(|node| node.node_id == self.parts.id);
         own.and_then(|own| own.progress.as_ref())
             .is_some_and(|progress| progress.lags)

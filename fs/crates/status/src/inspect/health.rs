@@ -1,4 +1,11 @@
-//! Whether this node can serve its applications now.
+//! Checks whether this node can serve its applications now. `bramble health` asks, and the daemon waits for
+//! the same check before it reports that it is ready.
+//!
+//! The check ignores Docker, Swarm and the virtual address. Docker waits for it, so it must not wait for
+//! Docker. It collects no status, and asks no other node than the leader.
+//!
+//! Each check of the quorum is also noted in a `MajoritySpan` (`progress.rs`). That tells a change which is
+//! stuck from one which only waits for a majority.
 
 use std::time::Duration;
 
@@ -10,7 +17,7 @@ use super::Inspector;
 
 /// Each part of a health check must succeed within this time.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The command waits for three seconds.
+/// The limit for all parts together. The command waits for three seconds, and should still get the reason.
 const WHOLE_HEALTH_TIMEOUT: Duration = Duration::from_millis(2700);
 
 impl Inspector {
@@ -21,17 +28,20 @@ impl Inspector {
             return Err(WireError::NotNow(error.to_string()));
         }
         if !self.parts.daemon.is_mounted() {
-            let warnings = Vec::from_iter(self.warnings().into_iter().map(|warning| warning.text)).join("; ");
+            let warnings: Vec<_> = self.warnings().into_iter().map(|warning| warning.text).collect();
+            let warnings = warnings.join("; ");
             return Err(WireError::NotNow(format!(
                 "the filesystem is not mounted yet: {warnings}"
             )));
         }
+
         let end = tokio::time::Instant::now() + WHOLE_HEALTH_TIMEOUT;
         let mount = self.probe.ask(HEALTH_TIMEOUT).await;
         if let Err(ProbeError::Broken(why)) = mount {
             return Err(WireError::NotNow(why));
         }
-        // Most often, a missing quorum is why the mount is late.
+
+        // A mount that is merely late is reported last, because a missing quorum is its most frequent cause.
         let quorum = tokio::time::timeout_at(end, self.quorum()).await;
         quorum.map_err(|_| WireError::unconfirmed_leader())??;
         if let Some(stuck_s) = self.stuck_s() {
@@ -42,20 +52,20 @@ impl Inspector {
         mount.map_err(|_| WireError::NotNow("the filesystem does not answer".into()))
     }
 
-    /// Whether this node has no vote, and a majority has just confirmed its session. Sends no request, and counts as a
-    /// check of the majority if so.
+    /// Whether this node has no vote, and a majority has just confirmed its session. The daemon then skips
+    /// most checks for alerts. Sends no request. A positive answer is noted as a successful check of the
+    /// majority.
     #[must_use]
     pub fn is_learner_with_quorum(&self) -> bool {
-        let (validity, now) = (
-            *self.parts.session.validity().borrow(),
-            self.parts.clock.monotonic(),
-        );
-        let is_so = bramble_cluster::raft::is_learner(&self.parts.raft)
+        let validity = *self.parts.session.validity().borrow();
+        let now = self.parts.clock.monotonic();
+        let is_confirmed_learner = bramble_cluster::raft::is_learner(&self.parts.raft)
             && validity.is_some_and(|(_, until)| until > now);
-        if is_so {
+
+        if is_confirmed_learner {
             self.majority.lock().note(true, now);
         }
-        is_so
+        is_confirmed_learner
     }
 
     /// See [`crate::NodeReport::stuck_s`].
@@ -73,6 +83,7 @@ impl Inspector {
         if let SessionState::Removed = *self.parts.session.state().borrow() {
             return Err(WireError::Removed);
         }
+
         let answer = match tokio::time::timeout(HEALTH_TIMEOUT, self.parts.leader.read_index()).await {
             Ok(answer) => answer.map(drop),
             Err(_) => Err(WireError::unconfirmed_leader()),

@@ -1,4 +1,8 @@
-//! Says in a few sentences why applications wait.
+//! Says in a few sentences why applications wait. They stand at the top of `bramble top` and on the page.
+//!
+//! Each possible cause has a function that returns a sentence if it applies. Problems of the cluster come
+//! first, then those of a device, and last what the applications themselves do. If none applies, the answer
+//! says what is known instead.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +19,10 @@ use crate::findings::fail_slow;
 /// Less work than one sync a second slows nobody.
 const NOTABLE_EFFORT_PER_S: f64 = SYNC_EFFORT;
 
+/// One column of the load, such as syncs or written bytes.
 struct WorkKind {
     name: &'static str,
+    /// The cost of one unit, in written bytes. It makes the kinds comparable.
     effort: f64,
     rate: fn(&VolumeLoad) -> f64,
     format: fn(f64) -> String,
@@ -45,6 +51,7 @@ pub(super) fn answer(status: &Status, view: &LoadView) -> Vec<String> {
         view.contention.as_ref().map(fight),
         busiest_volume(&view.volumes),
     ];
+
     let mut sentences: Vec<_> = causes.into_iter().flatten().collect();
     if sentences.is_empty() {
         sentences.push(without_cause(view));
@@ -53,6 +60,7 @@ pub(super) fn answer(status: &Status, view: &LoadView) -> Vec<String> {
     sentences
 }
 
+/// Several nodes use the same file or directory, and each hand-over of its lease costs a commit.
 fn fight(
     Contention {
         kind,
@@ -77,15 +85,18 @@ fn fight(
     format!("Nodes fight for {what} {path}, which costs {commits_per_s} syncs a second. {remedy}")
 }
 
+/// Another process than the daemon keeps a device busy.
 fn other_process(view: &LoadView) -> Option<String> {
     let used = view.devices.iter().filter(|device| device.is_used_by_others());
     let device = used.max_by_key(|device| device.others_bytes_per_s)?;
-    let (node, rate) = (&device.node, human_bytes(device.others_bytes_per_s?));
+    let node = &device.node;
+    let rate = human_bytes(device.others_bytes_per_s?);
     Some(format!(
         "Another program writes {rate}/s to the device of {node}. Try `iotop -o` there."
     ))
 }
 
+/// The slowest device that is far slower than the others, unless another process explains that.
 fn slow_device(status: &Status, view: &LoadView) -> Option<String> {
     let devices = status.cluster.nodes.iter().zip(&view.devices);
     let (name, slowness) = devices
@@ -104,11 +115,14 @@ fn busiest_volume(rows: &[VolumeLoad]) -> Option<String> {
     if total(kind) * kind.effort < NOTABLE_EFFORT_PER_S {
         return None;
     }
+
     let mut rates = BTreeMap::<&str, f64>::new();
     for row in rows.iter().filter(|row| row.volume != OTHER_TREES) {
         *rates.entry(&row.volume).or_default() += (kind.rate)(row);
     }
     let (volume, rate) = rates.into_iter().max_by(|a, b| a.1.total_cmp(&b.1))?;
+
+    // Name the caller only if one row has more than half of the volume's work.
     let main = rows
         .iter()
         .find(|row| row.volume == volume && (kind.rate)(row) > rate / 2.0);
@@ -116,11 +130,13 @@ fn busiest_volume(rows: &[VolumeLoad]) -> Option<String> {
         Some(caller) => format!(": {caller} on {}", row.node),
         None => format!(", on {}", row.node),
     });
+
     let subject = match volume {
         "/" => "Files outside of volumes cause".to_owned(),
         name => format!("{} causes", shortened(name)),
     };
-    let (percent, rate) = (100.0 * rate / total(kind), (kind.format)(rate));
+    let percent = 100.0 * rate / total(kind);
+    let rate = (kind.format)(rate);
     Some(format!(
         "{subject} {percent:.0} % of the {}, {rate} a second{source}.",
         kind.name
@@ -133,6 +149,7 @@ fn without_cause(view: &LoadView) -> String {
     let Some((node, percent)) = busiest.and_then(|device| Some((&device.node, device.busy_percent?))) else {
         return "No node reports its load.".into();
     };
+
     let waiting = view.volumes.iter().max_by_key(|row| row.wait_percent);
     if let Some(row) = waiting.filter(|row| row.wait_percent >= BUSY_PERCENT_MIN) {
         format!(
@@ -149,12 +166,20 @@ fn without_cause(view: &LoadView) -> String {
     }
 }
 
+/// The mean time of the applications' syncs. Adds the mean since the daemons started, if that is at most half
+/// as long.
 fn sync_wait(status: &Status) -> Option<String> {
-    let (mut now, mut ever) = (CallCounts::default(), CallCounts::default());
+    let mut now = CallCounts::default();
+    let mut ever = CallCounts::default();
     for load in status.cluster.nodes.iter().filter_map(|node| node.load()) {
-        load.rows.iter().for_each(|row| now.add(&row.counts));
-        load.totals.iter().for_each(|total| ever.add(&total.counts));
+        for row in &load.rows {
+            now.add(&row.counts);
+        }
+        for total in &load.totals {
+            ever.add(&total.counts);
+        }
     }
+
     let now_us = now.sync_us.checked_div(now.syncs)?;
     let usual_us = ever
         .sync_us

@@ -1,4 +1,7 @@
-//! The counts that a node reports.
+//! The counts of calls and of the device's work that a node reports, and a measure that ranks them.
+//!
+//! They are sums over a window, and `view.rs` makes rates of them. They are a part of the node report, so
+//! fields may be added but never changed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,15 +21,17 @@ pub struct NodeLoad {
     /// The busiest volumes, since the daemon started.
     pub totals: Vec<VolumeTotal>,
     pub device_total: DeviceCounts,
-    /// It has a path, so only root gets it.
+    /// The file or directory that nodes most often take from each other. It has a path, so only root gets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub contention: Option<Contention>,
 }
 
+/// The calls of one application in one volume or directory.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LoadRow {
-    /// A volume, `/DIRECTORY`, `/`, or a word in brackets.
+    /// A volume, `/DIRECTORY` for a top directory outside of volumes, `/`, or a word in brackets for the
+    /// rest.
     pub volume: String,
     #[serde(rename = "program")]
     pub application: Option<String>,
@@ -51,9 +56,12 @@ pub struct DeviceCounts {
     pub syncs: u64,
     /// Total time of these syncs.
     pub sync_us: u64,
+    /// Time in which the device worked.
     pub busy_us: u64,
+    /// Bytes that the daemon has written to the device.
     pub bramble_bytes: u64,
-    /// An estimate. `null` if the kernel reports no device for the store.
+    /// An estimate of the bytes that other processes have written. `null` if the kernel reports no device for
+    /// the store.
     pub others_bytes: Option<u64>,
 }
 
@@ -88,6 +96,7 @@ pub(super) fn merged(rows: impl Iterator<Item = LoadRow>) -> Vec<LoadRow> {
         let names = (row.volume, row.application, row.container);
         sums.entry(names).or_default().add(&row.counts);
     }
+
     let row = |((volume, application, container), counts)| LoadRow {
         volume,
         application,
@@ -104,6 +113,7 @@ pub(super) const SYNC_EFFORT: f64 = 131_072.0;
 pub(super) const CALL_EFFORT: f64 = 1024.0;
 pub(super) const READ_BYTE_EFFORT: f64 = 0.25;
 
+/// The work of these calls as one number.
 pub(super) fn effort(counts: &CallCounts) -> u64 {
     (counts.syncs as f64 * SYNC_EFFORT
         + counts.calls as f64 * CALL_EFFORT

@@ -1,4 +1,9 @@
-//! The present load of volumes and devices: the answer to "why is it slow?".
+//! The present load of volumes and devices: the answer of `bramble top` and of the page to "why is it slow?".
+//!
+//! On each node, `recorder.rs` keeps the counts of the last seconds, and `totals.rs` those since the start.
+//! They travel in the node report, as the types of `counts.rs`. `view.rs` turns the counts of all nodes into
+//! rates, `slowness.rs` compares the devices, `answer.rs` names the likely cause, and `text.rs` draws the
+//! screen.
 
 mod answer;
 mod counts;

@@ -1,4 +1,14 @@
-//! Keeps the last seconds of a node's load in memory, so that one request gets rates.
+//! Keeps the last seconds of a node's load in memory, so that a single request gets rates.
+//!
+//! Each second, the daemon passes the counters of the device and the calls of that second to
+//! [`LoadRecorder::record`]. The recorder keeps ten such *periods*, and a node report adds them up.
+//!
+//! The mount always counts calls by volume. It identifies the calling applications only while somebody
+//! *watches*: for ten seconds after each request for them, as `bramble top` makes. The daemon then also looks
+//! up the names of their containers.
+//!
+//! The kernel counts the writes to the whole device. The recorder attributes to other processes what the
+//! daemon's own writes cannot explain (`device_counts`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -16,7 +26,8 @@ const PERIODS_MAX: usize = 10;
 /// A node identifies applications for this long after a request for them.
 const WATCH_TIME: Duration = Duration::from_secs(10);
 const REPORTED_ROWS_MAX: usize = 64;
-/// The daemon does not count partial blocks and the filesystem's own records. They must not look like another process.
+/// An allowance for each sync. The daemon does not count partial blocks and the records of the device's
+/// filesystem, which must not look like the writes of another process.
 const SYNC_OVERHEAD_BYTES: u64 = 16 << 10;
 /// The length of an id in `docker ps`.
 const SHORT_ID_CHARS: usize = 12;
@@ -36,7 +47,7 @@ pub struct DeviceReading {
 struct LoadPeriod {
     duration: Duration,
     has_applications: bool,
-    /// With the ids of containers.
+    /// Here, `container` is an id. Only a report has names.
     rows: Vec<LoadRow>,
     device: DeviceCounts,
 }
@@ -47,6 +58,7 @@ pub struct LoadRecorder(Mutex<RecordedLoad>);
 #[derive(Default)]
 struct RecordedLoad {
     last: Option<DeviceReading>,
+    /// The newest first.
     periods: VecDeque<LoadPeriod>,
     totals: VolumeTotals,
     contention: Option<Contention>,
@@ -57,12 +69,13 @@ struct RecordedLoad {
     /// Readings in a row that have asked for applications.
     watched_readings: u64,
     container_names: BTreeMap<String, String>,
-    /// The only container that uses a volume or a directory, for the calls that the kernel makes without an application.
+    /// For a volume or a directory: the container that uses it, if there is only one. Calls that the kernel
+    /// makes without an application probably belong to that container.
     only_users: BTreeMap<String, Option<String>>,
 }
 
 impl LoadRecorder {
-    /// Returns whether the next calls should have their applications.
+    /// Adds a period. Returns whether the mount should identify the applications of the next calls.
     pub fn record(&self, now: DeviceReading, calls: Vec<CountedCalls>) -> bool {
         let state = &mut *self.0.lock();
         let before = state.last.replace(now).unwrap_or(now);
@@ -79,24 +92,28 @@ impl LoadRecorder {
         };
         let period = LoadPeriod {
             duration: now.at.since(before.at),
-            // The first period has calls that began earlier, and files that are not located yet.
+            // The first watched period does not count: it has calls that began earlier, and files that are
+            // not located yet.
             has_applications: state.watched_readings > 1,
             rows: calls.into_iter().map(row).collect(),
             device: state.device_counts(&before, &now),
         };
+
         state.totals.add(period.duration, &period.rows);
         state.device_total.add(&period.device);
         state.periods.truncate(PERIODS_MAX - 1);
         state.periods.push_front(period);
+
         let is_watched = now.at < state.watched_until;
         if state.watched_readings.is_multiple_of(PERIODS_MAX as u64) {
-            // Containers come and go.
+            // Containers come and go, so look the users up again every ten readings.
             state.only_users.clear();
         }
         state.watched_readings = if is_watched { state.watched_readings + 1 } else { 0 };
         is_watched
     }
 
+    /// Whether the daemon should ask Docker for names, and call [`Self::name_containers`].
     #[must_use]
     pub fn has_unnamed_container(&self) -> bool {
         let state = self.0.lock();
@@ -134,17 +151,20 @@ impl LoadRecorder {
         state.container_names = names;
     }
 
-    /// The first request with applications gets none. It makes the node identify them.
+    /// Adds up the periods. `with_applications` starts or prolongs the watching, and limits the report to the
+    /// periods that have applications. The first such request finds none of those, and gets all periods.
     pub(crate) fn report(&self, now: Moment, with_applications: bool) -> NodeLoad {
         let state = &mut *self.0.lock();
         let mut count = PERIODS_MAX;
         if with_applications {
             state.watched_until = now + WATCH_TIME;
             let identified = state.periods.iter().take_while(|period| period.has_applications);
-            count = Some(identified.count())
-                .filter(|count| *count > 0)
-                .unwrap_or(count);
+            let identified = identified.count();
+            if identified > 0 {
+                count = identified;
+            }
         }
+
         let periods = || state.periods.iter().take(count);
         let shown = |row: &LoadRow| {
             if !with_applications {
@@ -160,11 +180,18 @@ impl LoadRecorder {
             }
         };
         let mut rows = merged(periods().flat_map(|period| &period.rows).map(shown));
+
+        // The quietest rows get one name, so that the second merge joins them.
         for row in rows.iter_mut().skip(REPORTED_ROWS_MAX - 1) {
-            (row.volume, row.application, row.container) = (OTHER_TREES.into(), None, None);
+            row.volume = OTHER_TREES.into();
+            row.application = None;
+            row.container = None;
         }
+
         let mut device = DeviceCounts::default();
-        periods().for_each(|period| device.add(&period.device));
+        for period in periods() {
+            device.add(&period.device);
+        }
         NodeLoad {
             window_ms: periods()
                 .map(|period| period.duration)
@@ -174,33 +201,46 @@ impl LoadRecorder {
             device,
             totals: state.totals.ranked().take(VOLUME_TOTALS_MAX).collect(),
             device_total: state.device_total,
-            contention: state.contention.clone().filter(|_| with_applications),
+            contention: if with_applications {
+                state.contention.clone()
+            } else {
+                None
+            },
         }
     }
 }
 
-/// A name in brackets stands for the kernel.
+/// Whether the row has no known application. A name in brackets stands for the kernel.
 fn lacks_caller(row: &LoadRow) -> bool {
     row.container.is_none() && row.application.as_ref().is_none_or(|name| name.starts_with('('))
 }
 
 impl RecordedLoad {
+    /// The work of the device between two readings, with the written bytes divided between Bramble and other
+    /// processes.
     fn device_counts(&mut self, before: &DeviceReading, now: &DeviceReading) -> DeviceCounts {
         let grown =
             |value: fn(&DeviceReading) -> Option<u64>| Some(value(now)?.saturating_sub(value(before)?));
         let mut syncs = Latencies::default();
         syncs.add_between(&before.syncs, &now.syncs);
+
+        // The device's bytes count as Bramble's as far as the daemon's writes explain them, with an eighth
+        // and an allowance for each sync on top. Those writes can reach the device periods later.
         let own_bytes = now.bramble_bytes.saturating_sub(before.bramble_bytes);
         let all_bytes = grown(|reading| reading.written_bytes);
         let expected_bytes = self.expected_bytes + own_bytes;
         let explained_bytes = expected_bytes + expected_bytes / 8 + syncs.count() * SYNC_OVERHEAD_BYTES;
         let bramble_bytes = all_bytes.map_or(own_bytes, |bytes| bytes.min(explained_bytes));
-        // The rest fades, because the bytes of a deleted file may never reach the device.
+
+        // Carry over what has not reached the device yet. It fades, because the bytes of a deleted file may
+        // never get there.
         self.expected_bytes = expected_bytes.saturating_sub(bramble_bytes) / 64 * 63;
+
         DeviceCounts {
             syncs: syncs.count(),
             sync_us: syncs.sum_us,
-            // The kernel's figure is missing for some filesystems, and leaves out the delays of a control group.
+            // The device was busy at least during the syncs. The kernel's figure is missing for some
+            // filesystems, and leaves out the delays of a control group.
             busy_us: (grown(|reading| reading.busy_ms).unwrap_or(0) * 1000).max(syncs.sum_us),
             bramble_bytes,
             others_bytes: all_bytes.map(|bytes| bytes - bramble_bytes),

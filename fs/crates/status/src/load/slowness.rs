@@ -1,4 +1,9 @@
-//! Compares the sync time of a device with that of the other nodes.
+//! Decides whether a device is far slower than those of the other nodes, by the time of the journal's syncs.
+//!
+//! All nodes sync the same log, so the others show what is normal under the present load. A device is slow if
+//! its syncs take both several times as long as their median, and long enough to matter. `bramble top`
+//! compares the last seconds. The finding `device_slow` compares the last hour, so that it does not come and
+//! go.
 
 use std::fmt;
 
@@ -7,13 +12,14 @@ use bramble_base::human::{HOUR_S, human_millis};
 use crate::document::{MemberStatus, Status};
 
 const SLOWER_FACTOR_MIN: u64 = 5;
-/// A healthy stick beside two SSDs stays below this.
+/// Faster syncs never count as slow. A healthy USB stick beside two SSDs stays below this.
 const SLOWER_SYNC_US_MIN: u64 = 50_000;
 /// The mean of fewer syncs is chance.
 const COMPARED_SYNCS_MIN: u64 = 10;
 /// A sync in progress is in no mean yet. From this duration on, it counts.
 const STALLED_SYNC_US_MIN: u64 = 1_000_000;
 
+/// The sync time of a slow device, and the median of the others.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Slowness {
     pub(crate) sync_us: u64,
@@ -28,7 +34,8 @@ impl Slowness {
 
 impl fmt::Display for Slowness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (own, others) = (human_millis(self.sync_us), human_millis(self.others_us));
+        let own = human_millis(self.sync_us);
+        let others = human_millis(self.others_us);
         write!(
             f,
             "{} times slower than the others: {own} a sync against {others}",
@@ -44,19 +51,27 @@ impl MemberStatus {
         self.report.as_ref()?.sync_us
     }
 
-    /// The mean of the last seconds, if the device had enough work for one.
+    /// The mean of the last seconds, if the device had enough work for one. A stalled sync counts if it is
+    /// longer.
     pub(super) fn busy_sync_us(&self) -> Option<u64> {
         let device = self.load()?.device;
         let is_busy = device.syncs >= COMPARED_SYNCS_MIN || device.sync_us >= STALLED_SYNC_US_MIN;
         let stalled_us = self.sync_us().filter(|sync_us| *sync_us >= STALLED_SYNC_US_MIN);
-        let mean_us = device.sync_us.checked_div(device.syncs).filter(|_| is_busy);
+        let mean_us = if is_busy {
+            device.sync_us.checked_div(device.syncs)
+        } else {
+            None
+        };
         mean_us.max(stalled_us)
     }
 
-    /// The fastest sample of the last hour with syncs, so that a burst starts no finding, and a quiet night ends none.
+    /// The mean of the fastest half-hour sample, among the newest samples with syncs that cover an hour.
+    /// Taking the fastest keeps a burst from starting a finding. Skipping idle samples keeps a quiet night
+    /// from ending one.
     fn hour_sync_us(&self) -> Option<u64> {
         let samples = self.report.as_ref()?.wear.samples.iter().rev();
-        let (mut covered_s, mut fastest_us) = (0_u64, u64::MAX);
+        let mut covered_s = 0_u64;
+        let mut fastest_us = u64::MAX;
         for sample in samples.filter(|sample| sample.syncs >= COMPARED_SYNCS_MIN) {
             fastest_us = fastest_us.min(sample.sync_mean_us()?);
             covered_s = covered_s.saturating_add(sample.duration_s);
@@ -67,7 +82,7 @@ impl MemberStatus {
         None
     }
 
-    /// A witness has less work, and often a cheaper device.
+    /// Leaves out a store in memory, and a node without data, which has less work and often a cheaper device.
     fn is_comparable(&self) -> bool {
         !self.without_data && self.report.as_ref().is_some_and(|report| !report.store_in_memory)
     }
@@ -85,6 +100,7 @@ impl Status {
         }
     }
 
+    /// Compares `sync_us` of `node` with `time_us` of the other nodes. `None` unless the node is slow.
     fn slowness(
         &self,
         node: &MemberStatus,
@@ -100,6 +116,7 @@ impl Status {
         times_us.sort_unstable();
         // The upper median, so that one SSD does not make two sticks slow.
         let others_us = *times_us.get(times_us.len() / 2)?;
+
         let slowness = Slowness { sync_us, others_us };
         (node.is_comparable() && sync_us >= SLOWER_SYNC_US_MIN && slowness.factor() >= SLOWER_FACTOR_MIN)
             .then_some(slowness)

@@ -1,28 +1,28 @@
-//! The screen of `bramble top`.
+//! Draws the screen of `bramble top`: the answer, a table of the busiest volumes, and a table of the devices.
 
 use bramble_base::human::{human_bytes, human_millis, human_table, human_time};
 
 use super::view::{DeviceLoad, LoadView, VolumeLoad};
 
 const NAME_CHARS_MAX: usize = 20;
-/// Empty lines, headers and the last line.
+/// The lines of the screen that are neither answer nor row: empty lines, headers and the last line.
 const FRAME_LINES: usize = 6;
 const VOLUME_LINES_MIN: usize = 3;
 
-/// With one decimal below ten.
+/// A rate with one decimal if it is below ten.
 #[must_use]
 pub fn human_rate(rate: f64) -> String {
     let decimals = usize::from(rate > 0.0 && rate < 9.95);
     format!("{rate:.decimals$}")
 }
 
-/// Keeps both ends, because the names of one stack begin alike.
+/// Cuts the middle out of a long name. Both ends stay, because the names of one stack begin alike.
 pub(super) fn shortened(name: &str) -> String {
     let mut chars: Vec<_> = name.chars().collect();
     if chars.len() > NAME_CHARS_MAX {
         chars.splice(NAME_CHARS_MAX / 2 - 1..chars.len() - NAME_CHARS_MAX / 2, ['~']);
     }
-    String::from_iter(chars)
+    chars.into_iter().collect()
 }
 
 fn or_dash(cell: Option<String>) -> String {
@@ -30,6 +30,8 @@ fn or_dash(cell: Option<String>) -> String {
 }
 
 impl VolumeLoad {
+    /// The application with its container. Without an application, the container is a guess: the only one
+    /// that uses the volume.
     pub(super) fn caller(&self) -> Option<String> {
         let Some(application) = &self.application else {
             return Some(format!("probably {}", shortened(self.container.as_ref()?)));
@@ -70,7 +72,8 @@ impl DeviceLoad {
 }
 
 impl LoadView {
-    /// Long lines wrap, but the answer must not scroll away.
+    /// The longest text that fits into a terminal of this size, counting the lines that wrap. If even the
+    /// shortest does not fit, its end is cut off, so that the answer at the top does not scroll away.
     #[must_use]
     pub fn screen(&self, height: usize, width: usize) -> String {
         let lines_of = |line: &str| line.chars().count().div_ceil(width.max(1)).max(1);
@@ -93,6 +96,7 @@ impl LoadView {
         let capacity_left = lines_max
             .saturating_sub(FRAME_LINES + self.answer.len() + self.devices.len())
             .max(VOLUME_LINES_MIN);
+
         let mut parts = vec![self.answer.join("\n") + "\n"];
         if !self.volumes.is_empty() {
             let header = [
@@ -103,8 +107,10 @@ impl LoadView {
                 self.volumes.iter().take(capacity_left).map(VolumeLoad::cells),
             ));
         }
+
         let header = ["NODE", "SYNC", "BUSY", "BRAMBLE WRITES", "OTHERS WRITE", ""];
         parts.push(table(header, self.devices.iter().map(DeviceLoad::cells)));
+
         if self.window_s > 0 {
             let more = match self.volumes.len() {
                 rows if rows > capacity_left => format!(" --json has all {rows} rows."),

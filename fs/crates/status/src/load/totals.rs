@@ -1,4 +1,8 @@
-//! The counts of each volume since the daemon started.
+//! The counts of each volume since the daemon started, for the metrics, and the bytes that each volume writes
+//! in a day.
+//!
+//! The rate per day covers yesterday and today, so it rests on at least one whole day once the daemon has run
+//! for so long. Days are counted in running time. The same window ranks the volumes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,7 +14,7 @@ use super::CallCounts;
 use super::counts::{LoadRow, VolumeTotal, effort};
 use crate::document::Status;
 
-/// A node reports so many volumes. This limits the series in a monitoring system.
+/// A node reports only so many volumes, the busiest. This limits the series in a monitoring system.
 pub const VOLUME_TOTALS_MAX: usize = 32;
 /// A node counts more volumes than it reports, so that a quiet one can rise.
 const COUNTED_VOLUMES_MAX: usize = 512;
@@ -25,6 +29,7 @@ pub(super) struct VolumeTotals {
 struct VolumeSums {
     total: CallCounts,
     today: CallCounts,
+    /// Yesterday and today together.
     since_yesterday: CallCounts,
 }
 
@@ -36,11 +41,13 @@ impl VolumeTotals {
                 sum.add(&row.counts);
             }
         }
+
         if self.volumes.len() > COUNTED_VOLUMES_MAX {
             for quiet in self.ranked().skip(COUNTED_VOLUMES_MAX).collect::<Vec<_>>() {
                 self.volumes.remove(&quiet.volume);
             }
         }
+
         let day = self.running.as_secs() / DAY_S;
         self.running += duration;
         if self.running.as_secs() / DAY_S > day {
@@ -53,6 +60,8 @@ impl VolumeTotals {
     /// The busiest volume comes first.
     pub(super) fn ranked(&self) -> impl Iterator<Item = VolumeTotal> {
         let running_s = self.running.as_secs();
+
+        // The time that `since_yesterday` covers.
         let days = running_s.min(DAY_S + running_s % DAY_S) as f64 / DAY_S as f64;
         let mut volumes: Vec<_> = self.volumes.iter().collect();
         volumes.sort_by_key(|(_, sums)| Reverse(effort(&sums.since_yesterday)));
@@ -66,7 +75,7 @@ impl VolumeTotals {
 }
 
 impl Status {
-    /// For each volume, through all nodes. The largest comes first.
+    /// For each volume, the sum of all nodes. The largest comes first.
     #[must_use]
     pub fn written_bytes_per_day(&self) -> Vec<(String, u64)> {
         let mut sums = BTreeMap::<String, u64>::new();
@@ -77,7 +86,8 @@ impl Status {
                 *sum = sum.saturating_add(bytes);
             }
         }
-        let mut sums = Vec::from_iter(sums);
+
+        let mut sums: Vec<_> = sums.into_iter().collect();
         sums.sort_by_key(|(_, bytes)| Reverse(*bytes));
         sums
     }

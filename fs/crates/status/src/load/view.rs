@@ -1,4 +1,7 @@
-//! The rates of all nodes. `top --json` prints them, so fields may be added but never changed.
+//! Turns the counts in the node reports into the rates that `bramble top` and the page show.
+//!
+//! `top --json` prints a [`LoadView`], so fields may be added but never changed. Root's view has paths,
+//! applications and containers, and the public view for the page has none.
 
 use std::cmp::Reverse;
 
@@ -26,6 +29,7 @@ pub struct LoadView {
     pub contention: Option<Contention>,
 }
 
+/// The calls of one application on one node, in one volume or directory.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct VolumeLoad {
     /// A volume, `/DIRECTORY`, `/`, or a word in brackets.
@@ -38,7 +42,7 @@ pub struct VolumeLoad {
     pub syncs_per_s: f64,
     pub written_bytes_per_s: u64,
     pub read_bytes_per_s: u64,
-    /// Two threads that wait all the time give 200.
+    /// The time spent in calls, as a part of the window. Two threads that wait all the time give 200.
     pub wait_percent: u64,
 }
 
@@ -54,6 +58,7 @@ pub struct DeviceLoad {
 }
 
 impl DeviceLoad {
+    /// Whether the device is busy, and other processes write much to it: at least as much as Bramble.
     pub(super) fn is_used_by_others(&self) -> bool {
         self.busy_percent >= Some(BUSY_PERCENT_MIN)
             && self.others_bytes_per_s >= self.bramble_bytes_per_s.max(Some(OTHERS_BYTES_PER_S_MIN))
@@ -65,12 +70,14 @@ impl MemberStatus {
         self.report.as_ref()?.load.as_ref()
     }
 
+    /// `None` for an empty window, by which `per_s` and `percent` could not divide.
     fn measured_load(&self) -> Option<&NodeLoad> {
         self.load().filter(|load| load.window_ms > 0)
     }
 }
 
 impl NodeLoad {
+    /// Rounded to two decimals.
     fn per_s(&self, count: u64) -> f64 {
         (count as f64 * 100_000.0 / self.window_ms as f64).round() / 100.0
     }
@@ -81,12 +88,13 @@ impl NodeLoad {
 }
 
 impl Status {
-    /// Only root may see it.
+    /// The view with paths and applications. Only root may see it.
     #[must_use]
     pub fn load(&self) -> LoadView {
         self.load_view(LoadRow::clone, self.contention())
     }
 
+    /// The most contended path of any node, with the commits that it costs on all nodes together.
     fn contention(&self) -> Option<Contention> {
         let reports = || {
             self.cluster
@@ -109,8 +117,10 @@ impl Status {
         self.load_view(LoadRow::public, None)
     }
 
+    /// `shown` removes from a row what the reader may not see.
     fn load_view(&self, shown: fn(&LoadRow) -> LoadRow, contention: Option<Contention>) -> LoadView {
-        let (mut view, mut ranked) = (LoadView::default(), Vec::new());
+        let mut view = LoadView::default();
+        let mut ranked = Vec::new();
         for node in &self.cluster.nodes {
             view.devices.push(self.device_load(node));
             let Some(load) = node.measured_load() else {
@@ -132,6 +142,7 @@ impl Status {
                 ranked.push((Reverse(effort(&row.counts) / load.window_ms), rates));
             }
         }
+
         ranked.sort_by_key(|(rank, _)| *rank);
         view.volumes = ranked.into_iter().map(|(_, rates)| rates).collect();
         view.contention = contention;
@@ -149,6 +160,7 @@ impl Status {
             others_bytes_per_s: load.and_then(|load| Some(load.per_s(load.device.others_bytes?) as u64)),
             note: String::new(),
         };
+
         device.note = match self.slowness_now(node) {
             _ if node.lacks_device => "has no device".into(),
             _ if !node.reachable => "does not answer".into(),

@@ -1,4 +1,9 @@
-//! Reads the facts about a machine that can hurt a node. `findings/machines.rs` judges them, for `status` and `bootstrap`.
+//! Reads the facts about a machine that can hurt a node: its voltage, its clock, its kernel and its host
+//! name. It also notices a failing service for Kubernetes. `findings/machines.rs` judges the facts, for
+//! `status` and `bootstrap`.
+//!
+//! Most facts are read anew for each node report. Only a drop of a Raspberry Pi's voltage is too short for
+//! that, so a task polls the sensor, and notes the last drop in /run.
 
 #[cfg(test)]
 mod tests;
@@ -20,11 +25,13 @@ const ROOT_VARIABLE: &str = "BRAMBLE_MACHINE_ROOT";
 /// The kernel shows even the shortest drop for two seconds, and then forgets it.
 const VOLTAGE_INTERVAL: Duration = Duration::from_secs(1);
 /// A sensor's driver can be loaded after the daemon has started.
-const SENSOR_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
-/// The uptime at the last drop. It lies in memory, because a drop can take the disk away and end the daemon.
+const SENSOR_SEARCH_INTERVAL: Duration = Duration::from_mins(1);
+/// Has the uptime at the last drop. /run lies in memory, so the file survives when the drop takes the disk
+/// away and ends the daemon.
 const LOW_VOLTAGE_FILE: &str = "run/bramble-low-voltage";
-/// `bramble-kubernetes setup` writes this file. systemd keeps the directory only while that binary's service runs.
+/// `bramble-kubernetes setup` writes this file.
 const KUBERNETES_SETTINGS_FILE: &str = "etc/bramble/kubernetes.json";
+/// systemd keeps this directory only while the service for Kubernetes runs.
 const KUBERNETES_DIRECTORY: &str = "run/bramble-kubernetes";
 
 #[derive(Debug, Clone)]
@@ -49,6 +56,7 @@ impl MachineReader {
             .join("proc/self/exe")
             .metadata()
             .map(|binary| binary.mtime());
+
         MachineFacts {
             clock_s,
             binary_built_s: built_s.ok(),
@@ -60,6 +68,8 @@ impl MachineReader {
         }
     }
 
+    /// A warning if the service for Kubernetes is set up but does not run, or has left an error in its file
+    /// `failover`.
     pub(crate) fn kubernetes_warning(&self) -> Option<NodeWarning> {
         let directory = Path::new(KUBERNETES_DIRECTORY);
         let text = if self.root.join(directory).exists() {
@@ -92,6 +102,7 @@ impl MachineReader {
                 None => task::next_round(SENSOR_SEARCH_INTERVAL).await,
             }
         };
+
         loop {
             if self.has_alarm(&sensor)
                 && let Some(uptime_s) = self.uptime_s()
@@ -112,6 +123,7 @@ impl MachineReader {
         self.uptime_s()?.checked_sub(dropped_s)
     }
 
+    /// The directory of a Raspberry Pi's sensor. `None` on other machines.
     fn voltage_sensor(&self) -> Option<PathBuf> {
         let class = Path::new("sys/class/hwmon");
         let sensors = self.root.join(class).read_dir().ok()?.flatten();
@@ -129,6 +141,8 @@ impl MachineReader {
     }
 
     fn lacks_memory_controller(&self) -> bool {
+        // Version 2 of the control groups lists its controllers in a file. Version 1 has a directory for
+        // each.
         let has_controller = match self.read("sys/fs/cgroup/cgroup.controllers") {
             Some(controllers) => controllers.split_whitespace().any(|name| name == "memory"),
             None => self.root.join("sys/fs/cgroup/memory").exists(),

@@ -1,4 +1,15 @@
-//! Measures this node's device. Counters give the parts that change fast, and background tasks the others.
+//! Measures what uses this node's device, for the node report and `bramble df`.
+//!
+//! Other nodes wait less than a second for a node report, and a slow device needs far longer to walk the
+//! store. So `SpaceMeter::device` combines two sources. Counters in memory give the parts that change fast:
+//! the packs with the chunks, their garbage, and the journal. Background tasks measure the rest
+//! (`reading.rs`):
+//!
+//! - The size of everything else in the store, and the deleted files that are still open.
+//! - The bytes that only snapshots use, which needs a pass over all chunks.
+//!
+//! The sources have different ages. So each part is limited by the whole that contains it, and none becomes
+//! negative. A third task records the sizes of the volumes once a day (`growth.rs`).
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -26,13 +37,13 @@ use crate::wear::WearRecorder;
 
 const STORE_SCHEDULE: ReadingSchedule = ReadingSchedule {
     first_after: Duration::ZERO,
-    interval: Duration::from_secs(600),
+    interval: Duration::from_mins(10),
     pause_factor: 20,
 };
 const SNAPSHOTS_SCHEDULE: ReadingSchedule = ReadingSchedule {
-    // The chunk store counts its garbage first.
-    first_after: Duration::from_secs(300),
-    interval: Duration::from_secs(3600),
+    // Leave the device to the chunk store at first, which counts its garbage after a start.
+    first_after: Duration::from_mins(5),
+    interval: Duration::from_hours(1),
     pause_factor: 100,
 };
 const MOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,6 +73,7 @@ pub struct SpaceSources {
 struct StoreReading {
     /// The store without its packs and its journal.
     rest_bytes: u64,
+    /// An upper bound for the data that only snapshots use, from the metadata's totals.
     snapshots_bytes_max: u64,
     deleted: Vec<DeletedFile>,
 }
@@ -69,6 +81,7 @@ struct StoreReading {
 pub struct SpaceMeter {
     sources: SpaceSources,
     store: Reading<StoreReading>,
+    /// The result of `count_snapshots`.
     snapshots_bytes: Reading<u64>,
     history: Mutex<GrowthHistory>,
 }
@@ -96,11 +109,12 @@ impl SpaceMeter {
         );
     }
 
+    /// Asks for new measurements, and waits briefly for them.
     pub(crate) async fn refresh(&self) {
         tokio::join!(self.store.refresh(), self.snapshots_bytes.refresh());
     }
 
-    /// Does not read the device.
+    /// Divides the device into its parts, without reading from it. `None` before the store has been measured.
     pub(crate) fn device(&self) -> Option<DeviceParts> {
         let SpaceSources {
             layout,
@@ -113,17 +127,22 @@ impl SpaceMeter {
             .get(|read| (read.rest_bytes, read.snapshots_bytes_max))?;
         let space = layout.disk().space(layout.root()).ok()?;
         let used_bytes = layout.disk().used_bytes(layout.root()).ok()?;
+
+        // The store is a part of the used bytes. Its packs hold garbage, data of expiring snapshots, and the
+        // data that stays.
         let pack_bytes = self.pack_bytes();
         let store_bytes = (pack_bytes + journal.stats().total_bytes + rest_bytes).min(used_bytes);
         let used_pack_bytes = pack_bytes.saturating_sub(chunks.store().counted_garbage_bytes());
         let expiring_bytes = chunks.store().expiring_bytes().min(used_pack_bytes);
         let data_bytes = used_pack_bytes - expiring_bytes;
-        // Garbage that the cleaner cannot free at present counts as internal.
+
+        // This is only the garbage that the cleaner can free at present. The rest counts as internal.
         let garbage_bytes = chunks.store().garbage_bytes();
         let snapshots_bytes = match snapshots_bytes_max.min(data_bytes) {
             0 => Some(0),
             bytes_max => self.snapshots_bytes.get(|bytes| bytes_max.min(*bytes)),
         };
+
         Some(DeviceParts {
             capacity_bytes: space.capacity_bytes,
             files_bytes: data_bytes - snapshots_bytes.unwrap_or(0),
@@ -144,7 +163,10 @@ impl SpaceMeter {
         self.store.get(|read| read.deleted.clone())
     }
 
-    /// The free space of the mount. `None` until a leader has reported the devices.
+    /// The free space of the mount. `None` without a mount, and until a leader has reported the devices.
+    ///
+    /// Like the next two methods, it polls once and never waits. `unconstrained` keeps tokio from answering
+    /// "not ready" only because the task has used up its budget.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
         tokio::task::unconstrained(self.vfs()?.free_bytes())
             .now_or_never()?
@@ -164,6 +186,7 @@ impl SpaceMeter {
             .ok()?
     }
 
+    /// The sizes of the volumes now and up to a week ago. Reads the metadata.
     pub(crate) fn files(&self) -> Result<FilesUse, KvError> {
         let running_s = self.sources.wear.running_s();
         let (growth_s, earlier) = self.history.lock().oldest(running_s).unzip();
@@ -192,6 +215,7 @@ impl SpaceMeter {
         Ok(saved.into_values().fold(0, u64::saturating_add))
     }
 
+    /// Runs `work` on a blocking thread, because it waits for the device.
     async fn on_thread<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T, MeterError> + Send + 'static,
@@ -233,7 +257,8 @@ impl SpaceMeter {
         let SpaceSources {
             layout, meta, wear, ..
         } = &self.sources;
-        let (running_s, mut history) = (wear.running_s(), self.history.lock().clone());
+        let running_s = wear.running_s();
+        let mut history = self.history.lock().clone();
         if history.is_due(running_s) {
             history.add(running_s, files::sizes(&meta.snapshot()?)?);
             self.history.lock().clone_from(&history);
@@ -242,27 +267,33 @@ impl SpaceMeter {
         Ok(())
     }
 
-    /// The sizes of the snapshots would count data that a clone or a partly overwritten file also uses.
+    /// Counts the bytes on this device that only snapshots use, chunk by chunk. Adding up the sizes of the
+    /// snapshots would also count data that a clone or a partly overwritten file still uses.
     async fn count_snapshots(self: &Arc<Self>) -> Result<u64, MeterError> {
         if self.on_thread(Self::snapshots_bytes_max).await? == 0 {
             return Ok(0);
         }
-        let (mut total, mut after) = (0, None);
+        let mut total = 0_u64;
+        let mut after = None;
         while let Some((bytes, last)) = self.on_thread(move |meter| meter.count_page(after)).await? {
-            (total, after) = (total + bytes, Some(last));
+            total += bytes;
+            after = Some(last);
         }
         Ok(total)
     }
 
-    /// Also returns the last chunk of the page.
+    /// Counts the next chunks after `after`. Returns their bytes and the last of them, or `None` at the end.
     fn count_page(&self, after: Option<ChunkId>) -> Result<Option<(u64, ChunkId)>, MeterError> {
         let page = self.sources.meta.reader().chunk_uses(after, PAGE_CHUNKS)?;
         let store = self.sources.chunks.store();
         let only_in_snapshots = |chunk: &ChunkUse| {
+            // Leave out what only expiring snapshots use, because that is a part of its own.
             let lasting_bytes = store
                 .lasting_bytes(chunk.id)
                 .or_else(|| store.used_bytes(chunk.id))?;
             let part = DecodedSize(chunk.only_in_snapshots(lasting_bytes));
+
+            // The metadata counts bytes before compression.
             Some(store.stored_size(chunk.id, part)?.0)
         };
         let bytes = page.iter().filter_map(only_in_snapshots).sum();

@@ -1,4 +1,7 @@
-//! The parts of one device.
+//! What uses the bytes of one device. `meter.rs` measures the parts, and the node report carries them.
+//!
+//! Snapshots that no person has named *expire*, also early when a write needs their space. So their data,
+//! like garbage, is *reusable*, and counts as available.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,14 +11,16 @@ pub struct DeviceParts {
     pub capacity_bytes: u64,
     /// Data that several files share counts once.
     pub files_bytes: u64,
-    /// Data that only snapshots use, of which one does not expire. Until the node has counted it, it is `null` and a part of `files_bytes`.
+    /// Data that only snapshots use, at least one of which does not expire. Until the node has counted it, it
+    /// is `null` and a part of `files_bytes`.
     pub snapshots_bytes: Option<u64>,
     /// The rest of the store: journal, metadata, caches and reserves.
     pub internal_bytes: u64,
     /// Deleted and overwritten data that the cleaner can free.
     pub garbage_bytes: u64,
-    /// Data that only expiring snapshots use. They give way when its space is needed.
+    /// Data that only expiring snapshots use.
     pub expiring_bytes: u64,
+    /// Everything on the device outside of the store.
     #[serde(rename = "other_programs_bytes")]
     pub other_processes_bytes: u64,
     /// Free blocks that the device's filesystem keeps for root or for itself.
@@ -26,7 +31,7 @@ pub struct DeviceParts {
 }
 
 impl DeviceParts {
-    /// Without the reusable bytes, which count as available.
+    /// What the store uses, without the reusable bytes.
     #[must_use]
     pub fn bramble_bytes(&self) -> u64 {
         self.data_bytes().saturating_add(self.internal_bytes)

@@ -1,4 +1,8 @@
-//! The answer of `bramble df`. `df --json` prints it, so fields may be added but never changed.
+//! Builds the answer of `bramble df` from a [`Status`] that was collected with the details of the space.
+//!
+//! It has a row for each device and for each volume. Its first sentence is the finding about the fullest
+//! device, or else the size of the data. `df --json` prints the report, so fields may be added but never
+//! changed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +17,7 @@ use crate::device_space::used_percent;
 use crate::document::{MemberStatus, Status};
 use crate::findings::{Finding, FindingKind};
 
-/// Only `directories` contains paths.
+/// Only `directories` contains paths, so the page can show the rest.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct SpaceReport {
     pub answer: String,
@@ -37,6 +41,7 @@ pub struct SpaceReport {
 pub struct DeviceRow {
     pub node: String,
     pub parts: Option<DeviceParts>,
+    /// Why `parts` is `null`.
     pub unknown_because: Option<&'static str>,
 }
 
@@ -63,7 +68,8 @@ impl MemberStatus {
 impl Status {
     #[must_use]
     pub fn space_report(&self) -> SpaceReport {
-        let (cluster, files) = (&self.cluster, self.files.as_ref());
+        let cluster = &self.cluster;
+        let files = self.files.as_ref();
         let mut report = SpaceReport {
             data_bytes: cluster.data_bytes,
             free_bytes: cluster.free_bytes,
@@ -72,11 +78,16 @@ impl Status {
             growth_s: files.and_then(|files| files.growth_s),
             ..SpaceReport::default()
         };
+
         let mut full = self.full_device_findings().into_iter();
-        (report.answer, report.advice) = match full.next() {
-            Some(fullest) => (fullest.text, fullest.advice),
-            None => (report.calm_answer(), String::new()),
-        };
+        match full.next() {
+            Some(fullest) => {
+                report.answer = fullest.text;
+                report.advice = fullest.advice;
+            }
+            None => report.answer = report.calm_answer(),
+        }
+
         report.notes.extend(full.map(|finding| finding.text));
         report.notes.extend(self.note_on_copies());
         report.notes.extend(report.expiring_sentence());
@@ -97,12 +108,16 @@ impl Status {
     /// The fullest device first.
     fn full_device_findings(&self) -> Vec<Finding> {
         let mut status = self.clone();
-        // The leader's figures are seconds old, and much older without a majority.
+
+        // Judge by the figures that the nodes have reported just now, which the table shows. The leader's are
+        // seconds old, and much older without a majority.
         for node in &mut status.cluster.nodes {
             if let Some(parts) = node.device_parts() {
-                (node.capacity_bytes, node.available_bytes) = (parts.capacity_bytes, parts.available_bytes());
+                node.capacity_bytes = parts.capacity_bytes;
+                node.available_bytes = parts.available_bytes();
             }
         }
+
         let mut findings = status.findings();
         findings.retain(|finding| matches!(finding.kind, FindingKind::DeviceFull | FindingKind::NoSpace));
         findings.sort_by_key(|finding| {
@@ -116,9 +131,11 @@ impl Status {
         findings
     }
 
-    /// Writes go on while one of three devices is full, but no other node can take its copies.
+    /// A note if one of exactly three devices with data will fill before the cluster does. Writes then go on,
+    /// but no other node can take the third copy.
     fn note_on_copies(&self) -> Option<String> {
-        let nodes: [_; 3] = Vec::from_iter(self.cluster.data_nodes()).try_into().ok()?;
+        let nodes: Vec<_> = self.cluster.data_nodes().collect();
+        let nodes: [_; 3] = nodes.try_into().ok()?;
         let free_space =
             |node: &MemberStatus| Some((node.device_parts()?.available_bytes(), node.name.clone()));
         let (bytes, name) = nodes.into_iter().filter_map(free_space).min()?;
@@ -142,6 +159,7 @@ fn device_row(node: &MemberStatus) -> DeviceRow {
     }
 }
 
+/// A row for each volume, and one for the files outside of volumes.
 fn files_rows(files: &FilesUse, nodes: &[MemberStatus]) -> Vec<FilesRow> {
     let row = |volume: Option<&String>| {
         let size = |sizes: &FileSizes| match volume {
@@ -150,7 +168,8 @@ fn files_rows(files: &FilesUse, nodes: &[MemberStatus]) -> Vec<FilesRow> {
         };
         let bytes = size(&files.now);
         // Several nodes can have the same file open.
-        let (mut deleted, mut open_on) = (BTreeMap::new(), BTreeSet::new());
+        let mut deleted = BTreeMap::new();
+        let mut open_on = BTreeSet::new();
         for node in nodes {
             let open = node
                 .report
@@ -161,6 +180,7 @@ fn files_rows(files: &FilesUse, nodes: &[MemberStatus]) -> Vec<FilesRow> {
                 open_on.insert(node.name.clone());
             }
         }
+
         let saved = volume.and_then(|name| files.snapshots_bytes_max.get(name));
         FilesRow {
             volume: volume.cloned(),
@@ -174,8 +194,14 @@ fn files_rows(files: &FilesUse, nodes: &[MemberStatus]) -> Vec<FilesRow> {
             open_on,
         }
     };
+
     // Snapshots outlive their volume.
-    let names = BTreeSet::from_iter(files.now.volumes.keys().chain(files.snapshots_bytes_max.keys()));
+    let names: BTreeSet<_> = files
+        .now
+        .volumes
+        .keys()
+        .chain(files.snapshots_bytes_max.keys())
+        .collect();
     let mut rows: Vec<_> = names.into_iter().map(Some).chain([None]).map(row).collect();
     rows.sort_by_key(|row| Reverse(row.bytes.saturating_add(row.snapshots_bytes_max)));
     rows

@@ -1,4 +1,5 @@
-//! The sentences and tables of `bramble df`.
+//! Formats a [`SpaceReport`] as the sentences and tables of `bramble df`. The page and `volume ls` use some
+//! of the sentences too.
 
 use std::iter::once;
 
@@ -7,7 +8,7 @@ use bramble_base::human::{DAY_S, human_bytes, human_table, human_time, printable
 use super::parts::DeviceParts;
 use super::report::{DeviceRow, FilesRow, SpaceReport};
 
-/// The smaller volumes share one more row.
+/// The table lists so many volumes. The smaller ones share one more row.
 const FILES_ROWS_MAX: usize = 15;
 /// `volume ls` and the page do not mention less than this.
 pub(crate) const NOTED_BYTES_MIN: u64 = 1 << 20;
@@ -27,6 +28,7 @@ impl SpaceReport {
         }
     }
 
+    /// The first sentences while no device needs attention.
     pub(super) fn calm_answer(&self) -> String {
         let largest = self
             .files
@@ -59,12 +61,16 @@ impl SpaceReport {
             let bytes = Some(row.parts?.saved_bytes).filter(|bytes| *bytes >= NOTED_BYTES_MIN)?;
             Some((human_bytes(bytes), row.node.clone()))
         };
-        let savings = Vec::from_iter(self.devices.iter().filter_map(saving));
+        let savings: Vec<_> = self.devices.iter().filter_map(saving).collect();
+
         let (first, _) = savings.first()?;
         if savings.len() == self.devices.len() && savings.iter().all(|(size, _)| size == first) {
             return Some(format!("Compression saves {first} on each device."));
         }
-        let savings = Vec::from_iter(savings.iter().map(|(size, node)| format!("{size} on {node}")));
+        let savings: Vec<_> = savings
+            .iter()
+            .map(|(size, node)| format!("{size} on {node}"))
+            .collect();
         Some(format!("Compression saves {}.", savings.join(", ")))
     }
 
@@ -87,8 +93,10 @@ impl SpaceReport {
         let growth = match self.growth_s {
             None => "GROWTH".to_owned(),
             Some(span_s) if span_s < 2 * DAY_S => format!("last {}", human_time(span_s)),
+            // Adding half a day rounds to the nearest day.
             Some(span_s) => format!("last {}", human_time(span_s.saturating_add(DAY_S / 2))),
         };
+
         let mut table =
             vec![["FILES", "NOW", &growth, "SNAPSHOTS", "DELETED, STILL OPEN"].map(str::to_uppercase)];
         let (shown, rest) = self.files.split_at(self.files.len().min(FILES_ROWS_MAX));
@@ -116,6 +124,7 @@ impl SpaceReport {
             blocks.push(human_table(&self.files_table(), "  "));
         }
         blocks.push(self.directories_text());
+
         let unknown =
             |row: &DeviceRow| Some(format!("{} has no figures: {}.", row.node, row.unknown_because?));
         blocks.push(lines(
@@ -138,6 +147,7 @@ impl SpaceReport {
                 format!("{bound}{}", used.inodes),
             ]
         }));
+
         let mut text = human_table(&table, "  ");
         if let more @ 1.. = self.directories.len().saturating_sub(FILES_ROWS_MAX) {
             text += &format!("`bramble df --json` lists {more} more.\n");
@@ -160,7 +170,8 @@ impl SpaceReport {
                 ));
             }
             if row.deleted_open_bytes >= NOTED_BYTES_MIN {
-                let (location, deleted) = (row.location(), row.deleted_text());
+                let location = row.location();
+                let deleted = row.deleted_text();
                 notes.push(format!(
                     "The use {location} includes deleted files that are still open: {deleted}."
                 ));
@@ -188,6 +199,7 @@ impl DeviceRow {
 }
 
 impl FilesRow {
+    /// The sum of several rows.
     fn total(rows: &[Self]) -> Self {
         let sum = |part: fn(&Self) -> u64| rows.iter().map(part).fold(0, u64::saturating_add);
         Self {
@@ -211,7 +223,8 @@ impl FilesRow {
 
     fn deleted_text(&self) -> String {
         let size = human_bytes(self.deleted_open_bytes);
-        match Vec::from_iter(&self.open_on).as_slice() {
+        let nodes: Vec<_> = self.open_on.iter().collect();
+        match nodes.as_slice() {
             [] => "-".into(),
             [node] => format!("{size} on {node}"),
             [first, second] => format!("{size} on {first} and {second}"),

@@ -1,4 +1,5 @@
-//! When each volume was last saved and last proven.
+//! The lines about backups in `status` and on the page: when each volume was last saved, and when a trial
+//! restore has last proven its backup.
 
 use bramble_backup::{VolumeBackupStatus, shown_backup_name};
 use bramble_base::human::{human_table, human_time};
@@ -6,7 +7,8 @@ use bramble_base::human::{human_table, human_time};
 use crate::document::Status;
 
 impl Status {
-    /// The clock of the node that recorded the time can be ahead.
+    /// Seconds from the wall time `at_s` to this status. 0 for a later time, because the clock of the node
+    /// that recorded it can be ahead.
     pub fn age_s(&self, at_s: i64) -> u64 {
         u64::try_from(self.at_s.saturating_sub(at_s)).unwrap_or(0)
     }
@@ -26,7 +28,8 @@ impl Status {
 
     /// Such as `pi-2 is saving web`.
     pub fn backup_activity(&self) -> Option<String> {
-        let (node, step) = (self.backups.running_on.as_ref()?, self.backups.step.as_ref()?);
+        let node = self.backups.running_on.as_ref()?;
+        let step = self.backups.step.as_ref()?;
         Some(format!("{node} is {step}"))
     }
 
@@ -35,6 +38,7 @@ impl Status {
         let Some(repository) = &self.backups.repository else {
             return String::new();
         };
+
         let activity = self.backup_activity().map(|activity| format!("; {activity}"));
         let heading = format!("backups   to {repository}{}\n", activity.unwrap_or_default());
         let volumes = self.backups.parts();

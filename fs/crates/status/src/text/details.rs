@@ -1,4 +1,7 @@
-//! The long output of `status`.
+//! The output of `status --verbose`: the cluster, a table of the nodes, the parts of this node, and all
+//! warnings.
+//!
+//! Each line begins with a label of ten columns. The text has paths, so it is only for root.
 
 use std::fmt::Write as _;
 
@@ -7,7 +10,7 @@ use bramble_base::human::{human_bytes, human_millis, human_table, human_time};
 use crate::commit::version_text;
 use crate::document::{DeviceStatus, MachineFacts, MeasuredStatus, Status, WearStatus, WebStatus};
 use crate::findings::FindingKind;
-use crate::host::SwarmView;
+use crate::host::{Audience, SwarmView};
 use crate::outlook::FaultTolerance;
 
 /// Files and directories with damaged data that the text lists.
@@ -42,6 +45,8 @@ impl Status {
             cluster.inodes,
             human_bytes(cluster.data_bytes)
         );
+
+        // The sites.
         let hint = cluster.swarm().and_then(SwarmView::slow_check_hint);
         for line in cluster
             .host_lines()
@@ -51,6 +56,8 @@ impl Status {
         {
             let _ = writeln!(text, "sites     {line}");
         }
+
+        // This node's mount and version.
         let mounted = if self.node.mounted {
             "mounted"
         } else {
@@ -73,13 +80,17 @@ impl Status {
                 nodes => writeln!(text, "features  level {level}, held back by {}", nodes.join(", ")),
             };
         }
+
+        // The tables of the nodes and of the services.
         text.push('\n');
         text.push_str(&self.nodes_table());
-        let mut services = cluster.service_rows(true);
+        let mut services = cluster.service_rows(Audience::Root);
         if !services.is_empty() {
             services.insert(0, ["SERVICE", "STATE", "MACHINE", "FILES"].map(String::from));
             let _ = write!(text, "\n{}", human_table(&services, "   "));
         }
+
+        // The parts of this node.
         let _ = writeln!(
             text,
             "\nlog       entries {} to {}, applied {}; journal {} in {} + {} segments, sync {}",
@@ -144,6 +155,8 @@ impl Status {
             );
         }
         let _ = writeln!(text, "page      {}", self.web.line());
+
+        // The device and the machine of each node.
         for node in &self.cluster.nodes {
             if let Some(device) = node
                 .report
@@ -159,6 +172,8 @@ impl Status {
             }
         }
         text.push_str(&self.machine_lines());
+
+        // Alerts, snapshots and backups.
         let targets: Vec<_> = self
             .alerts
             .targets
@@ -176,6 +191,8 @@ impl Status {
             Some(_) => text.push_str(&self.backup_lines()),
             None => text.push_str("backups   are off: see `bramble backup --help`\n"),
         }
+
+        // What needs attention.
         if self.node.draining {
             text.push_str("DRAINING  this node gives leadership and the virtual address away; `bramble drain --undo` ends that\n");
         }
@@ -200,9 +217,12 @@ impl Status {
                 .report
                 .as_ref()
                 .and_then(|report| report.wear.has_write_cache);
-            let cache = has_cache.map(|has_cache| match has_cache {
-                true => "the device reports a write cache, which fsync flushes",
-                false => "the device reports no write cache. If it hides one, a power cut can lose synced data: see HARDWARE.md",
+            let cache = has_cache.map(|has_cache| {
+                if has_cache {
+                    "the device reports a write cache, which fsync flushes"
+                } else {
+                    "the device reports no write cache. If it hides one, a power cut can lose synced data: see HARDWARE.md"
+                }
             });
             let notes = node.machine.iter().flat_map(MachineFacts::notes);
             for note in notes.chain(cache.map(str::to_owned)) {
@@ -212,12 +232,15 @@ impl Status {
         text
     }
 
-    /// The nodes that are away, and the defects that the lines above do not show.
+    /// Further warnings for the end of the text: nodes that are away, other versions, and damaged chunks.
     pub(crate) fn problems(&self) -> Vec<String> {
         let away = self.cluster.nodes.iter().filter(|node| !node.reachable);
-        let away = away.map(|node| match node.lacks_device {
-            true => format!("the device of {} has failed", node.name),
-            false => format!("{} ({}) cannot be reached", node.name, node.listen),
+        let away = away.map(|node| {
+            if node.lacks_device {
+                format!("the device of {} has failed", node.name)
+            } else {
+                format!("{} ({}) cannot be reached", node.name, node.listen)
+            }
         });
         let defects = self.all_findings().into_iter().filter(|finding| {
             matches!(
@@ -335,7 +358,8 @@ impl DeviceStatus {
         let found = self.found.as_ref().map_or("not measured".to_owned(), cost);
         let mut line = format!("found {found}; now {}", cost(&self.now));
         if self.batch_bytes > 0 {
-            let (batch, inline) = (human_bytes(self.batch_bytes), human_bytes(self.inline_bytes_max));
+            let batch = human_bytes(self.batch_bytes);
+            let inline = human_bytes(self.inline_bytes_max);
             line.push_str(&format!("; batches of {batch}, in the log up to {inline}"));
         }
         line

@@ -1,4 +1,5 @@
-//! The status as text, for the command line.
+//! The status as text, for the command line: `summary.rs` for `status`, `details.rs` for `status --verbose`,
+//! and `scrubbing.rs` for `scrub`. Both forms of `status` have the lines of `backups.rs`.
 
 mod backups;
 mod details;

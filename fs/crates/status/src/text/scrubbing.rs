@@ -14,6 +14,7 @@ impl Status {
         let mut text = String::new();
         // Writing to a String cannot fail.
         let _ = if scrub.is_under_way() {
+            // The scrub counts bytes before compression.
             let decoded_bytes = self.chunks.live_bytes.saturating_add(self.chunks.saved_bytes);
             let percent = scrub.pass.read_bytes.saturating_mul(100) / decoded_bytes.max(1);
             writeln!(
@@ -25,6 +26,7 @@ impl Status {
         } else {
             writeln!(text, "running   no; `bramble scrub --now` starts one")
         };
+
         let _ = match &scrub.last {
             Some(last) if scrub.is_under_way() => writeln!(text, "last one  {}", findings(last)),
             Some(last) => {
@@ -33,6 +35,7 @@ impl Status {
             }
             None => writeln!(text, "last one  unknown"),
         };
+
         let _ = match self.metadata.read_s_ago {
             Some(ago) => writeln!(text, "metadata  last read {} ago", human_time(ago)),
             None => writeln!(text, "metadata  not read since the daemon started"),

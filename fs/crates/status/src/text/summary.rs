@@ -1,4 +1,5 @@
-//! The short output of `status`: one word, what is wrong, what to do about it, and a line for each node.
+//! The short output of `status`: one word for the urgency, what is wrong, what to do about it, and a line for
+//! each node. The page shows the same state of each node.
 
 use std::fmt::Write as _;
 
@@ -15,6 +16,7 @@ impl Status {
         let urgency = Urgency::of(&findings);
         let word = urgency.word();
         let indent = " ".repeat(word.len() + 1);
+
         let mut text = format!("{word}:");
         if let Some(first) = findings.first() {
             let _ = write!(text, " {}", first.text);
@@ -23,6 +25,8 @@ impl Status {
             let _ = write!(text, " {state}");
         }
         text.push('\n');
+
+        // The first line has the text of the first finding, so only its advice is left.
         for (i, finding) in findings.iter().enumerate() {
             let what = if i == 0 { "" } else { finding.text.as_str() };
             let line = [what, &finding.advice].join(" ");
@@ -44,6 +48,7 @@ impl Status {
         let mut rows = vec![["NODE", "STATE", "DEVICE", "SYNC", ""].map(String::from)];
         rows.extend(self.cluster.nodes.iter().map(summary_row));
         text.push_str(&human_table(&rows, "   "));
+
         let mut hosts = self.cluster.host_lines();
         hosts.extend(self.cluster.image_lines());
         if !hosts.is_empty() {
@@ -76,6 +81,7 @@ pub(crate) fn node_row(node: &MemberStatus) -> [String; 3] {
         let state = if node.lacks_device { "NO DEVICE" } else { "AWAY" };
         return [node.name.clone(), state.into(), seen];
     }
+
     let mut state = "up".to_owned();
     if let Some(role) = node.role_without_data() {
         let _ = write!(state, ", {role}");
@@ -101,6 +107,7 @@ pub(crate) fn node_row(node: &MemberStatus) -> [String; 3] {
     if node.handoff_copies > 0 {
         let _ = write!(state, ", keeps {} chunks for others", node.handoff_copies);
     }
+
     let used = used_percent(node).map_or_else(String::new, |percent| {
         format!("{percent:>2} % of {} used", human_bytes(node.capacity_bytes))
     });

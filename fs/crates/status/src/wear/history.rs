@@ -1,4 +1,15 @@
-//! The history of a device, and the trends in it. It counts running time, because a Pi's wall clock can jump.
+//! The history of a device, and the trends in it: do its syncs get slower, does damage recur, and when will
+//! it be full?
+//!
+//! Each node report adds a reading. Readings add up to *samples* of half an hour, and 48 samples make a
+//! *day*. The history keeps the samples of one day for the charts, the last eight days for the trends, and
+//! the sync times of the first week for comparison.
+//!
+//! A trend must not follow the load. So a day's sync time is that of its fastest sample, its used space is
+//! its lowest, and the growth is that of the median day. A nightly dump or one large copy then changes
+//! nothing. The price is that a device which stalls only now and then is not reported.
+//!
+//! All durations count the time in which the daemon ran, because a Pi's wall clock can jump.
 
 use std::collections::VecDeque;
 
@@ -14,9 +25,10 @@ const SAMPLES_A_DAY: usize = (DAY_S / SAMPLE_S) as usize;
 const SAMPLE_SYNCS_MIN: u64 = 10;
 /// For this many days with syncs, a device counts as new.
 const NEW_DAYS: usize = 7;
-/// Seven differences between days.
+/// Eight days give seven differences between days.
 const DAYS_KEPT: usize = 8;
-/// With this many differences, the median ignores a copy that ran over one night.
+/// A forecast needs so many differences. Their median then ignores a copy that ran over one night, and so
+/// touched two days.
 const GROWTH_DAYS_MIN: usize = 5;
 const REPAIRS_KEPT_S: u64 = 365 * DAY_S;
 
@@ -38,8 +50,10 @@ pub struct DaemonCounters {
 pub(super) struct DeviceHistory {
     /// Distinguishes the histories of two stores that had the same path.
     pub(super) id: String,
+    /// The serial number of the device, if it has one.
     pub(super) serial: Option<String>,
     pub(super) boot_id: String,
+    /// Changes when the device is plugged in again. As after a boot, the kernel's counter then begins at 0.
     pub(super) attachment: String,
     /// The last reading of the kernel's counter, in this boot and attachment.
     pub(super) kernel_written_bytes: u64,
@@ -56,7 +70,9 @@ pub(super) struct DeviceHistory {
     filesystem_error_s: Option<u64>,
     /// The sync times of the first days.
     new_syncs_us: Vec<u64>,
+    /// The sample in progress.
     sample: DeviceSample,
+    /// The complete samples, the oldest first.
     samples: VecDeque<DeviceSample>,
     /// Complete samples since the last day has ended.
     samples_today: u8,
@@ -74,7 +90,8 @@ struct DeviceDay {
 }
 
 impl DeviceHistory {
-    /// Adds the time between two readings. Returns whether the history should be saved now.
+    /// Adds the time between two readings. `kernel_written_bytes` counts the writes of all processes. Without
+    /// it, only the daemon's own count. Returns whether the history should be saved now.
     pub(super) fn advance(
         &mut self,
         before: &DaemonCounters,
@@ -86,11 +103,11 @@ impl DeviceHistory {
             Some(total) => total.saturating_sub(std::mem::replace(&mut self.kernel_written_bytes, total)),
             None => grown(|counters| counters.written_bytes),
         };
-        let (elapsed_s, repaired) = (
-            grown(|counters| counters.now_s),
-            grown(|counters| counters.chunks_repaired),
-        );
-        // A chart draws a sample back from its end, so no sample may span a long stop.
+        let elapsed_s = grown(|counters| counters.now_s);
+        let repaired = grown(|counters| counters.chunks_repaired);
+
+        // The wall clock shows how long the daemon did not run. After a long stop, begin a new sample,
+        // because a chart draws each sample back from its end.
         let stopped_s = self
             .sample
             .end_s
@@ -99,6 +116,7 @@ impl DeviceHistory {
             self.end_sample();
         }
         self.sample.end_s = Some(now.wall_s);
+
         for (sum, more) in [
             (&mut self.running_s, elapsed_s),
             (&mut self.written_bytes, written_bytes),
@@ -128,6 +146,7 @@ impl DeviceHistory {
                 .add_between(&before, after);
         }
         self.sample.used_bytes = now.space.capacity_bytes.saturating_sub(now.space.available_bytes);
+
         if repaired > 0 {
             self.note_repair();
         }
@@ -138,21 +157,24 @@ impl DeviceHistory {
         is_complete || repaired > 0
     }
 
-    /// Returns whether the count has changed. Errors before the first reading may be years old.
+    /// Takes ext4's count of errors, and returns whether it has changed. The first reading is no change,
+    /// because its errors may be years old.
     pub(super) fn note_filesystem_errors(&mut self, count: u64) -> bool {
         let has_changed = self
             .filesystem_errors
             .replace(count)
             .is_some_and(|before| before != count);
         if has_changed {
-            // fsck sets the count to 0, so a smaller count also means new errors.
+            // fsck sets the count to 0. So any other change means new errors, even if the count is smaller
+            // than before.
             self.filesystem_error_s = (count > 0).then_some(self.running_s);
         }
         has_changed
     }
 
     pub(super) fn note_repair(&mut self) {
-        // One fault often damages many chunks, which a scrub then finds one by one.
+        // Count at most one repair a day. One fault often damages many chunks, which a scrub then finds one
+        // by one.
         if self.repaired_s_ago().is_none_or(|ago_s| ago_s >= DAY_S) {
             self.repairs_s.push(self.running_s);
         }
@@ -184,9 +206,15 @@ impl DeviceHistory {
                 .map(|sample| sample.written_bytes)
                 .fold(0, u64::saturating_add),
             used_bytes: samples().map(|sample| sample.used_bytes).min().unwrap_or(0),
-            // If syncs happen only during a nightly job, they measure that job.
-            sync_us: fastest_us.filter(|_| busy().count() >= SAMPLES_A_DAY / 2),
+            // Half of the day must have had syncs. If they happen only during a nightly job, they measure
+            // that job.
+            sync_us: if busy().count() >= SAMPLES_A_DAY / 2 {
+                fastest_us
+            } else {
+                None
+            },
         };
+
         if self.new_syncs_us.len() < NEW_DAYS {
             self.new_syncs_us.extend(day.sync_us);
         }
@@ -195,7 +223,7 @@ impl DeviceHistory {
             .retain(|at_s| self.running_s.saturating_sub(*at_s) < REPAIRS_KEPT_S);
     }
 
-    /// The median, so that one large copy is no trend.
+    /// The median growth of the used space, so that one large copy is no trend.
     fn growth_bytes_per_day(&self) -> Option<u64> {
         let pairs = self.days.iter().zip(self.days.iter().skip(1));
         let mut growths: Vec<_> = pairs
@@ -216,7 +244,12 @@ impl DeviceHistory {
             running_s: self.running_s,
             written_bytes: self.written_bytes,
             written_bytes_per_day: week_bytes.checked_div(self.days.len() as u64),
-            sync_new_us: self.new_syncs_us.iter().copied().max().filter(|_| !is_new),
+            // The slowest day of the first week, so that a later day is compared with a cautious value.
+            sync_new_us: if is_new {
+                None
+            } else {
+                self.new_syncs_us.iter().copied().max()
+            },
             sync_day_us: self.days.iter().rev().find_map(|day| day.sync_us),
             chunks_repaired: self.chunks_repaired,
             repair_days: self.repairs_s.len() as u64,

@@ -1,7 +1,12 @@
-//! Keeps the history of the device across restarts and boots.
+//! Keeps the history of the device (`history.rs`) across restarts and boots.
 //!
-//! The store gets the history twice an hour. A copy in the machine's memory gets each reading before anybody sees it. So
-//! no counter goes back when the daemon crashes, and monitoring does not wear the device.
+//! Monitoring systems need counters that never go back, but saving each reading would wear the device that it
+//! watches. So the store gets the history only twice an hour, and after a repair or a new error. A copy in
+//! the machine's memory, under /run, gets each reading before anybody sees it, and the next daemon continues
+//! from that copy.
+//!
+//! A power cut loses up to half an hour. So does a crash of the daemon where /run is not in memory, as in
+//! many containers, because there is no copy then.
 
 use std::sync::Arc;
 
@@ -18,6 +23,7 @@ use crate::document::{NodeTimes, WearStatus};
 pub struct WearRecorder {
     /// Locked while the file is written.
     store: Mutex<Layout>,
+    /// The directory for the copy in memory.
     memory: Option<Layout>,
     device: Option<BlockDevice>,
     /// The history, and the last reading in it.
@@ -38,30 +44,41 @@ impl WearRecorder {
         clock: &dyn Clock,
     ) -> Self {
         let serial = device.as_ref().and_then(BlockDevice::serial);
-        // The store may have been copied to another device.
+
+        // Another serial number means that the store was copied to another device, whose history begins now.
         let known =
             load(&store, memory.as_ref()).filter(|history| serial.is_none() || history.serial == serial);
         let is_new = known.is_none();
         let mut history = known.unwrap_or_default();
+
+        // The kernel's counter begins at 0 after a boot, and when the device is plugged in again.
         let attachment = device.as_ref().map(BlockDevice::attachment).unwrap_or_default();
         if history.boot_id != boot_id || history.attachment != attachment {
             history.kernel_written_bytes = 0;
         }
         if history.boot_id != boot_id {
-            // A power cut has lost the last counts. Monitoring systems understand a restart at zero, but no step back.
+            // A power cut may have lost the last counts. Monitoring systems understand a restart at zero, but
+            // no small step back.
             history.times = NodeTimes::default();
         }
+
         if is_new {
             let now = clock.wall();
-            (history.id, history.serial) = (format!("{}.{:09}", now.sec, now.nsec), serial);
+            history.id = format!("{}.{:09}", now.sec, now.nsec);
+            history.serial = serial;
+
+            // The device had a life before this store. Begin with what the kernel or its filesystem has
+            // counted.
             history.kernel_written_bytes = device.as_ref().and_then(BlockDevice::written_bytes).unwrap_or(0);
             let earlier_bytes = device.as_ref().and_then(BlockDevice::filesystem_written_bytes);
             history.written_bytes = history.kernel_written_bytes.max(earlier_bytes.unwrap_or(0));
         } else if store_repaired_at_s.is_some() && store_repaired_at_s != history.store_repaired_at_s {
             history.note_repair();
         }
-        (history.boot_id, history.attachment) = (boot_id, attachment);
+        history.boot_id = boot_id;
+        history.attachment = attachment;
         history.store_repaired_at_s = store_repaired_at_s;
+
         let start = DaemonCounters {
             now_s: clock.monotonic().since_start().as_secs(),
             ..DaemonCounters::default()
@@ -82,7 +99,8 @@ impl WearRecorder {
     /// Adds a reading, and returns the totals. `read` runs under a lock, so that readings arrive in order.
     pub fn record(&self, read: impl FnOnce() -> DaemonCounters) -> (NodeTimes, WearStatus) {
         let (history, last) = &mut *self.state.lock();
-        let (now, device) = (read(), self.device.as_ref());
+        let now = read();
+        let device = self.device.as_ref();
         if history.advance(last, &now, device.and_then(BlockDevice::written_bytes)) {
             self.unsaved.notify_one();
         }
@@ -91,11 +109,13 @@ impl WearRecorder {
             self.unsaved.notify_one();
         }
         *last = now;
+
         if let Some(memory) = &self.memory
             && let Err(error) = files::replace_json(&**memory.disk(), &memory.wear(), history)
         {
             tracing::debug!(%error, "cannot keep the counters for the next daemon");
         }
+
         let wear = WearStatus {
             filesystem_errors,
             life_used_percent: device.and_then(BlockDevice::life_used_percent),
@@ -128,6 +148,7 @@ impl WearRecorder {
     }
 }
 
+/// The history in the store, or its copy in memory if that belongs to the same store and is not older.
 fn load(store: &Layout, memory: Option<&Layout>) -> Option<DeviceHistory> {
     let read = |layout: &Layout| files::read_json::<DeviceHistory>(&**layout.disk(), &layout.wear());
     let saved = read(store)?;

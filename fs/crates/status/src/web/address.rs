@@ -1,4 +1,7 @@
-//! Chooses the address of the HTTP server.
+//! Chooses the address of the HTTP server, from the variable `BRAMBLE_WEB` and the node's own address.
+//!
+//! The variable can be on or off, a port, an IP address, or both. A wrong value leaves the server off,
+//! because the administrator may have wanted to restrict it.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -18,6 +21,7 @@ pub(super) fn choose(setting: &str, node: &NodeAddress) -> Result<Option<SocketA
     let text = parse::keyword(setting);
     let text = text.trim_start_matches("http://").trim_end_matches('/');
     let text = text.replace("localhost", "127.0.0.1");
+
     let on_port = |port| SocketAddr::new(default_ip(node), port);
     let address = match parse::boolean(&text) {
         Ok(is_on) => return Ok(is_on.then(|| on_port(WEB_PORT))),
@@ -29,24 +33,26 @@ pub(super) fn choose(setting: &str, node: &NodeAddress) -> Result<Option<SocketA
             port.or(with_ip).or_else(|_| text.parse()).ok()
         }
     };
+
     let usable = address.filter(|address| address.port() != 0);
     usable
         .map(Some)
         .ok_or_else(|| WebSettingError(setting.to_owned()))
 }
 
-/// A wrong setting leaves the server off, because the administrator may have wanted to restrict it.
+/// The text of a warning if `setting` is no valid value of [`WEB_VARIABLE`].
 #[must_use]
 pub fn setting_warning(setting: &str) -> Option<String> {
     let any_node = SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into();
     choose(setting, &any_node).err().map(|error| error.to_string())
 }
 
-/// The virtual address comes and goes, so the server needs a wildcard address.
+/// A wildcard address, because the page should also answer on the virtual address, which comes and goes. A
+/// node on the loopback interface keeps its page there.
 fn default_ip(node: &NodeAddress) -> IpAddr {
     match node {
         NodeAddress::Ip(node) if node.ip().is_loopback() => node.ip(),
-        // A machine in a private IPv4 network often has a public IPv6 address too.
+        // Only IPv4, because a machine in a private IPv4 network often has a public IPv6 address too.
         NodeAddress::Ip(SocketAddr::V4(_)) => Ipv4Addr::UNSPECIFIED.into(),
         _ => Ipv6Addr::UNSPECIFIED.into(),
     }

@@ -1,4 +1,5 @@
-//! The axes of the page's charts.
+//! The axes of the page's charts: a time axis that ends now, and the scale of the values. Both choose their
+//! length so that the labels are round.
 
 use bramble_base::human::calendar::format_time;
 use bramble_base::human::{DAY_S, HOUR_S, human_bytes};
@@ -44,6 +45,8 @@ impl TimeAxis {
     pub(super) fn draw(&self, html: &mut Html) {
         let step_s = self.span_s / TICKS;
         let pattern = if step_s < DAY_S { "%H:%M" } else { "%-d %b" };
+
+        // The age of the newest round time, at which the first tick stands.
         let newest_s = self.end_s.rem_euclid(step_s.cast_signed()).cast_unsigned();
         for age_s in (0..TICKS).map(|tick| newest_s + tick * step_s) {
             let x = percent(self.position(age_s).unwrap_or(0));
@@ -67,7 +70,7 @@ pub(super) enum ChartUnit {
 }
 
 impl ChartUnit {
-    /// A value of at least `peak` that is round, and whose half is round too.
+    /// The upper end of the value axis: at least `peak`, round, and with a round half.
     pub(super) fn top(self, peak: u64) -> u64 {
         let (base, peak) = match self {
             Self::Microseconds => (1000_u64, peak.max(1000)),

@@ -1,4 +1,9 @@
-//! Shares one collection of the status between all requests for a view.
+//! Shares one collection of the status between all requests for the page, and one between those for the
+//! metrics.
+//!
+//! A collection asks every node, and anybody in the network can send requests. So each view keeps its last
+//! body for a few seconds. The view's lock is held during a collection, so requests that arrive meanwhile
+//! wait for it, and start no other one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +19,7 @@ use tokio::time::Instant;
 use super::{metrics, page};
 use crate::Status;
 
-/// A collection asks every node, so the server repeats its answers for this time.
+/// The server repeats an answer for this time.
 pub(super) const STATUS_AGE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, PartialEq)]
@@ -45,7 +50,7 @@ impl WebView {
 
 pub(super) struct StatusCache {
     collect: Box<dyn Fn(StatusDetails) -> BoxFuture<'static, Status> + Send + Sync>,
-    /// In the order of [`WebView`].
+    /// The last body of each view with its time, in the order of [`WebView`].
     latest: [Mutex<Option<(Instant, Bytes)>>; 2],
 }
 
@@ -60,7 +65,8 @@ impl StatusCache {
     }
 
     pub(super) async fn get(self: Arc<Self>, view: WebView) -> Bytes {
-        // Otherwise each client that hangs up early would cause another collection.
+        // The collection goes on if the client hangs up. Otherwise each client that hangs up early would
+        // cause another one.
         task::outlive_caller(async move {
             let mut latest = self.latest[view as usize].lock().await;
             if let Some((collected_at, body)) = &*latest
@@ -68,6 +74,7 @@ impl StatusCache {
             {
                 return body.clone();
             }
+
             let body = Bytes::from(view.render(&(self.collect)(view.details()).await));
             *latest = Some((Instant::now(), body.clone()));
             body

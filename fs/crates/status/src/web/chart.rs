@@ -1,4 +1,8 @@
-//! Draws the page's bars and charts as SVG.
+//! Draws the page's bars and line charts as SVG.
+//!
+//! A chart has one line for each node, from the half-hour samples of its device (`wear/history.rs`). The
+//! nodes' clocks may differ, so a sample is placed by its *age*: the durations of all newer samples, and of
+//! the pauses between them.
 
 use std::fmt::Write as _;
 
@@ -13,7 +17,7 @@ const HEIGHT: u64 = 1000;
 const COLORS: usize = 12;
 /// A longer time between two samples interrupts the line.
 const PAUSE_S_MAX: u64 = 300;
-/// One burst in a shorter sample would set the scale of the whole day.
+/// Shorter samples are not drawn, because one burst in them would set the scale of the whole day.
 const SAMPLE_S_MIN: u64 = 60;
 
 /// A horizontal bar. Each part has a class of the style sheet.
@@ -43,6 +47,7 @@ pub(super) struct ChartLine<'a> {
 }
 
 impl<'a> ChartLine<'a> {
+    /// From the node's report, or else from its last answer. `index` chooses the colour.
     pub(super) fn of(index: usize, node: &'a MemberStatus) -> Option<Self> {
         let present = node.report.as_ref().map(|report| (0, &report.wear.samples));
         let (age_s, samples) = present.or(node.last_seen.as_ref().map(|seen| (seen.age_s, &seen.samples)))?;
@@ -54,14 +59,17 @@ impl<'a> ChartLine<'a> {
         })
     }
 
-    /// Whether the line will soon leave the charts of the last day.
+    /// Whether the node has been away for so long that its line will soon leave the charts of the last day.
+    /// The page then gives it charts of its own.
     pub(super) fn is_old(&self) -> bool {
         self.age_s > 12 * HOUR_S
     }
 
     /// The samples with the age of their middle, the newest first. `None` stands for a time when the node did not run.
     fn dated(&self) -> Vec<Option<(u64, &DeviceSample)>> {
-        let (mut dated, mut age_s, mut next_start_s) = (Vec::new(), self.age_s, None::<i64>);
+        let mut dated = Vec::new();
+        let mut age_s = self.age_s;
+        let mut next_start_s = None::<i64>;
         for sample in self.samples.iter().rev() {
             // The node's clock may be wrong, so it gives only the lengths of the pauses.
             let pause_s = next_start_s
@@ -138,6 +146,7 @@ impl LineChart {
             "<svg viewBox='0 0 {} {}' preserveAspectRatio=none>",
             &[&WIDTH, &HEIGHT],
         );
+
         for (line, points) in lines.iter().zip(&points) {
             let (path, dots) = paths(points, top);
             html.add(
@@ -145,6 +154,7 @@ impl LineChart {
                 &[&line.color, &line.name, &path, &dots],
             );
         }
+
         html.markup("</svg></svg></div><p class=keys>");
         for line in lines {
             html.add("<span><i class='c{}'></i>{}</span> ", &[&line.color, &line.name]);
@@ -163,7 +173,8 @@ impl LineChart {
 
 /// The line, and a dot at the newer end of each piece. The dot also shows a piece with a single point.
 fn paths(points: &[ChartPoint], top: u64) -> (String, String) {
-    let (mut path, mut dots) = (String::new(), String::new());
+    let mut path = String::new();
+    let mut dots = String::new();
     for piece in points.split(Option::is_none) {
         for (index, (x, value)) in piece.iter().flatten().enumerate() {
             let y = HEIGHT - scaled(*value, top, HEIGHT);

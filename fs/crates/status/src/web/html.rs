@@ -1,10 +1,14 @@
-//! Writes HTML. Tags and attribute names must be constants, and all other text is escaped.
+//! Writes HTML so that no name from the cluster can become markup.
+//!
+//! Markup must be a `&'static str`, which means that it stands in the source. All other text goes in as a
+//! value, and is escaped.
 
 #[derive(Default)]
 pub(super) struct Html(String);
 
 impl Html {
-    /// Fills each `{}` of `markup` with the next of `values`. Attributes with a value need quotes.
+    /// Fills each `{}` of `markup` with the next of `values`, escaped. A `{}` in an attribute must stand
+    /// between quotes, because spaces are not escaped.
     pub(super) fn add(&mut self, markup: &'static str, values: &[&dyn ToString]) {
         debug_assert_eq!(markup.matches("{}").count(), values.len(), "{markup}");
         let mut values = values.iter();

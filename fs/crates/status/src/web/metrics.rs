@@ -1,4 +1,9 @@
-//! The status in Prometheus's text format. Monitoring systems depend on the names and labels, so they never change.
+//! The status in Prometheus's text format, for `/metrics`. Monitoring systems depend on the names and labels,
+//! so they never change.
+//!
+//! Most metrics are rows of the tables below, one table for each type that they read. `render` writes each
+//! table for all its subjects, such as nodes or volumes. Each name gets the prefix `bramble_`. One that ends
+//! in `_total` is a counter, and the others are gauges. Every node serves the metrics of the whole cluster.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -212,29 +217,32 @@ pub(super) fn render(status: &Status) -> String {
     out.table(OF_CLUSTER, &[(String::new(), status)]);
     findings(&mut out, status);
     nodes(&mut out, &status.cluster.nodes);
+
     out.family(
         "witness_full_in_seconds",
         "gauge",
         "Forecast for a node without data that takes handoff copies.",
     );
     for node in &status.cluster.nodes {
-        if let Some(left_s) = node
-            .chunks_full_in_s()
-            .filter(|_| status.cluster.is_handoff_node(node))
+        if let Some(left_s) = node.chunks_full_in_s()
+            && status.cluster.is_handoff_node(node)
         {
             out.sample("", &labels(&[("node", &node.name)]), left_s);
         }
     }
+
     let volumes = status
         .volumes
         .iter()
         .map(|volume| (labels(&[("volume", &volume.name)]), volume));
     out.table(OF_VOLUME, &volumes.collect::<Vec<_>>());
+
     let backups = status
         .backups
         .parts()
         .map(|volume| (labels(&[("volume", &volume.name)]), volume));
     out.table(OF_BACKUP, &backups.collect::<Vec<_>>());
+
     out.family(
         "alert_target_up",
         "gauge",
@@ -257,6 +265,7 @@ fn findings(out: &mut Exposition, status: &Status) {
         let labels = labels(&[("name", finding.kind.name()), ("subject", &finding.subject)]);
         urgencies.entry(labels).or_insert(finding.urgency);
     }
+
     out.family("finding", "gauge", "1 while the finding lasts.");
     for labels in urgencies.keys() {
         out.sample("", labels, 1);
@@ -272,6 +281,7 @@ fn nodes(out: &mut Exposition, nodes: &[MemberStatus]) {
         .iter()
         .map(|node| (labels(&[("node", &node.name)]), node))
         .collect();
+
     out.family("node_info", "gauge", "Always 1.");
     for (name, node) in &nodes {
         let info = labels(&[("version", &node.version), ("role", &node.role)]);
@@ -279,22 +289,24 @@ fn nodes(out: &mut Exposition, nodes: &[MemberStatus]) {
     }
     out.table(OF_MEMBER, &nodes);
 
-    let report = nodes
+    let reports = nodes
         .into_iter()
         .filter_map(|(name, node)| Some((name, node.report.as_ref()?)));
-    let report: Vec<_> = report.collect();
-    out.table(OF_NODE_REPORT, &report);
-    out.table(OF_AGING, &report);
-    load(out, &report);
-    space(out, &report);
+    let reports: Vec<_> = reports.collect();
+    out.table(OF_NODE_REPORT, &reports);
+    out.table(OF_AGING, &reports);
+    load(out, &reports);
+    space(out, &reports);
+
     out.family("device_sync_seconds", "histogram", "Time of the journal's syncs.");
     let mut requests = Vec::new();
-    for (name, node) in &report {
+    for (name, node) in &reports {
         out.histogram(name, &node.times.syncs);
         for (call, times) in &node.times.requests {
             requests.push((format!("{name},{}", labels(&[("call", call)])), times));
         }
     }
+
     let count: Metric<Latencies> = ("requests_total", "The kernel's requests.", |times| {
         Some(times.count())
     });
@@ -306,7 +318,8 @@ fn nodes(out: &mut Exposition, nodes: &[MemberStatus]) {
 }
 
 fn load(out: &mut Exposition, nodes: &[(String, &NodeReport)]) {
-    let (mut devices, mut volumes) = (Vec::new(), Vec::new());
+    let mut devices = Vec::new();
+    let mut volumes = Vec::new();
     for (name, node) in nodes {
         let Some(load) = &node.load else { continue };
         devices.push((name.clone(), &load.device_total));
@@ -352,7 +365,8 @@ fn space(out: &mut Exposition, nodes: &[(String, &NodeReport)]) {
     }
 }
 
-/// A member's figures are zero before its first report, and outdated while it is away.
+/// `value` is a figure from the node's keep-alives. It is left out before the first one, when it is zero, and
+/// while the node is away, when it is outdated.
 fn reported(node: &MemberStatus, value: u64) -> Option<u64> {
     (node.reachable && node.capacity_bytes > 0).then_some(value)
 }
@@ -361,6 +375,7 @@ fn seconds(time_us: u64) -> f64 {
     time_us as f64 / 1e6
 }
 
+/// The labels of a sample without their braces, with escaped values.
 fn labels(pairs: &[(&str, &str)]) -> String {
     let pairs = pairs.iter().map(|(name, value)| {
         let value = value
@@ -372,6 +387,7 @@ fn labels(pairs: &[(&str, &str)]) -> String {
     pairs.collect::<Vec<_>>().join(",")
 }
 
+/// The text so far. The format wants all samples of a metric together, after its help and its type.
 #[derive(Default)]
 struct Exposition {
     text: String,
@@ -380,6 +396,7 @@ struct Exposition {
 }
 
 impl Exposition {
+    /// Begins a metric.
     fn family(&mut self, name: &'static str, kind: &str, help: &str) {
         self.name = name;
         let _ = writeln!(
@@ -412,6 +429,7 @@ impl Exposition {
         }
     }
 
+    /// Prometheus's buckets are cumulative: each also counts the smaller ones.
     fn histogram(&mut self, labels: &str, times: &Latencies) {
         let bounds = BUCKET_BOUNDS_US.map(|bound_us| seconds(bound_us).to_string());
         let mut total = 0_u64;

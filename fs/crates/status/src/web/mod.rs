@@ -1,4 +1,13 @@
-//! The read-only HTTP server of a node: the status page at `/`, and metrics at `/metrics`.
+//! The read-only HTTP server of a node: the status page at `/`, and metrics for Prometheus at `/metrics`.
+//!
+//! The server has no password, so it shows no paths, secrets or names of applications. It runs inside the
+//! daemon, and no problem of it stops the node: while the port is taken, this module reports that and tries
+//! again. Several nodes on one machine often listen on 7400, 7401 and so on. So the server, whose default
+//! port is 7401, gives its port up when a node asks for it.
+//!
+//! `address.rs` chooses the address, `server.rs` answers requests, and `cache.rs` limits how often they
+//! collect a status. `metrics.rs` and `page.rs` render it, the latter with `html.rs`, `chart.rs` and
+//! `axis.rs`.
 
 mod address;
 mod axis;
@@ -29,7 +38,7 @@ use bramble_data_dir::web_port::WebPort;
 
 /// The pause between two attempts to bind doubles from the first value to the second.
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(2);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
+const RETRY_PAUSE_MAX: Duration = Duration::from_mins(10);
 
 #[derive(Debug, thiserror::Error)]
 enum WebPortError {
@@ -47,6 +56,7 @@ pub async fn serve(inspector: Arc<Inspector>, node: NodeAddress, setting: String
         Ok(None) => return,
         Err(error) => return report_problem(&inspector, &error),
     };
+
     let reached_at = address::reached_at(address, &node).to_string();
     let mut pause = RETRY_PAUSE_MIN;
     loop {
@@ -60,9 +70,10 @@ pub async fn serve(inspector: Arc<Inspector>, node: NodeAddress, setting: String
     }
 }
 
-/// Serves for as long as the port is available.
+/// Serves for as long as the port is available, and returns why it no longer is.
 async fn serve_on(address: SocketAddr, reached_at: &str, inspector: Arc<Inspector>) -> WebPortError {
-    // A member can ask for its port only when it starts. The administrator should learn of the conflict before that.
+    // A member with this address asks for the port only when it starts. Leave the port alone, so that the
+    // administrator learns of the conflict before that.
     if inspector.has_member_at(reached_at) {
         return WebPortError::NodePort(address.port());
     }
@@ -70,9 +81,11 @@ async fn serve_on(address: SocketAddr, reached_at: &str, inspector: Arc<Inspecto
         Ok(port) => port,
         Err(error) => return WebPortError::Bind(address, error),
     };
+
     let url = Some(format!("http://{reached_at}/"));
     tracing::info!(url, "serving the status page and the metrics");
     inspector.set_web(&WebStatus { url, problem: None });
+
     let cache = StatusCache::new(move |details| {
         let inspector = Arc::clone(&inspector);
         async move { inspector.status_with(details).await }.boxed()
@@ -81,12 +94,15 @@ async fn serve_on(address: SocketAddr, reached_at: &str, inspector: Arc<Inspecto
         never = server::accept(&port.listener, &cache) => match never {},
         requester = port.requested() => requester,
     };
-    // The requester binds the port as soon as its stream closes.
+
+    // The requester is a starting node. It binds the port as soon as its stream closes, so the port must be
+    // released first.
     drop(port);
     drop(requester);
     WebPortError::NodePort(address.port())
 }
 
+/// Puts the problem into the status, and logs it if it is new.
 fn report_problem(inspector: &Inspector, error: &dyn std::error::Error) {
     let problem = Some(error.to_string());
     if inspector.set_web(&WebStatus { url: None, problem }) {

@@ -1,4 +1,11 @@
 //! The status as one HTML page, without scripts or other resources.
+//!
+//! From the top, it has a banner with the urgency, the advice for each finding, the nodes and the services.
+//! Three cards follow, each with a module of its own: "why is it slow?", "what fills it?" and "what
+//! happened?".
+//!
+//! The page has no password, so it uses only public texts, without paths and secrets. Each list has a limit,
+//! and names the command that shows the rest.
 
 mod events;
 mod load;
@@ -17,6 +24,7 @@ use super::chart::{self, ChartLine, LineChart};
 use super::html::Html;
 use crate::commit::version_text;
 use crate::findings::{Finding, FindingKind};
+use crate::host::Audience;
 use crate::text::node_row;
 use crate::{MemberStatus, Status, Urgency};
 
@@ -35,6 +43,7 @@ pub(super) static SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
+/// `utc_offset_s` is this node's time zone, in which the page shows times.
 pub(super) fn render(status: &Status, utc_offset_s: i64) -> String {
     let mut page = StatusPage {
         status,
@@ -58,6 +67,7 @@ pub(super) fn render(status: &Status, utc_offset_s: i64) -> String {
     page.html.finish()
 }
 
+/// A page in the making. Each of its methods for a section appends to `html`.
 struct StatusPage<'a> {
     status: &'a Status,
     findings: &'a [Finding],
@@ -101,7 +111,8 @@ impl<'a> StatusPage<'a> {
     }
 
     fn banner(&mut self) {
-        let (word, state) = (self.word(|_| true), self.status.state().unwrap_or_default());
+        let word = self.word(|_| true);
+        let state = self.status.state().unwrap_or_default();
         let (headline, rest) = match self.findings.first() {
             Some(finding) => (finding.public_text(), state.as_str()),
             None if self.status.backups.repository.is_none() => (
@@ -116,6 +127,7 @@ impl<'a> StatusPage<'a> {
         );
         self.html.prose(rest);
         self.html.markup("</p></div></div>");
+
         let acknowledged = self.status.acknowledged_findings();
         for finding in acknowledged.iter().take(FINDINGS_SHOWN) {
             self.note(&format!("Acknowledged: {}", finding.public_text()));
@@ -128,6 +140,7 @@ impl<'a> StatusPage<'a> {
             return;
         }
         self.html.markup("<h2>What to do</h2><div class=card>");
+
         for finding in self.findings.iter().take(FINDINGS_SHOWN) {
             let word = finding.urgency.word();
             self.html.add("<div class='row {}'>", &[&word]);
@@ -170,7 +183,7 @@ impl<'a> StatusPage<'a> {
     }
 
     fn services(&mut self) {
-        let rows = self.status.cluster.service_rows(false);
+        let rows = self.status.cluster.service_rows(Audience::Public);
         if rows.is_empty() {
             return;
         }
@@ -192,12 +205,14 @@ impl<'a> StatusPage<'a> {
             FindingKind::NoQuorum => !node.reachable,
             kind => kind.is_about_node() && finding.subject == node.name,
         });
-        // The absence may be acknowledged.
+
+        // A node that is away never looks OK, even if its absence is acknowledged.
         let word = if !node.reachable && word == Urgency::Ok.word() {
             Urgency::Look.word()
         } else {
             word
         };
+
         let [name, state, detail] = node_row(node);
         self.html.add(
             "<div class='card {}'><span class='tag right'>{}</span><h3>{} <small>{}</small></h3><p>{}</p>",
@@ -219,12 +234,13 @@ impl<'a> StatusPage<'a> {
 
     /// All nodes share one chart, so a slow device stands out.
     fn chart(&mut self, chart: &LineChart) {
-        let (mut lines, end_s) = (self.lines(), self.local_s(self.status.at_s));
+        let mut lines = self.lines();
+        let end_s = self.local_s(self.status.at_s);
         lines.retain(|line| !line.is_old());
         chart.draw(&mut self.html, &lines, end_s);
     }
 
-    /// The charts of the nodes that have been away for long.
+    /// Separate charts for each node that has been away for long. They show the day before it left.
     fn last_days(&mut self) {
         for mut line in self.lines().into_iter().filter(ChartLine::is_old) {
             let end_s = self
@@ -241,7 +257,8 @@ impl<'a> StatusPage<'a> {
         }
     }
 
-    /// Opens a card that begins with the answer. `command` gives the same answer with more details.
+    /// Opens a card that begins with the answer. The caller closes it. `command` gives the same answer with
+    /// more details.
     fn question(&mut self, question: &str, command: &str, answer: &str, rest: &str) {
         self.html.add(
             "<h2>{} <small><code>{}</code></small></h2><div class=card><p class=answer>",
@@ -253,6 +270,7 @@ impl<'a> StatusPage<'a> {
         self.html.markup("</p>");
     }
 
+    /// If a list has `count` entries, and only `shown` fit, says which command lists the rest.
     fn more(&mut self, count: usize, shown: usize, command: &str) {
         if count > shown {
             self.note(&format!("`{command}` lists {} more.", count - shown));

@@ -1,4 +1,8 @@
 //! Answers HTTP requests, one for each connection.
+//!
+//! Anybody in the network can connect, and the server shares its process with the filesystem. So everything
+//! that a client can use up has a limit: the rate of new connections, their number, the time of each, and the
+//! size of its headers.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -19,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::cache::{StatusCache, WebView};
 
 const CONNECTIONS_MAX: usize = 64;
-/// Browsers also send the cookies of all websites on the same host.
+/// This is generous, because browsers also send the cookies of all websites on the same host.
 pub(super) const HEADER_BYTES_MAX: usize = 32 << 10;
 /// Time for the request, the collection and the response together.
 pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -30,7 +34,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const PLAIN: &str = "text/plain; charset=utf-8";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Dropping the future closes all connections.
+/// Accepts connections for ever. Dropping the future closes all of them.
 pub(super) async fn accept(listener: &TcpListener, cache: &Arc<StatusCache>) -> Infallible {
     let mut connections: VecDeque<AbortOnDropHandle<()>> = VecDeque::new();
     loop {
@@ -38,7 +42,8 @@ pub(super) async fn accept(listener: &TcpListener, cache: &Arc<StatusCache>) -> 
             Ok((stream, _)) => {
                 connections.retain(|connection| !connection.is_finished());
                 if connections.len() == CONNECTIONS_MAX {
-                    // The oldest connection gives way, so idle clients cannot lock others out.
+                    // Dropping the handle closes the oldest connection, so idle clients cannot lock others
+                    // out.
                     connections.pop_front();
                 }
                 let connection = task::spawn(serve_connection(stream, Arc::clone(cache)));
@@ -79,6 +84,7 @@ async fn answer(cache: Arc<StatusCache>, request: Request<()>) -> hyper::http::R
             "This server has only / and /metrics.\n".into(),
         ),
     };
+
     Response::builder()
         .status(code)
         .header(header::CONTENT_TYPE, content_type)

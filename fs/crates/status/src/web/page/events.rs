@@ -1,4 +1,5 @@
-//! The page's answer to "what happened?".
+//! The page's answer to "what happened?": the headline of `bramble events`, a timeline with a lane for each
+//! node, and the newest events.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,8 @@ use crate::web::axis::{TimeAxis, percent};
 const EVENTS_SHOWN: usize = 5;
 const LANE_HEIGHT: usize = 22;
 const LANE_NAME_CHARS_MAX: usize = 8;
-/// Marks begin and end at multiples of this position. That limits their number.
+/// Marks begin and end at multiples of this position, and equal marks are drawn once. That limits the size of
+/// the page.
 const MARK_STEP: u64 = 5;
 
 impl StatusPage<'_> {
@@ -28,12 +30,16 @@ impl StatusPage<'_> {
         self.html.markup("<div class=columns>");
         self.timeline(&report.events);
         self.html.markup("</div>");
-        let (mut shown, mut counts) = (report.newest(), [0; 2]);
+
+        // `counts` has the routine events, and the problems.
+        let mut shown = report.newest();
+        let mut counts = [0; 2];
         shown.retain(|event| {
             let count = &mut counts[usize::from(event.kind.is_trouble())];
             *count += 1;
             *count <= EVENTS_SHOWN
         });
+
         for event in &shown {
             let time = format_time(self.local_s(event.at_s), "%-d %b, %H:%M");
             self.html.add(
@@ -44,7 +50,10 @@ impl StatusPage<'_> {
             self.html.markup("</span></p>");
         }
         self.more(report.events.len(), shown.len(), "bramble events --all");
-        report.notes.iter().for_each(|note| self.note(note));
+
+        for note in &report.notes {
+            self.note(note);
+        }
         if self.status.alerts.targets.is_empty() {
             self.note("Nobody gets alerts. `bramble alert to` adds an address.");
         }
@@ -59,6 +68,7 @@ impl StatusPage<'_> {
             .chain([None])
             .map(|node| (node.map_or("alerts", |node| &node.name), self.marks(node, events)));
         let lanes: Vec<_> = lanes.collect();
+
         let oldest_s = lanes
             .iter()
             .flat_map(|(_, marks)| marks)
@@ -70,12 +80,14 @@ impl StatusPage<'_> {
             &[&(lanes.len() * LANE_HEIGHT)],
         );
         axis.draw(&mut self.html);
+
         for ((name, marks), y) in lanes.iter().zip((LANE_HEIGHT / 2..).step_by(LANE_HEIGHT)) {
             self.html.add(
                 "<svg y='{}'><line x2='100%'/><text class=y x=-8 dy=4>{}</text>",
                 &[&y, &lane_name(name)],
             );
-            // The order draws trouble over routine.
+
+            // The set sorts "routine" before "trouble", so problems are drawn on top.
             let placed: BTreeSet<_> = marks
                 .iter()
                 .filter_map(|mark| Some((mark.class, mark.ends(&axis)?)))
@@ -94,6 +106,7 @@ impl StatusPage<'_> {
         );
     }
 
+    /// The marks in the lane of `node`, or in that of the alerts for `None`.
     fn marks(&self, node: Option<&MemberStatus>, events: &[ListedEvent]) -> Vec<TimelineMark> {
         let own = events
             .iter()
@@ -103,7 +116,8 @@ impl StatusPage<'_> {
             end_age_s: self.status.age_s(event.at_s),
             duration_s: event.away_s.unwrap_or(0),
         });
-        // A node records its absence only when it is back.
+
+        // A node records its absence only when it is back, so a present absence needs a mark of its own.
         let present = node.filter(|node| !node.reachable).map(|node| TimelineMark {
             class: "trouble",
             end_age_s: 0,
@@ -124,6 +138,7 @@ impl TimelineMark {
         self.end_age_s.saturating_add(self.duration_s)
     }
 
+    /// The positions of its beginning and its end. `None` if it has ended before the axis begins.
     fn ends(&self, axis: &TimeAxis) -> Option<[u64; 2]> {
         let ends = [
             axis.position(self.start_age_s()).unwrap_or(0),

@@ -1,4 +1,5 @@
-//! The page's answer to "why is it slow?".
+//! The page's answer to "why is it slow?": the sentences and tables of `bramble top` without paths and
+//! applications, and charts of the devices' last day.
 
 use bramble_base::human::{human_bytes, human_millis, human_time};
 
@@ -16,6 +17,7 @@ impl StatusPage<'_> {
             return;
         };
         self.question("Why is it slow?", "bramble top", answer, &rest.join(" "));
+
         self.html.markup("<div class=columns>");
         self.volume_loads(&load);
         self.device_loads(&load);
@@ -26,10 +28,12 @@ impl StatusPage<'_> {
                 human_time(load.window_s)
             ));
         }
+
         self.html.markup("<div class=columns>");
         self.chart(&chart::SYNC_TIME);
         self.chart(&chart::WRITE_RATE);
         self.html.markup("</div>");
+
         let writers = self
             .status
             .written_bytes_per_day()

@@ -1,4 +1,5 @@
-//! The page's answer to "what fills it?".
+//! The page's answer to "what fills it?": the answer of `bramble df`, a bar for each device and each volume,
+//! and a chart of the used space.
 
 use std::cmp::Reverse;
 
@@ -21,6 +22,7 @@ impl StatusPage<'_> {
             advice => format!("{advice} {}", report.capacity_sentence()),
         };
         self.question("What fills it?", "bramble df", &report.answer, &rest);
+
         self.html.markup("<div class=columns><div><h3>Devices</h3>");
         for device in report.devices.iter().take(NODES_SHOWN) {
             self.device(device);
@@ -30,7 +32,10 @@ impl StatusPage<'_> {
         self.html.markup("</div></div><div class=columns>");
         self.chart(&chart::USED_SPACE);
         self.html.markup("</div>");
-        report.notes.iter().for_each(|note| self.note(note));
+
+        for note in &report.notes {
+            self.note(note);
+        }
         // The page has no password, so it reports no directory.
         if report
             .files
@@ -50,6 +55,7 @@ impl StatusPage<'_> {
                 &[&device.node, &reason],
             );
         };
+
         let [used @ .., (_, free_bytes)] = parts.columns();
         self.html.add(
             "<div class=row><span class=right>{} free <small>of {}</small></span><b>{}</b>",
@@ -71,8 +77,11 @@ impl StatusPage<'_> {
     }
 
     fn volumes(&mut self, report: &SpaceReport) {
-        let (status, backups) = (self.status, &self.status.backups);
+        let status = self.status;
+        let backups = &self.status.backups;
         let mut volumes: Vec<_> = status.volumes.iter().collect();
+
+        // Volumes with a finding come first, so that the limit does not hide them. Then the largest.
         volumes.sort_by_cached_key(|volume| {
             (
                 self.volume_word(volume) == Urgency::Ok.word(),
@@ -82,6 +91,8 @@ impl StatusPage<'_> {
         for volume in volumes.iter().take(VOLUMES_SHOWN) {
             self.volume(volume, report);
         }
+
+        // The files outside of volumes are shown like a volume with the name `/`.
         let outside = report.files.iter().find(|row| row.volume.is_none());
         let used_bytes = outside.map_or(0, |row| row.bytes);
         if used_bytes > 0 || backups.outside_backup.is_some() {
@@ -95,6 +106,7 @@ impl StatusPage<'_> {
             );
         }
         self.more(volumes.len(), VOLUMES_SHOWN, "bramble volume ls");
+
         for site in &status.sites {
             self.note(&format!("{}.", site.sentence()));
         }
@@ -125,6 +137,7 @@ impl StatusPage<'_> {
         if let Some(limit) = volume.limit_bytes {
             chart::bar(&mut self.html, &[("files", volume.used_bytes)], limit);
         }
+
         let mut facts = volume_facts(&volume.name, report);
         let backup = self
             .status
@@ -137,6 +150,7 @@ impl StatusPage<'_> {
     }
 }
 
+/// The growth, the snapshots and the deleted files of a volume, as far as there are any.
 fn volume_facts(name: &str, report: &SpaceReport) -> Vec<String> {
     let mut facts = Vec::new();
     let Some(row) = report
