@@ -1,4 +1,4 @@
-//! The `bramble` binary.
+//! The entry point of the `bramble` binary. All its code is in the library: begin at `lib.rs`.
 
 use std::process::ExitCode;
 

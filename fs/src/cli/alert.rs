@@ -1,4 +1,9 @@
-//! `bramble alert`: where alerts go, and when.
+//! `bramble alert`: sets where alerts go and when, and acknowledges findings.
+//!
+//! A *finding* is a problem that the status reports now. It becomes an *alert*, a message to the
+//! administrator, when it has lasted for its delay. The daemons keep the settings and send the messages. This
+//! file only turns the arguments into an `AlertCommand`, sends it to this node's daemon, and prints the
+//! answer.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,7 +21,7 @@ use crate::command::store_arg::StoreArg;
 use crate::command::token::read_secret;
 
 /// The daemon waits for a quorum, sends a test message, and commits the change.
-const ALERT_TIMEOUT: Duration = Duration::from_secs(60);
+const ALERT_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum AlertArgs {
@@ -97,6 +102,7 @@ pub(super) struct AccountArgs {
 }
 
 impl AccountArgs {
+    /// Adds the login and the options for mail to `target`. Refuses options that do not fit its kind.
     fn apply(self, target: AlertTarget) -> Result<AlertTarget> {
         let read = |path: PathBuf| match read_secret(&path) {
             Ok(password) => Ok(parse::trim(&password).to_owned()),
@@ -107,6 +113,7 @@ impl AccountArgs {
         };
         let user = self.user.map(|user| unquoted(&user).to_owned());
         let login = user.zip(self.password_file.map(read).transpose()?);
+
         match (target, login) {
             (AlertTarget::Mail { .. }, Some(_)) if self.server.is_none() => {
                 Err(anyhow!("a login for mail needs --server"))
@@ -130,6 +137,8 @@ impl AccountArgs {
     }
 }
 
+/// Parses the address of `alert to`. Whoever knows the name of an ntfy topic can read it. So plain `ntfy`
+/// gets a random name, and the placeholder from the examples is refused.
 fn new_target(typed: &str) -> Result<AlertTarget> {
     if parse::keyword(typed) == "ntfy" {
         let secret = rand::rngs::SysRng.try_next_u64()?;
@@ -146,6 +155,7 @@ fn is_off(typed: &str) -> bool {
     matches!(parse::keyword(typed).as_str(), "off" | "never" | "none")
 }
 
+/// Parses the time of `alert delay`. `None` means the alert's default, and `NEVER_S` switches the alert off.
 fn delay_s(typed: &str) -> Result<Option<u64>> {
     match parse::keyword(typed).as_str() {
         "default" | "on" => Ok(None),
@@ -191,6 +201,7 @@ pub(super) fn run(args: AlertArgs) -> CommandResult {
             (store, AlertCommand::Delay { finding, delay_s })
         }
     };
+
     let json = serde_json::to_string(&command)?;
     let answer = ask(&store, ALERT_TIMEOUT, async |mut client| {
         Ok(client.alert(AlertRequest { json }).await?.into_inner().text)

@@ -1,4 +1,9 @@
-//! The arguments of each command, with their help texts.
+//! The commands and their arguments, for clap. `dispatch` in `mod.rs` calls the function of each.
+//!
+//! The doc comments in this file are the help texts. `--help`, the man pages and docs/COMMANDS.md are made
+//! from them. A variant without a doc comment takes its help from the struct of its arguments. The hidden
+//! commands and options are not for the administrator: the daemon, the units of systemd or the package call
+//! them.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -399,11 +404,14 @@ pub(super) enum NodeCommand {
     },
 }
 
-/// The limit of `bramble wait` as an argument of timeout(1), which knows fewer spellings.
+/// Writes the limit of `bramble wait` as an argument of timeout(1), which knows fewer spellings.
+///
+/// Before Docker starts, its unit first waits for the store's disk under timeout(1), and then runs `bramble
+/// wait`. `--print-limit` gives the first wait the limit of the second.
 pub(super) fn timeout_argument(limit: Duration) -> String {
     match limit {
         Duration::MAX => "infinity".into(),
-        // For timeout(1), 0 means no limit.
+        // Our zero means "do not wait", but for timeout(1), 0 means no limit.
         Duration::ZERO => "0.001".into(),
         limit => limit.as_secs().to_string(),
     }

@@ -1,4 +1,5 @@
-//! `bramble df`.
+//! `bramble df`: shows what fills the devices, and how much more fits. The crate `status` computes and
+//! formats the report. This file fetches it, and adds the sizes of the directories that are in no volume.
 
 use std::path::Path;
 
@@ -20,7 +21,9 @@ pub(super) fn space_report(store: &Path) -> Result<SpaceReport> {
     Ok(detailed_status(store, details)?.space_report())
 }
 
-/// The top directories with files outside of volumes. Needs no majority.
+/// The sizes of the top directories that have files outside of volumes. Only with `complete` (`--all`) does
+/// the daemon count all their files, which can take minutes. The request needs no majority, so it does not
+/// look for an outage.
 fn top_directories(store: &Path, complete: bool) -> Result<Vec<DirectoryUse>> {
     let action = Action::TopDirectories(TopDirectoryList { complete });
     let answer = ask_within(store, TREE_TIMEOUT, async |client| {
@@ -33,11 +36,14 @@ pub(super) fn df(store: &Path, all: bool, json: bool) -> CommandResult {
     let mut report = space_report(store)?;
     match top_directories(store, all) {
         Ok(directories) => report.directories = directories,
+        // With `--all`, the administrator has asked for these sizes. Otherwise the report is useful without
+        // them.
         Err(why) if all => bail!("cannot count the directories: {why}"),
         Err(_) => report
             .notes
             .push("The daemon lists no directories. It has no mount yet.".into()),
     }
+
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {

@@ -1,4 +1,5 @@
-//! `bramble events`.
+//! `bramble events`: prints the cluster's history, such as alerts, absences of nodes and repairs. The daemon
+//! sends the events as a part of its status, and the crate `status` formats them.
 
 use bramble_proto::StatusDetails;
 
@@ -27,6 +28,7 @@ pub(super) fn run(args: &EventsArgs) -> CommandResult {
         ..StatusDetails::default()
     };
     let report = detailed_status(&args.store, details)?.event_report();
+
     if args.json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {

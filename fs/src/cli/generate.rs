@@ -1,4 +1,5 @@
-//! `bramble generate`: man pages and shell completions, from the help texts in `args.rs`.
+//! `bramble generate`: writes the man pages and shell completions for the package, from the help texts in
+//! `args.rs`. A test in this file keeps docs/COMMANDS.md equal to the same texts.
 
 use std::path::Path;
 
@@ -15,6 +16,7 @@ pub(super) fn generate(man: Option<&Path>, completions: Option<&Path>) -> Comman
         std::fs::create_dir_all(dir).cannot("create", dir)?;
         clap_mangen::generate_to(visible(Cli::command()), dir).cannot("write to", dir)?;
     }
+
     if let Some(dir) = completions {
         std::fs::create_dir_all(dir).cannot("create", dir)?;
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {

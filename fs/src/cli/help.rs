@@ -1,8 +1,10 @@
-//! Helps to find a command. `bramble --help` lists them by task, although clap has headings only for options.
+//! Helps the administrator to find a command: groups the commands in `bramble --help` by task, and corrects
+//! one of clap's suggestions for an unknown command.
 
 use clap::Command;
 use clap::error::{ContextKind, ContextValue};
 
+/// The headings of the help, each with its commands. A test checks that each visible command is listed once.
 pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ("Set up", &["demo", "bootstrap", "token", "import", "vip", "card"]),
     ("Monitor", &["status", "top", "df", "events", "alert"]),
@@ -15,16 +17,19 @@ pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ),
 ];
 
+/// Gives `binary` a help text that lists its commands under the headings of [`GROUPS`]. clap has headings
+/// only for options, so the list is written into the help's template.
 pub(super) fn grouped(binary: Command) -> Command {
-    let (header, literal) = (
-        binary.get_styles().get_header(),
-        binary.get_styles().get_literal(),
-    );
+    // In a format string, `{header}` switches the style on, and `{header:#}` switches it off.
+    let header = binary.get_styles().get_header();
+    let literal = binary.get_styles().get_literal();
+
     let mut template = String::from("{about}\n\n{usage-heading} {usage}\n");
     for (title, names) in GROUPS {
         template += &format!("\n{header}{title}:{header:#}\n");
         for command in names.iter().filter_map(|name| binary.find_subcommand(name)) {
-            let (name, about) = (command.get_name(), command.get_about().unwrap_or_default());
+            let name = command.get_name();
+            let about = command.get_about().unwrap_or_default();
             template += &format!("  {literal}{name:<9}{literal:#}  {about}\n");
         }
     }
@@ -33,7 +38,8 @@ pub(super) fn grouped(binary: Command) -> Command {
     binary.help_template(template)
 }
 
-/// clap suggests by spelling. For `restore`, that is `recover`, which gives the other nodes up.
+/// For the unknown command `restore`, suggests the commands that restore files. clap suggests by spelling,
+/// and would offer `recover`, which removes all other nodes from the cluster for good.
 pub(super) fn with_own_suggestions(mut error: clap::Error) -> clap::Error {
     let suggests_recover = matches!(
         error.get(ContextKind::SuggestedSubcommand),

@@ -1,4 +1,8 @@
-//! The command line.
+//! The command line: parses the arguments, calls the function of the command, and turns its result into a
+//! message and an exit status.
+//!
+//! `args.rs` defines the commands. Each has its code in a module of this folder, or in `bootstrap`, `import`
+//! or `vip`. Only the three short commands `run`, `init` and `join` are in this file.
 
 mod adopt;
 #[cfg(test)]
@@ -61,6 +65,9 @@ pub fn main() -> ExitCode {
         .unwrap_or_else(|error| help::with_own_suggestions(error).exit());
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     name_process(&cli.command);
+
+    // `failure` is the exit status in case of an error. Only `status` in its text form has exit statuses of
+    // its own, which tell how urgently the cluster needs attention.
     let (outcome, failure) = match cli.command {
         Command::Status {
             store,
@@ -68,11 +75,12 @@ pub fn main() -> ExitCode {
             json: false,
         } => match node::status(&store, verbose).and_then(|urgency| output::check().map(|()| urgency)) {
             Ok(urgency) => return urgency.exit_status().into(),
-            // Exit status 1 would mean that the files can be used.
+            // The usual exit status 1 would say "needs attention, but the files can be used".
             Err(why) => (Err(why), Urgency::Act.exit_status().into()),
         },
         command => (dispatch(command), ExitCode::FAILURE),
     };
+
     match outcome.and_then(|()| output::check()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => {
@@ -82,7 +90,8 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// The daemon starts its helpers through /proc/self/exe, so `top` would call them `exe`.
+/// Gives a helper process a name for `ps` and `top`. The daemon starts its helpers through /proc/self/exe, so
+/// they would all be called `exe`.
 fn name_process(command: &Command) {
     let name = match command {
         Command::ProbeMount { .. } | Command::ProbeWrite { .. } => c"bramble-check",
@@ -114,6 +123,7 @@ fn dispatch(command: Command) -> CommandResult {
             die_with_parent,
             docker_plugin,
         } => run(&store, die_with_parent, docker_plugin),
+        // `main` has handled the form without `--json`.
         Command::Status { store, .. } => node::print_status_json(&store),
         Command::Df { store, json, all } => df::df(&store, all, json),
         Command::Token {
@@ -169,6 +179,7 @@ fn dispatch(command: Command) -> CommandResult {
             only_docker,
             ..
         } => match (undo, docker_stopped) {
+            // systemd runs these hidden forms around each start and stop of Docker.
             (true, _) => drain::shutdown::after_docker_started(&store),
             _ if only_docker => drain::docker_stop::before_docker_stops_alone(&store),
             (false, false) => drain::shutdown::before_docker_stops(&store),
@@ -185,7 +196,8 @@ fn dispatch(command: Command) -> CommandResult {
         Command::ReplayCalls { mount } => Ok(replay_process::serve(&mount)?),
         Command::RepairMounts => Ok(bramble_processes::helper::serve()?),
         Command::NotifyKernel => {
-            // Recalls wait for this process. If the lock fails, the daemon has reported that already.
+            // The recall of a lease waits for this process, so its memory is locked against paging. If that
+            // fails, it has failed for the daemon too, which has reported it.
             let _ = daemon::process::memory_lock::lock();
             Ok(notify_process::serve()?)
         }
@@ -229,8 +241,11 @@ fn dispatch(command: Command) -> CommandResult {
     }
 }
 
+/// `bramble run`. A mount survives a restart of the daemon only if another process keeps the daemon's
+/// descriptors meanwhile. Under systemd, or as the child of such a process, this process becomes the daemon.
+/// Otherwise it becomes that keeper, and starts the daemon as its child: see `parent.rs`.
 fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> CommandResult {
-    // Without a store, the daemon itself says what is wrong.
+    // If the store is missing, no parent is needed: the daemon's code reports that error.
     if !daemon::process::fd_store::has_keeper() && store.is_dir() {
         match parent::run(store, die_with_parent)? {
             0 => return Ok(()),
@@ -240,9 +255,11 @@ fn run(store: &Path, die_with_parent: bool, plugin: PluginSocket) -> CommandResu
     Ok(daemon::run::run(store, die_with_parent, plugin)?)
 }
 
+/// `bramble init`: creates the store of a new cluster's first node. It starts no daemon.
 fn init(make: MakeArgs, token_valid: std::time::Duration) -> CommandResult {
     let config = config_of(&make)?;
     let token = daemon::offline::create::init(Arc::new(RealDisk), &make.store, &config, token_valid)?;
+
     let option = store_option(&make.store);
     println!(
         "Node {} was created in {}. Start it:\n\n    bramble run{option}\n\nWhile it runs, you can join the \
@@ -255,16 +272,22 @@ fn init(make: MakeArgs, token_valid: std::time::Duration) -> CommandResult {
     Ok(())
 }
 
+/// `bramble join`: creates the store of a new node, and has the cluster admit it. It starts no daemon.
 fn join(make: MakeArgs, peer: &NodeAddress, token: &TokenSource, data: DataArg) -> CommandResult {
     let token = token.read()?;
     let config = config_of(&make)?;
     let runtime = Runtime::new()?;
+
     let attempt = JoinAttempt::begin(Arc::new(RealDisk), &make.store, &config, peer, &token);
     let attempt = runtime.block_on(attempt)?;
+    // The forecast says what the new node will do to the cluster's space and safety.
     if let Some(forecast) = runtime.block_on(attempt.forecast(data.keeps_data())) {
         eprintln!("{}", forecast.message);
     }
     let node = runtime.block_on(attempt.join(data.keeps_data()))?;
+
+    // After the failure of its device, a daemon goes on with a store in memory. It moves to the new store by
+    // itself.
     if MemoryDir::of(&make.store).is_in_use() {
         println!(
             "{} joined the cluster as node {node}. The daemon, which has worked without a device, will use its store {} within \

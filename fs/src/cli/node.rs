@@ -1,4 +1,8 @@
-//! The small commands that ask this node's daemon, and print its answer.
+//! The small commands about nodes: `status`, `node`, `token`, `health`, `scrub` and `wait`. Most send one
+//! request to this node's daemon, and print its answer.
+//!
+//! Two do more. `node rm` first moves Swarm's tasks off the node's machine (`drain/removal.rs`). `wait` holds
+//! back the start of Docker until the filesystem works.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,7 +34,7 @@ use crate::command::daemon_error::DaemonError;
 use crate::command::new_node::DataRole;
 use crate::command::runtime::Runtime;
 
-/// A change goes on without its forecast after this time.
+/// A forecast only informs, so a command that changes a node waits no longer than this for it.
 const FORECAST_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) fn print_status_json(store: &Path) -> CommandResult {
@@ -45,6 +49,7 @@ pub(super) fn status(store: &Path, verbose: bool) -> Result<Urgency> {
         ..fresh_docker()
     };
     let status = detailed_status(store, details)?;
+
     if verbose {
         print!("{}\n{}", status.headline(), status.to_text());
     } else {
@@ -63,13 +68,18 @@ pub(super) fn token(store: &Path, valid: Duration) -> CommandResult {
     Ok(())
 }
 
-/// Says what a change will do to space and safety.
+/// Prints what a change of `node` will do to the cluster's free space and safety. `keeps_data` is the new
+/// setting for `node set`, and `None` for a removal.
+///
+/// In a dry run, the forecast is the command's result, and a failure is an error. Otherwise a failure is
+/// ignored, because the request for the change reports its own.
 fn print_forecast(store: &Path, node: &str, keeps_data: Option<bool>, dry_run: bool) -> CommandResult {
-    let change = keeps_data
-        .map_or(NodeChange::Remove, |_| NodeChange::SetData)
-        .into();
+    let change = match keeps_data {
+        Some(_) => NodeChange::SetData,
+        None => NodeChange::Remove,
+    };
     let request = ForecastRequest {
-        change,
+        change: change.into(),
         node: node.to_owned(),
         keeps_data,
         ..ForecastRequest::default()
@@ -81,12 +91,13 @@ fn print_forecast(store: &Path, node: &str, keeps_data: Option<bool>, dry_run: b
     if dry_run {
         println!("{}", forecast?);
     } else if let Ok(forecast) = forecast {
-        // Scripts read the command's own answer, which also reports any error.
+        // Scripts read the answer to the change from the standard output, so the forecast stays out of it.
         eprintln!("{forecast}");
     }
     Ok(())
 }
 
+/// `bramble node set`: decides whether a node keeps file data.
 pub(super) fn set_data(store: &Path, node: String, data: DataRole, dry_run: bool) -> CommandResult {
     let keeps_data = data == DataRole::All;
     print_forecast(store, &node, Some(keeps_data), dry_run)?;
@@ -100,18 +111,26 @@ pub(super) fn set_data(store: &Path, node: String, data: DataRole, dry_run: bool
     Ok(())
 }
 
+/// `bramble node rm`: drains the node's machine in Swarm, and then asks the cluster to remove the node. If
+/// the cluster refuses, the drain is undone.
 pub(super) fn remove(store: &Path, node: String, force: bool, dry_run: bool) -> CommandResult {
     print_forecast(store, &node, None, dry_run)?;
     if dry_run {
         return Ok(());
     }
+
     let drain = RemovalDrain::begin(store, &node, force)?;
     let request = RemoveNodeRequest { node, force };
     let message = ask(store, TIMEOUT, async |mut client| {
         Ok(client.remove_node(request).await?.into_inner().message)
     });
-    let message = message.inspect_err(|_| drain.iter().for_each(|drain| drain.end_if_refused(store)))?;
-    println!("{message}");
+    if message.is_err()
+        && let Some(drain) = &drain
+    {
+        drain.end_if_refused(store);
+    }
+
+    println!("{}", message?);
     if let Some(drain) = drain {
         eprintln!("{}", drain.way_out());
     }
@@ -121,8 +140,10 @@ pub(super) fn remove(store: &Path, node: String, force: bool, dry_run: bool) -> 
     Ok(())
 }
 
-/// Cancels the removal of a node.
+/// `bramble node keep`: cancels the removal of a node, and ends the drain in Swarm that the removal has
+/// begun.
 pub(super) fn keep(store: &Path, node: String) -> CommandResult {
+    // This must come before the request, while the status still shows the node as leaving.
     let drain = RemovalDrain::of_leaving(store, &node);
     let request = KeepNodeRequest { node };
     let message = ask(store, TIMEOUT, async |mut client| {
@@ -135,7 +156,8 @@ pub(super) fn keep(store: &Path, node: String) -> CommandResult {
     Ok(())
 }
 
-/// Sets the address of a node in the store of this node.
+/// `bramble node address`: writes the new address of a node into this node's store, and has a running daemon
+/// read it. This needs no majority, because nodes with new addresses may be unable to find each other.
 pub(super) fn set_address(store: &Path, node: &str, listen: &NodeAddress) -> CommandResult {
     let layout = Layout::new(Arc::new(RealDisk), store);
     Identity::load(&layout)?;
@@ -144,6 +166,7 @@ pub(super) fn set_address(store: &Path, node: &str, listen: &NodeAddress) -> Com
         println!("{node} will listen on {listen} after its daemon has been restarted");
         return Ok(());
     }
+
     let reload = ask_within(store, TIMEOUT, async |mut client| {
         client.reload_addresses(ReloadAddressesRequest {}).await.map(drop)
     });
@@ -186,7 +209,8 @@ pub(super) fn scrub(store: &Path, now: bool) -> CommandResult {
 /// Between two checks of [`wait`].
 const WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Docker cannot start if [`wait`] fails, so a wrong variable gives only a warning.
+/// The limit of [`wait`]: the option `--limit`, or else the variable `BRAMBLE_DOCKER_WAIT`. `Duration::MAX`
+/// means no limit. Docker cannot start if the command fails, so an invalid variable gives only a warning.
 pub(super) fn wait_limit(given: Option<Duration>) -> Duration {
     given
         .map_or_else(variables::docker_wait, Ok)
@@ -196,10 +220,14 @@ pub(super) fn wait_limit(given: Option<Duration>) -> Duration {
         })
 }
 
-/// Waits until the node of `store` is healthy. Services that need the filesystem should not start before.
-/// After `limit`, or if the node can never become healthy, the command succeeds with a warning: then other
-/// services of this machine can start.
+/// `bramble wait`: waits until the node of `store` is healthy. Docker's unit runs this before Docker starts,
+/// because containers would otherwise use the empty directory under the mount point.
+///
+/// After `limit`, or if the node can never become healthy, the command succeeds with a warning, so that the
+/// services of this machine can start all the same.
 pub(super) fn wait(store: &Path, limit: Duration) -> CommandResult {
+    // A machine without a store has nothing to wait for. But a store is also missing for a while when
+    // `bramble move` changes its device, which `MoveGate` tells.
     let identity = served_layout(store).identity();
     let exists = identity.try_exists();
     if !exists.map_err(|error| StoreError::io(&identity, error))?
@@ -208,6 +236,7 @@ pub(super) fn wait(store: &Path, limit: Duration) -> CommandResult {
         println!("there is no store at {}: nothing to wait for", store.display());
         return Ok(());
     }
+
     let runtime = Runtime::new()?;
     let begun = Instant::now();
     let mut last_reason = String::new();
@@ -226,6 +255,7 @@ pub(super) fn wait(store: &Path, limit: Duration) -> CommandResult {
                 println!("WARNING: the filesystem is not ready after {} s: {why}", limit.as_secs());
                 return;
             }
+
             if why != last_reason {
                 println!("waiting: {why}");
                 if last_reason.is_empty() && limit == Duration::MAX {

@@ -1,4 +1,5 @@
-//! `bramble token ls` and `bramble token rm`.
+//! `bramble token ls` and `bramble token rm`: list and remove join tokens, the secrets that each admit one
+//! new node. Plain `bramble token`, which creates one, is in `node.rs`.
 
 use bramble_base::human::{human_time, parse};
 use bramble_data_dir::token::{CARD_VALID_S, JoinToken, token_id};
@@ -31,6 +32,7 @@ pub(super) fn run(command: TokenCommand) -> CommandResult {
             println!("{:<14}EXPIRES WITHIN", "ID");
             for token in tokens {
                 let expiry = match token.valid_s {
+                    // This value marks the token of a spare card, which does not expire.
                     CARD_VALID_S => "never (spare card)".into(),
                     valid_s => human_time(valid_s),
                 };
@@ -38,6 +40,7 @@ pub(super) fn run(command: TokenCommand) -> CommandResult {
             }
         }
         TokenCommand::Rm { store, token } => {
+            // The argument is a whole token, or else the id that `ls` shows.
             let id = match token.parse::<JoinToken>() {
                 Ok(token) => token_id(&token.hash()),
                 Err(_) => parse::trim(&token).to_owned(),

@@ -1,4 +1,6 @@
-//! `bramble top`.
+//! `bramble top`: shows which volumes, applications and devices are busy. The daemons measure the load, and
+//! the crate `status` formats it. This file fetches it, either again and again for a terminal, or for a
+//! single report.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::path::Path;
@@ -12,9 +14,12 @@ use crate::command::store_arg::StoreArg;
 use crate::command::{CommandResult, admin};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// The nodes identify applications only after a first request.
+/// The wait before a single report. The nodes begin to attribute the load to applications only when somebody
+/// asks for that, so the answer to the first request lacks them.
 const MEASURING_TIME: Duration = Duration::from_secs(6);
+/// The length of a single report, which has no terminal's height to fit.
 const PRINTED_LINES_MAX: usize = 40;
+/// Moves the cursor to the top left corner, and erases everything below it.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
 /// Show which volumes, applications and devices are busy.
@@ -32,6 +37,7 @@ pub(super) struct TopArgs {
 
 pub(super) fn run(args: &TopArgs) -> CommandResult {
     let first = fetch_load(&args.store)?;
+
     if std::io::stdout().is_terminal() && !args.json {
         let mut load = Ok(first);
         while draw(load).is_ok() {
@@ -40,6 +46,7 @@ pub(super) fn run(args: &TopArgs) -> CommandResult {
         }
         return Ok(());
     }
+
     std::thread::sleep(MEASURING_TIME);
     let load = fetch_load(&args.store)?;
     if args.json {
@@ -59,14 +66,18 @@ fn fetch_load(store: &Path) -> Result<LoadView> {
     Ok(admin::detailed_status(store, details)?.load())
 }
 
-/// Changes no mode of the terminal, so Ctrl-C needs no handler. An error is only shown, because the daemon may return.
+/// Draws one screen. An error in `load` is shown in its place and does not end the command, because the
+/// daemon may only be restarting. No mode of the terminal is changed, so Ctrl-C needs no handler to restore
+/// one.
 fn draw(load: Result<LoadView>) -> std::io::Result<()> {
     let (height, width) = terminal_size().unwrap_or((24, 80));
     let screen = load.map_or_else(|error| format!("{error}\n"), |load| load.screen(height, width));
+    // This crate's `print!` would replace the escape character.
     write!(std::io::stdout(), "{CLEAR_SCREEN}{screen}")?;
     std::io::stdout().flush()
 }
 
+/// The terminal's rows and columns, if it knows them.
 fn terminal_size() -> Option<(usize, usize)> {
     let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
     // A serial console reports zeros.

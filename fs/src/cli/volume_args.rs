@@ -1,4 +1,5 @@
-//! The arguments of `bramble volume`, with their help texts.
+//! The arguments of `bramble volume`, for clap. The doc comments of the commands and options are their help
+//! texts. `volume.rs` carries the commands out.
 
 use clap::{Args, Subcommand};
 
@@ -157,7 +158,8 @@ pub(super) struct VolumeOptionArgs {
     pub(super) option: Vec<String>,
 }
 
-/// The options that only a new volume takes. They still parse, so that the daemon can explain its refusal.
+/// Hides the options that only a new volume takes from the help. They still parse, so that the daemon can
+/// explain why it refuses them.
 fn hide_if_fixed(option: clap::Arg) -> clap::Arg {
     let is_fixed = matches!(
         option.get_id().as_str(),
@@ -166,7 +168,7 @@ fn hide_if_fixed(option: clap::Arg) -> clap::Arg {
     option.hide(is_fixed)
 }
 
-/// A quota takes only the limits.
+/// Hides the options that make no sense for a quota from the help of `volume quota`.
 fn hide_unless_limit(option: clap::Arg) -> clap::Arg {
     match option.get_id().as_str() {
         "keep" | "exclusive" | "snapshots" => option.hide(true),

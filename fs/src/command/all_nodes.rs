@@ -1,4 +1,7 @@
-//! Asks the daemons of all nodes, over mutual TLS with this node's certificate.
+//! Sends one request to the daemons of all nodes at once, over mutual TLS with this node's certificate.
+//!
+//! Commands use this for facts that only each machine knows, such as which of its containers mount a path. A
+//! node that does not answer is no error here: the result lists it, and the command decides what that means.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,18 +25,19 @@ use super::runtime::Runtime;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) struct NodeAnswers<T> {
-    /// Each with the name of its node.
+    /// The answers, each with the name of its node.
     pub(crate) given: Vec<(String, T)>,
-    /// The other nodes, as `NAME (REASON)`.
+    /// The nodes without a usable answer, as `NAME (REASON)` for a message.
     pub(crate) missing: Vec<String>,
 }
 
+/// A client that can call the other nodes with the certificate in `store`.
 pub(crate) fn connect(store: &Path) -> Result<Peers> {
     let credentials = Credentials::load(&served_layout(store))?;
     Ok(Peers::new(credentials.client_config()))
 }
 
-/// `parse` converts each answer.
+/// Sends `request` to each node that runs, including this one, and converts each answer with `parse`.
 pub(crate) fn ask<R: PeerRequest, T>(
     store: &Path,
     request: R,
@@ -41,12 +45,20 @@ pub(crate) fn ask<R: PeerRequest, T>(
 ) -> Result<NodeAnswers<T>> {
     let nodes = admin::parsed_status(store)?.cluster.nodes;
     let peers = connect(store)?;
+
     let ask_node = async |node: &MemberStatus| {
         let call = peers.call(&node.listen, ANSWER_TIMEOUT, request.clone());
-        Some((node.reachable || node.lacks_device).then_some(call)?.await)
+        // A node whose device has failed counts as unreachable, but its daemon and its applications still run.
+        if node.reachable || node.lacks_device {
+            Some(call.await)
+        } else {
+            None
+        }
     };
     let answers = Runtime::new()?.block_on(futures::future::join_all(nodes.iter().map(ask_node)));
-    let (mut given, mut missing) = (Vec::new(), Vec::new());
+
+    let mut given = Vec::new();
+    let mut missing = Vec::new();
     for (MemberStatus { name, .. }, answer) in nodes.into_iter().zip(answers) {
         match answer.map(|answer| Ok(parse(answer?)?)) {
             Some(Ok(answer)) => given.push((name, answer)),
@@ -58,17 +70,21 @@ pub(crate) fn ask<R: PeerRequest, T>(
     Ok(NodeAnswers { given, missing })
 }
 
+/// One machine's answer to the question of who uses which paths there.
 #[derive(Default)]
 pub(crate) struct MachinePaths {
     /// The node's mount point.
     pub(crate) mount: PathBuf,
+    /// One entry for each mount of a container or of a Swarm service, and for each local volume of Docker.
     pub(crate) users: Vec<PathUser>,
-    /// `None` unless the request has replaced paths, and the node can tell.
+    /// What a restore of the request's `replaced` paths would do to the machine's applications. `None` if the
+    /// request names no such paths, or if the node cannot tell.
     pub(crate) forecast: Option<RestoreForecast>,
+    /// The stacks that the node remembers, also removed ones. The request asks for them with `wants_stacks`.
     pub(crate) stacks: Vec<KnownStack>,
 }
 
-/// The containers, services and local volumes of all machines.
+/// Asks all machines for the mounts of their containers and services, and for their local volumes.
 pub(crate) fn path_users(store: &Path, request: PathUsersRequest) -> Result<NodeAnswers<MachinePaths>> {
     ask(store, request, |answer| {
         Ok(MachinePaths {
@@ -80,6 +96,7 @@ pub(crate) fn path_users(store: &Path, request: PathUsersRequest) -> Result<Node
     })
 }
 
+/// Parses a field of an answer that holds JSON. A field that the node has not filled gives the default.
 fn parse_field<T: DeserializeOwned + Default>(json: &str) -> Result<T, WireError> {
     if json.is_empty() {
         return Ok(T::default());

@@ -15,9 +15,10 @@ pub(crate) enum DaemonError {
     NotRunning { store: PathBuf, advice: String },
     #[error("the daemon for the store {store} did not answer within {limit_s} s")]
     TimedOut { store: PathBuf, limit_s: u64 },
+    /// The daemon was reached, but the request has failed.
     #[error(transparent)]
     Request(#[from] WireError),
-    /// In the words of `bramble status`.
+    /// The request has failed while the cluster had no majority. The text is the finding of `bramble status`.
     #[error("{0}")]
     NoMajority(String),
     #[error("not healthy: {0}")]
@@ -44,6 +45,8 @@ impl DaemonError {
         }
     }
 
+    /// Replaces this error with `outage`, the status's sentence about the missing majority. If the outcome of
+    /// the request is unknown, the text warns that it may still be carried out.
     pub(super) fn caused_by(self, outage: String) -> Self {
         Self::NoMajority(match self {
             Self::Request(WireError::Unknown(_)) | Self::TimedOut { .. } => {
@@ -53,6 +56,7 @@ impl DaemonError {
         })
     }
 
+    /// The error for an answer that says that the node is not healthy.
     pub(crate) fn of_unhealthy(health: HealthResponse) -> Self {
         if health.removed() {
             Self::Removed(health.reason)

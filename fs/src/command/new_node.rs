@@ -1,4 +1,5 @@
-//! The configuration of a new node, for `init`, `join` and `bootstrap`.
+//! The options that describe a new node, and the configuration that results from them. `init`, `join` and
+//! `bootstrap` share them.
 
 use std::path::PathBuf;
 
@@ -31,6 +32,8 @@ pub(crate) struct DataArg {
 }
 
 impl DataArg {
+    /// Whether the node should keep file data. `None` if the option is not given, so that the cluster
+    /// decides.
     pub(crate) fn keeps_data(self) -> Option<bool> {
         self.data.map(|data| data == DataRole::All)
     }
@@ -58,8 +61,7 @@ pub(crate) struct MakeArgs {
     pub(crate) on_quorum_loss: OnQuorumLoss,
 }
 
-/// Makes the configuration of a new node, and checks that this machine can mount the filesystem with it. If the store
-/// replaces one whose device has failed, the mount is there already, and goes on.
+/// Makes the configuration of a new node, and checks that this machine can mount the filesystem with it.
 pub(crate) fn config_of(make: &MakeArgs) -> Result<Config> {
     let name = make.name.clone().unwrap_or_else(host_name);
     let config = Config {
@@ -72,8 +74,11 @@ pub(crate) fn config_of(make: &MakeArgs) -> Result<Config> {
         compression: None,
         limits: ResourceLimits::default(),
     };
+
     config.validate()?;
     mount_point::check_privileges()?;
+    // A daemon whose device has failed goes on with a store in memory. If the new store replaces that one,
+    // the filesystem is mounted already and stays so. The check for a fresh mount point would refuse that.
     if !MemoryDir::of(&make.store).is_in_use() {
         mount_point::check_new(&config.mount)?;
     }

@@ -7,16 +7,22 @@ use bramble_data_dir::address::{NodeAddress, SystemResolver};
 use bramble_data_dir::config::Config;
 use bramble_data_dir::layout::{self, Layout};
 
-/// Reserved for documentation, so only a default route leads there.
+/// Addresses that are reserved for documentation, so only the default route leads to them. They serve to ask
+/// the kernel for the source address of that route. Nothing is sent to them.
 const DISTANT_ADDRESSES: [&str; 2] = ["203.0.113.1", "2001:db8::1"];
 
-/// The node's address for Swarm and keepalived.
+/// The node's IP address for Swarm and keepalived.
+///
+/// That is the address to which the node's `listen` setting resolves, unless the setting is an mDNS name
+/// (`.local`). avahi resolves the machine's own name to the address of any interface, which can be a bridge
+/// of Docker. So for such a name, the function takes the address from which this machine reaches another
+/// node, or else that of the default route.
 pub(crate) fn own_address(layout: &Layout, config: &Config) -> Result<IpAddr> {
     let resolved = config.listen.resolve(&SystemResolver)?.ip();
     if !matches!(&config.listen, NodeAddress::Name { host, .. } if host.to_lowercase().ends_with(".local")) {
         return Ok(resolved);
     }
-    // avahi answers the machine's own name with the address of any interface, also of Docker's bridges.
+
     let members = layout::load_members(layout);
     let others = members
         .iter()

@@ -1,4 +1,5 @@
-//! The option `--store`, which most commands have.
+//! The option `--store`, which most commands have. It names the directory in which a node keeps everything,
+//! and so selects the daemon that a command talks to.
 
 use std::ops::Deref;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,6 @@
-//! Reads, lists and removes join tokens.
+//! Join tokens, the secrets that each admit one new node: reads one from the command's options, and lists and
+//! removes those of the cluster. `read_secret` also reads the files with passwords and keys for other
+//! commands.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -12,7 +14,7 @@ use clap::Args;
 use super::CommandResult;
 use super::admin::{TIMEOUT, ask};
 
-/// Far more than a token or a password takes.
+/// [`read_secret`] reads at most this much, which is far more than a token or a password takes.
 pub(crate) const SECRET_FILE_BYTES_MAX: u64 = 4096;
 
 #[derive(Debug, Args)]
@@ -27,6 +29,7 @@ pub(crate) struct TokenSource {
 }
 
 impl TokenSource {
+    /// Takes the token from `--token`, from `--token-file`, or else from the variable `BRAMBLE_TOKEN`.
     pub(crate) fn read(&self) -> Result<JoinToken> {
         let token = match (&self.token, &self.token_file) {
             (Some(token), _) => token.clone(),
@@ -40,6 +43,8 @@ impl TokenSource {
     }
 }
 
+/// Reads the beginning of a file, or of the standard input if `path` is `-`. Also decodes the byte order mark
+/// and the UTF-16 that some editors write.
 #[expect(clippy::disallowed_methods, reason = "the user's file, which can be a pipe")]
 pub(crate) fn read_secret(path: &Path) -> std::io::Result<String> {
     let source: Box<dyn std::io::Read> = if path == Path::new("-") {
@@ -47,11 +52,13 @@ pub(crate) fn read_secret(path: &Path) -> std::io::Result<String> {
     } else {
         Box::new(std::fs::File::open(path)?)
     };
+
     let mut bytes = Vec::new();
     source.take(SECRET_FILE_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&parse::edited_file(&bytes)).into_owned())
 }
 
+/// The tokens that can still admit a node.
 pub(crate) fn list(store: &Path) -> Result<Vec<ListedToken>> {
     let listed = ask(store, TIMEOUT, async |mut client| {
         client.list_tokens(ListTokensRequest {}).await

@@ -1,4 +1,8 @@
-//! Opens the mounted filesystem, and its directory `.bramble`, in which the nodes keep shared files.
+//! Opens the mounted filesystem for commands that work through the mount, and takes cluster-wide locks for
+//! them.
+//!
+//! Such commands keep their lock files and temporary files in the directory `.bramble` in the filesystem's
+//! root, which only root can enter. All nodes see the same files there.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -9,15 +13,17 @@ use rustix::fs::{FlockOperation, Mode, OFlags};
 
 use super::Explain as _;
 
-/// Directory in the root of the filesystem.
+/// Bramble's own directory, relative to the mount point.
 pub(crate) const DIR: &str = ".bramble";
 /// Type of a FUSE filesystem in statfs.
 const FUSE_MAGIC: u64 = 0x6573_5546;
 
-/// Opens the root of the filesystem. Fails if it is not mounted, so that nobody writes to the local disk.
+/// Opens the root of the filesystem. Fails if Bramble is not mounted at `mount`, because the caller would
+/// then write into the local directory under the mount point.
 pub(crate) fn open_root(mount: &Path) -> Result<OwnedFd> {
     let dir_flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = rustix::fs::open(mount, dir_flags, Mode::empty()).cannot("open", mount)?;
+
     let is_fuse =
         u64::try_from(rustix::fs::fstatfs(&root).cannot("examine", mount)?.f_type) == Ok(FUSE_MAGIC);
     let kind = mount_point::mounted(mount)?;
@@ -42,12 +48,14 @@ pub(crate) fn open(mount: &Path) -> Result<OwnedFd> {
     Ok(root)
 }
 
-/// Keeps all nodes from starting the same `work`, until the result is dropped.
+/// Takes a lock that keeps any other command, on any node, from starting the same `work`. Fails at once if
+/// another command has it. The lock is an flock of a file in [`DIR`], and ends when the result is dropped.
 pub(crate) fn lock(mount: &Path, work: &str) -> Result<OwnedFd> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let path = format!("{DIR}/{work}-lock");
     let file = rustix::fs::openat(open(mount)?, &path, flags, Mode::from_raw_mode(0o600))
         .cannot("open", mount.join(&path))?;
+
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Err(rustix::io::Errno::WOULDBLOCK) => Err(anyhow!("another {work} is under way: wait for its end")),
         locked => locked.map(|()| file).cannot("lock", mount.join(&path)),
