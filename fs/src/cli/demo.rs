@@ -1,4 +1,15 @@
-//! `bramble demo`: three nodes on this machine.
+//! `bramble demo`: runs a cluster of three nodes on this machine until Ctrl-C, and then deletes it.
+//!
+//! Each node is a child process (`bramble run`) with its own store, mount point and log in one directory, and
+//! with its own port on 127.0.0.1. The first node creates the cluster, and the others join one after the
+//! other. The user is invited to kill a node, and the demo starts it again later.
+//!
+//! The demo runs as root and deletes directories, so it is careful about where:
+//!
+//! - No other user can change the directory (`trusted_dir.rs`).
+//! - It deletes what it finds there at the start only if a marker file shows that an earlier demo has left
+//!   it.
+//! - It locks that file while it runs, so a second demo cannot delete the nodes of the first.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -25,7 +36,7 @@ use crate::command::{CommandResult, Explain as _, admin};
 
 const NODES: usize = 3;
 /// A node that takes longer to start has failed.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_mins(1);
 /// A node that takes longer to stop is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// A node that was killed is started again after this time.
@@ -40,6 +51,7 @@ pub(super) fn demo(dir: Option<&Path>) -> CommandResult {
     let default = std::env::temp_dir().join("bramble-demo");
     let dir = std::path::absolute(dir.unwrap_or(&default)).cannot("resolve", dir.unwrap_or(&default))?;
     let runtime = Runtime::new()?;
+
     let directory = DemoDirectory::take(&dir)?;
     let result = runtime.block_on(run_until_signal(&directory));
     directory.clear();
@@ -49,7 +61,9 @@ pub(super) fn demo(dir: Option<&Path>) -> CommandResult {
 /// The directory with the mounts, stores and logs of the nodes.
 struct DemoDirectory {
     dir: PathBuf,
+    /// Whether this demo has created the directory, and so removes it at the end.
     made: bool,
+    /// The marker file, which stays locked as long as it is open.
     _lock: fs::File,
 }
 
@@ -58,6 +72,7 @@ impl DemoDirectory {
     fn take(dir: &Path) -> Result<Self> {
         let made = !dir.exists();
         trusted_dir::create(dir)?;
+
         let marker = dir.join(MARKER);
         let left_over = marker.exists();
         #[expect(clippy::disallowed_methods, reason = "a lock file holds no data")]
@@ -78,12 +93,15 @@ impl DemoDirectory {
             made,
             _lock: lock,
         };
+
         let taken = (1..=NODES)
             .flat_map(|n| [directory.mount(n), directory.store(n), directory.log(n)])
             .find(|path| path.symlink_metadata().is_ok());
         match taken {
             Some(_) if left_over => directory.remove_nodes(),
             Some(path) => {
+                // If the new marker stayed, the next demo would take these files for a demo's, and delete
+                // them.
                 let _ = fs::remove_file(marker);
                 bail!(
                     "{} exists already, and no demo has created it: choose another directory",
@@ -107,6 +125,7 @@ impl DemoDirectory {
         self.dir.join(format!("log{n}"))
     }
 
+    /// Unmounts and deletes all that the nodes have left. It ignores errors, because any part may be missing.
     fn remove_nodes(&self) {
         for n in 1..=NODES {
             let mount = self.mount(n);
@@ -119,12 +138,15 @@ impl DemoDirectory {
                     break;
                 }
             }
+
+            // A daemon makes the directory under its mount immutable, so that nothing can write there by
+            // mistake.
             let _ = mount_point::set_immutable(&mount, false);
             // Not `remove_dir_all`: if the filesystem is still mounted there, that would delete its files.
             let _ = fs::remove_dir(mount);
             let _ = fs::remove_dir_all(self.store(n));
             let _ = fs::remove_file(self.log(n));
-            // It has copies of the node's keys.
+            // A node also has a directory in the machine's memory, with copies of its keys.
             let memory = MemoryDir::of(&self.store(n));
             let _ = mount_point::detach(&memory.tmpfs());
             let _ = fs::remove_dir_all(memory.copies().root());
@@ -141,6 +163,7 @@ impl DemoDirectory {
 }
 
 struct DemoNode {
+    /// The node's number, from 1.
     n: usize,
     child: Child,
     /// When the process has ended, if it has.
@@ -155,6 +178,7 @@ async fn run_until_signal(directory: &DemoDirectory) -> CommandResult {
         _ = terminate.recv() => Ok(()),
         _ = tokio::signal::ctrl_c() => Ok(()),
     };
+
     println!("stopping the nodes ...");
     for node in &mut nodes {
         stop(node).await;
@@ -162,6 +186,8 @@ async fn run_until_signal(directory: &DemoDirectory) -> CommandResult {
     result
 }
 
+/// Creates and starts the nodes, and then restarts each one that ends. Returns only with an error. It adds
+/// the nodes to the caller's `nodes`, so that the caller can stop them after it has dropped this future.
 async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> CommandResult {
     let reserved: std::io::Result<(Vec<_>, Vec<_>)> = (0..NODES).map(|_| reserve_port()).collect();
     let (addresses, _sockets) = reserved.explain("cannot reserve a port on 127.0.0.1")?;
@@ -182,10 +208,10 @@ async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> Comm
                 Arc::new(RealDisk),
                 &directory.store(n),
                 &config,
-                Duration::from_secs(60),
+                Duration::from_mins(1),
             )?;
         } else {
-            let token = admin::create_token(&directory.store(1), Duration::from_secs(60)).await?;
+            let token = admin::create_token(&directory.store(1), Duration::from_mins(1)).await?;
             let token = token.parse()?;
             create::join(
                 Arc::new(RealDisk),
@@ -196,6 +222,7 @@ async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> Comm
             )
             .await?;
         }
+
         nodes.push(DemoNode {
             n,
             child: spawn(directory, n)?,
@@ -203,6 +230,7 @@ async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> Comm
         });
         wait_healthy(directory, nodes).await?;
     }
+
     let mut explained = false;
     loop {
         // The user is invited to kill a node only once all vote: before that, the others may lack a majority.
@@ -221,7 +249,8 @@ async fn run_nodes(directory: &DemoDirectory, nodes: &mut Vec<DemoNode>) -> Comm
     }
 }
 
-/// While the socket is open, the kernel picks its port for no other process, also while the node restarts.
+/// Finds a free port, and returns it with a socket that is bound to it but does not listen. While that socket
+/// is open, the kernel picks the port for no other process, also while the node restarts.
 fn reserve_port() -> std::io::Result<(SocketAddr, TcpSocket)> {
     let socket = TcpSocket::new_v4()?;
     // With this option, a node can listen on the port while this socket stays bound to it.
@@ -230,6 +259,8 @@ fn reserve_port() -> std::io::Result<(SocketAddr, TcpSocket)> {
     Ok((socket.local_addr()?, socket))
 }
 
+/// Starts the daemon of node `n`. The variables tell it that its store is meant to be lost, and give its
+/// status page a loopback address of its own.
 fn spawn(directory: &DemoDirectory, n: usize) -> Result<Child> {
     #[expect(clippy::disallowed_methods, reason = "a log for people")]
     let log = fs::OpenOptions::new()
@@ -237,6 +268,7 @@ fn spawn(directory: &DemoDirectory, n: usize) -> Result<Child> {
         .append(true)
         .open(directory.log(n))
         .cannot("open", directory.log(n))?;
+
     let binary = std::env::current_exe()?;
     Ok(Command::new(binary)
         .args(["run", "--die-with-parent", "--docker-plugin", "off", "--store"])
@@ -249,6 +281,7 @@ fn spawn(directory: &DemoDirectory, n: usize) -> Result<Child> {
         .spawn()?)
 }
 
+/// Waits until the last of `nodes`, which has just been started, is healthy.
 async fn wait_healthy(directory: &DemoDirectory, nodes: &mut [DemoNode]) -> CommandResult {
     let Some(newest) = nodes.last_mut() else {
         return Ok(());
@@ -266,6 +299,7 @@ async fn wait_healthy(directory: &DemoDirectory, nodes: &mut [DemoNode]) -> Comm
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     };
+
     match tokio::time::timeout(START_TIMEOUT, healthy).await {
         Ok(result) => result,
         Err(_) => Err(anyhow!(
@@ -322,6 +356,7 @@ fn restart_if_ended(directory: &DemoDirectory, node: &mut DemoNode) -> CommandRe
     Ok(())
 }
 
+/// Asks a node to stop, and kills it after [`STOP_TIMEOUT`].
 async fn stop(node: &mut DemoNode) {
     let pid = node
         .child
@@ -329,6 +364,7 @@ async fn stop(node: &mut DemoNode) {
         .and_then(|pid| i32::try_from(pid).ok())
         .and_then(rustix::process::Pid::from_raw);
     let Some(pid) = pid else { return };
+
     let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
     if tokio::time::timeout(STOP_TIMEOUT, node.child.wait())
         .await

@@ -1,4 +1,18 @@
-//! `bramble drain`: moves leadership, the virtual address and Swarm's tasks away before a node is shut down.
+//! `bramble drain`: prepares a node for being switched off, so that the cluster and its sites go on without a
+//! gap.
+//!
+//! A drain moves duties away, and no data. Its steps are:
+//!
+//! 1. Warn if the cluster or a service would stop without this node, and ask if there is a terminal.
+//! 2. Tell the daemon that the node is draining. It then hands over Raft's leadership, and its health check
+//!    makes keepalived move the virtual IP address to another node.
+//! 3. With `--swarm`, wait until the address has moved, and then drain the machine in Docker Swarm, which
+//!    moves its tasks (containers) to other machines.
+//! 4. Wait for another leader, and commit the changes that this node still has in memory.
+//!
+//! `swarm.rs` does the drain in Swarm. The other submodules use it on three more occasions: a reboot or
+//! shutdown (`shutdown.rs`), a stop of Docker alone (`docker_stop.rs`), and the removal of a node
+//! (`removal.rs`).
 
 pub(super) mod docker_stop;
 pub(super) mod removal;
@@ -13,20 +27,21 @@ use bramble_base::human::parse;
 use bramble_status::{MemberStatus, Status};
 use raftstore::clock::{Clock as _, SystemClock};
 
-use self::swarm::SwarmMachine;
 pub(super) use self::swarm::docker_of;
+use self::swarm::{DrainCause, SwarmMachine};
+use crate::command::admin::Draining;
 use crate::command::{CommandResult, Explain as _, admin, terminal};
 
-/// If no other node leads after this time, none can.
+/// How long to wait for another leader. If none has taken over by then, no other node can lead.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
-/// keepalived gives the address up after two failed checks.
+/// How long to wait until the virtual address has moved. keepalived gives it up after two failed checks.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(15);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
     let status = admin::detailed_status(store, admin::fresh_docker()).ok();
     if undo {
-        admin::set_draining(store, false)?;
+        admin::set_draining(store, Draining::Off)?;
         println!("this node is no longer drained: it may lead and have the virtual address again");
         if swarm {
             return SwarmMachine::find(status.as_ref())?.set_availability("active", None);
@@ -34,24 +49,29 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
         swarm::undo_own_drain(store);
         return Ok(());
     }
+
     let machine = swarm.then(|| SwarmMachine::find(status.as_ref())).transpose()?;
-    let mut warnings = Vec::from_iter(status.as_ref().and_then(stop_warning));
-    warnings.extend(
-        machine
-            .iter()
-            .flat_map(|machine| machine.warnings(status.as_ref())),
-    );
+    let mut warnings = Vec::new();
+    warnings.extend(status.as_ref().and_then(stop_warning));
+    if let Some(machine) = &machine {
+        warnings.extend(machine.warnings(status.as_ref()));
+    }
     ensure!(is_confirmed(&warnings, "Drain"), "this node was not drained");
-    admin::set_draining(store, true)?;
+
+    admin::set_draining(store, Draining::On)?;
     println!(
         "this node is draining: the virtual address and leadership move to other nodes, its data stays here"
     );
+
+    // If the tasks fail to move, the command reports that last, so that the steps below still happen.
     let moved_tasks = machine.map_or(Ok(()), |machine| {
         wait_for_address_to_move(store);
-        machine.drain(false)
+        machine.drain(DrainCause::Command)
     });
+
     let status = || admin::parsed_status(store);
     let first = status()?;
+    // A single voter has nobody to hand over to.
     let limit = if first.raft.voters > 1 {
         LEADER_TIMEOUT
     } else {
@@ -65,6 +85,7 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
         Some(leader) => println!("{leader} leads the cluster now"),
         None => println!("this node still leads the cluster, because no other node can lead now"),
     }
+
     // People call `sync` before they unplug a machine, but Linux does not pass it on to a FUSE filesystem.
     admin::flush(store)
         .explain("files that were just written may be lost if this node is switched off now")?;
@@ -72,17 +93,20 @@ pub(super) fn drain(store: &Path, undo: bool, swarm: bool) -> CommandResult {
     moved_tasks
 }
 
-/// Prints the warnings. Only a person gets a question, because a script may drain all nodes for a shutdown.
+/// Prints the warnings, and returns whether to go on. Only a person at a terminal is asked. A script always
+/// goes on, because it may be draining all nodes for a shutdown of the whole cluster.
 fn is_confirmed(warnings: &[String], verb: &str) -> bool {
-    warnings
-        .iter()
-        .for_each(|warning| eprintln!("WARNING: {warning}"));
+    for warning in warnings {
+        eprintln!("WARNING: {warning}");
+    }
+
     warnings.is_empty()
         || terminal::ask(&format!("{verb} this node all the same? (yes/no)"))
             .is_none_or(|answer| parse::boolean(&answer) == Ok(true))
 }
 
-/// Visitors must leave this machine before its web server stops.
+/// Waits until this machine no longer has the virtual address, and warns if it keeps it. The address must
+/// move before the tasks stop, or visitors would still arrive at a machine without a web server.
 fn wait_for_address_to_move(store: &Path) {
     let has_left = || {
         let status = admin::parsed_status(store)?;
@@ -105,7 +129,10 @@ fn stop_warning(status: &Status) -> Option<String> {
             (true, false) => None,
         })
         .collect();
-    let (all, left) = (own.len() + others.len(), others.len() - absent.len());
+
+    let all = own.len() + others.len();
+    let left = others.len() - absent.len();
+    // `own` is empty if this node has no vote. Its absence then changes nothing.
     (!own.is_empty() && left <= all / 2).then(|| {
         format!(
             "the cluster will stop when this node is switched off: {left} of {all} votes are no majority.{} No node can \

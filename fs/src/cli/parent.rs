@@ -1,5 +1,22 @@
-//! The parent process of a daemon that systemd has not started. It does what systemd does for bramble.service: it
-//! starts the daemon again if it ends by itself, and keeps the daemon's mount meanwhile.
+//! The parent process of a daemon that systemd has not started.
+//!
+//! A FUSE mount exists as long as some process has its connection to the kernel open. If that descriptor
+//! outlives a daemon, the kernel queues the applications' calls, and the next daemon continues the same
+//! mount. Under systemd, the service's file descriptor store keeps it. Without systemd, `bramble run` becomes
+//! this small process, which does the same job and starts the daemon as its child.
+//!
+//! The parent speaks systemd's protocol. The daemon sends datagrams with `FDSTORE`, `FDSTOREREMOVE` and
+//! `FDNAME` to the socket in `NOTIFY_SOCKET`, with the descriptors attached. The parent keeps them by name.
+//! The next daemon inherits them, and finds their numbers in a variable of its environment.
+//!
+//! When a daemon has ended, the parent decides:
+//!
+//! - If the parent was told to stop, it ends the mount and exits.
+//! - If a restart was requested, by SIGUSR1 or by the daemon's exit status, it starts the next daemon.
+//! - If it still has the connection, the daemon has ended without unmounting, as in a crash. The parent
+//!   starts the next one. But if no daemon has worked for a minute, it ends the mount and exits, so that
+//!   applications get errors and do not hang for ever.
+//! - Otherwise there is no mount to keep, and the parent exits with the daemon's status.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
@@ -26,11 +43,12 @@ use tokio::time::Instant;
 use crate::command::Explain as _;
 use crate::command::runtime::Runtime;
 
-/// The daemon's messages are shorter.
+/// The size of the buffer for one datagram. The daemon's messages are shorter.
 const MESSAGE_BYTES_MAX: usize = 4096;
-/// Descriptors in one message, and in total.
+/// The limit for the descriptors in one message, and for all that the parent keeps.
 const DESCRIPTORS_MAX: usize = 8;
-/// A daemon that ends sooner than this waits before its next start.
+/// If a daemon fails sooner than this after its start, the parent waits for [`RESTART_DELAY`] before the next
+/// start, so that it does not spin.
 const SOON: Duration = Duration::from_secs(2);
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 
@@ -49,10 +67,13 @@ pub(super) fn run(store: &Path, die_with_parent: bool) -> Result<i32> {
 }
 
 struct Parent {
+    /// Receives the daemon's messages.
     socket: UnixDatagram,
+    /// The path of `socket`.
     address: PathBuf,
     /// The descriptors that the daemon has stored, by name.
     kept: BTreeMap<String, OwnedFd>,
+    /// The node's directory in the machine's memory, which works even if the store's device has failed.
     memory: MemoryDir,
 }
 
@@ -74,7 +95,8 @@ impl ParentSignals {
         })
     }
 
-    /// Returns the signal for the daemon.
+    /// Waits for a signal, and returns the one to pass on: SIGTERM to stop the daemon, or SIGUSR1 to restart
+    /// it.
     async fn next(&mut self) -> Signal {
         let [terminate, interrupt, hang_up] = &mut self.stop;
         tokio::select! {
@@ -86,6 +108,7 @@ impl ParentSignals {
     }
 }
 
+/// Binds a socket at `address`, in place of one that an earlier parent has left.
 fn bind(address: PathBuf) -> io::Result<(UnixDatagram, PathBuf)> {
     let _ = std::fs::remove_file(&address);
     Ok((UnixDatagram::bind(&address)?, address))
@@ -94,7 +117,7 @@ fn bind(address: PathBuf) -> io::Result<(UnixDatagram, PathBuf)> {
 impl Drop for Parent {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.address);
-        // Fails if a daemon has left something there.
+        // This fails, and the directory stays, if a daemon has left something in it.
         let _ = self.memory.remove();
     }
 }
@@ -103,12 +126,16 @@ impl Parent {
     fn new(store: &Path) -> io::Result<Self> {
         let memory = MemoryDir::of(store);
         let mut kept = BTreeMap::new();
-        // Only root can open the locks. The daemon gives other users a better error.
+        // The parent takes the lock that keeps a second `bramble run` away from the store, so that the lock
+        // also holds between two daemons. Only root can open the lock file. For other users, the parent goes
+        // on without it, because the daemon has the better error message.
         if let Ok(locks) = instance_locks::open(&memory) {
             instance_locks::lock_store(&locks, &memory).map_err(io::Error::other)?;
+            // Clears close-on-exec, so that each daemon inherits the descriptor.
             rustix::io::fcntl_setfd(&locks, FdFlags::empty())?;
             kept.insert(fd_store::LOCKS.to_owned(), locks);
         }
+
         // The device of the store may fail, so the socket is in memory if possible.
         let in_memory = memory.create().and_then(|()| bind(memory.parent_socket()));
         let in_store = || bind(std::path::absolute(store)?.join("parent.sock"));
@@ -121,21 +148,26 @@ impl Parent {
         })
     }
 
+    /// Starts one daemon after the other, by the rules at the top of this file. Returns the parent's exit
+    /// status.
     async fn run(&mut self) -> io::Result<i32> {
         let mut signals = ParentSignals::new()?;
         loop {
             let started = Instant::now();
             let (code, request) = match self.start() {
                 Ok(child) => self.watch(child, &mut signals).await?,
-                // The administrator may be replacing the binary.
+                // The administrator may be replacing the binary. The mount must survive that, so this counts
+                // as a daemon that has failed.
                 Err(error) if self.has_mount() => {
                     eprintln!("bramble: cannot start the daemon: {error}");
                     (1, None)
                 }
                 Err(error) => return Err(error),
             };
+
             let wants_restart = code == RESTART_STATUS || request == Some(Signal::USR1);
-            // A daemon that stops removes its mount, and with it the descriptor.
+            // A daemon that stops in order unmounts, and has the parent drop the connection. So a connection
+            // that is still here means that applications wait for another daemon.
             if request == Some(Signal::TERM) || !(wants_restart || self.has_mount()) {
                 self.end_mount();
                 return Ok(code);
@@ -143,6 +175,7 @@ impl Parent {
             if self.has_mount() && failed_starts::give_up_if_hopeless(&self.memory) {
                 return Ok(code.max(1));
             }
+
             eprintln!("bramble: the daemon has ended (exit status {code}); starting it again");
             if code != 0
                 && !wants_restart
@@ -155,7 +188,8 @@ impl Parent {
         }
     }
 
-    /// Waits for the end of a daemon. Returns its exit status, and the strongest signal that it got from this process.
+    /// Waits for the end of a daemon. Meanwhile it keeps the daemon's descriptors, and passes signals on.
+    /// Returns the exit status, and the signal that was passed on. If there were several, SIGTERM counts.
     async fn watch(
         &mut self,
         mut child: Child,
@@ -176,7 +210,8 @@ impl Parent {
                 }
             }
         };
-        // The runtime may not have noticed the last messages yet.
+
+        // The daemon's last messages may still be in the socket, and they decide whether a mount is left.
         while let Ok(message) = receive_message(&self.socket) {
             self.handle(message);
         }
@@ -194,13 +229,15 @@ impl Parent {
         }
     }
 
+    /// Starts a daemon with the arguments of this process. The variables tell it that it has a parent, and
+    /// which descriptors it inherits, as `NAME:NUMBER,...`.
     fn start(&self) -> io::Result<Child> {
         let kept = self
             .kept
             .iter()
             .map(|(name, kept)| format!("{name}:{}", kept.as_raw_fd()));
         Command::new(binary()?)
-            // That is about the parent of this process.
+            // The option ties this process to its own parent, and is not meant for the daemon.
             .args(
                 std::env::args_os()
                     .skip(1)
@@ -208,7 +245,7 @@ impl Parent {
             )
             .env(fd_store::SOCKET_VARIABLE, &self.address)
             .env(fd_store::VARIABLE, kept.collect::<Vec<_>>().join(","))
-            // Signals of a terminal reach only the parent, which passes them on.
+            // With the daemon in its own process group, Ctrl-C reaches only the parent, which passes it on.
             .process_group(0)
             .spawn()
     }
@@ -220,6 +257,7 @@ impl Parent {
                 .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
         };
         let Some(name) = value("FDNAME") else { return };
+
         if value("FDSTOREREMOVE").is_some() {
             self.kept.remove(name);
         }
@@ -233,13 +271,15 @@ impl Parent {
     }
 }
 
-/// Returns a message of the daemon, with its descriptors. The next daemon inherits these.
+/// Returns a message of the daemon with its descriptors, or `WouldBlock`. The descriptors are not
+/// close-on-exec, so the next daemon inherits them.
 fn receive_message(socket: &UnixDatagram) -> io::Result<(String, Vec<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut message = [0; MESSAGE_BYTES_MAX];
     let parts = &mut [IoSliceMut::new(&mut message)];
     let received = rustix::net::recvmsg(socket.as_fd(), parts, &mut control, RecvFlags::DONTWAIT)?;
+
     let mut descriptors = Vec::new();
     for part in control.drain() {
         if let RecvAncillaryMessage::ScmRights(passed) = part {
@@ -249,11 +289,13 @@ fn receive_message(socket: &UnixDatagram) -> io::Result<(String, Vec<OwnedFd>)> 
     for descriptor in &descriptors {
         rustix::io::fcntl_setfd(descriptor, FdFlags::empty())?;
     }
+
     let text = message.get(..received.bytes).unwrap_or_default();
     Ok((String::from_utf8_lossy(text).into_owned(), descriptors))
 }
 
-/// The path of this binary. After an upgrade, it leads to the new one.
+/// The path of this binary. After an upgrade has replaced the file, the kernel appends ` (deleted)` to the
+/// path. Without that suffix, it leads to the new binary.
 fn binary() -> io::Result<PathBuf> {
     let path = std::env::current_exe()?.to_string_lossy().into_owned();
     Ok(path.strip_suffix(" (deleted)").unwrap_or(&path).into())
@@ -267,7 +309,7 @@ fn pass_on(child: &Child, signal: Signal) {
     }
 }
 
-/// As shells report it.
+/// The exit status as shells report it: 128 plus the signal's number for a process that a signal has ended.
 fn exit_code(status: ExitStatus) -> i32 {
     status
         .code()

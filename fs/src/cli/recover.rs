@@ -1,4 +1,14 @@
-//! `bramble recover` and `bramble export`: rescue the data when the majority of the nodes is lost.
+//! `bramble recover` and `bramble export`: rescue the data when the majority of the nodes is lost for good.
+//!
+//! Both open a store directly, without a daemon, and first print how recent its data is and which files lack
+//! chunks. The work on the store is in `bramble_daemon::offline::recovery`. This file has the safeguards and
+//! the dialogue.
+//!
+//! - `recover` marks the store, so that its node continues as a cluster of one from its next start on. That
+//!   gives up all that only other nodes have. So it refuses while any node of the cluster runs, and asks for
+//!   confirmation.
+//! - `export` copies the files to an ordinary directory, and changes nothing in the store. It can take
+//!   missing chunks from the stores of other nodes.
 
 use std::io::{BufRead, IsTerminal, Write};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -29,10 +39,13 @@ const SCRATCH_NAME: &str = ".bramble-export";
 pub(super) fn recover(path: &Path, yes: bool) -> CommandResult {
     let store = Store::open(Arc::new(RealDisk), path)?;
     let runtime = Runtime::new()?;
+
+    // No node may run. The first check asks the nodes in the store's file of members.
     let listed = load_members(&store.layout);
     runtime.block_on(check_stopped(&store, listed.clone()))?;
     let closed = runtime.block_on(ClosedStore::open(store))?;
-    // The saved list is empty if its file is damaged.
+    // That list is empty if its file is damaged. So a second check asks the other members that the store has
+    // registered, which can be read now that it is open.
     let mut unlisted = recovery::registered_members(&closed)?;
     unlisted.retain(|member| !listed.contains(member));
     runtime.block_on(check_stopped(closed.store(), unlisted))?;
@@ -52,9 +65,11 @@ pub(super) fn recover(path: &Path, yes: bool) -> CommandResult {
             path.display()
         );
     }
+
     if !yes && !confirmed()? {
         bail!("not confirmed: nothing was changed");
     }
+
     recovery::take_over(closed)?;
     println!(
         "\nDone. Start the daemon (`systemctl start bramble`, or `bramble run{}`). Check your files. Then delete the \
@@ -64,6 +79,7 @@ pub(super) fn recover(path: &Path, yes: bool) -> CommandResult {
     Ok(())
 }
 
+/// Fails if the daemon of one of `members` answers.
 async fn check_stopped(store: &Store, members: Vec<(NodeId, Member)>) -> CommandResult {
     let running = recovery::running_members(store, members).await?;
     ensure!(
@@ -89,14 +105,18 @@ fn confirmed() -> Result<bool> {
     Ok(line.trim() == CONFIRMATION)
 }
 
-/// Takes the path of a store, or that of the card or the disk that has it.
+/// Takes the path of a store, or the mount point of a card or a disk that has one, and returns the store.
 fn find_store(given: &Path) -> Result<PathBuf> {
+    // The card can be mounted at any level of the usual path. So the candidates are `given` itself, and
+    // `given` joined with each tail of that path: var/lib/bramble/store, lib/bramble/store, and so on.
     let mut usual = Path::new(DEFAULT_STORE).components();
     let mut candidates = vec![given.to_owned()];
     while usual.next().is_some() {
         candidates.push(given.join(&usual));
     }
-    // Any other error is reported when the store is opened.
+
+    // Only a clear "does not exist" rules a candidate out. Any other error is reported when the store is
+    // opened.
     let found = candidates
         .into_iter()
         .find(|candidate| !matches!(candidate.join("identity").try_exists(), Ok(false)));
@@ -113,17 +133,20 @@ pub(super) fn export(path: &Path, chunks_from: &[PathBuf], target: &Path, snapsh
     let path = &find_store(path)?;
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let store = Store::open_read_only(Arc::clone(&disk), path)?;
+
     let at_target = |error| anyhow!("{}: {error}", target.display());
     disk.create_dir_all(target).map_err(at_target)?;
     let scratch = Scratch(target.join(SCRATCH_NAME));
-    // An export that was killed may have left one.
+    // An export that was killed may have left its scratch directory.
     disk.remove_dir_all(&scratch.0).map_err(at_target)?;
     ensure!(
         disk.list(target).map_err(at_target)?.is_empty(),
         "{} is not empty: choose a new directory, on a device with enough space for all files",
         target.display()
     );
-    // The copy of the metadata has the names and attributes of all files.
+
+    // The store must not change, so its metadata is copied to the scratch directory and opened there. That
+    // copy has the names and attributes of all files, so other users must not read it.
     std::fs::DirBuilder::new()
         .mode(0o700)
         .create(&scratch.0)
@@ -139,7 +162,9 @@ pub(super) fn export(path: &Path, chunks_from: &[PathBuf], target: &Path, snapsh
         runtime.block_on(async { closed.add_chunks_from(other) })?;
     }
     let survey = runtime.block_on(closed.survey())?;
-    // A file gets its owner and mode only after its contents. The target gets those of the root directory last.
+
+    // Each copied file gets its owner and mode only after its contents. So the target is closed to other
+    // users during the export. It gets the owner and mode of the filesystem's root directory last.
     let hidden = std::os::unix::fs::chown(target, Some(rustix::process::geteuid().as_raw()), None);
     if let Err(error) = hidden.and_then(|()| disk.set_mode(target, 0o700)) {
         // FAT has neither owners nor modes. The data must be rescued all the same.
@@ -152,6 +177,8 @@ pub(super) fn export(path: &Path, chunks_from: &[PathBuf], target: &Path, snapsh
     let mut report_problem = |path: &Path, what: &str| println!("{}: {what}", printable(path));
     let meter = ProgressMeter::new(Arc::new(SystemClock), "export");
     let report = recovery::export(&closed, target, snapshots, meter, &mut report_problem)?;
+
+    // The open store uses the scratch directory, so it must be closed first.
     drop(closed);
     drop(scratch);
     println!(
@@ -160,6 +187,7 @@ pub(super) fn export(path: &Path, chunks_from: &[PathBuf], target: &Path, snapsh
         human_bytes(report.bytes),
         target.display()
     );
+
     if report.incomplete + report.failed > 0 {
         bail!(
             "{} files are incomplete, and {} could not be copied exactly: they are listed above",
@@ -186,7 +214,8 @@ impl Drop for Scratch {
 
 /// Says how recent the data in the store is, and what is missing.
 fn describe(closed: &ClosedStore, survey: &Survey) -> String {
-    let (identity, config) = (&closed.store().identity, &closed.store().config);
+    let identity = &closed.store().identity;
+    let config = &closed.store().config;
     let time = survey
         .last_time
         .map_or(String::new(), |time| format!(" of {}", rfc3339(time)));
@@ -198,6 +227,7 @@ fn describe(closed: &ClosedStore, survey: &Survey) -> String {
     } else {
         format!("saved up to entry {}", survey.applied_index)
     };
+
     let mut text = format!(
         "node          {} (id {}) of cluster {}\n\
          last entry    {}{time}\n\
@@ -213,6 +243,7 @@ fn describe(closed: &ClosedStore, survey: &Survey) -> String {
     for warning in closed.warnings() {
         text.push_str(&format!("WARNING       {warning}\n"));
     }
+
     if survey.missing_chunks == 0 {
         text.push_str("missing       nothing\n");
         return text;

@@ -1,4 +1,16 @@
-//! `bramble rekey`.
+//! `bramble rekey`: replaces the cluster's certificate authority and the keys of all nodes, after a machine
+//! or a card has got into other hands.
+//!
+//! Whoever has an old key can talk to the cluster and read its files. So the new authority must not travel
+//! through the cluster, and the administrator carries it in a file:
+//!
+//! 1. `--to FILE` runs once, in the running cluster. It removes all join tokens, and writes a new authority
+//!    to a file outside of the cluster's filesystem.
+//! 2. The administrator copies the file to each node, and stops all daemons.
+//! 3. `--from FILE` runs on each node, and gives its store a new key and a certificate of the new authority.
+//!
+//! A join token would let the finder of a card join, and so get a new key. So the file appears only after all
+//! running nodes have applied the removal of the tokens.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -45,8 +57,10 @@ pub(super) fn run(args: &RekeyArgs) -> CommandResult {
     }
 }
 
+/// `--to`: removes the join tokens, writes the new authority to `path`, and prints the further steps.
 fn prepare(store: &Path, path: &Path) -> CommandResult {
-    let (status, shown) = (parsed_status(store)?, path.display());
+    let status = parsed_status(store)?;
+    let shown = path.display();
     if let Some(why) = &status.cluster.waiting_for {
         bail!(
             "the cluster has no majority: {why}. If the other nodes are lost for good, run `bramble recover` first"
@@ -58,6 +72,7 @@ fn prepare(store: &Path, path: &Path) -> CommandResult {
             node.name
         );
     }
+
     let unwritable = |error| anyhow!("cannot write {shown}: {error}");
     let directory = files::parent(path).canonicalize().map_err(unwritable)?;
     let mount = status.config.and_then(|config| config.mount.canonicalize().ok());
@@ -69,7 +84,9 @@ fn prepare(store: &Path, path: &Path) -> CommandResult {
     if path.symlink_metadata().is_ok() {
         bail!("{shown} exists. All nodes need the same file: use this one, or choose another path");
     }
-    // The file gets its name last: with an old token, a finder could fetch the new key.
+
+    // The draft is created first, so that an unwritable directory costs no tokens. It gets its name last, so
+    // that the file never exists while an old token still works.
     let mut draft = NamedTempFile::new_in(directory).map_err(unwritable)?;
     let cluster = remove_tokens(store)?.cluster;
     let members = cluster.nodes.iter().map(|node| (node.id, node.name.clone()));
@@ -79,6 +96,7 @@ fn prepare(store: &Path, path: &Path) -> CommandResult {
         .and_then(|()| Ok(draft.persist_noclobber(path)?))
         .and_then(|_| files::sync_parent(&RealDisk, path))
         .map_err(unwritable)?;
+
     let names: Vec<_> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
     println!(
         "All join tokens are removed. {shown} has the new authority for {}.\n\
@@ -91,6 +109,7 @@ fn prepare(store: &Path, path: &Path) -> CommandResult {
         names.join(", "),
         store_option(store)
     );
+
     for name in cluster
         .nodes
         .iter()
@@ -104,18 +123,23 @@ fn prepare(store: &Path, path: &Path) -> CommandResult {
     Ok(())
 }
 
-/// Returns the status after the removal. Waits for all running nodes, because each could become the last survivor.
+/// Removes all join tokens, and returns the status after that. Waits until each running node has applied the
+/// removals: any of them could become the last survivor of the cluster, and must not know a token then.
 fn remove_tokens(store: &Path) -> Result<Status> {
     for listed in token::list(store)? {
         token::remove(store, &listed.id)?;
     }
-    // The list also waits until this node has applied the removals.
+    // The daemon answers this request only when it has applied the removals. So the `applied_index` of the
+    // status below covers them.
     if !token::list(store)?.is_empty() {
         bail!("another command has just created a token: repeat this command");
     }
-    let (status, runtime) = (parsed_status(store)?, Runtime::new()?);
+
+    let status = parsed_status(store)?;
+    let runtime = Runtime::new()?;
     let peers = all_nodes::connect(store)?;
-    // Nodes of all versions answer this request only when they have applied the entry.
+    // The answer does not matter. The request serves as a barrier: nodes of all versions answer it only when
+    // they have applied the log up to `log_index`.
     let request = OpenInodesRequest {
         log_index: status.raft.applied_index,
         ..OpenInodesRequest::default()
@@ -133,6 +157,7 @@ fn remove_tokens(store: &Path) -> Result<Status> {
     Ok(status)
 }
 
+/// `--from`: gives the node of `store` a new key, and a certificate of the authority in the file at `path`.
 fn install(store: &Path, path: &Path) -> CommandResult {
     let shown = path.display();
     let bytes = files::read(&RealDisk, path).map_err(|error| anyhow!("cannot read {shown}: {error}"))?;

@@ -1,4 +1,18 @@
-//! `bramble upgrade`: starts the installed binary on all nodes, one after the other.
+//! `bramble upgrade`: makes all nodes run the newly installed binary, one after the other.
+//!
+//! The administrator has installed the new package on each machine, while the old daemons still run. The
+//! command asks each daemon in turn to restart into the installed binary. The new daemon continues the mount,
+//! so applications only notice a pause.
+//!
+//! A restart takes a node's vote and its copies away for a moment, and a new binary can be faulty. So:
+//!
+//! - Only one node restarts at a time.
+//! - The cluster must be *complete* before the first restart and after each one: all nodes answer, and the
+//!   cluster has no warning and no work left to do.
+//! - The command stops at the first node that does not come back well, and says how to go back.
+//!
+//! The command keeps no state. A node that runs the installed binary already says so, and is skipped. So the
+//! administrator can repeat the command.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,10 +34,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A node answers a request within this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A new daemon must answer within this time. It may have to read much from a slow device.
-const START_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long the cluster may need until it is complete.
-const COMPLETE_TIMEOUT: Duration = Duration::from_secs(600);
-/// How many checks in a row must find the cluster complete.
+const START_TIMEOUT: Duration = Duration::from_mins(5);
+/// How long the cluster may need after a node's restart until it is complete again.
+const COMPLETE_TIMEOUT: Duration = Duration::from_mins(10);
+/// A check that finds the cluster complete counts only if so many directly before it have found the same.
 const COMPLETE_CHECKS_MIN: u32 = 4;
 
 /// A node of the cluster.
@@ -37,9 +51,13 @@ pub(super) fn upgrade(store: &Path) -> CommandResult {
     let runtime = Runtime::new()?;
     let peers = all_nodes::connect(store)?;
     check_minimum_level(store)?;
+
     let complete = |limit| runtime.block_on(wait_complete(store, limit));
+    // Before the first restart, the limit leaves just enough time for the checks: the command does not wait
+    // for a problem to go away.
     let status = complete(CHECK_INTERVAL * COMPLETE_CHECKS_MIN * 2)
         .explain("an upgrade needs a cluster without problems")?;
+
     let mut started = 0;
     for member in order(&status) {
         let name = &member.name;
@@ -57,6 +75,7 @@ pub(super) fn upgrade(store: &Path) -> CommandResult {
                 way_back(name)
             ))?;
     }
+
     match started {
         0 => println!("nothing was changed: install the new package on each machine first"),
         _ => println!("done: the cluster is complete"),
@@ -64,13 +83,16 @@ pub(super) fn upgrade(store: &Path) -> CommandResult {
     Ok(())
 }
 
-/// Below the minimum level, the first new daemon would wait for the others, and its applications would hang.
+/// Fails unless the cluster's feature level is at least the minimum level of this binary, the oldest that it
+/// can work beside. In an older cluster, the first new daemon would mount nothing until the others are
+/// updated too, and its applications would hang.
 fn check_minimum_level(store: &Path) -> Result<()> {
     let status = admin::parsed_status(store)?;
     let why = match status.cluster.feature_level {
         Some(LEVEL_MIN..) => return Ok(()),
         Some(_) => format!("the cluster has a feature level below {LEVEL_MIN}"),
-        // The next check refuses such a cluster.
+        // The level is unknown without a majority. The check for a complete cluster refuses that, with a
+        // better message.
         None if !status.cluster.quorum => return Ok(()),
         None => format!(
             "the daemon of version {} does not tell its feature level",
@@ -83,6 +105,7 @@ fn check_minimum_level(store: &Path) -> Result<()> {
     )
 }
 
+/// The advice for a node whose new daemon does not work.
 fn way_back(name: &str) -> String {
     format!(
         "`journalctl -u bramble` on {name} says more. To go back, install the old package there, and run `systemctl \
@@ -90,10 +113,12 @@ fn way_back(name: &str) -> String {
     )
 }
 
-/// All nodes: the leader next to last, because its end makes the others elect another one, and this node last.
+/// All nodes in the order of their restarts. The leader comes late, because its restart causes an election.
+/// This node comes last, because the command watches the cluster through its daemon.
 fn order(status: &Status) -> Vec<Member> {
     let mut nodes: Vec<_> = status.cluster.nodes.iter().collect();
     let leads = |name: &String| status.cluster.leader.as_ref() == Some(name);
+    // `false` sorts before `true`.
     nodes.sort_by_key(|node| (node.id == status.node.id, leads(&node.name), node.id));
     let member = |node: &bramble_status::MemberStatus| Member {
         name: node.name.clone(),
@@ -102,7 +127,8 @@ fn order(status: &Status) -> Vec<Member> {
     nodes.into_iter().map(member).collect()
 }
 
-/// Waits until nothing is left to do in the cluster.
+/// Waits until the cluster is complete in several checks in a row. After `limit`, fails with the last reason
+/// why it was not.
 async fn wait_complete(store: &Path, limit: Duration) -> Result<Status> {
     let mut checks = 0;
     let mut why = String::from("it does not answer");
@@ -112,13 +138,20 @@ async fn wait_complete(store: &Path, limit: Duration) -> Result<Status> {
                 Ok(status) => match cluster_progress(&status) {
                     ClusterProgress::Clean if checks >= COMPLETE_CHECKS_MIN => return status,
                     ClusterProgress::Clean => checks += 1,
-                    other => (checks, why) = (0, describe(other)),
+                    other => {
+                        checks = 0;
+                        why = describe(other);
+                    }
                 },
-                Err(error) => (checks, why) = (0, error.to_string()),
+                Err(error) => {
+                    checks = 0;
+                    why = error.to_string();
+                }
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     };
+
     let waited = tokio::time::timeout(limit, waiting).await;
     waited.map_err(|_| anyhow!(why))
 }
@@ -137,10 +170,13 @@ async fn start_new_binary(peers: &Peers, member: &Member) -> Result<Option<Strin
     if !ask(peers, member).await?.starts {
         return Ok(None);
     }
+
     let starting = async {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            // The old daemon says that it ends, and the new one that it is the installed binary.
+            // The same request serves as the probe. The old daemon answers `starts` until it has ended. The
+            // new one does not, because it is the installed binary. Each attempt gets a new connection,
+            // because one to the old daemon may hang.
             match ask(peers, member).await {
                 Ok(answer) if !answer.starts => return answer.version,
                 _ => peers.renew(&member.listen, Lane::Urgent),
@@ -156,7 +192,7 @@ async fn start_new_binary(peers: &Peers, member: &Member) -> Result<Option<Strin
     })
 }
 
-/// Asks a node to start the installed binary.
+/// Asks a node to start the installed binary. `starts` in the answer is false if the node runs it already.
 async fn ask(peers: &Peers, member: &Member) -> Result<StartNewProgramResponse, CallError> {
     peers
         .call(&member.listen, ANSWER_TIMEOUT, StartNewProgramRequest {})

@@ -1,6 +1,13 @@
-//! The step that systemd runs before Docker stops or restarts on a machine that stays on.
+//! Moves Swarm's tasks away before Docker stops or restarts on a machine that stays on. bramble-drain.service
+//! runs this step, as `bramble drain --shutdown --only-docker`.
 //!
-//! Swarm would notice the missing Docker as late as a power cut. The drain is that of a shutdown, and ends in the same ways.
+//! Without it, Swarm would notice the missing Docker as late as it notices a power cut, and the machine's
+//! services would be down until then. So the step announces the stop, waits for the virtual address to move,
+//! and drains the machine in Swarm. The drain is marked like that of a shutdown (`shutdown.rs`), so it ends
+//! by itself: when a manager sees the machine as down, or at the next start of this Docker.
+//!
+//! The tasks move only if the cluster and Swarm go on without this machine. The step never fails, because
+//! Docker stops in any case.
 
 use std::path::Path;
 
@@ -9,7 +16,7 @@ use bramble_status::{MemberStatus, Status};
 use bramble_swarm::SwarmNode;
 
 use super::shutdown::GATHERING_TIME;
-use super::swarm::{self, SwarmMachine};
+use super::swarm::{self, DrainCause, SwarmMachine};
 use super::wait_for_address_to_move;
 use crate::command::{CommandResult, admin};
 
@@ -30,22 +37,30 @@ fn move_tasks(store: &Path) -> CommandResult {
             .is_some_and(|swarm| swarm.machines.len() > 1),
         "no Swarm with another machine answers"
     );
-    // With this note, keepalived's check gives the virtual address away.
+
+    // This writes a note on the machine. It makes keepalived's check give the virtual address away, and it
+    // shows in the status. After the pause, the status also shows the other machines that stop their Docker
+    // now.
     swarm::docker_of(Some(&status)).announce_stop(true)?;
     std::thread::sleep(GATHERING_TIME);
     let status = read()?;
     check_others(&status)?;
+
     wait_for_address_to_move(store);
-    let moved = SwarmMachine::find_for_shutdown(Some(&status))?.drain(true);
-    // The other managers then look at Swarm, and see the drain that they must end.
+    let moved = SwarmMachine::find_for_shutdown(Some(&status))?.drain(DrainCause::Shutdown);
+    // A request for a fresh status makes the other managers look at Swarm, so they learn of the drain that
+    // they must end.
     let _ = read();
     moved
 }
 
-/// If Docker stops on all machines, each drain would only push the tasks to the next one, and pile them up on the last.
+/// Fails unless other machines can take the tasks: Bramble has a majority, most of Swarm's managers stay, and
+/// one of the staying machines takes tasks. If Docker stops on all machines, each drain would only push the
+/// tasks to the next one, and pile them up on the last.
 fn check_others(status: &Status) -> CommandResult {
     let cluster = &status.cluster;
     ensure!(cluster.quorum, "no other machine could use the files");
+
     let works = |node: &MemberStatus| {
         node.id != status.node.id
             && node.reachable
@@ -53,7 +68,9 @@ fn check_others(status: &Status) -> CommandResult {
             && node.docker().is_none_or(|docker| docker.error.is_none())
     };
     let machines = || cluster.swarm().into_iter().flat_map(|swarm| &swarm.machines);
+    // A machine of the Swarm that is no node of Bramble cannot announce a stop, and counts as staying.
     let staying = || machines().filter(|machine| cluster.node_on(machine).is_none_or(works));
+
     let managers = machines().filter(|machine| machine.is_manager).count();
     ensure!(
         staying().filter(|machine| machine.is_reachable).count() > managers / 2,

@@ -1,4 +1,13 @@
-//! Drains the machine of a node before `bramble node rm`. Its tasks would otherwise run on without their files.
+//! Drains the machine of a node in Swarm before `bramble node rm` removes the node.
+//!
+//! A removed node loses the filesystem, but its machine stays in the Swarm. Its tasks would run on without
+//! their files. So the command first drains the machine, through the Docker of the machine on which the
+//! command runs, and waits until the tasks run elsewhere. That works only on a manager of Swarm.
+//!
+//! - If the machine cannot be drained while it runs services that use the files, the removal is refused,
+//!   unless `--force` is given.
+//! - A dead machine is drained too, but the command does not wait for its tasks.
+//! - If the cluster refuses the removal, or `bramble node keep` cancels it, the drain ends again.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,10 +17,10 @@ use bramble_base::human::human_list;
 use bramble_status::{MemberStatus, Status};
 use bramble_swarm::SwarmNode;
 
-use super::swarm::SwarmMachine;
+use super::swarm::{DrainCause, SwarmMachine};
 use crate::command::admin;
 
-/// Swarm needs up to 20 s for a new leader.
+/// How long to wait for an election in Bramble or in Swarm. Swarm needs up to 20 s for a new leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn is_in_swarm(node: &MemberStatus) -> bool {
@@ -22,15 +31,16 @@ fn has_swarm(status: &Status) -> bool {
     status.cluster.nodes.iter().any(is_in_swarm)
 }
 
+/// The drain of the machine whose node is being removed. All fields show the state before the drain.
 pub(in crate::cli) struct RemovalDrain {
     status: Status,
     node: MemberStatus,
-    /// From before this command has changed it.
     machine: SwarmNode,
 }
 
 impl RemovalDrain {
-    /// `wanted` is a name or an id. The removal itself reports a missing daemon or node.
+    /// A fresh status, and the node with the name or id `wanted`. `None` if the daemon does not answer or
+    /// knows no such node: the request for the removal reports that.
     fn read(store: &Path, wanted: &str) -> Option<(Status, MemberStatus)> {
         let status = admin::detailed_status(store, admin::fresh_docker()).ok()?;
         let nodes = || status.cluster.nodes.iter();
@@ -41,9 +51,12 @@ impl RemovalDrain {
         Some((status, node))
     }
 
-    /// Returns once the tasks run elsewhere. `None` if the node has no machine in Swarm.
+    /// Drains the node's machine, and waits for its tasks to move. `None` if the node has no machine in
+    /// Swarm. An error means that the node must not be removed.
     pub(in crate::cli) fn begin(store: &Path, wanted: &str, force: bool) -> Result<Option<Self>> {
-        // An election of Bramble or of Swarm must not let the removal pass without its drain.
+        // During an election of Bramble or of Swarm, the status may not show Swarm's machines, and the
+        // removal would pass without its drain. So wait for the election, unless no node is in a Swarm at
+        // all.
         let mut last = None;
         super::poll(ELECTION_TIMEOUT, || {
             last = Self::read(store, wanted).filter(|(status, _)| has_swarm(status));
@@ -68,6 +81,7 @@ impl RemovalDrain {
             );
             eprintln!("WARNING: {why}");
         }
+
         let Some(machine) = status.cluster.machine_of(&node).cloned() else {
             return Ok(None);
         };
@@ -85,7 +99,8 @@ impl RemovalDrain {
     }
 
     fn move_tasks(&self, force: bool) -> Result<()> {
-        let (name, id) = (&self.node.name, &self.machine.id);
+        let name = &self.node.name;
+        let id = &self.machine.id;
         let found = self.find_machine();
         if let Ok(machine) = &found
             && self.node.reachable
@@ -96,11 +111,13 @@ impl RemovalDrain {
                 "the node was not removed"
             );
         }
-        let why = match found.and_then(|machine| machine.begin_drain(false).map(|()| machine)) {
+
+        let why = match found.and_then(|machine| machine.begin_drain(DrainCause::Command).map(|()| machine)) {
             // Swarm moves the tasks of a dead machine by itself, and never hears of their end.
             Ok(_) if !self.node.reachable => return Ok(()),
             Ok(machine) => {
-                // The administrator wants this machine gone. `status` goes on naming a service that does not return.
+                // The administrator wants this machine gone, so a service that does not return elsewhere does
+                // not stop the removal. `bramble status` keeps reporting that service.
                 if let Err(error) = machine.await_tasks() {
                     eprintln!("WARNING: {error}");
                 }
@@ -108,6 +125,9 @@ impl RemovalDrain {
             }
             Err(why) => why,
         };
+
+        // This machine cannot drain the other one, for example because it is no manager. That does not matter
+        // if the administrator has drained it already, and the users of the files have left.
         if self.machine.availability == "drain" && self.users().is_empty() {
             return Ok(());
         }
@@ -125,7 +145,7 @@ impl RemovalDrain {
         Ok(())
     }
 
-    /// The services that need the files on this machine.
+    /// The names of the services that run on the node's machine, and use Bramble's files.
     fn users(&self) -> Vec<&String> {
         let cluster = &self.status.cluster;
         let services = cluster.swarm().into_iter().flat_map(|swarm| &swarm.services);
@@ -134,11 +154,11 @@ impl RemovalDrain {
         users.map(|service| &service.name).collect()
     }
 
-    /// The drain of an earlier `node rm` that has not finished.
+    /// The drain that an earlier `node rm` has begun, if that removal has not finished. `node keep` ends it.
     pub(in crate::cli) fn of_leaving(store: &Path, wanted: &str) -> Option<Self> {
         let (status, node) = Self::read(store, wanted)?;
         let machine = status.cluster.machine_of(&node)?.clone();
-        // A drained node has its drain from `bramble drain`.
+        // If the node is also draining, the drain in Swarm belongs to `bramble drain`, and must stay.
         (node.leaving && !node.draining).then_some(Self {
             status,
             node,
@@ -146,7 +166,9 @@ impl RemovalDrain {
         })
     }
 
-    /// Keeps the drain while the removal goes on, and if it is older than this command.
+    /// Ends the drain after the request for the removal has failed, but only if the status shows for certain
+    /// that the node stays: a request can fail while the removal goes on. A drain that is older than this
+    /// command stays, too.
     pub(in crate::cli) fn end_if_refused(&self, store: &Path) {
         let stays = Self::read(store, &self.node.id.to_string())
             .is_some_and(|(status, node)| status.cluster.quorum && !node.leaving);
@@ -155,6 +177,7 @@ impl RemovalDrain {
         }
     }
 
+    /// Gives the machine the availability back that it had before the drain.
     pub(in crate::cli) fn end(&self) {
         if self
             .find_machine()
@@ -168,9 +191,11 @@ impl RemovalDrain {
         }
     }
 
-    /// Bramble leaves these steps to the administrator, because a machine can stay in the Swarm without the files.
+    /// The commands that take the machine out of the Swarm. Bramble only prints them, because a machine can
+    /// stay in the Swarm without the files.
     pub(in crate::cli) fn way_out(&self) -> String {
-        let (name, id) = (&self.node.name, &self.machine.id);
+        let name = &self.node.name;
+        let id = &self.machine.id;
         let mut text = format!("To take {name} out of the Swarm, too:");
         if self.machine.is_manager {
             text += &format!("\n    docker node demote {id}    # on a manager");
