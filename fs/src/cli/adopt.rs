@@ -1,9 +1,22 @@
-//! `bramble volume adopt`.
+//! `bramble volume adopt`: turns existing directories into volumes, without moving a file or stopping a
+//! container.
+//!
+//! Stacks often bind plain directories of the filesystem. As a volume, each of these gets its own limits and
+//! its own schedule of snapshots. The command
+//!
+//! 1. takes the directories that the administrator names, or else all that containers and services bind on
+//!    any node,
+//! 2. has the daemon *survey* each, which tells whether it can become a volume, and makes a plan
+//!    (`adopt/plan.rs`), and
+//! 3. has the daemon create a volume at each planned directory. One that fails does not stop the others.
+//!
+//! An adopted volume gets a name that nobody has chosen. Docker asks each plugin for a name before it creates
+//! a local volume, and so could hand these files to an unrelated container, or remove them. So each adopted
+//! volume has a label that hides it from Docker, until a user names it together with Bramble's driver.
 
 mod plan;
 
 use std::collections::{BTreeSet, HashMap};
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -52,6 +65,7 @@ pub(super) fn run(args: &AdoptArgs) -> CommandResult {
         .mount;
     let answers = all_nodes::path_users(store, Default::default())?;
     let machines = || answers.given.iter().map(|(_, machine)| machine);
+
     let paths = if args.directories.is_empty() {
         if !answers.missing.is_empty() {
             eprintln!(
@@ -77,6 +91,7 @@ pub(super) fn run(args: &AdoptArgs) -> CommandResult {
         );
         return Ok(());
     }
+
     let plan = AdoptionPlan::new(paths, |path| {
         eprintln!("reading {}", printable(mount.join(path)));
         ask_volumes(
@@ -86,11 +101,16 @@ pub(super) fn run(args: &AdoptArgs) -> CommandResult {
             }),
         )
     })?;
-    // A user who names the driver later must not meet a local volume of that name.
+
+    // The names of all volumes that any Docker knows. A new volume avoids them: a user who later names it
+    // with Bramble's driver must not meet a local volume of that name.
     let in_docker: BTreeSet<_> = machines()
         .flat_map(|machine| &machine.users)
         .map(|user| &user.mount.name)
         .collect();
+
+    // Version 0.3 has adopted volumes without the label. They get it now, but only if all nodes have
+    // answered, and no Docker uses their name.
     if !args.dry_run && answers.missing.is_empty() {
         let bound = list
             .volumes
@@ -100,6 +120,7 @@ pub(super) fn run(args: &AdoptArgs) -> CommandResult {
             hide_from_docker(store, &volume.name);
         }
     }
+
     let own = list
         .volumes
         .iter()
@@ -108,6 +129,7 @@ pub(super) fn run(args: &AdoptArgs) -> CommandResult {
     carry_out(args, &plan, in_docker.into_iter().chain(own).cloned().collect())
 }
 
+/// Gives an existing volume the label that hides it from Docker. A failure is only a warning.
 fn hide_from_docker(store: &Path, name: &str) {
     let request = VolumeSet {
         name: name.into(),
@@ -119,9 +141,9 @@ fn hide_from_docker(store: &Path, name: &str) {
     }
 }
 
-/// Relative to the mount point.
+/// The paths in the filesystem that a machine's containers and services mount, relative to the mount point.
 fn bound_paths(machine: &MachinePaths) -> impl Iterator<Item = &Path> {
-    // Docker keeps the volumes of removed stacks.
+    // A local volume alone does not count, because Docker keeps those of removed stacks.
     let users = machine
         .users
         .iter()
@@ -129,7 +151,8 @@ fn bound_paths(machine: &MachinePaths) -> impl Iterator<Item = &Path> {
     users.filter_map(|user| user.mount.source.strip_prefix(&machine.mount).ok())
 }
 
-/// Follows symbolic links. The lookups also make other nodes commit the directories.
+/// Resolves the symbolic links in `path`, and returns it relative to the mount point. As a side effect, the
+/// lookups make other nodes commit these directories, if they still have them only in memory.
 fn below_mount(mount: &Path, path: &Path) -> Result<PathBuf> {
     let path = mount.join(path);
     let unusable = |why: String| anyhow!("cannot adopt {}: {why}. Nothing was changed", path.display());
@@ -140,17 +163,19 @@ fn below_mount(mount: &Path, path: &Path) -> Result<PathBuf> {
         .map_err(|_| unusable(format!("it is not in {}", mount.display())))
 }
 
+/// Prints the plan, and creates its volumes unless this is a dry run. `names` are those that a new volume
+/// must avoid.
 fn carry_out(args: &AdoptArgs, plan: &AdoptionPlan, mut names: BTreeSet<String>) -> CommandResult {
-    plan.notes
-        .iter()
-        .chain(&plan.refusals)
-        .for_each(|line| println!("{line}"));
+    for line in plan.notes.iter().chain(&plan.refusals) {
+        println!("{line}");
+    }
     if !plan.volumes.is_empty() {
         eprintln!(
             "WARNING: renames and hard links across the border of a volume fail, as between two disks. `mv` copies instead. \
              The directory of a volume cannot be renamed or removed before `bramble volume rm`."
         );
     }
+
     // Many stacks bind a single file or the whole tree, so only a path that the user has named makes the command fail.
     let mut failures = if args.directories.is_empty() {
         0
@@ -158,10 +183,8 @@ fn carry_out(args: &AdoptArgs, plan: &AdoptionPlan, mut names: BTreeSet<String>)
         plan.refusals.len()
     };
     for volume in &plan.volumes {
-        let (name, path) = (
-            plan::take_name(&volume.used.path, &mut names),
-            printable(&volume.used.path),
-        );
+        let name = plan::take_name(&volume.used.path, &mut names);
+        let path = printable(&volume.used.path);
         let size = format!(
             "files and directories: {}, size: {}",
             volume.used.inodes,
@@ -176,12 +199,14 @@ fn carry_out(args: &AdoptArgs, plan: &AdoptionPlan, mut names: BTreeSet<String>)
             }
         }
     }
+
     match failures {
         0 => Ok(()),
         _ => Err(anyhow!("{failures} of the directories cannot become volumes")),
     }
 }
 
+/// Has the daemon turn the directory of `volume` into the volume `name`, and shows the progress meanwhile.
 fn create(store: &Path, name: &str, volume: &PlannedVolume) -> CommandResult {
     let mut options = HashMap::from([("path".into(), volume.used.path.clone())]);
     // Without these options, the volume would end the directory's quota.
@@ -189,8 +214,11 @@ fn create(store: &Path, name: &str, volume: &PlannedVolume) -> CommandResult {
         ("size", volume.quota.bytes, "B"),
         ("inodes", volume.quota.inodes, ""),
     ] {
-        options.extend((limit > 0).then(|| (option.into(), format!("{limit}{unit}"))));
+        if limit > 0 {
+            options.insert(option.into(), format!("{limit}{unit}"));
+        }
     }
+
     let action = Action::Create(VolumeCreate {
         name: name.into(),
         options,
@@ -205,7 +233,9 @@ fn create(store: &Path, name: &str, volume: &PlannedVolume) -> CommandResult {
     })
 }
 
-async fn show_progress(client: AdminClient<Channel>, name: &str, volume: &PlannedVolume) -> Infallible {
+/// Shows how many files the adoption has reached. Never returns: the caller runs it in a `select!` beside the
+/// request.
+async fn show_progress(client: AdminClient<Channel>, name: &str, volume: &PlannedVolume) -> ! {
     let mut meter = ProgressMeter::new(Arc::new(SystemClock), name);
     loop {
         if let Some(done) = next_progress(&client).await.running_adoptions.get(&volume.root) {

@@ -1,4 +1,13 @@
-//! `bramble backup`: where backups go, and how they come back.
+//! `bramble backup`: saves the files to a restic repository, and restores them from there.
+//!
+//! The crate `backup` has the mechanisms. The daemons keep the settings and schedule the *runs*, in which a
+//! worker process on one node saves the volumes. A restore runs restic from the command itself. This module
+//! has the command line:
+//!
+//! - `backup/target.rs` sets where and when backups go.
+//! - `backup/request.rs` asks for a run now, and follows it.
+//! - `backup/restore.rs` lists and restores backups.
+//! - `backup/access.rs` has the options that open a repository.
 
 mod access;
 mod request;
@@ -26,7 +35,7 @@ use crate::command::admin::{self, ask};
 use crate::command::daemon_error::DaemonError;
 use crate::command::store_arg::StoreArg;
 
-/// The daemon waits for a quorum, and commits up to two changes.
+/// The limit for a `BackupCall`, for which the daemon may wait for a majority, and commit up to two changes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Save all files each night to a restic repository, and restore them from there.
@@ -73,6 +82,7 @@ enum BackupCommand {
     Restore(RestoreArgs),
 }
 
+/// The daemon of the store at this path, as the crate `backup` calls it.
 pub(super) struct LocalDaemon<'a>(pub(super) &'a Path);
 
 impl BackupDaemon for LocalDaemon<'_> {
@@ -99,6 +109,7 @@ impl BackupDaemon for LocalDaemon<'_> {
     }
 }
 
+/// Converts the error of a request, and keeps a refusal by the daemon apart from all other failures.
 fn backup_error(error: Error) -> BackupError {
     match error.downcast_ref() {
         Some(DaemonError::Request(WireError::Refused(_))) => BackupError::Refused(error.to_string()),
@@ -106,6 +117,8 @@ fn backup_error(error: Error) -> BackupError {
     }
 }
 
+/// The hidden command `backup-worker`, which the daemon starts for a run that this node has claimed. `run`
+/// and `start` identify that claim.
 pub(super) fn work(store: &Path, run: u64, start: u32) -> CommandResult {
     Ok(client::work(&LocalDaemon(store), store, RunClaim { run, start })?)
 }

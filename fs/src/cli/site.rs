@@ -1,4 +1,21 @@
-//! A site: the volumes and directories that one snapshot or one restore takes together.
+//! A *site*: the volumes and directories that one snapshot or one restore takes together.
+//!
+//! A website may keep its pages in one directory and its database in another. If only one of them went back
+//! in time, the two would no longer fit. So the commands first build a [`Site`], from the names that the
+//! administrator gives or from the mounts of a Docker *stack* (a stack of Swarm, or a project of Compose).
+//! `site/stack.rs` has the rules for stacks.
+//!
+//! Each path that concerns the site ends in one of three lists:
+//!
+//! - A *target*, or *part*, is replaced as a whole. It is a volume, or a *plain* path: one that is in no
+//!   volume.
+//! - A path that *stays* is left as it is, for a reason that the restore's plan tells the administrator.
+//! - An *obstacle* is a reason why the site cannot go back as a whole. `check_whole` then refuses the
+//!   restore, and suggests a command for the other parts.
+//!
+//! This module changes no file. `site_restore.rs` carries a restore out. Paths are relative to the mount
+//! point unless a function says otherwise, and `OUTSIDE_NAME` (`/`) is the name under which all plain paths
+//! have their snapshots and backups.
 
 mod stack;
 
@@ -17,41 +34,49 @@ use self::stack::{Obstacle, TreeFacts};
 use crate::command::admin::{self, ask_volumes};
 use crate::command::all_nodes::{self, MachinePaths};
 
-/// As in Linux.
+/// As many symbolic links as Linux follows in one path.
 const LINKS_MAX: usize = 40;
 
-/// Why a restore leaves a path of its stack as it is.
+/// Why a restore leaves a path as it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StayReason {
+    /// The stack only reads the path.
     ReadOnly,
-    /// The stack has gained it since the moment.
+    /// The path did not exist at the moment to which the site goes back.
     Newer,
-    /// Backups leave it out.
+    /// The administrator has excluded the path from the backups.
     Ignored,
-    /// No container of the stack has it any more.
+    /// The stack could once write the path, but none of its containers mounts it any more.
     Dropped,
-    /// The moment is the removal of the stack's volumes, which has left it alone.
+    /// The site goes back to the removal of the stack's volumes, and that removal has left this plain path
+    /// alone.
     Unremoved,
-    /// It has files, and the command lacks `--replace`.
+    /// The path has files, and the command lacks `--replace`.
     Occupied,
 }
 
 pub(super) struct Site<'a> {
+    /// The store of this node, through whose daemon the site is examined.
     pub(super) store: &'a Path,
+    /// This node's mount point.
     pub(super) mount: PathBuf,
+    /// The name of the stack, unless the administrator has named the parts.
     pub(super) stack: Option<String>,
-    /// Only the nodes remember the stack.
+    /// Docker no longer has the stack. Its parts come from what the nodes remember of its mounts.
     pub(super) is_removed: bool,
+    /// The parts that a restore replaces.
     pub(super) targets: Vec<RestoreTarget>,
-    /// Each as a command takes it.
+    /// The paths that a restore leaves alone, each in the form of [`Self::name_of`].
     pub(super) stays: Vec<(String, StayReason)>,
     /// What else the plan must say, in whole sentences.
     pub(super) remarks: Vec<String>,
     obstacles: Vec<Obstacle>,
+    /// The cluster's volumes and snapshots, from when the site was built.
     pub(super) list: VolumeList,
 }
 
 impl<'a> Site<'a> {
+    /// A site without parts, to which the caller adds its own.
     pub(super) fn empty(store: &'a Path) -> Result<Self> {
         let list = ask_volumes(store, Action::List(Default::default()))?;
         let config = admin::status_of_this_version(store)?.config;
@@ -71,7 +96,8 @@ impl<'a> Site<'a> {
         })
     }
 
-    /// A name with a slash is a path.
+    /// The site with the parts that the administrator has named. A name with a slash is a path, and any other
+    /// is a volume.
     pub(super) fn of_names(store: &'a Path, names: &[String]) -> Result<Self> {
         let mut site = Self::empty(store)?;
         let mut targets = BTreeSet::new();
@@ -94,6 +120,8 @@ impl<'a> Site<'a> {
         Ok(site)
     }
 
+    /// The target at a path from the command line. Fails unless the daemon can replace exactly that path as a
+    /// whole.
     fn target_named(&self, given: &Path) -> Result<RestoreTarget> {
         let path = super::undelete::resolve(given, &self.mount)?;
         let inside = path.strip_prefix(&self.mount);
@@ -105,7 +133,8 @@ impl<'a> Site<'a> {
             )
         })?;
 
-        // The administrator has named a link that leads elsewhere, so that link goes back.
+        // If the path is a symbolic link, the target is what it leads to. If it leads out of the filesystem,
+        // the link itself goes back.
         let inside = self.follow_links(inside).unwrap_or_else(|| inside.into());
         match self.locate(&inside)? {
             Some(target) if self.path_of(&target) == inside => Ok(target),
@@ -126,7 +155,7 @@ impl<'a> Site<'a> {
         Ok(self.locate(path)?.filter(|target| self.path_of(target) == path))
     }
 
-    /// A stack of Swarm, or a project of Compose.
+    /// The site of a stack of Swarm or a project of Compose: all that its containers on any node can write.
     pub(super) fn of_stack(store: &'a Path, name: &str) -> Result<Self> {
         let mut site = Self::empty(store)?;
         let request = PathUsersRequest {
@@ -140,6 +169,7 @@ impl<'a> Site<'a> {
                 human_list(&answers.missing)
             );
         }
+
         site.is_removed = stack::recall_removed(name, &mut answers.given);
         let mounts = site.mounts_of(&answers.given);
 
@@ -172,19 +202,24 @@ impl<'a> Site<'a> {
                 human_list(parts.writers_above.iter().map(printable))
             ));
         }
+
         site.stack = Some(name.into());
         site.targets = parts.targets.into_iter().collect();
         site.obstacles = parts.obstacles.into_iter().collect();
         Ok(site)
     }
 
-    /// Takes a target out of the restore.
+    /// Takes a target out of the restore, and records why it stays.
     pub(super) fn leave(&mut self, target: &RestoreTarget, reason: StayReason) {
         self.stays.push((self.name_of(target), reason));
         self.targets.retain(|other| other != target);
     }
 
-    /// For a restore from backups that lack the `ignored` paths.
+    /// Accounts for the `ignored` paths, which no backup has.
+    ///
+    /// A stack's target that is ignored as a whole stays. If the administrator has named such a target, it is
+    /// an obstacle, because he expects it back. A target that contains an ignored path is an obstacle too,
+    /// because replacing it would delete that path.
     pub(super) fn leave_ignored(&mut self, ignored: &[String]) {
         for target in self.targets.clone() {
             let RestoreTarget::Plain(own) = &target else {
@@ -203,12 +238,14 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// The backup lacks the target. It cannot tell whether that is new, or had another name.
+    /// Records the obstacle that the backup lacks `target`. The target cannot simply stay: the backup does
+    /// not tell whether it is new, or had another name then.
     pub(super) fn note_unsaved(&mut self, target: RestoreTarget) {
         self.obstacles.push(Obstacle::Unsaved(target));
     }
 
-    /// For a restore from a backup of the plain files, which lacks the directory `path` of a volume that is gone.
+    /// Records an obstacle if a plain target contains `path`, where `volume` was when the backup was made.
+    /// The backup of the plain directories lacks the files of that volume.
     pub(super) fn note_former_volume(&mut self, volume: &str, path: &str) {
         if let Some(target) = self.plain_target_with(path).cloned() {
             let volume = volume.into();
@@ -216,7 +253,8 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// No snapshot or backup of a plain directory has the volumes in it. Says so for those that have been removed.
+    /// Adds a warning for each removed volume whose directory lies in a plain target. No snapshot or backup
+    /// of a plain directory has the volumes in it, so the restore may not bring that directory back.
     pub(super) fn remark_removed_volumes(&mut self) {
         for (volume, path) in &self.list.removed_paths {
             if self.plain_target_with(path).is_some() {
@@ -228,6 +266,7 @@ impl<'a> Site<'a> {
         }
     }
 
+    /// The plain target that is `path`, or contains it.
     fn plain_target_with(&self, path: &str) -> Option<&RestoreTarget> {
         let has_path = |target: &&RestoreTarget| matches!(target, RestoreTarget::Plain(top) if Path::new(path).starts_with(top));
         self.targets.iter().find(has_path)
@@ -243,6 +282,7 @@ impl<'a> Site<'a> {
         for obstacle in &self.obstacles {
             text += &format!("\n- {}.", self.describe(obstacle));
         }
+
         let is_blocked = |target: &RestoreTarget| {
             self.obstacles.iter().any(|obstacle| match obstacle {
                 Obstacle::Shared { target: other, .. }
@@ -263,6 +303,7 @@ impl<'a> Site<'a> {
         bail!(text)
     }
 
+    /// The sentence that explains an obstacle to the administrator, without its full stop.
     fn describe(&self, obstacle: &Obstacle) -> String {
         match obstacle {
             Obstacle::Elsewhere(source) => format!(
@@ -306,7 +347,7 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// As a shell takes them.
+    /// The names of `targets`, quoted for a shell, for a command that a message suggests.
     pub(super) fn arguments<'p>(&self, targets: impl IntoIterator<Item = &'p RestoreTarget>) -> String {
         let names: Vec<_> = targets
             .into_iter()
@@ -315,7 +356,8 @@ impl<'a> Site<'a> {
         names.join(" ")
     }
 
-    /// Relative to the mount point.
+    /// Where the target is, relative to the mount point. For an unknown volume, that is where a new one would
+    /// be.
     pub(super) fn path_of(&self, target: &RestoreTarget) -> PathBuf {
         match target {
             RestoreTarget::Plain(path) => path.into(),
@@ -329,18 +371,18 @@ impl<'a> Site<'a> {
     pub(super) fn exists(&self, target: &RestoreTarget) -> bool {
         match target {
             RestoreTarget::Plain(path) => self.mount.join(path).symlink_metadata().is_ok(),
-            // A moved volume has no path.
+            // A volume whose directory has been moved has no known path, so the list of volumes decides.
             RestoreTarget::Volume(name) => self.list.volumes.iter().any(|volume| volume.name == *name),
         }
     }
 
-    /// An empty directory has none.
+    /// Whether the target exists, and is more than an empty directory.
     pub(super) fn has_files(&self, target: &RestoreTarget) -> bool {
         let entries = self.mount.join(self.path_of(target)).read_dir();
         self.exists(target) && !entries.is_ok_and(|mut entries| entries.next().is_none())
     }
 
-    /// As a command takes it.
+    /// The name by which messages and commands refer to a target: a volume's name, or an absolute path.
     pub(super) fn name_of(&self, target: &RestoreTarget) -> String {
         match target {
             RestoreTarget::Plain(path) => self.shown_path(Path::new(path)),
@@ -348,11 +390,13 @@ impl<'a> Site<'a> {
         }
     }
 
+    /// The absolute form of `path`, safe to print.
     pub(super) fn shown_path(&self, path: &Path) -> String {
         printable(self.mount.join(path))
     }
 
-    /// The names under which the parts have their snapshots and backups. They cover the obstacles in the tree, too.
+    /// The volumes whose snapshots and backups have the site's files, with `/` for the plain paths. They also
+    /// cover the paths that cannot go back on their own, so that a stack's snapshot has those, too.
     pub(super) fn volumes(&self) -> Vec<&str> {
         let mut names: BTreeSet<_> = self.targets.iter().map(RestoreTarget::volume).collect();
         for obstacle in &self.obstacles {
@@ -374,7 +418,7 @@ impl<'a> Site<'a> {
         names.into_iter().collect()
     }
 
-    /// Whether the mount shows one of the targets, or a part of one.
+    /// Whether a container's mount shows one of the targets, or something inside of one.
     pub(super) fn is_used_by(&self, mount: &SiteMount) -> bool {
         let is_in_place = |path: &PathBuf| {
             self.targets
@@ -384,11 +428,13 @@ impl<'a> Site<'a> {
         mount.path.as_ref().is_some_and(is_in_place)
     }
 
+    /// The mounts of the containers and services on `machines`, each with its path in the filesystem.
     pub(super) fn mounts_of(&self, machines: &[(String, MachinePaths)]) -> Vec<SiteMount> {
         stack::mounts_of(machines, self)
     }
 }
 
+/// Quotes `text` as one word for a shell, if it needs that.
 pub(super) fn shell_word(text: &str) -> String {
     if text.chars().all(|c| c.is_alphanumeric() || "/._-:".contains(c)) {
         text.to_owned()
@@ -411,10 +457,13 @@ impl TreeFacts for Site<'_> {
         ask_volumes(self.store, Action::Locate(path.to_string_lossy().into()))
     }
 
-    /// Docker follows symbolic links, too. Their targets may have been removed.
+    /// Resolves symbolic links, as Docker does for the source of a bind mount. Unlike `canonicalize`, it also
+    /// works if what they lead to has been deleted, which is a usual reason for a restore.
     fn follow_links(&self, path: &Path) -> Option<PathBuf> {
         let mut real = self.mount.join(path);
         for _ in 0..LINKS_MAX {
+            // `ancestors` goes upwards, so the last link is the one nearest to the root, which Linux follows
+            // first.
             let links = real
                 .ancestors()
                 .filter_map(|link| Some((link, link.read_link().ok()?)));

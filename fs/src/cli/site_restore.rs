@@ -1,15 +1,23 @@
-//! The steps that `volume restore`, `backup restore` and `undelete` share. `docs/design/volumes.md` has the reasons.
+//! Restores a *site*, the volumes and directories that go back together. `volume restore`, `backup restore`
+//! and `undelete` share these steps. `docs/design/volumes.md` has the daemon's side.
 //!
-//! 1. **Plan**: [`SiteRestore::confirm`] prints what will happen, and asks.
+//! Applications may be running on any node while their files are replaced. They must never see a
+//! half-restored site, and must not go on with the old files. So a restore has four steps:
+//!
+//! 1. **Plan**: [`SiteRestore::confirm`] asks all nodes who uses the files, prints what will happen, and
+//!    asks.
 //! 2. **Stage**: the caller or the daemon builds each part where no application sees it.
-//! 3. **Swap**: [`SiteRestore::swap`] has the daemon replace all parts in one log entry.
+//! 3. **Swap**: [`SiteRestore::swap`] has the daemon replace all parts in one log entry. That entry also
+//!    takes a snapshot of the present files, with which the administrator can undo the restore.
 //! 4. **Restart**: each node restarts its applications, and [`SiteRestore::await_applications`] watches them.
+//!
+//! The site's files are replaced only in step 3, and then all parts or none. The nodes do step 4 without this
+//! command, except for the services that Swarm restarts only after an update.
 
 mod applications;
 mod plan;
 mod users;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,23 +43,45 @@ use crate::command::runtime::Runtime;
 use crate::command::{CommandResult, Explain as _, terminal, tree};
 use crate::import::path_copier::PathCopier;
 
-/// Each check makes Docker inspect all containers on all nodes, while it should start the site.
+/// The pause between two checks of the restarting applications. It is long, because each check makes Docker
+/// inspect all containers on all nodes, while Docker is busy starting the site.
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(1500);
 
-/// Fails if a restore of the site would take a mount from an application.
+/// Fails if an application has a mount point inside the site's files. The kernel would drop that mount in the
+/// swap, which changes what the application may access.
 pub(super) fn check_mounts(site: &Site<'_>) -> CommandResult {
     SiteUsers::of(site).map(drop)
+}
+
+/// Whether a restore asks the administrator after it has printed its plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Confirmation {
+    Ask,
+    /// The command has `--yes`, or the restore replaces no files.
+    Skip,
+}
+
+impl Confirmation {
+    pub(super) fn skipped_if(is_skipped: bool) -> Self {
+        if is_skipped { Self::Skip } else { Self::Ask }
+    }
 }
 
 /// A restore to which the administrator has agreed.
 pub(super) struct SiteRestore<'a> {
     site: &'a Site<'a>,
+    /// Who has used the files before the swap.
     before: SiteUsers,
 }
 
 impl<'a> SiteRestore<'a> {
-    /// Prints the plan, and asks. A script needs no answer for named parts that no application uses.
-    pub(super) fn confirm(site: &'a Site<'a>, point: &RestorePoint, has_agreed: bool) -> Result<Self> {
+    /// Prints the plan, and asks whether to go on. Without a terminal, the restore goes on only if the
+    /// administrator has named its parts himself, and no application uses them.
+    pub(super) fn confirm(
+        site: &'a Site<'a>,
+        point: &RestorePoint,
+        confirmation: Confirmation,
+    ) -> Result<Self> {
         let before = SiteUsers::of(site)?;
         let plan = RestorePlan {
             point,
@@ -68,7 +98,7 @@ impl<'a> SiteRestore<'a> {
         };
         eprintln!("{plan}");
 
-        if !has_agreed {
+        if confirmation == Confirmation::Ask {
             match terminal::ask("Go on? [y/N]") {
                 Some(answer) => ensure!(parse::boolean(&answer) == Ok(true), "nothing was changed"),
                 None if before.is_empty() && site.stack.is_none() => {}
@@ -78,11 +108,15 @@ impl<'a> SiteRestore<'a> {
         Ok(Self { site, before })
     }
 
-    /// Replaces each target with its version in a snapshot.
+    /// Stages and swaps: replaces each target with its version in a snapshot. `versions` has one for each
+    /// target, in the same order.
+    ///
+    /// The daemon stages volumes and directories itself. A target that is a single file is copied through the
+    /// mount into a staging directory first. All nodes share that directory, so a lock guards it.
     pub(super) fn replace(&mut self, versions: &[PartVersion]) -> CommandResult {
         let site = self.site;
-        let has_files = versions.iter().any(|version| !version.is_directory);
-        let _lock = has_files
+        let has_single_files = versions.iter().any(|version| !version.is_directory);
+        let _lock = has_single_files
             .then(|| tree::lock(&site.mount, "restore-of-files"))
             .transpose()?;
         let staging = format!("{}/restored-files", tree::DIR);
@@ -106,6 +140,8 @@ impl<'a> SiteRestore<'a> {
                 _ => RestorePart::Tree(target.clone(), version.source.clone()),
             });
         }
+
+        // The directories above a target may have been deleted, too.
         for (target, version) in site.targets.iter().zip(versions) {
             if let RestoreTarget::Plain(path) = target {
                 let saved = site.mount.join(version.source.mounted_path());
@@ -114,7 +150,7 @@ impl<'a> SiteRestore<'a> {
         }
 
         let swapped = self.swap(&parts);
-        if has_files {
+        if has_single_files {
             RealDisk
                 .remove_dir_all(&site.mount.join(&staging))
                 .cannot("remove", site.mount.join(&staging))?;
@@ -126,7 +162,8 @@ impl<'a> SiteRestore<'a> {
     pub(super) fn swap(&mut self, parts: &[RestorePart]) -> CommandResult {
         let site = self.site;
         self.check_again()?;
-        let existing = Vec::from_iter(site.targets.iter().filter(|target| site.exists(target)));
+        // Only the targets that exist now will be in the snapshot for the undo.
+        let existing: Vec<_> = site.targets.iter().filter(|target| site.exists(target)).collect();
 
         let action = Action::Restore(VolumeRestore {
             json: serde_json::to_string(parts)?,
@@ -148,7 +185,10 @@ impl<'a> SiteRestore<'a> {
                 RestoreTarget::Plain(_) => println!("{}: restored", site.name_of(target)),
             }
         }
+
         if let Some(snapshot) = undo_snapshot {
+            // The suggested command can name the stack only if that snapshot has all that the stack can
+            // write.
             let has_all_parts = existing.len() == site.targets.len()
                 && site
                     .stays
@@ -165,6 +205,7 @@ impl<'a> SiteRestore<'a> {
         Ok(())
     }
 
+    /// Asks the nodes again who uses the files, and names the applications that have started since the plan.
     /// The question or a download can have taken long, so this comes right before the swap.
     fn check_again(&mut self) -> CommandResult {
         let mut now = SiteUsers::of(self.site)?;
@@ -178,7 +219,7 @@ impl<'a> SiteRestore<'a> {
             .applications
             .keys()
             .filter(|name| !self.before.applications.contains_key(*name));
-        let started = Vec::from_iter(started);
+        let started: Vec<_> = started.collect();
         if !started.is_empty() {
             eprintln!(
                 "These have started since, and lose their files, too: {}.",
@@ -189,7 +230,9 @@ impl<'a> SiteRestore<'a> {
         Ok(())
     }
 
-    /// Returns when all containers that had the old files run steadily with the restored ones.
+    /// Waits until all containers that had the old files run steadily with the restored ones. Fails if the
+    /// site needs one that has not come back in time, or that nothing restarts. The files stay restored in
+    /// that case.
     pub(super) fn await_applications(&self) -> CommandResult {
         if self.site.is_removed {
             println!("The stack is removed. Deploy it again.");
@@ -237,7 +280,8 @@ impl<'a> SiteRestore<'a> {
         }
     }
 
-    /// Restarts the services that Swarm would leave down. One node must do that for all.
+    /// Forces an update of each service whose tasks Swarm would not start again. An update concerns the whole
+    /// Swarm and must happen once, so this command does it, and not each node.
     fn update_services(&self) -> CommandResult {
         for (name, application) in &self.before.applications {
             if !application.needs_update {
@@ -255,11 +299,13 @@ impl<'a> SiteRestore<'a> {
     }
 }
 
-/// Shows the progress of this node's newest clone or restore, on a terminal.
-pub(super) async fn show_copies(client: AdminClient<Channel>) -> Infallible {
+/// Shows the progress of this node's newest clone or restore, on a terminal. Never returns: the caller runs
+/// it in a `select!` beside the request that makes the copy.
+pub(super) async fn show_copies(client: AdminClient<Channel>) -> ! {
     let mut shown: Option<(String, ProgressMeter)> = None;
     loop {
         if let Some(copy) = next_progress(&client).await.running_copies.pop() {
+            // Each volume gets a new meter.
             shown.take_if(|(volume, _)| *volume != copy.volume);
             let new = || {
                 (

@@ -1,4 +1,14 @@
-//! `bramble volume snapshot` and `restore`.
+//! `bramble volume snapshot` and `bramble volume restore`.
+//!
+//! Both work on a *site*: the volumes and plain directories (those in no volume) that belong together, such
+//! as a website's pages and its database. The administrator names these *parts*, or names a Docker stack,
+//! whose parts `site.rs` finds.
+//!
+//! `take` has the daemon take the snapshots of all parts at one moment, under one name. The plain directories
+//! have no snapshots of their own: one snapshot, under the volume name `/` (`OUTSIDE_NAME`), covers them all.
+//!
+//! `restore` checks that the site can go back as a whole, chooses the moment (`snapshots/moments.rs`), and
+//! leaves the rest to `site_restore.rs`.
 
 mod moments;
 
@@ -13,7 +23,7 @@ use clap::Args;
 use raftstore::meta::OUTSIDE_NAME;
 
 use super::site::{Site, StayReason};
-use super::site_restore::{RestorePoint, SiteRestore};
+use super::site_restore::{Confirmation, RestorePoint, SiteRestore};
 use super::volume::{split, warn_of_missed_nodes};
 use crate::command::CommandResult;
 use crate::command::admin::ask_volumes;
@@ -55,12 +65,14 @@ pub(super) struct SnapshotRestoreArgs {
     yes: bool,
 }
 
-/// A path can contain `@`, too.
+/// Whether `name` has the form VOLUME@SNAPSHOT or /@SNAPSHOT. Any other name with a slash is a path, which
+/// can contain `@`, too.
 fn is_snapshot_of_volume(name: &str) -> bool {
     name.contains('@') && (!name.contains('/') || name.starts_with("/@"))
 }
 
-/// Takes NAME... SNAPSHOT, or VOLUME@SNAPSHOT. Beside a stack, it takes only the snapshot.
+/// Splits the arguments into the names of the parts and the name of the snapshot. They are NAME... SNAPSHOT,
+/// or a single VOLUME@SNAPSHOT. With `--stack`, which stands for the parts, they are only SNAPSHOT.
 fn parts_and_snapshot(names: &[String], has_stack: bool) -> Result<(Vec<String>, String)> {
     let has_at = |name: &String| is_snapshot_of_volume(name);
     match names {
@@ -75,12 +87,18 @@ fn parts_and_snapshot(names: &[String], has_stack: bool) -> Result<(Vec<String>,
     }
 }
 
-/// The name for a snapshot of a stack's `volumes`. If the stack itself has taken that name, the daemon refuses it.
+/// The name for the snapshot of a stack's `volumes`: `name`, or STACK.NAME.
+///
+/// All stacks share the snapshots of the plain directories. If only those have a snapshot `name`, it may be
+/// another stack's, so this stack gets the long name. In the other cases in which either name exists, the
+/// stack itself has used it. The result is then that existing name, which the daemon refuses.
 fn free_name(list: &VolumeList, stack: &str, volumes: &[String], name: String) -> String {
     let volumes_with = |name: &str| {
         let named = list.all_snapshots().filter(|snapshot| snapshot.name == name);
         let with_name = named.map(|snapshot| &snapshot.volume);
-        Vec::from_iter(with_name.filter(|volume| volumes.contains(volume)))
+        with_name
+            .filter(|volume| volumes.contains(volume))
+            .collect::<Vec<_>>()
     };
 
     let long = moments::name_with_stack(stack, &name);
@@ -95,7 +113,7 @@ pub(super) fn take(args: &SnapshotArgs) -> CommandResult {
     let (mut volumes, mut name) = parts_and_snapshot(&args.names, args.stack.is_some())?;
     if let Some(stack) = &args.stack {
         let site = Site::of_stack(&args.store, stack)?;
-        // Docker creates a volume only for its first container.
+        // A volume of the stack may not exist yet, because Docker creates it only for its first container.
         let exists = |name: &&str| {
             *name == OUTSIDE_NAME || site.list.volumes.iter().any(|volume| volume.name == *name)
         };
@@ -116,6 +134,7 @@ pub(super) fn take(args: &SnapshotArgs) -> CommandResult {
     {
         bail!("{path} is no volume: give / for all files outside of volumes. Nothing was changed");
     }
+
     volumes.sort();
     volumes.dedup();
     let request = VolumeSnapshot {
@@ -124,6 +143,7 @@ pub(super) fn take(args: &SnapshotArgs) -> CommandResult {
         ..VolumeSnapshot::default()
     };
     let snapshots: TakenSnapshots = ask_volumes(&args.store, Action::Snapshot(request))?;
+
     for taken in snapshots.taken {
         println!("{}@{name}: {}", taken.volume, taken.path);
     }
@@ -135,7 +155,8 @@ pub(super) fn take(args: &SnapshotArgs) -> CommandResult {
 }
 
 impl SnapshotRestoreArgs {
-    /// The names of the parts, and the moment if the command has one.
+    /// Splits the arguments into the names of the parts and the wanted moment. The moment is `None` if the
+    /// command gives neither a snapshot nor a date.
     fn request(&self) -> Result<(Vec<String>, Option<WantedMoment>)> {
         let has_snapshot = self.names.iter().any(|name| is_snapshot_of_volume(name));
         if let Some(until_s) = self.date {
@@ -146,6 +167,8 @@ impl SnapshotRestoreArgs {
             return Ok((self.names.clone(), Some(WantedMoment::Until(until_s))));
         }
 
+        // The last of several names is the snapshot, unless it is a path. A single name is a part, except
+        // after `--stack` or in the form VOLUME@SNAPSHOT.
         let has_only_parts = match &self.names[..] {
             [] => true,
             _ if has_snapshot || self.stack.is_some() => false,
@@ -171,6 +194,8 @@ pub(super) fn restore(args: &SnapshotRestoreArgs) -> CommandResult {
     site.check_whole(|names| format!("bramble volume restore {names}{moment_arguments}"))?;
 
     let moment = moments::choose(&site, wanted.as_ref())?;
+
+    // The parts for which the moment needs no version stay as they are, and the plan says why.
     let absent: Vec<_> = moment
         .absent
         .iter()
@@ -191,7 +216,7 @@ pub(super) fn restore(args: &SnapshotRestoreArgs) -> CommandResult {
         time_s: moment.is_whole().then_some(moment.created_s),
     };
     let versions: Vec<_> = moment.versions.into_iter().flatten().collect();
-    let mut restore = SiteRestore::confirm(&site, &point, args.yes)?;
+    let mut restore = SiteRestore::confirm(&site, &point, Confirmation::skipped_if(args.yes))?;
     restore.replace(&versions)?;
     restore.await_applications()
 }

@@ -1,4 +1,17 @@
-//! `bramble undelete`.
+//! `bramble undelete`: brings back one file or directory that was deleted or overwritten.
+//!
+//! The administrator gives only a path. `undelete/versions.rs` searches the snapshots and the backups for its
+//! versions, the best one first, and `choose` takes the first that can be the wanted one. Versions are
+//! compared by their *stamp*: their kind, size and modification time.
+//!
+//! A file, or a copy with `--as`, is copied through the mount. A directory that returns to its own path may
+//! be mounted by containers, so it goes through `SiteRestore`, which swaps it in and waits for their restart.
+//!
+//! - Nothing is overwritten without `--replace`, except a directory that has no files.
+//! - If a snapshot or the repository cannot be searched, a newer version may be there. The command then takes
+//!   an older one only if `--id` names it.
+//! - The command runs as root, and containers can create symbolic links in the filesystem. So it refuses a
+//!   path that leads through such a link.
 
 mod versions;
 
@@ -23,7 +36,7 @@ use raftstore::disk::{Disk as _, RealDisk};
 use self::versions::{VersionSearch, VersionSource, stamp_of};
 use super::backup::{LocalDaemon, restore_volume};
 use super::site::{Site, shell_word};
-use super::site_restore::{RestorePoint, SiteRestore};
+use super::site_restore::{Confirmation, RestorePoint, SiteRestore};
 use crate::command::store_arg::StoreArg;
 use crate::command::{CommandResult, Explain as _, tree};
 use crate::import::path_copier::PathCopier;
@@ -59,10 +72,17 @@ pub(super) struct UndeleteArgs {
 pub(super) fn run(args: &UndeleteArgs) -> CommandResult {
     let daemon = LocalDaemon(&args.store);
     let overview = daemon.call(&BackupCall::Read)?;
+    // This only checks that the filesystem is mounted.
     tree::open_root(&overview.mount)?;
     let mount = overview.mount.canonicalize().cannot("resolve", &overview.mount)?;
-    let (path, files) = (resolve(&args.path, &mount)?, PathCopier::new()?);
-    let inside = path.strip_prefix(&mount).ok().filter(|_| path != mount);
+
+    let path = resolve(&args.path, &mount)?;
+    let files = PathCopier::new()?;
+    let inside = if path == mount {
+        None
+    } else {
+        path.strip_prefix(&mount).ok()
+    };
     let search = VersionSearch {
         overview: &overview,
         volumes: serde_json::from_str(&daemon.volume(Action::List(ListRequest {}))?)?,
@@ -81,6 +101,7 @@ pub(super) fn run(args: &UndeleteArgs) -> CommandResult {
     if args.list {
         return args.list(&search, present);
     }
+
     let target = resolve(args.copy.as_ref().unwrap_or(&path), &mount)?;
     let taken = args.check_target(&files, &target)?;
     let (source, stamp) = args.choose(&search, present)?;
@@ -126,6 +147,7 @@ impl UndeleteArgs {
         WantedMoment::new(self.id.as_deref(), self.date)
     }
 
+    /// Whether the administrator has chosen a version with `--date` or `--id`.
     fn has_choice(&self) -> bool {
         self.date.is_some() || self.id.is_some()
     }
@@ -141,14 +163,18 @@ impl UndeleteArgs {
         }
     }
 
+    /// `--list`: prints one row for each series of equal versions. `present` is the stamp of what is at the
+    /// path now.
     fn list(&self, search: &VersionSearch<'_>, present: Option<VersionStamp>) -> CommandResult {
-        let (mut versions, mut errors) = (Vec::new(), Vec::new());
+        let mut versions = Vec::new();
+        let mut errors = Vec::new();
         for version in search.versions(&self.wanted()) {
-            version.map_or_else(
-                |error| errors.push(error.to_string()),
-                |version| versions.push(version),
-            );
+            match version {
+                Ok(version) => versions.push(version),
+                Err(error) => errors.push(error.to_string()),
+            }
         }
+
         let mut rows = vec![["CHANGED", "SIZE", "SAVED", "IN", "ID", ""].map(String::from)];
         for equal in versions.chunk_by(|one, next| is_same_file(&one.1, Some(next.1))) {
             let [(source, stamp), older @ ..] = equal else {
@@ -168,6 +194,7 @@ impl UndeleteArgs {
                 notes.join(", "),
             ]);
         }
+
         if !versions.is_empty() {
             print!("{}", human_table(&rows, "  "));
         } else if errors.is_empty() {
@@ -177,7 +204,8 @@ impl UndeleteArgs {
         Ok(())
     }
 
-    /// Returns what the restore replaces: a file, or an empty directory.
+    /// Fails if the command may not write to `target`. Otherwise returns what it will replace there: nothing,
+    /// a file, or a directory without files.
     fn check_target(&self, files: &PathCopier, target: &Path) -> Result<Option<VersionStamp>> {
         let found = stamp_of(files, target)?;
         let advice = match found {
@@ -196,17 +224,23 @@ impl UndeleteArgs {
         ))
     }
 
+    /// Returns the version to restore. `present` is the stamp of what is at the path now.
+    ///
+    /// A snapshot or a backup may have been taken after the mistake, and then has only its result. So unless
+    /// the administrator has chosen a version, this passes over those that equal the present file, and over
+    /// empty directories. An empty directory is taken only if there is nothing better, and the path is
+    /// missing.
     fn choose(
         &self,
         search: &VersionSearch<'_>,
         present: Option<VersionStamp>,
     ) -> Result<(VersionSource, VersionStamp)> {
+        // Whether a place with a better version could not be searched.
         let mut has_gap = false;
         let mut has_same = false;
         let mut emptied = None;
         for version in search.versions(&self.wanted()) {
             match version {
-                // A snapshot can have followed the mistake.
                 Ok((_, stamp)) if !self.has_choice() && is_same_file(&stamp, present) => has_same = true,
                 Ok(version) if !self.has_choice() && version.1.is_empty_directory => {
                     emptied.get_or_insert(version);
@@ -241,7 +275,15 @@ impl UndeleteArgs {
         })
     }
 
-    /// Nothing is lost, so the command does not ask. `path` is relative to the mount point.
+    /// Restores a directory to its own `path`, which is relative to the mount point. What is there now has no
+    /// files, so nothing is lost, and the command does not ask.
+    ///
+    /// There are three ways. A whole volume from a backup goes through `backup restore`. A whole volume or a
+    /// directory outside of volumes from a snapshot is copied by the daemon. Anything else is copied through
+    /// the mount.
+    ///
+    /// Docker creates empty directories for the missing sources of bind mounts. Each way removes those with
+    /// `remove_bare_below`.
     fn restore_directory(
         &self,
         search: &VersionSearch<'_>,
@@ -254,9 +296,11 @@ impl UndeleteArgs {
         }
 
         let mut site = Site::empty(&self.store)?;
-        let whole = site
-            .whole_part(Path::new(path))?
-            .filter(|_| source.backup.is_none());
+        let part = site.whole_part(Path::new(path))?;
+        // `Some` if the daemon can copy the directory, which it does only from a snapshot.
+        let whole = if source.backup.is_none() { part } else { None };
+
+        // No snapshot or backup of a directory has the volumes inside of it.
         let volumes = site.list.volumes.iter().filter_map(|volume| volume.path.as_ref());
         if let Some(inner) = volumes
             .filter(|inner| *inner != path)
@@ -268,6 +312,7 @@ impl UndeleteArgs {
                 site.shown_path(Path::new(path))
             );
         }
+
         site.targets = vec![whole.clone().unwrap_or_else(|| RestoreTarget::Plain(path.into()))];
         site.remark_removed_volumes();
         if source.backup.is_some() {
@@ -279,11 +324,12 @@ impl UndeleteArgs {
         if whole.is_none() {
             self.check_volume(search, source)?;
         }
+
         let point = RestorePoint {
             name: format!("the {} {}", source.kind(), source.id),
             time_s: Some(source.saved_at_s),
         };
-        let mut restore = SiteRestore::confirm(&site, &point, true)?;
+        let mut restore = SiteRestore::confirm(&site, &point, Confirmation::Skip)?;
 
         if whole.is_some() {
             search.files.remove_bare_below(&search.mount.join(path))?;
@@ -302,7 +348,7 @@ impl UndeleteArgs {
                 created_s: point.time_s.unwrap_or_default(),
             }])?;
         } else {
-            // The daemon copies only whole volumes and plain directories. A rename brings any other copy into its place.
+            // The copy is made under another name, and the swap renames it into its place.
             self.with_version(search, source, 0, |from| {
                 let target = search.mount.join(path);
                 search.files.copy_parents(from, &target)?;
@@ -316,8 +362,9 @@ impl UndeleteArgs {
         restore.await_applications()
     }
 
+    /// Fails if the version would return into a volume that is gone. That would create a plain directory in
+    /// the volume's place, which prevents a later restore of the volume.
     fn check_volume(&self, search: &VersionSearch<'_>, source: &VersionSource) -> CommandResult {
-        // A plain directory in its place would prevent the restore of the volume.
         if self.copy.is_none() && !search.mount.join(&source.directory).exists() {
             bail!(
                 "the volume {} is gone. Restore a copy of this path with --as NEW-PATH, or the volume with `bramble volume restore` or `bramble backup restore`",
@@ -327,7 +374,9 @@ impl UndeleteArgs {
         Ok(())
     }
 
-    /// Gives `copy` the path of a version. That of a backup is downloaded first.
+    /// Calls `copy` with a path at which the version can be read. A snapshot's version is read in place. That
+    /// of a backup is downloaded first, and deleted afterwards. `size_bytes` serves only for the download's
+    /// progress.
     fn with_version(
         &self,
         search: &VersionSearch<'_>,
@@ -338,13 +387,16 @@ impl UndeleteArgs {
         self.check_volume(search, source)?;
         let _lock = tree::lock(&search.overview.mount, "undelete")?;
 
-        // restic follows symbolic links, so it must not write where a container can create one.
+        // restic follows symbolic links, so it downloads into Bramble's own directory, where no container can
+        // create one. All nodes use this path, under the lock above. An interrupted command may have left
+        // files there.
         let download = search.mount.join(tree::DIR).join("undelete");
         let remove_download = || RealDisk.remove_dir_all(&download).cannot("remove", &download);
         remove_download()?;
         let Some(backup) = &source.backup else {
             return copy(&source.path);
         };
+
         let meter = Mutex::new(meter("download"));
         let fetched = search.repository.fetch_path(
             backup,
@@ -364,7 +416,8 @@ impl UndeleteArgs {
     }
 }
 
-/// The stamp of a directory says nothing about the files in it.
+/// Whether two stamps show the same file. Directories never count as the same, because their stamp says
+/// nothing about the files in them.
 fn is_same_file(stamp: &VersionStamp, other: Option<VersionStamp>) -> bool {
     !stamp.is_directory && Some(*stamp) == other
 }
@@ -377,13 +430,14 @@ fn size_text(stamp: &VersionStamp) -> String {
     }
 }
 
-/// Returns an absolute path without symbolic links above its last name. The path need not exist.
+/// Returns an absolute path without symbolic links above its last name. The path need not exist. It follows
+/// such links outside of `mount`, and refuses those inside.
 pub(super) fn resolve(given: &Path, mount: &Path) -> Result<PathBuf> {
     let mut path = PathBuf::new();
     for part in std::path::absolute(given).cannot("resolve", given)?.components() {
         if path.is_symlink() {
             let shown = path.display();
-            // A container could send the file to any place on this machine.
+            // A container may have made this link, to have root write the file to any place on this machine.
             if path.starts_with(mount) {
                 bail!("{shown} is a symbolic link: give the path without it");
             }

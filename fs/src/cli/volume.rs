@@ -1,4 +1,13 @@
-//! `bramble volume`.
+//! `bramble volume`: creates, changes, lists and removes volumes.
+//!
+//! A *volume* is a directory of the filesystem with a name, optional limits and its own snapshots. Renames
+//! and hard links across its border fail, as between two disks. The daemon checks the options and does the
+//! work. This file turns the arguments into requests, prints the answers, and warns of consequences that the
+//! administrator may not expect.
+//!
+//! Where a command takes the name of a volume, `/` (`OUTSIDE_NAME`) stands for the plain directories: all
+//! files that are in no volume. `adopt.rs` has `volume adopt`, and `snapshots.rs` has `volume snapshot` and
+//! `volume restore`.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -31,20 +40,22 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             with_snapshots,
             force,
         } => {
+            // `None` leaves the choice to the volume's own option.
             let keep = (keep || purge).then_some(keep);
-            let kept = match with_snapshots {
-                true => remove_with_snapshots(&store, &name, keep, force)?,
-                false => remove(
-                    &store,
-                    &name,
-                    Removal {
-                        keep,
-                        force,
-                        is_final: false,
-                    },
-                )?,
+            let kept = if with_snapshots {
+                remove_with_snapshots(&store, &name, keep, force)?
+            } else {
+                let removal = Removal {
+                    keep,
+                    force,
+                    is_final: false,
+                };
+                remove(&store, &name, removal)?
             };
-            kept.iter().for_each(explain_border);
+
+            if let Some(volume) = &kept {
+                explain_border(volume);
+            }
             Ok(())
         }
         VolumeCommand::Ls { store, json } => list(&store, json),
@@ -58,8 +69,10 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             if options.is_empty() {
                 bail!("nothing to change: give --size, --inodes, --keep, --exclusive or --snapshots");
             }
-            let Some(name) = name.filter(|_| !all) else {
-                return set_default(&store, options);
+
+            let name = match name {
+                Some(name) if !all => name,
+                _ => return set_default(&store, options),
             };
             if name == OUTSIDE_NAME {
                 let list: VolumeList = ask_volumes(&store, Action::Set(VolumeSet { name, options }))?;
@@ -89,6 +102,7 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
             if options.is_empty() {
                 bail!("no limit is given: add --size 10G, for example, or --size none to remove the limit");
             }
+
             let Project { usage, limits, .. } = parse_answer(&run(
                 &store,
                 Action::Quota(QuotaSet {
@@ -96,6 +110,7 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
                     options,
                 }),
             )?)?;
+
             if limits.bytes > 0 || limits.inodes > 0 {
                 eprintln!(
                     "Renames and hard links across the border of {path} fail while it has a limit, as between two disks. \
@@ -114,7 +129,8 @@ pub(super) fn volume(command: VolumeCommand) -> CommandResult {
 /// Splits VOLUME@SNAPSHOT. The snapshot is empty if `name` is only that of a volume.
 pub(super) fn split(name: &str) -> Result<(String, String)> {
     let (volume, snapshot) = name.split_once('@').unwrap_or((name, ""));
-    // The daemon takes an empty part for one that was not given. In a script, it is a variable without a value.
+    // An empty part usually comes from an unset variable in a script. The daemon would take it for a part
+    // that was not given, so that removing `VOLUME@` would remove the whole volume.
     if volume.is_empty() || name.ends_with('@') {
         let part = if volume.is_empty() { "volume" } else { "snapshot" };
         bail!("{name:?} lacks the name of the {part}: give VOLUME or VOLUME@SNAPSHOT. Nothing was changed");
@@ -122,7 +138,9 @@ pub(super) fn split(name: &str) -> Result<(String, String)> {
     Ok((volume.to_owned(), snapshot.to_owned()))
 }
 
-/// Removes the volume first, so that a refusal costs no snapshot.
+/// `volume rm --with-snapshots`: removes a volume without keeping a snapshot of it, and then all its
+/// snapshots. In this order, a refusal to remove the volume costs no snapshot. Returns the volume if its
+/// directory stays.
 fn remove_with_snapshots(
     store: &Path,
     name: &str,
@@ -132,13 +150,18 @@ fn remove_with_snapshots(
     if name.contains('@') {
         bail!("--with-snapshots is for volumes: give VOLUME. Nothing was changed");
     }
+
+    // The snapshots of `name` that belong to no existing volume: it has been removed, or `name` is `/`.
     let left_over = || {
         let list: VolumeList = ask_volumes(store, Action::List(ListRequest {}))?;
         let mut snapshots = [list.left_over, list.outside].concat();
         snapshots.retain(|snapshot| snapshot.volume == name);
         anyhow::Ok(snapshots)
     };
+
     let before: VolumeList = ask_volumes(store, Action::List(ListRequest {}))?;
+
+    // If there are such snapshots already, the volume is gone, and only they remain to be removed.
     let kept = if name != OUTSIDE_NAME && left_over()?.is_empty() {
         remove(
             store,
@@ -155,7 +178,11 @@ fn remove_with_snapshots(
     for snapshot in left_over()? {
         remove(store, &format!("{name}@{}", snapshot.name), Removal::default())?;
     }
-    if let Some(directory) = before.directory_of(name).filter(|_| kept.is_none()) {
+
+    // If the directory was plain before it became a volume, snapshots of the plain directories can have its files.
+    if kept.is_none()
+        && let Some(directory) = before.directory_of(name)
+    {
         let targets = serde_json::to_string(&[RestoreTarget::Plain(directory.into())])?;
         let moments: Vec<SiteMoment> = ask_volumes(store, Action::Moments(targets))?;
         for SiteMoment { name, .. } in moments {
@@ -164,13 +191,15 @@ fn remove_with_snapshots(
             );
         }
     }
+
     Ok(kept.map(|volume| VolumeStatus {
         snapshots: Vec::new(),
         ..volume
     }))
 }
 
-/// Says why the directory of a removed volume is not plain.
+/// For a removed volume whose directory stays: says why renames and hard links across its border still fail.
+/// The directory becomes plain only when it has no limits, and no snapshots other than full copies.
 fn explain_border(volume: &VolumeStatus) {
     let path = volume.path.as_deref().unwrap_or("DIRECTORY");
     let fail = format!("Renames and hard links across the border of {path} still fail");
@@ -189,7 +218,8 @@ fn explain_border(volume: &VolumeStatus) {
     }
 }
 
-/// Returns the volume if its directory stays.
+/// Removes the volume or the snapshot that `given` names, and prints the result. Returns the volume if its
+/// directory stays.
 fn remove(
     store: &Path,
     given: &str,
@@ -213,6 +243,7 @@ fn remove(
             is_final,
         }),
     )?;
+
     // The answer is empty for a snapshot.
     let Ok(volume) = parse_answer::<VolumeStatus>(&answer) else {
         println!("{given}: removed");
@@ -234,6 +265,7 @@ fn remove(
     Ok(is_kept.then_some(volume))
 }
 
+/// `volume create`, or `volume clone` if there is a `source`, which is VOLUME or VOLUME@SNAPSHOT.
 fn create(name: String, source: Option<&str>, make: MakeVolumeArgs) -> CommandResult {
     let (source_volume, source_snapshot) = source.map(split).transpose()?.unwrap_or_default();
     let mut labels = HashMap::new();
@@ -241,6 +273,7 @@ fn create(name: String, source: Option<&str>, make: MakeVolumeArgs) -> CommandRe
         let (key, value) = label.split_once('=').unwrap_or((&label, ""));
         labels.insert(key.to_owned(), value.to_owned());
     }
+
     let action = VolumeCreate {
         name,
         options: make.options.given()?,
@@ -259,6 +292,7 @@ impl VolumeOptionArgs {
             let (key, value) = option.split_once('=').unwrap_or((&option, ""));
             given.insert(keyword(key), value.to_owned());
         }
+
         let named = [
             ("size", self.size),
             ("inodes", self.inodes),
@@ -281,6 +315,8 @@ impl VolumeOptionArgs {
     }
 }
 
+/// Sends `action` to the daemon, and returns the answer as JSON. For a clone, it shows the progress
+/// meanwhile.
 fn run(store: &Path, action: Action) -> Result<String> {
     let is_clone = matches!(&action, Action::Create(create) if !create.source_volume.is_empty());
     ask(store, volume_timeout(&action), async |client| {
@@ -291,7 +327,7 @@ fn run(store: &Path, action: Action) -> Result<String> {
     })
 }
 
-/// Carries out `action` and prints the volume that it returns.
+/// Carries out `action`, and prints the volume that it returns, with the settings that the action has given.
 fn show(store: &Path, action: Action) -> CommandResult {
     let [shows_size, shows_exclusive, shows_schedule] =
         ["size", "exclusive", "snapshots"].map(|option| match &action {
@@ -300,10 +336,11 @@ fn show(store: &Path, action: Action) -> CommandResult {
             }
             _ => false,
         });
+
     let volume: VolumeStatus = parse_answer(&run(store, action)?)?;
     let path = volume.path.as_deref().unwrap_or("moved");
     println!("{}: {path}", volume.name);
-    if let Some(size) = volume.size_bytes.filter(|_| shows_size).map(human_bytes) {
+    if shows_size && let Some(size) = volume.size_bytes.map(human_bytes) {
         println!("{}: {} of {size}", volume.name, human_bytes(volume.used_bytes));
     }
     if shows_exclusive {
@@ -312,6 +349,7 @@ fn show(store: &Path, action: Action) -> CommandResult {
     if shows_schedule {
         println!("snapshots: {}", volume.schedule_text());
     }
+
     warn_of_missed_nodes("clone", &volume.missed_nodes);
     warn_of_excess([
         (volume.used_bytes, volume.size_bytes.unwrap_or(0)),
@@ -320,17 +358,19 @@ fn show(store: &Path, action: Action) -> CommandResult {
     Ok(())
 }
 
-/// `copy` is the word for what the command has made.
+/// Before a snapshot, all nodes are asked to commit their changes. This warns of the `nodes` that did not.
+/// `copy` is the word for what the command has made: snapshot, clone or backup.
 pub(super) fn warn_of_missed_nodes(copy: &str, nodes: &[MissedNode]) {
     for node in nodes {
         eprintln!("WARNING: {node}. The {copy} can lack what its programs have written without a sync.");
     }
 }
 
-/// Takes the use and the limit of bytes, then of inodes. 0 means no limit.
+/// Warns of each limit that is below the present use. Takes (use, limit) for bytes, and then for inodes. A
+/// limit of 0 means none.
 fn warn_of_excess(uses: [(u64, u64); 2]) {
     for (option, (used, limit)) in ["--size", "--inodes"].into_iter().zip(uses) {
-        if (1..used).contains(&limit) {
+        if limit > 0 && limit < used {
             eprintln!(
                 "WARNING: {option} is below the present use. All files stay, but programs cannot add more."
             );
@@ -338,11 +378,12 @@ fn warn_of_excess(uses: [(u64, u64); 2]) {
     }
 }
 
-/// Sets the default schedule, and reports the volumes for which it does not hold.
+/// `volume set --all`: sets the default schedule of snapshots, and names the volumes that keep their own.
 fn set_default(store: &Path, mut options: HashMap<String, String>) -> CommandResult {
     options.insert(ALL_VOLUMES_OPTION.into(), String::new());
     let name = String::new();
     let list: VolumeList = parse_answer(&run(store, Action::Set(VolumeSet { name, options }))?)?;
+
     let default = list.default_snapshot_schedule.as_deref().unwrap_or("none");
     println!("default for snapshots: {default}");
     for volume in list.volumes.iter().filter(|volume| volume.has_own_schedule) {
@@ -362,7 +403,8 @@ fn list(store: &Path, json: bool) -> CommandResult {
     } else {
         print!("{}", parse_answer::<VolumeList>(&answer)?.to_text());
         if let Ok(report) = super::df::space_report(store) {
-            // Scripts take each line of the standard output for a volume.
+            // The notes go to the standard error, because scripts take each line of the standard output for a
+            // volume.
             eprint!("{}", report.volume_notes());
         }
     }

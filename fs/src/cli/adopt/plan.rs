@@ -1,4 +1,16 @@
-//! Chooses the directories that become volumes, and their names.
+//! Chooses the directories that `bramble volume adopt` turns into volumes, and their names.
+//!
+//! Not each wanted path can be a volume. It may be a file, lie under a quota, or share hard links with
+//! another directory, and a volume cannot contain another one. A *survey* by the daemon tells that for one
+//! path. The plan follows these rules:
+//!
+//! - If a path is a file, lies under a quota or shares hard links, its parent is tried, and so on upwards.
+//!   The root of the filesystem never becomes a volume.
+//! - If one chosen directory contains another, only the outer one becomes a volume.
+//! - Each path that gets no volume of its own gets a line that says why.
+//!
+//! A survey can read a whole tree, so no path is surveyed twice, and none inside a directory that is chosen
+//! already. This module changes nothing.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,21 +21,24 @@ use bramble_base::human::printable;
 use bramble_volumes::{DirectoryUse, DockerAccess, PathSurvey, VolumeStatus};
 use raftstore::meta::{Ino, ProjectLimits};
 
-/// Leaves space for a number.
+/// The longest name that is derived from a path. It leaves space for a suffix such as `-2`.
 const NAME_CHARS_MAX: usize = 100;
 
 pub(super) struct PlannedVolume {
+    /// The directory's path and size.
     pub(super) used: DirectoryUse,
+    /// The directory's inode, under which the daemon reports the progress.
     pub(super) root: Ino,
+    /// The limits that the directory has now, which the volume takes over. 0 means no limit.
     pub(super) quota: ProjectLimits,
 }
 
 #[derive(Default)]
 pub(super) struct AdoptionPlan {
     pub(super) volumes: Vec<PlannedVolume>,
-    /// The volumes that have some of the paths already.
+    /// The names of the existing volumes that contain some of the paths.
     pub(super) existing: BTreeSet<String>,
-    /// A line for each path that lies in a volume which is not its own new one.
+    /// A line for each path that is in a volume already, or goes into the new volume of a directory above it.
     pub(super) notes: Vec<String>,
     /// A line for each path that no volume will have.
     pub(super) refusals: Vec<String>,
@@ -38,10 +53,12 @@ impl AdoptionPlan {
         use PathSurvey::{ContainsProject, InVolume, InsideQuota, Missing, NoDirectory, Plain, SharesLinks};
         let mut surveys = BTreeMap::new();
         for path in &paths {
-            // Outer paths come first.
+            // The set yields a directory before the paths in it, so a volume around this path is known by
+            // now.
             if outermost_volume(&surveys, path).is_some() {
                 continue;
             }
+            // The filter leaves out the empty path, which is the root.
             for above in path.ancestors().filter(|above| above.parent().is_some()) {
                 let found = match surveys.entry(above) {
                     Entry::Occupied(known) => known.into_mut(),
@@ -52,8 +69,10 @@ impl AdoptionPlan {
                 }
             }
         }
+
         let mut plan = Self::default();
         for path in &paths {
+            // Why the path is not a volume of its own. The text is used only if that is so.
             let why = match surveys.get(&**path) {
                 Some(Missing) => "it does not exist, or belongs to Bramble itself",
                 Some(NoDirectory) => "it is no directory",
@@ -80,7 +99,12 @@ impl AdoptionPlan {
                     .push(format!("{} stays outside of volumes: {why}", shown(path))),
             }
         }
-        let tops = BTreeMap::from_iter(paths.iter().filter_map(|path| outermost_volume(&surveys, path)));
+
+        // Several paths can lead to the same directory. The map has each once.
+        let tops: BTreeMap<_, _> = paths
+            .iter()
+            .filter_map(|path| outermost_volume(&surveys, path))
+            .collect();
         for found in tops.into_values() {
             if let Plain { used, root, quota } = found.clone() {
                 plan.volumes.push(PlannedVolume { used, root, quota });
@@ -90,7 +114,8 @@ impl AdoptionPlan {
     }
 }
 
-/// The existing or future volume that has `path`.
+/// The outermost surveyed directory at or above `path` that can become a volume or is in one, with its
+/// survey.
 fn outermost_volume<'a>(
     surveys: &'a BTreeMap<&Path, PathSurvey>,
     path: &'a Path,
@@ -103,7 +128,8 @@ fn outermost_volume<'a>(
         .last()
 }
 
-/// Whether the volume looks as `adopt` of version 0.3 has left it: without a label.
+/// Whether the volume looks like one that version 0.3 has adopted, which set no label: it keeps its directory
+/// when it is removed, and its name is derived from its path.
 pub(super) fn lacks_label(volume: &VolumeStatus) -> bool {
     let stem = volume
         .path
@@ -125,7 +151,9 @@ pub(super) fn take_name(path: &str, taken: &mut BTreeSet<String>) -> String {
         "" => "directory",
         stem => &stem[..stem.len().min(NAME_CHARS_MAX)],
     };
-    let (mut name, mut number) = (stem.to_owned(), 1);
+
+    let mut name = stem.to_owned();
+    let mut number = 1;
     while !taken.insert(name.clone()) {
         number += 1;
         name = format!("{stem}-{number}");

@@ -1,4 +1,9 @@
-//! The options that open a repository.
+//! The options that say how to open a restic repository: its address, its key, the variables for restic, and
+//! restic's limits.
+//!
+//! The options override the cluster's backup settings. `backup to` saves the result in the cluster. `backup
+//! ls` and `backup restore` use it only for their own run, so they can also read a repository that this
+//! cluster does not know.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +20,7 @@ use crate::command::Explain as _;
 use crate::command::store_arg::StoreArg;
 use crate::command::token::{SECRET_FILE_BYTES_MAX, read_secret};
 
-/// restic needs up to 60 MiB to check a key.
+/// The lowest value for `--memory`. restic needs up to 60 MiB just to check a key.
 const MEMORY_BYTES_MIN: u64 = 100 << 20;
 
 #[derive(Debug, Default, Args)]
@@ -46,7 +51,9 @@ pub(super) struct SourceArgs {
 }
 
 impl AccessArgs {
+    /// Overrides `settings` with `repository` and with the options that are given.
     pub(super) fn apply(&self, settings: &mut BackupSettings, repository: Option<&str>) -> CommandResult {
+        // `read_secret` stops at its limit, so a text of that length may be incomplete.
         let read = |path: &Path| match read_secret(path) {
             Ok(text) if text.len() as u64 >= SECRET_FILE_BYTES_MAX => Err(anyhow!(
                 "{} must be shorter than {SECRET_FILE_BYTES_MAX} bytes",
@@ -55,6 +62,7 @@ impl AccessArgs {
             read => read.cannot("read", path),
         };
         let warn = |path: &Path, warning: &str| eprintln!("WARNING: {}: {warning}.", path.display());
+
         if let Some(repository) = repository {
             parse::trim(repository).clone_into(&mut settings.repository);
             if settings.local_path().is_some_and(|path| !path.starts_with('/')) {
@@ -63,6 +71,7 @@ impl AccessArgs {
                 );
             }
         }
+
         if let Some(path) = &self.key_file {
             let text = read(path)?;
             if let Some(warning) = key_warning(&text) {
@@ -73,6 +82,7 @@ impl AccessArgs {
                 bail!("{} contains no key", path.display());
             }
         }
+
         if let Some(path) = &self.env_file {
             let environment = ResticEnvironment::parse(&read(path)?)
                 .map_err(|error| anyhow!("{}: {error}", path.display()))?;
@@ -81,14 +91,17 @@ impl AccessArgs {
             }
             settings.environment = environment.variables;
         }
+
         self.apply_limits(settings)
     }
 
+    /// Overrides only restic's limits for memory and time, and checks them.
     pub(super) fn apply_limits(&self, settings: &mut BackupSettings) -> CommandResult {
         settings.memory_bytes_max = self.memory.unwrap_or(settings.memory_bytes_max);
         settings.timeout_s = self
             .timeout
             .map_or(settings.timeout_s, |timeout| timeout.as_secs());
+
         if settings.memory_bytes_max < MEMORY_BYTES_MIN || settings.timeout_s == 0 {
             bail!(
                 "restic needs a --memory of at least {}, and a --timeout above 0",
@@ -109,7 +122,8 @@ impl SourceArgs {
         }
     }
 
-    /// Also prints the warnings about the backups of `volume`, or of all volumes.
+    /// Opens the repository. Returns the cluster's backup settings and results, the repository, and its list
+    /// of backups. Also prints the warnings about the backups of `volume`, or of all volumes.
     pub(super) fn open(
         &self,
         volume: Option<&str>,
@@ -120,7 +134,10 @@ impl SourceArgs {
         if settings.repository.is_empty() || settings.key.is_empty() {
             bail!("this cluster knows no repository: give one with --from, and its key with --key-file");
         }
+
         let repository = ResticRepository::new(settings, &self.store);
+        // The repository may be a disk that only one node has. `last_node` is the last node that has reached
+        // it.
         let usual = &overview.results.last_node;
         let catalog = repository.catalog().map_err(|error| match &self.from {
             None if *usual != overview.node => {
@@ -128,6 +145,7 @@ impl SourceArgs {
             }
             _ => error.into(),
         })?;
+
         let mut notes = catalog.incomplete_notes();
         notes.retain(|name, _| volume.is_none_or(|volume| volume == *name));
         for warning in catalog.warnings().iter().chain(notes.values()) {

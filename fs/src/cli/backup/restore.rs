@@ -1,4 +1,20 @@
-//! `bramble backup ls` and `restore`.
+//! `bramble backup ls` and `bramble backup restore`.
+//!
+//! A repository has separate backups of each volume, and of all *plain* directories (those in no volume)
+//! under the name `/` (`OUTSIDE_NAME`). `VolumeRestorer` of the crate `backup` downloads a backup to a place
+//! that no application sees, and has the daemon *swap* it in. This file chooses the backups, and wraps that
+//! work in the steps of `SiteRestore`: print the plan, ask, and afterwards wait for the restarted containers.
+//!
+//! `restore` has three forms:
+//!
+//! - **A site**: a stack, a path, or several names (`restore_site`). All parts come from one backup run. They
+//!   are all downloaded first, and then swapped together or not at all.
+//! - **Everything**, with `--all` (`restore_all`). As much as possible comes back: a volume that fails does
+//!   not stop the others.
+//! - **One volume**, or `/` (`restore_one`), also under another name.
+//!
+//! Existing files are replaced only with `--replace` or `--stack`. A lock allows one restore from backups at
+//! a time in the whole cluster.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +39,7 @@ use super::LocalDaemon;
 use super::access::SourceArgs;
 use super::target::describe;
 use crate::cli::site::{Site, StayReason};
-use crate::cli::site_restore::{self, RestorePoint, SiteRestore};
+use crate::cli::site_restore::{self, Confirmation, RestorePoint, SiteRestore};
 use crate::command::store_arg::StoreArg;
 use crate::command::{CommandResult, day, tree};
 
@@ -70,6 +86,7 @@ pub(super) fn list(source: &SourceArgs, volume: Option<&str>) -> CommandResult {
     if source.from.is_none() && overview.settings.is_on {
         println!("{}\n", describe(&overview.settings));
     }
+
     let all = catalog.volumes.values().flat_map(|backups| backups.iter().rev());
     let backups: Vec<_> = all
         .filter(|backup| volume.is_none_or(|name| name == backup.volume))
@@ -81,6 +98,7 @@ pub(super) fn list(source: &SourceArgs, volume: Option<&str>) -> CommandResult {
         );
         return Ok(());
     }
+
     let mut rows = vec![["VOLUME", "SAVED", "ID", "   FILES      SIZE"].map(String::from)];
     rows.extend(backups.iter().map(|backup| {
         [
@@ -114,18 +132,20 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
             checks_space: !args.no_space_check,
         },
     };
+
     let until_s = args.date;
     if let Some(site) = args.site()? {
         return restore_site(args, &restorer, site, &overview.settings.ignored);
     }
+
+    // Without a site and without a name, the command has `--all`.
     let Some(volume) = args.single_volume() else {
         let selection = RestoreSelection::of(&catalog, &repository, until_s);
-        let targets = Vec::from_iter(
-            selection
-                .backups
-                .iter()
-                .map(|backup| (backup.volume.as_str(), *backup)),
-        );
+        let targets: Vec<_> = selection
+            .backups
+            .iter()
+            .map(|backup| (backup.volume.as_str(), *backup))
+            .collect();
         let point = RestorePoint {
             name: "their backups".into(),
             time_s: selection.backups.iter().map(|backup| backup.time.sec).min(),
@@ -140,6 +160,7 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult {
         }
         return Ok(());
     };
+
     let backup = catalog.best(volume, &WantedMoment::new(args.id.as_deref(), until_s));
     let backup = backup.ok_or_else(|| {
         anyhow!("the repository has no such backup of {volume}: `bramble backup ls` lists the backups")
@@ -198,7 +219,11 @@ impl RestoreArgs {
         Ok(Some(site))
     }
 
-    /// Asks before `restore` replaces anything in these volumes or in `/`, and waits for the containers afterwards.
+    /// Runs `restore` while applications may be using the files: prints the plan and asks before it, and
+    /// waits for the containers after it. `targets` has each backup with the name of the volume that it goes
+    /// to, or `/`.
+    ///
+    /// The `Site` here serves only for the plan and for the wait. `restore` does the swap itself.
     fn under_applications(
         &self,
         restorer: &VolumeRestorer<'_>,
@@ -214,6 +239,8 @@ impl RestoreArgs {
             }
 
             let volume = RestoreTarget::Volume(name.into());
+            // A missing volume comes back at the path in its backup. The site needs that path to find the
+            // containers that use it.
             if !site.exists(&volume)
                 && name == backup.volume
                 && let Ok(Some(path)) = restorer.repository.volume_path(backup)
@@ -226,12 +253,15 @@ impl RestoreArgs {
                 site.targets.push(volume);
             }
         }
+
         if site.targets.is_empty() {
             return restore(restorer);
         }
 
         let has_present_parts = site.targets.iter().any(|target| site.exists(target));
-        let applications = SiteRestore::confirm(&site, point, self.yes || !has_present_parts)?;
+        let confirmation = Confirmation::skipped_if(self.yes || !has_present_parts);
+        let applications = SiteRestore::confirm(&site, point, confirmation)?;
+
         restore(&VolumeRestorer {
             before_swap: &|targets| {
                 let checked = check_mounts(&self.source.store, targets);
@@ -243,6 +273,7 @@ impl RestoreArgs {
     }
 }
 
+/// Adds to `site` what a restore of all plain directories will replace, keep and delete.
 fn add_plain_parts(site: &mut Site<'_>, parts: PlainParts) {
     for (paths, reason) in [
         (parts.newer, StayReason::Newer),
@@ -270,7 +301,7 @@ fn add_plain_parts(site: &mut Site<'_>, parts: PlainParts) {
         .extend(parts.replaced.into_iter().map(RestoreTarget::Plain));
 }
 
-/// Brings back a volume that is missing or empty, from the backup with this id.
+/// For `undelete`: brings back a volume that is missing or empty, from the backup with this id.
 pub(in crate::cli) fn restore_volume(store: &StoreArg, volume: &str, id: &str) -> CommandResult {
     restore(&RestoreArgs {
         source: SourceArgs::own(store.clone()),
@@ -287,7 +318,8 @@ pub(in crate::cli) fn restore_volume(store: &StoreArg, volume: &str, id: &str) -
     })
 }
 
-/// A download can take hours, and a sandbox can have started meanwhile.
+/// Fails if an application has a mount point inside one of `targets`, which the swap would drop. The plan has
+/// checked that already. But a download can take hours, so this check comes again right before each swap.
 fn check_mounts(store: &Path, targets: &[RestoreTarget]) -> CommandResult {
     if targets.is_empty() {
         return Ok(());
@@ -298,7 +330,11 @@ fn check_mounts(store: &Path, targets: &[RestoreTarget]) -> CommandResult {
     site_restore::check_mounts(&site)
 }
 
-/// The backups of the last run up to `until_s` that has the site. The volumes that a stack has gained since then stay.
+/// Returns the backups of the last run up to `until_s` that has saved all volumes of the site.
+///
+/// It also updates `site`. The volumes that a stack has gained since the last backup stay as they are. A
+/// plain path that the chosen backup lacks, wholly or in part, becomes an obstacle, so the caller must check
+/// the site again.
 fn choose_run<'c>(
     restorer: &VolumeRestorer<'c>,
     site: &mut Site<'_>,
@@ -309,7 +345,8 @@ fn choose_run<'c>(
         && let Some(last) = catalog.newest_of_all(until_s)
     {
         let is_newer = |volume: &&VolumeStatus| {
-            // A volume that keeps its directory may have been a plain one.
+            // A volume with `keep` may have been made from an existing directory. Its files can then be older
+            // than the volume, so it does not count as new.
             !volume.keep
                 && catalog
                     .best(&volume.name, &WantedMoment::new(None, until_s))
@@ -341,7 +378,8 @@ fn choose_run<'c>(
 
     if let Some(backup) = backups.iter().find(|backup| backup.volume == OUTSIDE_NAME) {
         for target in site.targets.clone() {
-            // Damage in a neighbouring directory fails the search. The download then shows whether the path is there.
+            // Only a clear "not there" is an obstacle. Damage in a neighbouring directory makes the search
+            // fail, and the download then shows whether the path is there.
             if let RestoreTarget::Plain(path) = &target
                 && let Ok(None) = restorer.repository.find_path(backup, Path::new(path))
             {
@@ -355,7 +393,8 @@ fn choose_run<'c>(
     Ok(backups)
 }
 
-/// No backup has the `ignored` paths.
+/// Restores all parts of `site` from one run, in one swap. `ignored` are the paths that the backups leave
+/// out.
 fn restore_site(
     args: &RestoreArgs,
     restorer: &VolumeRestorer<'_>,
@@ -373,7 +412,7 @@ fn restore_site(
         name: "the backup".into(),
         time_s: backups.iter().map(|backup| backup.time.sec).min(),
     };
-    let mut restore = SiteRestore::confirm(&site, &point, args.yes)?;
+    let mut restore = SiteRestore::confirm(&site, &point, Confirmation::skipped_if(args.yes))?;
 
     let mut downloads = Vec::new();
     for backup in backups {
@@ -391,29 +430,30 @@ fn restore_site(
         versions.extend(restorer.downloaded_version(&downloads, target)?);
     }
     restore.replace(&versions)?;
+
     for download in downloads {
-        restorer
-            .finish_site_download(download)?
-            .iter()
-            .for_each(|note| println!("{note}"));
+        for note in restorer.finish_site_download(download)? {
+            println!("{note}");
+        }
     }
     restore.await_applications()
 }
 
-/// Returns `false` if the volume has files that must stay.
+/// Restores `backup` as the volume `name`. Returns `false` if that volume has files, and the command lacks
+/// `--replace`.
 fn restore_one(
     restorer: &VolumeRestorer<'_>,
     backup: &StoredBackup,
     name: &str,
 ) -> Result<bool, BackupError> {
-    let (volume, name) = (name, shown_backup_name(name));
-    let outcome = with_progress(restorer, backup, name, |restorer| {
-        restorer.restore(backup, volume)
+    let shown_name = shown_backup_name(name);
+    let outcome = with_progress(restorer, backup, shown_name, |restorer| {
+        restorer.restore(backup, name)
     })?;
-    Ok(show_outcome(name, outcome))
+    Ok(show_outcome(shown_name, outcome))
 }
 
-/// Returns whether the files are restored.
+/// Prints the outcome if the files are restored, and returns whether they are.
 fn show_outcome(name: &str, outcome: RestoreOutcome) -> bool {
     let RestoreOutcome::Restored { directory, notes } = outcome else {
         return false;
@@ -425,7 +465,9 @@ fn show_outcome(name: &str, outcome: RestoreOutcome) -> bool {
     true
 }
 
-/// Returns the volume if it must wait for the other downloads. A site that runs must not see a mix of old and new parts.
+/// Downloads the backup of a volume, and puts it in place at once if no such volume exists. For an existing
+/// volume, it returns the download, whose swap must wait for the other downloads: a running site must not see
+/// a mix of old and new parts.
 fn restore_if_new(
     restorer: &VolumeRestorer<'_>,
     backup: &StoredBackup,
@@ -442,7 +484,8 @@ fn restore_if_new(
     Ok(None)
 }
 
-/// Returns one sentence for each backup that is not restored.
+/// Restores all `backups`, and swaps the existing volumes and the plain directories together if it can.
+/// Returns one sentence for each backup that has failed.
 fn restore_backups(restorer: &VolumeRestorer<'_>, backups: &[&StoredBackup]) -> Vec<String> {
     let mut errors = Vec::new();
     let mut note_failure = |name: &str, error| errors.push(format!("{name} is not restored: {error}"));
@@ -466,7 +509,9 @@ fn restore_backups(restorer: &VolumeRestorer<'_>, backups: &[&StoredBackup]) -> 
         }
     }
 
-    // One volume that cannot go back must not keep the others from it, so each then gets an attempt of its own.
+    // The volumes that were not swapped with the plain directories get one attempt together. If that fails,
+    // each gets an attempt of its own, so that one bad volume does not hold back the others. `swap_parts`
+    // skips a volume that is swapped already.
     let _ = restorer.swap_parts(&mut waiting, &[]);
     for mut staged in waiting {
         let name = staged.name().to_owned();
@@ -479,21 +524,25 @@ fn restore_backups(restorer: &VolumeRestorer<'_>, backups: &[&StoredBackup]) -> 
     errors
 }
 
+/// Runs `download` with a restorer that prints its progress and its notes under `name`.
 fn with_progress<T>(
     restorer: &VolumeRestorer<'_>,
     backup: &StoredBackup,
     name: &str,
     download: impl FnOnce(&VolumeRestorer<'_>) -> T,
 ) -> T {
-    let (time, size) = (shown_time(backup.time.sec), human_bytes(backup.bytes));
+    let time = shown_time(backup.time.sec);
+    let size = human_bytes(backup.bytes);
     println!("{name}: backup of {time} ({size})");
+
     let new_meter = || ProgressMeter::new(Arc::new(SystemClock), name);
     let shown = Mutex::new((new_meter(), 0));
     let on_event = &|event: DownloadEvent<'_>| {
         let (meter, done_bytes) = &mut *shown.lock();
         match event {
             DownloadEvent::Progress(progress) => {
-                // Each attempt counts from zero.
+                // A count that goes back means that the download has begun another attempt, which gets a new
+                // meter.
                 if progress.done_bytes < std::mem::replace(done_bytes, progress.done_bytes) {
                     *meter = new_meter();
                 }
@@ -506,12 +555,15 @@ fn with_progress<T>(
             }
         }
     };
+
     download(&VolumeRestorer {
         on_event,
         ..*restorer
     })
 }
 
+/// `--all`: restores the selected backups and the snapshot schedules, and names each volume that has not come
+/// back.
 fn restore_all(restorer: &VolumeRestorer<'_>, selection: &RestoreSelection<'_>) -> CommandResult {
     if selection.backups.is_empty() {
         bail!("the repository has no such backup: `bramble backup ls` lists the backups");
@@ -522,11 +574,13 @@ fn restore_all(restorer: &VolumeRestorer<'_>, selection: &RestoreSelection<'_>) 
             "{name} is not restored: the repository has no complete backup of it"
         ));
     }
+
     for name in &selection.removed {
         println!(
             "{name}: NOT restored, because it was removed before the last backup. `bramble backup restore {name}` restores it."
         );
     }
+
     if let Some(note) = restorer.restore_schedules(selection)? {
         println!("{note}");
     }

@@ -1,4 +1,14 @@
-//! `bramble backup to`, `off` and `key`.
+//! `bramble backup to`, `off` and `key`: the settings that say where the nightly backups go, when, and which
+//! of them stay.
+//!
+//! The cluster keeps one record of these settings. A command reads it, changes it, and has the daemon commit
+//! it. `backup to` first opens or creates the restic repository, so a wrong address or key is never saved. It
+//! guards against two losses:
+//!
+//! - A new key is printed as soon as its repository exists, because nobody can read the backups without it.
+//! - If the repository has backups already, the next run must not delete them by this cluster's rules. So the
+//!   repository's own rules are taken over. If those are not certain, nothing is deleted until the
+//!   administrator gives `--keep`.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::path::{Component, Path, PathBuf};
@@ -43,7 +53,8 @@ pub(super) struct TargetArgs {
 }
 
 impl TargetArgs {
-    /// Applies the options that override those of the repository's backups.
+    /// Applies the options for the time, the retention, the ignored paths and restic's limits. This comes
+    /// after the settings have been taken over from an existing repository, so that the options win.
     fn apply_policy(&self, settings: &mut BackupSettings, mount: &Path) -> CommandResult {
         settings.start_s = self.at.map_or(settings.start_s, utc_time_of_day_s);
         settings.retention = self.keep.unwrap_or(settings.retention);
@@ -61,7 +72,8 @@ impl TargetArgs {
         self.access.apply_limits(settings)
     }
 
-    /// Opens or creates the repository, if the command changes the access to it.
+    /// Opens or creates the repository, if the command gives an address or changes the key or the variables.
+    /// Returns the backups in it if it has existed already.
     fn prepare(
         &self,
         settings: &mut BackupSettings,
@@ -72,12 +84,15 @@ impl TargetArgs {
         if self.repository.is_none() && settings.key == old.key && settings.environment == old.environment {
             return Ok(None);
         }
+
         if let Some(warning) = client::own_disk_warning(settings, &self.store) {
             confirm(&warning)?;
         }
+        // Without a key, `prepare_repository` makes a new one.
         if self.new_key {
             settings.key.clear();
         }
+
         let had_key = !settings.key.is_empty();
         match client::prepare_repository(settings, &self.store, overview) {
             Err(BackupError::WrongKey) if self.new_key => {
@@ -88,13 +103,14 @@ impl TargetArgs {
             Ok(RepositoryOrigin::Created) if had_key => println!(
                 "The repository was created with the key that you have. `bramble backup key` shows it."
             ),
-            // The key comes first, so that a failure of the next step does not lose it.
+            // The key is printed before the settings are committed, so that a failed commit does not lose it.
             Ok(RepositoryOrigin::Created) => println!(
                 "The repository was created. This is its key:\n\n    {}\n\nKeep the key outside of the cluster, together \
                  with the address of the repository. Without the key, nobody can read the backups.\n",
                 settings.key
             ),
         }
+
         if self.new_key && !old.key.is_empty() {
             println!(
                 "The cluster forgets the old key, {}. Keep it and {} until `bramble backup now` and `bramble backup test` \
@@ -107,11 +123,13 @@ impl TargetArgs {
     }
 }
 
-/// A script gets no question.
+/// Shows `warning` on a terminal, and fails unless the administrator agrees. A script gets no question, and
+/// goes on.
 fn confirm(warning: &str) -> CommandResult {
     if !(std::io::stdin().is_terminal() && std::io::stdout().is_terminal()) {
         return Ok(());
     }
+
     print!("{warning}\nUse it all the same? [y/N] ");
     std::io::stdout().flush()?;
     let mut answer = String::new();
@@ -122,23 +140,29 @@ fn confirm(warning: &str) -> CommandResult {
     }
 }
 
+/// Converts seconds after local midnight into seconds after midnight in UTC, which the settings use.
 fn utc_time_of_day_s(local_s: u64) -> u64 {
     let utc_s = local_s.cast_signed() - calendar::utc_offset_s();
     utc_s.rem_euclid(DAY_S.cast_signed()).cast_unsigned()
 }
 
+/// `bramble backup to`.
 pub(super) fn switch_on(args: &TargetArgs) -> CommandResult {
     let daemon = LocalDaemon(&args.store);
     let overview = daemon.call(&BackupCall::Read)?;
-    let (old, mut settings) = (&overview.settings, overview.settings.clone());
+    let old = &overview.settings;
+    let mut settings = overview.settings.clone();
     args.access.apply(&mut settings, args.repository.as_deref())?;
     if settings.repository.is_empty() {
         bail!("give a repository, such as sftp:nas:/bramble or /mnt/usb/bramble");
     }
+    // At the first setup, `start_s` is still the default, which is meant as a local time.
     if old.repository.is_empty() {
         settings.start_s = utc_time_of_day_s(old.start_s);
     }
+
     let found = args.prepare(&mut settings, &overview)?;
+    // `carry_over` changes `settings`. It returns whether it had to switch the deletion of old backups off.
     if found
         .as_ref()
         .is_some_and(|found| found.carry_over(&mut settings, old))
@@ -150,9 +174,11 @@ pub(super) fn switch_on(args: &TargetArgs) -> CommandResult {
             old.retention
         );
     }
+
     args.apply_policy(&mut settings, &overview.mount)?;
     settings.is_on = true;
     let overview = daemon.call(&BackupCall::Configure(settings))?;
+
     let settings = &overview.settings;
     println!("{}", describe(settings));
     match client::own_disk_warning(settings, &args.store) {
@@ -171,6 +197,7 @@ pub(super) fn switch_on(args: &TargetArgs) -> CommandResult {
     Ok(())
 }
 
+/// Warns of each ignored path that lies in a volume. `--ignore` applies only outside of volumes.
 fn warn_of_ignored_volumes(overview: &BackupOverview) {
     for volume in &overview.volumes {
         let top = volume
@@ -191,6 +218,7 @@ fn warn_of_ignored_volumes(overview: &BackupOverview) {
     }
 }
 
+/// One line with the repository, the daily time and the retention.
 pub(super) fn describe(settings: &BackupSettings) -> String {
     let ignored = match settings.ignored.as_slice() {
         [] => String::new(),
@@ -205,6 +233,7 @@ pub(super) fn describe(settings: &BackupSettings) -> String {
     )
 }
 
+/// Names the other filesystems that are mounted inside Bramble's on this machine. No backup has their files.
 pub(super) fn name_inner_mounts(overview: &BackupOverview) {
     let points = match client::inner_mounts(&overview.mount) {
         Ok(points) => points,
@@ -232,6 +261,8 @@ pub(super) fn switch_off(daemon: &LocalDaemon<'_>) -> CommandResult {
     let mut settings = daemon.call(&BackupCall::Read)?.settings;
     settings.is_on = false;
     daemon.call(&BackupCall::Configure(settings))?;
+
+    // These are Bramble's snapshots from which the runs read. The backups in the repository stay.
     client::remove_snapshots(daemon)?;
     println!("Backups are off. `bramble backup to` switches them on again.");
     Ok(())

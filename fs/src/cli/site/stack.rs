@@ -1,10 +1,17 @@
-//! Decides which volumes and directories go back with a stack. Pure functions.
+//! Decides which volumes and directories go back with a *stack*: a stack of Docker Swarm, or a project of
+//! Compose. `Site` calls these functions with the mounts that all machines report. They change nothing, and
+//! learn about the filesystem (the *tree*) only through [`TreeFacts`].
 //!
-//! **Problem.** A restore must not take back files that the stack cannot have broken, and must not leave a part of the site
-//! behind: the old pages would then run on the new database.
+//! **Problem.** A restore must not take back files that the stack cannot have broken, and must not leave a
+//! part of the site behind: the old pages would then run on the new database.
 //!
-//! **Method.** The parts of a stack are the paths that its services and containers can write. Each such path that cannot go
-//! back on its own is an [`Obstacle`], and the restore refuses.
+//! **Method.** The parts of a stack are the paths that its services and containers can write. A part becomes
+//! a *target* if the daemon can replace it as a whole: it is a volume, or a *plain* path (one in no volume)
+//! with no volume inside. Each writable path that cannot go back on its own is an [`Obstacle`], and the
+//! restore refuses. Paths that the stack only reads stay as they are.
+//!
+//! A service's mount can have a *template* as its source, such as `db-{{.Task.Slot}}`, which Swarm fills in
+//! for each *task* (each container of the service). The real paths then come from the mounts of the tasks.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -22,37 +29,41 @@ pub(super) trait TreeFacts {
 
     fn path_of(&self, target: &RestoreTarget) -> PathBuf;
 
-    /// The part that has `path`. `None` if the path contains volumes, quotas or snapshots.
+    /// The target that is `path` or contains it. `None` if the path contains volumes, quotas or snapshots.
     fn locate(&self, path: &Path) -> Result<Option<RestoreTarget>>;
 
-    /// `None` if a symbolic link leads out of the tree.
+    /// The path with its symbolic links resolved. `None` if one of them leads out of the tree.
     fn follow_links(&self, path: &Path) -> Option<PathBuf>;
 }
 
 /// One mount of a container or of a service.
 pub(in crate::cli) struct SiteMount {
+    /// The name of the node that has reported the mount.
     pub(in crate::cli) node: String,
+    /// The container or the service, with the mount as Docker describes it.
     pub(in crate::cli) user: PathUser,
     /// Relative to the mount point. `None` if the files are not in the tree.
     pub(in crate::cli) path: Option<PathBuf>,
-    /// The plugin provides it.
+    /// Whether Docker mounts it as a volume of Bramble, by name, and not by its path.
     is_volume: bool,
 }
 
 /// Why a stack cannot go back as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Obstacle {
-    /// It writes to this volume or path, which is not in the tree.
+    /// The stack writes to this volume or path, which is not in the tree.
     Elsewhere(String),
-    /// It binds only `path`, and the other files of `whole` are not its own.
+    /// The stack binds only `path`. That can go back only with `whole`, whose other files are not the
+    /// stack's.
     Inside { path: PathBuf, whole: RestoreTarget },
-    /// The directory contains volumes, quotas or snapshots, and no snapshot has both.
+    /// The directory contains volumes, quotas or snapshots. No single snapshot has both these and the files
+    /// around them.
     Divided(PathBuf),
     /// Another stack writes there, too.
     Shared { target: RestoreTarget, stack: String },
     /// No container tells what this source with a template stands for.
     Template(String),
-    /// The chosen backup lacks it.
+    /// The chosen backup lacks the target.
     Unsaved(RestoreTarget),
     /// The chosen backup of the target lacks the directory of this volume, which has been removed since.
     FormerVolume { target: RestoreTarget, volume: String },
@@ -60,6 +71,7 @@ pub(super) enum Obstacle {
     Ignored { target: RestoreTarget, path: PathBuf },
 }
 
+/// The result of [`parts_of`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct StackParts {
     pub(super) targets: BTreeSet<RestoreTarget>,
@@ -70,7 +82,7 @@ pub(super) struct StackParts {
     pub(super) writers_above: BTreeSet<String>,
 }
 
-/// As the stack's file names it.
+/// The source of a mount as the stack's file names it: the name of a volume, or a path.
 fn source_of(mount: &DockerMount) -> String {
     if mount.source.as_os_str().is_empty() || !mount.name.is_empty() && !mount.is_local_volume() {
         mount.name.clone()
@@ -92,11 +104,14 @@ fn is_made_from(task: &PathUser, service: &PathUser) -> bool {
             .is_some_and(|(start, end)| made.starts_with(start) && made.ends_with(end))
 }
 
+/// Whether the mount is a volume of Bramble: it names Bramble's driver, or it is not a local volume and
+/// Docker finds its name in the cluster.
 fn is_volume(mount: &DockerMount, tree: &dyn TreeFacts) -> bool {
     mount.is_of_plugin() || !mount.is_local_volume() && tree.has_volume(&mount.name)
 }
 
-/// `top` is the mount point of the tree on the mount's machine.
+/// Where the files of a mount are in the tree, if they are there. `top` is Bramble's mount point on the
+/// machine of that mount.
 fn path_in_tree(mount: &DockerMount, top: &Path, tree: &dyn TreeFacts) -> Option<PathBuf> {
     if is_volume(mount, tree) {
         Some(tree.path_of(&RestoreTarget::Volume(mount.name.clone())))
@@ -113,7 +128,9 @@ pub(super) fn mounts_of(machines: &[(String, MachinePaths)], tree: &dyn TreeFact
     let mut mounts = Vec::new();
     for (node, machine) in machines {
         for user in &machine.users {
-            // Docker keeps the volumes of removed stacks, and Swarm the tasks of earlier versions of a service.
+            // Docker keeps the local volumes of removed stacks, and Swarm keeps the stopped tasks of earlier
+            // versions of a service. Neither tells what a stack mounts now. But a stopped task counts if it
+            // shows what a template stands for.
             let is_old_task = user.kind == PathUserKind::StoppedContainer
                 && user.service.is_some()
                 && !services.iter().any(|service| is_made_from(user, service));
@@ -132,9 +149,11 @@ pub(super) fn mounts_of(machines: &[(String, MachinePaths)], tree: &dyn TreeFact
     mounts
 }
 
-/// If Docker has forgotten the stack, adds the mounts that the nodes remember of it. Returns whether it has.
+/// If Docker no longer has the stack, adds the mounts that the nodes remember of it to `machines`, as if a
+/// service still had them. Returns whether the stack is gone from Docker.
 pub(super) fn recall_removed(stack: &str, machines: &mut [(String, MachinePaths)]) -> bool {
-    // The tasks of a removed stack end one after the other.
+    // Only a service or a container of Compose shows that the stack exists. Tasks do not: those of a removed
+    // stack end one after the other, and would show only some of its mounts.
     let is_lasting = |user: &PathUser| user.stack.as_deref() == Some(stack) && user.service.is_none();
     if machines
         .iter()
@@ -167,7 +186,7 @@ pub(super) fn dropped_paths(
     let own = mounts
         .iter()
         .filter(|found| found.user.stack.as_deref() == Some(stack));
-    let shown = Vec::from_iter(own.filter_map(|found| found.path.as_ref()));
+    let shown: Vec<_> = own.filter_map(|found| found.path.as_ref()).collect();
 
     let mut dropped = BTreeSet::new();
     for (_, machine) in machines {
@@ -197,7 +216,8 @@ pub(super) fn without_inner(
         .collect()
 }
 
-/// The targets that contain another one. That is a removed volume, which no snapshot of the directory around it has.
+/// An obstacle for each target that contains another one. The inner one is a removed volume, and no snapshot
+/// of the directory around it has its files.
 pub(super) fn divided(targets: &BTreeSet<RestoreTarget>, tree: &dyn TreeFacts) -> Vec<Obstacle> {
     let paths: Vec<_> = targets.iter().map(|target| tree.path_of(target)).collect();
     let has_inner = |outer: &&PathBuf| {
@@ -213,16 +233,20 @@ pub(super) fn divided(targets: &BTreeSet<RestoreTarget>, tree: &dyn TreeFacts) -
         .collect()
 }
 
+/// Sorts the mounts of `stack` into targets, read-only paths and obstacles. `mounts` are those of all stacks.
 pub(super) fn parts_of(stack: &str, mounts: &[SiteMount], tree: &dyn TreeFacts) -> Result<StackParts> {
     let (own, others): (Vec<_>, Vec<_>) = mounts
         .iter()
         .partition(|found| found.user.stack.as_deref() == Some(stack));
 
+    // First, the stack's own mounts. A volume is a target at once. `bound` collects the paths of writable
+    // bind mounts.
     let mut parts = StackParts::default();
     let mut bound = BTreeSet::new();
     for found in &own {
         let mount = &found.user.mount;
         let source = source_of(mount);
+        // The tasks have the real sources, and their mounts are in this list too.
         if around_template(&source).is_some() {
             if mount.is_writable && !own.iter().any(|task| is_made_from(&task.user, &found.user)) {
                 parts.obstacles.insert(Obstacle::Template(source));
@@ -240,7 +264,8 @@ pub(super) fn parts_of(stack: &str, mounts: &[SiteMount], tree: &dyn TreeFacts) 
         }
     }
 
-    // A directory sorts before the paths in it.
+    // Second, the bound paths. A directory sorts before the paths in it, so if the stack binds both, the
+    // directory is a target by the time that an inner path is examined.
     for path in bound {
         match tree.locate(path)? {
             Some(target) if tree.path_of(&target) == *path => _ = parts.targets.insert(target),
@@ -255,6 +280,8 @@ pub(super) fn parts_of(stack: &str, mounts: &[SiteMount], tree: &dyn TreeFacts) 
     parts.targets = without_inner(&parts.targets, tree);
     parts.obstacles.extend(divided(&parts.targets, tree));
 
+    // Third, the other stacks. One that writes inside a target is an obstacle. One that can write a directory
+    // above a target only gets a remark in the plan.
     let target_with = |path: &Path| {
         let mut targets = parts.targets.iter();
         targets.find(|target| path.starts_with(tree.path_of(target)))

@@ -1,4 +1,16 @@
-//! The containers of a site, and when they count as running again. Pure functions.
+//! Decides when the containers that used restored files count as running again.
+//!
+//! After a restore, each node restarts these containers. The command should report success only if they work
+//! with the restored files, and a container that has just started can still fail. So `SiteRestore` polls all
+//! nodes, and gives each answer to a [`RestartWatch`]. This module does no I/O.
+//!
+//! An *application* is a service of Swarm or a single container. A *run* is one start of a container. An
+//! application is back when
+//!
+//! - none of its runs from before the restore is left, and
+//! - it has as many *steady* runs as it had runs before, and at least one. A run is steady if it has passed
+//!   its health check or has ended with status 0. Without a health check, it must have stayed up for
+//!   `STEADY_TIME`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,22 +20,26 @@ use bramble_swarm::{PathUser, PathUserKind};
 
 /// A container without a health check must stay up for this time. An image that migrates its files can fail after seconds.
 const STEADY_TIME: Duration = Duration::from_secs(15);
-/// A database on a slow device can take minutes to recover.
-const RESTART_WAIT_MAX: Duration = Duration::from_secs(180);
+/// How long the command waits for the applications. A database on a slow device can take minutes to recover.
+const RESTART_WAIT_MAX: Duration = Duration::from_mins(3);
 
 /// One start of a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ContainerRun {
     node: String,
     name: String,
+    /// By the clock of its node. It only tells one run from another, and is never compared with the present
+    /// time.
     started_ms: i64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RunHealth {
+    /// It runs, and has passed its health check.
     Healthy,
-    /// It has no health check.
+    /// It runs, and has no health check.
     Up,
+    /// It has not passed its health check, or has crashed.
     NotReady,
     /// It has ended with status 0, as a job does.
     Finished,
@@ -34,7 +50,9 @@ enum RunHealth {
 pub(super) struct SiteApplication {
     /// Whether it runs again after the restore.
     pub(super) is_supervised: bool,
+    /// It comes from `docker compose run` or `docker run --rm`, so the site does not need it back.
     pub(super) is_one_off: bool,
+    /// How often Swarm restarts a task of the service, if that has a limit.
     pub(super) attempts_max: Option<u64>,
     /// See [`PathUser::needs_update`].
     pub(super) needs_update: bool,
@@ -42,16 +60,17 @@ pub(super) struct SiteApplication {
 }
 
 impl SiteApplication {
-    /// A restore leaves such a container stopped.
+    /// Whether all its runs have ended with status 0. A restore leaves such an application stopped.
     pub(super) fn has_finished(&self) -> bool {
         !self.runs.is_empty() && self.runs.values().all(|health| *health == RunHealth::Finished)
     }
 }
 
-/// By the names that the plan shows.
+/// The applications, by the names that messages show: that of a service, or `CONTAINER on NODE`.
 pub(super) type SiteApplications = BTreeMap<String, SiteApplication>;
 
-/// Takes the mounts of the replaced files, each with the name of its node.
+/// Groups the mounts of containers and services into applications. Each of `users` comes with the name of its
+/// node. A task of Swarm becomes a run of its service. Containers that a person has stopped are left out.
 pub(super) fn applications_of<'a>(users: impl Iterator<Item = (&'a str, &'a PathUser)>) -> SiteApplications {
     let mut applications = SiteApplications::new();
     for (node, user) in users {
@@ -92,8 +111,10 @@ pub(super) fn applications_of<'a>(users: impl Iterator<Item = (&'a str, &'a Path
 
 /// Follows the applications after a restore. It uses no time of another machine, whose clock may be wrong.
 pub(super) struct RestartWatch<'a> {
+    /// The applications as they were right before the restore.
     before: &'a SiteApplications,
-    /// When the watch has first seen each run that is up now.
+    /// For each run without a health check that is up now: the time after the restore at which the watch
+    /// first saw it up.
     first_seen: BTreeMap<ContainerRun, Duration>,
 }
 
@@ -107,6 +128,7 @@ impl<'a> RestartWatch<'a> {
 
     /// The names of the applications that do not run steadily with the restored files, `elapsed` after the restore.
     pub(super) fn lacking(&mut self, now: &SiteApplications, elapsed: Duration) -> BTreeSet<&'a String> {
+        // The map is built anew each time, so a run that was not up in between starts from zero.
         let mut first_seen = BTreeMap::new();
         let mut lacking = BTreeSet::new();
         for (name, before) in self.before {
@@ -128,6 +150,7 @@ impl<'a> RestartWatch<'a> {
                     steady_runs += 1;
                 }
             }
+
             if has_old_run || steady_runs < before.runs.len().max(1) {
                 lacking.insert(name);
             }
@@ -136,14 +159,16 @@ impl<'a> RestartWatch<'a> {
         lacking
     }
 
-    /// Those of the `lacking` applications that may still come back.
+    /// Those of the `lacking` applications that may still come back: something restarts them, and the time is
+    /// not up.
     pub(super) fn awaited(&self, lacking: &BTreeSet<&'a String>, elapsed: Duration) -> Vec<&'a String> {
         let may_return = |name: &&String| self.before[*name].is_supervised && elapsed < RESTART_WAIT_MAX;
         lacking.iter().copied().filter(may_return).collect()
     }
 }
 
-/// Says why the site does not run, if it needs one of the `lacking` applications.
+/// The error text for the `lacking` applications at the end of the wait. `None` if the site needs none of
+/// them.
 pub(super) fn failure(applications: &SiteApplications, mut lacking: BTreeSet<&String>) -> Option<String> {
     lacking.retain(|name| !applications[*name].is_one_off);
     let (late, left): (Vec<_>, Vec<_>) = lacking

@@ -1,4 +1,9 @@
-//! Says what a restore will do, before it does anything. A pure function.
+//! The text that tells the administrator what a restore will do, before it changes anything.
+//!
+//! `SiteRestore::confirm` fills a [`RestorePlan`], prints it, and then asks. In this order, the text has:
+//! warnings of containers that were updated after the restored moment, the files that are replaced and those
+//! that stay, what happens to each application, and the nodes whose applications are unknown. This module
+//! only formats, and does no I/O.
 
 use std::fmt;
 
@@ -21,12 +26,15 @@ pub(in crate::cli) struct RestorePoint {
 
 pub(super) struct RestorePlan<'a> {
     pub(super) point: &'a RestorePoint,
+    /// The names of the volumes and paths that the restore replaces.
     pub(super) parts: Vec<String>,
     /// Whether any of the parts is more than an empty directory now.
     pub(super) has_files: bool,
-    /// A restore outside of volumes waits for the nodes that do not answer.
+    /// Whether any part is outside of volumes. Such a restore first waits for the nodes that do not answer.
     pub(super) has_plain_parts: bool,
+    /// The paths that the restore leaves as they are, each with the reason.
     pub(super) stays: &'a [(String, StayReason)],
+    /// Further sentences, which are printed as they are.
     pub(super) remarks: &'a [String],
     pub(super) users: &'a SiteUsers,
     pub(super) now_s: i64,
@@ -56,7 +64,7 @@ pub(super) fn other_application_lines(users: &SiteUsers) -> Vec<String> {
         ),
     ] {
         let meant = users.others.iter().filter(|(_, own)| **own == effect);
-        let names = Vec::from_iter(meant.map(|(name, _)| name));
+        let names: Vec<_> = meant.map(|(name, _)| name).collect();
         if !names.is_empty() {
             lines.push(format!("{start}: {}.", human_list(names)));
         }
@@ -74,6 +82,8 @@ impl RestorePlan<'_> {
         meant.map(|(name, _)| name).collect()
     }
 
+    /// Warns of services and containers that were updated after the restored moment. A restore brings back
+    /// only files, so if the update has broken the site, the old files would meet the same new image.
     fn update_warnings(&self) -> Vec<String> {
         let is_later =
             |(_, time_s): &(&String, &i64)| self.point.time_s.is_some_and(|point_s| **time_s > point_s);
@@ -88,7 +98,7 @@ impl RestorePlan<'_> {
         }
 
         let created = self.users.container_creations_s.iter().filter(is_later);
-        let created = Vec::from_iter(created.map(|(name, _)| name));
+        let created: Vec<_> = created.map(|(name, _)| name).collect();
         if !created.is_empty() {
             lines.push(format!(
                 "WARNING: Compose has created {} later. If a newer image has broken the site, first go back to the earlier one.",
@@ -98,6 +108,7 @@ impl RestorePlan<'_> {
         lines
     }
 
+    /// What the restore replaces, and which paths stay for which reason.
     fn file_lines(&self) -> Vec<String> {
         let time = match self.point.time_s {
             Some(time_s) => time_with_age(time_s, self.now_s),
@@ -147,7 +158,8 @@ impl RestorePlan<'_> {
             ),
         ] {
             let meant = self.stays.iter().filter(|(_, own)| *own == reason);
-            match &Vec::from_iter(meant.map(|(name, _)| name))[..] {
+            let staying: Vec<_> = meant.map(|(name, _)| name).collect();
+            match staying.as_slice() {
                 [] => {}
                 [name] => lines.push(format!("{name} stays as it is, because {of_one}.")),
                 names => lines.push(format!(
@@ -159,6 +171,7 @@ impl RestorePlan<'_> {
         lines
     }
 
+    /// Which applications restart, and which do not.
     fn application_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         let restarted = self.names_of(|application| application.is_supervised);
@@ -196,10 +209,11 @@ impl RestorePlan<'_> {
         lines
     }
 
+    /// What happens on the nodes that could not say who uses the files.
     fn node_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         let silent = &self.users.silent_nodes;
-        let unknown = Vec::from_iter(silent.iter().chain(&self.users.unknown_nodes));
+        let unknown: Vec<_> = silent.iter().chain(&self.users.unknown_nodes).collect();
         if !unknown.is_empty() {
             lines.push(format!(
                 "It also restarts or kills what uses the files on {}.",

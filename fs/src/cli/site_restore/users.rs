@@ -1,4 +1,12 @@
-//! Asks all nodes what a restore would do to their applications.
+//! Finds out who uses the files that a restore will replace, and what the restore will do to them.
+//! `SiteRestore` asks for its plan, and again right before it replaces the files.
+//!
+//! Each node answers with two things. One is the mounts that its Docker lists for containers and services.
+//! The other is a *forecast*: the processes that use the files in any way, whether the node would restart,
+//! kill or keep each, and which mounts inside the files would be lost.
+//!
+//! [`SiteUsers`] merges the answers. Containers and services become `applications`, whose return the command
+//! can watch. All other users become `others`, which the plan only names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -21,7 +29,7 @@ pub(super) struct SiteUsers {
     pub(super) others: BTreeMap<String, RestoreEffect>,
     /// The containers of Compose that have a mount of the files and that a person has stopped or that have finished.
     pub(super) stopped: BTreeSet<String>,
-    /// When each service of the site has last got other containers.
+    /// When each service of the site was last updated to other containers, in Unix time.
     pub(super) service_updates_s: BTreeMap<String, i64>,
     /// When each container of the site's project of Compose was created.
     pub(super) container_creations_s: BTreeMap<String, i64>,
@@ -32,7 +40,8 @@ pub(super) struct SiteUsers {
 }
 
 impl SiteUsers {
-    /// Fails if the restore would take a mount from an application.
+    /// Asks all nodes. Fails if an application has a mount point inside the site's files, because the restore
+    /// would make the kernel drop that mount.
     pub(super) fn of(site: &Site<'_>) -> Result<Self> {
         let paths = site.targets.iter().map(|target| site.path_of(target));
         let request = PathUsersRequest {
@@ -41,6 +50,9 @@ impl SiteUsers {
         };
         let answers = all_nodes::path_users(site.store, request)?;
         let mounts = site.mounts_of(&answers.given);
+
+        // A container can use the files without a mount of a target, for example through a directory above.
+        // The node's forecast then says that it restarts.
         let restarts = |mount: &SiteMount| {
             let machine = answers.given.iter().find(|(node, _)| *node == mount.node);
             let forecast = machine.and_then(|(_, machine)| machine.forecast.as_ref());
@@ -72,6 +84,7 @@ impl SiteUsers {
                 users.unknown_nodes.push(node);
                 continue;
             };
+            // The containers in `own` are among the `applications`, and must not be named twice.
             for mount in own.iter().filter(|mount| mount.node == node) {
                 forecast.applications.remove(mount.user.short_name());
             }
@@ -93,16 +106,19 @@ impl SiteUsers {
             bail!(
                 "the kernel would drop these mounts, and so change what their programs may access. Nothing was changed.{}\n\
                  Stop these programs or remove the mounts, and repeat the command",
-                String::from_iter(lost_mounts)
+                lost_mounts.into_iter().collect::<String>()
             );
         }
         Ok(users)
     }
 
+    /// Whether no application is known to use the files.
     pub(super) fn is_empty(&self) -> bool {
         self.applications.is_empty() && self.others.is_empty()
     }
 
+    /// Records when the site's services and containers were last updated, so that the plan can warn of an
+    /// update after the restored moment.
     fn note_updates(&mut self, site: &Site<'_>, mounts: &[SiteMount]) {
         for mount in mounts {
             let is_own = site.is_used_by(mount) || site.stack.is_some() && mount.user.stack == site.stack;
@@ -125,10 +141,13 @@ pub(super) fn present_applications(site: &Site<'_>) -> Result<SiteApplications> 
     Ok(applications_with(mounts.iter()))
 }
 
+/// The mounts that `is_own` selects, and those of the services and containers that restart with them.
 fn with_dependents(mounts: &[SiteMount], is_own: impl Fn(&SiteMount) -> bool) -> Vec<&SiteMount> {
     let (mut own, mut others): (Vec<_>, Vec<_>) = mounts.iter().partition(|mount| is_own(mount));
 
-    // A container restarts after the one whose network it shares. The mount of a task's service can be a template.
+    // `own` is also the work list, so the dependents of dependents are found, too. There are two kinds. A
+    // container restarts after the one whose network it shares. And a task's service belongs to it even if
+    // the service's own mount was not selected, because its source can be a template that names no real path.
     let mut next = 0;
     while let Some(&known) = own.get(next) {
         own.extend(others.extract_if(.., |mount| {

@@ -1,4 +1,15 @@
-//! Chooses the moment to which a site goes back, among those that its snapshots show.
+//! Chooses the moment to which `bramble volume restore` takes a site back.
+//!
+//! A *site* is the set of volumes and directories that go back together, and its *targets* or *parts* are
+//! these. A *moment* is the set of their snapshots with one name. The daemon lists the moments. In each, a
+//! part
+//!
+//! - has a version, or
+//! - is *absent*: it did not exist then, so the restore leaves it as it is, or
+//! - is *lacking*: it existed or may have, but no snapshot of it is left.
+//!
+//! A moment with a lacking part is never chosen, because the site would become a mix of old and new files.
+//! The administrator chooses by name or by time. If he does neither, he gets a numbered list to choose from.
 
 use anyhow::{Result, anyhow, bail};
 use bramble_base::human::moment::WantedMoment;
@@ -15,7 +26,20 @@ use crate::command::{day, terminal};
 
 const LISTING_ADVICE: &str = "`bramble volume ls` and `bramble backup ls` show what is saved";
 
-/// As a shell takes them, after a space.
+/// Why the command's arguments select no moment.
+#[derive(Debug, thiserror::Error)]
+enum NoMoment {
+    #[error("give a snapshot, as VOLUME@SNAPSHOT or as the last name, or give --date")]
+    NotGiven,
+    #[error("no snapshot up to that time has all parts")]
+    NoneUpToTime,
+    #[error("volume {volume} has no snapshot {name}")]
+    VolumeLacking { volume: String, name: String },
+    #[error("no snapshot {name} has {parts}")]
+    PartsLacking { name: String, parts: String },
+}
+
+/// The arguments that select `wanted`, with a leading space, for a command that a message suggests.
 pub(super) fn arguments(wanted: &WantedMoment) -> String {
     match wanted {
         WantedMoment::Named(name) => format!(" {}", shell_word(name)),
@@ -24,27 +48,34 @@ pub(super) fn arguments(wanted: &WantedMoment) -> String {
     }
 }
 
-/// All stacks share the snapshots of the plain files. So a stack's snapshot gets this name if another stack has taken `name`.
+/// The name that a stack's snapshot gets if another stack has taken `name`. That can happen because all
+/// stacks share the snapshots of the plain directories.
 pub(super) fn name_with_stack(stack: &str, name: &str) -> String {
     format!("{stack}.{name}")
 }
 
-/// Returns a moment that has all targets which existed then. Without a wish, it asks for one.
+/// Returns the moment that `wanted` selects. It has all targets that existed then. If `wanted` is `None`, the
+/// function asks on the terminal. If it finds no moment, its error lists those that could be chosen.
 pub(super) fn choose(site: &Site<'_>, wanted: Option<&WantedMoment>) -> Result<SiteMoment> {
     check_known(site)?;
     let targets = serde_json::to_string(&site.targets)?;
     let mut moments: Vec<SiteMoment> = ask_volumes(site.store, Action::Moments(targets))?;
+
     if site.stack.is_none() {
-        // The administrator expects each part that he has named.
-        moments.iter_mut().for_each(|moment| moment.absent.clear());
+        // The administrator expects each part that he has named to come back. So an absent part counts as lacking.
+        for moment in &mut moments {
+            moment.absent.clear();
+        }
     } else if site.is_removed {
-        // A removed stack changes nothing, so its plain directories still fit the last state of its volumes.
+        // The removal of a stack's volumes takes snapshots of these volumes, but none of the stack's plain
+        // directories. A removed stack writes nothing, so those directories still fit that moment as they
+        // are. They count as absent, and stay.
         for moment in moments.iter_mut().filter(|moment| moment.is_removal()) {
             let is_left = |index: &usize| {
                 let target = &site.targets[*index];
                 matches!(target, RestoreTarget::Plain(_)) && site.exists(target)
             };
-            let left = Vec::from_iter(moment.lacking().filter(is_left));
+            let left: Vec<usize> = moment.lacking().filter(is_left).collect();
             moment.absent.extend(left);
         }
     }
@@ -54,9 +85,9 @@ pub(super) fn choose(site: &Site<'_>, wanted: Option<&WantedMoment>) -> Result<S
         Some(wanted) => {
             let whole = moments.iter().rev().filter(|moment| moment.is_whole());
             let best = wanted.best(whole);
-            best.ok_or_else(|| "no snapshot up to that time has all parts".into())
+            best.ok_or(NoMoment::NoneUpToTime)
         }
-        None => Err("give a snapshot, as VOLUME@SNAPSHOT or as the last name, or give --date".into()),
+        None => Err(NoMoment::NotGiven),
     };
     let why = match found {
         Ok(moment) => return Ok(moment.clone()),
@@ -67,6 +98,7 @@ pub(super) fn choose(site: &Site<'_>, wanted: Option<&WantedMoment>) -> Result<S
     if moments.is_empty() {
         bail!("{why}. Nothing was changed. {LISTING_ADVICE}");
     }
+
     let list = numbered_list(&moments, SystemClock.wall().sec);
     let answer = match wanted {
         None => terminal::ask(&format!("{list}Go back to which number?")),
@@ -81,6 +113,7 @@ pub(super) fn choose(site: &Site<'_>, wanted: Option<&WantedMoment>) -> Result<S
     }
 }
 
+/// Fails if a target names a volume of which the cluster knows neither a directory nor a snapshot.
 fn check_known(site: &Site<'_>) -> Result<()> {
     for target in &site.targets {
         if let RestoreTarget::Volume(volume) = target
@@ -96,7 +129,12 @@ fn check_known(site: &Site<'_>) -> Result<()> {
     Ok(())
 }
 
-fn find_named<'m>(site: &Site<'_>, moments: &'m [SiteMoment], name: &str) -> Result<&'m SiteMoment, String> {
+/// The moment called `name`, if it lacks no part. For a stack, a moment called STACK.NAME takes precedence.
+fn find_named<'m>(
+    site: &Site<'_>,
+    moments: &'m [SiteMoment],
+    name: &str,
+) -> Result<&'m SiteMoment, NoMoment> {
     let find = |name: String| WantedMoment::Named(name).best(moments);
     let own = site
         .stack
@@ -110,15 +148,19 @@ fn find_named<'m>(site: &Site<'_>, moments: &'m [SiteMoment], name: &str) -> Res
 
     match (moment, &lacking[..]) {
         (Some(moment), []) => Ok(moment),
-        (_, [RestoreTarget::Volume(volume)]) => Err(format!("volume {volume} has no snapshot {name}")),
-        _ => {
-            let names = human_list(lacking.iter().map(|target| site.name_of(target)));
-            Err(format!("no snapshot {name} has {names}"))
-        }
+        (_, [RestoreTarget::Volume(volume)]) => Err(NoMoment::VolumeLacking {
+            volume: volume.clone(),
+            name: name.into(),
+        }),
+        _ => Err(NoMoment::PartsLacking {
+            name: name.into(),
+            parts: human_list(lacking.iter().map(|target| site.name_of(target))),
+        }),
     }
 }
 
-/// The newest moment has the number 1. It comes last, so that it stays on the screen.
+/// A table of `moments`, which come oldest first. The newest has the number 1, and is printed last, so that
+/// it stays on the screen.
 fn numbered_list(moments: &[SiteMoment], now_s: i64) -> String {
     let row = |(index, moment): (usize, &SiteMoment)| {
         let number = moments.len() - index;
@@ -132,6 +174,7 @@ fn numbered_list(moments: &[SiteMoment], now_s: i64) -> String {
     human_table(&rows, "  ")
 }
 
+/// The moment that has the number `answer` in [`numbered_list`].
 fn with_number(moments: Vec<SiteMoment>, answer: &str) -> Result<SiteMoment> {
     let newer = answer
         .parse::<usize>()

@@ -1,4 +1,18 @@
-//! Searches the snapshots and the backups for the versions of a path.
+//! Searches the snapshots and the backups for the versions of a path, for `bramble undelete`.
+//!
+//! A *source* is a snapshot or a backup that may have the path. Snapshots are read through the mount, and are
+//! quick to search. The backups' repository is slow, and can be away. So the search is a lazy iterator in two
+//! stages:
+//!
+//! 1. The snapshots that are newer than the last backup, which no backup can beat.
+//! 2. Only if the caller asks for more: all backups, together with the other snapshots.
+//!
+//! Each stage yields the newest version first. But a *last resort* comes after all others, because it is
+//! probably not the wanted one: a version that an earlier restore has replaced, or a backup that lacks a part
+//! of the directory.
+//!
+//! A source that cannot be searched yields an error at its place, and the search goes on. So the caller knows
+//! that it may have missed a version.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -28,7 +42,7 @@ pub(super) struct VersionSource {
     pub(super) backup: Option<StoredBackup>,
     /// Absolute for a snapshot, and relative to the volume for a backup.
     pub(super) path: PathBuf,
-    /// A restore has replaced this version, or it lacks a path that the backups ignore.
+    /// A restore has replaced this version, or it is a backup and the backups ignore a path inside of it.
     is_last_resort: bool,
 }
 
@@ -66,19 +80,19 @@ impl VersionSource {
 }
 
 pub(super) struct VersionSearch<'a> {
+    /// The cluster's backup settings, and the results of its runs.
     pub(super) overview: &'a BackupOverview,
     pub(super) volumes: VolumeList,
     pub(super) repository: ResticRepository,
     pub(super) files: &'a PathCopier,
     pub(super) mount: &'a Path,
-    /// Relative to the mount point.
+    /// The path to search for, relative to the mount point.
     pub(super) path: &'a Path,
 }
 
 impl VersionSearch<'_> {
-    /// Yields the versions that fit, the best one first. An error leaves a gap.
-    ///
-    /// The repository is slow and can be away, so the search opens it only when it gets to the time of the last backup.
+    /// Yields the versions that fit `wanted`, the best one first, each with its source and its stamp (its
+    /// kind, size and time). An error stands for sources that could not be searched.
     pub(super) fn versions(
         &self,
         wanted: &WantedMoment,
@@ -90,14 +104,17 @@ impl VersionSearch<'_> {
         });
         let last_backup_s = saved.filter_map(|(_, result)| result.saved_at_s).max();
 
+        // If there is no backup, `last_backup_s` is `None`, which is less than any time.
         let (newer, mut older): (Vec<_>, Vec<_>) = self
             .snapshots()
             .partition(|source| !source.is_last_resort && Some(source.saved_at_s) > last_backup_s);
         let ranked = |sources| wanted.ranked(newest_first(sources)).into_iter().map(Ok);
+        // `once_with` puts off the opening of the repository until the first stage is used up.
         let older = std::iter::once_with(move || {
             let failure = self.backups().map(|backups| older.extend(backups)).err();
             failure.map(Err).into_iter().chain(ranked(older))
         });
+
         let sources = ranked(newer).chain(older.flatten());
         sources.filter_map(|source| source.and_then(|source| self.look_into(source)).transpose())
     }
@@ -108,7 +125,11 @@ impl VersionSearch<'_> {
         ignored.filter(|path| Path::new(path).starts_with(self.path))
     }
 
-    /// Whether a restore has replaced this version. The snapshot of the plain files also has all that the restore has left alone.
+    /// Whether an earlier restore has replaced this version, so that the administrator has rejected it once.
+    ///
+    /// Each restore takes a snapshot of the files that it replaces. For a volume, these are all its files.
+    /// But one snapshot covers all files outside of volumes, also those that the restore has left alone.
+    /// There, a version counts as replaced only if its parent directory was.
     fn is_rejected(&self, source: &VersionSource) -> bool {
         if !is_restore_undo(&source.id) {
             return false;
@@ -116,13 +137,16 @@ impl VersionSearch<'_> {
         source.volume != OUTSIDE_NAME || self.has_new_parent(source) == Some(true)
     }
 
-    /// Whether another directory has taken the place of the path's parent since a snapshot of the plain files.
+    /// Whether the path's parent is another directory now than in the snapshot `source`. `None` if it is
+    /// missing in either. A restored directory gets a new inode, and `row_ino` gives the number that an inode
+    /// of a snapshot had.
     fn has_new_parent(&self, source: &VersionSource) -> Option<bool> {
         let number_of = |path: &Path| Some(path.symlink_metadata().ok()?.ino());
         let present = number_of(self.mount.join(self.path).parent()?)?;
         Some(row_ino(number_of(source.path.parent()?)?) != present)
     }
 
+    /// The version of the path in `source`, or `None` if the source lacks the path.
     fn look_into(&self, source: VersionSource) -> Result<Option<(VersionSource, VersionStamp)>> {
         let failed = format!("cannot search {}", source.describe());
         let stamp = match &source.backup {
@@ -137,9 +161,11 @@ impl VersionSearch<'_> {
         self.volumes.directory_of(volume).map(PathBuf::from)
     }
 
+    /// The snapshots of the volumes whose directory contains the path.
     fn snapshots(&self) -> impl Iterator<Item = VersionSource> {
         let all = self.volumes.all_snapshots();
-        // The snapshot of a backup run can vanish during the copy.
+        // A backup run takes a snapshot for its own use, and may remove it during our copy. So that one is
+        // left out.
         all.filter(|snapshot| snapshot.name != SNAPSHOT_NAME)
             .filter_map(|snapshot| {
                 let volume = snapshot.volume.clone();
@@ -163,11 +189,13 @@ impl VersionSearch<'_> {
             })
     }
 
+    /// Opens the repository, and returns the backups of the volumes whose directory contains the path.
     fn backups(&self) -> Result<Vec<VersionSource>> {
         let mut sources = Vec::new();
         if self.overview.settings.repository.is_empty() {
             return Ok(sources);
         }
+
         let catalog = self.repository.catalog().map_err(|error| {
             let usual = &self.overview.results.last_node;
             let advice = (!usual.is_empty() && *usual != self.overview.node)
@@ -177,8 +205,10 @@ impl VersionSearch<'_> {
         for warning in catalog.warnings() {
             eprintln!("WARNING: {warning}");
         }
+
         for (volume, backups) in catalog.volumes {
-            // The damaged description of a removed volume must not hide the backups of the others.
+            // For a volume that the cluster no longer knows, its backups tell the directory. Errors are
+            // ignored, because a damaged description of one volume must not hide the backups of the others.
             let described = || {
                 backups
                     .iter()
@@ -206,6 +236,7 @@ impl VersionSearch<'_> {
     }
 }
 
+/// Where a volume is unless it was created with `--path`.
 fn usual_directory(volume: &str) -> PathBuf {
     Path::new(VOLUMES_DIRECTORY).join(volume)
 }
@@ -215,7 +246,7 @@ fn newest_first(mut sources: Vec<VersionSource>) -> impl Iterator<Item = Version
     sources.into_iter().rev()
 }
 
-/// `None` if the path does not exist.
+/// The kind, size and modification time of what is at `path`. `None` if the path does not exist.
 pub(super) fn stamp_of(files: &PathCopier, path: &Path) -> Result<Option<VersionStamp>> {
     let Some(file) = files.metadata(path)? else {
         return Ok(None);
