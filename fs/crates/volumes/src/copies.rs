@@ -1,4 +1,15 @@
 //! Copies a snapshot or a volume in steps, for a clone or a restore.
+//!
+//! A copy shares the file data of its source, but needs its own rows of metadata. A large tree has too many
+//! rows for one log entry. So the node that runs the command copies them in steps, into a *project* (a tree
+//! with its own count of use) that has no name yet. The caller then gives the finished copy its name in one
+//! last entry. For a clone of a volume, the first entry takes a nameless snapshot, which the steps read.
+//!
+//! A crash or an interrupted command leaves an unfinished copy. Nobody continues it, because a restore that
+//! happens long after its command has failed would surprise the administrator. It is dropped instead:
+//!
+//! - by its own node, at a time when no command of that daemon is copying;
+//! - by any node, once the session that began the copy has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,14 +33,18 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// The copies that this daemon is working on.
 #[derive(Default)]
 pub(super) struct RunningCopies {
-    /// Each copy has a read lock until it has become a volume.
-    turns: RwLock<()>,
+    /// Each command holds a read lock from before its copy begins until the copy has its name. So whoever gets
+    /// the write lock knows that no command of this daemon still needs a copy.
+    in_use: RwLock<()>,
+    /// See [`Volumes::copy_steps`].
     steps: AtomicU64,
-    /// The state of each copy at its start. An entry stays until the first search after the end of all copies.
+    /// The source and the total size of each copy, for reports of its progress. The search for abandoned
+    /// copies clears the map when no copy is running.
     begun: Mutex<BTreeMap<ProjectId, CopyProgress>>,
 }
 
 impl RunningCopies {
+    /// Remembers what `copy` is a copy of, and how large it will be.
     fn note_start(&self, reader: &Reader, copy: ProjectId, source: TreeSource) -> Result<(), VolumesError> {
         let (project, volume, snapshot) = match source {
             TreeSource::Volume(name) => (
@@ -45,6 +60,7 @@ impl RunningCopies {
             TreeSource::Directory { volume, name, .. } => (None, volume, name),
             TreeSource::Copy(_) => return Ok(()),
         };
+
         let total_bytes = project.map_or(Ok(0), |project| used_bytes(reader, project))?;
         self.begun.lock().insert(
             copy,
@@ -58,8 +74,10 @@ impl RunningCopies {
         Ok(())
     }
 
+    /// The unfinished copies that this daemon has begun.
     pub(super) fn progress(&self, reader: &Reader) -> Result<Vec<CopyProgress>, VolumesError> {
-        let (mut begun, mut running) = (self.begun.lock().clone(), Vec::new());
+        let mut begun = self.begun.lock().clone();
+        let mut running = Vec::new();
         for copy in reader.copies()? {
             if let Some(start) = begun.remove(&copy.project) {
                 let done_bytes = used_bytes(reader, copy.project)?;
@@ -76,14 +94,17 @@ fn used_bytes(reader: &Reader, project: ProjectId) -> Result<u64, VolumesError> 
         .map_or(0, |project| project.usage.allocated_bytes))
 }
 
-/// A complete copy. If it does not become a volume, [`Volumes::drop_abandoned_copies`] removes it.
+/// A source that one log entry can turn into a volume. If the caller drops this value without doing so,
+/// [`Volumes::drop_abandoned_copies`] removes the copy.
 pub(super) struct PreparedCopy<'a> {
     /// [`TreeSource::Copy`], or the original if the last operation must copy it in one log entry.
     pub(super) source: TreeSource,
-    _turn: RwLockReadGuard<'a, ()>,
+    /// Keeps this daemon from dropping the copy as abandoned.
+    _in_use: RwLockReadGuard<'a, ()>,
 }
 
 impl PreparedCopy<'_> {
+    /// The project of the finished copy. `None` if nothing has been copied yet.
     pub(super) fn project(&self) -> Option<ProjectId> {
         match self.source {
             TreeSource::Copy(project) => Some(project),
@@ -93,7 +114,8 @@ impl PreparedCopy<'_> {
 }
 
 impl Volumes {
-    /// Grows while a clone, a restore or an adoption of this daemon makes progress.
+    /// Grows while any long work of this daemon makes progress, such as a clone, a restore or an adoption.
+    /// The daemon lets a command go on past its timeout while this number grows.
     pub fn copy_steps(&self) -> u64 {
         self.copies.steps.load(Ordering::Relaxed)
     }
@@ -102,7 +124,8 @@ impl Volumes {
         self.copies.steps.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// `replaced` is the project whose place the copy will take.
+    /// Copies `source` into a nameless project. For a restore, `replaced` is the project that the copy will
+    /// replace.
     pub(super) async fn prepare_copy(
         &self,
         reader: &Reader,
@@ -110,7 +133,10 @@ impl Volumes {
         replaced: Option<ProjectId>,
     ) -> Result<PreparedCopy<'_>, VolumesError> {
         self.drop_abandoned_copies().await?;
-        let _turn = self.copies.turns.read().await;
+        let _in_use = self.copies.in_use.read().await;
+
+        // The steps need a snapshot to read from. If the volume's snapshots are themselves full copies, the
+        // caller's one operation copies the volume directly.
         let has_steps = match &source {
             TreeSource::Volume(name) => reader.has_instant_snapshots(&known(reader, name)?)?,
             _ => true,
@@ -118,13 +144,16 @@ impl Volumes {
         if has_steps {
             source = self.copy_in_steps(source).await?;
         }
+
         if let TreeSource::Copy(copy) = source {
             self.check_reservations(copy, replaced).await?;
         }
-        Ok(PreparedCopy { source, _turn })
+        Ok(PreparedCopy { source, _in_use })
     }
 
-    /// Drops a copy whose allocated ranges do not fit. As a volume, it would stop all writers.
+    /// Drops a copy, and fails, if the cluster lacks the space that its files have reserved with `fallocate`.
+    /// As a volume, the copy would claim that space, and so stop all writers. The reservations of the
+    /// `replaced` project end with the restore, and are subtracted.
     async fn check_reservations(
         &self,
         copy: ProjectId,
@@ -142,17 +171,21 @@ impl Volumes {
         if bytes <= free_bytes {
             return Ok(());
         }
+
         self.submit_without_result(VolumeOp::DropCopy { copy }).await?;
-        let [bytes, free] = [bytes, free_bytes].map(human_bytes);
+        let bytes = human_bytes(bytes);
+        let free = human_bytes(free_bytes);
         let what = format!("the files would reserve {bytes} more, and only {free} are free: make room first");
         Err(VolumeError::BadOption(what).into())
     }
 
+    /// Returns the finished copy, as a [`TreeSource::Copy`].
     async fn copy_in_steps(&self, source: TreeSource) -> Result<TreeSource, VolumesError> {
         if matches!(source, TreeSource::Volume(_)) {
             // A clone contains what applications on this node have written, as a snapshot does.
             self.flush().await?;
         }
+
         let copy = match self
             .submit(VolumeOp::BeginCopy {
                 source: source.clone(),
@@ -164,6 +197,7 @@ impl Volumes {
         };
         self.copies
             .note_start(&self.parts.cluster.reader(), copy, source)?;
+
         loop {
             let rows_max = STEP_ROWS;
             let reply = self.submit(VolumeOp::ContinueCopy { copy, rows_max }).await?;
@@ -176,15 +210,19 @@ impl Volumes {
         }
     }
 
-    /// Looks for abandoned copies, adoptions and projects until it is dropped.
+    /// The background task of each node. It finishes what interrupted commands have left behind: it drops
+    /// abandoned copies, continues adoptions of directories, ends unused projects, and gives up the locks of
+    /// exclusive volumes that this node no longer uses. It never returns.
     pub async fn watch_copies(self: Arc<Self>) {
         let mut unused = BTreeSet::new();
         loop {
-            // This comes before the pause, because a copy of the last daemon blocks the removal of its snapshot.
+            // This comes before the pause, because a copy that the previous daemon has left blocks the
+            // removal of the snapshot from which it was made.
             if let Err(error) = self.drop_abandoned_copies().await {
                 tracing::debug!(%error, "cannot drop an abandoned copy yet");
             }
             task::next_round(SEARCH_INTERVAL).await;
+
             if let Err(error) = self.step_adoptions().await {
                 tracing::debug!(%error, "cannot continue an adoption yet");
             }
@@ -202,17 +240,21 @@ impl Volumes {
         let reader = self.parts.cluster.reader();
         let mut abandoned = Vec::new();
         {
-            let idle = self.copies.turns.try_write();
+            // The lock stays until the copies are listed, so that no command begins a copy in between.
+            let idle = self.copies.in_use.try_write();
             if idle.is_ok() {
                 self.copies.begun.lock().clear();
             }
             for copy in reader.copies()? {
                 let copier = reader.session(copy.session)?.map(|session| session.node);
+                // Either the copier's session has ended, or the copy is this node's and no command here uses
+                // it.
                 if copier.is_none_or(|node| node == self.parts.node && idle.is_ok()) {
                     abandoned.push(copy.project);
                 }
             }
         }
+
         for copy in abandoned {
             self.submit_without_result(VolumeOp::DropCopy { copy }).await?;
         }

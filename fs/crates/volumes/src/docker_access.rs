@@ -1,4 +1,9 @@
-//! Keeps adopted volumes from Docker, which takes any volume with a matching name and prunes those without a container.
+//! Hides adopted volumes from Docker.
+//!
+//! `bramble volume adopt` turns an existing directory into a volume. Docker must not learn of that volume by
+//! accident: it asks each plugin for a name before it creates a local volume, and takes any volume with that
+//! name. It also prunes the volumes that no container uses. So an adopted volume gets a label, and Bramble's
+//! plugin hides it until a user names it together with Bramble's driver.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +12,7 @@ use super::{VolumeStatus, Volumes, VolumesError};
 /// The label of a volume that `bramble volume adopt` has made. Its value is a [`DockerAccess`].
 pub const ADOPTED_LABEL: &str = "bramble.adopted";
 
+/// Whether the plugin tells Docker about an adopted volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DockerAccess {
     Hidden,
@@ -24,6 +30,7 @@ impl DockerAccess {
             .find(|access| access.word() == value)
     }
 
+    /// The value of the label.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -34,7 +41,8 @@ impl DockerAccess {
 }
 
 impl VolumeStatus {
-    /// A container can have got the volume before it was hidden.
+    /// A volume that is in use stays visible despite its label, because a container can have got it before it
+    /// was hidden.
     #[must_use]
     pub fn is_hidden_from_docker(&self) -> bool {
         DockerAccess::of(&self.labels) == Some(DockerAccess::Hidden) && self.users.is_empty()
@@ -42,7 +50,7 @@ impl VolumeStatus {
 }
 
 impl Volumes {
-    /// Also marks the volume as adopted.
+    /// Sets the label, which also marks the volume as adopted.
     pub async fn set_docker_access(
         &self,
         name: &str,

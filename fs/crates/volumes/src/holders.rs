@@ -1,7 +1,19 @@
 //! Records who uses a volume, and keeps an exclusive volume to one node.
 //!
-//! A node takes the volume's lock with its first hold, and gives it up after its last one. Holds alone would not do:
-//! they outlive a dead node, and fence nobody.
+//! A *hold* is a record in the replicated state: this user on this node has mounted the volume. Docker's
+//! plugin and the driver for Kubernetes add one for each mount. A volume with holds is not removed without
+//! `force`.
+//!
+//! An *exclusive* volume may be written on only one node at a time, its *holder*. Holds cannot ensure that,
+//! because they outlive a dead node and stop nobody from writing. So a node also takes a file lock on the
+//! volume's directory with its first hold that may write, and gives it up after its last one. The rules of
+//! all locks do the rest: the lock outlives a restart of the daemon, a second node takes it from a silent
+//! one, and its loss ends the mount of the earlier holder.
+//!
+//! - A new user checks the lock before and after it adds its hold. A change of the option `exclusive` checks
+//!   the holds before and after it sets the label. So of two nodes that race, at least one sees the other.
+//! - On one node, taking and releasing the lock of a volume never overlap ([`HolderTurns`]).
+//! - A lock without a hold, as after `rm --force` on another node, is given up within 10 seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,9 +25,10 @@ use tokio::sync::Notify;
 use super::service::{known, node_name};
 use super::{VolumeStatus, Volumes, VolumesError};
 
-/// The label that stores the option `exclusive`. So a backup has it, and the format of a volume stays.
+/// The label that stores the option `exclusive`. As a label, it is part of each backup, and needs no field in
+/// the stored format of a volume.
 pub const EXCLUSIVE_LABEL: &str = "bramble.exclusive";
-/// The ids of Docker's holds have no space. Those of other clients end with one of these.
+/// The ids of Docker's holds contain no blank. Those of other clients end with one of these two marks.
 const WRITER_MARK: &str = " (writes)";
 const READER_MARK: &str = " (reads)";
 
@@ -23,28 +36,35 @@ pub(super) fn is_exclusive(labels: &BTreeMap<String, String>) -> bool {
     labels.get(EXCLUSIVE_LABEL).is_some_and(|value| value == "true")
 }
 
-/// Whether Docker's list of containers tells if this hold is still needed.
+/// Whether the hold with this id is Docker's. Only then does Docker's list of containers tell if it is still
+/// needed.
 pub(super) fn is_of_docker(id: &str) -> bool {
     !id.contains(' ')
 }
 
+/// Docker's holds all count as writers.
 fn may_write(id: &str) -> bool {
     !id.ends_with(READER_MARK)
 }
 
-/// Keeps the release of a volume's lock from passing a new hold. A hold can wait for a silent holder, so each volume has
-/// its own turn.
+/// An async mutex for each volume, keyed by the inode of its directory.
+///
+/// Without it, one task could find no hold and release the lock just after another task has taken the lock
+/// for a new hold. One mutex for all volumes would not do, because a new hold can wait long for a silent
+/// holder.
 #[derive(Default)]
 pub(super) struct HolderTurns {
     taken: Mutex<BTreeSet<Ino>>,
     freed: Notify,
 }
 
+/// The guard of one volume's mutex.
 struct HolderTurn<'a>(&'a HolderTurns, Ino);
 
 impl HolderTurns {
     async fn take(&self, root: Ino) -> HolderTurn<'_> {
         loop {
+            // Register before the check, so that no wake-up in between is lost.
             let freed = self.freed.notified();
             if self.taken.lock().insert(root) {
                 return HolderTurn(self, root);
@@ -62,12 +82,13 @@ impl Drop for HolderTurn<'_> {
 }
 
 impl Volumes {
-    /// Records one more use of a volume by `id` on this node. A volume in use is not removed
-    /// without `force`. Fails if another node owns the volume.
+    /// Records one more use of a volume by `id` on this node. A volume in use is not removed without `force`.
+    /// Fails if the volume is exclusive and another node is its holder.
     pub async fn hold(&self, name: &str, id: &str) -> Result<VolumeStatus, VolumesError> {
         let before = known(&self.reader().await?, name)?;
         let turn = self.holder_turns.take(before.root).await;
-        // The lock comes first, so that a refusal costs no hold.
+
+        // The lock comes first, so that a refusal leaves no hold behind.
         self.lock_for_user(&before, id).await?;
         let hold = VolumeOp::Hold {
             volume: name.to_owned(),
@@ -75,7 +96,9 @@ impl Volumes {
             id: id.to_owned(),
         };
         self.submit_for_volume(hold).await?;
-        // Another node may have made the volume exclusive meanwhile, or restored it. From now on, it sees the hold.
+
+        // Lock again: another node may have made the volume exclusive meanwhile, or a restore may have given
+        // it a new directory. A node that does so from now on sees the hold.
         let locked = async {
             let volume = known(&self.parts.cluster.reader(), name)?;
             self.lock_for_user(&volume, id).await?;
@@ -83,6 +106,7 @@ impl Volumes {
         };
         let locked = locked.await;
         drop(turn);
+
         if locked.is_err() {
             self.release(name, id).await?;
         }
@@ -95,16 +119,19 @@ impl Volumes {
             volume: name.to_owned(),
             node: self.parts.node,
             id: id.to_owned(),
+            // Docker unmounts once for each mount. Other clients end all their uses with one call.
             all: !is_of_docker(id),
         })
         .await?;
+
         match self.parts.cluster.reader().volume(name)? {
             Some(volume) => self.unlock_if_unused(volume.root).await,
             None => Ok(()),
         }
     }
 
-    /// As [`Volumes::hold`], for a client other than Docker. It can repeat the call. A reader needs no lock.
+    /// As [`Volumes::hold`], for a client other than Docker. A repeated call adds no second hold. A user that
+    /// only reads needs no lock.
     pub async fn hold_for(
         &self,
         name: &str,
@@ -114,6 +141,7 @@ impl Volumes {
         let reader = self.reader().await?;
         let id = format!("{user}{}", if only_reads { READER_MARK } else { WRITER_MARK });
         let volume = known(&reader, name)?;
+
         let turn = self.holder_turns.take(volume.root).await;
         let holds = self.parts.cluster.reader().holds(name)?;
         if holds
@@ -123,6 +151,7 @@ impl Volumes {
             self.lock_for_user(&volume, &id).await?;
             return self.status(&self.parts.cluster.reader(), &volume);
         }
+
         drop(turn);
         self.hold(name, &id).await
     }
@@ -138,26 +167,28 @@ impl Volumes {
         Ok(())
     }
 
-    /// Takes no lease, so it can miss what another node has done in the last seconds.
+    /// The node that has the volume's lock. It reads local state without a lease, so it can miss what another
+    /// node has done in the last seconds.
     pub(super) fn holder_of(&self, volume: &Volume) -> Result<Option<NodeId>, VolumesError> {
         Ok(volume_holder(&self.parts.mounted.reader(), volume.root)?)
     }
 
+    /// Takes the volume's lock for this node, if the user `id` needs it. Fails if another node has it.
     async fn lock_for_user(&self, volume: &Volume, id: &str) -> Result<(), VolumesError> {
         if !is_exclusive(&volume.labels) || !may_write(id) {
             return Ok(());
         }
+
         loop {
             match self.parts.vfs.lock_volume(volume.root).await {
                 Err(FsError::WouldBlock) => {}
                 locked => return Ok(locked?),
             }
-            // Otherwise the holder has just left.
+
+            // Name the holder in the error. If there is none, it has just left, so try again.
             if let Some(holder) = self.holder_of(volume)? {
-                let (volume, node) = (
-                    volume.name.clone(),
-                    node_name(&self.parts.cluster.reader(), holder)?,
-                );
+                let volume = volume.name.clone();
+                let node = node_name(&self.parts.cluster.reader(), holder)?;
                 return Err(VolumesError::Owned { volume, node });
             }
         }
@@ -172,23 +203,27 @@ impl Volumes {
         Ok(())
     }
 
-    /// A restore gives a volume another directory. The holder of the old one locks that, because a pod restarts without a new hold.
+    /// Locks the new directories of exclusive volumes that were restored while this node was their holder.
+    ///
+    /// A restore gives a volume another directory, and the lock stays on the replaced one. A pod of
+    /// Kubernetes restarts without a new hold, so nothing else would take the new lock.
     pub async fn move_locks_to_restored(&self) -> Result<(), VolumesError> {
-        let (reader, mut owns_replaced) = (self.parts.cluster.reader(), false);
+        let reader = self.parts.cluster.reader();
+        let mut holds_replaced = false;
         for root in self.parts.vfs.locked_volumes() {
             let project = reader
                 .inode(root)?
                 .map(|root| reader.project(root.project))
                 .transpose()?;
-            owns_replaced |= project
+            holds_replaced |= project
                 .flatten()
                 .is_some_and(|project| project.kind == ProjectKind::Replaced);
         }
-        for volume in if owns_replaced {
-            reader.volumes()?
-        } else {
-            Vec::new()
-        } {
+        if !holds_replaced {
+            return Ok(());
+        }
+
+        for volume in reader.volumes()? {
             let _turn = self.holder_turns.take(volume.root).await;
             if self.holder_of(&volume)?.is_none()
                 && let Some(id) = self.own_writer(&reader, &volume)?
@@ -202,10 +237,13 @@ impl Volumes {
         Ok(())
     }
 
+    /// Gives up the lock of the directory `root`, unless that is an exclusive volume which a user on this
+    /// node may write.
     async fn unlock_if_unused(&self, root: Ino) -> Result<(), VolumesError> {
         if !self.parts.vfs.locked_volumes().contains(&root) {
             return Ok(());
         }
+
         let _turn = self.holder_turns.take(root).await;
         let reader = self.parts.cluster.reader();
         if let Some(volume) = reader.volumes()?.iter().find(|volume| volume.root == root)
@@ -224,7 +262,8 @@ impl Volumes {
         Ok(writer.map(|hold| hold.id))
     }
 
-    /// Changes the option `exclusive`. Only this node may use a volume that gets it, because no other would take the lock.
+    /// Changes the option `exclusive`. It can be switched on only while no other node writes the volume,
+    /// because the existing holds of another node would never take the lock.
     pub async fn set_exclusive(&self, name: &str, is_wanted: bool) -> Result<VolumeStatus, VolumesError> {
         let reader = self.reader().await?;
         let volume = known(&reader, name)?;
@@ -234,15 +273,14 @@ impl Volumes {
         if !is_wanted {
             return self.set_label(name, EXCLUSIVE_LABEL, "false").await;
         }
+
         self.check_no_other_writer(name)?;
         self.set_label(name, EXCLUSIVE_LABEL, "true").await?;
         let locked = async {
-            // A hold from just before the label has no lock.
+            // Check again: another node may have added a hold just before the label, and so without the lock.
             self.check_no_other_writer(name)?;
-            let (_turn, reader) = (
-                self.holder_turns.take(volume.root).await,
-                self.parts.cluster.reader(),
-            );
+            let _turn = self.holder_turns.take(volume.root).await;
+            let reader = self.parts.cluster.reader();
             match self.own_writer(&reader, &volume)? {
                 Some(id) => self.lock_for_user(&known(&reader, name)?, &id).await,
                 None => Ok(()),
@@ -259,7 +297,8 @@ impl Volumes {
         let reader = self.parts.cluster.reader();
         let sessions = reader.sessions()?;
         for hold in reader.holds(name)? {
-            // A node without a session has no mount. It needs the lock to repair those of its containers.
+            // The holds of a node without a session do not count. It has no mount, and it needs the lock
+            // before it repairs the mounts of its containers.
             if hold.node != self.parts.node
                 && may_write(&hold.id)
                 && sessions.iter().any(|session| session.node == hold.node)
@@ -274,9 +313,11 @@ impl Volumes {
         Ok(())
     }
 
-    /// The directories of the exclusive volumes, each with whether this node owns it. Waits for a quorum, because an old state could lack a volume.
+    /// The directories of the exclusive volumes, each with whether this node is its holder. Waits for a
+    /// quorum, because an old state could lack a volume.
     pub async fn exclusive_directories(&self) -> Result<Vec<(String, bool)>, VolumesError> {
-        let (reader, mut directories) = (self.reader().await?, Vec::new());
+        let reader = self.reader().await?;
+        let mut directories = Vec::new();
         for volume in reader
             .volumes()?
             .iter()

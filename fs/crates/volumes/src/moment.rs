@@ -1,7 +1,25 @@
 //! Takes snapshots of one moment across volumes and nodes.
 //!
-//! Each node pauses its applications' changes and commits. A change that a snapshot has was then made before its node's pause. So
-//! each change that it may rest on was made before the pause of any other node, and the snapshot has that one, too.
+//! **Problem.** A snapshot shows only committed changes, and each node keeps its applications' latest changes
+//! in memory. If the nodes merely committed one after the other, a snapshot could have a database's row from
+//! one node, and lack the upload on another node to which the row refers.
+//!
+//! **Method.** For commands, schedules and backups alike, the node that takes the snapshots does this:
+//!
+//! 1. It lets all nodes commit while their applications keep running (`commit_before_copy`). That keeps the
+//!    pause short.
+//! 2. It asks the nodes that have answered to pause their applications' changes, and to commit again.
+//! 3. It takes all snapshots in one log entry, or in a few if they are very many.
+//! 4. It lets the nodes resume.
+//!
+//! A change that a snapshot has was made before its node's pause. Any change that it rests on was made
+//! earlier still, and so before that other change's node paused and committed. So the snapshot has that one,
+//! too.
+//!
+//! **Invariants.**
+//! - Each pause ends by itself, because the asking node can die.
+//! - A silent or slow node does not prevent the snapshots. It is reported as *missed*: they can lack its
+//!   unsynced changes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -17,21 +35,25 @@ use super::schedule::ScheduleTable;
 use super::service::{Volumes, VolumesError, known, node_name, snapshot_status};
 use super::status::SnapshotStatus;
 
-/// How long applications wait for the slowest node's commit, in each attempt.
+/// How long applications wait for the slowest node's commit, in the first and in the second attempt. The
+/// second attempt takes the snapshots in any case.
 const PAUSED_COMMIT_WAITS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
-/// A pause lasts so much longer, for the log entries of the snapshots.
+/// A pause may last this much longer than that wait, so that the log entries of the snapshots can commit.
 const SNAPSHOTS_TIME_MAX: Duration = Duration::from_secs(4);
+/// How long to wait for a node's confirmation that its pause has lasted.
 const RESUME_WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// The outcome of [`Volumes::snapshot`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct TakenSnapshots {
     pub taken: Vec<SnapshotStatus>,
-    /// The error of each other volume.
+    /// The error of each volume that has got no snapshot, by its name.
     pub failed: BTreeMap<String, String>,
     /// The nodes whose unsynced changes the snapshots can lack.
     pub missed_nodes: Vec<MissedNode>,
 }
 
+/// A snapshot to take.
 #[derive(Debug, Clone)]
 pub(super) struct WantedSnapshot {
     pub(super) volume: String,
@@ -49,7 +71,7 @@ impl WantedSnapshot {
         }
     }
 
-    /// True in doubt.
+    /// False only if the volume has certainly not changed since the `previous` snapshot.
     pub(super) fn is_needed(&self, reader: &Reader) -> bool {
         let Some(name) = &self.previous else { return true };
         let Ok(Some(previous)) = reader.snapshot(&self.volume, name) else {
@@ -66,7 +88,8 @@ impl WantedSnapshot {
     }
 }
 
-/// Fails unless the files outside of volumes can get a snapshot.
+/// Fails unless the files outside of volumes can get a snapshot. After an upgrade, the leader must prepare
+/// them first.
 pub(super) fn check_outside(reader: &Reader) -> Result<(), VolumesError> {
     if reader.has_outside_snapshots()? {
         return Ok(());
@@ -78,7 +101,8 @@ pub(super) fn check_outside(reader: &Reader) -> Result<(), VolumesError> {
 }
 
 impl Volumes {
-    /// Takes a snapshot of each volume, or of [`OUTSIDE_NAME`]. Unless it `accepts_failures`, it takes all or none.
+    /// Takes a snapshot of each of the `volumes`, all of one moment. [`OUTSIDE_NAME`] stands for the files
+    /// outside of volumes. Unless the caller `accepts_failures`, it gets all snapshots or none.
     pub async fn snapshot(
         &self,
         volumes: &[String],
@@ -86,27 +110,34 @@ impl Volumes {
         accepts_failures: bool,
     ) -> Result<TakenSnapshots, VolumesError> {
         let reader = self.reader().await?;
-        // Without schedules, scripts that use such names keep working.
+        // Bramble tells from a snapshot's name whether it expires, so a person must not choose such a name.
+        // Names in the form of a schedule are allowed in a cluster without schedules, so that scripts keep
+        // working.
         let has_schedules = !ScheduleTable::read_or_empty(&reader).is_empty();
         if is_automatic_name(name) || is_scheduled_name(name) && has_schedules {
             let what = format!("schedules use names such as {name}: choose a name of another form");
             return Err(VolumeError::BadOption(what).into());
         }
-        let (mut wanted, mut done) = (Vec::new(), TakenSnapshots::default());
+
+        let mut wanted = Vec::new();
+        let mut done = TakenSnapshots::default();
         for volume in volumes {
-            match if volume == OUTSIDE_NAME {
+            let checked = if volume == OUTSIDE_NAME {
                 check_outside(&reader)
             } else {
                 known(&reader, volume).map(drop)
-            } {
+            };
+            match checked {
                 Ok(()) => wanted.push(WantedSnapshot::new(volume, name)),
                 Err(error) if accepts_failures => _ = done.failed.insert(volume.clone(), error.to_string()),
                 Err(error) => return Err(error),
             }
         }
+
         let missed = self.commit_before_copy().await?;
         let (outcomes, missed) = self.take_at_one_moment(&wanted, missed).await?;
         done.missed_nodes = missed;
+
         let mut refusal = None;
         for (WantedSnapshot { volume, .. }, outcome) in wanted.into_iter().zip(outcomes) {
             match outcome {
@@ -120,6 +151,8 @@ impl Volumes {
                 Err(error) => _ = refusal.get_or_insert(error),
             }
         }
+
+        // All or none: after a refusal, remove the snapshots that were taken.
         let Some(error) = refusal else { return Ok(done) };
         for taken in done.taken {
             self.remove_snapshot(&taken.volume, name).await?;
@@ -127,7 +160,8 @@ impl Volumes {
         Err(error)
     }
 
-    /// Takes snapshots with the changes of this node, and with those that other nodes have committed.
+    /// Takes snapshots without asking or pausing any other node. They have the changes of this node, and
+    /// those that the others have committed.
     pub async fn snapshot_committed(&self, volumes: &[String], name: &str) -> Result<(), VolumesError> {
         let wanted: Vec<_> = volumes
             .iter()
@@ -136,8 +170,11 @@ impl Volumes {
         self.submit_snapshots(&wanted).await.into_iter().collect()
     }
 
-    /// Follows [`Volumes::commit_before_copy`], so no application waits for a node that this has `missed`, or for a large commit.
-    /// Returns the outcome of each snapshot, and all missed nodes.
+    /// Pauses the nodes, takes the snapshots, and lets the nodes resume. Returns the outcome of each
+    /// snapshot, and all missed nodes.
+    ///
+    /// Call [`Volumes::commit_before_copy`] first, and pass the nodes that it has `missed`. These are not
+    /// asked again, so no application waits for a silent node or for a large commit.
     pub(super) async fn take_at_one_moment(
         &self,
         wanted: &[WantedSnapshot],
@@ -145,32 +182,40 @@ impl Volumes {
     ) -> Result<(Vec<Result<(), VolumesError>>, Vec<MissedNode>), VolumesError> {
         let mut waits = PAUSED_COMMIT_WAITS.into_iter();
         loop {
-            let (reader, wait) = (self.parts.cluster.reader(), waits.next().unwrap_or_default());
+            let reader = self.parts.cluster.reader();
+            let wait = waits.next().unwrap_or_default();
             self.flush().await?;
             self.count_step();
+
             let mut nodes = BTreeMap::new();
             for session in reader.sessions()? {
                 nodes.insert(session.node, node_name(&reader, session.node)?);
             }
             nodes.retain(|_, name| missed.iter().all(|node| node.name != *name));
+
+            // The node's id in the upper half keeps the pauses that different nodes ask for apart.
             let id = self.parts.node << u32::BITS | u64::from(self.pauses.fetch_add(1, Ordering::Relaxed));
             let time = wait + SNAPSHOTS_TIME_MAX;
             let mut late = self
                 .ask_each(&nodes, CommitRequest::Pause { id, time }, wait)
                 .await;
+            // If a node is late and an attempt is left, end the pause without snapshots.
             let outcomes = if late.is_empty() || waits.len() == 0 {
                 Some(self.submit_needed(wanted).await)
             } else {
                 None
             };
+            // A node whose pause has run out before this request counts as late, too.
             late.extend(
                 self.ask_each(&nodes, CommitRequest::Resume { id }, RESUME_WAIT_MAX)
                     .await,
             );
+
             let Some(outcomes) = outcomes else {
                 missed = self.commit_before_copy().await?;
                 continue;
             };
+
             for name in late.into_values() {
                 tracing::warn!(
                     node = name,
@@ -185,7 +230,7 @@ impl Volumes {
         }
     }
 
-    /// Returns the nodes that have not confirmed the request in time.
+    /// Sends the request to all `nodes` at once. Returns those that have not confirmed it within `wait`.
     async fn ask_each(
         &self,
         nodes: &BTreeMap<NodeId, String>,
@@ -194,21 +239,20 @@ impl Volumes {
     ) -> BTreeMap<NodeId, String> {
         let asked = nodes.iter().map(async |(node, name)| {
             let is_done = async {
-                match *node == self.parts.node {
-                    true => matches!(self.answer_commit(request).await, Ok(true)),
-                    false => self.parts.nodes.commit(*node, request).await == CommitAnswer::Done,
+                if *node == self.parts.node {
+                    matches!(self.answer_commit(request).await, Ok(true))
+                } else {
+                    self.parts.nodes.commit(*node, request).await == CommitAnswer::Done
                 }
             };
             (tokio::time::timeout(wait, is_done).await != Ok(true)).then(|| (*node, name.clone()))
         });
-        join_all(Vec::from_iter(asked))
-            .await
-            .into_iter()
-            .flatten()
-            .collect()
+        let asked: Vec<_> = asked.collect();
+        join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Carries out a request of any node. Returns false for a pause that has not lasted.
+    /// Carries out a request of any node on this one. Returns false for a `Resume` whose pause has ended too
+    /// early.
     pub async fn answer_commit(&self, request: CommitRequest) -> Result<bool, VolumesError> {
         match request {
             CommitRequest::Commit => {}
@@ -218,7 +262,8 @@ impl Volumes {
         self.flush().await.map(|()| true)
     }
 
-    /// Only now, after the commits of the paused nodes, is it certain which volumes have changed.
+    /// Takes those of the `wanted` snapshots whose volumes have changed, and returns an outcome for each
+    /// wanted one. Only now, after the commits of the paused nodes, is it certain which volumes have changed.
     async fn submit_needed(&self, wanted: &[WantedSnapshot]) -> Vec<Result<(), VolumesError>> {
         let has_previous = wanted.iter().any(|snapshot| snapshot.previous.is_some());
         let reader = if has_previous {
@@ -240,12 +285,14 @@ impl Volumes {
         outcomes
     }
 
+    /// Takes the snapshots in as few log entries as possible, and returns an outcome for each.
     async fn submit_snapshots(&self, wanted: &[WantedSnapshot]) -> Vec<Result<(), VolumesError>> {
         let mut outcomes = Vec::new();
         for group in wanted.chunks(TOGETHER_OPS_MAX) {
             let all = VolumeOp::Together(group.iter().map(WantedSnapshot::op).collect());
             let is_done = self.submit(all).await.is_ok();
-            // One volume that is refused must not cost the others their snapshots.
+            // One refusal fails the whole entry. Then take each snapshot alone, so that one volume does not
+            // cost the others theirs.
             for snapshot in group {
                 outcomes.push(if is_done {
                     Ok(())

@@ -1,4 +1,18 @@
-//! Asks the other nodes to commit their changes, without a lease. A lease could end the session of a silent node.
+//! Asks the other nodes to commit the changes that they have in memory.
+//!
+//! A node keeps its applications' latest changes in memory, under leases. A snapshot or a clone should
+//! contain them. Taking an exclusive lease of the volume would force them out, but it would also end the
+//! session of a *silent* node (one that is off, frozen or cut off), and with it that node's applications.
+//!
+//! So this module only asks. It waits for each node with a session until one of three things happens:
+//!
+//! - The node confirms its commit.
+//! - The cluster suspends or ends the node's session.
+//! - [`COMMIT_WAIT_MAX`] has passed.
+//!
+//! In the last two cases the node is *missed*. A snapshot goes ahead, and reports it. Work that cannot avoid
+//! a lease uses the same question to find out whether a node is silent, and is postponed if so
+//! (`check_step`).
 
 use std::fmt;
 use std::time::Duration;
@@ -16,21 +30,19 @@ use super::service::{Volumes, VolumesError, node_name};
 pub const COMMIT_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Time between two requests to a node, and between two checks of its session.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Each check of a silent node makes the others commit.
+/// Time between two checks whether a silent node is back. It is long, because each check makes all other
+/// nodes commit.
 const SILENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// What one node asks of another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommitRequest {
+    /// The node commits all changes that its applications have made so far.
     Commit,
     /// The node makes its applications' changes wait for at most `time`, and then commits.
-    Pause {
-        id: u64,
-        time: Duration,
-    },
-    /// Fails unless that pause has lasted.
-    Resume {
-        id: u64,
-    },
+    Pause { id: u64, time: Duration },
+    /// Ends the pause `id`. Fails if that pause has already ended by itself.
+    Resume { id: u64 },
 }
 
 /// The outcome of one request to commit.
@@ -41,6 +53,7 @@ pub enum CommitAnswer {
     Failed,
 }
 
+/// Why a node was missed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MissCause {
@@ -70,9 +83,11 @@ impl fmt::Display for MissedNode {
     }
 }
 
-/// Who waits for a step that takes the lease of all files outside of volumes.
+/// Who waits for a step that takes the lease of all files outside of volumes, as the end of an adoption or a
+/// dissolution does. Any node can hold that lease, and a silent holder loses its session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StepUrgency {
+    /// The administrator's command needs the step, so it happens even while a node is silent.
     Command,
     /// Nobody, so the step must not end the session of a silent node.
     Background,
@@ -88,22 +103,30 @@ impl Volumes {
         Ok(missed)
     }
 
-    /// Fails if such a step must wait. It asks each node, because the leader suspends a silent one only after 6 seconds.
+    /// Fails with `Postponed` if a background step must wait for a node. It asks each node instead of looking
+    /// for suspended sessions, because the leader suspends a silent node only after 6 seconds.
     pub(super) async fn check_step(&self, urgency: StepUrgency) -> Result<(), VolumesError> {
         if urgency == StepUrgency::Command {
             return Ok(());
         }
+
         let missed = self.commit_other_nodes().await?;
-        let silent = missed.into_iter().next();
-        silent.map_or(Ok(()), |node| Err(VolumesError::Postponed(node)))
+        match missed.into_iter().next() {
+            Some(node) => Err(VolumesError::Postponed(node)),
+            None => Ok(()),
+        }
     }
 
-    /// For a command that takes the lease of all files outside of volumes, but concerns only some of them. The wait ends when
-    /// each silent node has returned, or the leader has ended its session. A node that answers and cannot commit fails it.
+    /// Waits until each silent node has returned, or the leader has ended its session. Fails after that time
+    /// if a node keeps its session but does not commit.
+    ///
+    /// It is for a command that takes the lease of all files outside of volumes, but concerns only some of
+    /// them. Such a command should not end a session that has changes elsewhere.
     pub(super) async fn wait_for_silent_nodes(&self) -> Result<(), VolumesError> {
         let deadline = Instant::now() + SUSPENSION_MAX + 2 * COMMIT_WAIT_MAX;
         loop {
             match self.check_step(StepUrgency::Background).await {
+                // Counting a step keeps the command from timing out.
                 Err(VolumesError::Postponed(_)) if Instant::now() < deadline => self.count_step(),
                 outcome => return outcome,
             }
@@ -119,6 +142,7 @@ impl Volumes {
         Ok(missed.into_iter().flatten().collect())
     }
 
+    /// Asks the node of one session. Returns it if it is missed.
     async fn commit_session(&self, session: &Session) -> Result<Option<MissedNode>, KvError> {
         let name = node_name(&self.parts.cluster.reader(), session.node)?;
         let cause = tokio::select! {
@@ -130,7 +154,7 @@ impl Volumes {
         Ok(cause.map(|cause| MissedNode { name, cause }))
     }
 
-    /// Returns once `apply` refuses the changes of the session.
+    /// Returns once the session is suspended or has ended. The state machine then refuses its changes.
     async fn until_silent(&self, session: SessionId) -> Result<(), KvError> {
         loop {
             let reader = self.parts.cluster.reader();
@@ -141,7 +165,8 @@ impl Volumes {
         }
     }
 
-    /// Repeats the request, because the next daemon of a node continues the changes of one that has ended.
+    /// Repeats a failed request, because the node's daemon may be restarting. The next daemon takes over the
+    /// uncommitted changes, and can commit them.
     async fn ask_until_done(&self, node: NodeId) {
         while self.parts.nodes.commit(node, CommitRequest::Commit).await == CommitAnswer::Failed {
             tokio::time::sleep(COMMIT_POLL_INTERVAL).await;

@@ -1,4 +1,18 @@
-//! The parts of a site, and the moments to which they can go back together.
+//! Finds what a restore replaces, and the moments to which it can go back.
+//!
+//! A *site*, such as a web server with its database, keeps its files in several *parts*: volumes, and
+//! directories or files outside of volumes ("plain" ones). A restore must take all parts from the same
+//! moment. [`PartSearch`] answers two questions for it, and changes nothing: which part has a given path, and
+//! at which moments the snapshots have the parts.
+//!
+//! A moment is a name that snapshots share. Three things make the search harder than a comparison of names:
+//!
+//! - The schedules snapshot all volumes in *rounds*, but a volume without changes skips a round. Its earlier
+//!   snapshot then stands for that round, if the state machine confirms that nothing had changed.
+//! - A volume may have been a plain directory then. All plain files share their snapshots, under
+//!   [`OUTSIDE_NAME`].
+//! - A part without a snapshot may not have existed then, or its snapshot may have gone early for lack of
+//!   space. Only the first case leaves the moment usable as a whole, so it needs evidence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -20,10 +34,10 @@ pub const BACKUP_SNAPSHOT_NAME: &str = "bramble-backup";
 /// Snapshots of one moment can take several log entries, but no more time than this.
 const MOMENT_S_MAX: u64 = 10;
 
-/// What a snapshot or a restore takes as a whole. Paths are relative to the mount point.
+/// A part: what a snapshot or a restore takes as a whole. Paths are relative to the mount point.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RestoreTarget {
-    /// It may have been removed.
+    /// The name of a volume, which may have been removed.
     Volume(String),
     /// A directory or a file outside of volumes. It may be missing.
     Plain(String),
@@ -50,7 +64,7 @@ pub struct RestoreSource {
 }
 
 impl RestoreSource {
-    /// Relative to the mount point.
+    /// Where the mount shows it, relative to the mount point.
     #[must_use]
     pub fn mounted_path(&self) -> PathBuf {
         [
@@ -64,6 +78,7 @@ impl RestoreSource {
     }
 }
 
+/// One part as it was at one moment.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PartVersion {
     pub source: RestoreSource,
@@ -76,7 +91,7 @@ pub struct PartVersion {
 pub struct SiteMoment {
     pub name: String,
     pub created_s: i64,
-    /// One for each part.
+    /// One for each part, in the order of the targets that were searched for.
     pub versions: Vec<Option<PartVersion>>,
     /// The indexes of the parts that have no version because they did not exist then.
     pub absent: BTreeSet<usize>,
@@ -89,7 +104,7 @@ impl SiteMoment {
             .filter(|index| self.versions[*index].is_none() && !self.absent.contains(index))
     }
 
-    /// Whether the removal of volumes has taken it.
+    /// Whether these are the undo snapshots from the removal of volumes.
     #[must_use]
     pub fn is_removal(&self) -> bool {
         is_undo_name(&self.name) && !is_restore_undo(&self.name)
@@ -98,6 +113,7 @@ impl SiteMoment {
     /// Whether each part that existed has a snapshot, and all are of the same moment.
     #[must_use]
     pub fn is_whole(&self) -> bool {
+        // Volumes that are removed one after the other share the name of their undo snapshots.
         let spread_s = if self.is_removal() {
             REMOVALS_S_MAX + MOMENT_S_MAX
         } else {
@@ -127,12 +143,14 @@ impl SavedMoment for SiteMoment {
 struct MomentKey<'a>(&'a str);
 
 impl<'a> MomentKey<'a> {
-    /// One round of the schedules gives only some volumes the suffix.
+    /// Drops the suffix `-auto` of a scheduled name. In one round, only the volumes that follow the initial
+    /// default schedule get that suffix.
     fn of(name: &'a str) -> Self {
         Self(round_name(name).unwrap_or(name))
     }
 }
 
+/// The inode at `path` below the directory `at`. It follows no symbolic link.
 pub(super) fn find(reader: &Reader, mut at: Ino, path: &str) -> Result<Option<Inode>, KvError> {
     for name in Path::new(path) {
         match reader.lookup(at, name.as_encoded_bytes())? {
@@ -159,14 +177,14 @@ pub fn contains_any(reader: &Reader, top: Ino, directories: &[Ino]) -> Result<bo
     Ok(false)
 }
 
-/// Reads the volumes and snapshots once, for any number of sites.
+/// Reads the volumes and snapshots once, for any number of searches.
 pub struct PartSearch<'a> {
     reader: &'a Reader,
     /// The directory of each volume, and of each removed one whose path is free.
     paths: BTreeMap<String, String>,
     /// The snapshots of each volume, the oldest first.
     snapshots: BTreeMap<String, Vec<Snapshot>>,
-    /// The first snapshot of each round of the schedules.
+    /// The first snapshot of each round of the schedules. It gives the round its name, time and log index.
     rounds: Vec<Snapshot>,
     /// The directories of the volumes and quotas.
     roots: Vec<Ino>,
@@ -174,7 +192,6 @@ pub struct PartSearch<'a> {
 
 impl<'a> PartSearch<'a> {
     pub fn new(reader: &'a Reader) -> Result<Self, KvError> {
-        let (mut paths, mut snapshots) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
         let mut all = reader.snapshots(None)?;
         all.retain(|snapshot| snapshot.name != BACKUP_SNAPSHOT_NAME);
         all.sort_by_key(|snapshot| snapshot.log_index);
@@ -188,12 +205,15 @@ impl<'a> PartSearch<'a> {
         }
         let rounds = rounds.into_values().cloned().collect();
 
+        let mut snapshots = BTreeMap::<_, Vec<_>>::new();
         for snapshot in all {
             snapshots
                 .entry(snapshot.volume.clone())
                 .or_default()
                 .push(snapshot);
         }
+
+        let mut paths = BTreeMap::new();
         for name in snapshots.keys() {
             if let Some(path) = reader
                 .removed_volume(name)?
@@ -206,6 +226,7 @@ impl<'a> PartSearch<'a> {
         for volume in reader.volumes()? {
             paths.insert(volume.name.clone(), volume.options.path_for(&volume.name));
         }
+
         let mut projects = reader.projects()?;
         projects.retain(|project| matches!(project.kind, ProjectKind::Directory | ProjectKind::Volume));
         let roots = projects.iter().map(|project| project.root).collect();
@@ -218,6 +239,7 @@ impl<'a> PartSearch<'a> {
         })
     }
 
+    /// The path of a part, relative to the mount point. An unknown volume gets the usual path of its name.
     #[must_use]
     pub fn path_of(&self, target: &RestoreTarget) -> PathBuf {
         match target {
@@ -229,12 +251,14 @@ impl<'a> PartSearch<'a> {
         }
     }
 
-    /// The part that has `path`. `None` if the path is Bramble's own, or contains a volume or a quota.
+    /// The part that has `path`: the volume or the directory with a quota in which it lies, or else the path
+    /// itself. `None` if the path is Bramble's own, or contains a volume or a quota.
     pub fn locate(&self, path: &Path) -> Result<Option<RestoreTarget>, KvError> {
         let top = path.iter().next().and_then(|name| name.to_str());
         if matches!(top, None | Some(".snapshots" | ".bramble")) || path == Path::new(VOLUMES_DIRECTORY) {
             return Ok(None);
         }
+
         if let Some((name, _)) = self
             .paths
             .iter()
@@ -247,13 +271,16 @@ impl<'a> PartSearch<'a> {
                 return Ok(Some(RestoreTarget::Plain(above.into())));
             }
         }
+
         let path = path.to_string_lossy();
         let is_nested = find(self.reader, ROOT_INO, &path)?
             .map_or(Ok(false), |top| contains_any(self.reader, top.ino, &self.roots))?;
         Ok((!is_nested).then(|| RestoreTarget::Plain(path.into())))
     }
 
-    /// The snapshots of a volume, each with a snapshot that names and dates a moment which it shows.
+    /// Pairs of a snapshot of `volume`, and a snapshot that names and dates a moment which the first one
+    /// shows. Each snapshot shows its own moment, and also each later round up to which the volume had not
+    /// changed.
     fn shown_moments(&self, volume: &str) -> Result<Vec<(&Snapshot, &Snapshot)>, KvError> {
         let own = self.snapshots.get(volume).map_or(&[][..], Vec::as_slice);
         let mut shown = Vec::new();
@@ -265,7 +292,8 @@ impl<'a> PartSearch<'a> {
                 shown.push((newest, round));
             }
         }
-        // These come last, and so prevail.
+
+        // Callers let a later pair replace an earlier one. So a volume's own snapshot of a round prevails.
         shown.extend(own.iter().map(|snapshot| (snapshot, snapshot)));
         Ok(shown)
     }
@@ -274,7 +302,8 @@ impl<'a> PartSearch<'a> {
     pub fn moments(&self, targets: &[RestoreTarget]) -> Result<Vec<SiteMoment>, KvError> {
         let mut moments = BTreeMap::new();
         for (index, target) in targets.iter().enumerate() {
-            // A volume may have been a plain directory. Its own snapshots come last, and so prevail.
+            // Where to look, as pairs of a volume and a path in its snapshots. A pair without a path is
+            // skipped. A volume may have been a plain directory. Its own snapshots come last, and so prevail.
             let sources = match target {
                 RestoreTarget::Volume(name) => [
                     (OUTSIDE_NAME, self.paths.get(name).map(String::as_str)),
@@ -311,7 +340,8 @@ impl<'a> PartSearch<'a> {
                 }
             }
         }
-        let mut moments = Vec::from_iter(moments.into_values());
+
+        let mut moments: Vec<_> = moments.into_values().collect();
         moments.sort_by_key(|(log_index, _)| *log_index);
         let mut moments: Vec<_> = moments.into_iter().map(|(_, moment)| moment).collect();
 
@@ -326,6 +356,7 @@ impl<'a> PartSearch<'a> {
         Ok(moments)
     }
 
+    /// Marks the moments at which the part `target`, which has the position `index`, certainly did not exist.
     /// A missing version alone is no evidence, because its snapshot may have gone early.
     fn mark_absences(
         &self,
@@ -345,6 +376,8 @@ impl<'a> PartSearch<'a> {
             .filter(|moment| moment.versions[index].is_none())
         {
             let plain = plain_snapshots.get(&MomentKey::of(&moment.name));
+            // The name did not exist if a snapshot of the plain files lacks the path, or if the volume was
+            // created later. But the same directory can have existed under another name.
             let is_new_name = match target {
                 RestoreTarget::Plain(_) => plain.is_some(),
                 RestoreTarget::Volume(_) => created_s.is_some_and(|created_s| created_s > moment.created_s),
@@ -360,7 +393,8 @@ impl<'a> PartSearch<'a> {
         Ok(())
     }
 
-    /// Whether a snapshot of the plain files has the inode under any name, or leaves it out as a part of a volume.
+    /// Whether a snapshot of the plain files has the inode under any name, or leaves it out because it was in
+    /// a volume then.
     fn has_existed(&self, snapshot: &Snapshot, ino: Ino) -> Result<bool, KvError> {
         for hidden in self.reader.directories_hidden_in(snapshot)? {
             if contains_any(self.reader, hidden, &[ino])? {
@@ -370,7 +404,8 @@ impl<'a> PartSearch<'a> {
         Ok(self.reader.inode(snapshot_ino(snapshot.project, ino))?.is_some())
     }
 
-    /// `None` if there is no such volume, or if a snapshot shows an earlier one of this name.
+    /// When the first volume of this name was created. `None` if there is no such volume, or if a snapshot
+    /// shows an earlier one of this name.
     fn first_creation_s(&self, name: &str) -> Result<Option<i64>, KvError> {
         let Some(volume) = self.reader.volume(name)? else {
             return Ok(None);

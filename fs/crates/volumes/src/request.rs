@@ -1,4 +1,7 @@
-//! Interprets what a user has asked for, where that depends on the node or on the filesystem.
+//! Turns a user's options into the request for a new volume.
+//!
+//! That has two steps. [`NewVolume::parse`] checks the text alone. `resolve` then interprets the option
+//! `path`, which depends on this node's mount point and on the directories that exist.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,9 +16,11 @@ use super::{ScheduleChoice, VolumesError, parse_options, take_exclusive, take_sc
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NewVolume {
     pub options: VolumeOptions,
-    /// The option `path` as the user gave it.
+    /// The option `path` as the user gave it. `options.path` has lost the leading slash, which shows whether
+    /// it begins with the mount point.
     given_path: Option<String>,
-    /// The user gave `keep=false`, which also holds for a directory that exists already.
+    /// The user gave `keep=false`, so the volume's removal deletes the files. That differs from giving no
+    /// such option: a directory that existed before its volume is kept by default.
     pub(super) is_purged: bool,
     pub exclusive: bool,
     pub(super) schedule: Option<ScheduleChoice>,
@@ -46,19 +51,20 @@ impl NewVolume {
     }
 }
 
-/// Removes the mount point from the start of a path.
+/// Removes the mount point from the start of a path, so that users can give `/mnt/cluster/data` for `data`.
 pub(super) fn below_mount<'a>(reader: &Reader, mount: &Path, path: &'a str) -> Result<&'a str, KvError> {
-    Ok(
-        match Path::new(path).strip_prefix(mount).ok().and_then(Path::to_str) {
-            // Earlier versions took the whole path as relative. A volume or a quota that is there keeps its directory.
-            Some(_) if is_in_project(reader, path)? => path,
-            Some("") => "/",
-            Some(rest) => rest,
-            None => path,
-        },
-    )
+    let inside = Path::new(path).strip_prefix(mount).ok().and_then(Path::to_str);
+    Ok(match inside {
+        // Earlier releases took the whole path as relative, and so made `mnt/cluster/data` inside the
+        // mount. A volume or a quota that is there keeps its directory.
+        Some(_) if is_in_project(reader, path)? => path,
+        Some("") => "/",
+        Some(rest) => rest,
+        None => path,
+    })
 }
 
+/// Whether `path`, taken as relative to the mount point, exists in a volume or under a quota.
 fn is_in_project(reader: &Reader, path: &str) -> Result<bool, KvError> {
     let mut at = ROOT_INO;
     for name in path.split('/').filter(|name| !name.is_empty()) {

@@ -1,4 +1,21 @@
-//! Creates, changes, removes and lists volumes and their snapshots.
+//! The type [`Volumes`], which creates, changes, removes and lists volumes and their snapshots. The daemon
+//! calls it for the command line, for Docker and for Kubernetes.
+//!
+//! A volume is a named directory whose use is counted, and which can have limits and snapshots. Each change
+//! is a `VolumeOp` that the replicated state machine checks and applies. So the checks here need not be free
+//! of races. They prepare an operation, such as by creating the directories above a volume, and they cover
+//! what the state machine cannot know: containers, open files and the size of the cluster.
+//!
+//! The module works with two views of the filesystem:
+//!
+//! - `cluster` has the committed state. `reader` first catches up with the leader, so all nodes give the same
+//!   answers.
+//! - `mounted` adds the changes that this node still has in memory. Operations are submitted there, like
+//!   those of applications.
+//!
+//! Creating a volume can be repeated with the same options, because Docker does that for each container.
+//! Removing one first takes a snapshot that undoes the removal, unless no files are lost or the user
+//! declines.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,6 +45,7 @@ use super::node_commits::{CommitAnswer, CommitRequest, MissedNode};
 use super::request::{NewVolume, below_mount};
 use super::schedule::ScheduleTable;
 use super::status::{SnapshotStatus, UserStatus, VolumeList, VolumeStatus};
+use super::undo::UndoCause;
 use super::users::{VolumeContainers, VolumeDisruption};
 
 /// How many directory entries or inodes are checked at a time.
@@ -52,6 +70,7 @@ pub enum VolumesError {
         /// Names of nodes, each with its containers.
         users: String,
     },
+    /// Another node is the holder of this exclusive volume.
     #[error(
         "volume {volume} is exclusive, and node {node} uses it: run this there, use a clone of a snapshot, or stop its containers"
     )]
@@ -63,7 +82,8 @@ pub enum VolumesError {
         /// Name of a node on which files are open.
         node: String,
     },
-    /// A background step could end the session of this node.
+    /// A background step must wait, because it could end the session of the named node, which does not
+    /// answer.
     #[error("{0}")]
     Postponed(MissedNode),
 }
@@ -97,7 +117,7 @@ pub trait Nodes: Send + Sync + 'static {
     /// Problems with copies, in a few words each. Empty if all copies exist.
     fn problems(&self) -> Vec<String>;
 
-    /// Witnesses and workers.
+    /// The nodes that store no file data: witnesses and workers.
     fn without_data(&self) -> Vec<NodeId>;
 
     /// The containers on a node that have the volume, or a bind mount of `directory`. `None` if the node or its Docker
@@ -125,8 +145,9 @@ pub trait OpenFileSearch: Send + Sync + 'static {
 pub struct Removal {
     /// Whether the directory stays. `None` means the volume's own option.
     pub keep: Option<bool>,
+    /// Removes the volume even if it is in use.
     pub force: bool,
-    /// Whether no snapshot keeps the deleted files.
+    /// Takes no undo snapshot, so the deleted files cannot be restored.
     pub is_final: bool,
 }
 
@@ -186,10 +207,12 @@ impl Volumes {
         Ok(self.parts.cluster.reader())
     }
 
+    /// Commits one operation, and returns the answer of the state machine.
     pub(super) async fn submit(&self, op: VolumeOp) -> Result<Reply, VolumesError> {
         Ok(self.parts.mounted.submit(Op::Volume(op), Bytes::new()).await?)
     }
 
+    /// Submits an operation that answers with a volume, and returns that volume's status.
     pub(super) async fn submit_for_volume(&self, op: VolumeOp) -> Result<VolumeStatus, VolumesError> {
         match self.submit_adopting(op).await? {
             Reply::Volume(volume) => self.status(&self.parts.cluster.reader(), &volume),
@@ -219,6 +242,7 @@ impl Volumes {
         self.make(name, new, labels, Some(source)).await
     }
 
+    /// Creates a volume, as a clone if there is a `source`.
     async fn make(
         &self,
         name: &str,
@@ -227,7 +251,8 @@ impl Volumes {
         source: Option<TreeSource>,
     ) -> Result<VolumeStatus, VolumesError> {
         let reader = self.reader().await?;
-        let (is_purged, schedule) = (new.is_purged, new.schedule.clone());
+        let is_purged = new.is_purged;
+        let schedule = new.schedule.clone();
         let exclusive = new.exclusive;
         if exclusive {
             labels.insert(EXCLUSIVE_LABEL.into(), "true".into());
@@ -237,20 +262,28 @@ impl Volumes {
         }
         let options = new.resolve(&reader, &self.parts.mount)?;
         self.check_size(options.limits).await?;
+
         let path = options.path_for(name);
         let (above, entry) = path.rsplit_once('/').unwrap_or(("", &path));
-        // The state machine refuses an invalid name. No directories are created before that.
+        // An invalid name is left to the state machine to refuse. But it must cause no directories to be
+        // created.
         let usable = raftstore::meta::is_volume_name(name);
         let parent = match reader.volume(name)? {
             Some(volume) if is_purged && volume.options.keep && source.is_none() => {
-                let (name, option) = (volume.name, "keep".into());
-                return Err(VolumeError::Differs { name, option }.into());
+                // The state machine would accept this request, because it cannot tell `keep=false` from no option.
+                return Err(VolumeError::Differs {
+                    name: volume.name,
+                    option: "keep".into(),
+                }
+                .into());
             }
             Some(volume) => reader.inode(volume.root)?.map_or(ROOT_INO, |root| root.parent),
             None if usable => self.directory(above).await?,
             None => ROOT_INO,
         };
-        // The state machine refuses a name that is taken. It need not wait for a long copy to do that.
+
+        // A clone is copied only if its name and its path are free. Otherwise the state machine answers at
+        // once, without a long copy before.
         let is_free =
             usable && reader.volume(name)?.is_none() && reader.lookup(parent, entry.as_bytes())?.is_none();
         let origin = match &source {
@@ -264,9 +297,9 @@ impl Volumes {
             Some(TreeSource::Volume(_)) if is_free => self.commit_before_copy().await?,
             _ => Vec::new(),
         };
-        let copy = match source.clone().filter(|_| is_free) {
-            Some(source) => Some(self.prepare_copy(&reader, source, None).await?),
-            None => None,
+        let copy = match source.clone() {
+            Some(source) if is_free => Some(self.prepare_copy(&reader, source, None).await?),
+            _ => None,
         };
         let source = copy.as_ref().map(|copy| copy.source.clone()).or(source);
         let op = VolumeOp::Create {
@@ -278,8 +311,9 @@ impl Volumes {
             source,
         };
 
-        // A round of the schedules must not find the new volume with the default. The snapshots of a removed volume keep
-        // their schedule until the creation has succeeded.
+        // Store the schedule before the volume exists, so that the scheduler never finds the volume with the
+        // default. The exception is a name under which a removed volume has left snapshots: these keep their
+        // schedule until the creation has succeeded.
         let is_schedule_early =
             schedule.is_some() && is_new && usable && reader.snapshots(Some(name))?.is_empty();
         if is_schedule_early && let Some(choice) = &schedule {
@@ -292,10 +326,15 @@ impl Volumes {
 
         let mut made = made?;
         if exclusive && !made.exclusive {
-            // The volume existed. The operation does not compare labels.
-            let (name, option) = (made.name, "exclusive".into());
+            // The volume existed. This option is a label, and the state machine does not compare labels.
+            return Err(VolumeError::Differs {
+                name: made.name,
+                option: "exclusive".into(),
+            }
+            .into());
             return Err(VolumeError::Differs { name, option }.into());
         }
+
         if is_new {
             (self.parts.report)(&format!("created the volume {name}{origin}"));
         }
@@ -304,7 +343,8 @@ impl Volumes {
             made = self.get(name).await?;
         }
         if is_purged && made.keep {
-            // The directory existed. The operation has no way to say that the user wants it deleted all the same.
+            // The directory existed, so the state machine has set `keep`. `Create` has no way to say that the
+            // user wants the files deleted all the same.
             let change = VolumeChange {
                 keep: Some(false),
                 ..VolumeChange::default()
@@ -348,6 +388,7 @@ impl Volumes {
             };
             let found = match vfs.lookup(at, name.as_bytes()).await {
                 Err(FsError::Refused(Refusal::NotFound)) => match vfs.make(at, name.as_bytes(), new).await {
+                    // Somebody else has just created it.
                     Err(FsError::Refused(Refusal::Exists)) => vfs.lookup(at, name.as_bytes()).await?,
                     made => {
                         vfs.show_new_name(at, name.as_bytes()).await;
@@ -369,7 +410,10 @@ impl Volumes {
         for volume in reader.volumes()? {
             volumes.push(self.status_with(&reader, &volume, &schedules)?);
         }
-        let (mut left_over, mut outside, mut removed_paths) = (Vec::new(), Vec::new(), BTreeMap::new());
+
+        let mut left_over = Vec::new();
+        let mut outside = Vec::new();
+        let mut removed_paths = BTreeMap::new();
         for snapshot in reader.snapshots(None)? {
             if snapshot.volume == OUTSIDE_NAME {
                 outside.push(snapshot_status(&reader, snapshot)?);
@@ -381,6 +425,7 @@ impl Volumes {
                 left_over.push(snapshot_status(&reader, snapshot)?);
             }
         }
+
         Ok(VolumeList {
             volumes,
             left_over,
@@ -393,13 +438,15 @@ impl Volumes {
         })
     }
 
-    /// Returns [`VolumesError::is_unknown`] only if there is a quorum and the volume does not exist.
+    /// The status of one volume. The error is [`VolumesError::is_unknown`] only if there is a quorum and the
+    /// volume does not exist.
     pub async fn get(&self, name: &str) -> Result<VolumeStatus, VolumesError> {
         let reader = self.reader().await?;
         let volume = known(&reader, name)?;
         self.status(&reader, &volume)
     }
 
+    /// Changes a volume's limits, or its option `keep`.
     pub async fn set(&self, name: &str, change: VolumeChange) -> Result<VolumeStatus, VolumesError> {
         self.reader().await?;
         self.check_size(ProjectLimits {
@@ -415,7 +462,8 @@ impl Volumes {
     pub async fn remove(&self, name: &str, how: Removal) -> Result<VolumeStatus, VolumesError> {
         let reader = self.reader().await?;
         let volume = known(&reader, name)?;
-        let (is_kept, force) = (how.keep.unwrap_or(volume.options.keep), how.force);
+        let is_kept = how.keep.unwrap_or(volume.options.keep);
+        let force = how.force;
         if !force && is_kept {
             self.check_no_containers(&reader, &volume, VolumeDisruption::Unregister)
                 .await?;
@@ -424,6 +472,8 @@ impl Volumes {
                 .await?;
             self.check_not_open(&reader, &volume).await?;
         }
+
+        // The volumes that get an undo snapshot: this one, if it would lose files.
         let saved = if is_kept || how.is_final || self.is_empty(&volume).await? {
             Vec::new()
         } else {
@@ -435,19 +485,22 @@ impl Volumes {
             keep: how.keep,
             force,
         };
-        let undo_snapshot = self.submit_with_undo("removal", &saved, vec![removal]).await?;
+        let undo_snapshot = self
+            .submit_with_undo(UndoCause::Removal, &saved, vec![removal])
+            .await?;
+
+        // The count of inodes includes the volume's own directory.
         let files = match status.inodes.saturating_sub(1) {
             _ if is_kept => "its files stay".into(),
             1 => format!("1 file, {}", human_bytes(status.used_bytes)),
             count => format!("{count} files, {}", human_bytes(status.used_bytes)),
         };
-        let undo = undo_snapshot
-            .iter()
-            .map(|snapshot| format!("; `bramble volume restore {name}@{snapshot}` undoes that"));
-        (self.parts.report)(&format!(
-            "removed the volume {name} ({files}){}",
-            String::from_iter(undo)
-        ));
+        let undo = match &undo_snapshot {
+            Some(snapshot) => format!("; `bramble volume restore {name}@{snapshot}` undoes that"),
+            None => String::new(),
+        };
+        (self.parts.report)(&format!("removed the volume {name} ({files}){undo}"));
+
         self.drop_unused_schedule(name).await;
         Ok(VolumeStatus {
             undo_snapshot,
@@ -455,7 +508,7 @@ impl Volumes {
         })
     }
 
-    /// Also counts the names that no node has committed yet.
+    /// Whether the volume's directory is empty. Names that any node has only in memory count, too.
     pub(super) async fn is_empty(&self, volume: &Volume) -> Result<bool, VolumesError> {
         self.parts.mounted.refresh(ReadSet::whole(&[volume.root])).await?;
         Ok(self.parts.mounted.reader().list(volume.root, 0, 1)?.is_empty())
@@ -463,6 +516,7 @@ impl Volumes {
 
     pub async fn remove_snapshot(&self, volume: &str, name: &str) -> Result<(), VolumesError> {
         self.reader().await?;
+        // An unfinished clone or restore of this snapshot would block its removal.
         self.drop_abandoned_copies().await?;
         self.submit_without_result(VolumeOp::RemoveSnapshot {
             volume: volume.to_owned(),
@@ -479,15 +533,19 @@ impl Volumes {
     }
 
     pub async fn set_label(&self, name: &str, key: &str, value: &str) -> Result<VolumeStatus, VolumesError> {
-        let [name, key, value] = [name, key, value].map(String::from);
-        self.submit_for_volume(VolumeOp::SetLabel { name, key, value })
-            .await
+        let op = VolumeOp::SetLabel {
+            name: name.to_owned(),
+            key: key.to_owned(),
+            value: value.to_owned(),
+        };
+        self.submit_for_volume(op).await
     }
 
     /// Limits the size of the directory at `path` with everything below it. 0 means no limit.
     pub async fn set_quota(&self, path: &str, limits: ProjectLimits) -> Result<Project, VolumesError> {
         let path = below_mount(&self.reader().await?, &self.parts.mount, path)?;
         self.check_size(limits).await?;
+
         let mut directory = ROOT_INO;
         for name in path.split('/').filter(|name| !name.is_empty()) {
             directory = match self.parts.vfs.lookup(directory, name.as_bytes()).await {
@@ -506,6 +564,7 @@ impl Volumes {
             .await?
         {
             Reply::Project(project) => {
+                // If that has removed the last limit, the directory becomes a plain one again.
                 self.dissolve_if_unused(project.id).await;
                 Ok(project)
             }
@@ -557,7 +616,8 @@ impl Volumes {
             self.parts.mounted.refresh(ReadSet::whole(&[directory])).await?;
             let mut after = 0;
             loop {
-                // This loop may never wait, and its thread also serves Raft.
+                // This loop may run for long without reaching an `await` that yields, and its thread also
+                // serves Raft.
                 let items = blocking::in_place(|| self.parts.mounted.reader().list(directory, after, PAGE))?;
                 let complete = items.len() < PAGE;
                 for item in items {
@@ -582,6 +642,7 @@ impl Volumes {
         self.status_with(reader, volume, &ScheduleTable::read_or_empty(reader))
     }
 
+    /// As `status`, for a caller that has read the schedules once for many volumes.
     fn status_with(
         &self,
         reader: &Reader,
@@ -593,6 +654,7 @@ impl Volumes {
         let pending = self.parts.mounted.pending(volume.project);
         let limits = volume.options.limits;
         let some = |limit: u64| (limit > 0).then_some(limit);
+
         let mut users = Vec::new();
         for hold in reader.holds(&volume.name)? {
             users.push(UserStatus {
@@ -605,11 +667,16 @@ impl Volumes {
         for snapshot in reader.snapshots(Some(&volume.name))? {
             snapshots.push(snapshot_status(reader, snapshot)?);
         }
-        let (mut nodes, without_data) = (reader.nodes()?, self.parts.nodes.without_data());
+
+        // There cannot be more copies than nodes that store data.
+        let mut nodes = reader.nodes()?;
+        let without_data = self.parts.nodes.without_data();
         nodes.retain(|node| !node.is_temporary() && !without_data.contains(&node.id));
         let nodes = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
         let replicas = reader.cluster()?.map_or(1, |cluster| cluster.replicas);
-        let (problems, holder) = (self.parts.nodes.problems(), self.holder_of(volume)?);
+        let problems = self.parts.nodes.problems();
+        let holder = self.holder_of(volume)?;
+
         Ok(VolumeStatus {
             name: volume.name.clone(),
             path: reader.volume_path(volume)?,
@@ -644,12 +711,14 @@ pub(super) fn unexpected(reply: &Reply) -> VolumesError {
     VolumesError::Filesystem(FsError::UnexpectedReply(format!("{reply:?}")))
 }
 
+/// The volume with this name. Fails if there is none.
 pub(super) fn known(reader: &Reader, name: &str) -> Result<Volume, VolumesError> {
     let found = reader.volume(name)?;
     found.ok_or_else(|| VolumeError::Unknown(name.to_owned()).into())
 }
 
-/// A temporary node has the name of its machine here.
+/// The name of a node, for messages. A temporary node, which continues the mount of a node whose device has
+/// failed, gets the name of that original node. An unknown node gets its number.
 pub(super) fn node_name(reader: &Reader, id: NodeId) -> Result<String, KvError> {
     let nodes = reader.nodes()?;
     let node = nodes.into_iter().find(|node| node.id == id);

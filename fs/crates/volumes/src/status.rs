@@ -1,4 +1,8 @@
-//! The state of volumes, as JSON and as a table.
+//! What commands and drivers learn about volumes and snapshots, and the table that `bramble volume ls`
+//! prints.
+//!
+//! The types travel from the daemon as JSON, and `--json` prints them. So the names of their fields are
+//! published, and a field that was added later has a default.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +18,7 @@ pub const CLAIM_LABEL: &str = "bramble.claim";
 /// The label with the installation of Kubernetes that has a volume. A restored volume lacks it, so that a new claim can take it.
 pub const INSTALLATION_LABEL: &str = "bramble.kubernetes-installation";
 
+/// One volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeStatus {
     pub name: String,
@@ -23,6 +28,7 @@ pub struct VolumeStatus {
     /// Inode of that directory.
     #[serde(skip)]
     pub root: Ino,
+    /// The number under which its use is counted.
     #[serde(skip)]
     pub project: ProjectId,
     /// Size limit, bytes.
@@ -89,6 +95,7 @@ pub struct UserStatus {
     pub count: u32,
 }
 
+/// One snapshot of a volume, or of the files outside of volumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotStatus {
     /// Name of the volume, which may have been removed.
@@ -101,8 +108,9 @@ pub struct SnapshotStatus {
     /// Size of its files, bytes. Data that the volume has not changed since is stored only once.
     pub bytes: u64,
     pub inodes: u64,
-    /// What the volume has replaced or removed between this snapshot and the next one, bytes. Removing the snapshot
-    /// frees at most this. `None` for a snapshot that is a copy.
+    /// What the volume has replaced or removed between this snapshot and the next one, bytes. Removing the
+    /// snapshot frees at most this. `None` for a snapshot that is a full copy of the metadata, as those of
+    /// early releases are.
     #[serde(default)]
     pub saved_bytes: Option<u64>,
 }
@@ -131,15 +139,17 @@ pub struct VolumeList {
     /// Snapshots of the files outside of volumes.
     #[serde(default)]
     pub outside: Vec<SnapshotStatus>,
+    /// The schedule that holds for the files outside of volumes.
     #[serde(default)]
     pub outside_schedule: Option<String>,
     /// The schedule of volumes that have none of their own.
     #[serde(default)]
     pub default_snapshot_schedule: Option<String>,
-    /// Only those of this node, the oldest first.
+    /// The clones and restores that this node runs, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub running_copies: Vec<CopyProgress>,
-    /// The inodes that each unfinished adoption has reached, by the inode of its directory.
+    /// For each directory that is being made a volume or a quota in steps: how many inodes are done, by the
+    /// inode of the directory.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub running_adoptions: BTreeMap<Ino, u64>,
 }
@@ -187,12 +197,11 @@ fn volume_row(volume: &VolumeStatus) -> [String; 11] {
     ]
 }
 
+/// A snapshot shares the columns of the volumes. Its last used column says how many bytes it alone may hold.
 fn snapshot_row(snapshot: &SnapshotStatus) -> [String; 11] {
-    let [size, files, path] = [
-        human_bytes(snapshot.bytes),
-        snapshot.inodes.to_string(),
-        snapshot.path.clone(),
-    ];
+    let size = human_bytes(snapshot.bytes);
+    let files = snapshot.inodes.to_string();
+    let path = snapshot.path.clone();
     let name = format!("  {}@{}", snapshot.volume, snapshot.name);
     let none = || "-".to_owned();
     [
@@ -215,7 +224,8 @@ fn snapshot_row(snapshot: &SnapshotStatus) -> [String; 11] {
 /// One row stands for all scheduled snapshots if there are more than this.
 const SCHEDULED_ROWS_MAX: usize = 2;
 
-/// The rows for the snapshots of one volume.
+/// The rows for the snapshots of one volume. Many scheduled snapshots are summed up in the row of the newest
+/// one.
 fn snapshot_rows(snapshots: &[SnapshotStatus]) -> Vec<[String; 11]> {
     let (mut scheduled, others): (Vec<_>, Vec<_>) = snapshots
         .iter()
@@ -270,9 +280,13 @@ impl VolumeList {
             rows.push(row);
             rows.extend(snapshot_rows(&self.outside));
         }
+
+        // Blank the optional columns that have no value, with their headings.
         for column in FIXED_COLUMNS..COLUMNS.len() {
             if rows.iter().skip(1).all(|row| row[column] == "-") {
-                rows.iter_mut().for_each(|row| row[column].clear());
+                for row in &mut rows {
+                    row[column].clear();
+                }
             }
         }
         human_table(&rows, "  ")

@@ -1,7 +1,14 @@
 //! Finds the containers that keep a volume from being removed.
 //!
-//! A hold exists only while Docker has mounted the volume, and it stays if Docker crashes. So each node also asks its
-//! Docker. For a node that gives no answer, the holds decide.
+//! A *hold* is the record in the replicated state that a node has mounted the volume for a container or a
+//! pod. Holds alone cannot answer the question. They miss stopped containers and bind mounts, and they stay
+//! if Docker crashes. So before a removal, each node is also asked for its containers:
+//!
+//! - If the node names containers, the volume is in use.
+//! - If it names none, the holds of its Docker are stale, and are released.
+//! - If it gives no answer, its holds decide.
+//!
+//! Docker does not know the pods of Kubernetes. Their holds count for as long as their node has a session.
 
 use raftstore::meta::{Reader, Volume, VolumeHold, VolumeOp};
 
@@ -20,6 +27,7 @@ pub struct VolumeContainers {
 pub(super) enum VolumeDisruption {
     /// The volume goes and its directory stays, so bind mounts keep working.
     Unregister,
+    /// The files go too, so a bind mount of the directory also counts as a use.
     Delete,
 }
 
@@ -31,15 +39,19 @@ impl Volumes {
         volume: &Volume,
         disruption: VolumeDisruption,
     ) -> Result<(), VolumesError> {
-        let (path, volume) = (volume.options.path_for(&volume.name), volume.name.as_str());
+        let path = volume.options.path_for(&volume.name);
+        let volume = volume.name.as_str();
         let directory = (disruption != VolumeDisruption::Unregister).then_some(path.as_str());
-        // The holds are read first, so that Docker's answer contains the container of each one.
+
+        // Read the holds before asking. Docker's answer then contains the container of each live hold, so a
+        // container that starts in between does not lose its hold.
         let holds = reader.holds(volume)?;
         let nodes = reader.nodes()?;
         let asked = nodes
             .iter()
             .map(|node| self.parts.nodes.containers(node.id, volume, directory));
         let answers = futures::future::join_all(asked).await;
+
         let mut users = Vec::new();
         for (node, answer) in nodes.iter().zip(answers) {
             let own_holds = holds.iter().filter(|hold| hold.node == node.id);
@@ -52,12 +64,15 @@ impl Volumes {
                     self.release_abandoned(volume, hold).await?;
                 }
             }
+
+            // Docker has answered that it has no such container.
             if answer == Some(VolumeContainers::default()) {
                 for hold in held {
                     self.release_abandoned(volume, hold).await?;
                 }
                 continue;
             }
+
             let found = answer.unwrap_or_default();
             let mut names = found.active;
             names.extend(found.stopped.iter().map(|name| format!("{name} (stopped)")));
@@ -67,6 +82,7 @@ impl Volumes {
                 users.push(format!("{}, whose Docker cannot be asked now", node.name));
             }
         }
+
         if users.is_empty() {
             return Ok(());
         }
@@ -76,7 +92,7 @@ impl Volumes {
         })
     }
 
-    /// The holds of this node's Docker with the names of their volumes. Needs no quorum.
+    /// The holds of this node's Docker, each with the name of its volume. Needs no quorum.
     pub fn own_holds(&self) -> Result<Vec<(String, VolumeHold)>, VolumesError> {
         let reader = self.parts.cluster.reader();
         let mut found = Vec::new();
@@ -90,7 +106,7 @@ impl Volumes {
         Ok(found)
     }
 
-    /// Ends the uses that `hold` counts. A use that has begun since stays.
+    /// Ends as many uses as `hold` counts. A use that has begun since the caller read `hold` stays.
     pub async fn release_abandoned(&self, volume: &str, hold: &VolumeHold) -> Result<(), VolumesError> {
         tracing::info!(
             volume,

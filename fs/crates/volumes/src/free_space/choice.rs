@@ -1,7 +1,19 @@
-//! Chooses the snapshots that give way. A pure function.
+//! Chooses the snapshots to remove when a device needs free space. A pure function, so nodes with the same
+//! counts choose alike.
 //!
-//! The volume whose snapshots hold most gives way first, with its oldest bytes. Bytes become free only when all snapshots
-//! that show them are gone, so these go together, or not at all.
+//! Only *expiring* snapshots are candidates: those of a schedule, of a backup, and the undo snapshots of
+//! removals and restores. Old file data often shows in several consecutive snapshots of a volume, a *span*.
+//! It becomes free only when all of them are gone. So the device counts its bytes by span, and a span's
+//! snapshots go together or not at all.
+//!
+//! The volume whose snapshots hold most gives way first, with its oldest bytes. These rules limit the choice:
+//!
+//! - Nothing is removed unless the removals can meet the demand.
+//! - A snapshot that an application has read in the last day stays, and so does one that is being copied.
+//! - An undo snapshot in its first day, and the snapshot of a backup, go only for a write. The backup's goes
+//!   last.
+//!
+//! A snapshot is identified by its number, which has the type `ProjectId`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,21 +24,25 @@ use crate::schedule::SnapshotOrigin;
 /// A snapshot that holds less goes after the larger ones of its volume, because it would hardly help.
 const NOTABLE_BYTES_MIN: u64 = 1 << 20;
 
+/// Who lacks the space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
+    /// An application's write, which would otherwise get ENOSPC.
     Write,
-    /// The cleaner lacks working space, so writes would soon have to wait.
+    /// The cleaner, which moves live data away from garbage, lacks working space. Writes would soon have to
+    /// wait.
     Cleaner,
 }
 
-/// Bytes of one device.
+/// How much space one device asks for.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Demand {
     pub(super) need: Need,
+    /// Snapshots go until this much becomes free, or no more can.
     pub(super) wanted_bytes: u64,
     /// No snapshot goes unless this much can become free.
     pub(super) needed_bytes: u64,
-    /// Snapshots may keep this much, because it costs no space.
+    /// Snapshots can hold this much without costing any space. So freeing these last bytes gains nothing.
     pub(super) history_bytes: u64,
 }
 
@@ -34,7 +50,7 @@ pub(super) struct Demand {
 #[derive(Debug, Clone)]
 pub(super) struct Candidate {
     pub(super) snapshot: Snapshot,
-    /// Equal for the snapshots that can show the same saved rows.
+    /// The project whose past the snapshot shows. Only snapshots with the same history can form a span.
     pub(super) history: ProjectId,
     pub(super) origin: SnapshotOrigin,
     /// It is in its first day.
@@ -44,6 +60,7 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
+    /// Whether the snapshot may be removed for this need.
     fn may_go(&self, need: Need) -> bool {
         let waits_for_write = match self.origin {
             SnapshotOrigin::Schedule => false,
@@ -58,7 +75,7 @@ impl Candidate {
 pub(super) enum Choice {
     /// The numbers of the snapshots, the oldest first. Empty if earlier removals will free enough.
     Remove(Vec<ProjectId>),
-    /// `read` is the snapshot that stays for its readers, if that is the reason.
+    /// The demand cannot be met. `read` is the snapshot that stays for its readers, if that is the reason.
     Refuse { read: Option<ProjectId> },
 }
 
@@ -71,16 +88,20 @@ struct JointRemoval {
 
 /// The removals of one volume, in their order.
 struct VolumeQueue {
-    /// A running backup fails without its snapshot, so these removals come last.
+    /// None of these removals takes the snapshot of a running backup, which would fail without it. Such
+    /// queues are emptied first.
     spares_backup: bool,
+    /// What all remaining removals free together.
     bytes: u64,
     removals: VecDeque<JointRemoval>,
 }
 
 impl VolumeQueue {
-    /// The keys of `removals` are the log indexes of their newest snapshots.
+    /// The keys of `removals` are the log indexes of their newest snapshots, so the oldest removal comes
+    /// first. Small removals move to the end.
     fn new(spares_backup: bool, removals: BTreeMap<u64, JointRemoval>) -> Self {
         let bytes: u64 = removals.values().map(|removal| removal.bytes).sum();
+        // If all removals are small, their average decides which ones are notable.
         let notable_bytes = NOTABLE_BYTES_MIN.min(bytes / removals.len().max(1) as u64);
         let (mut removals, small): (VecDeque<_>, VecDeque<_>) = removals
             .into_values()
@@ -94,12 +115,14 @@ impl VolumeQueue {
     }
 }
 
-/// The snapshots of a span that still exist, the oldest first.
+/// The snapshots of a span that still exist, the oldest first. `by_history` has the history and the number of
+/// each candidate.
 fn members(
     span: SnapshotSpan,
     candidates: &BTreeMap<ProjectId, Candidate>,
     by_history: &BTreeSet<(ProjectId, ProjectId)>,
 ) -> Vec<ProjectId> {
+    // Either end of the span tells its history. Without both ends, the span counts as removed.
     let Some(end) = candidates.get(&span.last).or(candidates.get(&span.first)) else {
         return Vec::new();
     };
@@ -109,7 +132,8 @@ fn members(
         .collect()
 }
 
-/// `spans` has the bytes that only the `candidates` and removed snapshots hold.
+/// `spans` has the bytes that no live file uses and that only the `candidates`, or snapshots that are already
+/// removed, still hold.
 pub(super) fn choose(
     spans: &BTreeMap<SnapshotSpan, u64>,
     candidates: &BTreeMap<ProjectId, Candidate>,
@@ -120,7 +144,9 @@ pub(super) fn choose(
         .map(|(number, candidate)| (candidate.history, *number))
         .collect();
 
-    // The bytes of removed snapshots, which the leader is about to free.
+    // Sort the bytes of each span into three kinds. `freed_bytes` belong to removed snapshots, and the leader
+    // is about to free them. `read_bytes` stay for the readers of a snapshot. `by_volume` has those that a
+    // removal can free.
     let mut freed_bytes = 0;
     let mut read_bytes = BTreeMap::<ProjectId, u64>::new();
     let mut by_volume = BTreeMap::<_, BTreeMap<u64, JointRemoval>>::new();
@@ -134,6 +160,7 @@ pub(super) fn choose(
             freed_bytes += bytes;
             continue;
         };
+
         if let Some(read) = showing.iter().find(|candidate| candidate.is_read) {
             *read_bytes.entry(read.snapshot.project).or_default() += bytes;
         }
@@ -154,6 +181,8 @@ pub(super) fn choose(
         .map(|((_, spares_backup), removals)| VolumeQueue::new(spares_backup, removals))
         .collect();
 
+    // Refuse if even all possible removals would not help. Blame a snapshot that is being read only if the
+    // demand could be met without it.
     let removable_bytes: u64 = queues.iter().map(|queue| queue.bytes).sum();
     let gain_bytes = (freed_bytes + removable_bytes).saturating_sub(demand.history_bytes);
     if gain_bytes < demand.needed_bytes && freed_bytes < demand.needed_bytes {
@@ -170,6 +199,7 @@ pub(super) fn choose(
         return Choice::Refuse { read };
     }
 
+    // Take the next removal from the volume that holds most, until enough is free.
     let mut chosen = BTreeSet::new();
     while freed_bytes < demand.wanted_bytes.min(gain_bytes)
         && let Some(queue) = queues

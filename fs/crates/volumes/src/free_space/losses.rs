@@ -1,4 +1,13 @@
-//! Notes what a lack of free space has cost, so that `status` can report it.
+//! Records what a lack of free space has cost, so that `status` can report it.
+//!
+//! When the devices are full, snapshots that no person has named are removed early. Most such removals only
+//! shorten a long history, and need no report. Two kinds are *losses*, and get a note in a record that all
+//! nodes share:
+//!
+//! - an undo snapshot, which has the files from before the removal or the restore of a volume;
+//! - a scheduled snapshot whose removal leaves its volume less than a day of history.
+//!
+//! The record also notes the opposite case: a write has failed because a snapshot had to stay.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +21,8 @@ use super::writer;
 use crate::schedule::SnapshotOrigin;
 use crate::service::{Volumes, VolumesError};
 
-/// Whether the removal of `gone` leaves its volume without an unbroken day of history.
+/// Whether the removal of `gone` leaves its volume without an unbroken day of history. That is so unless a
+/// later scheduled snapshot is `left` that is itself a day old.
 fn costs_last_day(gone: &Candidate, left: &BTreeMap<ProjectId, Candidate>) -> bool {
     !left.values().any(|other| {
         other.origin == SnapshotOrigin::Schedule
@@ -23,7 +33,7 @@ fn costs_last_day(gone: &Candidate, left: &BTreeMap<ProjectId, Candidate>) -> bo
 }
 
 impl Volumes {
-    /// A write gets ENOSPC, because `kept` stays for its readers.
+    /// Records that a write gets ENOSPC because the snapshot `kept` stays for the applications that read it.
     pub(super) async fn note_refusal(&self, kept: &Candidate) -> Result<(), VolumesError> {
         let kept = KeptSnapshot {
             volume: kept.snapshot.volume.clone(),
@@ -35,7 +45,8 @@ impl Volumes {
         .await
     }
 
-    /// Call this before the snapshots in `gone` are removed. `left` has the other expiring ones.
+    /// Records the losses among `gone`, which has the oldest snapshot first. Call this before the snapshots
+    /// are removed, so that a crash hides no loss. `left` has the other expiring snapshots.
     pub(super) async fn note_losses(
         &self,
         reader: &Reader,
@@ -44,7 +55,8 @@ impl Volumes {
     ) -> Result<(), VolumesError> {
         let mut losses = Vec::new();
         let mut shortened = BTreeSet::new();
-        // The newest one says how much of a volume's history is lost.
+        // Each volume's schedule gets one note (`shortened`). It names the newest snapshot, because that one
+        // says how much of the history is lost.
         for candidate in gone.iter().rev() {
             let snapshot = &candidate.snapshot;
             let is_loss = match candidate.origin {
@@ -58,6 +70,9 @@ impl Volumes {
             if !is_loss {
                 continue;
             }
+
+            // All files outside of volumes share their snapshots. Tell the administrator which directory has
+            // filled them.
             let is_plain = snapshot.volume == OUTSIDE_NAME && candidate.origin == SnapshotOrigin::Schedule;
             let directory = if is_plain {
                 let all = gone.iter().map(|candidate| &candidate.snapshot);
@@ -79,9 +94,12 @@ impl Volumes {
         }
 
         self.change_record(SNAPSHOT_NOTES, |notes: &mut SnapshotNotes| {
-            losses.iter().cloned().for_each(|loss| notes.add_loss(loss));
+            for loss in &losses {
+                notes.add_loss(loss.clone());
+            }
         })
         .await?;
+
         for loss in losses.iter().filter(|loss| loss.is_undo) {
             let SnapshotLoss { volume, name, .. } = loss;
             (self.parts.report)(&format!(

@@ -1,19 +1,29 @@
 //! Removes expiring snapshots early, when a write or the cleaner needs their space.
 //!
-//! **Problem.** Applications must not notice the snapshots that nobody has named. So `df` offers their space as free, and a
-//! write must then get it.
+//! **Problem.** A snapshot that no person has named *expires*: it is one of a schedule, of a backup, or the
+//! undo of a removal or a restore. Applications must not notice such snapshots. A recorder that deletes old
+//! files until `df` shows free space would otherwise delete everything, because the snapshots keep the bytes.
+//! So `df` offers their space as free, and a write must then get it.
 //!
-//! **Method.** Each device counts the bytes that only such snapshots hold, by the snapshots that must go to free them. A
-//! node whose write lacks free space chooses from these counts ([`choice`]). So does a node whose device is about to run out
-//! while applications write ([`demand`]), which spares most writes the wait. All nodes choose alike, so two of them remove the
-//! same snapshots, and not twice as many.
+//! **Method.** Each device counts the bytes that only such snapshots hold, grouped by the snapshots that must
+//! go to free them. A node chooses from these counts ([`choice`]) in two cases:
+//!
+//! - A write lacks free space. The filesystem calls `SpaceReclaimer::free_up_space`, and tries again for as
+//!   long as the answer is that the write may fit soon.
+//! - The node's device is about to run out while applications write ([`demand`]), or its cleaner, which frees
+//!   the garbage in packs, lacks working space. `watch_free_space` checks that each second, which spares most
+//!   writes the wait.
+//!
+//! All nodes choose alike, so two of them remove the same snapshots, and not twice as many. A removal frees
+//! its bytes only a little later, and the devices then still have to report them. Most timers here bridge
+//! that delay.
 //!
 //! **Invariants.**
 //! - Only this module removes a snapshot for its space, and never one that a person has named.
-//! - A snapshot stays for a day after an application has opened or read one of its files ([`readers`]). That call first
-//!   commits a [note](notes), and a removal first catches up with the log.
-//! - A removal that costs an undo or the last day's history has a note before it happens, which `status` shows
-//!   ([`losses`]).
+//! - A snapshot stays for a day after an application has opened or read one of its files ([`readers`]). That
+//!   call first commits a [note](notes), and a removal first catches up with the log.
+//! - A removal that costs an undo or the last day's history has a note before it happens, which `status`
+//!   shows ([`losses`]).
 
 mod choice;
 mod demand;
@@ -57,49 +67,51 @@ const CLEANING_TIME: Duration = Duration::from_secs(180);
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DeviceSpace {
     pub capacity_bytes: u64,
-    /// With the garbage, also the part that is not measured yet.
+    /// Includes the garbage that the cleaner can free, also the part that is not measured yet.
     pub free_bytes: u64,
-    /// What the removal of all expiring snapshots would add to that.
+    /// What the removal of all expiring snapshots would add to `free_bytes`.
     pub expiring_bytes: u64,
     /// Expiring snapshots can hold this much without costing any space.
     pub history_bytes: u64,
     /// The free space that the cleaner needs in any case.
     pub working_bytes: u64,
-    /// The cleaner has too little free space to wait for cheap garbage.
+    /// The cleaner has too little free space to wait until packs are mostly garbage, and so cheap to clean.
     pub is_cleaner_short: bool,
     /// Processes outside of the cluster use the device.
     pub is_shared: bool,
-    /// Repair waits for free space.
+    /// The repair of missing copies of chunks waits for free space.
     pub lacks_copies: bool,
     /// The index of the last log entry that has changed the contents of a file.
     pub written_at: u64,
 }
 
-/// The chunks of this node.
+/// The store for file data on this node. The daemon implements it.
 #[async_trait]
 pub trait ChunkDevice: Send + Sync + 'static {
     /// `None` until the daemon has counted its chunks.
     fn space(&self) -> Option<DeviceSpace>;
 
-    /// The bytes that only expiring snapshots hold, after all changes that this node has applied.
+    /// The bytes that only expiring snapshots hold, after all changes that this node has applied. They are
+    /// grouped by span: the consecutive snapshots that must all go to free them.
     async fn expiring_spans(&self) -> BTreeMap<SnapshotSpan, u64>;
 
     /// Lets the device count soon what a removed snapshot has left in chunks that several files share.
     fn hurry_count(&self);
 
-    /// Lets the node with most chunks run [`Volumes::free_up_space_here`].
+    /// Lets the node with most chunks run [`Volumes::free_up_space_here`], and returns its answer.
     async fn ask_for_space(&self, lacking_bytes: u64) -> bool;
 }
 
 /// What this node remembers between its searches for free space.
 #[derive(Default)]
 pub(crate) struct SpaceSearch {
-    /// Lets one search run at a time. Has the last answer to a write.
+    /// Lets one search run at a time. It guards the last answer to a write, which other waiting writes share.
     turn: tokio::sync::Mutex<Option<SpaceAnswer>>,
     times: Mutex<SpaceTimes>,
     read_checks: ReadChecks,
 }
 
+/// Whether a write that lacked `lacking_bytes` was told at the time `at` that it may fit soon.
 #[derive(Clone, Copy)]
 struct SpaceAnswer {
     at: Instant,
@@ -107,9 +119,10 @@ struct SpaceAnswer {
     may_fit: bool,
 }
 
+/// Recent events after which the reports of the devices are out of date for a while.
 #[derive(Clone, Copy, Default)]
 struct SpaceTimes {
-    /// When expiring snapshots have last taken space from applications.
+    /// When this node has last seen expiring snapshots hold space while applications wrote.
     held_at: Option<Instant>,
     /// When this node has last removed a snapshot, or has seen a removed one still hold bytes.
     freeing_at: Option<Instant>,
@@ -119,6 +132,7 @@ struct SpaceTimes {
     expiring_bytes_then: u64,
 }
 
+/// Whether the event `at` has happened, less than `time` ago.
 fn is_within(at: Option<Instant>, time: Duration) -> bool {
     at.is_some_and(|at| at.elapsed() < time)
 }
@@ -148,7 +162,8 @@ fn candidates(reader: &Reader) -> Result<BTreeMap<ProjectId, Candidate>, Volumes
 }
 
 impl Volumes {
-    /// Frees space on this node's device before applications need it, until it is dropped.
+    /// The background task that frees space on this node's device before applications need it. It never
+    /// returns.
     pub async fn watch_free_space(self: Arc<Self>) {
         let mut written_at = 0;
         loop {
@@ -156,7 +171,8 @@ impl Volumes {
             let Some(device) = self.parts.device.space() else {
                 continue;
             };
-            // Without writes, nobody needs the space.
+
+            // Without writes or repairs, nobody needs the space.
             let is_written = std::mem::replace(&mut written_at, device.written_at) != device.written_at;
             if device.expiring_bytes == 0 || !(is_written || device.lacks_copies) {
                 continue;
@@ -172,7 +188,8 @@ impl Volumes {
         }
     }
 
-    /// Returns false if the device lacks free space that no snapshot can give.
+    /// Removes snapshots if the device is about to run out. Returns false if it lacks free space that no
+    /// snapshot can give.
     pub(crate) async fn check_device(&self, device: &DeviceSpace) -> Result<bool, VolumesError> {
         let cluster = self.parts.cluster.space().await?;
         let reserved_bytes = self.parts.cluster.reader().claimed_bytes()?;
@@ -187,9 +204,11 @@ impl Volumes {
         self.give_way(demand_of).await
     }
 
-    /// Removes the snapshots whose space a write needs. Returns whether the write may fit soon.
+    /// Removes the snapshots whose space a write needs, by the counts of this node's device. Returns whether
+    /// the write may fit soon.
     pub async fn free_up_space_here(&self, lacking_bytes: u64) -> bool {
         let mut last = self.space_search.turn.lock().await;
+        // A recent yes holds for any write. A recent no holds only for a write that lacks at least as much.
         if let Some(last) = *last
             && last.at.elapsed() < ANSWER_LIFE
             && (last.may_fit || lacking_bytes >= last.lacking_bytes)
@@ -216,16 +235,21 @@ impl Volumes {
         let cluster = self.parts.cluster.space().await?;
         let times = *self.space_search.times.lock();
         let Some(device) = self.parts.device.space() else {
+            // The daemon has not counted its chunks yet, so the write must ask again.
             return Ok(true);
         };
-        // A removal frees nothing if a snapshot of another history has the same bytes. Then no report is worth the wait.
+
+        // After a removal, let the write wait for the next reports before more snapshots go. But a removal
+        // frees nothing if a snapshot of another history, such as a clone's, has the same bytes. Then no
+        // report is worth the wait.
         let has_freed = device.expiring_bytes < times.expiring_bytes_then;
         if has_freed && is_within(times.freeing_at, REPORT_DELAY) {
             return Ok(true);
         }
 
         self.give_way(|device| {
-            // The caller has an older report. The next one shows the bytes as garbage.
+            // The snapshots are gone already, and the caller has an older report. The next report shows their
+            // bytes as garbage.
             if device.expiring_bytes == 0 {
                 return None;
             }
@@ -243,7 +267,10 @@ impl Volumes {
         .await
     }
 
-    /// Only the node that has removed a snapshot knows that its space will follow. The next question can go to another one.
+    /// For a node whose own device has nothing of the snapshots, such as a witness.
+    ///
+    /// Only the node that has removed a snapshot knows that its space will follow, and the next question can
+    /// go to another node. So a yes stays valid until the devices have reported.
     async fn ask_others(&self, lacking_bytes: u64) -> bool {
         let may_fit = self.parts.device.ask_for_space(lacking_bytes).await;
 
@@ -254,12 +281,14 @@ impl Volumes {
         is_within(times.promised_at, REPORT_DELAY)
     }
 
-    /// Returns whether the space will follow.
+    /// Chooses and removes the snapshots that meet a demand. Returns whether the space will follow.
+    ///
+    /// `demand_of` gets the newest counts of the device, because the caller may have waited for its turn.
     async fn give_way(
         &self,
         demand_of: impl Fn(&DeviceSpace) -> Option<Demand>,
     ) -> Result<bool, VolumesError> {
-        // Another node may have removed snapshots, or noted a read.
+        // Catch up with the log, because another node may have removed snapshots, or noted a read.
         let reader = self.reader().await?;
         let spans = self.parts.device.expiring_spans().await;
         let device = self.parts.device.space();
@@ -296,13 +325,15 @@ impl Volumes {
                     name = snapshot.name,
                     "removed a snapshot early, because its room is needed"
                 ),
-                // Another node was faster, or a restore has just begun. The next search knows that.
+                // Another node has removed it first, or a restore has just begun to copy it. The next search
+                // sees that.
                 Err(VolumesError::Refused(
                     VolumeError::UnknownSnapshot { .. } | VolumeError::BeingCopied { .. },
                 )) => {}
                 Err(error) => return Err(error),
             }
         }
+
         self.parts.device.hurry_count();
         let mut times = self.space_search.times.lock();
         times.freeing_at = Some(Instant::now());
@@ -324,6 +355,7 @@ impl Volumes {
 
 #[async_trait]
 impl SpaceReclaimer for Volumes {
+    /// Returns whether the write may fit soon. It then has paused, so the caller can try again at once.
     async fn free_up_space(&self, lacking_bytes: u64) -> bool {
         let expiring_bytes = self
             .parts
@@ -341,12 +373,14 @@ impl SpaceReclaimer for Volumes {
                 _ => self.free_up_space_here(lacking_bytes).await,
             }
         };
+
         if may_fit {
             tokio::time::sleep(ANSWER_LIFE).await;
         }
         may_fit
     }
 
+    /// An application opens or reads a file of this snapshot.
     async fn keep_snapshot(&self, snapshot: ProjectId) {
         self.protect_read(snapshot).await;
     }

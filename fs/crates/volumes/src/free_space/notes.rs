@@ -1,6 +1,15 @@
-//! The shared record about the snapshots that applications have read, and about those that have gone early.
+//! The record about the snapshots that applications have read, and about those that have gone early. All
+//! nodes share it, as JSON in the replicated state.
 //!
-//! Any node adds a note. Only the leader counts running time, so it dates each new note, and drops the old ones.
+//! When the devices are full, snapshots that no person has named are removed early. The record has two kinds
+//! of notes about that:
+//!
+//! - A *read* protects a snapshot for a day, because somebody may be rescuing files from it.
+//! - A *loss* is an early removal that `status` reports for two days.
+//!
+//! Notes age by *running time*: the seconds that the cluster has run by monotonic clocks, which a wrong wall
+//! clock cannot change. Any node adds a note, without a date. The leader dates each new note, and drops the
+//! old ones ([`SnapshotNotes::age`]).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,15 +22,17 @@ use serde::{Deserialize, Serialize};
 use crate::VolumesError;
 use crate::schedule::ScheduleTable;
 
-/// A node renews the note of a snapshot that is still read after an hour, by a running time that can be an hour old.
+/// A read must protect its snapshot for a day. The note can be two hours older than the last read: a node
+/// renews it only when it is an hour old, and judges that by a stored running time that can be an hour
+/// behind.
 const READ_LIFE_S: u64 = DAY_S + 2 * HOUR_S;
 /// `status` reports an early removal for this long.
 const LOSS_LIFE_S: u64 = 2 * DAY_S;
-/// So many notes fit into the record. A further one replaces the oldest.
+/// So many notes of each kind fit into the record. A further one replaces the oldest.
 const READS_MAX: usize = 8192;
 const LOSSES_MAX: usize = 32;
 
-/// The running time at which a leader has first seen a note.
+/// The running time at which a leader has first seen a note. `None` for a new note.
 type SeenAt = Option<u64>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +52,7 @@ pub(crate) struct SnapshotNotes {
 pub struct SnapshotLoss {
     pub volume: String,
     pub name: String,
+    /// The snapshot had the files from before a removal or a restore. Otherwise a schedule had taken it.
     pub is_undo: bool,
     /// Seconds since 1970.
     pub at_s: i64,
@@ -50,6 +62,7 @@ pub struct SnapshotLoss {
     pub repeats: u64,
 }
 
+/// A snapshot that was not removed, because applications read it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeptSnapshot {
@@ -74,6 +87,7 @@ pub struct SnapshotShortage {
 }
 
 impl SnapshotShortage {
+    /// Reads the notes, and leaves out the losses about which the administrator need not do anything.
     pub fn read(reader: &Reader) -> Result<Self, VolumesError> {
         let notes = SnapshotNotes::read(reader)?;
         let refused_for = notes.present_refusal(reader)?;
@@ -82,7 +96,8 @@ impl SnapshotShortage {
         let volumes = reader.volumes()?;
         let mut losses = Vec::new();
         for (loss, _) in notes.losses {
-            // The administrator has followed the advice for the largest writer.
+            // `status` advises to make the busiest directory a volume. If a volume is there now, the
+            // administrator has done so.
             let has_volume = |directory: &String| {
                 let mut paths = volumes.iter().map(|volume| volume.options.path_for(&volume.name));
                 paths.any(|path| Path::new(&path).starts_with(directory))
@@ -120,12 +135,14 @@ impl SnapshotNotes {
         self.reads.contains_key(&snapshot)
     }
 
+    /// Whether the snapshot has a note from `running_s` or later. A note without a date is new, and counts.
     pub(super) fn is_read_since(&self, snapshot: ProjectId, running_s: u64) -> bool {
         self.reads
             .get(&snapshot)
             .is_some_and(|seen_s| seen_s.is_none_or(|seen_s| seen_s >= running_s))
     }
 
+    /// Adds a note, or replaces the snapshot's old note with a new one.
     pub(super) fn add_read(&mut self, snapshot: ProjectId) {
         self.reads.remove(&snapshot);
         if self.reads.len() >= READS_MAX
@@ -139,16 +156,18 @@ impl SnapshotNotes {
         self.reads.insert(snapshot, None);
     }
 
-    /// Each undo has its own note. The schedule of a volume has one.
+    /// Each undo snapshot has its own note. All losses of one volume's schedule share a note, which counts
+    /// them.
     pub(super) fn add_loss(&mut self, mut loss: SnapshotLoss) {
         let same = self.losses.iter().position(|(earlier, _)| {
             earlier.volume == loss.volume && (earlier.name == loss.name || !earlier.is_undo && !loss.is_undo)
         });
         if let Some(index) = same {
             let (earlier, _) = self.losses.remove(index);
-            // Several nodes can note the same removal.
+            // Several nodes can note the same removal, so only another snapshot counts as a repeat.
             loss.repeats = earlier.repeats + u64::from(earlier.name != loss.name);
         }
+
         if self.losses.len() >= LOSSES_MAX {
             self.losses.remove(0);
         }
@@ -165,7 +184,7 @@ impl SnapshotNotes {
         }
     }
 
-    /// The refusal counts while its snapshot stays.
+    /// `refused_for`, if that snapshot still exists and is still protected.
     fn present_refusal(&self, reader: &Reader) -> Result<Option<KeptSnapshot>, VolumesError> {
         let Some(kept) = &self.refused_for else {
             return Ok(None);

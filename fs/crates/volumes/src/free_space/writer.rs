@@ -1,6 +1,12 @@
-//! Finds the plain directory whose old files fill the snapshots, so that `status` can report it.
+//! Finds the directory outside of volumes whose old files fill the snapshots, so that `status` can report it.
 //!
-//! A file does not know its directory. So the search walks the snapshot, with a limit for each top directory.
+//! All files outside of volumes share their snapshots. So one application that writes and deletes much, such
+//! as a camera's recorder, can cost all of them their history. This search runs when such snapshots are
+//! removed early for lack of space. It names the directory at the top of the tree that holds most of the old
+//! bytes.
+//!
+//! A file does not know its directory. So the search walks the snapshot from above, with a limit for each top
+//! directory. The result is an estimate.
 
 use std::collections::VecDeque;
 
@@ -13,7 +19,8 @@ const NAMES_MAX: usize = 16_384;
 /// Extents of one file that count.
 const EXTENTS_MAX: usize = 1024;
 
-/// The top directory that has lost most bytes after the fullest of these snapshots.
+/// The top directory in which most bytes were overwritten or deleted after the fullest of these snapshots.
+/// Snapshots of volumes are ignored.
 pub(super) fn busiest_directory<'a>(
     reader: &Reader,
     snapshots: impl Iterator<Item = &'a Snapshot>,
@@ -40,7 +47,8 @@ pub(super) fn busiest_directory<'a>(
     Ok(busiest.map(|(_, name)| String::from_utf8_lossy(&name).into_owned()))
 }
 
-/// Listings begin with the oldest names, which are those that a recorder deletes.
+/// The bytes below `top` that the snapshot has saved because the live files have lost them. Reads at most
+/// `names_left` names. Listings begin with the oldest names, which are those that a recorder deletes.
 fn saved_bytes_below(reader: &Reader, top: Ino, mut names_left: usize) -> Result<u64, KvError> {
     let mut bytes = 0;
     let mut directories = VecDeque::from([top]);

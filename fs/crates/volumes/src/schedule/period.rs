@@ -1,4 +1,5 @@
-//! The periods of a schedule in the calendar (UTC), and the names of their snapshots.
+//! The periods of a snapshot schedule: hours, days, weeks and months of the calendar, in UTC. A schedule
+//! takes one snapshot in each, and names it after the period and the time.
 
 use bramble_base::human::{DAY_S, HOUR_S, calendar};
 use serde::{Deserialize, Serialize};
@@ -25,7 +26,7 @@ impl SnapshotPeriod {
         }
     }
 
-    /// For a month, the average.
+    /// For a month, the average: four years have 1,461 days and 48 months.
     pub(super) fn length_s(self) -> u64 {
         match self {
             Self::Hourly => HOUR_S,
@@ -46,7 +47,8 @@ impl SnapshotPeriod {
         number(first_s) == number(second_s)
     }
 
-    /// As in `hourly-2026-12-22T1400Z`. The name of a snapshot cannot have a colon.
+    /// As in `hourly-2026-12-22T1400Z`. The time has no colon, because the name of a snapshot cannot have
+    /// one.
     pub(super) fn snapshot_name(self, wall_s: i64) -> String {
         format!(
             "{}-{}",

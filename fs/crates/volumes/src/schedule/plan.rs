@@ -1,10 +1,29 @@
-//! Decides which snapshots to take and to remove. A pure function.
+//! Decides which scheduled snapshots to take and to remove. [`plan`] is a pure function, which the leader
+//! calls.
 //!
-//! When an hour, a day, a week or a month begins, a *round* gives all volumes their snapshots of that period, under one
-//! name. The ledger records the round itself. So a volume that has skipped it, or has lost its snapshot, waits for the next.
+//! When an hour, a day, a week or a month (a *period*) begins, a *round* gives all volumes their snapshots of
+//! that period, under one name. The *ledger*, a record that all nodes share, has the last round of each
+//! period and the names and ages of the scheduled snapshots. Because the ledger records the round itself, a
+//! volume that has skipped it, or has lost its snapshot, waits for the next.
 //!
-//! A snapshot stands for its own round, and for all later ones in which its volume had not changed. So it expires by the age
-//! of its successor, and the newest one stays.
+//! A volume without changes skips a round. So a snapshot stands for its own round, and for all later ones in
+//! which its volume had not changed. It therefore expires by the age of its successor, and the newest one
+//! stays.
+//!
+//! The wall clock can jump. So ages are in *running time*, which monotonic clocks count, and these rules
+//! hold:
+//!
+//! - A round is due if the current period has had none. Missed periods are skipped, so a jump ahead causes no
+//!   burst of snapshots.
+//! - Two rounds of one period are at least 30 minutes apart, and at least 1/24 of the period. So a clock that
+//!   jumps often causes no burst either.
+//! - A round is also due if the last one is 13/12 of a period old. So a jump back causes no long pause.
+//! - With `daily:7`, a snapshot is removed only if it is 6.5 days old, and if seven newer ones exist or its
+//!   successor is six days old. So extra snapshots cause no early removal.
+//!
+//! A plan never removes a snapshot that a person has named. In a volume that has [`SNAPSHOTS_MAX`], the
+//! oldest scheduled one gives way to a new one. Plans also remove the *undo* snapshots of removals and
+//! restores, after a week.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,11 +42,13 @@ const GAP_MIN_S: u64 = HOUR_S / 2;
 const SAVE_INTERVAL_S: u64 = HOUR_S;
 /// An entry without a snapshot stays this long, because the snapshot may still commit.
 const UNUSED_ENTRY_S: u64 = HOUR_S;
-/// An entry that is older belongs to an earlier pass of the wall clock through the same minute.
+/// A name has the minute of its snapshot, and further volumes may use its entry for this long. An older entry
+/// belongs to an earlier pass of the wall clock through the same minute, and would give a wrong age.
 const SHARED_ENTRY_S: u64 = 60;
 /// The life of the snapshot that a removal or a restore takes.
 const UNDO_LIFE_S: u64 = 7 * DAY_S;
-/// A snapshot that an application reads expires only when its successor is so much older. Without a limit, a nightly `grep -r` would keep all of them.
+/// A snapshot that an application reads expires this much later. The delay has a limit, because a nightly
+/// `grep -r` would otherwise keep all snapshots.
 const READ_DELAY_S: u64 = DAY_S;
 /// What a name takes in the ledger's JSON in addition to its own bytes.
 const NAME_OVERHEAD_BYTES: usize = 16;
@@ -37,9 +58,10 @@ const NAME_OVERHEAD_BYTES: usize = 16;
 pub(super) struct ScheduledVolume {
     pub(super) is_removed: bool,
     pub(super) schedule: SnapshotSchedule,
-    /// Nobody has chosen that schedule.
+    /// Nobody has chosen that schedule: it is the default of a new cluster.
     pub(super) is_automatic: bool,
-    /// Each of its snapshots is a copy, for which all nodes wait.
+    /// Each of its snapshots is a full copy of the metadata, for which all nodes wait. Usually a snapshot
+    /// copies nothing.
     pub(super) is_copied: bool,
     /// The cluster has refused its last snapshot.
     pub(super) has_missed_round: bool,
@@ -58,6 +80,7 @@ impl ScheduledVolume {
         }
     }
 
+    /// Whether the volume gets new snapshots of this period.
     fn takes(&self, period: SnapshotPeriod) -> bool {
         // Nobody has agreed to wait for a copy each hour.
         let is_too_often = self.is_automatic && self.is_copied && period == SnapshotPeriod::Hourly;
@@ -65,18 +88,21 @@ impl ScheduledVolume {
     }
 }
 
+/// Everything that a plan depends on.
 pub(super) struct PlanInput<'a> {
     pub(super) volumes: &'a BTreeMap<String, ScheduledVolume>,
     /// The periods of all schedules, also of a default that no volume follows yet.
     pub(super) periods: BTreeSet<SnapshotPeriod>,
     /// How often the administrator has changed a schedule.
     pub(super) choices: u64,
-    /// Whether another record needs the running time.
+    /// Whether there are notes about read or lost snapshots. They age by the ledger's running time, so that
+    /// must be saved.
     pub(super) has_notes: bool,
     pub(super) ledger: &'a SnapshotLedger,
     pub(super) wall_s: i64,
     pub(super) running_s: u64,
-    /// Whether the plan may contain this action for this volume.
+    /// Whether the plan may contain this action for this volume. The scheduler pauses an action that has
+    /// failed.
     pub(super) is_allowed: &'a dyn Fn(&str, SnapshotAction) -> bool,
 }
 
@@ -96,12 +122,14 @@ pub(super) struct SnapshotStep {
     pub(super) previous: Option<String>,
 }
 
+/// What the leader must do. The default value means nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct SnapshotPlan {
     /// The ledger to commit before new snapshots, so that no crash leaves a snapshot without an entry.
     pub(super) ledger_before: Option<SnapshotLedger>,
     pub(super) steps: Vec<SnapshotStep>,
-    /// The ledger to commit after them. It ends the rounds, so the next leader repeats one that a crash has interrupted.
+    /// The ledger to commit after the new snapshots. Only this one records the rounds as done, so the next
+    /// leader repeats a round that a crash has interrupted.
     pub(super) ledger_after: Option<SnapshotLedger>,
 }
 
@@ -153,6 +181,8 @@ pub(super) fn plan(input: &PlanInput<'_>) -> SnapshotPlan {
 
     let has_takes = steps.iter().any(|step| step.action == SnapshotAction::Take);
     let ledger_before = has_takes.then(|| ledger.clone());
+
+    // If a volume's snapshot had to wait, the rounds stay due for the next plan.
     if is_complete {
         ledger.served_choices = input.choices;
         for period in due_rounds {
@@ -171,12 +201,13 @@ struct VolumePlan<'a> {
     input: &'a PlanInput<'a>,
     name: &'a str,
     volume: &'a ScheduledVolume,
+    /// The snapshots that its schedule may remove, the oldest first.
     own: Vec<OwnSnapshot<'a>>,
     steps: &'a mut Vec<SnapshotStep>,
 }
 
 impl<'a> VolumePlan<'a> {
-    /// Returns false if the action must pause.
+    /// Adds a step. Returns false instead if this action is paused for the volume.
     fn add(&mut self, action: SnapshotAction, name: &str, previous: Option<&str>) -> bool {
         let is_allowed = (self.input.is_allowed)(self.name, action);
         if is_allowed {
@@ -196,7 +227,8 @@ impl<'a> VolumePlan<'a> {
         own.filter(|snapshot| snapshot.entry.period == period).collect()
     }
 
-    /// Returns whether the plan removes a snapshot.
+    /// Adds the removals of old scheduled snapshots and of old undo snapshots. Returns whether there are any.
+    /// `removed_for_s` is the time since the volume's removal.
     fn expire(&mut self, removed_for_s: Option<u64>) -> bool {
         let volume = self.volume;
         let mut expired = Vec::new();
@@ -221,15 +253,18 @@ impl<'a> VolumePlan<'a> {
     /// The snapshots of a period that are old, and stand for none of the last `count` rounds.
     fn expired(&self, period: SnapshotPeriod, count: usize, removed_for_s: Option<u64>) -> Vec<&'a str> {
         let snapshots = self.of_period(period);
+        // A count of 0, as in `hourly:0`, removes all snapshots of the period.
         let Some(earlier_rounds) = (count as u64).checked_sub(1) else {
             return snapshots.iter().map(|snapshot| snapshot.name).collect();
         };
         let length_s = period.length_s();
+        // How far the last `count` rounds reach back.
         let span_s = length_s * earlier_rounds;
 
         let mut expired = Vec::new();
         for (index, snapshot) in snapshots.iter().enumerate() {
             let newer = &snapshots[index + 1..];
+            // For how long the snapshot has not stood for the volume's present state.
             let replaced_for_s = match newer.first() {
                 Some(successor) => Some(successor.age_s),
                 // If the ledger has had no capacity for the removal, the snapshot's own age counts.
@@ -239,8 +274,9 @@ impl<'a> VolumePlan<'a> {
             let delay_s = self.volume.read_delay_s(snapshot.name);
             let is_replaced = replaced_for_s.is_some_and(|time_s| time_s >= span_s + delay_s)
                 || newer.len() >= count && delay_s == 0;
-            // By number alone, each jump of the clock would cost an old one. Running time is a little slow, and months
-            // differ, so half of the last period is enough.
+            // Being replaced is not enough, because each jump of the clock adds a snapshot, and would cost an
+            // old one. The snapshot must also be nearly `count` periods old. Running time is a little slow,
+            // and months differ, so half of the last period is enough.
             if is_replaced && snapshot.age_s >= span_s + length_s / 2 {
                 expired.push(snapshot.name);
             }
@@ -248,6 +284,8 @@ impl<'a> VolumePlan<'a> {
         expired
     }
 
+    /// Whether the volume needs a snapshot of this period now: in a round, or to make up for one that was
+    /// refused.
     fn is_due(&self, period: SnapshotPeriod, due_rounds: &BTreeSet<SnapshotPeriod>) -> bool {
         let Some(newest) = self.of_period(period).pop() else {
             // The administrator should not wait a week for the first snapshot of a schedule that he has just chosen.
@@ -259,7 +297,8 @@ impl<'a> VolumePlan<'a> {
         !is_of_this_period && (due_rounds.contains(&period) || self.volume.has_missed_round)
     }
 
-    /// Adds the new names to the ledger. Returns false if a snapshot must wait for the next plan.
+    /// Adds the snapshots that are due, and their names to the ledger. Returns false if a snapshot must wait
+    /// for the next plan.
     fn take(
         &mut self,
         due_rounds: &BTreeSet<SnapshotPeriod>,
@@ -273,11 +312,15 @@ impl<'a> VolumePlan<'a> {
             if !volume.takes(period) || !self.is_due(period, due_rounds) {
                 continue;
             }
+
+            // A plan's removals run after its new snapshots. So a full volume gets its snapshot in the next
+            // plan.
             if capacity_left == 0 && (has_expired || self.displace(period)) {
                 return false;
             }
 
-            // Without free space the cluster refuses the snapshot, and the log then tells the administrator.
+            // If the volume is still full, the cluster refuses the snapshot, and the log tells the
+            // administrator.
             let suffix = if volume.is_automatic { AUTOMATIC_SUFFIX } else { "" };
             let name = period.snapshot_name(self.input.wall_s) + suffix;
             let previous = self.of_period(period).pop().map(|snapshot| snapshot.name);
@@ -291,7 +334,9 @@ impl<'a> VolumePlan<'a> {
         is_complete
     }
 
-    /// Removes a snapshot for a new one of `period`, in a volume that has [`SNAPSHOTS_MAX`]. Returns whether there is one.
+    /// Removes a snapshot for a new one of `period`, in a volume that has [`SNAPSHOTS_MAX`]. It takes the
+    /// oldest of a period that has more than its count, or else of `period`. Returns whether it has added a
+    /// removal.
     fn displace(&mut self, period: SnapshotPeriod) -> bool {
         let mut counts = self.volume.schedule.0.iter();
         let crowded = counts.find(|(period, count)| self.of_period(**period).len() > **count);
@@ -332,7 +377,8 @@ impl PlanInput<'_> {
     fn is_usable(&self, volume: &ScheduledVolume, name: &str) -> bool {
         match self.ledger.entries.get(name) {
             Some(entry) => self.age_s(entry) <= SHARED_ENTRY_S && !volume.snapshots.contains(name),
-            // An entry would claim the snapshot that a person has given this name.
+            // A person may have given a snapshot of any volume this name. An entry would make that one
+            // expire.
             None => self
                 .volumes
                 .values()
@@ -352,7 +398,8 @@ impl PlanInput<'_> {
 
         ledger.rounds.retain(|period, _| self.periods.contains(period));
         for period in &self.periods {
-            // A period without any round counts as begun. Otherwise a new cluster would get snapshots of empty volumes.
+            // A period without a recorded round continues from its newest snapshot. Without one, its round
+            // counts as done now. Otherwise a new cluster would get snapshots of empty volumes.
             let entries = self
                 .ledger
                 .entries
@@ -364,10 +411,13 @@ impl PlanInput<'_> {
                 .entry(*period)
                 .or_insert(newest.unwrap_or(self.entry_now(*period)));
         }
+
+        // Drop the names that no snapshot has any more.
         ledger
             .entries
             .retain(|name, entry| self.age_s(entry) < UNUSED_ENTRY_S || names.contains(name));
 
+        // An undo snapshot begins to age when a leader first sees it.
         ledger.undo.retain(|name, _| names.contains(name));
         for name in names.iter().filter(|name| is_undo_name(name)) {
             if ledger.undo.len() < UNDO_ENTRIES_MAX {
@@ -375,6 +425,7 @@ impl PlanInput<'_> {
             }
         }
 
+        // The same holds for the removal of a volume that has left scheduled snapshots.
         let is_removed =
             |volume: &ScheduledVolume| volume.is_removed && !self.own_snapshots(volume).is_empty();
         ledger
@@ -396,7 +447,8 @@ impl PlanInput<'_> {
         ledger
     }
 
-    /// Unused entries and a running time that is nearly right are not worth a write.
+    /// Whether `ledger` differs enough from the stored one. Dropped entries and a running time that is nearly
+    /// right are not worth a write.
     fn is_worth_saving(&self, ledger: &SnapshotLedger) -> bool {
         let stored = self.ledger;
         let is_old = self.running_s.saturating_sub(stored.running_s) >= SAVE_INTERVAL_S;

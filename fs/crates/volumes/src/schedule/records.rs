@@ -1,4 +1,12 @@
-//! Reads and changes the shared records of the schedules.
+//! Stores which volume has which snapshot schedule.
+//!
+//! All schedules are in one *shared record*: a small, named JSON value in the replicated state. It has a
+//! default, and an entry for each volume with a schedule of its own. The entry is no part of the volume,
+//! because it must outlive it: the snapshots of a removed volume still expire by it.
+//!
+//! A record has a version, and a write succeeds only if that is still the version which the writer has read.
+//! `change_record` repeats a change until it wins. The crate's other shared records are written through it,
+//! too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,7 +56,7 @@ impl From<RecordError> for VolumesError {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ScheduleTable {
-    /// For volumes that have no schedule of their own.
+    /// The schedule of the volumes that have none of their own. `None` means no snapshots.
     default: Option<String>,
     /// Nobody has chosen `default`. So the leader replaces that of an earlier release with [`INITIAL_SCHEDULE`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -64,7 +72,8 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// Only a later version can have written a schedule that this one cannot parse.
+/// A schedule that cannot be parsed counts as `none`, so it takes and removes nothing. Only a later release
+/// can have written it.
 fn parse_stored(text: Option<&str>) -> SnapshotSchedule {
     text.and_then(|text| text.parse().ok()).unwrap_or_default()
 }
@@ -126,22 +135,28 @@ impl ScheduleTable {
         };
     }
 
-    /// Checks the option `snapshots` of a request to create a volume.
+    /// Checks the option `snapshots` of a request to create a volume. Docker repeats that request for an
+    /// existing volume, and it fails only if the volume has another schedule of its own.
     pub(crate) fn check_new(
         reader: &Reader,
         volume: &str,
         choice: &ScheduleChoice,
     ) -> Result<(), VolumesError> {
-        // A volume without an entry gets the schedule, because an earlier attempt may have ended between its two steps.
+        // An existing volume without an entry passes, and then gets the schedule. An earlier request may have
+        // ended between the creation and the setting of the schedule.
         let own = Self::read(reader)?.volumes.remove(volume);
         if own.is_some() && own != stored_text(choice) && reader.volume(volume)?.is_some() {
-            let (name, option) = (volume.to_owned(), "schedule".into());
-            return Err(VolumeError::Differs { name, option }.into());
+            return Err(VolumeError::Differs {
+                name: volume.to_owned(),
+                option: "schedule".into(),
+            }
+            .into());
         }
         Ok(())
     }
 }
 
+/// A volume's entry in the table. One that follows the default has none.
 fn stored_text(choice: &ScheduleChoice) -> Option<String> {
     match choice {
         ScheduleChoice::Default => None,
@@ -150,7 +165,7 @@ fn stored_text(choice: &ScheduleChoice) -> Option<String> {
 }
 
 impl Volumes {
-    /// Sets whether the root's listing leaves the directory of the snapshots out.
+    /// Sets whether a listing of the mount point leaves the directory `.snapshots` out.
     pub async fn hide_snapshots(&self, is_hidden: bool) -> Result<(), VolumesError> {
         self.change_record(SNAPSHOTS_HIDDEN, |value| *value = is_hidden)
             .await
@@ -166,7 +181,8 @@ impl Volumes {
         self.choose_schedules(|table| table.set(volume, choice)).await
     }
 
-    /// The same for a new volume. It is still empty, so its first snapshot waits for the next round.
+    /// Sets the schedule of a new volume. That does not count as a choice: the volume is still empty, so its
+    /// first snapshot waits for the next round.
     pub(crate) async fn set_first_schedule(
         &self,
         volume: &str,
@@ -175,7 +191,8 @@ impl Volumes {
         self.change_schedules(|table| table.set(volume, choice)).await
     }
 
-    /// Sets the schedule of all volumes that have none of their own, also of later ones. `default` is that of a new cluster.
+    /// Sets the schedule of all volumes that have none of their own, also of later ones.
+    /// [`ScheduleChoice::Default`] here means [`INITIAL_SCHEDULE`].
     pub async fn set_default_schedule(&self, choice: &ScheduleChoice) -> Result<(), VolumesError> {
         let text = match choice {
             ScheduleChoice::Default => Some(INITIAL_SCHEDULE.to_owned()),
@@ -189,8 +206,9 @@ impl Volumes {
         .await
     }
 
-    /// Replaces the default of an earlier release. That waits for the end of an update, because a node of 0.7.0 counts each
-    /// snapshot as used space, and as leader would let no hourly one expire.
+    /// If nobody has chosen the default, replaces that of an earlier release with [`INITIAL_SCHEDULE`]. That
+    /// waits until all nodes are updated, because a node of 0.7.0 counts each snapshot as used space, and as
+    /// leader would let no hourly one expire.
     pub(super) async fn renew_initial_schedule(&self, reader: &Reader) -> Result<(), VolumesError> {
         let mut table = reader.record_copy::<ScheduleTable>(SNAPSHOT_SCHEDULES)?;
         if table.value.is_initial && reader.feature_level()? >= FIRST_CHANGES_LEVEL {
@@ -200,6 +218,8 @@ impl Volumes {
         Ok(())
     }
 
+    /// Changes the table, and counts that as a choice of the administrator. The scheduler then takes the
+    /// first snapshots at once.
     async fn choose_schedules(&self, change: impl Fn(&mut ScheduleTable)) -> Result<(), VolumesError> {
         self.change_schedules(|table| {
             let earlier = table.clone();
@@ -211,7 +231,7 @@ impl Volumes {
         .await
     }
 
-    /// Drops the schedule of a volume if nothing is left of the volume.
+    /// Drops the schedule of a volume if neither the volume nor any of its snapshots is left.
     pub(crate) async fn drop_unused_schedule(&self, volume: &str) {
         let is_unused = |reader: Reader| {
             ScheduleTable::read_or_empty(&reader).volumes.contains_key(volume)
@@ -232,12 +252,14 @@ impl Volumes {
         self.change_record(SNAPSHOT_SCHEDULES, change).await
     }
 
+    /// Applies `change` to the newest value of a shared record, and commits it. `change` can run several
+    /// times.
     pub(crate) async fn change_record<T: RecordValue>(
         &self,
         name: &'static str,
         change: impl Fn(&mut T),
     ) -> Result<(), VolumesError> {
-        // Each repeat follows the success of another writer.
+        // The loop needs no limit, because each repeat means that another writer has succeeded.
         loop {
             let mut copy = self.reader().await?.record_copy(name)?;
             change(&mut copy.value);
@@ -247,7 +269,8 @@ impl Volumes {
         }
     }
 
-    /// Returns false if another writer came first.
+    /// Commits the changed value of `copy`, if it has changed. Returns false if another writer has changed
+    /// the record since `copy` was read.
     pub(super) async fn commit_record<T: RecordValue>(
         &self,
         copy: &mut RecordCopy<T>,
@@ -258,6 +281,7 @@ impl Volumes {
         if change.value.len() > SHARED_RECORD_BYTES_MAX {
             return Err(VolumeError::TooMany("schedules of single volumes".into()).into());
         }
+
         let op = change.clone().into_op(copy.name);
         match self.parts.cluster.submit(op, Bytes::new()).await {
             Ok(_) => {

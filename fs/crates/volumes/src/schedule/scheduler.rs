@@ -1,4 +1,18 @@
-//! Carries out the plans on the leader.
+//! The task that takes and removes the scheduled snapshots.
+//!
+//! It runs on each node, and checks every 10 seconds. A follower only counts the *running time*, the clock by
+//! which snapshots age. The leader also gathers the volumes and their snapshots, lets the pure function
+//! `plan` decide, and carries the plan out in this order:
+//!
+//! 1. It commits the new names to the *ledger*, the shared record of the scheduled snapshots. So no crash
+//!    leaves a snapshot that the ledger does not know.
+//! 2. It takes the snapshots, all of one moment.
+//! 3. It commits the ledger again, with the *round* (the snapshots for this hour, day, week or month) marked
+//!    as done. If it dies before that, the next leader repeats the round.
+//! 4. It removes the expired snapshots.
+//!
+//! A write of the ledger fails if another leader has changed it, and that ends the plan. A step that fails
+//! for one volume pauses only that action for that volume, for a time that doubles up to an hour.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +39,7 @@ use crate::moment::WantedSnapshot;
 use crate::{Volumes, VolumesError};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The limit for a test that speeds the clock up.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// A plan reads all snapshots. After an empty one, the next follows after this time, unless a round or a command comes first.
 const IDLE_PLAN_INTERVAL_S: u64 = 300;
@@ -39,6 +54,7 @@ struct SchedulePause {
 }
 
 impl SchedulePause {
+    /// Begins the next pause, and returns its length.
     fn extend(&mut self, now_s: u64) -> u64 {
         self.length_s = next_backoff(self.length_s, RETRY_MIN_S, RETRY_MAX_S);
         self.until_s = now_s + self.length_s;
@@ -63,6 +79,7 @@ pub struct SnapshotScheduler {
     running: RunningClock,
     /// After a failure that concerns all volumes.
     pause: SchedulePause,
+    /// After a failed step, by its volume and its action.
     volume_pauses: BTreeMap<(String, SnapshotAction), SchedulePause>,
     empty_plan: Option<EmptyPlan>,
 }
@@ -106,6 +123,7 @@ impl SnapshotScheduler {
         }
     }
 
+    /// Makes one check, unless an earlier failure still pauses the scheduler.
     pub(crate) async fn check(&mut self) {
         if self.now_s() < self.pause.until_s {
             return;
@@ -124,11 +142,14 @@ impl SnapshotScheduler {
     }
 
     async fn try_check(&mut self) -> Result<(), VolumesError> {
+        // This node's own state, without catching up with the leader.
         let local = self.volumes.parts.cluster.reader();
         let schedules_version = local.shared_record(record_names::SNAPSHOT_SCHEDULES)?.version;
+        // The cluster has never had a schedule or a snapshot.
         if schedules_version == 0 && local.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)?.is_none() {
             return Ok(());
         }
+
         // A follower counts the running time too, so that a change of the leader loses none.
         let (ledger, running_s) = self.read_ledger(&local)?;
         if !(self.leads)() {
@@ -137,10 +158,12 @@ impl SnapshotScheduler {
 
         self.volumes.renew_initial_schedule(&local).await?;
 
+        // The notes about snapshots that were read or have gone early also age by the running time.
         let mut notes = local.record_copy::<SnapshotNotes>(record_names::SNAPSHOT_NOTES)?;
         notes.value.age(running_s);
         self.volumes.commit_record(&mut notes).await?;
 
+        // A plan reads all snapshots, so skip it while nothing can have become due.
         let is_idle = self.empty_plan.is_some_and(|last| {
             last.schedules_version == schedules_version && self.now_s() < last.at_s + IDLE_PLAN_INTERVAL_S
         });
@@ -151,7 +174,7 @@ impl SnapshotScheduler {
             return Ok(());
         }
 
-        // Most checks find nothing to do, and need no message to other nodes for that.
+        // Plan on the local state first. Most plans are empty, and then need no message to other nodes.
         if self.plan(&local)?.0 == SnapshotPlan::default() {
             self.empty_plan = Some(EmptyPlan {
                 at_s: self.now_s(),
@@ -163,6 +186,7 @@ impl SnapshotScheduler {
         self.run_plan().await
     }
 
+    /// Plans again on the newest state, and carries that plan out.
     async fn run_plan(&mut self) -> Result<(), VolumesError> {
         // A new leader may not have applied the last snapshots of its predecessor yet.
         let reader = self.volumes.reader().await?;
@@ -174,7 +198,8 @@ impl SnapshotScheduler {
 
         if !takes.is_empty() {
             let missed = self.volumes.commit_before_copy().await?;
-            // The cluster's first snapshot changes the root directory, in which a silent node may have changes.
+            // The cluster's first snapshot creates `.snapshots` in the root directory, in which a silent node
+            // may have changes. So it waits until all nodes answer.
             let is_first = reader.lookup(ROOT_INO, SNAPSHOTS_DIRECTORY)?.is_none();
             if is_first && !missed.is_empty() {
                 return Ok(());
@@ -190,6 +215,7 @@ impl SnapshotScheduler {
                 }
                 (outcomes, _) = self.volumes.take_at_one_moment(&wanted, missed).await?;
             }
+
             for (step, outcome) in takes.into_iter().zip(outcomes) {
                 self.note_outcome(step, outcome);
             }
@@ -207,7 +233,7 @@ impl SnapshotScheduler {
         Ok(())
     }
 
-    /// Returns false if another leader has changed the ledger.
+    /// Commits the `planned` ledger, if there is one. Returns false if another leader has changed the ledger.
     async fn commit_ledger(
         &mut self,
         ledger: &mut RecordCopy<SnapshotLedger>,
@@ -219,6 +245,7 @@ impl SnapshotScheduler {
         ledger.value = planned;
         let is_committed = self.volumes.commit_record(ledger).await?;
         if is_committed {
+            // Count on from the new version now, so that the time until the next check is not lost.
             self.running.read(&ledger.value, ledger.version(), self.now_s());
         }
         Ok(is_committed)
@@ -236,7 +263,8 @@ impl SnapshotScheduler {
         let (ledger, running_s) = self.read_ledger(reader)?;
         let notes = SnapshotNotes::read(reader)?;
         let mut volumes = blocking::in_place(|| scheduled_volumes(reader, &notes))?;
-        // After the volumes, because a new volume has its schedule before it exists.
+        // Read the schedules after the volumes. A new volume has its schedule before it exists, so it is
+        // never planned with the default by mistake.
         let table = ScheduleTable::read(reader)?;
         self.volume_pauses
             .retain(|(volume, _), _| volumes.contains_key(volume));
@@ -266,6 +294,7 @@ impl SnapshotScheduler {
         pause.is_none_or(|pause| self.now_s() >= pause.until_s)
     }
 
+    /// Pauses the step's action for its volume after a failure, and ends such a pause otherwise.
     fn note_outcome(&mut self, step: SnapshotStep, outcome: Result<(), VolumesError>) {
         let SnapshotStep {
             action, volume, name, ..
@@ -273,7 +302,7 @@ impl SnapshotScheduler {
         let now_s = self.now_s();
         match outcome {
             Ok(()) => tracing::debug!(volume, name, ?action, "the schedule has made a step"),
-            // The previous leader or the administrator was faster.
+            // The previous leader or the administrator has already removed the volume or the snapshot.
             Err(VolumesError::Refused(VolumeError::Unknown(_) | VolumeError::UnknownSnapshot { .. })) => {}
             Err(error) => {
                 let pause = self.volume_pauses.entry((volume.clone(), action)).or_default();
@@ -299,9 +328,11 @@ fn wanted_snapshot(step: &SnapshotStep) -> WantedSnapshot {
     }
 }
 
-/// Whether the top of the tree or the directory of the volumes has more than volumes. `roots` are their directories.
+/// Whether there are files outside of volumes, which then get scheduled snapshots too. It looks only at the
+/// top of the tree and into the usual directory of the volumes. `roots` are the volumes' directories.
 fn has_plain_files(reader: &Reader, roots: &BTreeSet<Ino>) -> Result<bool, VolumesError> {
     let own = [SNAPSHOTS_DIRECTORY, VOLUMES_DIRECTORY.as_bytes(), b".bramble"];
+    // One name more than the known ones is enough to find an unknown one.
     let mut items = reader.list(ROOT_INO, 0, roots.len() + own.len() + 1)?;
     items.retain(|item| !own.contains(&&item.name[..]));
     if let Some(volumes) = reader.lookup(ROOT_INO, VOLUMES_DIRECTORY.as_bytes())? {
@@ -310,6 +341,8 @@ fn has_plain_files(reader: &Reader, roots: &BTreeSet<Ino>) -> Result<bool, Volum
     Ok(items.iter().any(|item| !roots.contains(&item.entry.ino)))
 }
 
+/// All volumes, the files outside of volumes, and the removed volumes that have left snapshots. The caller
+/// adds their schedules.
 fn scheduled_volumes(
     reader: &Reader,
     notes: &SnapshotNotes,

@@ -1,4 +1,9 @@
-//! A schedule as people type it.
+//! Parses and prints a snapshot schedule, such as `hourly:24,daily:7`: how many snapshots to keep of each
+//! period.
+//!
+//! The parser accepts the many ways in which people write that, such as `24 hourly` or `days=7`. It refuses
+//! whatever could mean something else, because a misread schedule removes snapshots. The printed form is also
+//! the stored one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,7 +14,7 @@ use raftstore::meta::SNAPSHOTS_MAX;
 
 use super::period::SnapshotPeriod;
 
-/// The rest of a volume's snapshots is left for the administrator and for backups.
+/// A schedule leaves 16 of a volume's snapshots for the administrator and for backups.
 const SCHEDULED_SNAPSHOTS_MAX: usize = SNAPSHOTS_MAX - 16;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -64,10 +69,12 @@ impl FromStr for SnapshotSchedule {
         if matches!(plain.as_str(), "none" | "never") || parse::boolean(&plain) == Ok(false) {
             return Ok(Self::default());
         }
+
         let malformed = || ScheduleError::Malformed(text.into());
         let mut counts = BTreeMap::new();
         for part in plain.split([',', ';']) {
-            // With the usual number in place of a script's empty variable, the schedule could remove snapshots.
+            // `daily:` comes from a script's empty variable. Read as `daily`, it would get the usual count,
+            // and could remove snapshots that the script meant to keep.
             if part.trim_end().ends_with([':', '=']) {
                 return Err(malformed());
             }
@@ -77,6 +84,7 @@ impl FromStr for SnapshotSchedule {
                 }
             }
         }
+
         if counts.is_empty() {
             return Err(malformed());
         }
@@ -100,10 +108,12 @@ impl fmt::Display for SnapshotSchedule {
     }
 }
 
+/// Reads the words between two commas: pairs of a period and a count in either order, or one period alone.
 fn period_counts(words: &[&str]) -> Option<Vec<(SnapshotPeriod, usize)>> {
     let pair = |pair: &[&str]| match *pair {
         [word] if words.len() == 1 => adjective(word).map(|period| (period, usual_count(period))),
-        // Only `6 hourly`: with `6h` or `6 hours`, people can mean the interval.
+        // If the count comes first, only `6 hourly` is accepted. With `6h` or `6 hours`, people can mean the
+        // interval.
         [number, word] if count(number).is_some() => adjective(word).zip(count(number)),
         [word, number] => adjective(word).or_else(|| noun(word)).zip(count(number)),
         _ => None,
@@ -111,6 +121,7 @@ fn period_counts(words: &[&str]) -> Option<Vec<(SnapshotPeriod, usize)>> {
     words.chunks(2).map(pair).collect()
 }
 
+/// A number that overflows becomes the largest one, so that the error says "too many".
 fn count(word: &str) -> Option<usize> {
     let is_number = word.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then(|| word.parse().unwrap_or(usize::MAX))
@@ -134,7 +145,7 @@ fn noun(word: &str) -> Option<SnapshotPeriod> {
     }
 }
 
-/// Reaches back one period of the next longer kind.
+/// The count for a period that is given alone. It reaches back one period of the next longer kind.
 fn usual_count(period: SnapshotPeriod) -> usize {
     match period {
         SnapshotPeriod::Hourly => 24,
