@@ -1,4 +1,17 @@
-//! Decides which backups of a volume stay.
+//! Decides which backups of a volume stay, by rules such as `last:3,daily:7,weekly:4,monthly:6`. Pure
+//! functions, which the worker calls at the end of a run.
+//!
+//! `daily:7` keeps the last backup of each of the last seven days that have one. restic has such rules too,
+//! but they would also count its incomplete snapshots.
+//!
+//! A deletion cannot be undone, and the dates come from wall clocks that can be wrong. So the backups arrive
+//! in the order in which they were saved, which needs no clock, and the rules are applied four times: with
+//! and without the manual backups, and with and without those whose dates are doubtful. A backup stays if any
+//! of the four keeps it.
+//!
+//! - The newest backup always stays.
+//! - A manual backup, or one with a doubtful date, displaces no other.
+//! - The present time plays no part, so nothing expires while no new backup arrives.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -14,10 +27,12 @@ const TRUSTED_GAP_S_MAX: u64 = 2 * DAY_S;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RetentionCandidate {
     pub(super) time_s: i64,
+    /// A command has made it, and not the nightly run.
     pub(super) is_manual: bool,
 }
 
-/// Each number counts only periods that have a backup. So nothing expires while no new backup arrives.
+/// How many backups stay: the `last` ones, and one for each of so many days, weeks, months and years. Each
+/// number counts only periods that have a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupRetention {
     last: usize,
@@ -41,7 +56,8 @@ impl Default for BackupRetention {
 }
 
 impl BackupRetention {
-    /// Bramble deletes nothing in the repository.
+    /// All backups stay: Bramble deletes nothing in the repository. The parser refuses rules that keep
+    /// nothing, so zeros can stand for this.
     pub const ALL: Self = Self {
         last: 0,
         daily: 0,
@@ -52,15 +68,19 @@ impl BackupRetention {
 
     /// Takes the backups of a volume, the last one saved first. Returns for each backup whether it stays.
     pub(super) fn select(&self, backups: &[RetentionCandidate]) -> Vec<bool> {
-        let Some(newest) = backups.first().filter(|_| *self != Self::ALL) else {
+        if *self == Self::ALL || backups.is_empty() {
             return vec![true; backups.len()];
-        };
-        // If a date is after that of the newest backup, one of the two is wrong. Such a backup stays, and does not count.
+        }
+        let newest = &backups[0];
+
+        // If a date is after that of the newest backup, one of the two is wrong. Such a backup stays, and
+        // does not count.
         let mut stays: Vec<_> = backups
             .iter()
             .map(|backup| backup.time_s > newest.time_s)
             .collect();
         let counted: Vec<_> = (0..backups.len()).filter(|index| !stays[*index]).collect();
+
         // A backup with a doubtful date or a manual one must not displace another. So the rules also apply without them.
         for all in [with_plausible_dates(backups, &counted), counted] {
             let nightly = all
@@ -78,11 +98,13 @@ impl BackupRetention {
         stays
     }
 
-    /// Applies the rules to the backups at these indexes.
+    /// Applies the rules to the backups at these indexes, the last one saved first. Returns the indexes that
+    /// stay, some of them repeatedly.
     fn kept_of(&self, backups: &[RetentionCandidate], mut indexes: Vec<usize>) -> Vec<usize> {
-        // `daily` also counts backups, which needs no clock.
+        // `daily:7` also keeps the last seven backups, which needs no clock.
         let recent = self.last.max(self.daily).max(1);
         let mut kept: Vec<_> = indexes.iter().copied().take(recent).collect();
+
         indexes.sort_by_key(|index| Reverse(backups[*index].time_s));
         for (count, period_of) in [
             (self.daily, calendar::day_number as fn(i64) -> i64),
@@ -100,9 +122,11 @@ impl BackupRetention {
     }
 }
 
-/// Leaves out the backups that are dated before an earlier one, and the newest one if it follows a long gap.
+/// The `indexes` without the backups that are dated before one that was saved earlier, and without the newest
+/// backup (index 0) if it follows a long gap.
 fn with_plausible_dates(backups: &[RetentionCandidate], indexes: &[usize]) -> Vec<usize> {
-    let (mut plausible, mut latest_s) = (Vec::new(), i64::MIN);
+    let mut plausible = Vec::new();
+    let mut latest_s = i64::MIN;
     for &index in indexes.iter().rev() {
         let time_s = backups[index].time_s;
         if time_s >= latest_s && (index > 0 || time_s.abs_diff(latest_s) <= TRUSTED_GAP_S_MAX) {
@@ -114,26 +138,37 @@ fn with_plausible_dates(backups: &[RetentionCandidate], indexes: &[usize]) -> Ve
     plausible
 }
 
-impl FromStr for BackupRetention {
-    type Err = String;
+/// Why a text is no set of rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RetentionError {
+    #[error("give numbers as in {},yearly:2, or all", BackupRetention::default())]
+    Malformed,
+    #[error("these rules keep nothing: give a number above 0, or all")]
+    KeepsNothing,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+/// Accepts `all`, or pairs of a period and a count in either order.
+impl FromStr for BackupRetention {
+    type Err = RetentionError;
+
+    fn from_str(text: &str) -> Result<Self, RetentionError> {
         let mut retention = Self::ALL;
         let text = parse::keyword(text);
         if text == "all" {
             return Ok(retention);
         }
-        let usage = || format!("give numbers as in {},yearly:2, or all", Self::default());
+
         for part in text.split([',', ';']) {
             let words = parse::rule_words(parse::trim(part));
-            // A script's empty variable must not drop a rule.
+            // Each part needs at least one whole pair. `daily:` from a script's empty variable must not drop
+            // the rule.
             let (rules @ [_, ..], []) = words.as_chunks() else {
-                return Err(usage());
+                return Err(RetentionError::Malformed);
             };
             for &[first, second] in rules {
                 let (name, count) = match (parse::count(first), parse::count(second)) {
                     (Ok(count), _) => (second, count),
-                    (_, count) => (first, count.map_err(|_| usage())?),
+                    (_, count) => (first, count.map_err(|_| RetentionError::Malformed)?),
                 };
                 match name {
                     "last" => retention.last = count,
@@ -141,12 +176,13 @@ impl FromStr for BackupRetention {
                     "weekly" | "week" | "weeks" | "w" => retention.weekly = count,
                     "monthly" | "month" | "months" => retention.monthly = count,
                     "yearly" | "year" | "years" | "y" => retention.yearly = count,
-                    _ => return Err(usage()),
+                    _ => return Err(RetentionError::Malformed),
                 }
             }
         }
+
         if retention == Self::ALL {
-            return Err("these rules keep nothing: give a number above 0, or all".into());
+            return Err(RetentionError::KeepsNothing);
         }
         Ok(retention)
     }

@@ -1,4 +1,16 @@
-//! Begins the nightly run, claims runs for this node, and keeps the worker process while the claim is valid.
+//! Decides when a backup runs, and on which node. Each daemon runs this task.
+//!
+//! The leader opens the nightly *run* in a record that all nodes share, and `bramble backup now` opens the
+//! same kind of run. Nobody assigns it. Each node waits for a time that depends on how well it suits
+//! ([`claim_delay`]), and then claims the run with a conditional write, so that only one succeeds. That node
+//! starts a worker process, which runs restic.
+//!
+//! A node whose worker fails gives the run back, and the others try. So a repository on one node's USB disk
+//! needs no setting that names the node. If the working node goes silent, another one takes the run over.
+//!
+//! - Each claim makes the earlier ones invalid, and a node stops its worker when it sees that.
+//! - A node whose worker has failed does not claim that run again. When no node is left to try, the run ends
+//!   with an error.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,15 +24,19 @@ use super::results::{BackupRun, RunClaim};
 use super::service::BackupService;
 use super::worker_process::{self, WorkerLimits};
 
+/// Time between two checks. While a run is vacant or this node works, it is [`RUN_INTERVAL`].
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 const RUN_INTERVAL: Duration = Duration::from_millis(500);
-/// A node waits this long for each rank of nodes that suit better. It must exceed [`IDLE_INTERVAL`].
+/// A node waits this long for each rank of nodes that suit better. It must exceed [`IDLE_INTERVAL`], so that
+/// these have seen the run by then.
 const RANK_DELAY: Duration = Duration::from_secs(3);
 /// A daemon that restarts within this time keeps its run.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(10);
-/// The others wait no longer for a node that suits better.
+/// A node that has failed ends a run that has been vacant for this long, even if some live nodes have not
+/// tried it.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// What the scheduler must know of this node and the cluster.
 #[derive(Debug, Clone, Default)]
 pub struct HostCondition {
     pub is_mounted: bool,
@@ -31,6 +47,7 @@ pub struct HostCondition {
     pub live_nodes: Vec<String>,
 }
 
+/// The daemon implements this.
 pub trait BackupHost: Send + Sync + 'static {
     fn condition(&self) -> HostCondition;
 }
@@ -68,15 +85,19 @@ impl BackupScheduler {
         }
     }
 
+    /// Opens a run that is due, or claims a vacant one and does it.
     async fn check(&mut self) -> Result<(), WireError> {
-        let (service, vacant) = (Arc::clone(&self.service), self.vacant.take());
+        let service = Arc::clone(&self.service);
+        let vacant = self.vacant.take();
         let settings = service.settings()?.value;
         if !settings.is_on {
             return Ok(());
         }
-        let (results, host) = (service.results()?.value, self.host.condition());
+
+        let results = service.results()?.value;
+        let host = self.host.condition();
         let Some(run) = &results.run else {
-            // Only one clock decides. Two that disagree would begin runs in turn without end.
+            // Only the leader's clock decides. Two clocks that disagree would begin runs in turn without end.
             if host.leads && results.due(&settings, service.clock.wall().sec).is_some() {
                 let volumes = service.names_to_save()?;
                 let opened = service.update(|results, now_s| {
@@ -88,17 +109,20 @@ impl BackupScheduler {
             }
             return Ok(());
         };
+
+        // No worker runs here during a check. So a run that names this node has lost its worker, as in a
+        // restart of the daemon, and is claimed again at once.
         let is_own = run.node.as_ref() == Some(&service.node);
-        if !host.is_mounted
-            || (!is_own
-                && run
-                    .node
-                    .as_ref()
-                    .is_some_and(|node| host.live_nodes.contains(node)))
-        {
+        let has_live_node = run
+            .node
+            .as_ref()
+            .is_some_and(|node| host.live_nodes.contains(node));
+        if !host.is_mounted || (!is_own && has_live_node) {
             return Ok(());
         }
-        let (seen, now) = (run.claim, service.clock.monotonic());
+
+        let seen = run.claim;
+        let now = service.clock.monotonic();
         let since = vacant
             .filter(|(claim, _)| *claim == seen)
             .map_or(now, |(_, since)| since);
@@ -115,6 +139,7 @@ impl BackupScheduler {
             }
             return Ok(());
         }
+
         let was_last = results.last_node == service.node;
         if is_own || waited >= claim_delay(run, &host, was_last, settings.local_path().is_some()) {
             let taken = service.update(|results, now_s| results.take(seen, &service.node, now_s));
@@ -129,11 +154,13 @@ impl BackupScheduler {
         Ok(())
     }
 
+    /// Runs the worker until it ends, or until the claim is no longer valid. Dropping the worker's future
+    /// stops it.
     async fn work(&self, claim: RunClaim, limits: WorkerLimits) -> Result<(), WireError> {
         tracing::info!(run = claim.run, "this node makes the backup");
         let is_lost = async {
             let is_own = || Ok::<_, WireError>(self.service.results()?.value.run_of(claim).is_some());
-            // This node's copy may not have the claim yet.
+            // This node's copy of the record may not have the claim yet.
             let _ = self.service.records.refresh().await;
             while is_own().unwrap_or(true) {
                 task::next_round(RUN_INTERVAL).await;
@@ -145,6 +172,8 @@ impl BackupScheduler {
             }
             () = is_lost => return Ok(()),
         };
+
+        // A worker that has succeeded has ended the run itself. If the run is still open, give it back.
         let gave_up = self.service.update(|results, _| {
             let is_open = results.run_of(claim).is_some();
             results.give_up(claim, &error);
@@ -157,7 +186,9 @@ impl BackupScheduler {
     }
 }
 
-/// How long this node leaves a vacant run to the others.
+/// How long this node leaves a vacant run to the others. The node that has made the last backup (`was_last`)
+/// comes first, because it has restic's cache. The leader and nodes that are drained or short of space come
+/// last. `is_local` says that the repository is a directory on one node.
 pub(super) fn claim_delay(run: &BackupRun, host: &HostCondition, was_last: bool, is_local: bool) -> Duration {
     let rank = match (was_last, host.leads || host.is_last_choice) {
         _ if host.live_nodes.len() == 1 => 0,
@@ -168,8 +199,9 @@ pub(super) fn claim_delay(run: &BackupRun, host: &HostCondition, was_last: bool,
         (_, true) => 2,
     };
     match run.node {
+        // The run's node is silent, and may only be restarting.
         Some(_) => TAKEOVER_DELAY + RANK_DELAY * rank,
-        // The best node has had its turn.
+        // The best node has had its turn and has failed, so the others move up.
         None if !run.failures.is_empty() => RANK_DELAY * rank.saturating_sub(1),
         None => RANK_DELAY * rank,
     }

@@ -1,9 +1,27 @@
-//! Reads the files of `--env-file` and `--key-file`. No message quotes a line, because the line can be a secret.
+//! Parses the files of `--env-file` and `--key-file`, which have restic's credentials and the repository's
+//! key.
+//!
+//! People write these files by hand, with quotes and comments, but a secret can itself contain a quote or a
+//! `#`. So where a line can be read in two ways, the parser chooses one and returns a warning. No message
+//! quotes a value or a whole line, because that can be a secret.
 
 use std::collections::BTreeMap;
 
 use bramble_base::human::parse::{self, QUOTES};
 
+/// Why a file of variables is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum EnvironmentError {
+    #[error("line {line} does not have the form NAME=VALUE")]
+    Malformed { line: usize },
+    /// Bramble sets this variable itself.
+    #[error(
+        "remove {name} from line {line}: give the repository as an argument, and its key with --key-file"
+    )]
+    Reserved { name: String, line: usize },
+}
+
+/// The variables for restic from one file.
 #[derive(Default)]
 pub struct ResticEnvironment {
     pub variables: BTreeMap<String, String>,
@@ -13,18 +31,23 @@ pub struct ResticEnvironment {
 
 impl ResticEnvironment {
     /// Parses lines of the form `NAME=VALUE`.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, EnvironmentError> {
         let mut environment = Self::default();
         for (number, line) in parse::content_lines(text) {
             let (name, value) = line.split_once('=').unwrap_or_default();
-            let Some(name) = variable_name(name).filter(|_| !value.contains('\0')) else {
-                return Err(format!("line {number} does not have the form NAME=VALUE"));
+            let name = match variable_name(name) {
+                Some(name) if !value.contains('\0') => name,
+                _ => return Err(EnvironmentError::Malformed { line: number }),
+            };
+            if name.starts_with("RESTIC_REPOSITORY") || name.starts_with("RESTIC_PASSWORD") {
+                return Err(EnvironmentError::Reserved { name, line: number });
             };
             if name.starts_with("RESTIC_REPOSITORY") || name.starts_with("RESTIC_PASSWORD") {
                 return Err(format!(
                     "remove {name} from line {number}: give the repository as an argument, and its key with --key-file"
                 ));
             }
+
             let (value, doubt) = secret(value);
             let warning = doubt.map(|doubt| {
                 format!("in line {number}, {doubt}. Quotes around the value show where it ends")
@@ -36,6 +59,7 @@ impl ResticEnvironment {
     }
 }
 
+/// The name before the `=`, without a leading `export`. `None` if it is not valid.
 fn variable_name(text: &str) -> Option<String> {
     let name = match *text.split_whitespace().collect::<Vec<_>>() {
         [export, name] if export.eq_ignore_ascii_case("export") => name,
@@ -55,12 +79,14 @@ fn variable_name(text: &str) -> Option<String> {
     })
 }
 
-/// Returns the value, and how it was read if that is in doubt.
+/// Returns the value after the `=`, and a remark on how it was read if that is in doubt. Without quotes, only
+/// a `#` between blanks, or after a blank at the end, begins a comment.
 fn secret(text: &str) -> (&str, Option<&'static str>) {
     let whole = parse::trim(text);
     if let Some(value) = quoted(whole) {
         return (value, None);
     }
+
     let mut doubt = whole
         .starts_with(QUOTES)
         .then_some("the quote is a part of the value");
@@ -78,6 +104,7 @@ fn secret(text: &str) -> (&str, Option<&'static str>) {
 /// The text between two quotes, if at most a comment follows.
 fn quoted(text: &str) -> Option<&str> {
     let (opening, rest) = (text.chars().next()?, text.strip_prefix(QUOTES)?);
+    // Typographic quotes open and close with different characters.
     let closes = |c: char| c == opening || (!opening.is_ascii() && !c.is_ascii() && QUOTES.contains(&c));
     rest.match_indices(closes).find_map(|(at, quote)| {
         let after = &rest[at + quote.len()..];
@@ -86,7 +113,8 @@ fn quoted(text: &str) -> Option<&str> {
     })
 }
 
-/// As for restic, the whole file is the key. A repository can have a key that looks like a comment, so none is removed.
+/// Warns if a key file seems to have a comment, quotes or a second line. As for restic, the whole file is the
+/// key. Nothing is removed, because a repository can have a key that looks like a comment.
 #[must_use]
 pub fn key_warning(text: &str) -> Option<String> {
     let mut lines = (1..)
@@ -129,7 +157,7 @@ mod tests {
             assert_eq!(read.variables["http_proxy"], "p");
         }
         for wrong in ["secret", "a b=secret", "RESTIC_PASSWORD=secret"] {
-            let error = ResticEnvironment::parse(wrong).err().unwrap();
+            let error = ResticEnvironment::parse(wrong).err().unwrap().to_string();
             assert!(error.contains("line 1") && !error.contains("secret"));
         }
     }

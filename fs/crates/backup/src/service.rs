@@ -1,4 +1,13 @@
-//! Keeps the shared records of backups, and answers calls about them.
+//! The daemon's side of backups: it keeps their two records, and answers calls about them.
+//!
+//! The *settings* say where and when to save. The *results* have the run that is under way, and what earlier
+//! runs have achieved. Both are shared records: JSON values in the replicated state, with a version. A write
+//! succeeds only if the version is still the one that was read, so nodes that change a record at the same
+//! time never lose each other's changes.
+//!
+//! The callers are the administrator's commands, the worker process that runs restic, the scheduler and
+//! `status`. Nothing here touches the mount or the repository, because the daemon must never wait for its own
+//! mount.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -43,13 +52,15 @@ impl BackupService {
         Ok(volumes)
     }
 
+    /// The names of those volumes, and [`OUTSIDE_NAME`] if there are files outside of volumes.
     pub(super) fn names_to_save(&self) -> Result<Vec<String>, WireError> {
         let has_outside = !self.outside(&self.settings()?.value)?.is_empty();
         let names = self.volumes()?.into_iter().map(|volume| volume.name);
         Ok(names.chain(has_outside.then(|| OUTSIDE_NAME.into())).collect())
     }
 
-    /// Commits a change of the newest results. `change` also gets the time.
+    /// Applies `change` to the newest results, and commits them. `change` also gets the time, and runs again
+    /// if another node has written first. Returns what its last call has returned.
     pub(super) async fn update<T>(
         &self,
         change: impl Fn(&mut BackupResults, i64) -> T,
@@ -66,6 +77,7 @@ impl BackupService {
         }
     }
 
+    /// Carries out a call, and returns the state after it.
     pub async fn answer(&self, call: BackupCall) -> Result<BackupOverview, WireError> {
         self.records.refresh().await?;
         match call {
@@ -89,23 +101,32 @@ impl BackupService {
                     .await??;
             }
         }
+
         self.records.refresh().await?;
         self.overview()
     }
 
+    /// Stores new settings. Switching backups on or off ends the run that is under way. Another repository
+    /// also drops the results of all volumes.
     async fn configure(&self, new: BackupSettings) -> Result<(), WireError> {
         let mut settings = self.settings()?;
-        let (old, was_on) = (&settings.value, settings.value.is_on);
+        let old = &settings.value;
+        let was_on = old.is_on;
         let is_other = !old.has_repository_of(&new) || new.repositories_created > old.repositories_created;
         if is_other || was_on != new.is_on {
             // This write comes first: the results of the old repository must never count for the new one.
             let reset = self.update(|results, now_s| {
                 *results = BackupResults {
+                    // The numbers of runs go on, so that no old claim becomes valid again.
                     runs: results.runs,
                     since_s: now_s,
                     nightly_at_s: now_s,
                     last_node: self.node.clone(),
-                    check_error: results.check_error.take().filter(|_| !is_other),
+                    check_error: if is_other {
+                        None
+                    } else {
+                        results.check_error.take()
+                    },
                     volumes: if is_other {
                         Default::default()
                     } else {
@@ -116,10 +137,12 @@ impl BackupService {
             });
             reset.await?;
         }
+
         settings.value = new;
         self.records.commit(&mut settings).await
     }
 
+    /// Opens a run for a command. The schedulers of the nodes then claim it.
     async fn request(&self, task: BackupTask) -> Result<(), WireError> {
         if !self.settings()?.value.is_on {
             return refuse("backups are off: `bramble backup to REPOSITORY` switches them on");
@@ -136,6 +159,7 @@ impl BackupService {
             }
             _ => {}
         }
+
         let opened = self.update(|results, now_s| {
             let is_idle = results.run.is_none();
             if is_idle {
@@ -149,6 +173,7 @@ impl BackupService {
         Ok(())
     }
 
+    /// The first few absolute paths with files that belong to no volume.
     fn outside(&self, settings: &BackupSettings) -> Result<Vec<String>, WireError> {
         let reader = self.meta.reader();
         let paths = outside::find(&reader, &reader.volumes()?, &settings.ignored)?;
@@ -187,13 +212,16 @@ impl BackupService {
         if !settings.is_on {
             return Ok(BackupsStatus::default());
         }
+
         let mut results = self.results()?.value;
         let outside = self.outside(&settings)?;
+        // A run was opened with the files outside of volumes, but no run has ever reported on them.
         let is_left_out = results.run.is_none()
             && results
                 .volumes
                 .get(OUTSIDE_NAME)
                 .is_some_and(|result| result.run == 0);
+
         let mut status_of = |name: String, created_at_s| {
             let result = results.volumes.remove(&name).unwrap_or_default();
             VolumeBackupStatus {
@@ -210,7 +238,8 @@ impl BackupService {
             .into_iter()
             .map(|volume| status_of(volume.name, volume.created.sec))
             .collect();
-        // Files that the last night has not seen are newer than that night.
+        // These files have no time of creation. If the last nightly run has not saved them, they are newer
+        // than that run, so its start stands for that time.
         let outside_backup =
             (!outside.is_empty()).then(|| status_of(OUTSIDE_NAME.into(), results.nightly_at_s));
         results

@@ -1,4 +1,5 @@
-//! The state of the backups in `status --json`. Fields may be added but never changed.
+//! The state of the backups in `status --json`. `BackupService::status` fills it, and the crate `status`
+//! judges it. Scripts read these fields, so they may be added but never changed.
 
 use serde::{Deserialize, Serialize};
 
@@ -34,15 +35,19 @@ impl BackupsStatus {
     }
 }
 
+/// The backups of one volume, or of the files outside of volumes under the name `/`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeBackupStatus {
     pub name: String,
+    /// When the volume was created. For the files outside of volumes, the start of the last nightly run.
     pub created_at_s: i64,
     /// The last complete backup has the files of this moment.
     pub saved_at_s: Option<i64>,
     /// When a trial restore last returned every byte.
     pub proven_at_s: Option<i64>,
+    /// Why its last save has failed.
     pub save_error: Option<String>,
+    /// Why its last trial restore, which compares a new backup with the files, has failed.
     pub trial_error: Option<String>,
 }

@@ -1,4 +1,14 @@
-//! Starts the process that does a run.
+//! Starts the *worker*: the process that does a backup run, with restic as its child.
+//!
+//! A backup reads the mount, and the daemon must never wait for its own mount. So the daemon starts its own
+//! binary again, as `bramble backup-worker`. The worker reports its results through the daemon's socket. This
+//! module only learns why it has ended.
+//!
+//! - The worker does not outlive its daemon. Its standard input is a pipe from the daemon, and it stops when
+//!   that closes.
+//! - It has its own process group, so that restic can be ended with it.
+//! - Under systemd, it gets its own *scope* (a control group) with a memory limit, and at night the lowest
+//!   weights for the processor and the devices.
 
 use std::io;
 use std::path::Path;
@@ -10,11 +20,13 @@ use tokio::process::{Child, Command};
 
 use super::results::RunClaim;
 
-/// For the worker itself, ssh or rclone, the packs on their way, and the page cache.
+/// What the scope may use beyond restic's limit: for the worker itself, ssh or rclone, the packs on their
+/// way, and the page cache.
 const EXTRA_BYTES: u64 = 150 << 20;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WorkerLimits {
+    /// Nobody waits for the run, so it gets the lowest weights.
     pub(super) is_idle: bool,
     pub(super) restic_bytes_max: u64,
 }
@@ -24,6 +36,7 @@ pub(super) struct WorkerLimits {
 pub(super) async fn run(store: &Path, claim: RunClaim, limits: WorkerLimits) -> io::Result<String> {
     let mut command = if can_make_scope(limits).await {
         let mut command = in_scope(limits);
+        // For systemd-run, `/proc/self/exe` would be its own binary.
         command.arg(format!("/proc/{}/exe", std::process::id()));
         command
     } else {
@@ -37,8 +50,11 @@ pub(super) async fn run(store: &Path, claim: RunClaim, limits: WorkerLimits) -> 
         &claim.start.to_string(),
     ]);
     command.stdin(Stdio::piped()).stderr(Stdio::piped());
+
     let mut child = spawn(command).await?;
-    let (_lifeline, group) = (child.stdin.take(), child.id());
+    // Keep the pipe open here. Waiting for the child would close it, and so stop the worker.
+    let _lifeline = child.stdin.take();
+    let group = child.id();
     let output = child.wait_with_output().await?;
     if output.status.code().is_none() {
         // A worker that was killed has left restic behind.
@@ -47,6 +63,7 @@ pub(super) async fn run(store: &Path, claim: RunClaim, limits: WorkerLimits) -> 
         }
         return Ok(format!("the worker ended with {}", output.status));
     }
+
     let words = String::from_utf8_lossy(&output.stderr);
     Ok(words.trim().trim_start_matches("bramble: ").to_owned())
 }
@@ -66,6 +83,7 @@ fn in_scope(limits: WorkerLimits) -> Command {
     command
 }
 
+/// Whether the daemon runs under systemd, and a test with `true` gets a scope.
 async fn can_make_scope(limits: WorkerLimits) -> bool {
     // systemd gives this variable to each service.
     if std::env::var_os("INVOCATION_ID").is_none() {
@@ -79,11 +97,13 @@ async fn can_make_scope(limits: WorkerLimits) -> bool {
     child.wait().await.is_ok_and(|status| status.success())
 }
 
+/// Starts a process in a new process group. Without `NOTIFY_SOCKET`, it cannot speak for the daemon to
+/// systemd.
 async fn spawn(mut command: Command) -> io::Result<Child> {
     command
         .stdout(Stdio::null())
         .process_group(0)
         .env_remove("NOTIFY_SOCKET");
-    // Starting a binary waits for the device that holds it.
+    // Starting a binary waits for the device that holds it, which must not stall a thread of the runtime.
     tokio::task::spawn_blocking(move || command.spawn()).await?
 }

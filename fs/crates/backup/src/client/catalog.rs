@@ -1,7 +1,24 @@
-//! Which backups a repository has.
+//! Turns restic's list of snapshots into the backups that a repository has.
 //!
-//! A backup is two snapshots of restic: the files, and then their description. restic also keeps a snapshot of which it
-//! could not read all files, so only the description says that a backup is complete.
+//! restic also keeps a snapshot of which it could not read all files. So a backup is two snapshots of restic:
+//! first the files, and after a success a small *description*. Only the description says that the backup is
+//! complete. The tags tell them apart:
+//!
+//! | snapshot | tags |
+//! |---|---|
+//! | files | `volume:NAME`. The files outside of volumes have the name `/`. |
+//! | description | `describes:ID`, `files:N`, `bytes:N`, `sequence:N`, `run:manual` or `run:nightly`, `cluster:ID` |
+//!
+//! `restic copy` and `restic tag` give a snapshot a new id, so `describes:ID` can also match its field
+//! `original`.
+//!
+//! A wall clock can be wrong, so backups are ordered by their *position* and not by their date. Each run
+//! writes a `sequence` that is one more than the highest position in the repository. The position of a backup
+//! is the larger of that number and its time in milliseconds, so that the backups of early releases, which
+//! lack the tag, fit into the same order.
+//!
+//! A deletion needs evidence. A snapshot without a description can be a whole backup whose description is
+//! lost. So it is offered for deletion only if the cluster has recorded that its save failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,6 +66,7 @@ impl ResticSnapshot {
         tags.find_map(|tag| tag.strip_prefix(name)?.strip_prefix(':'))
     }
 
+    /// Whether it has a tag that Bramble has not written.
     fn has_other_tag(&self) -> bool {
         let is_own = |tag: &String| {
             tag.split_once(':')
@@ -64,17 +82,18 @@ pub struct StoredBackup {
     pub volume: String,
     /// restic's snapshot of the files.
     pub id: String,
-    /// Empty if the backup may be incomplete.
+    /// restic's snapshot of the description. Empty if there is none, so that the backup may be incomplete.
     pub(super) description_id: String,
     /// The cluster that has saved it. Older versions do not record it.
     pub(super) cluster: Option<String>,
     pub time: Timestamp,
     pub files: u64,
     pub bytes: u64,
-    /// Grows with each run, whatever the clocks say. It is at least the time in milliseconds, so that the backups of
-    /// older versions, which have only a time, fit into the same order.
+    /// The position: the larger of the tag `sequence` and the time in milliseconds. It grows with each run,
+    /// whatever the clocks say.
     sequence: u64,
-    /// The tag behind `sequence`. The backups that one worker has saved in one run share it, and are of one moment.
+    /// The tag `sequence` itself, or 0. The backups that one worker has saved in one run share it, and are of
+    /// one moment.
     run_tag: u64,
     is_manual: bool,
     /// The administrator has given the backup a tag. It never expires.
@@ -153,18 +172,21 @@ pub struct BackupCatalog {
     pub volumes: BTreeMap<String, Vec<StoredBackup>>,
     /// Snapshots of files without a description, the newest first.
     pub(super) incomplete: Vec<StoredBackup>,
-    /// Descriptions whose files are gone, and which no backup of their volume follows.
+    /// The last description of each volume, if the snapshot of its files is gone.
     lost: Vec<StoredBackup>,
     /// The ids of the snapshots that restic cannot read.
     pub(super) unreadable: Vec<String>,
 }
 
 impl BackupCatalog {
+    /// Pairs the snapshots with their descriptions. Snapshots without Bramble's tags are ignored.
     pub(super) fn of(snapshots: &[ResticSnapshot]) -> Self {
+        // Ids are compared by their first eight digits, because a tag can have the short form.
         let descriptions: BTreeMap<_, _> = snapshots
             .iter()
             .filter_map(|snapshot| Some((short(snapshot.tag("describes")?), snapshot)))
             .collect();
+
         let mut catalog = Self::default();
         for snapshot in snapshots {
             let volume = snapshot
@@ -186,12 +208,15 @@ impl BackupCatalog {
                 ));
             }
         }
+
         for backups in catalog.volumes.values_mut() {
             backups.sort_by_key(|backup| std::cmp::Reverse(backup.position()));
         }
         catalog
             .incomplete
             .sort_by_key(|backup| std::cmp::Reverse(backup.time));
+
+        // Find the last description of each volume. If no backup has it, the last backup is lost.
         let described = descriptions.values().filter_map(|own| {
             let volume = described_name(own.paths.as_ref()?.first()?)?;
             Some(StoredBackup::of(volume, parse_rfc3339(&own.time)?, own, own))
@@ -211,7 +236,8 @@ impl BackupCatalog {
         catalog
     }
 
-    /// Can take a backup that lacks its description.
+    /// The backup of a volume that fits `wanted` best. As a last resort, that can be one without a
+    /// description.
     #[must_use]
     pub fn best(&self, volume: &str, wanted: &WantedMoment) -> Option<&StoredBackup> {
         let complete = self.volumes.get(volume).into_iter().flatten();
@@ -233,7 +259,7 @@ impl BackupCatalog {
         runs.find_map(|first| volumes.iter().map(|name| self.twin_of(first, name)).collect())
     }
 
-    /// The backup of `volume` from the same run.
+    /// The backup of `volume` from the same run as `backup`.
     pub(super) fn twin_of(&self, backup: &StoredBackup, volume: &str) -> Option<&StoredBackup> {
         let is_twin = |other: &&StoredBackup| {
             *other == backup
@@ -256,7 +282,8 @@ impl BackupCatalog {
         format!("sequence:{},run:{run}", last.saturating_add(1))
     }
 
-    /// The ids of the snapshots of a volume's backups that can go.
+    /// The ids of the snapshots that `retention` lets go, among the complete backups of a volume: both the
+    /// files and the descriptions. Backups that the administrator has tagged stay, and do not count.
     pub(super) fn expired(&self, volume: &str, retention: &BackupRetention) -> BTreeSet<&str> {
         let backups = self.volumes.get(volume).into_iter().flatten();
         let (mut kept, counted): (Vec<_>, Vec<_>) = backups.partition(|backup| backup.is_pinned);
@@ -264,6 +291,7 @@ impl BackupCatalog {
             time_s: backup.time.sec,
             is_manual: backup.is_manual,
         });
+
         let mut expired = BTreeSet::new();
         for (&backup, stays) in counted
             .iter()
@@ -279,15 +307,16 @@ impl BackupCatalog {
             expired.is_empty() || !kept.is_empty(),
             "all backups of {volume} would be deleted"
         );
-        // After `restic rewrite`, two backups can share one description.
+
+        // After `restic rewrite`, two backups can share one description. It stays while either of them does.
         for backup in kept {
             expired.remove(backup.description_id.as_str());
         }
         expired
     }
 
-    /// The ids of a volume's snapshots that the saves in `failed` have left. Any other snapshot without a description can
-    /// be a whole backup whose description is lost.
+    /// The ids of a volume's snapshots that failed saves have left. `failed` is the cluster's list of those.
+    /// Any other snapshot without a description can be a whole backup whose description is lost.
     pub(super) fn left_by(&self, volume: &str, failed: &[String]) -> Vec<&str> {
         let has_failed = |id: &str| failed.iter().any(|failed| short(failed) == short(id));
         let left = self

@@ -1,4 +1,10 @@
-//! The facts that a new cluster needs besides the files. Fields may be added but never changed.
+//! The *description* of a backup: the facts that a new cluster needs besides the files.
+//!
+//! After restic has saved a volume's files, the worker saves this as the file `VOLUME.json`, in a second,
+//! small snapshot. That also marks the backup as complete. It has the volume's options and labels, the names
+//! of all volumes, the snapshot schedules, and the settings for backups without their secrets.
+//!
+//! Repositories outlive releases. So fields may be added, but never changed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,6 +17,7 @@ use crate::calls::VolumeDefinition;
 use crate::outside::OUTSIDE_NAME;
 use crate::settings::BackupPolicy;
 
+/// The files outside of volumes are saved under the name `/`, which cannot be a file's name.
 const OUTSIDE_STEM: &str = "_outside";
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -21,14 +28,17 @@ pub(super) struct BackupDescription {
     pub(super) cluster_volumes: Vec<String>,
     /// The shared record of the snapshot schedules.
     pub(super) schedules_base64: String,
-    /// Older versions write none of the fields from here on.
+    /// The settings for backups. Older versions write none of the fields from here on.
     pub(super) policy: Option<BackupPolicy>,
-    /// Makes each description unique. restic stores equal files once, so one bad byte would damage all of them.
+    /// The id of restic's snapshot of the files. It makes each description unique: restic stores equal files
+    /// once, so one bad byte would otherwise damage all equal descriptions.
     pub(super) files_id: String,
     /// Whether the cluster had files outside of volumes.
     pub(super) has_outside: Option<bool>,
     /// The directories above the volume, relative to the mount point. The mount point itself has the empty path.
     pub(super) parents: BTreeMap<PathBuf, SavedAttributes>,
+    /// The files with the largest holes. restic 0.14 would restore holes as zeros, so a restore fetches these
+    /// files itself.
     pub(super) sparse_files: Vec<SparseFile>,
 }
 
@@ -40,7 +50,8 @@ pub(super) struct SparseFile {
     pub(super) attributes: SavedAttributes,
 }
 
-/// Repositories keep this form, so it never changes.
+/// The attributes of a file or directory that restic does not restore. Repositories keep this form, so it
+/// never changes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct SavedAttributes {
     uid: u32,
@@ -96,7 +107,7 @@ impl BackupDescription {
     }
 }
 
-/// The only file in the snapshot of a description.
+/// The path of the only file in the snapshot of a description.
 pub(super) fn description_path(volume: &str) -> String {
     format!(
         "/{}.json",

@@ -1,4 +1,9 @@
 //! Finds the cause of a failure in restic's error output.
+//!
+//! restic can print thousands of lines, mixed with those of ssh, and their words differ between its versions.
+//! The administrator needs one sentence. So [`ErrorLines`] gets each line while restic runs, and keeps only
+//! the first error, the first fatal one and the last line of ssh. It also recognises two failures that restic
+//! would retry for minutes, so that the caller can end restic at once.
 
 use std::process::ExitStatus;
 
@@ -12,11 +17,13 @@ const FULL_ERRORS: [&str; 2] = ["no space left on device", "Write: sftp: \"Failu
 
 #[derive(Default)]
 pub(super) struct ErrorLines {
+    /// The first line that is of no other kind. It often has the cause of the fatal error.
     first: String,
+    /// The first error with which restic has given up.
     fatal: String,
-    /// The last line of ssh. It can be a login banner, so each other line counts more.
+    /// The last line of ssh. It can be a login banner, so it is shown only if `first` is empty.
     ssh: String,
-    /// restic would repeat such a write for minutes.
+    /// The repository has no space. restic would repeat such a write for minutes.
     is_full: bool,
     /// restic 0.18 would ask for the S3 bucket for minutes.
     lacks_bucket: bool,
@@ -32,16 +39,17 @@ impl ErrorLines {
             // Bramble has sent that signal, so it is no cause.
             return;
         }
+
         self.lacks_bucket |= line.contains("The specified bucket does not exist");
         let lock = line.find("repository is already locked").map(|at| &line[at..]);
         if FULL_ERRORS.iter().any(|words| line.contains(words)) && !self.is_full {
-            // During a restore, the target is full.
-            (self.is_full, self.first) = (!line.starts_with(super::missing::ERROR_MARK), line);
+            // If the line is an error of a restore, the target is full, and not the repository.
+            self.is_full = !line.starts_with(super::missing::ERROR_MARK);
+            self.first = line;
         } else if line.starts_with("subprocess ") {
             self.ssh = line;
-        } else if let Some(fatal) = lock
-            .or(line.strip_prefix("Fatal: "))
-            .filter(|_| self.fatal.is_empty())
+        } else if self.fatal.is_empty()
+            && let Some(fatal) = lock.or(line.strip_prefix("Fatal: "))
         {
             self.fatal = fatal.to_owned();
         } else if self.first.is_empty() && self.fatal.is_empty() {
@@ -51,13 +59,16 @@ impl ErrorLines {
 
     /// Returns the error variant if restic has reported a failure that no retry can fix.
     pub(super) fn lasting_error(&self) -> Option<fn(String) -> BackupError> {
-        match (self.is_full, self.lacks_bucket) {
-            (true, _) => Some(BackupError::Restic),
-            (_, true) => Some(BackupError::NoRepository),
-            _ => None,
+        if self.is_full {
+            Some(BackupError::Restic)
+        } else if self.lacks_bucket {
+            Some(BackupError::NoRepository)
+        } else {
+            None
         }
     }
 
+    /// The cause in one line. Empty if restic has said nothing.
     pub(super) fn text(&self) -> String {
         let first = if self.first.is_empty() {
             &self.ssh
@@ -76,7 +87,8 @@ impl ErrorLines {
         text
     }
 
-    /// restic has the codes from 10 on since version 0.17.
+    /// Classifies the end of a restic that has failed with these `words`. The exit codes from 10 on exist
+    /// since version 0.17. Older versions are recognised by their words.
     pub(super) fn failure(status: ExitStatus, mut words: String) -> BackupError {
         if words.is_empty() {
             words = format!("it ended with {status}");
@@ -98,7 +110,8 @@ impl ErrorLines {
     }
 }
 
-/// Translates an error of a command with `--json`.
+/// Turns an error line of a command with `--json` into the form that it has without that option. `None` if
+/// the line is no such error.
 fn plain_text(line: &str) -> Option<String> {
     let json: Value = serde_json::from_str(line).ok()?;
     if json["message_type"] == "exit_error" {

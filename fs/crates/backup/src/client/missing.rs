@@ -1,4 +1,14 @@
-//! The paths of a backup that have not come back yet.
+//! [`PathSet`]: a set of paths in a backup, above all those that a restore has not got back yet.
+//!
+//! A restore that fails for some files is repeated for only those. So this module converts such a set in
+//! three ways:
+//!
+//! - from restic's error output, which is the only record of the damaged files;
+//! - to patterns for restic's `--include`;
+//! - to and from the lines of a file, so that a later command can continue.
+//!
+//! restic's errors are free text, and a name can contain colons and newlines. In doubt, the set is too large:
+//! that costs another download, while one that is too small would pass a damaged file as whole.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -11,9 +21,11 @@ use super::restic::literal_pattern;
 
 /// `restic restore` begins each error with these words. A path, a colon and the cause follow.
 pub(super) const ERROR_MARK: &str = "ignoring error for /";
+/// Further lines of one error are dropped after this size.
 const ERROR_BYTES_MAX: usize = 32 << 10;
+/// With more errors, the whole restore counts as failed.
 const PATHS_MAX: usize = 1_000_000;
-/// restic compares each file with each pattern.
+/// restic compares each file with each pattern, so their number must be small.
 const PATTERNS_MAX: usize = 256;
 const PATTERN_BYTES_MAX: usize = 1024;
 
@@ -26,15 +38,18 @@ impl PathSet {
         Self([PathBuf::new()].into())
     }
 
+    /// Whether the set has `path`, or a directory above it.
     pub(super) fn covers(&self, path: &Path) -> bool {
         path.ancestors().any(|above| self.0.contains(above))
     }
 
+    /// Whether the set has `path`, or a path below it. In the sorted set, those directly follow `path`.
     pub(super) fn has_within(&self, path: &Path) -> bool {
         let mut later = self.0.range::<Path, _>((Bound::Included(path), Bound::Unbounded));
         later.next().is_some_and(|next| next.starts_with(path))
     }
 
+    /// What both sets cover.
     pub(super) fn intersection(&self, other: &Self) -> Self {
         Self(
             self.0
@@ -45,7 +60,8 @@ impl PathSet {
         )
     }
 
-    /// Patterns that match at least these paths. Many paths share the patterns of their beginnings.
+    /// Patterns that match at least these paths. If there are too many, all paths are cut to the longest
+    /// length at which few enough different beginnings are left, and a `*` stands for the rest.
     pub(super) fn patterns(&self) -> Vec<OsString> {
         let beginnings = |len: usize| {
             let mut found = BTreeSet::new();
@@ -69,7 +85,7 @@ impl PathSet {
             .collect()
     }
 
-    /// One path a line. A name can contain a newline, but no NUL.
+    /// One path a line. A name can contain a newline but no NUL, so a NUL stands for each newline in a name.
     pub(super) fn to_lines(&self) -> Vec<u8> {
         self.0
             .iter()
@@ -88,10 +104,13 @@ impl PathSet {
         )
     }
 
-    /// Reads the error output of a restore to `target`. `None` means that restic has not reached its end, so any file can be
-    /// incomplete.
+    /// The paths that the error output of a restore to `target` names. `None` means that restic has not
+    /// reached its end, so any file can be incomplete.
+    ///
+    /// An error is `PATH: CAUSE`, and both parts can contain a colon. But either the file exists in `target`,
+    /// or one of its errors repeats the path. So the output is read twice.
     pub(super) fn from_errors(errors: &mut (impl BufRead + Seek), target: &Path) -> io::Result<Option<Self>> {
-        // A path can contain a colon too. But either the file exists, or one of its errors repeats the path.
+        // First pass: the paths that their errors repeat.
         let mut failed = BTreeSet::new();
         for_each_error(errors, |error| {
             let is_repeated = |path: &&Path| {
@@ -116,6 +135,9 @@ impl PathSet {
             }
             false
         };
+
+        // Second pass: for each error, the longest possible path that is known or exists, or else the
+        // shortest. An error without any path adds the root, and so everything.
         let has_ended = for_each_error(errors, |error| {
             let known = possible_paths(error).rfind(|path| failed.contains(*path) || exists(path));
             failed.insert(
@@ -139,21 +161,27 @@ fn path_of(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
-/// The shortest comes first.
+/// Each beginning of `error` that ends before a colon and a blank. The shortest comes first.
 fn possible_paths(error: &[u8]) -> impl DoubleEndedIterator<Item = &Path> {
     (0..error.len())
         .filter(|at| error[*at..].starts_with(b": "))
         .map(|at| path_of(&error[..at]))
 }
 
-/// Returns whether the output has all errors that restic has counted at its end.
+/// Visits each error without its [`ERROR_MARK`]. An error can have several lines. Returns whether the output
+/// has all errors that restic has counted at its end.
 fn for_each_error(errors: &mut (impl BufRead + Seek), mut visit: impl FnMut(&[u8])) -> io::Result<bool> {
     errors.rewind()?;
-    let (mut error, mut seen, mut counted) = (None::<Vec<u8>>, 0, None::<usize>);
+    let mut error: Option<Vec<u8>> = None;
+    let mut seen = 0;
+    let mut counted: Option<usize> = None;
+
     for line in errors.split(b'\n') {
         let line = line?;
         if let Some(rest) = line.strip_prefix(ERROR_MARK.as_bytes()) {
-            error.replace(rest.to_vec()).inspect(|error| visit(error));
+            if let Some(previous) = error.replace(rest.to_vec()) {
+                visit(&previous);
+            }
             seen += 1;
             if seen > PATHS_MAX {
                 return Ok(false);
@@ -168,7 +196,10 @@ fn for_each_error(errors: &mut (impl BufRead + Seek), mut visit: impl FnMut(&[u8
             error.extend(line);
         }
     }
-    error.inspect(|error| visit(error));
+    if let Some(last) = error {
+        visit(&last);
+    }
+
     // restic's threads count without a lock, so its number can be too low.
     Ok(counted.is_some_and(|counted| counted <= seen))
 }

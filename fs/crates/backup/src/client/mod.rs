@@ -1,4 +1,18 @@
-//! The work that touches files or the repository. It blocks, and never runs in the daemon.
+//! The half of backups that touches files or the restic repository. It blocks, and never runs in the daemon.
+//!
+//! Saving runs in a *worker* process that the daemon starts ([`work`]). Restoring runs in the administrator's
+//! command ([`VolumeRestorer`]), because the daemon's sandbox forbids some kinds of files, such as devices.
+//! Both reach their daemon through [`BackupDaemon`].
+//!
+//! Read the files in this order:
+//!
+//! 1. Running restic: `restic`, `error_lines`, `error`, `repository` and `setup`.
+//! 2. What a repository holds: `catalog` and `description`.
+//! 3. Saving: `worker`, then `survey` and `save`, and the trial restore in `trial` and `tar`.
+//! 4. Restoring a volume: `restore`, then `download` with `missing` and `preallocation`, and `swaps`.
+//!    `daemon` and `mounted_tree` are their access to the cluster.
+//! 5. Other restores: `restore_outside` with `plain_parts` for the files outside of volumes, `restore_site`
+//!    for several parts together, `selection` for a whole cluster, and `single_path` for one file.
 
 mod catalog;
 mod daemon;

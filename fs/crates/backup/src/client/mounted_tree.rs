@@ -1,4 +1,8 @@
-//! The mount as an [`OpenTree`]. Paths are absolute here, because restic and messages need them so.
+//! A restore's access to the files of the mount.
+//!
+//! A restore runs as root, in directories that applications can change. A symbolic link or another mount on a
+//! path could lead it to write elsewhere on the machine. [`OpenTree`] follows neither. This wrapper takes
+//! absolute paths, because restic and messages need them so, and names the path in each error.
 
 use std::path::{Path, PathBuf};
 
@@ -11,6 +15,8 @@ use super::error::BackupError;
 
 pub struct MountedTree {
     tree: OpenTree,
+    /// Asks the daemon how much of the free space a restore must leave, so that no snapshot is removed for
+    /// it.
     snapshot_space: SnapshotSpaceRequest,
 }
 
@@ -20,6 +26,7 @@ impl MountedTree {
         Ok(Self { tree, snapshot_space })
     }
 
+    /// The check that stops a download before it fills the cluster.
     pub(super) fn free_space_guard(&self) -> FreeSpaceGuard<'_> {
         FreeSpaceGuard {
             tree: &self.tree,
@@ -27,14 +34,17 @@ impl MountedTree {
         }
     }
 
-    /// A path outside of the mount stays absolute, and the tree refuses it.
+    /// `path` relative to the mount point. A path outside of the mount stays absolute, and the tree refuses
+    /// it.
     pub(super) fn relative<'a>(&self, path: &'a Path) -> &'a Path {
         path.strip_prefix(&self.tree.name).unwrap_or(path)
     }
 
-    /// Fails if `path` does not lead to a place in this filesystem.
+    /// Fails, with advice, if `path` or a directory above it is a symbolic link or another mount. Missing
+    /// directories are fine.
     pub(super) fn check_way(&self, path: &Path) -> Result<(), BackupError> {
-        for above in Vec::from_iter(self.relative(path).ancestors()).into_iter().rev() {
+        let ancestors: Vec<&Path> = self.relative(path).ancestors().collect();
+        for above in ancestors.into_iter().rev() {
             let what = match self.tree.kind(above) {
                 Ok(FileType::Symlink) => "a symbolic link",
                 Err(Errno::XDEV) => "a mount point",
@@ -79,7 +89,8 @@ impl MountedTree {
             .map_err(BackupError::at(path))
     }
 
-    /// Docker creates a directory in place of the missing source of a bind mount.
+    /// Removes an empty directory, and ignores all errors. Docker creates such a directory in place of the
+    /// missing source of a bind mount, where it would be in a restore's way.
     pub(super) fn remove_if_empty(&self, path: &Path) {
         let _ = self.tree.remove(self.relative(path), AtFlags::REMOVEDIR);
     }

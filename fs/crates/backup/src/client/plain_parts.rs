@@ -1,7 +1,17 @@
-//! Divides the files outside of volumes into the parts of a restore, and has the daemon replace them.
+//! Divides the files outside of volumes ("plain" files) into the parts of a restore, and has the daemon
+//! replace them.
 //!
-//! Each name at the top of the mount is one part. But the daemon cannot replace a directory that contains a volume, a quota or a
-//! path that must stay. The entries of such a *divided* directory are parts themselves.
+//! A *part* is a directory or a file that the daemon replaces as a whole, after it has saved the present one
+//! in an undo snapshot. Each name at the top of the mount is one part. But the daemon cannot replace a
+//! directory that contains a volume, a quota, or a *skipped* path: one that the restore must leave alone,
+//! such as an ignored path or another mount. The entries of such a *divided* directory are parts themselves.
+//!
+//! The division is made twice: from restic's listing, for the plan that the command prints, and again from
+//! the finished download.
+//!
+//! - Without `--replace`, a name at the top that has files stays.
+//! - A name at the top that the backup lacks always stays.
+//! - A path that restic could not read is not replaced.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,14 +30,16 @@ use super::survey::{has_files, is_present};
 use super::swaps::StagedVolume;
 use crate::outside::OUTSIDE_NAME;
 
-/// The snapshot of the plain files from which the daemon takes the download.
+/// The daemon copies directories only out of snapshots. The download is itself among the plain files, so it
+/// gets a temporary snapshot with this name.
 const SCRATCH_SNAPSHOT: &str = "bramble-restoring";
 
 /// What a restore of all plain files does. The paths are relative to the mount point.
 #[derive(Debug, Default)]
 pub struct PlainParts {
+    /// The parts that get the state of the backup.
     pub replaced: Vec<String>,
-    /// Those of the `replaced` paths that the backup lacks.
+    /// Those of the `replaced` paths that the backup lacks. They lie in a divided directory, and go.
     pub removed: Vec<String>,
     /// The names at the top that the backup lacks. They stay.
     pub newer: Vec<String>,
@@ -38,13 +50,14 @@ pub struct PlainParts {
 }
 
 impl VolumeRestorer<'_> {
-    /// For the plan, before the download.
+    /// The parts according to restic's listing, for the plan before the download.
     pub fn planned_parts(&self, backup: &StoredBackup) -> Result<PlainParts, BackupError> {
         self.plain_parts(&self.skipped(backup)?, |directories| {
             self.repository.entries_of(backup, directories)
         })
     }
 
+    /// The parts according to the finished download. `skipped` has absolute paths.
     pub(super) fn downloaded_parts(
         &self,
         download: &BackupDownload<'_>,
@@ -72,21 +85,25 @@ impl VolumeRestorer<'_> {
         Ok(parts)
     }
 
-    /// `list_saved` returns the entries that the backup has in some directories.
+    /// Compares the mount with the backup. `list_saved` returns the entries that the backup has in some
+    /// directories.
     fn plain_parts(
         &self,
         skipped: &PathSet,
         list_saved: impl FnOnce(&BTreeSet<PathBuf>) -> Result<BTreeSet<PathBuf>, BackupError>,
     ) -> Result<PlainParts, BackupError> {
+        // Find the parts that the mount has now. `open` has the paths that are left to look at.
         let mut parts = PlainParts::default();
         let mut open = self.tree.names(self.mount)?;
         let mut divided = BTreeSet::from([PathBuf::new()]);
         let mut present = BTreeSet::new();
         while let Some(inside) = open.pop() {
             let path = self.mount.join(&inside);
-            let Some(text) = inside.to_str().filter(|_| !skipped.0.contains(&path)) else {
+            if skipped.0.contains(&path) {
                 continue;
-            };
+            }
+            // Requests to the daemon can name only paths in UTF-8.
+            let Some(text) = inside.to_str() else { continue };
             if !self.options.may_replace && !text.contains('/') && has_files(&path, &skipped.0)? {
                 parts.occupied.push(text.into());
             } else if self.tree.is_directory(&path)?
@@ -107,6 +124,7 @@ impl VolumeRestorer<'_> {
             }
             saved => saved?,
         };
+
         for path in present {
             let top = path.split_once('/').map_or(&*path, |(top, _)| top);
             if saved.contains(Path::new(&path)) {
@@ -119,6 +137,8 @@ impl VolumeRestorer<'_> {
                 parts.newer.push(path);
             }
         }
+
+        // Add the parts that only the backup has.
         for path in saved {
             if path.parent().is_some_and(|parent| divided.contains(parent))
                 && let Some(text) = path.to_str().filter(|text| *text != VOLUMES_DIRECTORY)
@@ -132,7 +152,11 @@ impl VolumeRestorer<'_> {
         Ok(parts)
     }
 
-    /// Replaces the `paths`, and takes their versions out of the download.
+    /// Replaces the `paths`, and takes their versions out of the download. The volumes `beside` are swapped
+    /// in the same step.
+    ///
+    /// A part is renamed into its place if it can be. Otherwise the daemon copies its directory from a
+    /// snapshot of the download.
     pub(super) fn replace_parts(
         &self,
         download: &BackupDownload<'_>,
@@ -154,7 +178,9 @@ impl VolumeRestorer<'_> {
                 parts.push(self.tree_part(path, &saved));
                 copied.push(saved);
             } else {
-                // That way, the snapshot for the undo has it, and its applications restart.
+                // The backup lacks this path, or has a file where a directory is now. Replace it with an
+                // empty directory, which is removed below. That way, the undo snapshot has its files, and its
+                // applications restart.
                 self.tree.make_directories(&empty)?;
                 parts.push(self.tree_part(path, &empty));
                 emptied.push(self.mount.join(path));
@@ -171,19 +197,23 @@ impl VolumeRestorer<'_> {
         copied.iter().try_for_each(|saved| remove_tree(saved))
     }
 
-    /// Unlike a copy, a rename keeps the hard links between parts. But it would drop a directory's quota.
+    /// Whether a rename can bring the saved version to `path`. `is_directory` describes the saved version.
+    ///
+    /// Unlike a copy, a rename keeps the hard links between parts. But it cannot replace a directory with
+    /// files, nor a file with a directory, and it would drop a directory's quota.
     fn takes_rename(&self, path: &str, is_directory: bool) -> Result<bool, BackupError> {
         let present = self.mount.join(path);
         if !self.tree.is_directory(&present)? {
             return Ok(!is_directory || !is_present(&present)?);
         }
 
-        // A path below a quota belongs to the directory of that quota.
+        // Ask about any name in the directory: a path below a quota belongs to the directory of that quota.
         let has_quota =
             locate(self.daemon, &format!("{path}/entry"))? == Some(RestoreTarget::Plain(path.into()));
         Ok(!has_quota && self.tree.names(&present)?.is_empty())
     }
 
+    /// The part that replaces `path` with the directory `saved`, as the temporary snapshot shows it.
     fn tree_part(&self, path: &str, saved: &Path) -> RestorePart {
         let source = RestoreSource {
             volume: OUTSIDE_NAME.into(),
@@ -193,6 +223,7 @@ impl VolumeRestorer<'_> {
         RestorePart::Tree(RestoreTarget::Plain(path.into()), source)
     }
 
+    /// Runs `work` while the temporary snapshot exists.
     fn with_scratch_snapshot(
         &self,
         work: impl FnOnce() -> Result<(), BackupError>,

@@ -1,4 +1,16 @@
-//! Runs restic, with limits on its memory and on the time without progress.
+//! Runs one command of restic as a child process, with limits on its memory and on the time without progress.
+//!
+//! restic shares a small machine with applications, and at night nobody watches it. It could use up the
+//! memory, or wait forever for a dead server. Some kernels have no memory controller, so this module measures
+//! restic itself, through `/proc`.
+//!
+//! Each command has three threads. The caller's thread reads restic's output. A second one reads its error
+//! output. A third one watches the process, and ends it if it exceeds a limit, if it reports an error that no
+//! retry can fix, or if the run is stopped.
+//!
+//! - restic gets a fixed environment. Its key is passed there, and not on the command line.
+//! - restic does not outlive the thread that has started it.
+//! - The password in a repository's address is removed from restic's errors.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, BufReader, Read, Seek as _, Write as _};
@@ -22,15 +34,18 @@ use crate::settings::BackupSettings;
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// After SIGINT, restic has this time to remove its lock from the repository.
 pub(super) const END_TIMEOUT: Duration = Duration::from_secs(3);
-/// restic reads and writes a few bytes even while it waits.
+/// Less than this does not count as progress, because restic reads and writes a few bytes even while it
+/// waits.
 const PROGRESS_BYTES_MIN: u64 = 64 << 10;
-/// An error can have three paths.
+/// A longer line of the error output is cut. An error can have three paths.
 const LINE_BYTES_MAX: u64 = 16 << 10;
-/// The other variables of the daemon would let a binary speak for it to systemd.
+/// The only variables of this process that restic inherits. Others of the daemon would let a child speak for
+/// it to systemd.
 const PASSED_VARIABLES: [&str; 5] = ["PATH", "http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE"];
 /// restic writes each pack to a temporary file before it sends the pack. In memory, that does not wear the device.
 const MEMORY_DIRECTORY: &str = "/dev/shm";
 
+/// How to run restic for one repository.
 #[derive(Clone)]
 pub(super) struct ResticBinary {
     pub(super) settings: BackupSettings,
@@ -47,7 +62,8 @@ pub(super) struct ResticObserver<'a> {
     pub(super) on_error: Option<ErrorHandler<'a>>,
     /// Gets the number of bytes that restic has written so far, and its process. An error ends restic.
     pub(super) on_written: Option<WriteHandler<'a>>,
-    /// The size of restic's lines about its progress. It also writes them while it is stuck.
+    /// The size of restic's lines about its progress, which the reader of the output adds up. restic also
+    /// writes them while it is stuck, so they do not count as moved data.
     pub(super) status_bytes: AtomicU64,
 }
 
@@ -71,6 +87,7 @@ impl Drop for PausedRestic {
 }
 
 impl ResticBinary {
+    /// Prepares a command with restic's environment. Start it with `run` or `run_observed`.
     pub(super) fn command(&self, arguments: &[&str]) -> Command {
         let settings = &self.settings;
         let passed = PASSED_VARIABLES
@@ -80,11 +97,14 @@ impl ResticBinary {
         command.args(arguments).current_dir("/").stdin(Stdio::null());
         command.args((!self.uses_cache).then_some("--no-cache"));
         command.env_clear().envs(passed).env("HOME", "/root");
-        // At night, nobody answers a question of ssh. So it must fail in the same way by day.
+
+        // At night, nobody answers a question of ssh. So a question must be a failure by day too, when the
+        // administrator can see it.
         command.envs([("SSH_ASKPASS", "/bin/false"), ("SSH_ASKPASS_REQUIRE", "force")]);
-        // Each thread has its own buffers, and each pack on its way takes memory.
+        // Save memory: each thread has its own buffers, and each pack (restic's unit of upload, here of 8
+        // MiB) is held while it is sent.
         command.envs([("GOMAXPROCS", "1"), ("RESTIC_PACK_SIZE", "8")]);
-        // Go then collects its garbage before the limit is reached.
+        // restic's runtime, Go, then collects its garbage before Bramble's limit is reached.
         command.env("GOMEMLIMIT", (settings.memory_bytes_max / 3 * 2).to_string());
         command.env("RESTIC_CACHE_DIR", &self.cache);
         if rustix::fs::statvfs(MEMORY_DIRECTORY)
@@ -92,11 +112,14 @@ impl ResticBinary {
         {
             command.env("TMPDIR", MEMORY_DIRECTORY);
         }
+
         command.envs(&settings.environment);
         command.env("RESTIC_REPOSITORY", &settings.repository);
         command.env("RESTIC_PASSWORD", &settings.key);
-        // restic ignores the hang-up of a terminal, and would go on without Bramble. After SIGINT, it removes its lock.
-        // A restore has no lock, and may be paused: then only SIGKILL ends it.
+
+        // The signal that restic gets when Bramble ends. restic ignores the hang-up of a terminal, and would
+        // go on alone. After SIGINT, it removes its lock from the repository. A restore has no lock, and may
+        // be paused: then only SIGKILL ends it.
         let signal = if arguments.contains(&"--no-lock") {
             Signal::KILL
         } else {
@@ -119,6 +142,8 @@ impl ResticBinary {
         self.run_observed(command, &ResticObserver::default(), read)
     }
 
+    /// As `run`, and also tells `observer` what happens. Of two errors, it returns the cause: that of `read`
+    /// if restic was ended for it, and otherwise restic's own.
     pub(super) fn run_observed<T>(
         &self,
         mut command: Command,
@@ -127,6 +152,7 @@ impl ResticBinary {
     ) -> Result<T, BackupError> {
         let started = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = started.map_err(|error| match error.kind() {
+            // A missing working directory gives the same error as a missing binary.
             io::ErrorKind::NotFound if command.get_current_dir().is_none_or(Path::exists) => {
                 BackupError::NoRestic
             }
@@ -135,21 +161,27 @@ impl ResticBinary {
         let (Some(output), Some(errors)) = (child.stdout.take(), child.stderr.take()) else {
             return Err(BackupError::Process(io::ErrorKind::BrokenPipe.into()));
         };
-        let (lines, is_unwanted) = (Mutex::new(ErrorLines::default()), AtomicBool::new(false));
+
+        let lines = Mutex::new(ErrorLines::default());
+        // Tells the watching thread that `read` has failed, so that restic's work is of no use.
+        let is_unwanted = AtomicBool::new(false);
         let (answer, was_cut, ended) = std::thread::scope(|scope| {
             scope.spawn(|| collect(errors, &lines, observer));
             let watch = scope.spawn(|| self.watch(&mut child, &lines, &is_unwanted, observer));
             let mut output = BufReader::with_capacity(64 << 10, output);
             let answer = read(&mut output);
-            // If the output has ended too early, restic knows the reason.
+            // If `read` has failed because the output ended too early, restic has failed first, and knows the
+            // reason.
             let was_cut = answer.is_err() && output.fill_buf().is_ok_and(<[u8]>::is_empty);
             is_unwanted.store(answer.is_err() && !was_cut, Ordering::Relaxed);
+            // Drain the pipe, so that restic does not block on it.
             let _ = io::copy(&mut output, &mut io::sink());
             (answer, was_cut, watch.join().unwrap_or(Err(BackupError::Stopped)))
         });
         if answer.is_err() && !was_cut {
             return answer;
         }
+
         let words = self.settings.redact(&lines.lock().text());
         match ended {
             Ok(status) if status.success() => answer,
@@ -175,7 +207,9 @@ impl ResticBinary {
             timeout_s,
             ..
         } = self.settings;
-        let (mut moved_bytes, mut moved_at) = (0, SystemClock.monotonic());
+        // What restic had read and written at its last progress, and when that was.
+        let mut moved_bytes = 0;
+        let mut moved_at = SystemClock.monotonic();
         let error = loop {
             if let Some(status) = child.try_wait().map_err(BackupError::Process)? {
                 return Ok(status);
@@ -187,14 +221,19 @@ impl ResticBinary {
             {
                 break error;
             }
+
             let status_bytes = observer.status_bytes.load(Ordering::Relaxed);
             match process_counters(child, "io", &["rchar:", "wchar:"])
                 .map(|bytes| bytes.saturating_sub(status_bytes))
             {
                 Some(bytes) if bytes < moved_bytes + PROGRESS_BYTES_MIN => {}
-                // A kernel without these counters gives no reason to end restic.
-                bytes => (moved_bytes, moved_at) = (bytes.unwrap_or(0), now),
+                // A kernel without these counters gives no reason to end restic, so `None` counts as progress.
+                bytes => {
+                    moved_bytes = bytes.unwrap_or(0);
+                    moved_at = now;
+                }
             }
+
             let memory_kib = process_counters(child, "status", &["RssAnon:", "VmSwap:"]).unwrap_or(0);
             let lasting_error = lines.lock().lasting_error();
             if self.stop.load(Ordering::Relaxed) || is_unwanted.load(Ordering::Relaxed) {
@@ -214,6 +253,7 @@ impl ResticBinary {
     }
 }
 
+/// Asks restic to end, so that it removes its lock, and kills it if it does not.
 fn end(child: &mut Child) {
     let _ = kill_process(Pid::from_child(child), Signal::INT);
     let deadline = SystemClock.monotonic() + END_TIMEOUT;
@@ -236,8 +276,10 @@ fn process_counters(child: &Child, file: &str, names: &[&str]) -> Option<u64> {
     Some(text.lines().filter_map(value).sum())
 }
 
+/// Reads restic's error output to its end, and gives each line to the observer and to `lines`.
 fn collect(errors: impl Read, lines: &Mutex<ErrorLines>, observer: &ResticObserver<'_>) {
-    let (mut errors, mut line) = (BufReader::new(errors), Vec::new());
+    let mut errors = BufReader::new(errors);
+    let mut line = Vec::new();
     while let Ok(1..) = errors.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
         if line.last() != Some(&b'\n') {
             let _ = errors.skip_until(b'\n');
@@ -259,7 +301,8 @@ pub(super) fn input(bytes: &[u8]) -> io::Result<Stdio> {
     Ok(file.into())
 }
 
-/// The pattern that matches only this absolute path, and all below it.
+/// The pattern for `--include` or `--exclude` that matches only this absolute path, and all below it.
+/// Wildcards in the path are escaped.
 pub(super) fn literal_pattern(path: &[u8]) -> OsString {
     let escaped = |byte: &u8| {
         br"\[]*?"

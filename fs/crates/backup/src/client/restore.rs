@@ -1,7 +1,21 @@
-//! Brings volumes back from the repository.
+//! Brings a volume back from the restic repository, in the administrator's command.
 //!
-//! restic fills a volume of its own, and the daemon restores the real one from a snapshot of that. So no application sees half a volume, and a restore
-//! that fails changes nothing.
+//! restic writes file by file, for up to hours, and can fail. No application must see half a volume. So a
+//! restore has three steps:
+//!
+//! 1. [`VolumeRestorer::stage`]: restic fills the *scratch* volume `restoring-NAME`, which then gets a
+//!    snapshot.
+//! 2. [`VolumeRestorer::swap_parts`]: the daemon replaces or creates the real volume from that snapshot, in
+//!    one log entry.
+//! 3. [`VolumeRestorer::finish`]: the volume gets its limits and labels, and the scratch volume is removed.
+//!    The limits come last, because a saved volume can be over its limit.
+//!
+//! The volume's options come from the backup's *description*, a small second snapshot in the repository.
+//!
+//! - A restore that fails before the swap leaves the volume as it was. Repeating the command continues the
+//!   download.
+//! - A volume with files is replaced only if the administrator has allowed it.
+//! - A damaged description, or a limit that cannot be set, costs a warning and not the files.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
@@ -37,17 +51,21 @@ use crate::outside::OUTSIDE_NAME;
 
 const SCRATCH_PREFIX: &str = "restoring-";
 const SCRATCH_SNAPSHOT: &str = "downloaded";
-/// The daemon gives this advice for a volume in use. A restore has no such option.
+/// The daemon gives this advice for a volume in use. A restore has no such option, so it replaces these
+/// words.
 const FORCE_ADVICE: &str = "add --force";
 const MISSING_SHOWN_MAX: usize = 50;
-/// Each unreadable description can take a minute.
+/// How many other backups are asked for their description if a backup's own is damaged. Each unreadable one
+/// can take a minute.
 const OTHER_DESCRIPTIONS_MAX: usize = 3;
 
 #[derive(Debug, Clone, Copy)]
 pub struct RestoreOptions {
+    /// Whether files that exist may be replaced.
     pub may_replace: bool,
     /// Whether the restore goes on without the files that cannot be read.
     pub accepts_partial: bool,
+    /// Whether the download stops before it fills the cluster.
     pub checks_space: bool,
 }
 
@@ -62,9 +80,17 @@ pub enum RestoreOutcome {
     },
 }
 
+/// Whether a scratch volume is removed even if it is in use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ScratchRemoval {
+    Forced,
+    UnlessInUse,
+}
+
 type SwapCheck<'a> = dyn Fn(&[RestoreTarget]) -> Result<(), BackupError> + Sync + 'a;
 
-/// The caller must make sure that no other restore runs in the cluster.
+/// All that a restore needs. Several files add methods to it. The caller must make sure that no other restore
+/// runs in the cluster.
 pub struct VolumeRestorer<'a> {
     pub daemon: &'a dyn BackupDaemon,
     pub repository: &'a ResticRepository,
@@ -97,7 +123,7 @@ impl VolumeRestorer<'_> {
         Ok(Some("The snapshot schedules are restored."))
     }
 
-    /// Makes the volume `name` from a backup.
+    /// Makes the volume `name` from a backup, with all three steps.
     pub fn restore(&self, backup: &StoredBackup, name: &str) -> Result<RestoreOutcome, BackupError> {
         if name == OUTSIDE_NAME && backup.volume == name {
             return self.restore_outside(backup, &mut []);
@@ -109,7 +135,7 @@ impl VolumeRestorer<'_> {
         self.finish(staged)
     }
 
-    /// Downloads a backup for the volume `name`. `None` if that has files which must stay.
+    /// Downloads a backup for the volume `name`. `None` if that volume has files which must stay.
     pub fn stage(&self, backup: &StoredBackup, name: &str) -> Result<Option<StagedVolume>, BackupError> {
         if !is_volume_name(name) {
             return Err(BackupError::Refused(
@@ -123,11 +149,12 @@ impl VolumeRestorer<'_> {
         {
             return Ok(None);
         }
+
         let mut notes = Vec::new();
         let description = self.describe(backup, &mut notes)?;
         let mut volume = description.volume.clone();
         if volume.name != name {
-            // The directory belongs to the original.
+            // This is a copy under another name. The directory belongs to the original.
             volume
                 .options
                 .retain(|option, _| option != "path" && option != "keep");
@@ -135,12 +162,14 @@ impl VolumeRestorer<'_> {
             volume.labels.remove(CLAIM_LABEL);
             name.clone_into(&mut volume.name);
         }
+        // A volume that exists stays where it is now.
         if let Some(path) = existing.as_ref().and_then(|existing| existing.path.clone()) {
             volume.options.remove("path");
             if path != format!("{VOLUMES_DIRECTORY}/{name}") {
                 volume.options.insert("path".into(), path);
             }
         }
+
         let directory = match volume.options.get("path") {
             Some(path) => self.mount.join(path),
             None => self.mount.join(VOLUMES_DIRECTORY).join(name),
@@ -188,7 +217,8 @@ impl VolumeRestorer<'_> {
         })
     }
 
-    /// Fills a volume of its own with the `wanted` paths of a backup. Returns the name of that volume.
+    /// Fills the scratch volume for `name` with the `wanted` paths of a backup. Returns the name of the
+    /// scratch volume.
     pub(super) fn download(
         &self,
         backup: &StoredBackup,
@@ -200,7 +230,10 @@ impl VolumeRestorer<'_> {
         let scratch = format!("{SCRATCH_PREFIX}{}", snapshots_entry(name));
         let scratch: String = scratch.chars().take(VOLUME_NAME_BYTES_MAX).collect();
         let source = self.mount.join(VOLUMES_DIRECTORY).join(&scratch);
-        // No file of the backup has a name that contains the backup's own id. A download of other paths cannot go on.
+
+        // The download works in a directory that is named after the backup's id. No file of the backup can
+        // have that name, so the files can later move up beside it. A download of only some paths adds their
+        // hash, so that it never continues one of other paths.
         let (directory, wanted_bytes) = if wanted == PathSet::everything() {
             (backup.id.clone(), backup.bytes)
         } else {
@@ -210,6 +243,7 @@ impl VolumeRestorer<'_> {
             (directory, wanted_bytes)
         };
         let unwanted_bytes = backup.bytes.saturating_sub(wanted_bytes);
+
         let download = BackupDownload {
             restorer: self,
             backup,
@@ -220,9 +254,11 @@ impl VolumeRestorer<'_> {
             cleanup: format!("bramble volume rm --with-snapshots {scratch}"),
             directory: source.join(directory),
         };
+        // With a list of missing paths, an earlier command has begun this download, and it goes on.
         if !is_present(&download.list())? {
             self.create_scratch(&scratch, &source)?;
         }
+
         self.fetch(&download, notes)?;
         let missing = download.recorded_missing()?.unwrap_or_default();
         if let Some(part) = download.wanted.0.iter().find(|part| missing.covers(part)) {
@@ -238,7 +274,7 @@ impl VolumeRestorer<'_> {
         Ok(scratch)
     }
 
-    /// Makes a download the source of a restore.
+    /// Takes a snapshot of the scratch volume, because the daemon restores only from snapshots.
     pub(super) fn seal(&self, scratch: &str) -> Result<RestoreSource, BackupError> {
         let request = VolumeSnapshot {
             volumes: vec![scratch.into()],
@@ -253,9 +289,9 @@ impl VolumeRestorer<'_> {
         })
     }
 
-    /// Returns a note if that fails.
+    /// Removes the scratch volume after a restore. Returns a note if that fails.
     pub(super) fn clean_up(&self, scratch: &str) -> Option<String> {
-        let error = self.remove_scratch(scratch, true).err()?;
+        let error = self.remove_scratch(scratch, ScratchRemoval::Forced).err()?;
         Some(format!(
             "`bramble volume ls` shows what the restore could not remove: {error}."
         ))
@@ -275,16 +311,18 @@ impl VolumeRestorer<'_> {
             .is_some_and(|path| is_empty_directory(&self.mount.join(path)))
     }
 
-    fn remove_scratch(&self, scratch: &str, force: bool) -> Result<(), BackupError> {
+    /// Removes the scratch volume with its snapshots, except for those that a person has named.
+    fn remove_scratch(&self, scratch: &str, removal: ScratchRemoval) -> Result<(), BackupError> {
         let request = VolumeRemove {
             name: scratch.to_owned(),
             snapshot: String::new(),
             keep: Some(false),
-            force,
+            force: removal == ScratchRemoval::Forced,
             is_final: true,
         };
         self.daemon.volume(Action::Remove(request))?;
-        // A schedule for all volumes also covers this one.
+
+        // The default schedule may also have taken snapshots of the scratch volume.
         let is_own =
             |name: &str| name == SCRATCH_SNAPSHOT || is_scheduled_name(name) || is_automatic_name(name);
         for snapshot in list_volumes(self.daemon)?.left_over {
@@ -299,7 +337,7 @@ impl VolumeRestorer<'_> {
         match self.find(scratch)? {
             // An interrupted restore has left it. The administrator may have given its files to a container since.
             Some(found) if found.labels.contains_key(RESTORING_LABEL) => {
-                self.remove_scratch(scratch, false)
+                self.remove_scratch(scratch, ScratchRemoval::UnlessInUse)
                     .map_err(|error| with_own_advice(&error))?;
             }
             None if !is_present(directory)? => {}
@@ -309,6 +347,7 @@ impl VolumeRestorer<'_> {
                 )));
             }
         }
+
         self.daemon.volume(Action::Create(VolumeCreate {
             name: scratch.to_owned(),
             labels: HashMap::from([(RESTORING_LABEL.into(), "true".into())]),
@@ -317,6 +356,8 @@ impl VolumeRestorer<'_> {
         Ok(())
     }
 
+    /// The backup's description, without the label that binds the volume to one installation of Kubernetes.
+    /// So a new claim can take the restored volume.
     pub(super) fn describe(
         &self,
         backup: &StoredBackup,
@@ -327,7 +368,8 @@ impl VolumeRestorer<'_> {
         Ok(description)
     }
 
-    /// A damaged description must not cost the files.
+    /// A damaged description must not cost the files. That of another backup of the volume, or else the
+    /// defaults, stand in for it, with a warning.
     fn read_description(
         &self,
         backup: &StoredBackup,
@@ -337,6 +379,7 @@ impl VolumeRestorer<'_> {
         if own.is_err() && self.await_repository()? {
             own = self.repository.description(backup);
         }
+
         let Err(error) = own else {
             return own;
         };
@@ -362,13 +405,18 @@ impl VolumeRestorer<'_> {
         })
     }
 
-    /// The caller must remove the list of the download before it takes any file out of it.
+    /// Runs the download. Fails if files are missing, unless the administrator accepts that: then it adds a
+    /// warning.
+    ///
+    /// The download's list of missing paths vouches for all other files. So the caller must remove that list
+    /// before it takes any file out of the download.
     pub(super) fn fetch(
         &self,
         download: &BackupDownload<'_>,
         notes: &mut Vec<String>,
     ) -> Result<(), BackupError> {
-        let (top, list) = (Path::new(download.backup.top()), download.list());
+        let top = Path::new(download.backup.top());
+        let list = download.list();
         if let Some(DownloadFailure { missing, cause }) = download.run()? {
             if missing.covers(top) {
                 return Err(BackupError::Refused(format!(
@@ -421,7 +469,8 @@ impl VolumeRestorer<'_> {
 
     /// Sets the saved limits, and the labels that the volume lacks. Returns warnings.
     pub(super) fn restore_options(&self, volume: &VolumeDefinition) -> Result<Vec<String>, BackupError> {
-        let (name, mut notes) = (&volume.name, Vec::new());
+        let name = &volume.name;
+        let mut notes = Vec::new();
         let present = self.find(name)?.map(|present| present.labels).unwrap_or_default();
         let labels = volume
             .labels
@@ -439,8 +488,11 @@ impl VolumeRestorer<'_> {
                 format!("{}{unit}", volume.options.get(option)?),
             ))
         });
+
+        // Set each option alone, so that a refused one does not cost the others.
         for option in limits.chain(labels) {
-            let (name, options) = (name.clone(), HashMap::from([option]));
+            let name = name.clone();
+            let options = HashMap::from([option]);
             // The new cluster can be smaller than a limit. That must not cost the files.
             let set = self.daemon.volume(Action::Set(VolumeSet { name, options }));
             notes.extend(
@@ -448,6 +500,7 @@ impl VolumeRestorer<'_> {
                     .map(|error| format!("A limit or a label is not restored: {error}.")),
             );
         }
+
         self.daemon.flush()?;
         if let Some(restored) = self.find(name)?
             && let Some(limit_bytes) = restored.size_bytes.filter(|limit| restored.used_bytes > *limit)
@@ -463,6 +516,7 @@ impl VolumeRestorer<'_> {
     }
 }
 
+/// Rewrites the daemon's refusal with advice that fits a restore.
 fn with_own_advice(refusal: &BackupError) -> BackupError {
     BackupError::Daemon(
         refusal

@@ -1,6 +1,14 @@
-//! Brings the files outside of volumes back to their paths.
+//! Brings the files outside of volumes back from their backup, to their paths. That backup has the name `/`.
 //!
-//! Each name at the top of the mount comes back as a whole, or not at all. A mix of old and new files would ruin a database.
+//! Each name at the top of the mount comes back as a whole, or not at all, because a mix of old and new files
+//! would ruin a database. A name that has files is *occupied*, and stays unless the administrator gives
+//! `--replace`.
+//!
+//! restic first downloads the files to `.bramble/restoring`. The daemon then swaps them in, and keeps the
+//! replaced ones in a snapshot (`plain_parts`). What is left in the download is renamed into place.
+//!
+//! Some paths are *skipped*, and stay in any case: volumes, paths that backups ignore, Bramble's own
+//! directories, and other filesystems that are mounted in the tree.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,9 +32,11 @@ use super::swaps::StagedVolume;
 use crate::outside::{OUTSIDE_NAME, OWN_DIRECTORIES};
 use crate::settings::BackupSettings;
 
-/// No rename leaves a volume, so this download is in a plain directory.
+/// The files are renamed out of the download, and no rename leaves a volume. So this download is in a plain
+/// directory.
 const SCRATCH_DIRECTORY: &str = ".bramble/restoring";
-/// Each is an argument of restic.
+/// So many occupied names are left out of the download. Each is an argument of restic. Further ones are
+/// downloaded, and then not used.
 const UNWANTED_MAX: usize = 256;
 
 /// The mount points of this machine below `mount`.
@@ -61,7 +71,7 @@ fn skipped_paths(
 }
 
 impl VolumeRestorer<'_> {
-    /// The volumes `beside` go back in the same step.
+    /// Restores the files outside of volumes. The downloaded volumes `beside` are swapped in the same step.
     pub fn restore_outside(
         &self,
         backup: &StoredBackup,
@@ -72,7 +82,9 @@ impl VolumeRestorer<'_> {
         let (unwanted, unwanted_bytes) = self.occupied_names(backup)?;
         let scratch = self.mount.join(SCRATCH_DIRECTORY);
         self.tree.check_way(&scratch)?;
-        // A download that has left out other names cannot go on.
+
+        // The directory is named after the backup and the names that are left out. So a repeated command
+        // continues only a download of the same files.
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((&backup.id, &unwanted.0));
         let download = BackupDownload {
             restorer: self,
@@ -88,6 +100,7 @@ impl VolumeRestorer<'_> {
             remove_tree(&scratch)?;
         }
         self.fetch(&download, &mut notes)?;
+
         let occupied = self.move_to_mount(&download, beside, &mut notes)?;
         if !occupied.is_empty() {
             let names: Vec<_> = occupied.iter().map(printable).collect();
@@ -101,12 +114,14 @@ impl VolumeRestorer<'_> {
                 .iter()
                 .map(|point| format!("{} is another filesystem, and stays as it is.", printable(point))),
         );
+
         let mut all = self.catalog.volumes.get(OUTSIDE_NAME).into_iter().flatten();
         if let Some(other) =
             all.find(|other| other.cluster != backup.cluster && other.position() < backup.position())
         {
             notes.push(format!("An earlier cluster has saved other files at {}. If some are missing, run `bramble backup restore / --id {}`.", shown_time(other.time.sec), other.short_id()));
         }
+
         remove_tree(&scratch)?;
         self.daemon.flush()?;
         Ok(RestoreOutcome::Restored {
@@ -126,8 +141,11 @@ impl VolumeRestorer<'_> {
         Ok(PathSet(skipped))
     }
 
-    /// The names and paths of the volumes that the run of `backup` has saved, and that are not among the `present` ones. That
-    /// backup of the plain files lacks their directories, which may be plain ones now.
+    /// The names and paths of the volumes that the run of `backup` has saved, and that are not among the
+    /// `present` ones.
+    ///
+    /// Their directories may be plain ones now. `backup` lacks them, because they were volumes then, so a
+    /// restore must not take that as a reason to remove them.
     #[must_use]
     pub fn former_volumes(&self, backup: &StoredBackup, present: &[VolumeStatus]) -> Vec<(String, String)> {
         let mut former = Vec::new();
@@ -146,7 +164,9 @@ impl VolumeRestorer<'_> {
 
     /// The names at the top of the mount that must stay as they are, and their size.
     fn occupied_names(&self, backup: &StoredBackup) -> Result<(PathSet, u64), BackupError> {
-        let (skipped, mut names, mut bytes) = (self.skipped(backup)?, PathSet::default(), 0_u64);
+        let skipped = self.skipped(backup)?;
+        let mut names = PathSet::default();
+        let mut bytes = 0_u64;
         for name in self.tree.names(self.mount)? {
             let path = self.mount.join(&name);
             if !self.options.may_replace && names.0.len() < UNWANTED_MAX && has_files(&path, &skipped.0)? {
@@ -174,8 +194,10 @@ impl VolumeRestorer<'_> {
             }
         }
         let paths = self.downloaded_parts(download, &skipped)?.replaced;
-        (self.before_swap)(&Vec::from_iter(paths.iter().cloned().map(RestoreTarget::Plain)))?;
+        let targets: Vec<_> = paths.iter().cloned().map(RestoreTarget::Plain).collect();
+        (self.before_swap)(&targets)?;
 
+        // Files now leave the download, so no later command may continue it.
         fs::remove_file(download.list()).map_err(BackupError::at(&download.directory))?;
         let mut errors = Vec::new();
         match self.replace_parts(download, &paths, beside) {
@@ -192,6 +214,7 @@ impl VolumeRestorer<'_> {
                 }
             }
         }
+
         if errors.is_empty() {
             return Ok(occupied);
         }
@@ -203,6 +226,8 @@ impl VolumeRestorer<'_> {
         )))
     }
 
+    /// Renames what the swap has left in the download from `from` to `to`. If both are directories, it merges
+    /// them, and `to` gets the saved attributes.
     fn move_in(
         &self,
         from: &Path,

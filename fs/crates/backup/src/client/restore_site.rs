@@ -1,4 +1,12 @@
-//! Downloads the parts of a site, so that one restore can replace them together.
+//! Downloads the backups of a *site*, so that one restore can replace all its parts together.
+//!
+//! A site, such as a web server with its database, keeps its files in several volumes and in directories
+//! outside of volumes. The command takes three steps:
+//!
+//! 1. `download_for_site` fetches each backup into a temporary volume, and takes a snapshot of that.
+//! 2. `downloaded_version` says where each part is in those snapshots. From there, the command restores the
+//!    site as from any other snapshots.
+//! 3. `finish_site_download` sets the volumes' limits, and removes the temporary ones.
 
 use std::path::PathBuf;
 
@@ -11,16 +19,20 @@ use super::restore::VolumeRestorer;
 use crate::calls::VolumeDefinition;
 use crate::outside::OUTSIDE_NAME;
 
-/// One backup in a volume of its own.
+/// One backup in a temporary volume.
 pub struct SiteDownload {
+    /// The snapshot of that volume.
     source: RestoreSource,
+    /// The volume that was saved.
     definition: VolumeDefinition,
+    /// The time of the backup.
     created_s: i64,
     notes: Vec<String>,
 }
 
 impl VolumeRestorer<'_> {
-    /// Of the files outside of volumes, it takes only the `targets`.
+    /// Downloads a backup. Of a volume it takes everything, and of the files outside of volumes only the
+    /// `targets`.
     pub fn download_for_site(
         &self,
         backup: &StoredBackup,
@@ -35,6 +47,7 @@ impl VolumeRestorer<'_> {
         } else {
             PathSet::everything()
         };
+
         let mut notes = Vec::new();
         let description = self.describe(backup, &mut notes)?;
         let scratch = self.download(backup, &description, &backup.volume, wanted, &mut notes)?;
@@ -49,7 +62,7 @@ impl VolumeRestorer<'_> {
         })
     }
 
-    /// `None` if none of the `downloads` is of the target's volume.
+    /// Where `target` is in the `downloads`. `None` if none of them is of the target's volume.
     pub fn downloaded_version(
         &self,
         downloads: &[SiteDownload],

@@ -1,4 +1,17 @@
-//! Writes the two snapshots of a backup.
+//! Writes one backup to the repository. The worker calls this for each volume.
+//!
+//! A backup is two snapshots of restic. The first has the files, read from Bramble's snapshot of the volume.
+//! restic keeps it even if it could not read all of them. So the second, a small *description*, is written
+//! only after a success, and marks the backup as complete.
+//!
+//! restic should read only the files that have changed since the last backup, its *parent*. Bramble's
+//! snapshot always has the same name, so the paths stay the same. But its inode numbers differ, so restic
+//! gets `--ignore-inode`. That option also ignores the ctime, and restic would miss a file that was replaced
+//! by one with the same size and mtime. So `has_hidden_change` first compares the ctimes in the parent with
+//! the snapshot. If it finds such a file, restic reads the whole volume.
+//!
+//! The price: a `chown` also causes one full read. And restic stores the inode numbers, so each backup sends
+//! all directory listings again.
 
 use std::collections::BTreeSet;
 use std::io::BufRead as _;
@@ -26,6 +39,7 @@ pub(super) struct SaveSummary {
     total_bytes_processed: u64,
 }
 
+/// A line about the progress, from the same command.
 #[derive(Deserialize)]
 struct SaveStatus {
     bytes_done: u64,
@@ -47,13 +61,15 @@ pub(super) struct FileSaver<'a> {
     pub(super) repository: &'a ResticRepository,
     /// restic reads only the files that differ from this backup.
     pub(super) parent: Option<&'a StoredBackup>,
+    /// Gets the number of bytes that restic has processed.
     pub(super) on_bytes: &'a dyn Fn(u64),
     /// Gets the id of restic's snapshot. restic also writes one if it fails to read some files.
     pub(super) written_id: &'a mut Option<String>,
 }
 
 impl FileSaver<'_> {
-    /// Saves the snapshot in `directory`. `skipped` has absolute paths.
+    /// Saves the files of the volume `name`. `directory` contains Bramble's snapshot. `skipped` has absolute
+    /// paths.
     pub(super) fn save(
         mut self,
         name: &str,
@@ -61,11 +77,13 @@ impl FileSaver<'_> {
         skipped: &BTreeSet<PathBuf>,
         survey: &TreeSurvey,
     ) -> Result<SaveSummary, BackupError> {
+        // restic runs in `directory` and saves the relative path `argument`. That keeps the mount point out
+        // of the saved paths.
         let (directory, argument) = match top_of(name) {
             "" => (directory.join(SNAPSHOT_NAME), "."),
             top => (directory.to_owned(), top),
         };
-        // The check is only there to save time. If it fails, restic reads all files.
+        // A parent only saves time. So if the check fails, restic gets none, and reads all files.
         self.parent = self.parent.filter(|parent| {
             matches!(
                 self.repository.has_hidden_change(parent, &directory, survey),
@@ -100,7 +118,8 @@ impl FileSaver<'_> {
     }
 
     fn run(self, command: Command) -> Result<SaveSummary, BackupError> {
-        let (observer, mut summary) = (ResticObserver::default(), None);
+        let observer = ResticObserver::default();
+        let mut summary = None;
         self.repository.0.run_observed(command, &observer, |output| {
             for line in output.lines() {
                 let line = line.map_err(BackupError::output)?;
@@ -139,6 +158,8 @@ impl ResticRepository {
                     if old.r#type != "file" {
                         continue;
                     }
+                    // restic's JSON cannot show a name that is not UTF-8, so such a file cannot be looked up.
+                    // Compare the sum of the ctimes of all these files instead.
                     if old.path.contains(char::REPLACEMENT_CHARACTER) {
                         unlisted_ctimes_ns +=
                             parse_rfc3339(&old.ctime).map_or(0, |at| nanoseconds(at.sec, at.nsec.into()));
@@ -165,7 +186,8 @@ impl ResticRepository {
         )
     }
 
-    /// Makes the backup complete.
+    /// Writes the second snapshot, which makes the backup complete. `run_tags` place it in the order of all
+    /// backups.
     pub(super) fn save_description(
         &self,
         files: &SaveSummary,

@@ -1,4 +1,13 @@
-//! Opens or creates the repository that the administrator has named.
+//! Opens or creates the restic repository that the administrator names in `bramble backup to`.
+//!
+//! This is where a mistake can cost the backups, so the module guards against three:
+//!
+//! - A repository in the cluster's own filesystem is refused, and one on a node's system disk gets a warning.
+//!   Either would be lost together with the files.
+//! - If the cluster's repository is on a disk that is not mounted, no new one is created in the empty mount
+//!   point.
+//! - A repository that has backups already must not lose them to this cluster's rules for deletion
+//!   ([`FoundBackups::carry_over`]).
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -14,7 +23,7 @@ use crate::retention::BackupRetention;
 use crate::settings::{BackupPolicy, BackupSettings};
 
 const KEY_BYTES: usize = 20;
-/// The administrator waits for the answer.
+/// restic gets less time than at night, because the administrator waits for the answer.
 const TIMEOUT_S_MAX: u64 = 60;
 
 #[derive(Debug)]
@@ -27,7 +36,8 @@ pub enum RepositoryOrigin {
 #[derive(Debug)]
 pub struct FoundBackups {
     pub(super) catalog: BackupCatalog,
-    /// `None` if the newest backup records none, or may be unreadable.
+    /// The settings that the newest backup records. `None` if it records none, or if a newer backup may be
+    /// unreadable.
     pub(super) policy: Option<BackupPolicy>,
 }
 
@@ -40,6 +50,9 @@ impl FoundBackups {
         if is_empty || (settings.has_repository_of(old) && settings.key == old.key) {
             return false;
         }
+
+        // A cluster without a repository takes over the recorded rules. Another cluster keeps its own if they
+        // are the same, or if none are recorded and its own delete nothing now.
         let is_first = old.repository.is_empty();
         let is_certain = match &self.policy {
             Some(policy) if is_first => {
@@ -55,12 +68,17 @@ impl FoundBackups {
                         .all(|name| catalog.expired(name, &old.retention).is_empty())
             }
         };
-        !is_certain
-            && std::mem::replace(&mut settings.retention, BackupRetention::ALL) != BackupRetention::ALL
+        if is_certain || settings.retention == BackupRetention::ALL {
+            return false;
+        }
+
+        settings.retention = BackupRetention::ALL;
+        true
     }
 }
 
-/// Warns if the repository is on the filesystem of this node's system or store. It need not exist yet.
+/// Warns if the repository is on the filesystem of this node's system or store. The repository need not exist
+/// yet: then its parent directory counts.
 #[must_use]
 pub fn own_disk_warning(settings: &BackupSettings, store: &Path) -> Option<String> {
     let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
@@ -76,7 +94,7 @@ pub fn own_disk_warning(settings: &BackupSettings, store: &Path) -> Option<Strin
         .then(|| text.into())
 }
 
-/// Makes a key if the settings have none.
+/// Opens the repository in `settings`, or creates it if there is none. Makes a key if the settings have none.
 pub fn prepare_repository(
     settings: &mut BackupSettings,
     store: &Path,
@@ -92,6 +110,7 @@ pub fn prepare_repository(
         })?;
         settings.key = hex(&key);
     }
+
     let impatient = BackupSettings {
         timeout_s: settings.timeout_s.min(TIMEOUT_S_MAX),
         ..settings.clone()
@@ -99,9 +118,11 @@ pub fn prepare_repository(
     let repository = ResticRepository::new(impatient, store);
     match repository.catalog() {
         Ok(catalog) => {
-            let newest = catalog
-                .newest_of_all(None)
-                .filter(|_| catalog.unreadable.is_empty());
+            let newest = if catalog.unreadable.is_empty() {
+                catalog.newest_of_all(None)
+            } else {
+                None
+            };
             let policy = newest.and_then(|backup| repository.description(backup).ok()?.policy);
             Ok(RepositoryOrigin::Found(FoundBackups { catalog, policy }))
         }
@@ -110,7 +131,7 @@ pub fn prepare_repository(
                 return Err(BackupError::Refused("the cluster's repository is not at this path, and a new one would be on this node's own disk: mount \
                      the other disk, or run this command on the node that has it".into()));
             }
-            // `init` refuses to replace a repository.
+            // This is safe even if restic was wrong, because `init` refuses to replace a repository.
             repository.run(&["init"])?;
             settings.repositories_created += 1;
             Ok(RepositoryOrigin::Created)
@@ -119,6 +140,7 @@ pub fn prepare_repository(
     }
 }
 
+/// Fails unless a local repository, or its parent directory, exists outside of the cluster's `mount`.
 fn check_location(path: &Path, mount: &Path) -> Result<(), BackupError> {
     let refuse = |why: String| Err(BackupError::Refused(why));
     let parent = path.parent().unwrap_or(path);

@@ -1,4 +1,8 @@
-//! Finds and fetches one path of a backup.
+//! Looks into a backup without restoring all of it: finds, lists, measures and fetches single paths.
+//! `bramble undelete` gets one file or directory back this way, and other restores use the listings to plan.
+//!
+//! All listings come from `restic ls --json`, which prints one line for each file. Its first line describes
+//! the snapshot, and has no path.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -16,7 +20,7 @@ use super::mounted_tree::MountedTree;
 use super::repository::ResticRepository;
 use super::restic::ResticObserver;
 
-/// Tells the versions of a file apart.
+/// What a listing says about a path. It tells the versions of a file in different backups apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VersionStamp {
     pub is_directory: bool,
@@ -43,7 +47,7 @@ impl ResticRepository {
         Ok(self.description(backup)?.volume.options.remove("path"))
     }
 
-    /// `path` is relative to the volume.
+    /// `None` if the backup lacks `path`, which is relative to the volume.
     pub fn find_path(&self, backup: &StoredBackup, path: &Path) -> Result<Option<VersionStamp>, BackupError> {
         let path = Path::new("/").join(saved_path(backup, path));
         let depth = path.iter().count();
@@ -51,7 +55,8 @@ impl ResticRepository {
         let mut has_directories = false;
         let mut has_files = false;
         self.list(backup, &[path.as_os_str()], |node| {
-            // JSON cannot show all names, so only the depth tells the path from its parents and its entries.
+            // JSON cannot show names that are not UTF-8. So the depth, and not the name, tells the path from
+            // its parents and its entries.
             let own_depth = Path::new(&node.path).iter().count();
             let is_directory = node.r#type == "dir";
             if own_depth == depth {
@@ -67,6 +72,7 @@ impl ResticRepository {
             }
         })?;
 
+        // Only a full listing tells whether the directories below it have files.
         if has_directories && !has_files {
             self.list(backup, &["--recursive".as_ref(), path.as_os_str()], |node| {
                 has_files |= !node.path.is_empty() && node.r#type != "dir";
@@ -102,8 +108,8 @@ impl ResticRepository {
         backup: &StoredBackup,
         directories: &BTreeSet<PathBuf>,
     ) -> Result<BTreeSet<PathBuf>, BackupError> {
-        let absolute = Vec::from_iter(directories.iter().map(|path| Path::new("/").join(path)));
-        let absolute = Vec::from_iter(absolute.iter().map(|path| path.as_os_str()));
+        let absolute: Vec<PathBuf> = directories.iter().map(|path| Path::new("/").join(path)).collect();
+        let absolute: Vec<&OsStr> = absolute.iter().map(|path| path.as_os_str()).collect();
         let mut entries = BTreeSet::new();
         self.list(backup, &absolute, |node| {
             entries.insert(node.path.trim_start_matches('/').into());
@@ -145,6 +151,8 @@ impl ResticRepository {
     }
 }
 
+/// Turns a path in the volume into a path in restic's snapshot, which has a volume's files below one top
+/// directory.
 fn saved_path(backup: &StoredBackup, path: &Path) -> PathBuf {
     Path::new(backup.top()).iter().chain(path).collect()
 }

@@ -1,4 +1,13 @@
-//! Walks a tree, to learn the facts that restic does not record.
+//! Walks a tree through the mount, without following links. Backups and restores both use these helpers.
+//!
+//! Before restic saves a volume, [`TreeSurvey`] collects what Bramble must know beyond restic's own records:
+//!
+//! - the total size, for reports of the progress;
+//! - the files with large holes, which restic 0.14 would restore as zeros;
+//! - the paths that are too long for restic, which are left out with a warning;
+//! - a sum that shows changes of the files whose names restic cannot list.
+//!
+//! The tree can change during a walk, so a file that vanishes is no error.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
@@ -12,28 +21,34 @@ use bramble_base::tree::OpenTree;
 use super::description::SparseFile;
 use super::error::BackupError;
 
-/// A restore with restic 0.14 starts one restic for each recorded file.
+/// So many sparse files are recorded. A restore with restic 0.14 starts one restic for each.
 const SPARSE_FILES_MAX: usize = 256;
 const HOLE_BYTES_MIN: u64 = 1 << 20;
 /// restic uses whole paths, which Linux limits to 4095 bytes. A restore puts them below a directory of its own.
 pub(super) const PATH_BYTES_MAX: usize = 3950;
-/// Each is an argument of restic. It reports further ones itself.
+/// So many long paths are excluded, each by an argument of restic. restic reports further ones itself, as
+/// errors.
 const LONG_PATHS_MAX: usize = 128;
 
 #[derive(Default)]
 pub(super) struct TreeSurvey {
+    /// The sum of the lengths of the regular files.
     pub(super) bytes: u64,
     /// The files with the largest holes.
     pub(super) sparse_files: Vec<SparseFile>,
-    /// The sum of the ctimes of the files whose paths restic cannot list, because they are not UTF-8.
+    /// The sum of the ctimes of the files whose paths restic cannot list, because they are not UTF-8. If it
+    /// differs from the sum in the last backup, one of them has changed.
     pub(super) unlisted_ctimes_ns: i128,
     /// The highest paths with more than [`PATH_BYTES_MAX`].
     pub(super) long_paths: Vec<PathBuf>,
 }
 
 impl TreeSurvey {
+    /// `skipped` has absolute paths, which the walk does not enter.
     pub(super) fn of(top: &Path, skipped: &BTreeSet<PathBuf>) -> Result<Self, BackupError> {
-        let (mut survey, mut sparse) = (Self::default(), BTreeSet::new());
+        let mut survey = Self::default();
+        // Ordered by the size of the holes, so that the smallest can give way.
+        let mut sparse = BTreeSet::new();
         visit_files(top, skipped, |path, found| {
             let Some(found) = found else {
                 if survey.long_paths.len() < LONG_PATHS_MAX {
@@ -41,7 +56,9 @@ impl TreeSurvey {
                 }
                 return ControlFlow::Continue(());
             };
-            if let (true, Ok(path)) = (found.is_file(), path.strip_prefix(top)) {
+            if found.is_file()
+                && let Ok(path) = path.strip_prefix(top)
+            {
                 survey.bytes = survey.bytes.saturating_add(found.len());
                 let hole_bytes = found.len().saturating_sub(found.blocks() * 512);
                 if path.to_string_lossy().contains(char::REPLACEMENT_CHARACTER) {
@@ -74,14 +91,16 @@ pub(super) fn nanoseconds(sec: i64, nsec: i64) -> i128 {
     i128::from(sec) * 1_000_000_000 + i128::from(nsec)
 }
 
-/// Visits all but directories, and follows no link. A path that is too long has no metadata.
-/// Returns whether `visit` has ended the walk.
+/// Visits all but directories, and follows no link. A path that is too long is visited without metadata, and
+/// not entered. Returns whether `visit` has ended the walk.
 pub(super) fn visit_files(
     top: &Path,
     skipped: &BTreeSet<PathBuf>,
     mut visit: impl FnMut(&Path, Option<&Metadata>) -> ControlFlow<()>,
 ) -> Result<bool, BackupError> {
-    let (mut open, mut next) = (Vec::<fs::ReadDir>::new(), Some(top.to_owned()));
+    // The directories from `top` down to the one that is being read.
+    let mut open: Vec<fs::ReadDir> = Vec::new();
+    let mut next = Some(top.to_owned());
     loop {
         if let Some(path) = next.take().filter(|path| !skipped.contains(path)) {
             if path.as_os_str().len() > PATH_BYTES_MAX {
@@ -96,6 +115,7 @@ pub(super) fn visit_files(
                 _ => {}
             }
         }
+
         let Some(directory) = open.last_mut() else {
             return Ok(false);
         };
@@ -106,11 +126,13 @@ pub(super) fn visit_files(
     }
 }
 
-/// Directories do not count, because Docker creates those of a bind mount.
+/// Whether there is anything but directories at or below `top`. Directories do not count, because Docker
+/// creates empty ones for the missing source of a bind mount.
 pub(super) fn has_files(top: &Path, skipped: &BTreeSet<PathBuf>) -> Result<bool, BackupError> {
     visit_files(top, skipped, |_, _| ControlFlow::Break(()))
 }
 
+/// Turns the errors that mean "`path` does not exist" into `None`.
 pub(super) fn unless_vanished<T>(result: io::Result<T>, path: &Path) -> Result<Option<T>, BackupError> {
     use io::ErrorKind::{NotADirectory, NotFound, StaleNetworkFileHandle};
     match result {
@@ -119,12 +141,13 @@ pub(super) fn unless_vanished<T>(result: io::Result<T>, path: &Path) -> Result<O
     }
 }
 
-/// Follows no link at the end of `path`.
+/// Whether `path` exists. Follows no link at its end.
 pub(super) fn is_present(path: &Path) -> Result<bool, BackupError> {
     Ok(unless_vanished(path.symlink_metadata(), path)?.is_some())
 }
 
-/// Whether a path leads below the directory to which it is joined.
+/// Whether a path leads below the directory to which it is joined: it is relative, not empty, and has no
+/// `..`.
 pub(super) fn leads_down(path: &Path) -> bool {
     path.file_name().is_some() && path.components().all(|part| matches!(part, Component::Normal(_)))
 }

@@ -1,4 +1,13 @@
-//! Has the daemon put downloads into their targets, as many in one log entry as that takes.
+//! The step of a restore that makes downloaded files the real ones.
+//!
+//! A restore first downloads each volume into a temporary one, where it is *staged*. This module then asks
+//! the daemon to *swap*: to replace the volumes, and any directories outside of volumes ("plain" parts), in
+//! one log entry. That entry also keeps the replaced files in an undo snapshot, which the administrator is
+//! told about.
+//!
+//! One entry takes at most [`COPIES_MAX`] parts, so more parts take several. Only the parts of one entry
+//! change together. If a swap fails, the error names the temporary volumes that still have the restored
+//! files.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -16,11 +25,15 @@ use crate::outside::OUTSIDE_NAME;
 
 /// A volume whose download is complete.
 pub struct StagedVolume {
+    /// The name, options and labels that the volume is to get.
     pub(super) volume: VolumeDefinition,
+    /// The absolute path that it is to have.
     pub(super) directory: PathBuf,
     /// Those of the download's top directory.
     pub(super) attributes: FileAttributes,
+    /// The snapshot of the temporary volume.
     pub(super) source: RestoreSource,
+    /// What the administrator must know, in whole sentences.
     pub(super) notes: Vec<String>,
     /// No volume has its name.
     pub is_new: bool,
@@ -37,12 +50,12 @@ impl StagedVolume {
 impl VolumeRestorer<'_> {
     /// Replaces those of the `volumes` that are not swapped yet, and the `plain` parts.
     pub fn swap_parts(&self, volumes: &mut [StagedVolume], plain: &[RestorePart]) -> Result<(), BackupError> {
-        let mut waiting = Vec::from_iter(volumes.iter_mut().filter(|staged| !staged.is_swapped));
+        let mut waiting: Vec<_> = volumes.iter_mut().filter(|staged| !staged.is_swapped).collect();
         let swapped = self.swap_waiting(&mut waiting, plain);
 
         let left = waiting.iter().filter(|staged| !staged.is_swapped);
         let kept = left.map(|staged| format!(". The volume {} has the restored files", staged.source.volume));
-        let kept = String::from_iter(kept);
+        let kept: String = kept.collect();
         swapped.map_err(|error| BackupError::Daemon(format!("{error}{kept}")))
     }
 
@@ -55,13 +68,15 @@ impl VolumeRestorer<'_> {
         for staged in &mut *waiting {
             parts.push(self.part_for(staged)?);
         }
-        let targets = waiting
+        let targets: Vec<_> = waiting
             .iter()
-            .map(|staged| RestoreTarget::Volume(staged.name().into()));
-        (self.before_swap)(&Vec::from_iter(targets))?;
+            .map(|staged| RestoreTarget::Volume(staged.name().into()))
+            .collect();
+        (self.before_swap)(&targets)?;
         parts.extend_from_slice(plain);
 
         let mut has_plain_undo = false;
+        // The volumes are the first of the `parts`, so the chunks of both lists match.
         let mut staged_chunks = waiting.chunks_mut(COPIES_MAX);
         for some in parts.chunks(COPIES_MAX) {
             let undo = swap(self.daemon, some)?.unwrap_or_default();
@@ -78,7 +93,8 @@ impl VolumeRestorer<'_> {
                 ));
             }
             if saved.contains(OUTSIDE_NAME) && has_plain_undo {
-                // The first one has the earlier files of all plain parts.
+                // All plain files share their snapshots. So the first undo snapshot has the earlier files of
+                // all plain parts, and a later one is of no use.
                 remove_snapshot(self.daemon, OUTSIDE_NAME, &undo)?;
             } else if saved.contains(OUTSIDE_NAME) {
                 has_plain_undo = true;
@@ -97,7 +113,8 @@ impl VolumeRestorer<'_> {
         Ok(named.map(|own| own.volume.clone()).collect())
     }
 
-    /// restic may have taken hours, so the first check of the volume is out of date.
+    /// The request that replaces or creates one volume. It checks the volume again, because restic may have
+    /// taken hours since the first check.
     fn part_for(&self, staged: &mut StagedVolume) -> Result<RestorePart, BackupError> {
         let name = staged.name().to_owned();
         let source = staged.source.clone();

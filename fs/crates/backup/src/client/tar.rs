@@ -1,6 +1,12 @@
-//! Reads the headers of the tar archive that `restic dump` writes.
+//! Reads the headers of the tar archive that `restic dump` writes. A trial restore compares that archive with
+//! the original files.
 //!
-//! The crate `tar` ends a PAX record at each newline. Names and extended attributes can contain newlines.
+//! An archive is a sequence of 512-byte blocks. Each entry has one header block in the ustar format, and then
+//! its bytes, padded to whole blocks. Values that do not fit into the header come before it, as *PAX records*
+//! in an entry of the type `x`.
+//!
+//! The crate `tar` is not used, because it ends a PAX record at each newline. Names and extended attributes
+//! can contain newlines.
 
 use std::ffi::OsString;
 use std::io::{self, Read};
@@ -22,6 +28,7 @@ pub(super) enum TarKind {
 pub(super) struct TarEntry {
     pub(super) kind: TarKind,
     pub(super) path: PathBuf,
+    /// Where a symbolic link points.
     pub(super) target: PathBuf,
     pub(super) mode: u64,
     pub(super) uid: u64,
@@ -38,6 +45,8 @@ pub(super) fn next_entry(archive: &mut impl Read) -> io::Result<Option<TarEntry>
         if block.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
+
+        // The fields are at ustar's fixed offsets, and its numbers are octal text. Byte 156 is the type.
         let size = number(&block[124..136], 8)?;
         let kind = match block[156] {
             b'0' => TarKind::File,
@@ -53,6 +62,7 @@ pub(super) fn next_entry(archive: &mut impl Read) -> io::Result<Option<TarEntry>
         };
         let mut entry = TarEntry {
             kind,
+            // ustar divides a long path into a prefix and a name.
             path: path(until_nul(&block[345..500])).join(path(until_nul(&block[..100]))),
             target: path(until_nul(&block[157..257])),
             mode: number(&block[100..108], 8)?,
@@ -65,6 +75,7 @@ pub(super) fn next_entry(archive: &mut impl Read) -> io::Result<Option<TarEntry>
     }
 }
 
+/// Reads on to the end of the block, after an entry's `size` bytes.
 pub(super) fn skip_padding(archive: &mut impl Read, size: u64) -> io::Result<()> {
     let padding = size.wrapping_neg() % BLOCK_BYTES;
     io::copy(&mut archive.take(padding), &mut io::sink()).map(drop)
@@ -88,6 +99,7 @@ fn apply_extended(entry: &mut TarEntry, mut records: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
+/// The name and the value of the first record, and the records after it.
 fn split_record(records: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let space = records.iter().position(|byte| *byte == b' ')?;
     let length = usize::try_from(number(&records[..space], 10).ok()?).ok()?;

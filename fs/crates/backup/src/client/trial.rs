@@ -1,7 +1,14 @@
-//! Proves that a backup comes back.
+//! The *trial restore*: proves that a new backup comes back, by comparing it with the snapshot from which it
+//! was made. The worker runs it for some volumes, right after their save.
 //!
-//! The trial takes the steps of a restore on a new cluster. But it writes only a sample of the files: a cluster may have no
-//! free space for a second copy, and the daemon's sandbox forbids some kinds of files. All other bytes go through a pipe.
+//! The trial takes the steps of a restore on a new cluster, without restic's cache: it lists the backups,
+//! reads the description, and fetches all files. But a whole restore would need space for a second copy, wear
+//! the devices, and fail in the daemon's sandbox, which forbids some kinds of files. So `restic dump` sends
+//! the backup through a pipe, as a tar archive. Only a sample of small files is really restored, to test that
+//! command too.
+//!
+//! The trial compares names, types, owners, modes, link targets and all bytes, and counts the entries to find
+//! missing ones. It does not compare times, extended attributes and hard links.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, FileType};
@@ -25,7 +32,8 @@ const SAMPLE_FILE_BYTES_MAX: u64 = 256 << 10;
 /// Paths in restic's snapshot, with their bytes.
 type TrialSample = Vec<(PathBuf, Vec<u8>)>;
 
-/// `directory` has the snapshot from which the backup `id` was made, without the `skipped` paths.
+/// Fails unless the backup `id` equals the snapshot in `directory`, without the `skipped` paths. `on_bytes`
+/// gets the bytes that are done, and the total.
 pub(super) fn prove(
     repository: &ResticRepository,
     volume: &str,
@@ -41,6 +49,7 @@ pub(super) fn prove(
     repository
         .description(backup)
         .map_err(|error| BackupError::Refused(format!("cannot read the description: {error}")))?;
+
     let sample = repository
         .0
         .run(repository.0.command(&["dump", id, "/"]), |archive| {
@@ -57,6 +66,7 @@ pub(super) fn prove(
     restore_sample(&repository, backup, &sample)
 }
 
+/// Reports how many bytes have been read so far.
 struct CountedReader<'a> {
     inner: &'a mut dyn Read,
     bytes: u64,
@@ -72,6 +82,8 @@ impl Read for CountedReader<'_> {
     }
 }
 
+/// Restores the sample with `restic restore`, into restic's cache directory on this node, and checks its
+/// bytes.
 fn restore_sample(
     repository: &ResticRepository,
     backup: &StoredBackup,
@@ -88,10 +100,12 @@ fn restore_sample(
         .mode(0o700)
         .create(&target)
         .map_err(BackupError::at(&target))?;
+
     let paths = PathSet(sample.iter().map(|(path, _)| path.clone()).collect());
     let command = repository.restore_command(backup, &paths, &target, repository.version()?);
     let ended = repository.0.run(command, |_| Ok(()));
-    // In the sandbox, restic cannot set all attributes. So only the bytes count.
+    // In the sandbox, restic cannot set all attributes, and so can fail. Only the bytes count: restic's error
+    // is returned only to explain wrong ones.
     let wrong = first_wrong(sample, &target);
     fs::remove_dir_all(&target).map_err(BackupError::at(&target))?;
 
@@ -105,6 +119,7 @@ fn restore_sample(
     )))
 }
 
+/// The first file of the sample that is missing in `target`, or has other bytes.
 fn first_wrong<'a>(sample: &'a TrialSample, target: &Path) -> Result<Option<&'a Path>, BackupError> {
     for (path, bytes) in sample {
         let restored = target.join(path);
@@ -115,24 +130,31 @@ fn first_wrong<'a>(sample: &'a TrialSample, target: &Path) -> Result<Option<&'a 
     Ok(None)
 }
 
-/// The archive must have the directory `top` of `directory`, with all that is below it.
+/// Fails unless the archive has exactly the directory `top` of `directory`, with all that is below it.
+/// Returns the first few small files as the sample.
 pub(super) fn compare(
     archive: &mut impl Read,
     directory: &Path,
     top: &str,
     skipped: &BTreeSet<PathBuf>,
 ) -> Result<TrialSample, BackupError> {
-    let (mut entries, mut buffer, mut sample) = (0_u64, vec![0; 2 * BUFFER_BYTES], Vec::new());
+    let mut entries = 0_u64;
+    let mut buffer = vec![0; 2 * BUFFER_BYTES];
+    let mut sample = Vec::new();
     while let Some(entry) = tar::next_entry(archive).map_err(BackupError::output)? {
-        let (mut rest, mut kept) = (archive.by_ref().take(entry.size), Vec::new());
+        // The entry's bytes are either `kept` for the sample, or still in the `rest` of the archive.
+        let mut rest = archive.by_ref().take(entry.size);
+        let mut kept = Vec::new();
         if sample.len() < SAMPLE_FILES_MAX && entry.size <= SAMPLE_FILE_BYTES_MAX {
             rest.read_to_end(&mut kept).map_err(BackupError::output)?;
         }
+
         let mut bytes = kept.as_slice().chain(rest);
         if let Some(what) = difference(&mut bytes, &entry, &directory.join(&entry.path), &mut buffer)? {
             let name = entry.path.strip_prefix(top).unwrap_or(&entry.path);
             return Err(BackupError::Differs(format!("/{} {what}", name.display())));
         }
+
         io::copy(&mut bytes, &mut io::sink()).map_err(BackupError::output)?;
         tar::skip_padding(archive, entry.size).map_err(BackupError::output)?;
         entries += 1;
@@ -140,7 +162,9 @@ pub(super) fn compare(
             sample.push((entry.path, kept));
         }
     }
-    // An archive has no entry for its own root.
+
+    // Each entry of the archive matches a file. Equal counts then prove that none is missing. An archive has
+    // no entry for its own root.
     let expected = count(&directory.join(top), skipped)? - u64::from(top.is_empty());
     if expected != entries {
         let what = format!("the backup has {entries} of {expected} files and directories");
@@ -149,6 +173,7 @@ pub(super) fn compare(
     Ok(sample)
 }
 
+/// How the file at `path` differs from `entry`, as the end of a sentence. `archive` has the entry's bytes.
 fn difference(
     archive: &mut impl Read,
     entry: &TarEntry,
@@ -212,13 +237,17 @@ fn kind_of(kind: FileType) -> Option<TarKind> {
 
 /// Counts `top` and the entries below it that an archive must have.
 fn count(top: &Path, skipped: &BTreeSet<PathBuf>) -> Result<u64, BackupError> {
-    let (mut entries, mut directories) = (1, vec![top.to_owned()]);
+    let mut entries = 1;
+    let mut directories = vec![top.to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(&directory).map_err(BackupError::at(&directory))? {
             let entry = entry.map_err(BackupError::at(&directory))?;
             let kind = kind_of(entry.file_type().map_err(BackupError::at(&directory))?);
-            let kind = kind.filter(|_| !skipped.contains(&entry.path()));
-            entries += u64::from(kind.is_some());
+            if kind.is_none() || skipped.contains(&entry.path()) {
+                continue;
+            }
+
+            entries += 1;
             if kind == Some(TarKind::Directory) {
                 directories.push(entry.path());
             }

@@ -1,4 +1,22 @@
-//! Does one run: saves the volumes and the other files, proves some of them, and deletes expired backups.
+//! The *worker*: the process that does one backup run. The daemon of the node that has claimed the run starts
+//! it.
+//!
+//! 1. It takes a snapshot `bramble-backup` of each volume and of the files outside of volumes, all of one
+//!    moment.
+//! 2. For each of them, restic saves the files, and then a small *description* that marks the backup as
+//!    complete. Some backups get a trial restore. The snapshot is then removed.
+//! 3. It deletes expired backups. In a weekly run, after a trial on demand, or while the repository is in
+//!    doubt, it also runs `restic check`.
+//!
+//! The worker reports each step to its daemon, with its *claim*: its right to this run. If the node was cut
+//! off, another one may have taken the run over, and may have replaced the snapshots. The report then fails.
+//!
+//! - A description is written only if the snapshot was there during the whole save, and the claim was still
+//!   valid after it.
+//! - The failure of one volume does not stop the others.
+//! - No backup is deleted while the repository may be damaged, and none of a volume whose trial has failed.
+//!   Another restic's lock only postpones the deletion.
+//! - The worker ends when its daemon does.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,12 +61,14 @@ struct BackupWorker<'a> {
     repository: ResticRepository,
     run: &'a BackupRun,
     reported_at: Cell<Moment>,
-    /// These two warnings say what the backups of this run lack.
+    /// These two warnings say what the backups of this run lack: paths that are too long for restic, and the
+    /// attributes of a directory that another mount covers.
     long_path: Cell<Option<String>>,
     covered_parent: Cell<Option<String>>,
 }
 
-/// An error means that this node cannot do the run. The worker itself reports the errors of single volumes.
+/// Does the run. An error means that this node cannot do it, and the daemon then leaves it to the others. The
+/// worker itself reports the errors of single volumes.
 pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<(), BackupError> {
     let overview = daemon.call(&BackupCall::Read)?;
     let run = overview.results.run.as_ref().filter(|run| run.claim == claim);
@@ -60,17 +80,20 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
         long_path: Cell::default(),
         covered_parent: Cell::default(),
     };
-    yield_resources(worker.run.task.is_scheduled());
+    yield_resources(&worker.run.task);
     end_with_daemon(Arc::clone(&worker.repository.0.stop));
 
     let catalog = worker.repository.catalog()?;
     // This removes only locks whose process has died. If one stays, the command that it hinders says so.
     let _ = worker.repository.run(&["unlock"]);
-    // The daemon looks for files outside of volumes in the committed state.
+
+    // The daemon looks for files outside of volumes in the committed state, so commit this node's changes.
     daemon.flush()?;
-    // The snapshots may belong to another node by now, so the report checks the claim first.
+    // Remove the snapshots that an interrupted run has left. They may belong to another node's run by now, so
+    // a report checks the claim first.
     let prepared = worker.step("preparing")?;
     remove_snapshots(daemon)?;
+
     let names = prepared
         .volumes
         .iter()
@@ -89,7 +112,9 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
     if !snapshots.missed_nodes.is_empty() {
         worker.report(RunEvent::Missed(snapshots.missed_nodes))?;
     }
-    // All nodes have committed their files by now.
+
+    // All nodes have committed their files by now. So only this answer tells whether there are files outside
+    // of volumes.
     let moment = worker.step("preparing")?;
     for name in &request.volumes {
         if name != OUTSIDE_NAME || !moment.outside.is_empty() {
@@ -100,9 +125,12 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
             };
             worker.save_and_prove(name, snapshot, moment.now_s, &catalog)?;
         }
-        // The report has checked the claim.
+        // The snapshot is still this worker's to remove, because the last report has checked the claim.
         remove_snapshots_where(daemon, |volume| volume == name)?;
     }
+
+    // Deleting and checking need the repository for themselves. Another restic's lock postpones them, and is
+    // no failure of the run.
     let (outcome, mut lock) = match worker.review_and_expire(store) {
         Err(BackupError::Locked(holder)) => (Ok(()), Some(holder)),
         outcome => (outcome, None),
@@ -119,12 +147,13 @@ pub fn work(daemon: &dyn BackupDaemon, store: &Path, claim: RunClaim) -> Result<
     if let Some(holder) = lock {
         worker.report(RunEvent::Locked(holder))?;
     }
+
     let outcome = outcome.map_err(|error| format!("cannot delete expired backups: {error}"));
     worker.report(RunEvent::Finished(outcome)).map(drop)
 }
 
 impl BackupWorker<'_> {
-    /// Fails if this worker has lost its claim.
+    /// Tells the daemon, and returns the cluster's newest state. Fails if this worker has lost its claim.
     fn report(&self, event: RunEvent) -> Result<BackupOverview, BackupError> {
         // An error that the stop has caused is no result.
         if self.repository.0.stop.load(Ordering::Relaxed) {
@@ -138,6 +167,7 @@ impl BackupWorker<'_> {
         self.report(RunEvent::Step(step.to_owned()))
     }
 
+    /// Reports the progress now and then, but only if the administrator waits for the run.
     fn progress(&self, done_bytes: u64, total_bytes: u64) {
         if !self.run.task.is_scheduled()
             && SystemClock.monotonic() >= self.reported_at.get() + PROGRESS_INTERVAL
@@ -150,6 +180,9 @@ impl BackupWorker<'_> {
         }
     }
 
+    /// Saves one volume, makes its trial restore if it has one, and reports both results. Fails only if a
+    /// report does.
+    ///
     /// An error in `snapshot` says why the volume has none. `moment_s` is the time of the snapshots.
     fn save_and_prove(
         &self,
@@ -169,8 +202,10 @@ impl BackupWorker<'_> {
             .chain([&outside])
             .find(|volume| volume.name == name)
         else {
+            // The volume has been removed since the snapshots were taken.
             return Ok(());
         };
+
         let mut written_id = None;
         let saved = snapshot.and_then(|snapshot| {
             let id = self.save(volume, snapshot, &overview, catalog, &mut written_id)?;
@@ -193,14 +228,15 @@ impl BackupWorker<'_> {
 
         self.report(RunEvent::Volume {
             name: name.to_owned(),
-            failed_snapshot: written_id.filter(|_| saved.is_err()),
+            failed_snapshot: if saved.is_err() { written_id } else { None },
             saved: saved.map(|_| moment_s).map_err(String::from),
             trial,
         })
         .map(drop)
     }
 
-    /// Returns the id of restic's snapshot.
+    /// Saves the files, and then the description. Returns the id of restic's snapshot of the files.
+    /// `written_id` gets that id even if the save fails later, so that a later run can delete the remains.
     fn save(
         &self,
         volume: &VolumeDefinition,
@@ -227,15 +263,22 @@ impl BackupWorker<'_> {
                  One begins with {start}"
             )));
         }
-        // After a failed trial, the last backup is no base for the next one.
+
+        // restic copies unchanged files from the last backup without reading them. After a failed trial, that
+        // backup may be damaged, so restic reads everything.
         let is_doubted = overview
             .results
             .volumes
             .get(name)
             .is_some_and(|result| result.trial_error.is_some());
+
         let saver = FileSaver {
             repository: &self.repository,
-            parent: catalog.newest(name, None).filter(|_| !is_doubted),
+            parent: if is_doubted {
+                None
+            } else {
+                catalog.newest(name, None)
+            },
             on_bytes: &|bytes| self.progress(bytes, survey.bytes),
             written_id,
         };
@@ -243,8 +286,11 @@ impl BackupWorker<'_> {
         // The files of a removed snapshot vanish one by one, and restic can save the rest without an error.
         self.check_kept(snapshot)?;
         let files = files?;
-        // If another node has taken the run over, it may have replaced the snapshot while restic read it.
+
+        // This report checks the claim. If another node has taken the run over, it may have replaced the
+        // snapshot while restic read it.
         self.step(&format!("saving {}", shown_backup_name(name)))?;
+
         let description = BackupDescription {
             volume: volume.clone(),
             cluster_volumes: overview
@@ -264,7 +310,8 @@ impl BackupWorker<'_> {
         Ok(files.snapshot_id)
     }
 
-    /// Fails unless the snapshot has been there all the time since it was taken.
+    /// Fails unless the snapshot has been there all the time since it was taken. The time of its creation
+    /// tells it from a later one with the same name.
     fn check_kept(&self, taken: &SnapshotStatus) -> Result<(), BackupError> {
         let is_same = |found: &SnapshotStatus| found.path == taken.path && found.created == taken.created;
         if list_volumes(self.daemon)?.all_snapshots().any(is_same) {
@@ -309,7 +356,8 @@ impl BackupWorker<'_> {
     /// Reports the warnings about the list of backups, and deletes the expired ones.
     fn review_and_expire(&self, store: &Path) -> Result<(), BackupError> {
         let catalog = match self.step("listing the backups")?.settings.retention {
-            // Such a repository can have thousands of snapshots.
+            // Nothing will be deleted, and such a repository can have thousands of snapshots. So the cache
+            // may serve. Before a deletion, it must not hide damage.
             BackupRetention::ALL => self.repository.catalog()?,
             _ => self.repository.uncached().catalog()?,
         };
@@ -317,7 +365,9 @@ impl BackupWorker<'_> {
         warnings.extend(self.long_path.take());
         warnings.extend(self.covered_parent.take());
         warnings.extend(own_disk_warning(&self.repository.0.settings, store));
-        // The administrator may have changed the rules during the run.
+
+        // Use the settings from this answer, because the administrator may have changed the rules during the
+        // run.
         let BackupOverview {
             settings, results, ..
         } = self.report(RunEvent::Listed(warnings))?;
@@ -329,6 +379,7 @@ impl BackupWorker<'_> {
         {
             return Ok(());
         }
+
         self.step("deleting expired backups")?;
         let mut expired = Vec::new();
         for (name, result) in results
@@ -355,7 +406,8 @@ fn snapshots_directory(mount: &Path, name: &str) -> PathBuf {
     mount.join(".snapshots").join(snapshots_entry(name))
 }
 
-/// The paths in the snapshot at `top` that no backup has.
+/// The absolute paths in the snapshot at `top` that no backup has. Only the files outside of volumes have
+/// such paths.
 fn left_out(name: &str, top: &Path, overview: &BackupOverview) -> BTreeSet<PathBuf> {
     let paths = overview
         .settings
@@ -391,15 +443,16 @@ fn remove_snapshots_where(
     Ok(())
 }
 
-/// restic inherits these settings. A backup is worth more than its priority, so failures are ignored.
-fn yield_resources(is_idle: bool) {
+/// Lowers the priority of this process, and so of restic, which inherits it. A scheduled run gets only idle
+/// time of the processor and the devices. A backup is worth more than its priority, so failures are ignored.
+fn yield_resources(task: &BackupTask) {
     // The daemon is the last process that the kernel kills for memory. restic must be the first.
     #[expect(
         clippy::disallowed_methods,
         reason = "a setting of the kernel, not data of a node"
     )]
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
-    if is_idle {
+    if task.is_scheduled() {
         for (binary, arguments) in [
             ("chrt", ["--idle", "--pid", "0"]),
             ("ionice", ["--class", "3", "--pid"]),
@@ -416,7 +469,8 @@ fn end_with_daemon(stop: Arc<AtomicBool>) {
     std::thread::spawn(move || {
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
         stop.store(true, Ordering::Relaxed);
-        // The main thread may wait for the mount or for the daemon.
+        // Give restic time to end. The main thread may hang on the mount or on the daemon, so then kill the
+        // whole process group, if it is the worker's own.
         std::thread::sleep(2 * END_TIMEOUT);
         if getpgrp() == getpid() {
             let _ = kill_current_process_group(Signal::KILL);
