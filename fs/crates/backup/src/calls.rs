@@ -51,7 +51,8 @@ pub struct BackupOverview {
     pub cluster_id: String,
 }
 
-/// What `bramble volume create` needs to make a volume again. Repositories keep this form, so it never changes.
+/// What `bramble volume create` needs to make a volume again. Repositories keep this form, so it never
+/// changes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct VolumeDefinition {
     pub name: String,

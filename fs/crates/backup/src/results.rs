@@ -201,7 +201,8 @@ impl BackupResults {
         }
     }
 
-    /// Begins a run that no node has claimed yet. `volumes` are the names of all volumes, and may include [`OUTSIDE_NAME`].
+    /// Begins a run that no node has claimed yet. `volumes` are the names of all volumes, and may include
+    /// [`OUTSIDE_NAME`].
     pub(super) fn open(&mut self, task: BackupTask, volumes: &[String], now_s: i64) {
         // Forget the results of volumes that are gone.
         let mut known = std::mem::take(&mut self.volumes);
@@ -262,7 +263,8 @@ impl BackupResults {
         let chosen = match task {
             BackupTask::Trial(Some(name)) => return vec![name.clone()],
             BackupTask::Trial(None) => [failed.or(next_healthy).or(next_failing), None],
-            // A volume that keeps failing must not take the turns of the others. A new one does not wait for weeks.
+            // A volume that keeps failing must not take the turns of the others. A new one does not wait for
+            // weeks.
             BackupTask::Nightly => [
                 failed,
                 next_healthy.filter(|(_, result)| is_weekly || result.proven_at_s.is_none()),

@@ -10,7 +10,7 @@
 //! of the four keeps it.
 //!
 //! - The newest backup always stays.
-//! - A manual backup, or one with a doubtful date, displaces no other.
+//! - A manual backup, or one with a doubtful date, displaces no nightly one whose date is plausible.
 //! - The present time plays no part, so nothing expires while no new backup arrives.
 
 use std::cmp::Reverse;
@@ -81,7 +81,8 @@ impl BackupRetention {
             .collect();
         let counted: Vec<_> = (0..backups.len()).filter(|index| !stays[*index]).collect();
 
-        // A backup with a doubtful date or a manual one must not displace another. So the rules also apply without them.
+        // A backup with a doubtful date or a manual one must not displace another. So the rules also apply
+        // without them.
         for all in [with_plausible_dates(backups, &counted), counted] {
             let nightly = all
                 .iter()

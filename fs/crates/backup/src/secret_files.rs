@@ -41,11 +41,6 @@ impl ResticEnvironment {
             };
             if name.starts_with("RESTIC_REPOSITORY") || name.starts_with("RESTIC_PASSWORD") {
                 return Err(EnvironmentError::Reserved { name, line: number });
-            };
-            if name.starts_with("RESTIC_REPOSITORY") || name.starts_with("RESTIC_PASSWORD") {
-                return Err(format!(
-                    "remove {name} from line {number}: give the repository as an argument, and its key with --key-file"
-                ));
             }
 
             let (value, doubt) = secret(value);
@@ -103,7 +98,8 @@ fn secret(text: &str) -> (&str, Option<&'static str>) {
 
 /// The text between two quotes, if at most a comment follows.
 fn quoted(text: &str) -> Option<&str> {
-    let (opening, rest) = (text.chars().next()?, text.strip_prefix(QUOTES)?);
+    let opening = text.chars().next()?;
+    let rest = text.strip_prefix(QUOTES)?;
     // Typographic quotes open and close with different characters.
     let closes = |c: char| c == opening || (!opening.is_ascii() && !c.is_ascii() && QUOTES.contains(&c));
     rest.match_indices(closes).find_map(|(at, quote)| {

@@ -55,7 +55,8 @@ impl Default for BackupSettings {
     }
 }
 
-/// The settings that each backup records for a new cluster. They contain no secret. Fields may be added but never changed.
+/// The settings that each backup records for a new cluster. They contain no secret. Fields may be added but
+/// never changed.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct BackupPolicy {
     start_s: u64,

@@ -31,8 +31,8 @@ pub(super) struct WorkerLimits {
     pub(super) restic_bytes_max: u64,
 }
 
-/// Runs the worker, and returns its error output. The worker ends when its standard input closes: when this future is
-/// dropped, and when the daemon is killed.
+/// Runs the worker, and returns its error output. The worker ends when its standard input closes: when this
+/// future is dropped, and when the daemon is killed.
 pub(super) async fn run(store: &Path, claim: RunClaim, limits: WorkerLimits) -> io::Result<String> {
     let mut command = if can_make_scope(limits).await {
         let mut command = in_scope(limits);
@@ -68,8 +68,8 @@ pub(super) async fn run(store: &Path, claim: RunClaim, limits: WorkerLimits) -> 
     Ok(words.trim().trim_start_matches("bramble: ").to_owned())
 }
 
-/// In the daemon's control group, restic would have the daemon's high weights and use up its memory limit. A scope has its
-/// own. The worker keeps the daemon's capabilities and its filter for system calls.
+/// In the daemon's control group, restic would have the daemon's high weights and use up its memory limit. A
+/// scope has its own. The worker keeps the daemon's capabilities and its filter for system calls.
 fn in_scope(limits: WorkerLimits) -> Command {
     let mut command = Command::new("systemd-run");
     command.args(["--scope", "--quiet", "--collect", "--description=Bramble backup"]);

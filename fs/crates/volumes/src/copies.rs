@@ -33,8 +33,8 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// The copies that this daemon is working on.
 #[derive(Default)]
 pub(super) struct RunningCopies {
-    /// Each command holds a read lock from before its copy begins until the copy has its name. So whoever gets
-    /// the write lock knows that no command of this daemon still needs a copy.
+    /// Each command holds a read lock from before its copy begins until the copy has its name. So whoever
+    /// gets the write lock knows that no command of this daemon still needs a copy.
     in_use: RwLock<()>,
     /// See [`Volumes::copy_steps`].
     steps: AtomicU64,
@@ -235,7 +235,8 @@ impl Volumes {
         }
     }
 
-    /// Removes the copies that nobody will finish: the command has failed or was interrupted, or its daemon is gone.
+    /// Removes the copies that nobody will finish: the command has failed or was interrupted, or its daemon
+    /// is gone.
     pub(super) async fn drop_abandoned_copies(&self) -> Result<(), VolumesError> {
         let reader = self.parts.cluster.reader();
         let mut abandoned = Vec::new();

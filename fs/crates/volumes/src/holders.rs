@@ -194,7 +194,8 @@ impl Volumes {
         }
     }
 
-    /// Gives up the locks whose holds have ended in another way: by force, from another node, or with a crash.
+    /// Gives up the locks whose holds have ended in another way: by force, from another node, or with a
+    /// crash.
     pub(super) async fn unlock_unused(&self) -> Result<(), VolumesError> {
         self.move_locks_to_restored().await?;
         for root in self.parts.vfs.locked_volumes() {

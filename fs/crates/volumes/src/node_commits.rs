@@ -59,7 +59,8 @@ pub enum CommitAnswer {
 pub enum MissCause {
     /// Its session is suspended, or has ended during the request.
     Silent,
-    /// Its session goes on, but it has not answered within [`COMMIT_WAIT_MAX`], or its pause for a snapshot has failed.
+    /// Its session goes on, but it has not answered within [`COMMIT_WAIT_MAX`], or its pause for a snapshot
+    /// has failed.
     ///
     /// The stored result of a backup by version 0.7.0 can have the other name.
     #[serde(alias = "older_version")]

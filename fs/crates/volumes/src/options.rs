@@ -100,7 +100,8 @@ pub(super) fn with_plain_names(
     Ok(plain)
 }
 
-/// Takes the option `snapshots` out of the given ones, and parses it. A schedule is no part of the volume's own record.
+/// Takes the option `snapshots` out of the given ones, and parses it. A schedule is no part of the volume's
+/// own record.
 pub fn take_schedule(given: &mut BTreeMap<String, String>) -> Result<Option<ScheduleChoice>, String> {
     let choice = given
         .remove("snapshots")

@@ -86,7 +86,8 @@ pub struct PartVersion {
     pub created_s: i64,
 }
 
-/// The snapshots of one name. A part that had not changed at a round of the schedules has an earlier snapshot.
+/// The snapshots of one name. A part that had not changed at a round of the schedules has an earlier
+/// snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SiteMoment {
     pub name: String,

@@ -52,8 +52,8 @@ pub enum RestorePart {
         labels: BTreeMap<String, String>,
         source: RestoreSource,
     },
-    /// The caller has made a copy at `from`, which a rename can bring to `path`. That can be a file outside of volumes, or
-    /// a directory that takes the place of none or of an empty one.
+    /// The caller has made a copy at `from`, which a rename can bring to `path`. That can be a file outside
+    /// of volumes, or a directory that takes the place of none or of an empty one.
     File { path: String, from: String },
 }
 
@@ -135,7 +135,8 @@ fn has_replaced_files(reader: &Reader, parts: &[RestorePart], undo: &str) -> Res
 }
 
 impl Volumes {
-    /// Replaces all parts, and keeps their present files in a snapshot. Each node then restarts the applications that had them.
+    /// Replaces all parts, and keeps their present files in a snapshot. Each node then restarts the
+    /// applications that had them.
     pub async fn restore(&self, parts: &[RestorePart]) -> Result<Restored, VolumesError> {
         self.flush().await?;
         let reader = self.reader().await?;
@@ -224,7 +225,8 @@ impl Volumes {
             self.lift_border(copy).await;
         }
 
-        // Until the next count, `df` would offer the space of the restored files as that of an expiring snapshot.
+        // Until the next count, `df` would offer the space of the restored files as that of an expiring
+        // snapshot.
         let _ = tokio::time::timeout(COUNT_WAIT_MAX, self.parts.cluster.count_space()).await;
 
         // Drop an undo snapshot that has no files. Only the snapshot itself can tell, because it also has

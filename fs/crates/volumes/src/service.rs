@@ -50,7 +50,8 @@ use super::users::{VolumeContainers, VolumeDisruption};
 
 /// How many directory entries or inodes are checked at a time.
 pub(super) const PAGE: usize = 1024;
-/// The kernel reports a closed file in the background. So a file counts as open only after this many more checks.
+/// The kernel reports a closed file in the background. So a file counts as open only after this many more
+/// checks.
 const OPEN_RECHECKS_MAX: u32 = 5;
 const OPEN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -120,8 +121,8 @@ pub trait Nodes: Send + Sync + 'static {
     /// The nodes that store no file data: witnesses and workers.
     fn without_data(&self) -> Vec<NodeId>;
 
-    /// The containers on a node that have the volume, or a bind mount of `directory`. `None` if the node or its Docker
-    /// does not answer.
+    /// The containers on a node that have the volume, or a bind mount of `directory`. `None` if the node or
+    /// its Docker does not answer.
     async fn containers(
         &self,
         node: NodeId,
@@ -270,7 +271,8 @@ impl Volumes {
         let usable = raftstore::meta::is_volume_name(name);
         let parent = match reader.volume(name)? {
             Some(volume) if is_purged && volume.options.keep && source.is_none() => {
-                // The state machine would accept this request, because it cannot tell `keep=false` from no option.
+                // The state machine would accept this request, because it cannot tell `keep=false` from no
+                // option.
                 return Err(VolumeError::Differs {
                     name: volume.name,
                     option: "keep".into(),
@@ -332,7 +334,6 @@ impl Volumes {
                 option: "exclusive".into(),
             }
             .into());
-            return Err(VolumeError::Differs { name, option }.into());
         }
 
         if is_new {
@@ -579,8 +580,8 @@ impl Volumes {
         }
     }
 
-    /// Fails if any file in the volume is open on any node. This protects against mistakes only: an application
-    /// can open a file right after the check.
+    /// Fails if any file in the volume is open on any node. This protects against mistakes only: an
+    /// application can open a file right after the check.
     async fn check_not_open(&self, reader: &Reader, volume: &Volume) -> Result<(), VolumesError> {
         match self.opener_below(reader, volume.root).await? {
             Some(node) => Err(VolumesError::Open {

@@ -15,7 +15,8 @@ use super::node_commits::MissedNode;
 
 /// The label with the namespace and the name of a volume's last claim in Kubernetes.
 pub const CLAIM_LABEL: &str = "bramble.claim";
-/// The label with the installation of Kubernetes that has a volume. A restored volume lacks it, so that a new claim can take it.
+/// The label with the installation of Kubernetes that has a volume. A restored volume lacks it, so that a new
+/// claim can take it.
 pub const INSTALLATION_LABEL: &str = "bramble.kubernetes-installation";
 
 /// One volume.
@@ -89,7 +90,8 @@ impl VolumeStatus {
 pub struct UserStatus {
     /// Name of the node on which it runs.
     pub node: String,
-    /// Docker's id for the mount, and the id of the machine's boot. For a pod: its uid, and whether it writes.
+    /// Docker's id for the mount, and the id of the machine's boot. For a pod: its uid, and whether it
+    /// writes.
     pub id: String,
     /// How many mounts have this id.
     pub count: u32,
@@ -251,7 +253,8 @@ impl VolumeList {
         of_volumes.chain(&self.left_over).chain(&self.outside)
     }
 
-    /// The directory of a volume or of a removed one, relative to the mount point. It is empty for [`OUTSIDE_NAME`].
+    /// The directory of a volume or of a removed one, relative to the mount point. It is empty for
+    /// [`OUTSIDE_NAME`].
     #[must_use]
     pub fn directory_of(&self, name: &str) -> Option<&str> {
         match self.volumes.iter().find(|volume| volume.name == name) {

@@ -13,8 +13,8 @@ use raftstore::meta::{SNAPSHOTS_MAX, Snapshot, VolumeError, VolumeOp};
 
 use super::service::{Volumes, VolumesError};
 
-/// Docker removes the volumes of a stack one after the other. Removals within this time of the first one share
-/// the name of their snapshots, and so form one moment.
+/// Docker removes the volumes of a stack one after the other. Removals within this time of the first one
+/// share the name of their snapshots, and so form one moment.
 pub(super) const REMOVALS_S_MAX: u64 = 60;
 
 /// The command that an undo snapshot is taken for.

@@ -57,7 +57,8 @@ impl Volumes {
             let own_holds = holds.iter().filter(|hold| hold.node == node.id);
             let (held, of_pods): (Vec<_>, Vec<_>) = own_holds.partition(|hold| is_of_docker(&hold.id));
             for hold in of_pods {
-                // A node without a session has no mount. Its client repeats the hold if the pod still exists then.
+                // A node without a session has no mount. Its client repeats the hold if the pod still exists
+                // then.
                 if reader.sessions()?.iter().any(|session| session.node == node.id) {
                     users.push(format!("{} by {}", node.name, hold.id));
                 } else {

@@ -4,10 +4,9 @@
 //! first the files, and after a success a small *description*. Only the description says that the backup is
 //! complete. The tags tell them apart:
 //!
-//! | snapshot | tags |
-//! |---|---|
-//! | files | `volume:NAME`. The files outside of volumes have the name `/`. |
-//! | description | `describes:ID`, `files:N`, `bytes:N`, `sequence:N`, `run:manual` or `run:nightly`, `cluster:ID` |
+//! - The files have `volume:NAME`. Those outside of volumes have the name `/`.
+//! - The description has `describes:ID`, `files:N`, `bytes:N`, `sequence:N`, `run:manual` or `run:nightly`,
+//!   and `cluster:ID`.
 //!
 //! `restic copy` and `restic tag` give a snapshot a new id, so `describes:ID` can also match its field
 //! `original`.
@@ -156,8 +155,8 @@ impl SavedMoment for StoredBackup {
     }
 }
 
-/// The directory of restic's snapshot that has the files. It is empty for [`OUTSIDE_NAME`]: there, the root of the snapshot is
-/// the mount point.
+/// The directory of restic's snapshot that has the files. It is empty for [`OUTSIDE_NAME`]: there, the root
+/// of the snapshot is the mount point.
 pub(super) fn top_of(volume: &str) -> &'static str {
     if volume == OUTSIDE_NAME { "" } else { SNAPSHOT_NAME }
 }
@@ -245,7 +244,8 @@ impl BackupCatalog {
         wanted.best(complete.chain(incomplete))
     }
 
-    /// The complete backup of a volume that was saved last, or the one with the last date that is not after `until_s`.
+    /// The complete backup of a volume that was saved last, or the one with the last date that is not after
+    /// `until_s`.
     #[must_use]
     pub fn newest(&self, volume: &str, until_s: Option<i64>) -> Option<&StoredBackup> {
         WantedMoment::new(None, until_s).best(self.volumes.get(volume)?)

@@ -35,7 +35,8 @@ pub(super) struct BackupDescription {
     pub(super) files_id: String,
     /// Whether the cluster had files outside of volumes.
     pub(super) has_outside: Option<bool>,
-    /// The directories above the volume, relative to the mount point. The mount point itself has the empty path.
+    /// The directories above the volume, relative to the mount point. The mount point itself has the empty
+    /// path.
     pub(super) parents: BTreeMap<PathBuf, SavedAttributes>,
     /// The files with the largest holes. restic 0.14 would restore holes as zeros, so a restore fetches these
     /// files itself.

@@ -259,7 +259,8 @@ impl BackupDownload<'_> {
         let mut asked = missing.clone();
         let mut excluded = self.unwanted.clone();
 
-        // An old restic would fill holes with zeros. Fetch such files one by one, and leave them out afterwards.
+        // An old restic would fill holes with zeros. Fetch such files one by one, and leave them out
+        // afterwards.
         let sparse_files: &[SparseFile] = if version < SPARSE_VERSION {
             self.sparse_files
         } else {
@@ -288,7 +289,8 @@ impl BackupDownload<'_> {
             .restorer
             .repository
             .restore_command(self.backup, &asked, &target, version);
-        // restic takes `--include` or `--exclude`, but not both. The command has no `--include` if it asks for all.
+        // restic takes `--include` or `--exclude`, but not both. The command has no `--include` if it asks
+        // for all.
         if asked.covers(Path::new("")) {
             for path in &excluded.0 {
                 command

@@ -45,7 +45,8 @@ pub struct PlainParts {
     pub newer: Vec<String>,
     /// The names at the top that stay because they have files.
     pub occupied: Vec<String>,
-    /// Why restic cannot list the backup. All present paths then count as `replaced`, unless they are `occupied`.
+    /// Why restic cannot list the backup. All present paths then count as `replaced`, unless they are
+    /// `occupied`.
     pub listing_error: Option<String>,
 }
 

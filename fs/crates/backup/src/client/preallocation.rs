@@ -32,7 +32,8 @@ static FALLOCATE_FILTER: [sock_filter; 4] = [
 /// Lets the process of `command` install the filter before it executes restic.
 pub(super) fn refuse_fallocate(command: &mut Command) {
     #[expect(unsafe_code, reason = "only the child can install its filter")]
-    // SAFETY: the closure makes one system call, and neither allocates nor locks. The kernel only reads the filter.
+    // SAFETY: the closure makes one system call, and neither allocates nor locks. The kernel only reads the
+    // filter.
     unsafe {
         command.pre_exec(|| {
             let program = sock_fprog {

@@ -42,7 +42,8 @@ const LINE_BYTES_MAX: u64 = 16 << 10;
 /// The only variables of this process that restic inherits. Others of the daemon would let a child speak for
 /// it to systemd.
 const PASSED_VARIABLES: [&str; 5] = ["PATH", "http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE"];
-/// restic writes each pack to a temporary file before it sends the pack. In memory, that does not wear the device.
+/// restic writes each pack to a temporary file before it sends the pack. In memory, that does not wear the
+/// device.
 const MEMORY_DIRECTORY: &str = "/dev/shm";
 
 /// How to run restic for one repository.
@@ -227,7 +228,8 @@ impl ResticBinary {
                 .map(|bytes| bytes.saturating_sub(status_bytes))
             {
                 Some(bytes) if bytes < moved_bytes + PROGRESS_BYTES_MIN => {}
-                // A kernel without these counters gives no reason to end restic, so `None` counts as progress.
+                // A kernel without these counters gives no reason to end restic, so `None` counts as
+                // progress.
                 bytes => {
                     moved_bytes = bytes.unwrap_or(0);
                     moved_at = now;

@@ -104,7 +104,8 @@ pub struct VolumeRestorer<'a> {
 }
 
 impl VolumeRestorer<'_> {
-    /// Restores the snapshot schedules, unless this cluster has its own. Returns a sentence if the backup has any.
+    /// Restores the snapshot schedules, unless this cluster has its own. Returns a sentence if the backup has
+    /// any.
     pub fn restore_schedules(
         &self,
         selection: &RestoreSelection<'_>,
@@ -238,7 +239,8 @@ impl VolumeRestorer<'_> {
             (backup.id.clone(), backup.bytes)
         } else {
             let directory = format!("{}-{:08x}", backup.id, crc32fast::hash(&wanted.to_lines()));
-            // Damage in any directory fails the listing. The size is only an estimate, so the whole backup's will do.
+            // Damage in any directory fails the listing. The size is only an estimate, so the whole backup's
+            // will do.
             let wanted_bytes = self.repository.bytes_of(backup, &wanted).unwrap_or(backup.bytes);
             (directory, wanted_bytes)
         };
@@ -335,7 +337,8 @@ impl VolumeRestorer<'_> {
 
     fn create_scratch(&self, scratch: &str, directory: &Path) -> Result<(), BackupError> {
         match self.find(scratch)? {
-            // An interrupted restore has left it. The administrator may have given its files to a container since.
+            // An interrupted restore has left it. The administrator may have given its files to a container
+            // since.
             Some(found) if found.labels.contains_key(RESTORING_LABEL) => {
                 self.remove_scratch(scratch, ScratchRemoval::UnlessInUse)
                     .map_err(|error| with_own_advice(&error))?;

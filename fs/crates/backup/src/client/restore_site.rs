@@ -90,7 +90,8 @@ impl VolumeRestorer<'_> {
         }))
     }
 
-    /// Follows the restore: sets the volume's limits, and removes the download. Returns what the administrator must know.
+    /// Follows the restore: sets the volume's limits, and removes the download. Returns what the
+    /// administrator must know.
     pub fn finish_site_download(&self, mut download: SiteDownload) -> Result<Vec<String>, BackupError> {
         if download.definition.name != OUTSIDE_NAME {
             download.notes.extend(self.restore_options(&download.definition)?);

@@ -140,8 +140,8 @@ impl FileSaver<'_> {
 }
 
 impl ResticRepository {
-    /// Whether a file has changed although its size and its mtime are the same. With `--ignore-inode`, restic also ignores
-    /// the ctime, and would keep the old bytes of that file.
+    /// Whether a file has changed although its size and its mtime are the same. With `--ignore-inode`, restic
+    /// also ignores the ctime, and would keep the old bytes of that file.
     fn has_hidden_change(
         &self,
         parent: &StoredBackup,

@@ -75,8 +75,8 @@ impl<'a> RestoreSelection<'a> {
             .into_values()
             .max_by_key(|(position, _)| *position)
             .unwrap_or_default();
-        // If two backups want one path, the first gets it. So what the last cluster had comes first, and volumes
-        // come before the files outside of them.
+        // If two backups want one path, the first gets it. So what the last cluster had comes first, and
+        // volumes come before the files outside of them.
         selection
             .backups
             .sort_by_key(|backup| (last.lacks(&backup.volume), backup.volume == OUTSIDE_NAME));

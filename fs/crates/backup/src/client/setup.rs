@@ -42,8 +42,9 @@ pub struct FoundBackups {
 }
 
 impl FoundBackups {
-    /// Changes the settings so that the next run deletes only what the repository's own rules would delete. `old` are the
-    /// cluster's settings so far. Returns whether the deletion was switched off, because these rules are not certain.
+    /// Changes the settings so that the next run deletes only what the repository's own rules would delete.
+    /// `old` are the cluster's settings so far. Returns whether the deletion was switched off, because these
+    /// rules are not certain.
     pub fn carry_over(&self, settings: &mut BackupSettings, old: &BackupSettings) -> bool {
         let catalog = &self.catalog;
         let is_empty = catalog.volumes.is_empty() && catalog.unreadable.is_empty();

@@ -24,7 +24,8 @@ use super::error::BackupError;
 /// So many sparse files are recorded. A restore with restic 0.14 starts one restic for each.
 const SPARSE_FILES_MAX: usize = 256;
 const HOLE_BYTES_MIN: u64 = 1 << 20;
-/// restic uses whole paths, which Linux limits to 4095 bytes. A restore puts them below a directory of its own.
+/// restic uses whole paths, which Linux limits to 4095 bytes. A restore puts them below a directory of its
+/// own.
 pub(super) const PATH_BYTES_MAX: usize = 3950;
 /// So many long paths are excluded, each by an argument of restic. restic reports further ones itself, as
 /// errors.

@@ -36,7 +36,8 @@ pub(super) struct TarEntry {
     pub(super) size: u64,
 }
 
-/// Returns `None` at the end of the archive. The caller then reads the entry's bytes, and calls [`skip_padding`].
+/// Returns `None` at the end of the archive. The caller then reads the entry's bytes, and calls
+/// [`skip_padding`].
 pub(super) fn next_entry(archive: &mut impl Read) -> io::Result<Option<TarEntry>> {
     let mut extended = Vec::new();
     loop {

@@ -82,7 +82,8 @@ pub struct SnapshotShortage {
     pub losses: Vec<SnapshotLoss>,
     /// A write has got ENOSPC, because this snapshot stays for the application that has read it.
     pub refused_for: Option<KeptSnapshot>,
-    /// The cluster is still full for that reason. [`SnapshotShortage::read`] cannot tell, and leaves it false.
+    /// The cluster is still full for that reason. [`SnapshotShortage::read`] cannot tell, and leaves it
+    /// false.
     pub is_refusing: bool,
 }
 

@@ -54,7 +54,8 @@ pub(crate) struct SnapshotLedger {
     pub(crate) running_s: u64,
     /// By the name of the snapshot. The snapshots of all volumes with this name share the entry.
     pub(super) entries: BTreeMap<String, LedgerEntry>,
-    /// The snapshots of removals and restores, each with the running time at which a leader has first seen it.
+    /// The snapshots of removals and restores, each with the running time at which a leader has first seen
+    /// it.
     pub(super) undo: BTreeMap<String, u64>,
     /// The last round of each period.
     pub(super) rounds: BTreeMap<SnapshotPeriod, LedgerEntry>,
@@ -82,7 +83,8 @@ impl SnapshotLedger {
         }
     }
 
-    /// The age of a snapshot when the ledger was written, which is less than an hour ago. 0 if it does not know the name.
+    /// The age of a snapshot when the ledger was written, which is less than an hour ago. 0 if it does not
+    /// know the name.
     pub(crate) fn age_s(&self, name: &str) -> u64 {
         let scheduled_s = self.entry_of(name).map(|entry| entry.running_s);
         let taken_s = scheduled_s.or(self.undo.get(name).copied());

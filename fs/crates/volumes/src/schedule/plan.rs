@@ -118,7 +118,8 @@ pub(super) struct SnapshotStep {
     pub(super) action: SnapshotAction,
     pub(super) volume: String,
     pub(super) name: String,
-    /// For a new snapshot: the last one of its period. If the volume has not changed since, it needs no new one.
+    /// For a new snapshot: the last one of its period. If the volume has not changed since, it needs no new
+    /// one.
     pub(super) previous: Option<String>,
 }
 
@@ -288,7 +289,8 @@ impl<'a> VolumePlan<'a> {
     /// refused.
     fn is_due(&self, period: SnapshotPeriod, due_rounds: &BTreeSet<SnapshotPeriod>) -> bool {
         let Some(newest) = self.of_period(period).pop() else {
-            // The administrator should not wait a week for the first snapshot of a schedule that he has just chosen.
+            // The administrator should not wait a week for the first snapshot of a schedule that he has just
+            // chosen.
             let is_chosen = self.input.choices != self.input.ledger.served_choices;
             return is_chosen || due_rounds.contains(&period) || self.volume.has_missed_round;
         };

@@ -26,7 +26,8 @@ use crate::{Volumes, VolumesError};
 /// The default schedule of each cluster whose administrator has chosen none.
 pub const INITIAL_SCHEDULE: &str = "hourly:24,daily:7,weekly:4";
 
-/// The shared records of a new cluster, by their names. They are all its settings, whichever command has created it.
+/// The shared records of a new cluster, by their names. They are all its settings, whichever command has
+/// created it.
 #[must_use]
 pub fn initial_records() -> [(&'static str, String); 2] {
     let schedules = serde_json::json!({ "default": INITIAL_SCHEDULE, "is_initial": true, "volumes": {} });
@@ -58,12 +59,14 @@ impl From<RecordError> for VolumesError {
 pub(crate) struct ScheduleTable {
     /// The schedule of the volumes that have none of their own. `None` means no snapshots.
     default: Option<String>,
-    /// Nobody has chosen `default`. So the leader replaces that of an earlier release with [`INITIAL_SCHEDULE`].
+    /// Nobody has chosen `default`. So the leader replaces that of an earlier release with
+    /// [`INITIAL_SCHEDULE`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_initial: bool,
     /// By the volume's name. An entry stays as long as the volume or one of its snapshots exists.
     pub(crate) volumes: BTreeMap<String, String>,
-    /// How often the administrator has changed the schedule of existing volumes. Their first snapshots follow at once.
+    /// How often the administrator has changed the schedule of existing volumes. Their first snapshots follow
+    /// at once.
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) choices: u64,
 }
@@ -83,7 +86,8 @@ impl ScheduleTable {
         Ok(reader.record_copy(SNAPSHOT_SCHEDULES)?.value)
     }
 
-    /// Empty if the record cannot be read, because Docker must get its volumes all the same. The scheduler logs the error.
+    /// Empty if the record cannot be read, because Docker must get its volumes all the same. The scheduler
+    /// logs the error.
     pub(crate) fn read_or_empty(reader: &Reader) -> Self {
         Self::read(reader).unwrap_or_default()
     }

@@ -41,7 +41,8 @@ use crate::{Volumes, VolumesError};
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The limit for a test that speeds the clock up.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// A plan reads all snapshots. After an empty one, the next follows after this time, unless a round or a command comes first.
+/// A plan reads all snapshots. After an empty one, the next follows after this time, unless a round or a
+/// command comes first.
 const IDLE_PLAN_INTERVAL_S: u64 = 300;
 const RETRY_MIN_S: u64 = 60;
 const RETRY_MAX_S: u64 = HOUR_S;
