@@ -1,16 +1,23 @@
-//! Containers, as Docker's API describes them.
+//! Containers, as Docker's API describes them, and what follows from that for Bramble.
+//!
+//! A [`Container`] is an item of Docker's list, and says cheaply which volumes and directories a container
+//! has. [`ContainerDetails`] cost one request for each container, and say how its last run has ended. From
+//! these, the daemon decides whether it may restart a container after the end of a mount or after a restore.
+//! It must not start what a person has stopped, or repeat a job.
+//!
+//! A *task* is a container that Swarm runs for a service. Swarm replaces it by itself.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use bramble_base::human::calendar::parse_rfc3339;
 use serde::Deserialize;
-use serde_json::Value;
 
+use crate::api::{self, ContainerStatus, MountType};
 use crate::paths::path_users::{DRIVER, DockerMount, ONE_OFF_LABEL, stack_in};
 use crate::paths::storage::is_of_system;
-use crate::services::list;
 
+/// Swarm gives this label to the container of each task.
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 /// An item of Docker's list of containers.
@@ -23,7 +30,7 @@ pub struct Container {
     state: String,
     #[serde(rename = "Created")]
     pub(crate) created_s: i64,
-    /// As `docker ps` shows it.
+    /// As `docker ps` shows it, for example `Exited (1) 2 hours ago`.
     status: String,
     labels: Option<BTreeMap<String, String>>,
     pub(crate) mounts: Option<Vec<DockerMount>>,
@@ -37,7 +44,9 @@ struct HostConfig {
 }
 
 impl Container {
-    /// The container among `all` whose network namespace this one has joined. After a restart, that one has a new namespace.
+    /// The container among `all` whose network namespace this one has joined, as with Compose's
+    /// `network_mode: service:NAME`. A restart gives that provider a new namespace, so this one must restart
+    /// too.
     #[must_use]
     pub fn network_provider<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
         let id = self.host_config.network_mode.strip_prefix("container:")?;
@@ -50,7 +59,7 @@ impl Container {
         name.trim_start_matches('/').to_owned()
     }
 
-    /// Without the id of Swarm's task: `shop_db.1`.
+    /// The name without the task's id that Swarm appends: `shop_db.1`.
     #[must_use]
     pub fn short_name(&self) -> String {
         let name = self.name();
@@ -71,7 +80,8 @@ impl Container {
         self.status.starts_with("Exited (0)")
     }
 
-    /// Whether it belongs to a project of Compose, and its last run has failed. `docker stop` leaves the status 0, 137 or 143.
+    /// Whether it belongs to a project of Compose, and its last run has failed. The exit statuses 0, 137
+    /// (SIGKILL) and 143 (SIGTERM) do not count, because `docker stop` leaves one of them.
     #[must_use]
     pub fn has_crashed(&self) -> bool {
         if self.is_task() || stack_in(|name| self.label(name)).is_none() {
@@ -88,7 +98,8 @@ impl Container {
     /// Whether the container has one of the cluster's volumes, and can still use it.
     #[must_use]
     pub fn has_volume(&self, volume: &str) -> bool {
-        // The driver has the name of the plugin's socket, which an administrator can choose.
+        // Any driver but `local` counts. Bramble's driver has the name of the plugin's socket, which an
+        // administrator can choose.
         self.usable_mounts()
             .any(|used| used.name == volume && !used.is_local_volume())
     }
@@ -100,9 +111,12 @@ impl Container {
             .any(|used| used.source.starts_with(directory))
     }
 
+    /// Its mounts, or none if it is being removed. A stopped container has its mounts, because it can start
+    /// again.
     pub fn usable_mounts(&self) -> impl Iterator<Item = &DockerMount> {
         let is_gone = matches!(self.state.as_str(), "removing" | "dead");
-        self.mounts.iter().flatten().filter(move |_| !is_gone)
+        let mounts = if is_gone { None } else { self.mounts.as_ref() };
+        mounts.into_iter().flatten()
     }
 
     /// Whether the container has a volume or a directory of the filesystem at `mount`.
@@ -127,11 +141,14 @@ impl Container {
 /// What a container lacked at its last start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartObstacle {
+    /// Bramble's mount, or its volume plugin.
     Filesystem,
-    /// Swarm attaches no container to an overlay network while it has no leader, or while the machine is drained.
+    /// Swarm attaches no container to an overlay network while it has no leader, or while the machine is
+    /// drained.
     SwarmNetwork,
 }
 
+/// Whether a container or a service of systemd runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunPhase {
     Running,
@@ -148,22 +165,19 @@ pub struct LastRun {
     pub ended_ms: i64,
     /// It has ended with an error, or could not start. A stop is no failure.
     pub has_failed: bool,
-    /// A second run could repeat its effects. For a container, only a restart policy says otherwise.
+    /// A second run could repeat its effects. Each container without a restart policy counts as a job.
     pub is_job: bool,
 }
 
 /// The output of `docker inspect` for a container.
 #[derive(Debug, Deserialize)]
-pub struct ContainerDetails(Value);
+pub struct ContainerDetails(api::InspectedContainer);
 
 impl ContainerDetails {
     /// As [`Container::short_name`].
     #[must_use]
     pub fn name(&self) -> String {
-        let name = self.0["Name"]
-            .as_str()
-            .unwrap_or_default()
-            .trim_start_matches('/');
+        let name = self.0.name.trim_start_matches('/');
         let slot = self
             .task_id()
             .and_then(|task| name.strip_suffix(task)?.strip_suffix('.'));
@@ -173,50 +187,57 @@ impl ContainerDetails {
     /// `None` unless Swarm runs the container.
     #[must_use]
     pub fn task_id(&self) -> Option<&str> {
-        self.0["Config"]["Labels"][TASK_LABEL].as_str()
+        self.label(TASK_LABEL)
+    }
+
+    fn label(&self, name: &str) -> Option<&str> {
+        self.0.config.labels.get(name).map(String::as_str)
     }
 
     #[must_use]
     pub fn last_run(&self) -> LastRun {
-        let state = &self.0["State"];
-        let time_ms = |name: &str| {
-            let time = state[name].as_str().and_then(parse_rfc3339).unwrap_or_default();
+        let state = &self.0.state;
+        let time_ms = |text: &str| {
+            let time = parse_rfc3339(text).unwrap_or_default();
             time.sec * 1000 + i64::from(time.nsec / 1_000_000)
         };
-        let policy = self.0["HostConfig"]["RestartPolicy"]["Name"].as_str();
+        let policy = self.0.host_config.restart_policy.name.as_str();
+
         LastRun {
-            phase: match state["Status"].as_str() {
-                Some("running" | "paused") => RunPhase::Running,
-                Some("restarting" | "stopping" | "removing") => RunPhase::Changing,
-                _ => RunPhase::Down,
+            phase: match state.status {
+                ContainerStatus::Running | ContainerStatus::Paused => RunPhase::Running,
+                ContainerStatus::Restarting | ContainerStatus::Stopping | ContainerStatus::Removing => {
+                    RunPhase::Changing
+                }
+                ContainerStatus::Exited | ContainerStatus::Other => RunPhase::Down,
             },
-            started_ms: time_ms("StartedAt"),
-            ended_ms: time_ms("FinishedAt"),
-            // The runtime applies the policy to each other end. An exit status cannot tell a failure from a stop.
-            has_failed: state["Error"].as_str().is_some_and(|error| !error.is_empty()),
-            is_job: !matches!(policy, Some("always" | "unless-stopped" | "on-failure")),
+            started_ms: time_ms(&state.started_at),
+            ended_ms: time_ms(&state.finished_at),
+            // Only a failed start counts. After any other end, the runtime applies the restart policy by
+            // itself, and an exit status cannot tell a failure from a person's stop.
+            has_failed: !state.error.is_empty(),
+            is_job: !matches!(policy, "always" | "unless-stopped" | "on-failure"),
         }
     }
 
     /// Whether it runs, and has passed its health check if it has one.
     pub(crate) fn is_ready(&self) -> bool {
-        let state = &self.0["State"];
-        state["Status"] == "running"
-            && matches!(
-                state["Health"]["Status"].as_str(),
-                None | Some("healthy" | "none")
-            )
+        let state = &self.0.state;
+        state.status == ContainerStatus::Running
+            && matches!(state.health.status.as_deref(), None | Some("healthy" | "none"))
     }
 
     pub(crate) fn has_health_check(&self) -> bool {
-        !matches!(self.0["State"]["Health"]["Status"].as_str(), None | Some("none"))
+        !matches!(self.0.state.health.status.as_deref(), None | Some("none"))
     }
 
+    /// Whether it comes from `docker compose run` or `docker run --rm`.
     pub(crate) fn is_one_off(&self) -> bool {
-        self.0["Config"]["Labels"][ONE_OFF_LABEL] == "True" || self.0["HostConfig"]["AutoRemove"] == true
+        self.label(ONE_OFF_LABEL) == Some("True") || self.0.host_config.auto_remove
     }
 
-    /// Whether its runtime restarts it after a restore. That needs no restart policy, because the administrator has agreed.
+    /// Whether the daemon may have the runtime restart it after a restore. That needs no restart policy,
+    /// because the administrator has agreed to the restore's plan.
     #[must_use]
     pub fn restarts_after_restore(&self) -> bool {
         self.task_id().is_none() && !self.is_one_off() && !self.is_paused()
@@ -224,25 +245,32 @@ impl ContainerDetails {
 
     #[must_use]
     pub fn is_paused(&self) -> bool {
-        self.0["State"]["Status"] == "paused"
+        self.0.state.status == ContainerStatus::Paused
     }
 
     /// Whether it can write to a volume or a directory outside of the filesystem at `mount`.
     #[must_use]
     pub fn saves_outside_of(&self, mount: &Path) -> bool {
-        let writable = list(&self.0["Mounts"])
-            .iter()
-            .filter(|used| used["RW"] == true && used["Type"] != "tmpfs");
-        let mut writable = writable.filter_map(|used| DockerMount::deserialize(used).ok());
-        writable.any(|used| !used.uses_filesystem(mount) && !is_of_system(&used.source))
+        let mounts = self.0.mounts.iter();
+        let mut writable = mounts.filter(|used| used.is_writable && used.kind != MountType::Tmpfs);
+        writable.any(|used| {
+            let used = DockerMount {
+                source: used.source.clone(),
+                driver: used.driver.clone(),
+                ..DockerMount::default()
+            };
+            !used.uses_filesystem(mount) && !is_of_system(&used.source)
+        })
     }
 
-    /// `None` unless the container has a restart policy, and its last start has failed. The filesystem is at `mount`.
-    /// A container that a person has stopped has no such error.
+    /// Reads from Docker's error what the container lacked at its last start. The filesystem is at `mount`.
+    /// `None` unless the container has a restart policy, and that start has failed for one of these reasons.
+    /// A container that a person has stopped has no error.
     #[must_use]
     pub fn start_obstacle(&self, mount: &Path) -> Option<StartObstacle> {
-        let state = &self.0["State"];
-        let error = state["Error"].as_str().unwrap_or_default();
+        let state = &self.0.state;
+        let error = state.error.as_str();
+        // Docker's errors about the filesystem name the plugin, one of its calls, a volume or the mount point.
         let signs = [
             &format!("\"{DRIVER}\""),
             "VolumeDriver.",
@@ -250,8 +278,10 @@ impl ContainerDetails {
             &*mount.to_string_lossy(),
         ]
         .map(|sign| error.contains(sign));
-        // A container that is only created has never run, and its creator has seen the error.
-        if state["Status"] != "exited" || self.last_run().is_job {
+
+        // Only an exited container counts. One that is merely created has never run, and its creator has seen
+        // the error.
+        if state.status != ContainerStatus::Exited || self.last_run().is_job {
             None
         } else if error.contains("network ") {
             // "attaching to network failed", and in the next attempt "network ID not found".
@@ -264,16 +294,14 @@ impl ContainerDetails {
     /// The cluster's volumes for which the container's definition has options, with these options.
     #[must_use]
     pub fn volume_options(&self) -> Vec<(String, BTreeMap<String, String>)> {
-        let mounts = self.0["HostConfig"]["Mounts"].as_array().into_iter().flatten();
-        let options = |mount: &Value| {
-            let driver =
-                Some(&mount["VolumeOptions"]["DriverConfig"]).filter(|driver| driver["Name"] == DRIVER)?;
-            Some((
-                mount["Source"].as_str()?.to_owned(),
-                BTreeMap::deserialize(&driver["Options"]).ok()?,
-            ))
+        let options = |mount: &api::MountSpec| {
+            let driver = &mount.volume_options.driver_config;
+            if driver.name.as_deref() != Some(DRIVER) {
+                return None;
+            }
+            Some((mount.source.clone()?, driver.options.clone()?))
         };
-        mounts.filter_map(options).collect()
+        self.0.host_config.mounts.iter().filter_map(options).collect()
     }
 }
 
@@ -304,10 +332,11 @@ mod tests {
             ("exited", "no", no_plugin, false),
             ("created", "always", no_plugin, false),
         ] {
-            let details = ContainerDetails(serde_json::json!({
+            let details: ContainerDetails = serde_json::from_value(serde_json::json!({
                 "State": { "Status": status, "Error": error },
                 "HostConfig": { "RestartPolicy": { "Name": policy } },
-            }));
+            }))
+            .unwrap();
             assert_eq!(
                 details.start_obstacle(Path::new("/mnt/cluster")).is_some(),
                 awaits,

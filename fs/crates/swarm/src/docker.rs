@@ -1,4 +1,10 @@
-//! The interface to Docker on one machine.
+//! The interface to Docker on one machine, with the types that describe a Swarm and its machines.
+//!
+//! [`crate::DockerSocket`] implements [`Docker`] for a real Docker, and tests implement it in memory. In this
+//! file, a *node* is a machine as Swarm knows it, and not a node of Bramble.
+//!
+//! To *drain* a node is to set its availability to `drain`, so that Swarm moves its tasks to other nodes.
+//! Bramble notes in the node's labels how to undo its own drains.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::containers::Container;
 use crate::paths::path_users::PathUser;
 
-/// `bramble drain --swarm` keeps a node's former availability in this label. Swarm changes both in one step.
+/// `bramble drain --swarm` keeps a node's former availability in this label. One update of the node sets both
+/// the label and the availability, so no drain can lose its label halfway.
 pub(crate) const DRAIN_LABEL: &str = "bramble.availability-before-drain";
 /// Marks a drain that ends when the machine is down, or at the next start of its Docker.
 pub(crate) const SHUTDOWN_LABEL: &str = "bramble.drained-for-shutdown";
@@ -17,7 +24,9 @@ pub(crate) const SHUTDOWN_LABEL: &str = "bramble.drained-for-shutdown";
 /// What a drain records, so that it can be undone.
 #[derive(Debug, Clone, Copy)]
 pub struct DrainOrigin<'a> {
+    /// The node's availability before the drain.
     pub availability: &'a str,
+    /// Whether a shutdown of the machine or of its Docker has caused the drain, which then ends by itself.
     pub is_shutdown: bool,
 }
 
@@ -94,7 +103,8 @@ pub struct SwarmNode {
     pub is_reachable: bool,
     /// Whether Swarm considers it dead.
     pub is_down: bool,
-    /// Whether Swarm's leader has yet to hear from it, as after an election. Its tasks then have their earlier states.
+    /// Whether Swarm's leader has yet to hear from it, as after an election. Swarm then still lists its tasks
+    /// with their earlier states.
     pub is_unconfirmed: bool,
     /// `active`, `pause` or `drain`.
     pub availability: String,
@@ -106,11 +116,13 @@ pub struct SwarmNode {
 }
 
 impl SwarmNode {
+    /// Whether it is neither paused nor drained. It can still be down.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.availability == "active"
     }
 
+    /// Whether Swarm can place a new task on it.
     #[must_use]
     pub fn takes_tasks(&self) -> bool {
         self.is_active() && !self.is_down
@@ -124,10 +136,10 @@ impl SwarmNode {
     /// `None` unless `bramble drain --swarm` has drained the node.
     #[must_use]
     pub fn availability_before_drain(&self) -> Option<&str> {
-        self.labels
-            .get(DRAIN_LABEL)
-            .filter(|_| self.availability == "drain")
-            .map(String::as_str)
+        if self.availability != "drain" {
+            return None;
+        }
+        self.labels.get(DRAIN_LABEL).map(String::as_str)
     }
 }
 
@@ -153,10 +165,11 @@ pub enum DockerError {
     /// Docker is not installed on this machine.
     #[error("there is no Docker on this machine")]
     Absent,
-    /// Docker is installed, but does not answer.
+    /// Docker is installed, but does not answer. The fields are the path of its socket, and the cause.
     #[error("Docker does not answer on {0}: {1}")]
     Silent(String, String),
-    /// Docker refused the request. The text is Docker's.
+    /// Docker has refused the request, and the text is Docker's. An unreadable answer counts as a refusal
+    /// too.
     #[error("Docker says: {0}")]
     Refused(String),
 }
@@ -164,7 +177,8 @@ pub enum DockerError {
 /// Docker on one machine.
 #[async_trait]
 pub trait Docker: Send + Sync {
-    /// Whether Docker does not run. A request could then make systemd start it.
+    /// Whether Docker is not running. Callers should then send no request: systemd may listen on Docker's
+    /// socket, and would start Docker for it.
     fn is_stopped(&self) -> bool {
         false
     }

@@ -1,4 +1,15 @@
-//! Talks to Docker over its socket.
+//! [`DockerSocket`], the client of Docker's HTTP API on a Unix socket. Podman's socket speaks the same API.
+//!
+//! This file has the transport, and the requests about Swarm's nodes. `mounts.rs` and `volumes.rs` list
+//! containers, services and volumes with their paths, and `runs.rs` stops and restarts them.
+//!
+//! The client keeps no connection. Each call first asks Docker for its version of the API, and then sends its
+//! request, both within one time limit. Docker's refusal becomes [`DockerError::Refused`], and a missing or
+//! broken answer becomes [`DockerError::Silent`].
+//!
+//! A request can have a side effect: if systemd listens on the socket, a connection starts a Docker that the
+//! administrator has stopped. So background tasks first check [`DockerSocket::is_running`], which only looks
+//! at a file.
 
 mod mounts;
 pub(crate) mod runs;
@@ -29,18 +40,19 @@ use crate::docker::{
     SwarmState,
 };
 use crate::paths::path_users::{DockerMount, PathUser};
-use crate::{SwarmTask, images};
+use crate::{SwarmTask, api, images};
 
 pub const DEFAULT_SOCKET: &str = "/run/docker.sock";
-/// Docker itself gives up joining a Swarm after 20 s.
+/// For one call. It must outlast the slow ones: Docker itself gives up joining a Swarm after 20 s.
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// Longest accepted answer, bytes.
 const ANSWER_BYTES_MAX: usize = 8 << 20;
-/// How often a machine reports to the managers of a new Swarm. They give it up after three missing reports, and start
-/// its tasks elsewhere. Docker's own value is 5 s.
+/// How often a machine reports to the managers of a new Swarm. They give it up after three missing reports,
+/// and start its tasks elsewhere. Docker's own value is 5 s.
 const HEARTBEAT_NS: u64 = 2_000_000_000;
 /// The newest version of Docker's API that this binary asks for: that of Docker 29.
 const API_VERSION_MAX: (u32, u32) = (1, 52);
+/// How often to try an update of a node that Swarm refuses because it names an old version.
 const UPDATE_ATTEMPTS_MAX: u32 = 20;
 const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 /// Where Swarm's managers listen.
@@ -53,7 +65,8 @@ pub struct DockerSocket {
     /// Whether Docker should be installed. If its socket is missing, it then counts as silent rather than
     /// absent.
     installed: bool,
-    /// By the container's id. Docker keeps a volume as it is while a container has it.
+    /// The mounts of each container of the last listing, by the container's id, with volumes and symbolic
+    /// links resolved. They can be cached, because Docker does not change a volume while a container has it.
     container_mounts: Arc<Mutex<BTreeMap<String, Vec<DockerMount>>>>,
 }
 
@@ -63,8 +76,8 @@ pub fn pid_file(socket: &Path) -> PathBuf {
     socket.with_file_name("docker.pid")
 }
 
-/// Whether Docker is a service of systemd that does not run. systemd may listen on its socket all the same, and a
-/// connection would start Docker again.
+/// Whether Docker is a service of systemd that does not run. systemd may listen on its socket all the same,
+/// and a connection would start Docker again.
 pub async fn is_service_stopped() -> bool {
     let state = systemctl(&["show", "--value", "--property=ActiveState", "docker.service"]).await;
     matches!(state.unwrap_or_default().trim(), "inactive" | "failed")
@@ -86,24 +99,28 @@ impl DockerSocket {
         &self.socket
     }
 
-    /// Whether Docker has written the file with its process id. Without it, Docker was stopped or never started.
+    /// Whether Docker has written the file with its process id. Without it, Docker was stopped or never
+    /// started.
     #[must_use]
     pub fn is_running(&self) -> bool {
         pid_file(&self.socket).exists()
     }
 
-    /// A Docker that was killed leaves the file with its process id behind. One that stalls still has its process.
+    /// Whether the process that Docker's pid file names exists. A killed Docker leaves that file behind, so
+    /// this tells it from a Docker that only stalls.
     #[must_use]
     pub fn has_process(&self) -> bool {
         let id = std::fs::read_to_string(pid_file(&self.socket));
         id.is_ok_and(|id| Path::new("/proc").join(id.trim()).exists())
     }
 
-    /// Whether systemd is about to start this Docker, or has yet to end the drain of its last stop.
+    /// Whether systemd is about to start this Docker, or `bramble-drain.service`, whose start ends the drain
+    /// of Docker's last stop. Always false for another socket than the default one.
     pub async fn is_starting(&self) -> bool {
         if self.socket != Path::new(DEFAULT_SOCKET) {
             return false;
         }
+
         let jobs = systemctl(&[
             "list-jobs",
             "--no-legend",
@@ -122,7 +139,8 @@ impl DockerSocket {
         self.call(Method::GET, "/volumes", None).await.map(drop)
     }
 
-    /// Fails unless Docker runs. Sends no request, because a connection to systemd's socket would start a stopped Docker.
+    /// Fails unless Docker runs. Sends no request, because a connection to systemd's socket would start a
+    /// stopped Docker.
     pub fn check_running(&self) -> Result<(), DockerError> {
         match (self.is_running(), self.installed) {
             (true, _) => Ok(()),
@@ -143,11 +161,12 @@ impl DockerSocket {
 
     /// Returns the tags, digests and ids of the images on this machine, for [`crate::has_image`].
     pub async fn image_names(&self) -> Result<Vec<String>, DockerError> {
-        let images: Vec<Value> = self.get("/images/json").await?;
+        let images: Vec<api::Image> = self.get("/images/json").await?;
         Ok(images.iter().flat_map(images::names).collect())
     }
 
-    /// Only for managers.
+    /// Sets a node's availability to `active`, `pause` or `drain`. The same update replaces the labels of an
+    /// earlier drain with those of `origin`, if there is one. Only for managers.
     pub async fn set_availability(
         &self,
         node_id: &str,
@@ -160,13 +179,17 @@ impl DockerSocket {
             labels.retain(|label, _| ![DRAIN_LABEL, SHUTDOWN_LABEL].contains(&label.as_str()));
             if let Some(origin) = origin {
                 labels.insert(DRAIN_LABEL.into(), origin.availability.into());
-                labels.extend(origin.is_shutdown.then(|| (SHUTDOWN_LABEL.into(), "true".into())));
+                if origin.is_shutdown {
+                    labels.insert(SHUTDOWN_LABEL.into(), "true".into());
+                }
             }
         })
         .await
     }
 
-    /// Keeps any other drain, also one that has just replaced that of the shutdown. Only for managers.
+    /// Gives a node its former availability back, if a shutdown has drained it. The check is part of the
+    /// update, so any other drain stays, even one that has just replaced that of the shutdown. Only for
+    /// managers.
     pub async fn end_shutdown_drain(&self, node_id: &str) -> Result<(), DockerError> {
         self.update_node(node_id, |spec| {
             let labels = spec.labels.get_or_insert_default();
@@ -180,15 +203,19 @@ impl DockerSocket {
         .await
     }
 
+    /// Reads a node's specification, applies `change`, and writes it back. Swarm accepts the write only if it
+    /// names the node's latest version. Otherwise this begins again with the read.
     async fn update_node(
         &self,
         node_id: &str,
         change: impl Fn(&mut DockerNodeSpec),
     ) -> Result<(), DockerError> {
-        let (path, mut attempts) = (node_path(node_id)?, 0);
+        let path = node_path(node_id)?;
+        let mut attempts = 0;
         loop {
             let mut node: DockerNode = self.get(&path).await?;
             change(&mut node.spec);
+
             let update = format!("{path}/update?version={}", node.version.index);
             attempts += 1;
             match self.call(Method::POST, &update, Some(json!(node.spec))).await {
@@ -217,10 +244,12 @@ impl DockerSocket {
         DockerError::Silent(self.socket.display().to_string(), why.to_string())
     }
 
+    /// Sends one request with the negotiated version of the API, and returns the body of a successful answer.
     async fn call(&self, method: Method, path: &str, body: Option<Value>) -> Result<Bytes, DockerError> {
         if !self.installed && !self.socket.exists() {
             return Err(DockerError::Absent);
         }
+
         let exchange = async {
             let path = format!("{}{path}", self.version_prefix().await?);
             answer_body(self.send_request(method, &path, body).await?)
@@ -231,8 +260,9 @@ impl DockerSocket {
         }
     }
 
-    /// Negotiates the version of the API. No version suits both Docker 20.10 and 29, and Docker can be upgraded between
-    /// two requests. A proxy that hides the version gets paths without one.
+    /// Returns the prefix of a request's path, such as `/v1.41`: Docker's version of the API, but at most
+    /// [`API_VERSION_MAX`]. No fixed version suits both Docker 20.10 and 29. Each call asks again, because
+    /// Docker can be upgraded between two calls. Behind a proxy that hides the version, the prefix is empty.
     async fn version_prefix(&self) -> Result<String, DockerError> {
         let answer = self.send_request(Method::GET, "/_ping", None).await?;
         let version = answer.headers().get("api-version").and_then(|version| {
@@ -242,6 +272,7 @@ impl DockerSocket {
         Ok(version.map_or_else(String::new, |(major, minor)| format!("/v{major}.{minor}")))
     }
 
+    /// Exchanges one request and its answer on a new connection, without a time limit.
     async fn send_request(
         &self,
         method: Method,
@@ -253,6 +284,7 @@ impl DockerSocket {
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|error| self.silent(error))?;
+
         let bytes = body.map_or_else(Bytes::new, |body| body.to_string().into());
         let request = Request::builder()
             .method(method)
@@ -261,6 +293,7 @@ impl DockerSocket {
             .header(CONTENT_TYPE, "application/json")
             .body(Full::new(bytes))
             .map_err(|error| self.silent(error))?;
+
         let exchange = async {
             let response = sender.send_request(request).await;
             let response = response.map_err(|error| self.silent(error))?;
@@ -269,10 +302,12 @@ impl DockerSocket {
             let body = body.map_err(|error| self.silent(error))?;
             Ok(Response::from_parts(head, body.to_bytes()))
         };
+
+        // hyper moves bytes only while `connection` is polled, so both futures run together.
         tokio::pin!(exchange);
         tokio::select! {
             answer = &mut exchange => answer,
-            // The connection may end with the answer.
+            // Docker may close the connection right after its answer, which is then still to be read.
             _ = connection => exchange.await,
         }
     }
@@ -283,17 +318,18 @@ impl DockerSocket {
     }
 }
 
+/// Returns the body of a successful answer, or else Docker's message as the error.
 fn answer_body(response: Response<Bytes>) -> Result<Bytes, DockerError> {
     if response.status().is_success() {
         return Ok(response.into_body());
     }
-    let answer = serde_json::from_slice(response.body()).unwrap_or(Value::Null);
-    let message = answer.get("message").and_then(Value::as_str);
-    Err(DockerError::Refused(
-        message.map_or_else(|| response.status().to_string(), str::to_owned),
-    ))
+
+    let failure: api::Failure = serde_json::from_slice(response.body()).unwrap_or_default();
+    let message = failure.message.unwrap_or_else(|| response.status().to_string());
+    Err(DockerError::Refused(message))
 }
 
+/// The answer to `GET /info`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Info {
@@ -309,6 +345,7 @@ struct InfoSwarm {
     node_id: String,
     local_node_state: String,
     error: String,
+    /// Whether this machine is a manager.
     control_available: bool,
     remote_managers: Option<Vec<InfoManager>>,
     cluster: Option<InfoCluster>,
@@ -332,7 +369,10 @@ impl From<Info> for OwnSwarm {
     fn from(info: Info) -> Self {
         let swarm = info.swarm;
         let mut managers = swarm.remote_managers.unwrap_or_default();
+
+        // `false` sorts first, so a manager lists itself before the others.
         managers.sort_by_key(|manager| manager.node_id != swarm.node_id);
+
         let swarm_id = swarm.cluster.map(|cluster| cluster.id);
         Self {
             hostname: info.name,
@@ -345,6 +385,7 @@ impl From<Info> for OwnSwarm {
     }
 }
 
+/// An item of `GET /nodes`.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
 struct DockerNode {
@@ -363,7 +404,7 @@ struct DockerNodeSpec {
     role: String,
     availability: String,
     labels: Option<BTreeMap<String, String>>,
-    /// An update replaces all fields.
+    /// An update replaces the whole specification, so the fields that Bramble does not know must go back too.
     #[serde(flatten)]
     others: BTreeMap<String, Value>,
 }
@@ -378,8 +419,16 @@ struct DockerNodeVersion {
 #[serde(rename_all = "PascalCase", default)]
 struct DockerNodeDescription {
     hostname: String,
-    resources: Value,
-    engine: Value,
+    #[serde(deserialize_with = "api::or_default")]
+    resources: api::Resources,
+    #[serde(deserialize_with = "api::or_default")]
+    engine: DockerNodeEngine,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct DockerNodeEngine {
+    engine_version: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -398,16 +447,17 @@ struct ManagerStatus {
 impl From<DockerNode> for SwarmNode {
     fn from(node: DockerNode) -> Self {
         let is_down = node.status.state == "down";
-        let version = node.description.engine["EngineVersion"].as_str();
+        let release = node.description.engine.engine_version.split('.').next();
+        let docker_release: u32 = release.and_then(|release| release.parse().ok()).unwrap_or(0);
         Self {
-            memory_bytes: node.description.resources["MemoryBytes"].as_u64().unwrap_or(0),
-            docker_release: version
-                .and_then(|version| version.split('.').next()?.parse().ok())
-                .unwrap_or(0),
+            memory_bytes: node.description.resources.memory_bytes,
+            docker_release,
             id: node.id,
             hostname: node.description.hostname,
             address: node.status.addr,
-            // A manager that is being demoted still counts as one. After `--force-new-cluster`, a dead one keeps only its role.
+            // A member of the managers' Raft group has a `manager_status`, also while it is being demoted.
+            // The role alone counts only for a living machine: after `docker swarm init --force-new-cluster`,
+            // a dead manager keeps its role, but is no member any more.
             is_manager: node.manager_status.is_some() || node.spec.role == "manager" && !is_down,
             is_reachable: node
                 .manager_status
@@ -445,18 +495,11 @@ impl Docker for DockerSocket {
     }
 
     async fn tokens(&self) -> Result<JoinTokens, DockerError> {
-        let swarm: Value = self.get("/swarm").await?;
-        let token = |name: &str| {
-            let token = swarm
-                .pointer(&format!("/JoinTokens/{name}"))
-                .and_then(Value::as_str);
-            token
-                .map(str::to_owned)
-                .ok_or_else(|| DockerError::Refused("it returned no join tokens".into()))
-        };
+        let swarm: api::Swarm = self.get("/swarm").await?;
+        let missing = || DockerError::Refused("it returned no join tokens".into());
         Ok(JoinTokens {
-            manager: token("Manager")?,
-            worker: token("Worker")?,
+            manager: swarm.join_tokens.manager.ok_or_else(missing)?,
+            worker: swarm.join_tokens.worker.ok_or_else(missing)?,
         })
     }
 
@@ -499,7 +542,8 @@ impl Docker for DockerSocket {
     }
 }
 
-/// Returns the path of a node. A valid id has only letters and digits.
+/// Returns the path of a node in the API. It refuses an id with anything but letters and digits, which could
+/// lead to another path.
 fn node_path(node_id: &str) -> Result<String, DockerError> {
     let usable = !node_id.is_empty() && node_id.bytes().all(|b| b.is_ascii_alphanumeric());
     if usable {

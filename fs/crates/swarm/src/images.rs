@@ -1,27 +1,32 @@
-//! Says whether a machine can start a service without a download.
+//! Says whether a machine has the image of a service, so that it could start the service without a download.
+//!
+//! One image has several spellings, such as `mariadb` and `docker.io/library/mariadb:latest`. So the names of
+//! the machine's images and the name in the service are both brought into one form, and then compared.
 
-use serde_json::Value;
+use crate::api;
 
-use crate::services::list;
-
-/// The names of an item in Docker's list of images. A digest stands without its repository.
-pub(crate) fn names(image: &Value) -> impl Iterator<Item = String> {
-    let names = list(&image["RepoTags"]).iter().chain(list(&image["RepoDigests"]));
-    let names = names.chain([&image["Id"]]).filter_map(Value::as_str);
-    names.filter(|name| !name.starts_with('<')).map(canonical)
+/// Returns the tags, the digests and the id of an image, each in the form of [`canonical`].
+pub(crate) fn names(image: &api::Image) -> impl Iterator<Item = String> {
+    let names = image.repo_tags.iter().chain(&image.repo_digests).chain(&image.id);
+    // Docker lists `<none>` in place of a missing tag or digest.
+    names
+        .filter(|name| !name.starts_with('<'))
+        .map(|name| canonical(name))
 }
 
-/// Whether `names`, from [`crate::DockerSocket::image_names`], has the image of a service. A service that pins a digest
-/// does not start from another image with the same tag.
+/// Whether `names`, from [`crate::DockerSocket::image_names`], has the image of a service. A service that
+/// pins a digest does not start from another image with the same tag.
 #[must_use]
 pub fn has_image(names: &[String], image: &str) -> bool {
     names.contains(&canonical(image))
 }
 
+/// Returns the digest alone if the name has one. Otherwise returns `NAME:TAG`, without Docker Hub's prefixes.
 fn canonical(image: &str) -> String {
     if let Some((_, digest)) = image.split_once('@') {
         return digest.into();
     }
+
     let name = image
         .trim_start_matches("docker.io/")
         .trim_start_matches("library/");
@@ -36,11 +41,13 @@ mod tests {
 
     #[test]
     fn a_pinned_digest_decides_before_the_tag() {
-        let names = Vec::from_iter(names(&serde_json::json!({
+        let image: api::Image = serde_json::from_value(serde_json::json!({
             "Id": "sha256:1",
             "RepoTags": ["mariadb:11.4", "nas:5000/site:latest"],
             "RepoDigests": ["mariadb@sha256:2"],
-        })));
+        }))
+        .unwrap();
+        let names = Vec::from_iter(names(&image));
         for (image, is_there) in [
             ("mariadb:11.4", true),
             ("docker.io/library/mariadb:11.4", true),

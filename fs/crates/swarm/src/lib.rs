@@ -1,7 +1,27 @@
-//! Docker and its Swarm.
+//! A client of Docker's API, and the rules that Bramble applies to containers and to Docker Swarm.
 //!
-//! [`Docker`] is the interface to Docker on one machine, and [`DockerSocket`] implements it. `enrolment` and `paths` build on it.
+//! Bramble's users run their applications in Docker. So the daemon and the commands ask Docker who uses a
+//! directory, whether a service runs, and whether a container should be restarted. `bramble bootstrap` also
+//! brings all machines of the cluster into one Swarm. This crate knows nothing of Raft or of the other nodes.
+//!
+//! Swarm's terms: a *service* describes containers that Swarm keeps running, and a *task* is one run of one
+//! of them. *Managers* are the machines that keep Swarm's state, in a Raft group of their own. The other
+//! machines are *workers*. A *stack* is a group of services, or a project of Docker Compose.
+//!
+//! Read the files in this order:
+//!
+//! 1. `docker.rs`: [`Docker`], the interface to Docker on one machine.
+//! 2. `docker_client.rs` and `docker_client/`: [`DockerSocket`], which implements it over HTTP. `api.rs` has
+//!    the shapes of Docker's answers.
+//! 3. `containers.rs`: [`Container`] and [`ContainerDetails`], with what they say about a container's last
+//!    run.
+//! 4. `tasks.rs`, `services.rs` and `setbacks.rs`: whether each [`SwarmService`] runs, for `bramble status`.
+//! 5. `paths/`: the containers and services that use a directory, each as a [`PathUser`].
+//! 6. `enrolment/`: [`Enroll`] brings a machine into the Swarm, and the managers follow the cluster's voters.
+//!
+//! `images.rs` and `shutdown.rs` are small, and stand alone.
 
+mod api;
 mod containers;
 pub mod docker;
 mod docker_client;

@@ -1,12 +1,22 @@
-//! Swarm's services, as Docker's API describes them.
+//! Swarm's services, and whether each has the replicas that it should have.
+//!
+//! A [`SwarmService`] has the facts that Bramble needs from a service's specification. `bramble status` uses
+//! them to judge the service, and a restore to predict whether the service will run again.
+//!
+//! **Problem.** Docker's own count of replicas misleads. It includes the tasks of dead machines, and takes a
+//! finished job for a missing replica.
+//!
+//! **Method.** [`SwarmService::replicas`] groups the service's tasks by slot: one slot is one replica, and a
+//! task is one run of its container. `tasks.rs` judges the history of each slot. This file corrects the
+//! verdict with what it knows about the service and the machines, computes how many replicas are wanted, and
+//! reports the worst state among these.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use bramble_base::human::calendar::parse_rfc3339;
 use serde::Deserialize;
-use serde_json::Value;
 
+use crate::api::{self, MountType, RestartCondition, TaskState};
 use crate::docker::SwarmNode;
 use crate::paths::path_users::{DockerMount, LOCAL_DRIVER, stack_in};
 use crate::paths::storage::{FilesLocation, MountKind, ServiceFiles};
@@ -14,16 +24,18 @@ use crate::setbacks::Setback;
 use crate::tasks::{ReplicaHistory, ReplicaState, SwarmTask};
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// Docker's default.
+/// Docker's default for the time between two health checks.
 const HEALTH_INTERVAL_S: u64 = 30;
-/// From this release of Docker on, the start period has its own default interval.
+/// From this release of Docker on, the checks during a container's start period have a default interval of
+/// their own, [`START_INTERVAL_S`].
 const START_INTERVAL_RELEASE: u32 = 27;
 const START_INTERVAL_S: u64 = 5;
 /// With such a delay between its tasks, a service stays down for long, and may be a periodic job.
 const PERIODIC_DELAY_NS_MIN: u64 = 60 * SECOND_NS;
 
+/// One service of the Swarm.
 #[derive(Debug, Clone, Deserialize)]
-#[serde(from = "Value")]
+#[serde(from = "api::Service")]
 pub struct SwarmService {
     id: String,
     pub name: String,
@@ -35,18 +47,23 @@ pub struct SwarmService {
     pub reserved_bytes: u64,
     /// One for each of the `mounts`.
     mount_kinds: Vec<MountKind>,
-    /// `None` without a health check.
+    /// The time between two health checks. `None` without a health check.
     check_interval_s: Option<u64>,
+    /// The same during the start period, if the service sets it.
     start_interval_s: Option<u64>,
+    /// The time after a container's start in which a failed health check does not count.
     start_period_s: u64,
     mode: ServiceMode,
     replicas_per_node_max: Option<usize>,
+    /// Rules for the machines that may run it, such as `node.labels.disk == ssd`.
     constraints: Vec<String>,
-    /// Swarm does not soon replace a task that ends with status 0. A database ends so at each shutdown.
+    /// Swarm does not soon replace a task that ends with status 0. A database ends with that status whenever
+    /// its machine shuts down, and then stays down.
     stays_ended: bool,
     /// A task that ends well has done its job: Swarm never restarts it, and no client expects its port.
     pub may_finish: bool,
-    /// A new leader of Swarm can start a task that has no network without its published ports.
+    /// It publishes a port on its task's machine, and has no network of Swarm. A new leader of Swarm can
+    /// start such a task without its ports.
     may_lose_ports: bool,
     failed_update: Option<Setback>,
     /// When a job has last begun.
@@ -55,122 +72,127 @@ pub struct SwarmService {
     never_restarts: bool,
     /// See [`PathUser::updated_s`](crate::PathUser::updated_s).
     pub(crate) updated_s: Option<i64>,
+    /// How often Swarm restarts a task, if that has a limit.
     pub(crate) attempts_max: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum ServiceMode {
+    /// With the number of replicas.
     Replicated(usize),
+    /// One replica on each machine.
     Global,
+    /// Its tasks run until they have completed once. A global job runs on each machine.
     Job { is_global: bool },
 }
 
-impl From<Value> for SwarmService {
-    fn from(service: Value) -> Self {
-        let (spec, task) = (&service["Spec"], &service["Spec"]["TaskTemplate"]);
-        let ports = list(&spec["EndpointSpec"]["Ports"]);
-        let restart = &task["RestartPolicy"];
-        let stays_ended = matches!(restart["Condition"].as_str(), Some("none" | "on-failure"))
-            || restart["Delay"].as_u64() >= Some(PERIODIC_DELAY_NS_MIN);
-        let has_network = !list(&task["Networks"]).is_empty() || !list(&spec["Networks"]).is_empty();
-        let health = &task["ContainerSpec"]["Healthcheck"];
-        let seconds = |field: &str| {
-            health[field]
-                .as_u64()
-                .filter(|ns| *ns > 0)
-                .map(|ns| ns / SECOND_NS)
-        };
-        let has_check = health.is_object() && health["Test"][0] != "NONE";
-        let mounts = list(&task["ContainerSpec"]["Mounts"]);
-        Self {
-            id: string(&service["ID"]),
-            image: string(&task["ContainerSpec"]["Image"]),
-            reserved_bytes: task["Resources"]["Reservations"]["MemoryBytes"]
-                .as_u64()
-                .unwrap_or(0),
-            mount_kinds: mounts.iter().map(MountKind::of_service).collect(),
-            check_interval_s: has_check.then(|| seconds("Interval").unwrap_or(HEALTH_INTERVAL_S)),
-            start_interval_s: seconds("StartInterval"),
-            start_period_s: seconds("StartPeriod").unwrap_or(0),
-            replicas_per_node_max: usize::deserialize(&task["Placement"]["MaxReplicas"])
-                .ok()
-                .filter(|most| *most > 0),
-            name: string(&spec["Name"]),
-            stack: stack_in(|label| spec["Labels"][label].as_str()),
-            mounts: mounts.iter().map(parse_mount).collect(),
-            mode: match usize::deserialize(&spec["Mode"]["Replicated"]["Replicas"]) {
-                Ok(replicas) => ServiceMode::Replicated(replicas),
-                Err(_) if spec["Mode"]["Global"].is_object() => ServiceMode::Global,
-                Err(_) => ServiceMode::Job {
-                    is_global: spec["Mode"]["GlobalJob"].is_object(),
-                },
+impl From<api::Service> for SwarmService {
+    fn from(service: api::Service) -> Self {
+        let spec = &service.spec;
+        let task = &spec.task_template;
+        let container = &task.container_spec.known;
+
+        let restart = &task.restart_policy;
+        let never_restarts = restart.condition == RestartCondition::Never;
+        let stays_ended =
+            restart.condition != RestartCondition::Any || restart.delay_ns >= PERIODIC_DELAY_NS_MIN;
+
+        let ports = &spec.endpoint_spec.ports;
+        let has_network = !task.networks.is_empty() || !spec.networks.is_empty();
+
+        let health = container.healthcheck.as_ref();
+        let active_check = health.filter(|check| check.test.first().is_none_or(|word| word != "NONE"));
+
+        let mode = match spec.mode.replicated.replicas {
+            Some(replicas) => ServiceMode::Replicated(replicas),
+            None if spec.mode.global.is_some() => ServiceMode::Global,
+            None => ServiceMode::Job {
+                is_global: spec.mode.global_job.is_some(),
             },
-            constraints: list(&task["Placement"]["Constraints"])
-                .iter()
-                .map(string)
-                .collect(),
+        };
+
+        Self {
+            id: service.id.clone(),
+            image: container.image.clone(),
+            reserved_bytes: task.resources.reservations.memory_bytes,
+            mount_kinds: container.mounts.iter().map(MountKind::of_service).collect(),
+            check_interval_s: active_check
+                .map(|check| seconds_if_set(check.interval_ns).unwrap_or(HEALTH_INTERVAL_S)),
+            start_interval_s: health.and_then(|check| seconds_if_set(check.start_interval_ns)),
+            start_period_s: health.map_or(0, |check| check.start_period_ns / SECOND_NS),
+            replicas_per_node_max: (task.placement.max_replicas > 0).then_some(task.placement.max_replicas),
+            name: spec.name.clone(),
+            stack: stack_in(|label| spec.labels.get(label).map(String::as_str)),
+            mounts: container.mounts.iter().map(parse_mount).collect(),
+            mode,
+            constraints: task.placement.constraints.clone(),
             stays_ended,
-            may_finish: ports.is_empty() && restart["Condition"] == "none",
-            may_lose_ports: !has_network && ports.iter().any(|port| port["PublishMode"] == "host"),
+            may_finish: ports.is_empty() && never_restarts,
+            may_lose_ports: !has_network && ports.iter().any(|port| port.publish_mode == "host"),
             failed_update: Setback::of_update(&service),
-            job_run: string(&service["JobStatus"]["LastExecution"]),
-            never_restarts: restart["Condition"] == "none",
+            job_run: service.job_status.last_execution.clone(),
+            never_restarts,
             updated_s: update_time(&service),
-            attempts_max: restart["MaxAttempts"].as_u64().filter(|attempts| *attempts > 0),
+            attempts_max: (restart.max_attempts > 0).then_some(restart.max_attempts),
         }
     }
 }
 
-/// `None` after a rollback, and after an update that has only scaled or moved the service.
-fn update_time(service: &Value) -> Option<i64> {
-    let container_of = |spec: &str| {
-        service
-            .get(spec)
-            .map(|spec| &spec["TaskTemplate"]["ContainerSpec"])
-    };
-    let status = &service["UpdateStatus"];
-    if container_of("PreviousSpec")? == container_of("Spec")?
-        || string(&status["State"]).starts_with("rollback")
-    {
+/// Converts a time of a health check. `None` for 0, which stands for Docker's default.
+fn seconds_if_set(time_ns: u64) -> Option<u64> {
+    (time_ns > 0).then_some(time_ns / SECOND_NS)
+}
+
+/// When the last update has changed the service's containers. `None` without an update, after a rollback, and
+/// after an update that has only scaled or moved the service.
+fn update_time(service: &api::Service) -> Option<i64> {
+    let before = &service.previous_spec.as_ref()?.task_template.container_spec;
+    let after = &service.spec.task_template.container_spec;
+    let status = &service.update_status;
+    if before.json == after.json || status.state.starts_with("rollback") {
         return None;
     }
 
-    let time = status["StartedAt"].as_str().or(service["UpdatedAt"].as_str())?;
+    let time = status.started_at.as_ref().unwrap_or(&service.updated_at);
     Some(parse_rfc3339(time)?.sec)
 }
 
-pub(crate) fn string(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
-}
-
-pub(crate) fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn parse_mount(mount: &Value) -> DockerMount {
-    let source = string(&mount["Source"]);
-    let is_writable = mount["ReadOnly"] != true;
-    if mount["Type"] != "volume" {
+fn parse_mount(mount: &api::MountSpec) -> DockerMount {
+    let source = mount.source.clone().unwrap_or_default();
+    let is_writable = !mount.read_only;
+    if mount.kind != MountType::Volume {
         return DockerMount {
             source: source.into(),
             is_writable,
             ..DockerMount::default()
         };
     }
-    let driver = &mount["VolumeOptions"]["DriverConfig"];
-    let options = BTreeMap::deserialize(&driver["Options"]).unwrap_or_default();
+
+    let config = &mount.volume_options.driver_config;
+    let options = config.options.clone().unwrap_or_default();
     // Without a driver and without options, Docker takes an existing volume of any driver.
     let default = if options.is_empty() { "" } else { LOCAL_DRIVER };
-    let driver = driver["Name"].as_str().unwrap_or(default);
+    let driver = config.name.as_deref().unwrap_or(default);
     DockerMount {
         is_writable,
         ..DockerMount::of_volume(source, driver.into(), &options)
     }
 }
 
+/// The verdict on one replica. The order of the fields makes the worst replica the greatest.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct JudgedReplica<'a> {
+    state: ReplicaState,
+    /// The seconds since the first task that has led to that state.
+    for_s: u64,
+    /// The last error of its tasks, if any.
+    error: &'a str,
+}
+
+/// How many replicas a service should have, and how they are doing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServiceReplicas {
-    /// 0 for a job, and for a service that is scaled down or has finished.
+    /// How many replicas should run. 0 for a job, and for a service that is scaled down or has finished.
     pub wanted: usize,
     /// The machine of each running replica.
     pub running_on: Vec<String>,
@@ -180,9 +202,9 @@ pub struct ServiceReplicas {
     pub state: ReplicaState,
     /// Whether the stuck replicas have all ended with status 0, and the restart policy leaves them so.
     pub has_ended: bool,
-    /// The seconds since that replica has left the state `Running`.
+    /// The seconds since the worst replica has left the state `Running`. `None` if all wanted replicas run.
     pub lacking_s: Option<u64>,
-    /// The last error of that replica. It can contain paths.
+    /// The last error of the worst replica. It can contain paths.
     pub error: String,
     /// The ids of the machines that could run a task now.
     pub machine_ids: Vec<String>,
@@ -191,23 +213,28 @@ pub struct ServiceReplicas {
 }
 
 impl SwarmService {
-    /// Seconds until the first health check of a task on `node`. Swarm sends no request to a task before that.
+    /// Seconds until the first health check of a task on `node`. Swarm sends no request to a task before
+    /// that.
     #[must_use]
     pub fn first_check_s(&self, node: &SwarmNode) -> u64 {
+        let Some(interval_s) = self.check_interval_s else {
+            return 0;
+        };
+        if self.start_period_s == 0 {
+            return interval_s;
+        }
+
         let default_s = (node.docker_release >= START_INTERVAL_RELEASE).then_some(START_INTERVAL_S);
-        let early_s = self
-            .start_interval_s
-            .or(default_s)
-            .filter(|_| self.start_period_s > 0);
-        self.check_interval_s
-            .map_or(0, |interval_s| early_s.unwrap_or(interval_s))
+        self.start_interval_s.or(default_s).unwrap_or(interval_s)
     }
 
+    /// Returns the failed run of a job, or the failed update of another service. `tasks` may be those of all
+    /// services.
     #[must_use]
     pub fn setback(&self, tasks: &[SwarmTask]) -> Option<Setback> {
         match self.mode {
             ServiceMode::Job { is_global } => {
-                let own = Vec::from_iter(tasks.iter().filter(|task| task.service_id == self.id));
+                let own: Vec<&SwarmTask> = tasks.iter().filter(|task| task.service_id == self.id).collect();
                 Setback::of_job(&self.name, &self.job_run, is_global, &own)
             }
             _ => self.failed_update.clone(),
@@ -219,6 +246,7 @@ impl SwarmService {
         matches!(self.mode, ServiceMode::Replicated(1..) | ServiceMode::Global)
     }
 
+    /// Whether its restart policy can leave it without a running task.
     pub(crate) fn can_stay_down(&self) -> bool {
         self.stays_ended || self.attempts_max.is_some()
     }
@@ -229,12 +257,13 @@ impl SwarmService {
         self.never_restarts || self.attempts_max.is_some() && !own.any(SwarmTask::is_wanted)
     }
 
-    /// Whether its last task has ended with status 0, and none runs. A service that prepares a site does that.
+    /// Whether its last task has ended with status 0, and none runs. A service that prepares a site does
+    /// that.
     pub(crate) fn has_finished(&self, tasks: &[SwarmTask]) -> bool {
         let mut own = tasks.iter().filter(|task| task.service_id == self.id);
         let last = own.clone().max_by_key(|task| task.created_s);
         self.stays_ended
-            && last.is_some_and(|task| task.state == "complete")
+            && last.is_some_and(|task| task.state == TaskState::Complete)
             && !own.any(SwarmTask::is_active)
     }
 
@@ -242,14 +271,17 @@ impl SwarmService {
         self.constraints.iter().all(|rule| node.fulfils(rule))
     }
 
-    /// Global and pinned services never move.
+    /// Whether Swarm could move a replica to another machine. It cannot for a global service, or for one
+    /// whose constraints allow only one machine.
     #[must_use]
     pub fn is_movable(&self, nodes: &[SwarmNode]) -> bool {
         matches!(self.mode, ServiceMode::Replicated(_))
             && nodes.iter().filter(|node| self.allows(node)).count() > 1
     }
 
-    /// A restore ends a series of crashes, as an update does. `bramble` is the mount point of the filesystem.
+    /// Marks this service's tasks that began before the restore at `restored_s`, if the service may have
+    /// files in Bramble. Their crashes then no longer count, because the restore may have removed the cause.
+    /// `bramble` is the mount point of the filesystem.
     pub fn note_restore(&self, tasks: &mut [SwarmTask], bramble: &Path, restored_s: i64) {
         // A volume without a driver can be one of the cluster.
         let may_be_restored =
@@ -267,46 +299,62 @@ impl SwarmService {
         mounts.map(move |(mount, kind)| kind.files(mount, bramble))
     }
 
-    /// Docker's own count includes the tasks of dead machines, and takes a finished job for a missing replica. `now_s`
-    /// is the time of the wall clock.
+    /// Counts and judges the service's replicas. `tasks` may be those of all services. `now_s` is the time of
+    /// the wall clock.
     #[must_use]
     pub fn replicas(&self, tasks: &[SwarmTask], nodes: &[SwarmNode], now_s: i64) -> ServiceReplicas {
         let is_global = matches!(self.mode, ServiceMode::Global);
         let is_allowed = |node: &SwarmNode| self.allows(node);
         let usable = nodes.iter().filter(|node| node.takes_tasks() && is_allowed(node));
-        let machine_ids = Vec::from_iter(usable.map(|node| node.id.clone()));
+        let machine_ids: Vec<String> = usable.map(|node| node.id.clone()).collect();
+
+        // Within each slot, the current task sorts last: the newest wanted one, or else the newest of all.
         let mut tasks: Vec<_> = tasks.iter().filter(|task| task.service_id == self.id).collect();
         tasks.sort_by_key(|task| (&task.slot, task.is_wanted(), task.created_s, task.version));
 
         let is_up = |id: &String| nodes.iter().any(|node| node.id == *id && !node.is_down);
-        let (mut replicas, mut running_on) = (Vec::new(), Vec::new());
-        let (mut finished, mut ended, mut placed) = (0, 0, 0);
+        let mut replicas: Vec<JudgedReplica<'_>> = Vec::new();
+        let mut running_on = Vec::new();
+        // Slots that have done their work, and are not missed.
+        let mut finished = 0;
+        // Slots that have ended with status 0, and are missed.
+        let mut ended = 0;
+        // Slots on a machine that can run them.
+        let mut placed = 0;
         for slot in tasks.chunk_by(|one, other| one.slot == other.slot) {
             let Some((current, earlier)) = slot.split_last() else {
                 continue;
             };
             placed += usize::from(machine_ids.contains(&current.node_id));
-            // A `ready` task only waits for its delay.
-            let last_run = earlier
-                .last()
-                .filter(|_| current.desired_state == "ready")
-                .unwrap_or(current);
-            if self.may_finish && last_run.state == "complete" {
+
+            // A task that Swarm wants `ready` only waits for its restart delay, so the one before it ran
+            // last.
+            let last_run = if current.desired_state == TaskState::Ready {
+                earlier.last().unwrap_or(current)
+            } else {
+                current
+            };
+            if self.may_finish && last_run.state == TaskState::Complete {
                 finished += 1;
                 continue;
             }
-            let is_on_way_out =
-                is_global && !machine_ids.contains(&current.node_id) || current.desired_state == "remove";
+
+            // Nobody misses a replica that Swarm removes, or that of a global service on a machine which
+            // cannot run it any more.
+            let is_on_way_out = is_global && !machine_ids.contains(&current.node_id)
+                || current.desired_state == TaskState::Remove;
             if is_on_way_out && !current.is_wanted() {
                 continue;
             }
+
             let (mut state, for_s) =
                 ReplicaHistory { current, earlier }.judge(self.stays_ended, self.start_period_s, now_s);
-            if self.stays_ended && last_run.state == "complete" {
+            if self.stays_ended && last_run.state == TaskState::Complete {
                 state = ReplicaState::Stuck;
                 ended += 1;
-            } else if current.state == "running" && current.is_wanted() {
+            } else if current.state == TaskState::Running && current.is_wanted() {
                 if !is_up(&current.node_id) {
+                    // Swarm still lists the task of a dead machine as running.
                     state = ReplicaState::Starting;
                 } else if self.may_lose_ports && !current.has_ports {
                     state = ReplicaState::Portless;
@@ -314,40 +362,59 @@ impl SwarmService {
                     running_on.push(current.node_id.clone());
                 }
             }
+
             let failed = slot.iter().rfind(|task| !task.error.is_empty());
-            replicas.push((state, for_s, failed.map_or("", |task| task.error.as_str())));
+            replicas.push(JudgedReplica {
+                state,
+                for_s,
+                error: failed.map_or("", |task| task.error.as_str()),
+            });
         }
+
         let wanted = match self.mode {
             ServiceMode::Replicated(replicas) => {
+                // With a limit for each machine, only as many replicas are wanted as fit. That is at least
+                // one, so that a service without any machine is still missed.
                 let candidates = self
                     .replicas_per_node_max
                     .map(|most| most.saturating_mul(machine_ids.len()));
                 replicas.min(candidates.unwrap_or(replicas).max(1))
             }
-            // A global service cannot be scaled down, so people stop it with a constraint that no machine fulfils.
+
+            // At least one replica is wanted, unless the constraints allow no machine at all. People stop a
+            // global service in that way, because it cannot be scaled down.
             ServiceMode::Global => placed.max(nodes.iter().any(is_allowed).into()),
             ServiceMode::Job { .. } => 0,
         }
         .saturating_sub(finished);
+
         let failing = replicas
             .iter()
-            .filter(|replica| replica.0 > ReplicaState::Starting);
+            .filter(|replica| replica.state > ReplicaState::Starting);
         let has_only_ended = failing.count() == ended;
-        // Replicas beyond the wanted number may wait. A replica without a task is new, or has no machine.
+
+        // Only the best `wanted` replicas count, because those beyond that number may wait. If there are too
+        // few, one more entry stands for all that have no task: they are new, or have no machine.
         replicas.sort_unstable();
         let without_task = if machine_ids.is_empty() {
             ReplicaState::Unplaced
         } else {
             ReplicaState::Starting
         };
-        replicas.resize(wanted.min(replicas.len() + 1), (without_task, 0, ""));
-        let (state, for_s, error) = replicas.iter().max().copied().unwrap_or_default();
+        let missing = JudgedReplica {
+            state: without_task,
+            for_s: 0,
+            error: "",
+        };
+        replicas.resize(wanted.min(replicas.len() + 1), missing);
+
+        let JudgedReplica { state, for_s, error } = replicas.iter().max().copied().unwrap_or_default();
         ServiceReplicas {
             wanted,
             running_on,
             steady: replicas
                 .iter()
-                .filter(|replica| replica.0 == ReplicaState::Running)
+                .filter(|replica| replica.state == ReplicaState::Running)
                 .count(),
             state,
             has_ended: has_only_ended && ended > 0 && state == ReplicaState::Stuck,
@@ -360,11 +427,13 @@ impl SwarmService {
 }
 
 impl SwarmNode {
-    /// A constraint on the platform or on the engine counts as fulfilled.
+    /// Evaluates a placement constraint of the form `KEY == VALUE` or `KEY != VALUE`. One that Bramble cannot
+    /// evaluate, as on the platform or the engine, counts as fulfilled.
     fn fulfils(&self, constraint: &str) -> bool {
         let Some((key, wanted)) = constraint.split_once("==").or(constraint.split_once("!=")) else {
             return true;
         };
+
         let value = match key.trim() {
             "node.id" => &self.id,
             "node.hostname" => &self.hostname,
@@ -375,6 +444,7 @@ impl SwarmNode {
                 None => return true,
             },
         };
+
         value.eq_ignore_ascii_case(wanted.trim()) == constraint.contains("==")
     }
 }

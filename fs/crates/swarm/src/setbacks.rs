@@ -1,17 +1,20 @@
-//! Finds the updates that Swarm has paused or rolled back, and its failed jobs. The count of replicas shows neither.
+//! Finds the updates that Swarm has paused or rolled back, and the jobs that have failed.
+//!
+//! `bramble status` reports each as a [`Setback`], because the count of replicas shows neither: after a
+//! failed update the old tasks can still run, and a job is not expected to keep a task running.
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
-use crate::services::string;
-use crate::tasks::SwarmTask;
+use crate::api::{self, TaskState};
+use crate::tasks::{Slot, SwarmTask};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SetbackKind {
+    /// Swarm has undone a failed update by itself.
     RolledBack,
     JobFailed,
-    /// Also stands for the kinds of newer binaries.
+    /// Swarm has halted an update or a rollback. Also stands for the kinds that only newer binaries know.
     #[serde(other)]
     Paused,
 }
@@ -20,40 +23,49 @@ pub enum SetbackKind {
 pub struct Setback {
     pub service: String,
     pub kind: SetbackKind,
-    /// Differs for the next update, or the next run of the job.
+    /// The time at which the update or the job's run began. It tells this setback from the service's next
+    /// one.
     pub attempt: String,
 }
 
 impl Setback {
-    /// `service` is the answer of Docker's API.
-    pub(crate) fn of_update(service: &Value) -> Option<Self> {
-        let kind = match service["UpdateStatus"]["State"].as_str()? {
+    /// Returns the setback of the service's last update, if that has failed.
+    pub(crate) fn of_update(service: &api::Service) -> Option<Self> {
+        let kind = match service.update_status.state.as_str() {
             "paused" | "rollback_paused" => SetbackKind::Paused,
-            // After `docker service rollback`, Swarm keeps the newer definition as the previous one.
-            "rollback_completed" if service["PreviousSpec"].is_null() => SetbackKind::RolledBack,
+            // A person's `docker service rollback` is no setback. It ends in the same state, but Swarm then
+            // keeps the newer specification as the previous one.
+            "rollback_completed" if service.previous_spec.is_none() => SetbackKind::RolledBack,
             _ => return None,
         };
+
         Some(Self {
-            service: string(&service["Spec"]["Name"]),
+            service: service.spec.name.clone(),
             kind,
-            attempt: string(&service["UpdateStatus"]["StartedAt"]),
+            attempt: service.update_status.started_at.clone().unwrap_or_default(),
         })
     }
 
-    /// `tasks` are those of the job. A later task can still do the work of a failed one.
+    /// Returns a setback if one of the job's `tasks` has failed, and no later task in the same slot has
+    /// completed its work. `run` is the time at which the job last began.
     pub(crate) fn of_job(service: &str, run: &str, is_global: bool, tasks: &[&SwarmTask]) -> Option<Self> {
-        // Docker leaves out the slot 0, so that looks like the slot of a global job: the id of a node.
-        let slot =
-            |task: &SwarmTask| Some(task.slot.clone()).filter(|slot| is_global || !slot.starts_with('"'));
+        // Docker leaves out the slot number 0, so such a task of a replicated job has its machine as its
+        // slot. `None` gives all these tasks the same slot again, wherever they ran.
+        let slot = |task: &SwarmTask| match &task.slot {
+            Slot::Node(_) if !is_global => None,
+            slot => Some(slot.clone()),
+        };
         let is_made_good = |failed: &SwarmTask| {
             let mut later = tasks
                 .iter()
                 .filter(|task| slot(task) == slot(failed) && task.version > failed.version);
-            later.any(|task| task.state == "complete")
+            later.any(|task| task.state == TaskState::Complete)
         };
-        let mut failed = tasks
-            .iter()
-            .filter(|task| matches!(&*task.state, "failed" | "rejected") && task.desired_state != "remove");
+
+        let mut failed = tasks.iter().filter(|task| {
+            matches!(task.state, TaskState::Failed | TaskState::Rejected)
+                && task.desired_state != TaskState::Remove
+        });
         failed.any(|task| !is_made_good(task)).then(|| Self {
             service: service.to_owned(),
             kind: SetbackKind::JobFailed,
@@ -64,7 +76,7 @@ impl Setback {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -78,8 +90,9 @@ mod tests {
             ("rollback_completed", Value::Null, Some(SetbackKind::RolledBack)),
         ] {
             let service = json!({ "UpdateStatus": { "State": state }, "PreviousSpec": previous });
+            let answer: api::Service = serde_json::from_value(service.clone()).unwrap();
             assert_eq!(
-                Setback::of_update(&service).map(|found| found.kind),
+                Setback::of_update(&answer).map(|found| found.kind),
                 kind,
                 "{service}"
             );
@@ -96,9 +109,10 @@ mod tests {
             (&["failed", "complete"], true, true),
         ] {
             let task = |(index, state): (usize, _)| {
-                SwarmTask::from(
+                serde_json::from_value::<SwarmTask>(
                     json!({ "NodeID": index.to_string(), "Version": { "Index": index }, "Status": { "State": state } }),
                 )
+                .unwrap()
             };
             let tasks = Vec::from_iter(states.iter().enumerate().map(task));
             let found = Setback::of_job("dump", "1", is_global, &Vec::from_iter(&tasks));

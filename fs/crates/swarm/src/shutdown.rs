@@ -1,5 +1,10 @@
-//! Tells the daemon how far the shutdown of its machine is, or that Docker alone stops. The notes lie in /run, so no boot
-//! finds an old one.
+//! Two small files beside Docker's socket, which say that this machine is shutting down, or that Docker alone
+//! is stopping.
+//!
+//! `bramble drain` writes them while systemd stops the machine or Docker, and removes them at the next start.
+//! The daemon reads them for the node's status, from which the other machines learn of the shutdown. The
+//! virtual address also leaves a machine whose Docker has announced its stop. The files lie in /run, which a
+//! boot empties, so an old one cannot outlive the shutdown.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -8,9 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::DockerSocket;
 
+/// How far the shutdown of a machine has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ShutdownStep {
+    /// No container of this machine needs the filesystem any more.
     DockerStopped,
     /// Containers may still need the files. Also stands for the steps of newer binaries.
     #[serde(other)]
@@ -22,13 +29,16 @@ impl DockerSocket {
         self.path().with_file_name("bramble-shutdown")
     }
 
+    /// `None` unless the machine is shutting down.
     #[must_use]
     pub fn shutdown_step(&self) -> Option<ShutdownStep> {
         let note = fs::read(self.shutdown_note()).ok()?;
-        // The file is empty while a command writes it.
+
+        // The file is empty for a moment while a command writes it. `Begun` is the cautious reading.
         Some(serde_json::from_slice(&note).unwrap_or(ShutdownStep::Begun))
     }
 
+    /// Writes the step of the shutdown. `None` removes the file.
     #[expect(clippy::disallowed_methods, reason = "the note must not survive a power cut")]
     pub fn note_shutdown(&self, step: Option<ShutdownStep>) -> io::Result<()> {
         match step {
@@ -48,12 +58,15 @@ impl DockerSocket {
         self.stop_note().exists()
     }
 
+    /// Creates the file that announces Docker's stop, or removes it if `stops` is false.
     #[expect(clippy::disallowed_methods, reason = "the note must not survive a power cut")]
     pub fn announce_stop(&self, stops: bool) -> io::Result<()> {
-        match stops {
-            true => fs::write(self.stop_note(), b""),
-            false if self.is_stop_announced() => fs::remove_file(self.stop_note()),
-            false => Ok(()),
+        if stops {
+            fs::write(self.stop_note(), b"")
+        } else if self.is_stop_announced() {
+            fs::remove_file(self.stop_note())
+        } else {
+            Ok(())
         }
     }
 }

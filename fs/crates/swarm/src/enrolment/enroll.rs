@@ -1,4 +1,19 @@
-//! Brings this machine into the cluster's Swarm, step by step.
+//! Brings this machine into the cluster's Swarm, step by step. `bramble bootstrap` runs this.
+//!
+//! **Problem.** Several machines can bootstrap at once, and each can die at any step. They must still end up
+//! in one Swarm.
+//!
+//! **Method.** [`Enroll::run`] reads the state of the local Docker, the record of the cluster's Swarm, and
+//! the reports of all daemons. [`rules::next_step`] picks one step from these, the loop carries it out, and
+//! reads again. No progress is stored, so an interrupted command can simply be repeated.
+//!
+//! Three rules prevent a second Swarm:
+//!
+//! - A file lock in the shared filesystem lets one machine at a time create or join a Swarm.
+//! - A machine that was cut off may have lost that lock unawares. So the record is written only once, and a
+//!   machine that finds another Swarm recorded leaves the one that it has just created.
+//! - A machine can die between creating a Swarm and recording it. So the rules create none while a node does
+//!   not answer.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -8,15 +23,15 @@ use async_trait::async_trait;
 use crate::docker::{Docker, DockerError};
 use crate::enrolment::rules::{self, EnrollStep, Enrolled, NodeSwarmReport};
 
-/// The file of the [`SwarmRegister`], in `.bramble`.
+/// The file of the [`SwarmRegister`], in the directory `.bramble` of the filesystem.
 pub const RECORD_NAME: &str = "swarm.json";
 
 /// Time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of checks without progress before giving up. Swarm takes up to a minute to consider a machine dead,
-/// and all Docker daemons may just be starting.
+/// How many checks may end in a wait before the command gives up. Swarm takes up to a minute to consider a
+/// machine dead, and all Docker daemons may just be starting.
 const CHECKS_MAX: u32 = 150;
-/// More changes than joining ever needs.
+/// Ends a loop that never settles. Joining needs far fewer steps.
 const STEPS_MAX: u32 = 64;
 /// Attempts to join.
 const JOINS_MAX: u32 = 5;
@@ -86,7 +101,10 @@ impl Enroll<'_> {
     pub async fn run(&self) -> Result<Enrolled, EnrollError> {
         let refused = EnrollError::Refused;
         let _hold = self.register.hold().await?;
-        let (mut last_reason, mut checks, mut joins) = (String::new(), 0, 0);
+
+        let mut last_reason = String::new();
+        let mut checks = 0;
+        let mut joins = 0;
         for _ in 0..STEPS_MAX {
             match self.next(&mut last_reason, &mut checks).await? {
                 EnrollStep::Done(enrolled) => return Ok(enrolled),
@@ -102,7 +120,8 @@ impl Enroll<'_> {
         Err(refused("the Swarm keeps changing: repeat this command".into()))
     }
 
-    /// Returns the next step, after waiting as long as necessary.
+    /// Returns the next step that is not a wait. `checks` counts the waits of the whole run. `last_reason` is
+    /// the reason that was printed last, so that it is not printed again each second.
     async fn next(&self, last_reason: &mut String, checks: &mut u32) -> Result<EnrollStep, EnrollError> {
         loop {
             match self.check().await? {
@@ -123,12 +142,14 @@ impl Enroll<'_> {
         }
     }
 
+    /// Reads the present state, and asks the rules for the next step.
     async fn check(&self) -> Result<EnrollStep, EnrollError> {
         let own = match self.docker.own().await {
             Ok(own) => own,
             Err(error @ DockerError::Silent(..)) => return Ok(EnrollStep::Wait(error.to_string())),
             Err(error) => return Err(error.into()),
         };
+
         let recorded = self.register.recorded()?;
         let views = self.peers.reports().await?;
         Ok(rules::next_step(self.name, &own, recorded.as_deref(), &views))
@@ -178,6 +199,7 @@ impl Enroll<'_> {
         let id = own
             .swarm_id
             .ok_or_else(|| EnrollError::Refused("Docker has made a Swarm that it does not manage".into()))?;
+
         let recorded = self.register.record(&id)?;
         if recorded != id {
             (self.say)("another machine has made a Swarm meanwhile: leaving this one");

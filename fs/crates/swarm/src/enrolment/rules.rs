@@ -1,4 +1,17 @@
-//! Decides the next step that brings this machine into the cluster's Swarm. Pure functions.
+//! Decides the next step that brings this machine into the cluster's Swarm. This file does no I/O: the loop
+//! in `enroll.rs` calls [`next_step`], carries the step out, and calls it again.
+//!
+//! The inputs are the state of the local Docker, the id of the Swarm that is recorded in the filesystem, and
+//! a report from the daemon of each node. The cluster's Swarm is the recorded one. Without a record, it is
+//! the only one that a machine of the cluster manages, and the next step records it.
+//!
+//! Invariants:
+//!
+//! - A Swarm is created only if none is recorded, and each node reports that its machine is in none. A
+//!   machine that does not answer may have created one.
+//! - No step takes a machine out of a foreign Swarm. The command refuses, and the administrator decides.
+//! - A machine is removed from the Swarm only if it has this machine's host name, so that this one replaces
+//!   it, and if it is down. For a manager, a majority of the other managers must be reachable too.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +54,7 @@ impl SwarmReport {
     }
 }
 
-/// The result: this machine is in the cluster's Swarm.
+/// The result: this machine is in the cluster's Swarm, which has so many managers and nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Enrolled {
     pub swarm_id: String,
@@ -80,8 +93,8 @@ pub enum EnrollStep {
     Refuse(String),
 }
 
-/// Returns the next step for the node `name`. It depends on what Docker reports here, on the recorded Swarm, and on the
-/// reports of all nodes.
+/// Returns the next step for the node `name`. It depends on what Docker reports here, on the recorded Swarm,
+/// and on the reports of all nodes.
 #[must_use]
 pub fn next_step(
     name: &str,
@@ -98,6 +111,7 @@ pub fn next_step(
         None if managed.len() > 1 => return EnrollStep::Refuse(two_swarms(views)),
         None => managed.first().copied(),
     };
+
     match own.state {
         SwarmState::Locked => EnrollStep::Refuse(
             "Swarm on this machine is locked: run `docker swarm unlock` here, then repeat this command"
@@ -113,6 +127,7 @@ pub fn next_step(
     }
 }
 
+/// The reports of the nodes that have answered, each with the node's name.
 fn answered(views: &[NodeSwarmReport]) -> impl Iterator<Item = (&str, &SwarmReport)> {
     views
         .iter()
@@ -165,6 +180,7 @@ fn no_manager(views: &[NodeSwarmReport], id: &str) -> EnrollStep {
     ))
 }
 
+/// The step for a machine that is in a Swarm. `wanted` is the id of the cluster's Swarm, if that is known.
 fn step_inside(
     own: &OwnSwarm,
     wanted: Option<&str>,
@@ -177,12 +193,15 @@ fn step_inside(
     if own.swarm_id.as_deref().is_some_and(|id| id != wanted) {
         return refuse_other_swarm(wanted);
     }
+
+    // A worker does not know the id of its Swarm. So a manager of the cluster's Swarm must list this machine.
     let Some((via, report)) = managers_of(views, wanted).next() else {
         return no_manager(views, wanted);
     };
     if !report.nodes.iter().any(|node| node.id == own.node_id) {
         return refuse_other_swarm(wanted);
     }
+
     if !is_recorded {
         return EnrollStep::Record(wanted.to_owned());
     }
@@ -190,6 +209,7 @@ fn step_inside(
     if let Some(dead) = dead {
         return remove(via, report, dead);
     }
+
     EnrollStep::Done(Enrolled {
         swarm_id: wanted.to_owned(),
         is_manager: own.swarm_id.is_some(),
@@ -198,6 +218,7 @@ fn step_inside(
     })
 }
 
+/// The step for a machine that is in no Swarm, while the cluster has the Swarm `wanted`.
 fn step_outside(
     name: &str,
     own: &OwnSwarm,
@@ -211,8 +232,9 @@ fn step_outside(
     if !is_recorded {
         return EnrollStep::Record(wanted.to_owned());
     }
-    // The dead machine is removed before this one joins. So Swarm never counts more dead managers than
-    // necessary.
+
+    // A machine with the same host name is the one that this machine replaces. It is removed before this one
+    // joins, so that Swarm never counts more dead managers than necessary.
     if let Some(living) = namesakes(own, report).find(|node| !is_gone(node)) {
         return EnrollStep::Wait(format!(
             "the Swarm still takes another machine named {} (at {}) for running: if it is the one that this machine \
@@ -223,6 +245,7 @@ fn step_outside(
     if let Some(dead) = namesakes(own, report).next() {
         return remove(via, report, dead);
     }
+
     let Some(tokens) = &report.tokens else {
         return EnrollStep::Wait(format!("{via} gives no join token: {}", report.trouble));
     };
@@ -240,7 +263,8 @@ fn step_outside(
     }
 }
 
-/// Voters manage. Another node does so only in place of a voter without Docker.
+/// Whether the node `name` should join as a manager of a Swarm that has `managers` now. A voter does, up to a
+/// limit. Another node does only if the managers, with the voters that can still become one, are too few.
 fn joins_as_manager(name: &str, managers: usize, views: &[NodeSwarmReport]) -> bool {
     let voters = || views.iter().filter(|view| view.votes);
     if voters().any(|view| view.node == name) {
@@ -251,6 +275,7 @@ fn joins_as_manager(name: &str, managers: usize, views: &[NodeSwarmReport]) -> b
     managers + coming.count() < MANAGERS_MIN
 }
 
+/// The step while no Swarm is known: create one, but only if each machine is certainly in none.
 fn step_without_swarm(views: &[NodeSwarmReport]) -> EnrollStep {
     for view in views {
         match &view.report {
@@ -299,6 +324,7 @@ fn remove(via: &str, report: &SwarmReport, dead: &SwarmNode) -> EnrollStep {
     }
 }
 
+/// Whether Swarm lists the machine as down, and the other managers do not reach it as a manager either.
 fn is_gone(node: &SwarmNode) -> bool {
     node.is_down && !(node.is_manager && node.is_reachable)
 }
@@ -316,6 +342,7 @@ pub fn may_remove(nodes: &[SwarmNode], node: &SwarmNode) -> Result<(), String> {
     if !node.is_manager {
         return Ok(());
     }
+
     let others: Vec<&SwarmNode> = nodes
         .iter()
         .filter(|other| other.is_manager && other.id != node.id)

@@ -1,7 +1,11 @@
-//! Finds bind mounts of a directory in the mount tables of all processes.
+//! Finds bind mounts of a directory of the filesystem in the mount tables of all processes.
 //!
-//! Docker knows only the path that the user typed, which can lead through a symbolic link or another mount. The kernel's
-//! tables have the path within the filesystem, and reading them sends no request to the filesystem.
+//! The daemon asks this before a volume is removed, and to learn whether a container still uses a volume
+//! after Docker has died.
+//!
+//! Docker knows only the path that the user typed, which can lead through a symbolic link or another mount.
+//! The kernel's tables have the path within the filesystem, and reading them sends no request to the
+//! filesystem.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +15,8 @@ use bramble_base::mount::mount_point::MOUNT_TYPE;
 use bramble_base::mount::mount_table;
 use bramble_base::process::process_ids;
 
-/// Describes one bind mount of `directory`, or of a path below it. `directory` is relative to the mount point `mount`.
+/// Describes one bind mount of `directory`, or of a path below it. `directory` is relative to the mount point
+/// `mount`.
 pub async fn find_bind_mount(mount: &Path, directory: &str) -> Option<String> {
     let device = device_at(&mount_table::read_own().ok()?, mount)?;
     let directory = directory.to_owned();
@@ -19,6 +24,7 @@ pub async fn find_bind_mount(mount: &Path, directory: &str) -> Option<String> {
     search.await.ok()?
 }
 
+/// Reads the table of one process in each mount namespace, until one has such a bind mount.
 fn search_processes(device: &str, directory: &str) -> Option<String> {
     let mut searched = BTreeSet::new();
     // A process that cannot be read has ended.
@@ -31,6 +37,7 @@ fn search_processes(device: &str, directory: &str) -> Option<String> {
         {
             return None;
         }
+
         let table = mount_table::read(&process.join("mountinfo")).ok()?;
         searched.extend(namespace);
         let point = bound_at(&table, device, directory)?;
@@ -38,16 +45,20 @@ fn search_processes(device: &str, directory: &str) -> Option<String> {
     })
 }
 
+/// The device number of the topmost Bramble mount on `point`. All bind mounts of it have the same number.
 fn device_at(table: &str, point: &Path) -> Option<String> {
     let mounts = mount_table::mounted_on(table, point).filter(|mount| mount.kind == MOUNT_TYPE);
     mounts.last().map(|mount| mount.device.to_owned())
 }
 
+/// The mount point of the first mount in `table` that shows `directory` of `device`, or a path below it.
 fn bound_at<'a>(table: &'a str, device: &str, directory: &str) -> Option<&'a str> {
     let directory = Path::new("/").join(directory);
     let mut mounts =
         mount_table::entries(table).filter(|mount| mount.kind == MOUNT_TYPE && mount.device == device);
-    // The kernel appends `//deleted` to a name that has left its cache. Such a mount can still work, so it counts.
+
+    // The kernel appends `//deleted` to the root of a mount whose name has left its cache. Such a mount can
+    // still work, and the comparison by components still finds it.
     let found = mounts.find(|mount| Path::new(&mount.root()).starts_with(&directory));
     found.map(|mount| mount.escaped_point)
 }

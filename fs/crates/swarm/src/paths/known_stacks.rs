@@ -1,11 +1,14 @@
-//! Remembers the mounts of each stack. Pure functions.
+//! Remembers the mounts of each stack, which is a group of Swarm's services or a project of Compose. This
+//! file does no I/O: the daemon asks Docker once a minute (a *round*), and keeps the result in its store.
 //!
-//! **Problem.** Docker forgets a stack that is removed, and that is when the administrator wants it back.
+//! **Problem.** A restore of a stack must know the stack's volumes and directories. But Docker forgets a
+//! stack that is removed, and that is when the administrator wants it back.
 //!
 //! **Method.** Each node notes the stacks that its Docker shows, and keeps the notes of those that have gone.
 //!
-//! **Invariant.** A note never has only a part of its stack. Docker removes the containers of a stack one after the other, so a
-//! note loses a mount only if two rounds in a row have seen the same mounts.
+//! **Invariant.** The removal of a stack never shrinks its note. Docker removes the containers one after the
+//! other, so one round can see half a stack. A note therefore gains mounts at once, but loses one only if two
+//! rounds in a row have seen the same mounts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,21 +19,23 @@ use super::path_users::DockerMount;
 /// Beyond this, the removed stack that has changed longest ago is forgotten.
 const STACKS_MAX: usize = 256;
 
-/// By the name of the stack.
+/// The mounts that Docker shows at one time, by the name of the stack.
 pub type StackMounts = BTreeMap<String, BTreeSet<DockerMount>>;
 
+/// The note about one stack.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KnownStack {
     pub name: String,
     pub mounts: BTreeSet<DockerMount>,
-    /// Those that it has lost at its last such change. Somebody may have removed only the container of its database.
+    /// The mounts that the note lost when it last shrank. They can still matter, because somebody may have
+    /// removed only the container of the stack's database.
     pub dropped: BTreeSet<DockerMount>,
 }
 
 #[derive(Debug, Default)]
 pub struct StackMemory {
-    /// The one that has changed last comes last.
+    /// Ordered by the time at which each last gained a mount, the latest last.
     known: Vec<KnownStack>,
     last_round: StackMounts,
 }
@@ -49,7 +54,8 @@ impl StackMemory {
         &self.known
     }
 
-    /// For the regular looks at Docker. Their interval must be longer than the removal of a stack takes.
+    /// Notes what a regular round has seen. The interval of the rounds must be longer than the removal of a
+    /// stack takes, or two of them could see the same half of it.
     pub fn note_round(&mut self, seen: StackMounts) {
         for stack in &mut self.known {
             if let Some(mounts) = seen.get(&stack.name)
@@ -60,11 +66,13 @@ impl StackMemory {
                 stack.mounts.clone_from(mounts);
             }
         }
+
         self.add(&seen);
         self.last_round = seen;
     }
 
-    /// Takes nothing away, so it can be called at any time.
+    /// Adds the mounts in `seen` to the notes. It takes no mount from a note, so it can be called at any
+    /// time.
     pub fn add(&mut self, seen: &StackMounts) {
         for (name, mounts) in seen {
             let index = self.known.iter().position(|stack| stack.name == *name);

@@ -1,7 +1,12 @@
-//! Says which containers, services and volumes of Docker use a path.
+//! Describes the containers, services and volumes of Docker that use a path of the machine.
 //!
-//! A stack reaches a directory in three ways: with a volume of the plugin, with a bind mount, or with a `local` volume
-//! that has the option `o: bind`. A [`DockerMount`] has the directory on the machine for each of them.
+//! Commands such as a restore or an import collect a [`PathUser`] for each mount from the nodes, to learn
+//! which applications a change of a directory concerns. `docker_client/mounts.rs` builds that list.
+//!
+//! A container reaches a directory of the filesystem in three ways: with a volume of Bramble's plugin, with a
+//! bind mount, or with a volume of the driver `local` that has the option `o: bind`. A [`DockerMount`]
+//! describes all three. [`resolve_links`] then follows the symbolic links in its path, so that callers can
+//! compare it with the mount point.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -14,12 +19,14 @@ use super::storage::is_of_system;
 /// Name of Bramble's volume driver in Docker.
 pub(crate) const DRIVER: &str = "bramble";
 pub(crate) const LOCAL_DRIVER: &str = "local";
-/// Linux has the same limit.
+/// The most symbolic links to follow in one path. Linux has the same limit.
 const LINKS_MAX: u32 = 40;
-/// A call on such a filesystem can hang. The daemon must also never use its own mount.
+/// The beginnings of the types of filesystems on which no link is read, because a call there can hang. `fuse`
+/// includes the daemon's own mount, which the daemon must never use.
 const REMOTE_FILESYSTEMS: [&str; 6] = ["fuse", "nfs", "cifs", "smb", "ceph", "autofs"];
 
-/// The fields have the names of Docker's list of containers.
+/// One volume or bind mount of a container or a service. In JSON, the fields have the names that they have in
+/// Docker's list of containers.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DockerMount {
@@ -53,14 +60,15 @@ pub(crate) fn is_anonymous(volume: &str) -> bool {
 }
 
 impl DockerMount {
+    /// Describes a volume. If it is a `local` one that binds a directory, its option `device` names that
+    /// directory.
     pub(crate) fn of_volume(name: String, driver: String, options: &BTreeMap<String, String>) -> Self {
         let mut flags = options.get("o").into_iter().flat_map(|flags| flags.split(','));
         let binds = driver == LOCAL_DRIVER && flags.any(|flag| matches!(flag.trim(), "bind" | "rbind"));
-        let source = options
-            .get("device")
-            .filter(|_| binds)
-            .map(PathBuf::from)
-            .unwrap_or_default();
+        let source = match options.get("device") {
+            Some(device) if binds => PathBuf::from(device),
+            _ => PathBuf::new(),
+        };
         Self {
             source,
             name,
@@ -70,7 +78,8 @@ impl DockerMount {
         }
     }
 
-    /// Whether a new container would find the files again. Memory, sockets and volumes without a name keep none.
+    /// Whether a new container would find the files again. Memory, sockets and volumes without a name keep
+    /// none.
     #[must_use]
     pub fn keeps_files(&self) -> bool {
         if self.is_in_memory || is_anonymous(&self.name) {
@@ -109,6 +118,8 @@ pub enum PathUserKind {
     LocalVolume,
 }
 
+/// One mount of a container, a service or a local volume, with the facts that a restore needs about its user.
+/// A user with several mounts has an entry for each.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PathUser {
@@ -117,9 +128,10 @@ pub struct PathUser {
     pub mount: DockerMount,
     /// Its stack of Swarm or its project of Compose, if any.
     pub stack: Option<String>,
-    /// For a task of Swarm.
+    /// The name of its service, if it is a task of Swarm.
     pub service: Option<String>,
-    /// Whether it runs again after a restore. For a task, its service tells that.
+    /// Whether it runs again after a restore. False for a task of Swarm: the entry of its service has the
+    /// answer.
     pub is_supervised: bool,
     /// It comes from `docker compose run` or `docker run --rm`, so a second run could repeat its effects.
     pub is_one_off: bool,
@@ -132,11 +144,12 @@ pub struct PathUser {
     /// Whether it runs, and has passed its health check if it has one.
     pub is_ready: bool,
     pub has_health_check: bool,
-    /// The name of the container whose network it shares. It restarts after that one, and so is listed without a mount, too.
+    /// The name of the container whose network it shares. It must restart after that one, so it is listed
+    /// even if it has no mount.
     #[serde(rename = "network_owner")]
     pub network_provider: Option<String>,
-    /// When a service has got its present containers, if `docker service rollback` would bring earlier ones back. For a
-    /// running container of Compose: when it was created.
+    /// When a service has got its present containers, if `docker service rollback` would bring earlier ones
+    /// back. For a running container of Compose: when it was created.
     pub updated_s: Option<i64>,
     /// How often Swarm restarts a task of the service, if that has a limit.
     pub attempts_max: Option<u64>,
@@ -145,7 +158,7 @@ pub struct PathUser {
 }
 
 impl PathUser {
-    /// Without the id of Swarm's task: `shop_db.1`.
+    /// The name without the task's id that Swarm appends: `shop_db.1`.
     #[must_use]
     pub fn short_name(&self) -> &str {
         match self.name.rsplit_once('.') {
@@ -155,42 +168,53 @@ impl PathUser {
     }
 }
 
+/// Compose sets this label to `True` for `docker compose run`, and to `False` for the containers of its
+/// services.
 pub(crate) const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 
-/// The stack or the project among the labels of a container or of a service.
+/// Returns the stack of Swarm or the project of Compose that the labels of a container or a service name.
 pub(crate) fn stack_in<'a>(label: impl Fn(&str) -> Option<&'a str>) -> Option<String> {
     if let Some(stack) = label("com.docker.stack.namespace") {
         return Some(stack.into());
     }
-    // An image that Compose has built has the project's label, too, and passes it on to each `docker run`.
+
+    // The project's label alone proves nothing: an image that Compose has built has it too, and passes it on
+    // to each `docker run`.
     if label(ONE_OFF_LABEL) != Some("False") {
         return None;
     }
     label("com.docker.compose.project").map(String::from)
 }
 
-/// Docker reports a path as the user typed it. This follows its symbolic links, as far as they are on local disks.
+/// Docker reports a path as the user typed it. This follows its symbolic links, as far as they are on local
+/// disks.
 pub(crate) async fn resolve_links(mounts: Vec<&mut DockerMount>) {
     if mounts.is_empty() {
         return;
     }
+
     let typed: Vec<_> = mounts.iter().map(|mount| mount.source.clone()).collect();
     let resolved = tokio::task::spawn_blocking(move || {
         let table = mount_table::read_own().unwrap_or_default();
         let remote = mount_table::entries(&table)
             .filter(|mount| REMOTE_FILESYSTEMS.iter().any(|kind| mount.kind.starts_with(kind)));
         let remote: Vec<PathBuf> = remote.map(|mount| mount.point().into()).collect();
-        Vec::from_iter(
-            typed
-                .iter()
-                .map(|path| without_links(path, &remote, &mut { LINKS_MAX })),
-        )
+        typed
+            .iter()
+            .map(|path| {
+                let mut links_left = LINKS_MAX;
+                without_links(path, &remote, &mut links_left)
+            })
+            .collect::<Vec<PathBuf>>()
     });
+
     for (mount, path) in mounts.into_iter().zip(resolved.await.unwrap_or_default()) {
         mount.source = path;
     }
 }
 
+/// Like realpath(3), but it reads no link at or below the mount points in `remote`, and accepts missing
+/// names.
 fn without_links(path: &Path, remote: &[PathBuf], links_left: &mut u32) -> PathBuf {
     let mut resolved = PathBuf::new();
     for component in path.components() {
@@ -198,6 +222,7 @@ fn without_links(path: &Path, remote: &[PathBuf], links_left: &mut u32) -> PathB
             resolved.pop();
             continue;
         }
+
         resolved.push(component);
         if *links_left > 0
             && !remote.iter().any(|point| resolved.starts_with(point))

@@ -1,15 +1,18 @@
-//! Says where a mount of a service has its files.
+//! Says where each mount of a Swarm service has its files.
+//!
+//! Swarm can move a service to another machine. Its files follow only if they are in Bramble or on a file
+//! server. `bramble status` uses the [`FilesLocation`] of each mount to warn of a service that would leave
+//! its files behind.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
+use crate::api::{self, MountType};
 use crate::paths::path_users::{DockerMount, LOCAL_DRIVER};
-use crate::services::string;
 
-/// A service wants these from whichever machine runs it.
+/// Paths that hold no data of an application. A service wants them from whichever machine runs it.
 const SYSTEM_PATHS: [&str; 10] = [
     "/dev",
     "/proc",
@@ -22,7 +25,8 @@ const SYSTEM_PATHS: [&str; 10] = [
     "/etc/timezone",
     "/usr/share/zoneinfo",
 ];
-/// Tools that manage Docker bind these. The volumes below them do have files.
+/// Tools that manage Docker bind exactly these paths, which count as system paths too. A path below them does
+/// not, because it can be a volume with data.
 const DOCKER_PATHS: [&str; 3] = [
     "/var/lib/docker",
     "/var/lib/docker/containers",
@@ -48,6 +52,7 @@ pub enum FilesLocation {
     Unknown,
 }
 
+/// One mount of a service, with the location of its files. Nodes exchange this in their status.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceFiles {
@@ -63,44 +68,47 @@ pub struct ServiceFiles {
 /// What a mount says about its location, beside its [`DockerMount`].
 #[derive(Debug, Clone)]
 pub(crate) struct MountKind {
-    /// `bind`, `volume`, `tmpfs` or a newer type.
-    kind: String,
+    kind: MountType,
+    /// The options for a volume's driver.
     options: BTreeMap<String, String>,
 }
 
 impl MountKind {
-    pub(crate) fn of_service(mount: &Value) -> Self {
+    pub(crate) fn of_service(mount: &api::MountSpec) -> Self {
+        let driver = &mount.volume_options.driver_config;
         Self {
-            kind: string(&mount["Type"]),
-            options: BTreeMap::deserialize(&mount["VolumeOptions"]["DriverConfig"]["Options"])
-                .unwrap_or_default(),
+            kind: mount.kind,
+            options: driver.options.clone().unwrap_or_default(),
         }
     }
 
     pub(crate) fn of_volume(options: BTreeMap<String, String>) -> Self {
         Self {
-            kind: "volume".into(),
+            kind: MountType::Volume,
             options,
         }
     }
 
-    /// `bramble` is the mount point of the filesystem.
+    /// Classifies `mount`. `bramble` is the mount point of the filesystem.
     pub(crate) fn files(&self, mount: &DockerMount, bramble: &Path) -> ServiceFiles {
         let source = &mount.source;
         let filesystem = self.options.get("type").map_or("", String::as_str);
-        let location = match self.kind.as_str() {
-            "bind" | "volume" if mount.uses_filesystem(bramble) => FilesLocation::Bramble,
-            "bind" | "volume" if is_of_system(source) => FilesLocation::System,
-            "bind" => FilesLocation::Machine,
-            "volume" if !["", LOCAL_DRIVER].contains(&mount.driver.as_str()) => FilesLocation::Unknown,
-            "volume" if SERVER_FILESYSTEMS.contains(&filesystem) => FilesLocation::Server,
-            "volume" if filesystem == "tmpfs" => FilesLocation::System,
-            "volume" if self.options.contains_key("device") || mount.name.is_empty() => {
+
+        let location = match self.kind {
+            MountType::Bind | MountType::Volume if mount.uses_filesystem(bramble) => FilesLocation::Bramble,
+            MountType::Bind | MountType::Volume if is_of_system(source) => FilesLocation::System,
+            MountType::Bind => FilesLocation::Machine,
+            MountType::Volume if !["", LOCAL_DRIVER].contains(&mount.driver.as_str()) => {
+                FilesLocation::Unknown
+            }
+            MountType::Volume if SERVER_FILESYSTEMS.contains(&filesystem) => FilesLocation::Server,
+            MountType::Volume if filesystem == "tmpfs" => FilesLocation::System,
+            MountType::Volume if self.options.contains_key("device") || mount.name.is_empty() => {
                 FilesLocation::Machine
             }
-            "volume" => FilesLocation::ByName,
-            "tmpfs" | "image" => FilesLocation::System,
-            _ => FilesLocation::Unknown,
+            MountType::Volume => FilesLocation::ByName,
+            MountType::Tmpfs | MountType::Image => FilesLocation::System,
+            MountType::Other => FilesLocation::Unknown,
         };
         ServiceFiles {
             volume: mount.name.clone(),
@@ -111,7 +119,8 @@ impl MountKind {
     }
 }
 
-/// A socket may exist only on another machine, so its name must tell.
+/// Whether a path belongs to the machine's system, or is a socket. Only the name tells a socket, because the
+/// path may exist only on another machine.
 pub(crate) fn is_of_system(path: &Path) -> bool {
     SYSTEM_PATHS.iter().any(|system| path.starts_with(system))
         || DOCKER_PATHS.iter().any(|own| path == Path::new(own))

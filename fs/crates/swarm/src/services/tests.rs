@@ -1,7 +1,11 @@
 use bramble_base::human::calendar::format_time;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
+
+fn parse_service(answer: Value) -> SwarmService {
+    serde_json::from_value(answer).unwrap()
+}
 
 /// Each task is "NODE STATE DESIRED_STATE", the oldest first, each 45 s after the one before. The node `c` is down.
 fn replicas(spec: &Value, tasks: &[&str]) -> ServiceReplicas {
@@ -26,7 +30,7 @@ fn replicas_after(age_s: usize, spec: &Value, tasks: &[&str]) -> ServiceReplicas
             json!({ "NodeID": words[0], "Status": { "State": words[1] }, "DesiredState": words[2] });
         task["Version"]["Index"] = index.into();
         if spec["Mode"]["Global"].is_null() {
-            task["Slot"] = words.get(3).map_or("1", |slot| slot).into();
+            task["Slot"] = words.get(3).map_or(1_u64, |slot| slot.parse().unwrap()).into();
         }
         task["Spec"] = words.get(4).copied().into();
         task["CreatedAt"] = format_time(45 * index as i64, "%Y-%m-%dT%H:%M:%SZ").into();
@@ -36,10 +40,10 @@ fn replicas_after(age_s: usize, spec: &Value, tasks: &[&str]) -> ServiceReplicas
         if matches!(words[1], "pending" | "failed") {
             task["Status"]["Err"] = words[1].into();
         }
-        SwarmTask::from(task)
+        serde_json::from_value::<SwarmTask>(task).unwrap()
     };
     let mut tasks: Vec<_> = tasks.iter().enumerate().map(task).collect();
-    let service = SwarmService::from(json!({ "Spec": spec }));
+    let service = parse_service(json!({ "Spec": spec }));
     if let Some(restored_s) = spec["RestoredAt"].as_i64() {
         service.note_restore(&mut tasks, Path::new("/mnt/cluster"), restored_s);
     }
@@ -209,7 +213,7 @@ fn the_first_check_comes_after_the_interval() {
         ),
     ] {
         let spec = json!({ "Spec": { "TaskTemplate": { "ContainerSpec": { "Healthcheck": health } } } });
-        let service = SwarmService::from(spec);
+        let service = parse_service(spec);
         let on = |docker_release| {
             service.first_check_s(&SwarmNode {
                 docker_release,
@@ -256,7 +260,7 @@ fn each_form_of_a_mount_has_its_location() {
         (json!({ "Type": "tmpfs" }), System),
     ] {
         let spec = json!({ "Spec": { "TaskTemplate": { "ContainerSpec": { "Mounts": [mount] } } } });
-        let files = Vec::from_iter(SwarmService::from(spec).files("/mnt/cluster".as_ref()));
+        let files = Vec::from_iter(parse_service(spec).files("/mnt/cluster".as_ref()));
         assert_eq!(
             (files[0].location, files[0].is_writable),
             (location, true),
@@ -274,7 +278,7 @@ fn global_and_pinned_services_do_not_move() {
     let (free, global) = (replicated(1, "any"), json!({ "Mode": { "Global": {} } }));
     let mut pinned = free.clone();
     pinned["TaskTemplate"]["Placement"]["Constraints"] = json!(["node.id == a"]);
-    let moves = |spec| SwarmService::from(json!({ "Spec": spec })).is_movable(&nodes);
+    let moves = |spec| parse_service(json!({ "Spec": spec })).is_movable(&nodes);
     assert_eq!([free, global, pinned].map(moves), [true, false, false]);
 }
 
@@ -311,7 +315,7 @@ fn only_an_update_of_the_containers_can_be_rolled_back() {
             service["PreviousSpec"] = spec(image);
         }
         assert_eq!(
-            SwarmService::from(service).updated_s,
+            parse_service(service).updated_s,
             updated_s,
             "{earlier_image:?} {state}"
         );
