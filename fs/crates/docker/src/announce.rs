@@ -1,5 +1,12 @@
-//! Announces the plugin to Docker. Docker discovers a volume plugin only when something asks for its volumes.
-//! Until then, Swarm starts no tasks with Bramble's volumes on this node.
+//! Makes each newly started Docker discover the plugin.
+//!
+//! Docker loads a volume plugin only when something asks for its volumes. Until then, Swarm starts no task
+//! with Bramble's volumes on this machine. So the plugin calls [`Announcer::announce`] every few seconds,
+//! which asks each run of Docker once for its volumes. It recognises a new run by Docker's socket and pid
+//! file.
+//!
+//! It must not ask a Docker that the administrator has stopped: systemd may still listen on the socket, and a
+//! connection would start Docker again.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,10 +22,11 @@ const ATTEMPTS_MAX: u32 = 60;
 /// Where systemd listens for Docker.
 const SERVICE_SOCKET: &str = "/run/docker.sock";
 
-/// Device, inode and creation time of a file.
+/// The device, the inode and the ctime of a file, in seconds and nanoseconds.
 type FileIdentity = (u64, u64, i64, i64);
 
-/// One of these files changes whenever Docker starts. The socket stays if systemd created it.
+/// Tells one run of Docker from the next, because one of these files changes at each start. The socket alone
+/// would not do: it stays if systemd has created it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct DockerIdentity {
     socket: FileIdentity,
@@ -59,11 +67,15 @@ impl Announcer {
             socket,
             pid_file: identity(&pid_file(&self.socket)).ok(),
         };
+
+        // Without a pid file, Docker may be stopped, and a connection to systemd's socket would start it
+        // again. It is stopped if it had such a file earlier, or if systemd says so.
         let had_pid_file = self.asked.is_some_and(|(asked, _)| asked.pid_file.is_some());
         if found.pid_file.is_none() && (had_pid_file || self.is_stopped().await) {
-            // A connection to systemd's socket would start Docker again.
             return false;
         }
+
+        // The count of failures begins again for each run of Docker.
         let failed = match self.asked {
             Some((asked, 0)) if asked == found => return true,
             Some((asked, failed)) if asked == found => failed,
@@ -72,6 +84,7 @@ impl Announcer {
         if failed >= ATTEMPTS_MAX {
             return true;
         }
+
         let failed = match DockerSocket::new(&self.socket, true).ask_plugins().await {
             Ok(()) => {
                 tracing::info!(docker = %self.socket.display(), "Docker has discovered the volume plugin");
@@ -89,6 +102,7 @@ impl Announcer {
                  on this node"
             );
         }
+
         self.asked = Some((found, failed));
         failed == 0
     }

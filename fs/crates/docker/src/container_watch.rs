@@ -1,4 +1,14 @@
-//! Compares Docker's containers with the volumes, and mends what Docker never reports to a plugin.
+//! Compares Docker's containers with the volumes every 10 seconds, and mends two things that Docker never
+//! tells a plugin.
+//!
+//! **Forgotten holds.** A *hold* records in the replicated state that this node uses a volume. If Docker
+//! crashes, or its `Unmount` fails, the hold stays. It then blocks the volume's removal, and keeps other
+//! nodes from an exclusive volume. So the watch releases a hold whose volume had no active container in two
+//! rounds in a row. If Docker has died, the kernel's mount tables take the place of its list.
+//!
+//! **Options for an existing volume.** Docker passes the options of a stack file to the plugin only when it
+//! creates the volume. So the watch reads them from each new container. It applies `exclusive=true`, and
+//! warns of a limit that differs from the volume's.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -44,10 +54,13 @@ impl ContainerWatch {
 
     pub(super) async fn run(mut self) {
         loop {
-            let round = match self.docker.is_running() {
-                true => self.round().await,
-                false => Err(DockerError::Absent.into()),
+            let round = if self.docker.is_running() {
+                self.round().await
+            } else {
+                Err(DockerError::Absent.into())
             };
+            // Go on without Docker only if its process is gone. One that merely stalls may be starting a
+            // container.
             let round = match round {
                 Err(WatchError::Docker(_)) if self.docker.path().exists() && !self.docker.has_process() => {
                     self.round_without_docker().await
@@ -62,7 +75,8 @@ impl ContainerWatch {
     }
 
     async fn round(&mut self) -> Result<(), WatchError> {
-        let (holds, mut idle) = (self.volumes.own_holds()?, Vec::new());
+        let holds = self.volumes.own_holds()?;
+        let mut idle = Vec::new();
         let mut containers = self.docker.containers().await?;
         for (volume, hold) in holds {
             if !self.is_used(&containers, &volume).await? {
@@ -71,6 +85,7 @@ impl ContainerWatch {
         }
         self.release_idle(idle).await?;
 
+        // Compare the options of each running container once.
         containers.retain(|container| container.is_active() && container.uses_filesystem(&self.mount));
         self.compared
             .retain(|id| containers.iter().any(|container| container.id == *id));
@@ -82,7 +97,8 @@ impl ContainerWatch {
         Ok(())
     }
 
-    /// Containers can outlive Docker, so the kernel's tables decide. Otherwise no other node could take an exclusive volume.
+    /// Releases idle holds while Docker is dead, or no other node could take an exclusive volume. Containers
+    /// can outlive Docker, so a volume counts as used while any process has a bind mount of it.
     async fn round_without_docker(&mut self) -> Result<(), WatchError> {
         let mut idle = Vec::new();
         for (volume, hold) in self.volumes.own_holds()? {
@@ -95,11 +111,15 @@ impl ContainerWatch {
         Ok(self.release_idle(idle).await?)
     }
 
+    /// Whether a container that has the volume is active, or is just starting.
     async fn is_used(&self, containers: &[Container], volume: &str) -> Result<bool, DockerError> {
         let users = || containers.iter().filter(|user| user.has_volume(volume));
         if users().any(Container::is_active) {
             return Ok(true);
         }
+
+        // The list shows a starting container as inactive, and a slow start must not lose its hold of an
+        // exclusive volume. An inspection waits until the start has ended.
         for user in users() {
             // A slow start must not cost the lock of an exclusive volume. Unlike the list, this waits for its end.
             if self.docker.inspect_container(&user.id).await?.last_run().phase == RunPhase::Running {
@@ -109,7 +129,7 @@ impl ContainerWatch {
         Ok(false)
     }
 
-    /// Ends the holds that Docker has forgotten, because it crashed or because a request failed.
+    /// Releases those of the `idle` holds that were idle in the last round too, and remembers the others.
     async fn release_idle(&mut self, idle: Vec<(String, VolumeHold)>) -> Result<(), VolumesError> {
         // Docker mounts a volume a moment before its container is active, so one round proves nothing.
         let (abandoned, new): (Vec<_>, _) = idle.into_iter().partition(|hold| self.idle_holds.contains(hold));
@@ -120,7 +140,7 @@ impl ContainerWatch {
         Ok(())
     }
 
-    /// Docker gives the options of a stack file to the plugin only if the volume does not exist.
+    /// Compares the options that a container's definition has for its volumes with those of the volumes.
     async fn compare_limits(&self, container: &Container) -> Result<(), WatchError> {
         for (name, given) in self
             .docker
@@ -134,6 +154,7 @@ impl ContainerWatch {
             else {
                 continue;
             };
+
             let volume = self.volumes.get(&name).await?;
             if exclusive && !volume.exclusive {
                 // The author of the stack file relies on this option, and it cannot cost data.
@@ -144,6 +165,7 @@ impl ContainerWatch {
                     }
                 }
             }
+
             for (option, wanted, limit, shown) in [
                 (
                     "size",
@@ -158,8 +180,11 @@ impl ContainerWatch {
                     volume.inodes_max.map(|inodes| inodes.to_string()),
                 ),
             ] {
+                // Only an option that the stack file names is compared. 0 stands for no limit.
                 let typed = given.iter().find(|(name, _)| parse::keyword(name) == option);
-                if let Some((_, value)) = typed.filter(|_| wanted != limit.unwrap_or(0)) {
+                if let Some((_, value)) = typed
+                    && wanted != limit.unwrap_or(0)
+                {
                     tracing::warn!(
                         container = container.name(),
                         "a container asks for {option}={value}, but volume {name} has {}. Docker does not change an existing \

@@ -1,5 +1,20 @@
 //! Carries out the requests of Docker's volume protocol. [`super::server`] receives them over HTTP, and
 //! [`VolumeStore`] manages the volumes.
+//!
+//! A volume is a directory of the mounted filesystem. `Mount` therefore mounts nothing. It records a *hold*
+//! in the replicated state, which says that this node uses the volume, and returns the directory's path.
+//! `Unmount` releases the hold. An *exclusive* volume can be held for writing by one node at a time.
+//!
+//! Invariants:
+//!
+//! - Docker gets only answers that are certain, because it forgets a volume if `Get` returns an error. In
+//!   doubt, as without a quorum, the driver tries again as long as Docker waits, and then gives no answer.
+//! - Docker gets a path only after a check that it leads to the volume in this daemon's mount.
+//! - If the path does not reach the request's caller, the hold is released again.
+//!
+//! An *adopted* volume is an existing directory that `bramble volume adopt` has made a volume. Docker asks
+//! each plugin for a name before it creates a local volume, so an adopted one is hidden from Docker until a
+//! user names this driver for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,14 +32,16 @@ use super::refusal::{NoAnswer, Refusal};
 use super::store::VolumeStore;
 use super::tree::{DirectoryError, VolumeMount};
 
-/// For lookups. Docker waits for a minute.
+/// For all calls but `Create` and `Mount`. Docker waits for them for a minute.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(50);
 /// For Create and Mount. Docker waits for them for two minutes.
 const LONG_TIMEOUT: Duration = Duration::from_secs(110);
-/// How long a mount waits while Swarm stops the holder of an exclusive volume. Its refusal must still reach Docker.
+/// How long a mount waits while Swarm stops the holder of an exclusive volume. Its refusal must still reach
+/// Docker.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(100);
 const HANDOVER_INTERVAL: Duration = Duration::from_millis(250);
-/// A Docker that starts its containers at the boot answers no question before their mounts have ended.
+/// For a question to Docker during a mount. A Docker that starts its containers at the boot answers none
+/// before their mounts have ended, so both would wait for each other.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Between two attempts to carry out a request.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -105,11 +122,14 @@ pub struct LocalNode {
     pub boot: String,
 }
 
+/// Answers the requests of one plugin.
 pub struct VolumeDriver {
     volumes: Arc<dyn VolumeStore>,
     mount_point: Arc<VolumeMount>,
     local: LocalNode,
+    /// One permit for each `Mount` in progress.
     mounts: Arc<Semaphore>,
+    /// For asking whether Swarm is stopping the holder of an exclusive volume.
     pub(super) docker: Option<DockerSocket>,
 }
 
@@ -134,12 +154,15 @@ impl VolumeDriver {
             // the answer would make it forget the volume.
             return Err(NoAnswer("Docker has repeated a request without its body".into()));
         }
+
         let request = match request(call, body) {
             Ok(request) => request,
             Err(refusal) => return refusal.to_answer(),
         };
+
+        // Docker cannot repeat the request properly, so the plugin does, as long as Docker waits.
         let mut last = NoAnswer("the cluster does not answer: `bramble status` says why".into());
-        // Only the plugin can repeat the request, so it keeps the connection as long as Docker waits.
+
         let attempts = async {
             loop {
                 let answer = match self.carry_out(call, &request).await {
@@ -153,6 +176,7 @@ impl VolumeDriver {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
+
         let answer = tokio::time::timeout(call.timeout(), attempts).await;
         answer.map_err(|_| last)
     }
@@ -168,7 +192,8 @@ impl VolumeDriver {
                 let given = request.opts.clone().unwrap_or_default();
                 let new = NewVolume::parse(&given).map_err(Refusal::BadOption)?;
                 match self.access(name).await? {
-                    // Docker sends this request only if the user has named the driver.
+                    // Docker sends `Create` only if the user has named the driver, so show the adopted volume
+                    // from now on.
                     Some(_) => self.volumes.set_docker_access(name, DockerAccess::Shown).await?,
                     None => self.volumes.create(name, new).await?,
                 }
@@ -191,21 +216,21 @@ impl VolumeDriver {
                 if volume.is_hidden_from_docker() {
                     return Err(VolumesError::from(VolumeError::Unknown(volume.name)).into());
                 }
-                Ok(json!({ "Volume": self.describe(&volume, true), "Err": "" }))
+                Ok(json!({ "Volume": self.describe_with_status(&volume), "Err": "" }))
             }
             Call::List => {
                 let volumes = self.volumes.list().await?;
                 let volumes: Vec<_> = volumes
                     .iter()
                     .filter(|volume| !volume.is_hidden_from_docker())
-                    .map(|volume| self.describe(volume, false))
+                    .map(|volume| self.describe(volume))
                     .collect();
                 Ok(json!({ "Volumes": volumes, "Err": "" }))
             }
         }
     }
 
-    /// `None` unless the name is that of an adopted volume.
+    /// Whether Docker may see an adopted volume. `None` for any other name.
     async fn access(&self, name: &str) -> Result<Option<DockerAccess>, VolumesError> {
         match self.volumes.get(name).await {
             Err(error) if error.is_unknown() => Ok(None),
@@ -215,10 +240,12 @@ impl VolumeDriver {
 
     async fn remove(&self, name: &str) -> Result<Value, Refusal> {
         let removed = match self.access(name).await? {
-            // Stacks may still bind its directory, and need its snapshots.
+            // An adopted volume is only hidden again. Stacks may still bind its directory, and need its
+            // snapshots.
             Some(_) => self.volumes.set_docker_access(name, DockerAccess::Hidden).await,
             None => self.volumes.remove(name).await,
         };
+
         match removed {
             Err(VolumesError::InUse { volume, users }) => Err(Refusal::InUse { volume, users }),
             // An earlier attempt or another node may have removed it.
@@ -227,14 +254,19 @@ impl VolumeDriver {
         }
     }
 
-    /// Swarm creates a task's container while the old one still stops, and Docker mounts the volume to fill it from the
-    /// image. A refusal would fail the update.
+    /// Like [`Self::mount`], but waits while Swarm stops the task that holds an exclusive volume on another
+    /// node.
+    ///
+    /// During an update, Swarm creates the new task's container while the old one still stops, and Docker
+    /// mounts the volume at once, to fill it from the image. A refusal would fail the update.
     async fn mount_after_handover(&self, name: &str, id: &str) -> Result<Value, Refusal> {
-        let (deadline, mut may_be_handed_over) = (tokio::time::Instant::now() + HANDOVER_TIMEOUT, true);
+        let deadline = tokio::time::Instant::now() + HANDOVER_TIMEOUT;
+        let mut may_be_handed_over = true;
         loop {
             match (self.mount(name, id.to_owned()).await, &self.docker) {
                 (Err(Refusal::Volumes(VolumesError::Owned { .. })), Some(docker)) if may_be_handed_over => {
-                    // After a no, the holder may have just ended. So one more attempt follows.
+                    // If Swarm is stopping no such task, that task may have just ended. So one more attempt
+                    // follows in any case.
                     let answer =
                         tokio::time::timeout(QUESTION_TIMEOUT, docker.may_be_stopping_user_of(name)).await;
                     may_be_handed_over =
@@ -249,13 +281,15 @@ impl VolumeDriver {
     /// Records that a container uses the volume, and returns the path. Releases the volume again if the
     /// answer cannot be delivered.
     async fn mount(&self, name: &str, id: String) -> Result<Value, Refusal> {
-        // Check first. Without a quorum this fails here, so that no proposal to hold the volume remains that
-        // could still commit later.
+        // Check before recording the hold. Without a quorum, the call fails here, and leaves no proposal
+        // behind that could still commit a hold later.
         let volume = self.volumes.get(name).await?;
         self.mount_point.directory(path(&volume)?, volume.root).await?;
+
         let permit = Arc::clone(&self.mounts).acquire_owned().await;
         let permit = permit.map_err(|_| Refusal::Stopping)?;
-        let (volumes, mount_point) = (Arc::clone(&self.volumes), Arc::clone(&self.mount_point));
+        let volumes = Arc::clone(&self.volumes);
+        let mount_point = Arc::clone(&self.mount_point);
         let (sender, receiver) = oneshot::channel();
         let name = name.to_owned();
         // A separate task, so that it completes even if Docker disconnects.
@@ -265,6 +299,7 @@ impl VolumeDriver {
                 Ok(volume) => volume,
                 Err(error) => return drop(sender.send(Err(Refusal::from(error)))),
             };
+
             // Check again: the filesystem may have been unmounted meanwhile.
             let directory = match path(&volume) {
                 Ok(path) => mount_point
@@ -273,6 +308,7 @@ impl VolumeDriver {
                     .map_err(Refusal::from),
                 Err(refusal) => Err(refusal),
             };
+
             let usable = directory.is_ok();
             if sender.send(directory).is_err() || !usable {
                 tracing::info!(
@@ -288,16 +324,19 @@ impl VolumeDriver {
                 }
             }
         });
+
         let directory = receiver.await.map_err(|_| Refusal::Stopping)??;
         Ok(mount_answer(&directory))
     }
 
     /// Releases volumes that Docker used on this node before the machine's last boot.
     pub async fn release_earlier_boots(&self) -> Result<(), VolumesError> {
-        let now = format!("@{}", self.local.boot);
+        let this_boot = format!("@{}", self.local.boot);
         for volume in self.volumes.list().await? {
             for user in volume.users {
-                if user.node != self.local.node || user.id.ends_with(&now) || !user.id.contains('@') {
+                // This plugin ends the id of each hold with `@` and the id of the boot. A hold without `@`
+                // names no boot, and stays.
+                if user.node != self.local.node || user.id.ends_with(&this_boot) || !user.id.contains('@') {
                     continue;
                 }
                 tracing::info!(
@@ -312,7 +351,8 @@ impl VolumeDriver {
         Ok(())
     }
 
-    /// The id under which the volume is held: Docker's id, and the id of the machine's boot.
+    /// The id under which the volume is held: `ID@BOOT`, with Docker's id for the mount and the id of the
+    /// machine's boot.
     fn id(&self, request: &DriverRequest) -> String {
         let given = match request.id.as_str() {
             "" => NO_ID,
@@ -323,27 +363,31 @@ impl VolumeDriver {
         format!("{id}@{}", self.local.boot)
     }
 
-    fn describe(&self, volume: &VolumeStatus, with_status: bool) -> Value {
+    /// A volume as `List` returns it.
+    fn describe(&self, volume: &VolumeStatus) -> Value {
         let directory = volume.path.as_deref().map(|path| self.mount_point.path(path));
-        let mut out = json!({
+        json!({
             "Name": volume.name,
             "Mountpoint": directory.map(|path| path.to_string_lossy().into_owned()).unwrap_or_default(),
             "CreatedAt": volume.created,
+        })
+    }
+
+    /// A volume as `Get` returns it. `docker volume inspect` shows the status.
+    fn describe_with_status(&self, volume: &VolumeStatus) -> Value {
+        let nodes: Vec<_> = volume.users.iter().map(|user| user.node.as_str()).collect();
+        let mut out = self.describe(volume);
+        out["Status"] = json!({
+            "path": volume.path,
+            "size_bytes": volume.size_bytes,
+            "used_bytes": volume.used_bytes,
+            "inodes_max": volume.inodes_max,
+            "inodes": volume.inodes,
+            "replicas": volume.replicas,
+            "health": volume.health,
+            "keep": volume.keep,
+            "in_use_on": nodes,
         });
-        if with_status {
-            let nodes: Vec<_> = volume.users.iter().map(|user| user.node.as_str()).collect();
-            out["Status"] = json!({
-                "path": volume.path,
-                "size_bytes": volume.size_bytes,
-                "used_bytes": volume.used_bytes,
-                "inodes_max": volume.inodes_max,
-                "inodes": volume.inodes,
-                "replicas": volume.replicas,
-                "health": volume.health,
-                "keep": volume.keep,
-                "in_use_on": nodes,
-            });
-        }
         out
     }
 }
@@ -354,6 +398,7 @@ fn request(call: Call, body: &[u8]) -> Result<DriverRequest, Refusal> {
     if !call.names_a_volume() {
         return Ok(DriverRequest::default());
     }
+
     let request: DriverRequest = serde_json::from_slice(body)
         .map_err(|error| Refusal::BadRequest(format!("cannot parse the request: {error}")))?;
     if !is_volume_name(&request.name) {
@@ -364,6 +409,7 @@ fn request(call: Call, body: &[u8]) -> Result<DriverRequest, Refusal> {
     Ok(request)
 }
 
+/// The volume's directory, relative to the mount point. Fails if no path leads to it any more.
 fn path(volume: &VolumeStatus) -> Result<&str, Refusal> {
     let moved = || {
         let why = "a directory above it was renamed or removed".to_owned();

@@ -1,7 +1,9 @@
-//! Finds volumes on this machine's own disk that have the name of a cluster volume.
+//! Finds volumes on this machine's own disk that have the name of a cluster volume, so that `bramble status`
+//! warns of them.
 //!
-//! If a container names no driver, Docker may create such a volume while the daemon restarts. The container then begins
-//! with empty files, and nobody notices.
+//! If a container names a volume but no driver, Docker asks its plugins for that name, and otherwise creates
+//! a local volume. So it may create one while the daemon restarts and the plugin is away. The container then
+//! begins with empty files, and nobody would notice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +32,8 @@ impl LocalVolumes {
     }
 }
 
-/// Looks for such volumes as long as the daemon runs. `is_known` says whether the cluster has a volume of this name.
+/// Looks for such volumes as long as the daemon runs. `is_known` says whether the cluster has a volume of
+/// this name.
 pub async fn watch(
     docker: DockerSocket,
     is_known: impl Fn(&str) -> bool + Send + 'static,
@@ -42,6 +45,7 @@ pub async fn watch(
         if !docker.is_running() {
             continue;
         }
+
         match docker.local_volumes().await {
             Ok(volumes) => {
                 let names = volumes.into_iter().map(|volume| volume.name);

@@ -1,4 +1,12 @@
-//! Starts the plugin, keeps it reachable for Docker, and stops it.
+//! Starts the volume plugin, keeps it reachable for Docker, and stops it.
+//!
+//! The daemon starts a [`DockerPlugin`] after it has mounted the filesystem. Docker can be installed, started
+//! or restarted at any time, so a background task checks every few seconds that the plugin's socket exists,
+//! and that the running Docker has discovered it. A problem with the socket never keeps the node from
+//! starting.
+//!
+//! A stop first removes the socket, and then answers the requests that have arrived. In that order, a restart
+//! of the daemon breaks no connection unless its request is slow.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,6 +35,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct DockerPlugin {
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
+    /// The task that compares Docker's containers with the volumes.
     watch: Option<JoinHandle<()>>,
 }
 
@@ -40,12 +49,15 @@ struct ActiveServer {
 }
 
 impl ActiveServer {
-    /// Docker cannot repeat a request whose connection breaks. It does repeat one that finds no socket.
+    /// Removes the socket, and gives the open requests time to complete. Docker repeats a request that finds
+    /// no socket, but cannot repeat one whose connection breaks.
     async fn drain(&mut self) {
         self.file = None;
-        // The runtime must first notice the last connections.
+
+        // Let tokio notice the last connections first, so that the server still accepts them.
         tokio::task::yield_now().await;
         self.closing.notify_one();
+
         if tokio::time::timeout(DRAIN_TIMEOUT, &mut self.server)
             .await
             .is_err()
@@ -75,6 +87,7 @@ impl DockerPlugin {
             node: node.to_owned(),
             boot: bramble_base::boot::boot_id("/").replace('-', ""),
         };
+
         match VolumeMount::at(mount) {
             Ok(volume_mount) => {
                 let watch = setting
@@ -108,6 +121,7 @@ impl DockerPlugin {
             are_old_uses_released: false,
         };
         supervisor.ensure_served().await;
+
         let task = task::spawn(async move {
             tokio::select! {
                 () = supervisor.run() => {}
@@ -139,6 +153,7 @@ struct PluginSupervisor {
     setting: PluginSocket,
     driver: Arc<VolumeDriver>,
     active: Option<ActiveServer>,
+    /// Whether the log already says that the socket cannot be created.
     has_warned: bool,
     /// Whether volumes that Docker used before the machine's last boot have been released.
     are_old_uses_released: bool,
@@ -154,6 +169,7 @@ impl PluginSupervisor {
             if !self.are_old_uses_released && self.active.is_some() {
                 self.are_old_uses_released = self.driver.release_earlier_boots().await.is_ok();
             }
+
             task::next_round(if is_announced {
                 CHECK_INTERVAL
             } else {
@@ -170,6 +186,7 @@ impl PluginSupervisor {
         if file.is_some_and(SocketFile::is_there) {
             return;
         }
+
         self.active = None;
         let Some(path) = self.setting.current_path().map(Path::to_owned) else {
             return;

@@ -1,4 +1,9 @@
-//! Errors of the plugin, and the answers to Docker that they become.
+//! The errors of the plugin, and whether Docker may hear them.
+//!
+//! Docker takes an error in an answer as final. After an error for `Get`, it even forgets the volume. But
+//! many errors say nothing about the volume: the node may lack a quorum, or be stopping. So only a
+//! [`Refusal`] that is certain becomes an answer. Any other becomes a [`NoAnswer`], after which the driver
+//! tries again, and in the end closes the connection.
 
 use bramble_backend::BackendError;
 use bramble_posix::FsError;
@@ -44,8 +49,8 @@ pub(super) enum Refusal {
 }
 
 impl Refusal {
-    /// The answer for Docker. Returns [`NoAnswer`] unless the refusal is certain, for example if there is no
-    /// quorum.
+    /// The answer for Docker, if the refusal is certain. Otherwise, as without a quorum, returns
+    /// [`NoAnswer`].
     pub(super) fn to_answer(&self) -> Result<Value, NoAnswer> {
         let is_certain = match self {
             Self::BadRequest(_) | Self::BadOption(_) | Self::InUse { .. } => true,
@@ -62,6 +67,7 @@ impl Refusal {
                 FsError::Refused(_) | FsError::Backend(BackendError::NoSpace)
             ),
         };
+
         if is_certain {
             Ok(json!({ "Err": self.to_string() }))
         } else {

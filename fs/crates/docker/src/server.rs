@@ -1,4 +1,9 @@
 //! Serves the plugin over HTTP/1.1, with one request for each connection.
+//!
+//! Docker sends each call of its volume protocol as a POST with a JSON body. This file limits the size, time
+//! and number of requests, and passes them to the [`VolumeDriver`]. If the driver cannot be sure of an answer
+//! ([`NoAnswer`]), the connection closes without one. Docker's command then fails, but Docker keeps what it
+//! knows about the volume.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,8 +36,8 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit for concurrent connections. Further ones wait.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Serves `driver` on `listener`. After `closing`, it returns once all requests are answered. Dropping the future closes
-/// all connections.
+/// Serves `driver` on `listener`. After `closing`, it returns once all requests are answered. Dropping the
+/// future closes all connections.
 pub async fn serve(listener: UnixListener, driver: Arc<VolumeDriver>, closing: Arc<Notify>) {
     let mut connections = JoinSet::new();
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
@@ -40,9 +45,10 @@ pub async fn serve(listener: UnixListener, driver: Arc<VolumeDriver>, closing: A
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
             return;
         };
+
         let stream = loop {
             let accepted = tokio::select! {
-                // Docker has already sent its request on a connection that waits.
+                // Accept all waiting connections before closing: Docker has already sent requests on them.
                 biased;
                 accepted = listener.accept() => accepted,
                 () = closing.notified() => {
@@ -59,11 +65,14 @@ pub async fn serve(listener: UnixListener, driver: Arc<VolumeDriver>, closing: A
                 }
             }
         };
+
         let driver = Arc::clone(&driver);
         connections.spawn_boxed(async move {
             serve_connection(stream, driver).await;
             drop(permit);
         });
+
+        // Free the tasks of the connections that have ended.
         while connections.try_join_next().is_some() {}
     }
 }
@@ -98,6 +107,7 @@ where
     if request.method() != Method::POST {
         return Ok(refuse(StatusCode::METHOD_NOT_ALLOWED, "only POST is allowed"));
     }
+
     let body = Limited::new(request.into_body(), BODY_BYTES_MAX).collect();
     let body = match tokio::time::timeout(SEND_TIMEOUT, body).await {
         Ok(Ok(body)) => body.to_bytes(),
@@ -108,6 +118,7 @@ where
         Ok(Err(error)) => return Err(NoAnswer(error.to_string())),
         Err(_) => return Err(NoAnswer("the client did not send its request in time".into())),
     };
+
     match driver.answer(call, &body).await {
         Ok(value) => Ok(response(StatusCode::OK, &value)),
         Err(error) => {

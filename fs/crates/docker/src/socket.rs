@@ -1,4 +1,8 @@
-//! Path and file of the plugin's socket.
+//! The Unix socket on which Docker finds the plugin.
+//!
+//! [`PluginSocket`] is the daemon's setting `--docker-plugin`. It gives the socket's path, and with that the
+//! Docker that uses it. [`SocketFile`] creates the socket and removes it again. It replaces a socket that a
+//! killed daemon has left, but never one on which another process listens, and removes only its own.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -33,22 +37,27 @@ pub enum PluginSocket {
     At(PathBuf),
 }
 
-impl FromStr for PluginSocket {
-    type Err = String;
+/// A text that is no [`PluginSocket`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("give auto, off, or the absolute path of a socket")]
+pub struct BadPluginSocket;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for PluginSocket {
+    type Err = BadPluginSocket;
+
+    fn from_str(text: &str) -> Result<Self, BadPluginSocket> {
         match bramble_base::human::parse::keyword(text).as_str() {
             "auto" => Ok(Self::Auto),
             "off" => Ok(Self::Off),
             _ if text.starts_with('/') => Ok(Self::At(text.into())),
-            _ => Err("give auto, off, or the absolute path of a socket".into()),
+            _ => Err(BadPluginSocket),
         }
     }
 }
 
 impl PluginSocket {
-    /// The Docker daemon that uses this plugin: RUN/docker/plugins/NAME.sock belongs to RUN/docker.sock.
-    /// `None` if the plugin is off.
+    /// The Docker daemon that uses this plugin: for `RUN/docker/plugins/NAME.sock`, the one at
+    /// `RUN/docker.sock`. `None` if the plugin is off.
     #[must_use]
     pub fn docker(&self) -> Option<DockerSocket> {
         match self {
@@ -104,6 +113,7 @@ pub enum SocketError {
 #[derive(Debug)]
 pub struct SocketFile {
     path: PathBuf,
+    /// The device and the inode of the file, which tell it from a later one at the same path.
     identity: (u64, u64),
 }
 
@@ -113,8 +123,10 @@ impl SocketFile {
         let failed = |error| SocketError::Io(path.to_owned(), error);
         make_directories(path).map_err(failed)?;
         clear(path).await?;
+
         let listener = UnixListener::bind(path).map_err(failed)?;
         fs::set_permissions(path, Permissions::from_mode(0o600)).map_err(failed)?;
+
         let identity = identity(path).map_err(failed)?;
         let path = path.to_owned();
         Ok((listener, Self { path, identity }))
@@ -160,6 +172,8 @@ async fn clear(path: &Path) -> Result<(), SocketError> {
         Ok(found) if !found.file_type().is_socket() => return Err(SocketError::NotASocket(path.to_owned())),
         Ok(_) => {}
     }
+
+    // Only a refused connection proves that nobody listens.
     match UnixStream::connect(path).await {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

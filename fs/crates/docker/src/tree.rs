@@ -1,4 +1,15 @@
 //! Checks that a volume's directory is on this daemon's mount, before Docker gets its path.
+//!
+//! **Problem.** Docker binds whatever it finds at the path. If the filesystem is not mounted, or a symbolic
+//! link leads elsewhere, a container would write to the local disk, and nobody would notice.
+//!
+//! **Method.** The check walks from the mount point down to the directory, through the kernel as Docker will.
+//! Each step must be a real directory with the mount's device number, and the last must have the volume's
+//! inode.
+//!
+//! The daemon must never wait for its own mount, so a child process makes the calls, and prints
+//! [`describe`]'s result. Without a quorum, that process hangs. So checks have a time limit, and only a few
+//! run at once.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -75,8 +86,11 @@ impl VolumeMount {
     /// Like [`VolumeMount::path`], but first checks that the path leads to the directory with the inode
     /// `ino` on this mount, and through no symbolic link.
     pub async fn directory(&self, path: &str, ino: u64) -> Result<PathBuf, DirectoryError> {
-        let (directory, device, mount) = (self.path(path), self.device, self.mount.clone());
-        let (checks, uses_process) = (std::sync::Arc::clone(&self.checks), self.uses_process);
+        let directory = self.path(path);
+        let device = self.device;
+        let mount = self.mount.clone();
+        let checks = std::sync::Arc::clone(&self.checks);
+        let uses_process = self.uses_process;
         let check = async move {
             let permit = checks.acquire_owned().await.map_err(|_| DirectoryError::Silent)?;
             // The check goes through the kernel, like Docker's later access. Its task continues after the
@@ -93,6 +107,7 @@ impl VolumeMount {
             });
             checking.await.map_err(|_| DirectoryError::Silent)?
         };
+
         match tokio::time::timeout(CHECK_TIMEOUT, check).await {
             Ok(Ok(found)) if found == ino => Ok(self.path(path)),
             Ok(Ok(_)) => Err(DirectoryError::NoDirectory(
@@ -115,6 +130,7 @@ async fn check_in_process(mount: &Path, directory: PathBuf, device: u64) -> Resu
         .output()
         .await;
     let output = output.map_err(|_| DirectoryError::Silent)?;
+
     let said = String::from_utf8_lossy(&output.stdout);
     if let Some(ino) = said.strip_prefix(FOUND).and_then(|ino| ino.trim().parse().ok()) {
         return Ok(ino);
@@ -141,12 +157,13 @@ pub fn describe(mount: &Path, directory: &Path, device: u64) -> String {
     }
 }
 
-/// Returns the inode of `directory`.
+/// Returns the inode of `directory`, if each step from `mount` down to it is a directory on `device`.
 fn check(mount: &Path, directory: PathBuf, device: u64) -> Result<u64, DirectoryError> {
     let root = std::fs::metadata(mount).map_err(|_| DirectoryError::NotMounted(mount.to_owned()))?;
     if root.dev() != device {
         return Err(DirectoryError::NotMounted(mount.to_owned()));
     }
+
     let steps: Vec<&Path> = directory.ancestors().take_while(|step| *step != mount).collect();
     let mut ino = root.ino();
     for step in steps.into_iter().rev() {
