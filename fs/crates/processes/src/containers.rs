@@ -1,4 +1,26 @@
-//! Gives a container the new mount, or ends it in the way that its supervisor allows.
+//! Gives a container the new mount, or ends it in the way that its supervisor allows. This is step 3 of the
+//! rescue, for containers.
+//!
+//! When a mount ends, a container keeps a *dead copy* of it, on which all calls fail. If the container has
+//! nothing open there, the privileged helper can put the new mount in that copy's place, and the container
+//! goes on. Otherwise it must restart. [`Supervisor`] says who would start it again, [`Danger`] what it could
+//! still do to the tree, and [`ending`] decides from both whether it is killed, stopped or spared.
+//!
+//! The supervisor makes each restart: `docker restart`, `docker stop` for a task that Swarm then replaces, or
+//! `systemctl try-restart` for a unit that runs Podman. The kubelet has no such call. So a pod's container
+//! gets SIGTERM and 30 seconds, or SIGKILL if it could write.
+//!
+//! Invariants:
+//!
+//! - A *stale writer*, which has a file open for writing or a lock, never gets the new mount. It could write
+//!   beside a successor on another node. A private copy keeps it from the new mount until its end. If the
+//!   kernel would pass the new mount on to it, it is killed before the daemon mounts.
+//! - A task of Swarm gets a writable mount only if Swarm's leader still wants it, and counts its machine as
+//!   ready. That holds even without an open file: Redis has none, but saves at its stop. Without a
+//!   confirmation in 10 seconds, the task ends.
+//! - While Docker does not answer, each of its containers may be a task, and keeps a writable dead copy.
+//!
+//! The same code ends the containers whose files a restore has replaced.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,14 +34,16 @@ use crate::forecast::RestoreEffect;
 use crate::helper::{HelperError, HelperRequest};
 use crate::process_scan::{ProcessScan, ScanMemory};
 use crate::processes::{MountView, SeenProcess, distinct_views};
+use crate::restarts::AfterStop;
 use crate::runtimes::{Bundle, RuntimeKind, briefly};
 use crate::supervised::Supervised;
 
 /// A task ends if Swarm has not confirmed it after this time.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// A task that writes ends in any case, unless Swarm wants it as a job.
+/// The wait for Swarm's answer about a task that writes. It is short, because such a task ends in any case,
+/// unless Swarm wants it and would not replace it.
 const STALE_WRITER_QUESTION_TIMEOUT: Duration = Duration::from_millis(300);
-/// Kubernetes's default. The kubelet offers no way to stop one container.
+/// The time between SIGTERM and SIGKILL for a pod's container. It is the default of Kubernetes.
 const POD_GRACE: Duration = Duration::from_secs(30);
 
 /// Who starts a container again.
@@ -27,8 +51,9 @@ const POD_GRACE: Duration = Duration::from_secs(30);
 enum Supervisor {
     /// Docker or Podman, by a restart policy.
     Runtime,
-    /// Podman's monitor is a service of systemd.
+    /// Podman runs it for a service of systemd.
     Systemd,
+    /// It is a task, with Swarm's answer whether it still wants that.
     Swarm(TaskVerdict),
     Kubelet,
     /// It has no restart policy, but the administrator has agreed to a restore.
@@ -37,18 +62,21 @@ enum Supervisor {
     Nobody,
 }
 
+/// How a container that cannot be repaired ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ending {
     Kill,
     /// With its own signal and grace period.
     Stop,
-    /// Only `status` reports it.
+    /// It goes on, and `status` reports it.
     Spare,
 }
 
+/// The outcome of an attempt to give a running container the new mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Repair {
     Done,
+    /// Swarm, Docker or the helper has not answered yet. The next pass tries again.
     Later,
     NeedsRestart,
 }
@@ -57,20 +85,25 @@ enum Repair {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Danger {
     None,
-    /// An application can write without an open file, as Redis does at its stop.
+    /// It has a writable mount. An application can write there without an open file, as Redis does at its
+    /// stop.
     WritableCopy,
     /// It has a writable or a locked file open.
     StaleWriter,
 }
 
-/// For a container that cannot work without a restart. It keeps its dead copy until its end, so it has time for the
-/// files that it `saves_elsewhere`.
+/// Decides how a container ends that cannot work without a restart. The first arm that matches wins.
+///
+/// `saves_elsewhere` says that it also has writable files outside of the tree, which a kill could damage. A
+/// slow stop does the tree no harm, because the container keeps its dead copy until its end.
 fn ending(supervisor: Supervisor, danger: Danger, saves_elsewhere: bool) -> Ending {
     use TaskVerdict::Wanted;
     match supervisor {
+        // Nothing would start it again.
         Supervisor::Swarm(Wanted(TaskRestart::Never)) | Supervisor::Nobody => Ending::Spare,
+        // Its successor may already run on another node.
         Supervisor::Swarm(_) | Supervisor::Kubelet if danger == Danger::StaleWriter => Ending::Kill,
-        // After a stop, its status would be 0, and Swarm would leave it down.
+        // Only a kill makes Swarm replace such a task. After a stop, its status would be 0.
         Supervisor::Swarm(Wanted(TaskRestart::OnFailure)) if saves_elsewhere => Ending::Spare,
         Supervisor::Swarm(Wanted(TaskRestart::OnFailure)) => Ending::Kill,
         Supervisor::Swarm(Wanted(TaskRestart::Always)) | Supervisor::Systemd | Supervisor::Restore => {
@@ -83,7 +116,8 @@ fn ending(supervisor: Supervisor, danger: Danger, saves_elsewhere: bool) -> Endi
     }
 }
 
-/// As [`ending`]. But the administrator has agreed, so no task is spared for its other files.
+/// Like [`ending`]. But the administrator has agreed to the restore, so no task is spared for the sake of its
+/// other files.
 fn ending_after_restore(supervisor: Supervisor, danger: Danger, saves_elsewhere: bool) -> Ending {
     if supervisor == Supervisor::Swarm(TaskVerdict::Wanted(TaskRestart::OnFailure)) {
         Ending::Kill
@@ -92,23 +126,28 @@ fn ending_after_restore(supervisor: Supervisor, danger: Danger, saves_elsewhere:
     }
 }
 
+/// [`ending`] or [`ending_after_restore`].
 type EndingRule = fn(Supervisor, Danger, bool) -> Ending;
 
 /// What a restore takes from the mounts of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MountLoss {
-    /// The container keeps the old directory or file, and cannot reach the restored one.
+    /// What a mount shows is replaced. The container keeps the old directory or file, and cannot reach the
+    /// restored one. It is *confined*.
     Source,
-    /// The kernel drops a mount with the directory on which it lay. The mount around it then shows the restored files.
+    /// The directory on which a mount lies is replaced, and the kernel drops that mount. The mount around it
+    /// then shows the restored files.
     Point,
 }
 
+/// A running container that may have lost the mount or some files.
 pub(crate) struct LostContainer<'p> {
     pub(crate) unit: &'p Supervised,
-    /// The oldest comes first.
+    /// Its processes, the oldest first.
     pub(crate) members: Vec<&'p SeenProcess>,
     /// The process that waits for the container: a shim of containerd, or conmon.
     monitor: Option<&'p SeenProcess>,
+    /// The mounts that its runtime has declared for it.
     pub(crate) bundle: Option<Bundle>,
     /// `None` unless its runtime has answered.
     runtime: Option<(DockerSocket, ContainerDetails)>,
@@ -124,7 +163,9 @@ impl LostContainer<'_> {
         self.bundle.as_ref().map(Bundle::mount_points).unwrap_or_default()
     }
 
-    /// What it loses of its mounts if the paths are replaced for which `is_replaced` is true. These begin at the tree's root.
+    /// What it loses of its mounts if a restore replaces the paths for which `is_replaced` is true. These
+    /// begin at the tree's root. A lost point outweighs a lost source, because the container is then not
+    /// confined.
     pub(crate) fn mount_loss(
         &self,
         (mount_point, device): (&Path, u64),
@@ -142,7 +183,8 @@ impl LostContainer<'_> {
         for view in self.views() {
             for copy in copies_of(&view.table, &[device]) {
                 if is_replaced(&shown_directory(&copy.entry)) {
-                    // One with the machine's whole tree also has the mounts of other containers.
+                    // Only its own mounts count. A container that binds the machine's root directory also
+                    // sees those of other containers.
                     if copy.is_at_top() || declared.contains(&copy.entry.point().into()) {
                         loss = Some(MountLoss::Source);
                     }
@@ -176,6 +218,7 @@ impl LostContainer<'_> {
         self.bundle.as_ref()?.pod.as_ref()
     }
 
+    /// Its name in its runtime, or else its pod, or else its first process with the short id.
     pub(crate) fn name(&self) -> String {
         let name = self.runtime.as_ref().map(|(_, details)| details.name());
         let by_process = || {
@@ -189,7 +232,7 @@ impl LostContainer<'_> {
     }
 }
 
-/// Each container of which a process fulfils `is_wanted`, as far as /proc shows it.
+/// Returns each container in which a process fulfils `is_wanted`. It reads only /proc, and asks no runtime.
 pub(crate) fn containers_among(
     all: &[SeenProcess],
     is_wanted: impl Fn(&SeenProcess) -> bool,
@@ -197,11 +240,15 @@ pub(crate) fn containers_among(
     let wanted = all
         .iter()
         .filter(|process| process.is_in_container() && is_wanted(process));
-    let units = BTreeSet::from_iter(wanted.filter_map(|process| process.unit.as_ref()));
+    let units: BTreeSet<&Supervised> = wanted.filter_map(|process| process.unit.as_ref()).collect();
 
     let mut containers = Vec::new();
     for unit in units {
-        let members = Vec::from_iter(all.iter().filter(|process| process.unit.as_ref() == Some(unit)));
+        let members: Vec<&SeenProcess> = all
+            .iter()
+            .filter(|process| process.unit.as_ref() == Some(unit))
+            .collect();
+        // The monitor is a parent outside of the container that leads to the container's bundle.
         let parents = members.iter().filter_map(|member| {
             all.iter()
                 .find(|other| other.stat.key.id == member.stat.parent_id && other.unit != member.unit)
@@ -238,19 +285,23 @@ impl ProcessScan<'_> {
                 }
                 container
             });
-        join_all(Vec::from_iter(inspected)).await
+        let inspected: Vec<_> = inspected.collect();
+        join_all(inspected).await
     }
 
+    /// Finds out who would start the container again. For a task, this asks Swarm.
     async fn supervisor(&self, container: &LostContainer<'_>) -> Supervisor {
-        let of_podman = container.monitor.filter(|_| container.is_of(RuntimeKind::Podman));
         if container.pod().is_some() {
             return Supervisor::Kubelet;
-        } else if self
-            .whole_services(of_podman)
-            .await
-            .values()
-            .any(|state| !state.run.is_job)
-        {
+        }
+
+        let podman_monitor = if container.is_of(RuntimeKind::Podman) {
+            container.monitor
+        } else {
+            None
+        };
+        let services = self.whole_services(podman_monitor).await;
+        if services.values().any(|state| !state.run.is_job) {
             return Supervisor::Systemd;
         }
         let Some((socket, details)) = &container.runtime else {
@@ -263,7 +314,7 @@ impl ProcessScan<'_> {
                 Supervisor::Swarm(answer.ok().and_then(Result::ok).unwrap_or(TaskVerdict::Unwanted))
             }
             Some(task) => Supervisor::Swarm(match briefly(socket.judge_task(task)).await {
-                // A worker cannot ask Swarm.
+                // Docker refuses the question on a worker, so nobody can confirm the task there.
                 Some(answer) => answer.unwrap_or(TaskVerdict::Unwanted),
                 None => TaskVerdict::Undecided,
             }),
@@ -272,7 +323,8 @@ impl ProcessScan<'_> {
         }
     }
 
-    /// Whether it is a task that may have a successor, and that could write through one of the chosen copies.
+    /// Whether the container may be a task that Swarm has not confirmed, and could write through one of the
+    /// copies that `is_chosen` selects. Such a task may have a successor.
     fn is_unconfirmed(
         &self,
         container: &LostContainer<'_>,
@@ -299,7 +351,8 @@ impl ProcessScan<'_> {
     }
 
     fn note_container_end(&self, container: &LostContainer<'_>, supervisor: Supervisor, how: &str) {
-        // These two may start it on another node, and report what they cannot start.
+        // Swarm and the kubelet may start it on another node, and report what they cannot start. So the
+        // daemon records no casualty, which it would try to start here.
         let is_orchestrated = matches!(supervisor, Supervisor::Swarm(_) | Supervisor::Kubelet);
         self.note_end(
             &container.name(),
@@ -308,18 +361,20 @@ impl ProcessScan<'_> {
         );
     }
 
-    /// The kernel passes the next mount on to some containers by itself. So their writers must end before that mount.
+    /// Kills the stale writers and the unconfirmed tasks among the *followers*: the containers to which the
+    /// kernel passes the next mount on by itself. The daemon calls this before it mounts.
     pub(crate) async fn kill_followers(&self, all: &[SeenProcess]) {
         let follows = |process: &SeenProcess| {
-            let (copies, earlier) = (
-                self.dead_copies(&process.view),
-                self.rescue.earlier_access(&process.view),
-            );
-            // The end of a mount removes only such copies.
+            let copies = self.dead_copies(&process.view);
+            let earlier = self.rescue.earlier_access(&process.view);
+
+            // A follower's copy may be gone already, because an unmount is passed on too. Then the survey at
+            // the mount's end tells. Without one, a writer that has no copy must have been a follower.
             let has_lost_copy = process.is_stale_writer
                 && earlier.map_or(copies.is_empty(), |earlier| earlier.follows_machine);
             has_lost_copy || copies.iter().any(MountCopy::follows_machine)
         };
+
         let containers = self.containers(all, follows).await;
         let supervisors = join_all(containers.iter().map(|container| self.supervisor(container))).await;
         for (container, supervisor) in containers.iter().zip(supervisors) {
@@ -332,7 +387,8 @@ impl ProcessScan<'_> {
         }
     }
 
-    /// Returns the names of the containers that stay without the mount for now. `None` if none had lost it.
+    /// Repairs or ends each container that lacks the new mount. Returns the names of those that stay without
+    /// it for now, or `None` if none lacked it.
     pub(crate) async fn repair_containers(
         &self,
         all: &[SeenProcess],
@@ -340,6 +396,9 @@ impl ProcessScan<'_> {
         memory: &mut ScanMemory,
     ) -> Option<BTreeSet<String>> {
         let mut views = distinct_views(all.iter());
+
+        // A container that started while nothing was mounted has bound the bare directory below the mount
+        // point. It has no copy to replace, and needs a restart.
         let bare = views
             .first()
             .and_then(|machine| BareDirectory::below(&machine.table, new_device));
@@ -349,24 +408,29 @@ impl ProcessScan<'_> {
             process.hold.is_some() || views.iter().any(|view| view.process == process.view.process)
         };
         let containers = Some(self.containers(all, is_lost).await).filter(|lost| !lost.is_empty())?;
-        // The questions about the others can take seconds while Swarm has no leader, so the stale writers do not wait for them. They
-        // still begin at once, because the end of the stale writers keeps Docker busy.
+
+        // The questions about the other containers can take seconds while Swarm has no leader, so the stale
+        // writers do not wait for them. Those questions still begin at once, because the end of the stale
+        // writers will keep Docker busy.
         let (stale_writers, others): (Vec<_>, Vec<_>) = containers
             .iter()
             .partition(|container| container.is_stale_writer());
         let ask = async |container| (container, self.supervisor(container).await);
         let (mut lost, others) = tokio::join!(
             async {
-                let stale_writers = join_all(Vec::from_iter(stale_writers.into_iter().map(ask))).await;
+                let questions: Vec<_> = stale_writers.into_iter().map(ask).collect();
+                let stale_writers = join_all(questions).await;
                 self.repair_group(stale_writers, &is_bare, new_device, memory)
                     .await
             },
-            join_all(Vec::from_iter(others.into_iter().map(ask)))
+            join_all(others.into_iter().map(ask).collect::<Vec<_>>())
         );
         lost.extend(self.repair_group(others, &is_bare, new_device, memory).await);
         Some(lost)
     }
 
+    /// Repairs or ends the containers of `group`, one after the other. Returns the names of those that have
+    /// not got the new mount.
     async fn repair_group(
         &self,
         group: Vec<(&LostContainer<'_>, Supervisor)>,
@@ -376,12 +440,11 @@ impl ProcessScan<'_> {
     ) -> BTreeSet<String> {
         let mut lost = BTreeSet::new();
         for (container, supervisor) in group {
-            let repair = match container.views().into_iter().any(is_bare) {
-                true => Repair::NeedsRestart,
-                false => {
-                    self.repair_container(container, supervisor, new_device, memory)
-                        .await
-                }
+            let repair = if container.views().into_iter().any(is_bare) {
+                Repair::NeedsRestart
+            } else {
+                self.repair_container(container, supervisor, new_device, memory)
+                    .await
             };
             match repair {
                 Repair::Done => {
@@ -390,11 +453,14 @@ impl ProcessScan<'_> {
                 Repair::Later => {}
                 Repair::NeedsRestart => self.end_container(container, supervisor, ending, memory).await,
             }
-            lost.extend((repair != Repair::Done).then(|| container.name()));
+            if repair != Repair::Done {
+                lost.insert(container.name());
+            }
         }
         lost
     }
 
+    /// Tries to put the new mount in the place of a container's dead copies.
     async fn repair_container(
         &self,
         container: &LostContainer<'_>,
@@ -405,6 +471,7 @@ impl ProcessScan<'_> {
         if container.members.iter().any(|member| member.hold.is_some()) {
             return Repair::NeedsRestart;
         }
+
         if self.is_unconfirmed(container, supervisor, |_| true) {
             let now = self.rescue.settings.clock.monotonic();
             let asked_at = *memory
@@ -419,6 +486,9 @@ impl ProcessScan<'_> {
                 Repair::NeedsRestart
             };
         }
+
+        // The helper can be sure of a replacement only if the declared mounts are known and all still there,
+        // and the container has one mount table.
         match (&container.bundle, &container.views()[..]) {
             (Some(bundle), [view]) if !bundle.has_lost_inner_mount(&view.table) => {
                 let replaced = self.replace(view, new_device, Some(container), None).await;
@@ -444,7 +514,7 @@ impl ProcessScan<'_> {
         }
     }
 
-    /// What [`Self::end_after_restore`] would do.
+    /// Predicts what [`Self::end_after_restore`] would do, for the plan of a restore.
     pub(crate) async fn effect_of_restore(
         &self,
         container: &LostContainer<'_>,
@@ -454,6 +524,7 @@ impl ProcessScan<'_> {
         let is_killed = container.is_stale_writer() && !is_confined;
         let is_paused = container.details().is_some_and(ContainerDetails::is_paused);
         let is_spared = ending_after_restore(supervisor, Danger::None, false) == Ending::Spare;
+
         match (is_killed, is_spared) {
             (true, true) => RestoreEffect::End,
             (false, _) if is_spared || is_paused => RestoreEffect::Keep,
@@ -461,7 +532,8 @@ impl ProcessScan<'_> {
         }
     }
 
-    /// For a container that has a replaced file. Without a mount of that file, it could also reach the restored ones.
+    /// Ends a container that has a replaced file. `is_confined` says that it cannot reach the restored files
+    /// ([`MountLoss::Source`]). A writer that can reach them is killed at once.
     pub(crate) async fn end_after_restore(
         &self,
         container: &LostContainer<'_>,
@@ -472,7 +544,9 @@ impl ProcessScan<'_> {
         if container.is_stale_writer() && !is_confined {
             self.note_container_end(container, supervisor, "killing");
             self.kill(&container.members).await;
-            // Each other supervisor starts it again by itself.
+
+            // A container without a restart policy still needs the restart below. The others are left to
+            // their supervisors.
             if supervisor != Supervisor::Restore {
                 return;
             }
@@ -481,6 +555,8 @@ impl ProcessScan<'_> {
             .await;
     }
 
+    /// Ends a container as `ending` decides. Later passes call this again while the container stops. They
+    /// repeat no stop, but kill a pod's container whose grace period is over.
     async fn end_container(
         &self,
         container: &LostContainer<'_>,
@@ -488,10 +564,8 @@ impl ProcessScan<'_> {
         ending: EndingRule,
         memory: &mut ScanMemory,
     ) {
-        let (now, first) = (
-            self.rescue.settings.clock.monotonic(),
-            container.members[0].stat.key,
-        );
+        let now = self.rescue.settings.clock.monotonic();
+        let first = container.members[0].stat.key;
         let details = container.details();
         let stopped_at = memory.stopped_at.get(&first).copied();
         let is_overdue =
@@ -503,15 +577,16 @@ impl ProcessScan<'_> {
         } else {
             Danger::None
         };
+
+        // A paused container stays, because its next run would not be paused. So does one that a restart
+        // would give the same mounts again.
+        if details.is_some_and(ContainerDetails::is_paused) || !memory.may_gain_from_restart(first) {
+            return;
+        }
+
         let mount = &self.rescue.settings.mount_point;
-        match ending(
-            supervisor,
-            danger,
-            details.is_some_and(|details| details.saves_outside_of(mount)),
-        ) {
-            // Its next run would not be paused.
-            _ if details.is_some_and(ContainerDetails::is_paused) || !memory.may_gain_from_restart(first) => {
-            }
+        let saves_elsewhere = details.is_some_and(|details| details.saves_outside_of(mount));
+        match ending(supervisor, danger, saves_elsewhere) {
             Ending::Kill => {
                 self.note_container_end(container, supervisor, "killing");
                 self.kill(&container.members).await;
@@ -524,17 +599,16 @@ impl ProcessScan<'_> {
             Ending::Stop if stopped_at.is_none() => {
                 memory.stopped_at.insert(first, now);
                 self.note_container_end(container, supervisor, "restarting");
-                match container
-                    .runtime
-                    .as_ref()
-                    .filter(|_| supervisor != Supervisor::Kubelet)
-                {
-                    Some((socket, _)) => {
-                        let restarts = matches!(supervisor, Supervisor::Runtime | Supervisor::Restore);
-                        self.rescue.begin_stop(socket, container.unit.key(), restarts);
+                match &container.runtime {
+                    Some((socket, _)) if supervisor != Supervisor::Kubelet => {
+                        let after = match supervisor {
+                            Supervisor::Runtime | Supervisor::Restore => AfterStop::Restart,
+                            _ => AfterStop::Nothing,
+                        };
+                        self.rescue.begin_stop(socket, container.unit.key(), after);
                     }
-                    // Without this signal, the end of the grace period kills it.
-                    None => _ = self.ask(HelperRequest::Terminate(first)).await,
+                    // If this signal fails, a later pass still kills the container after its grace period.
+                    _ => _ = self.ask(HelperRequest::Terminate(first)).await,
                 }
             }
             Ending::Stop | Ending::Spare => {}

@@ -1,4 +1,9 @@
-//! Finds the copies of a mount in one mount table.
+//! Finds the copies of a Bramble mount in one mount table, which is the text of `/proc/PID/mountinfo`.
+//!
+//! A *copy* is any entry with the mount's device number: the mount itself, a bind mount of one of its
+//! directories, or what a container or a service has inherited of these. When the mount ends, its copies stay
+//! behind, and are dead. The other modules use [`copies_of`] to learn what an application can reach, and with
+//! which restrictions. The *tree* is Bramble's filesystem. This file does no I/O.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,18 +13,23 @@ use bramble_base::mount::mount_point::MOUNT_TYPE;
 use bramble_base::mount::mount_table::{self, MountEntry};
 use rustix::mount::MountAttrFlags;
 
+/// One copy, with its neighbours in the table.
 #[derive(Debug, Clone)]
 pub(crate) struct MountCopy<'t> {
     pub(crate) entry: MountEntry<'t>,
+    /// The mount in which its mount point lies.
     pub(crate) parent: Option<MountEntry<'t>>,
-    /// No path leads to a mount inside a dead copy, so nobody can move it to a new one.
+    /// The mounts whose mount points lie in it. No path leads into a dead copy, so nobody can move them to a
+    /// new one.
     pub(crate) inner: Vec<MountEntry<'t>>,
 }
 
 impl MountCopy<'_> {
-    /// Whether the kernel itself brings the next mount of the machine into this container, as for Docker's `rslave`.
+    /// Whether the kernel itself brings the next mount of the machine into this container, as for Docker's
+    /// `rslave`.
     pub(crate) fn follows_machine(&self) -> bool {
-        // A container's root directory is a slave, too, but has no mount point of the machine.
+        // The kernel passes mounts on into a parent that is shared or a slave. A container's root directory
+        // is a slave too, but contains no mount point of the machine.
         self.parent
             .is_some_and(|above| above.escaped_point != "/" && (above.is_shared() || above.is_slave()))
     }
@@ -35,6 +45,7 @@ impl MountCopy<'_> {
         Some(shown_directory(&self.entry).iter().chain(below).collect())
     }
 
+    /// Its restricting options, as flags of `mount_setattr`.
     pub(crate) fn restrictions(&self) -> MountAttrFlags {
         let all = [
             ("ro", MountAttrFlags::MOUNT_ATTR_RDONLY),
@@ -52,14 +63,18 @@ impl MountCopy<'_> {
 
 /// The path that a copy shows, from the tree's root.
 pub(crate) fn shown_directory(entry: &MountEntry<'_>) -> PathBuf {
-    // The kernel marks each name that has left its cache.
+    // Remove two kinds of marks. The kernel appends `//deleted` to a name that has left its cache. Bramble
+    // appends `DISPLACED_SUFFIX` to a removed directory in that cache, if a new one has taken its name.
     let root = entry.root();
     let names = root.trim_end_matches("//deleted").split('/');
-    let names = Vec::from_iter(names.map(|name| name.trim_end_matches(DISPLACED_SUFFIX)));
+    let names: Vec<&str> = names
+        .map(|name| name.trim_end_matches(DISPLACED_SUFFIX))
+        .collect();
     names.join("/").into()
 }
 
-/// The directory below the mount. A container that has bound it while nothing was mounted has no copy, and no tree.
+/// The directory of the local disk that the mount hides. A container that has bound it while nothing was
+/// mounted sees that directory in place of the tree, and has no copy that could be replaced.
 pub(crate) struct BareDirectory {
     device: String,
     /// Within its filesystem.
@@ -67,18 +82,20 @@ pub(crate) struct BareDirectory {
 }
 
 impl BareDirectory {
-    /// `table` is that of the machine.
+    /// Finds the directory below the mount `device`. `table` is that of the machine.
     pub(crate) fn below(table: &str, device: u64) -> Option<Self> {
         let mount = copies_of(table, &[device])
             .into_iter()
             .find(|copy| copy.entry.root() == "/")?;
-        let (parent, point) = (mount.parent?, PathBuf::from(mount.entry.point()));
+        let parent = mount.parent?;
+        let point = PathBuf::from(mount.entry.point());
         Some(Self {
             device: parent.device.to_owned(),
             path: Path::new(&parent.root()).join(point.strip_prefix(parent.point()).ok()?),
         })
     }
 
+    /// Whether `table` has a visible bind mount of this directory, or of a path below it.
     pub(crate) fn is_shown_in(&self, table: &str) -> bool {
         !visible(table, |entry| {
             entry.device == self.device && Path::new(&entry.root()).starts_with(&self.path)
@@ -87,7 +104,8 @@ impl BareDirectory {
     }
 }
 
-/// The kernel gives the number of a device to the next filesystem, so the type must fit, too.
+/// Returns the visible copies of the mounts `devices`. The type must be Bramble's too, because the kernel
+/// gives the device number of a vanished mount to the next filesystem.
 pub(crate) fn copies_of<'t>(table: &'t str, devices: &[u64]) -> Vec<MountCopy<'t>> {
     visible(table, |entry| {
         entry.kind == MOUNT_TYPE && entry.device_number().is_some_and(|own| devices.contains(&own))
@@ -96,15 +114,20 @@ pub(crate) fn copies_of<'t>(table: &'t str, devices: &[u64]) -> Vec<MountCopy<'t
 
 /// The wanted mounts that no other mount hides.
 fn visible<'t>(table: &'t str, is_wanted: impl Fn(&MountEntry<'_>) -> bool) -> Vec<MountCopy<'t>> {
-    let entries = BTreeMap::from_iter(mount_table::entries(table).map(|entry| (entry.id, entry)));
+    let entries: BTreeMap<&str, MountEntry<'t>> = mount_table::entries(table)
+        .map(|entry| (entry.id, entry))
+        .collect();
     let parent = |entry: &MountEntry<'_>| entries.get(entry.parent_id).filter(|above| above.id != entry.id);
     let children = |id| {
         entries
             .values()
             .filter(move |entry| entry.parent_id == id && entry.id != id)
     };
+
+    // A mount is hidden if another one lies on the same point. It is also hidden if it, or a mount above it,
+    // has a sibling on a directory further up its path.
     let is_hidden = |copy: &MountEntry<'t>| {
-        // A table that changes while it is read can contain a circle.
+        // The chain has a bound, because a table that changes while it is read can contain a circle.
         let mut chain = std::iter::successors(Some(copy), |entry| parent(entry)).take(entries.len());
         children(copy.id).any(|child| child.escaped_point == copy.escaped_point)
             || chain.any(|step| {
@@ -114,6 +137,7 @@ fn visible<'t>(table: &'t str, is_wanted: impl Fn(&MountEntry<'_>) -> bool) -> V
                 })
             })
     };
+
     let visible = entries
         .values()
         .filter(|entry| is_wanted(entry) && !is_hidden(entry));

@@ -1,6 +1,18 @@
-//! Kills the processes outside of containers that could write beside a successor.
+//! Kills the stale writers outside of containers. This is step 1 of the rescue.
 //!
-//! Another node may run their successors, and a living process could reach the new mount through an absolute path.
+//! **Problem.** A *stale writer* had a file open for writing, or a lock, on a mount that has ended. Another
+//! node may already run its successor. Its old descriptors fail, but it could reach the new mount through an
+//! absolute path, and write beside that successor.
+//!
+//! **Method.** Each stale writer gets SIGKILL before the daemon mounts again. The later scans, and those
+//! after a restore, do the same. Killing the one process is not enough, because a server would replace a lost
+//! worker. So the whole application ends:
+//!
+//! - A service of systemd that is one application ends with all its processes.
+//! - Elsewhere, as in a login or under cron, the writer ends with its [`family`].
+//!
+//! The processes that the machine needs are never killed ([`is_protected`]). `containers.rs` deals with the
+//! writers in containers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +22,8 @@ use crate::processes::{Hold, SeenProcess};
 use crate::record::KilledProcess;
 use crate::supervised::Supervised;
 
-/// A process can fork between the scan and the signal, and needs a moment to end.
+/// Killing takes several rounds, because a process can fork between the scan and the signal, and needs a
+/// moment to end.
 const ENDING_ROUNDS_MAX: u32 = 50;
 const ENDING_INTERVAL: Duration = Duration::from_millis(20);
 /// The beginnings of the names of executables that the machine needs, or that others depend on.
@@ -29,6 +42,7 @@ const PROTECTED_NAMES: [&str; 12] = [
     "bramble",
 ];
 
+/// Whether the daemon must never kill or restart this process.
 pub(crate) fn is_protected(process: &SeenProcess) -> bool {
     // In a container, such a name belongs to a process like any other.
     let has_name = PROTECTED_NAMES
@@ -37,7 +51,7 @@ pub(crate) fn is_protected(process: &SeenProcess) -> bool {
     process.stat.key.id == 1 || has_name && !process.is_in_container()
 }
 
-/// Whether a service carries more than its own application.
+/// Whether a service has a protected process, so that ending it would end more than its own application.
 pub(crate) fn hosts_others(service: &Supervised, all: &[SeenProcess]) -> bool {
     let mut members = all
         .iter()
@@ -63,7 +77,8 @@ impl StaleWriter<'_> {
     }
 }
 
-/// `all` has the oldest process first.
+/// Groups the stale writers outside of containers into applications. `all` has the oldest process first. Only
+/// the `whole_services` end as a unit.
 pub(crate) fn stale_writers<'p>(
     all: &'p [SeenProcess],
     whole_services: &BTreeSet<&Supervised>,
@@ -77,6 +92,7 @@ pub(crate) fn stale_writers<'p>(
         if chosen.any(|known| known.stat.key == process.stat.key) {
             continue;
         }
+
         let service = process.unit.as_ref().filter(|unit| whole_services.contains(unit));
         let processes = match service {
             Some(_) => all.iter().filter(|other| other.unit == process.unit).collect(),
@@ -87,11 +103,15 @@ pub(crate) fn stale_writers<'p>(
     stale_writers
 }
 
-/// The processes of one application: a server with the workers that it has forked.
+/// The processes of the application to which `member` belongs, such as a server with the workers that it has
+/// forked. The topmost comes first.
 fn family<'p>(member: &'p SeenProcess, all: &'p [SeenProcess]) -> Vec<&'p SeenProcess> {
     let is_part = |child: &SeenProcess, parent: &SeenProcess| {
-        let (child, parent) = (&child.stat, &parent.stat);
-        // The shell of a person gives each of its jobs a group.
+        let child = &child.stat;
+        let parent = &parent.stat;
+
+        // A fork that has its own process group within its parent's session is a job of a person's shell, and
+        // no part of that shell.
         child.is_fork && (child.group_id == parent.group_id || child.session_id != parent.session_id)
     };
     let parent_of = |child: &&'p SeenProcess| {
@@ -100,10 +120,17 @@ fn family<'p>(member: &'p SeenProcess, all: &'p [SeenProcess]) -> Vec<&'p SeenPr
             .find(|other| other.stat.key.id == child.stat.parent_id)?;
         (is_part(child, parent) && parent.unit == child.unit && !is_protected(parent)).then_some(parent)
     };
+
+    // Go up to the topmost process of the application. The bounds by `all.len()` end a circle, which reused
+    // ids could form during a scan.
     let ancestors = std::iter::successors(Some(member), parent_of).take(all.len());
-    let mut family = Vec::from_iter(ancestors.last());
+    let mut family: Vec<&'p SeenProcess> = ancestors.last().into_iter().collect();
+
+    // Then go down, and add the children of each process.
     let mut next = 0;
-    while let Some(&parent) = family.get(next).filter(|_| next < all.len()) {
+    while next < all.len()
+        && let Some(&parent) = family.get(next)
+    {
         let children = all
             .iter()
             .filter(|child| child.stat.parent_id == parent.stat.key.id && !is_protected(child));
@@ -117,6 +144,7 @@ fn family<'p>(member: &'p SeenProcess, all: &'p [SeenProcess]) -> Vec<&'p SeenPr
 }
 
 impl ProcessScan<'_> {
+    /// Like [`stale_writers`], after asking systemd which services are whole applications.
     pub(crate) async fn stale_writers_among<'p>(&self, all: &'p [SeenProcess]) -> Vec<StaleWriter<'p>> {
         let whole = self
             .whole_services(all.iter().filter(|process| process.is_stale_writer))
@@ -125,35 +153,50 @@ impl ProcessScan<'_> {
         stale_writers(all, &whole.collect())
     }
 
-    /// Kills the applications outside of containers that could write beside a successor. Returns the other processes.
+    /// Kills the stale writers outside of containers, unless the daemon may only touch containers. Returns
+    /// the processes of the last scan.
     pub(crate) async fn kill_stale_writers(&self) -> Vec<SeenProcess> {
-        for round in (0..ENDING_ROUNDS_MAX).take_while(|_| self.rescue.settings.includes_machine) {
+        if !self.rescue.settings.includes_machine {
+            return self.read_processes().await;
+        }
+
+        for round in 0..ENDING_ROUNDS_MAX {
             let all = self.read_processes().await;
             let stale_writers = self.stale_writers_among(&all).await;
-            // A later round finds only the rest of these applications.
-            for writer in stale_writers.iter().filter(|_| round == 0) {
-                let first = writer.processes[0];
-                let name = writer.name();
-                self.note_end(&name, writer.service, "killing");
-                let newest_start_ticks = all.last().map_or(0, |newest| newest.stat.key.start_ticks);
-                let killed = writer.service.is_none().then(|| {
-                    (
-                        first.stat.key.command_sum(),
-                        KilledProcess {
-                            name,
-                            newest_start_ticks,
-                        },
-                    )
-                });
-                self.rescue.change_record(|record| record.killed.extend(killed));
+            // A later round finds only the rest of the same applications.
+            if round == 0 {
+                for writer in &stale_writers {
+                    self.note_kill(writer, &all);
+                }
             }
-            let doomed = Vec::from_iter(stale_writers.into_iter().flat_map(|writer| writer.processes));
+
+            let doomed: Vec<&SeenProcess> = stale_writers
+                .into_iter()
+                .flat_map(|writer| writer.processes)
+                .collect();
             if doomed.is_empty() || !self.kill(&doomed).await {
                 return all;
             }
             tokio::time::sleep(ENDING_INTERVAL).await;
         }
         self.read_processes().await
+    }
+
+    /// Records an application before it is killed. A service becomes a casualty, which the daemon may start
+    /// again. Any other application is only reported, until its command line runs again.
+    fn note_kill(&self, writer: &StaleWriter<'_>, all: &[SeenProcess]) {
+        let name = writer.name();
+        self.note_end(&name, writer.service, "killing");
+
+        if writer.service.is_none() {
+            let command_sum = writer.processes[0].stat.key.command_sum();
+            let killed = KilledProcess {
+                name,
+                newest_start_ticks: all.last().map_or(0, |newest| newest.stat.key.start_ticks),
+            };
+            self.rescue
+                .change_record(|record| _ = record.killed.insert(command_sum, killed));
+        }
     }
 }
 

@@ -1,10 +1,17 @@
-//! Says what a restore will do to the applications of this machine, and changes nothing.
+//! Predicts what a restore will do to the applications of this machine, and changes nothing. Each node
+//! answers this for the plan that the administrator sees before a restore.
 //!
-//! **Problem.** The plan of a restore must report each application that gets a signal, and Docker knows only the mounts of its own
-//! containers. The kernel also drops each mount on a replaced directory, which would lift a sandbox's rule.
+//! **Problem.** The plan must name each application that will get a signal, and Docker knows only the mounts
+//! of its own containers. A restore also has a side effect: the kernel drops each mount that lies on a
+//! replaced directory. If that mount made a part of the tree read-only or hid it, its sandbox would gain
+//! access.
 //!
-//! **Method.** The forecast takes the files below the planned paths for replaced ones, and puts the questions of
-//! [`crate::replaced`] to the same functions. The mount tables show the mounts on those paths.
+//! **Method.** The forecast pretends that the files below the planned paths are replaced already
+//! ([`PlannedFates`]). It then scans the processes, and asks the same functions that decide after a real
+//! restore ([`crate::replaced`]). So the plan and the restore follow the same rules. The mount tables show
+//! which mounts lie on those paths.
+//!
+//! A *copy* is an entry of a mount table that shows a part of the tree, such as a bind mount.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -25,6 +32,7 @@ use crate::replaced::{FileFate, FileFates};
 use crate::rescue::ApplicationRescue;
 use crate::supervised::Supervised;
 
+/// What a restore does to one application.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestoreEffect {
@@ -35,6 +43,7 @@ pub enum RestoreEffect {
     Keep,
 }
 
+/// A mount that a restore will take from an application.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LostMount {
     #[serde(rename = "program")]
@@ -43,6 +52,7 @@ pub struct LostMount {
     pub path: String,
 }
 
+/// The prediction for one machine.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RestoreForecast {
     /// By the name of a container, of a service of systemd, or of a process.
@@ -51,11 +61,12 @@ pub struct RestoreForecast {
     pub lost_mounts: BTreeSet<LostMount>,
 }
 
-/// Paths from the tree's root.
+/// The paths that the restore will replace, from the tree's root.
 #[derive(Clone)]
 struct ReplacedPaths(Vec<PathBuf>);
 
 impl ReplacedPaths {
+    /// Whether `path` is one of them, or lies below one.
     fn cover(&self, path: &Path) -> bool {
         self.0.iter().any(|top| path.starts_with(top))
     }
@@ -65,11 +76,12 @@ impl ReplacedPaths {
     }
 }
 
-/// The fates as they will be.
+/// Answers as the metadata will after the restore.
 struct PlannedFates {
     present: Arc<dyn FileFates>,
     replaced: ReplacedPaths,
-    /// The files that applications have opened by one of these paths.
+    /// The files that applications have opened by one of these paths. The metadata cannot tell them, because
+    /// the inode of a file does not name its directory.
     opened: BTreeSet<u64>,
 }
 
@@ -95,9 +107,11 @@ impl FileFates for PlannedFates {
     }
 }
 
+/// The inodes that processes have open or mapped below the replaced paths.
 fn opened_below(all: &[SeenProcess], device: u64, replaced: &ReplacedPaths) -> BTreeSet<u64> {
     let mut opened = BTreeSet::new();
     for process in all.iter().filter(|process| process.hold.is_some()) {
+        // The copy with the longest matching mount point translates a process's path into one of the tree.
         let mut copies = copies_of(&process.view.table, &[device]);
         copies.sort_by_key(|copy| copy.entry.escaped_point.len());
         for (inode, link) in held_files(process.stat.key, device) {
@@ -110,13 +124,17 @@ fn opened_below(all: &[SeenProcess], device: u64, replaced: &ReplacedPaths) -> B
     opened
 }
 
-/// The mounts of a table that the kernel will drop, each with whether its loss would give the application access.
+/// The mounts of a table that the kernel will drop, each with whether its loss would give the application
+/// access.
 fn dropped_mounts(table: &str, device: u64, replaced: &ReplacedPaths) -> BTreeMap<PathBuf, bool> {
     let copies = copies_of(table, &[device]);
     let mut dropped = BTreeMap::new();
 
-    // A copy of a replaced directory keeps the old one, with the mounts in it.
+    // A copy that itself shows a replaced directory keeps the old one, with the mounts in it. So it drops
+    // none.
     for outer in copies.iter().filter(|copy| !replaced.are_shown_by(copy)) {
+        // The loss of an inner mount gives no access if it only shows what the outer one has at that path,
+        // hides nothing, and has no restriction beyond those of the outer one.
         let is_harmless = |inner: &MountEntry<'_>, path: &Path| {
             let copy = copies.iter().find(|copy| copy.entry.id == inner.id);
             copy.is_some_and(|copy| {
@@ -137,7 +155,8 @@ fn dropped_mounts(table: &str, device: u64, replaced: &ReplacedPaths) -> BTreeMa
     dropped
 }
 
-/// The mount tables with a bind mount of a replaced path that the machine lacks, as from a service's `BindPaths=`.
+/// The mount tables with a bind mount of a replaced path that the machine lacks, as from a service's
+/// `BindPaths=`.
 fn views_with_own_copy(all: &[SeenProcess], device: u64, replaced: &ReplacedPaths) -> BTreeSet<ProcessKey> {
     let mut machine_points = BTreeSet::new();
     let mut found = BTreeSet::new();
@@ -148,7 +167,8 @@ fn views_with_own_copy(all: &[SeenProcess], device: u64, replaced: &ReplacedPath
                 continue;
             }
 
-            // The kernel drops a mount that lies in the tree, so no pass finds it.
+            // The kernel drops a mount whose mount point lies in the tree, so the pass after the restore will
+            // not find it.
             let is_dropped = copy
                 .parent
                 .is_some_and(|parent| parent.device == copy.entry.device);
@@ -163,14 +183,18 @@ fn views_with_own_copy(all: &[SeenProcess], device: u64, replaced: &ReplacedPath
     found
 }
 
-/// The directories for which a sandbox has its own rule on one of the machine's `renewed` bind mounts. The kernel passes the new
-/// mount on without that rule. Only a read-only mount around it is carried over ([`crate::access`]).
+/// The directories for which the sandbox with `table` will lose a rule of its own.
+///
+/// `renewed` are the machine's bind mounts of replaced directories, which the daemon will mount anew. The
+/// kernel passes each new mount on without the sandbox's rule. The daemon only makes it read-only if the
+/// mount around it is ([`crate::access`]).
 fn lifted_rules(table: &str, device: u64, renewed: &[MountCopy<'_>]) -> BTreeSet<PathBuf> {
     let copies = copies_of(table, &[device]);
     let mut lifted = BTreeSet::new();
     for original in renewed {
         let point = PathBuf::from(original.entry.point());
-        let stacked = Vec::from_iter(mount_table::mounted_on(table, &point));
+        let stacked: Vec<MountEntry<'_>> = mount_table::mounted_on(table, &point).collect();
+        // Only a sandbox that has this mount from the machine will get the new one.
         if !stacked
             .iter()
             .any(|mount| mount.device == original.entry.device && mount.is_slave())
@@ -187,7 +211,9 @@ fn lifted_rules(table: &str, device: u64, renewed: &[MountCopy<'_>]) -> BTreeSet
                     || copy.parent.is_some_and(|parent| parent.has_option("ro"));
                 copy.inner.len() > original.inner.len() || copy.entry.has_option("ro") && !stays_read_only
             }
-            // A cover above this point stays.
+
+            // The sandbox hides the mount. A cover on this very point will be lost, while one further up
+            // stays.
             None => stacked
                 .last()
                 .is_some_and(|top| top.device != original.entry.device),
@@ -199,6 +225,7 @@ fn lifted_rules(table: &str, device: u64, renewed: &[MountCopy<'_>]) -> BTreeSet
     lifted
 }
 
+/// Makes the forecasts of one daemon.
 pub struct RestoreForecaster {
     rescue: Arc<ApplicationRescue>,
     fates: Arc<dyn FileFates>,
@@ -210,15 +237,19 @@ impl RestoreForecaster {
         Self { rescue, fates }
     }
 
-    /// The paths are relative to the mount point.
+    /// Predicts the effects of replacing `paths`, which are relative to the mount point.
     pub async fn forecast(&self, paths: &[String]) -> RestoreForecast {
         let Some(mut mount) = self.rescue.device_on_mount_point().and_then(RecordedMount::of) else {
             return RestoreForecast::default();
         };
+
+        // As in the pass after a real restore, the writers in a login are spared.
         mount.may_have_successors = false;
         let device = mount.device;
         let replaced = ReplacedPaths(paths.iter().map(|path| Path::new("/").join(path)).collect());
 
+        // The first scan finds all holders of the mount, to learn which of their files lie below the paths.
+        // The second one counts only the files that will be replaced.
         let mut scan = ProcessScan::new(&self.rescue, vec![mount]);
         let holders = scan.read_processes().await;
         let wanted = replaced.clone();
@@ -247,6 +278,7 @@ impl RestoreForecaster {
 }
 
 impl RestoreForecast {
+    /// Adds the services and the processes outside of containers.
     async fn add_machine_applications(
         &mut self,
         scan: &ProcessScan<'_>,
@@ -258,9 +290,10 @@ impl RestoreForecast {
                 && !process.is_in_container()
                 && !is_protected(process)
         };
-        let mut stuck = Vec::from_iter(all.iter().filter(is_stuck));
+        let mut stuck: Vec<&SeenProcess> = all.iter().filter(is_stuck).collect();
         let whole = scan.whole_services(stuck.iter().copied()).await;
 
+        // The writers will be killed, and only a service comes back.
         if scan.rescue.settings.includes_machine {
             for writer in scan.stale_writers_among(all).await {
                 let effect = match restartable_service(writer.processes[0], &whole, all) {
@@ -277,6 +310,7 @@ impl RestoreForecast {
             }
         }
 
+        // The other holders restart with their services, or keep the old files.
         for process in stuck {
             match restartable_service(process, &whole, all) {
                 Some(service) => self
@@ -303,7 +337,8 @@ impl RestoreForecast {
         }
     }
 
-    /// An application that restarts gets its mounts again. Until then, it must not gain access.
+    /// Adds the mounts that applications will lose. An application that restarts gets its mounts again, so
+    /// its loss is listed only if it would gain access until then.
     fn add_lost_mounts(
         &mut self,
         all: &[SeenProcess],
@@ -341,7 +376,8 @@ impl RestoreForecast {
                     .map(|path| (path, true)),
             );
             for (path, gives_access) in dropped {
-                // The kernel passes the machine's mounts on to most services.
+                // The kernel passes the machine's mounts on to most services. Such a mount is listed once,
+                // for the machine.
                 if of_machine.contains(&path) || restarts && !gives_access {
                     continue;
                 }

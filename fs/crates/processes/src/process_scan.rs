@@ -1,4 +1,17 @@
-//! A process scan: one pass over all processes, with what its steps share.
+//! A process scan: one pass over all processes of the machine, to find and treat the users of a dead mount or
+//! of replaced files.
+//!
+//! [`ProcessScan`] holds what the steps of one pass share: the dead mounts, the connection to the privileged
+//! helper, and the applications that the pass has ended. `ending.rs`, `access.rs`, `repair.rs`,
+//! `containers.rs` and `replaced.rs` add the steps as its methods. [`ScanMemory`] holds what lasts from one
+//! pass to the next, so that no application is asked to stop twice.
+//!
+//! Invariants:
+//!
+//! - A reading of /proc counts only if all dead mounts have outlasted it. The kernel gives the device number
+//!   of a vanished mount to the next filesystem, whose users must not be ended.
+//! - A casualty, which is an application that may need a start, is recorded before it is ended. So the next
+//!   daemon knows of it if this one dies in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,23 +29,27 @@ use crate::services;
 use crate::services::ServiceState;
 use crate::supervised::Supervised;
 
-/// What the passes of one daemon remember. The oldest process stands for one run of an application.
+/// What the passes of one daemon remember. The oldest process of an application stands for one run of it.
 #[derive(Default)]
 pub(crate) struct ScanMemory {
-    /// When Swarm was first asked about a task.
+    /// When Swarm was first asked whether it still wants each task.
     pub(crate) asked_at: BTreeMap<ProcessKey, Moment>,
     /// When the daemon asked systemd or the container runtime to stop each application.
     pub(crate) stopped_at: BTreeMap<ProcessKey, Moment>,
-    /// When the machine's own mounts were replaced. An application that has started later gains nothing from a restart.
+    /// When the machine's own mounts were replaced. An application that has started later gains nothing from
+    /// a restart.
     pub(crate) machine_repaired_at: Option<Moment>,
     logged_refusals: BTreeSet<String>,
 }
 
 impl ScanMemory {
+    /// Whether the application with the oldest process `first` began before the machine's mounts were
+    /// repaired. A later one would get the same mounts again, and restart without end.
     pub(crate) fn may_gain_from_restart(&self, first: ProcessKey) -> bool {
         Some(first.started_at()) <= self.machine_repaired_at
     }
 
+    /// Logs each distinct error once, although each pass meets it again.
     pub(crate) fn log_refusal(&mut self, application: &str, error: &HelperError) {
         if self.logged_refusals.insert(error.to_string()) {
             tracing::warn!(program = application, %error, "cannot replace a dead mount");
@@ -40,10 +57,12 @@ impl ScanMemory {
     }
 }
 
+/// One pass. Dropping it records one event for all applications that it has ended.
 pub(crate) struct ProcessScan<'a> {
     pub(crate) rescue: &'a ApplicationRescue,
     dead: Mutex<Vec<RecordedMount>>,
-    /// For a pass after a restore. `dead` is then the present mount, of which only the replaced files are lost.
+    /// For a pass after a restore. `dead` is then the present mount, of which only the replaced files are
+    /// lost.
     pub(crate) fates: Option<Arc<dyn FileFates>>,
     pub(crate) helper: Arc<Mutex<Helper>>,
     /// The applications that this pass has killed or stopped.
@@ -92,9 +111,11 @@ impl<'a> ProcessScan<'a> {
         copies_of(&view.table, &self.dead_devices())
     }
 
+    /// Returns all processes with their holds on the dead mounts, the oldest first.
     pub(crate) async fn read_processes(&self) -> Vec<SeenProcess> {
         loop {
-            let (dead, fates) = (self.dead.lock().clone(), self.fates.clone());
+            let dead = self.dead.lock().clone();
+            let fates = self.fates.clone();
             let is_lost = move |inode| {
                 fates
                     .as_ref()
@@ -102,7 +123,9 @@ impl<'a> ProcessScan<'a> {
             };
             let scan = tokio::task::spawn_blocking(move || processes::scan(&dead, &is_lost));
             let all = scan.await.unwrap_or_default();
-            // The number of a mount that has vanished meanwhile may belong to the filesystem of another process.
+
+            // If a mount has vanished meanwhile, its device number may belong to another filesystem now. Then
+            // scan again without it.
             let mut dead = self.dead.lock();
             if dead.iter().all(RecordedMount::exists) {
                 return all;
@@ -111,18 +134,22 @@ impl<'a> ProcessScan<'a> {
         }
     }
 
+    /// Sends a request to the privileged helper, on a thread that may block.
     pub(crate) async fn ask(&self, request: HelperRequest) -> Result<(), HelperError> {
         let helper = Arc::clone(&self.helper);
         let answer = tokio::task::spawn_blocking(move || helper.lock().ask(&request)).await;
         answer.map_err(std::io::Error::other)?
     }
 
-    /// Call this before the end, because the daemon can end, too. `status` reports a casualty until it has run again.
+    /// Logs that the application `name` is about to end, and extends the outage. `how` is the verb for the
+    /// log. With a `casualty`, it also records the application for a later start, and `status` reports it
+    /// until it has run again. Call this before ending the application, because the daemon can die too.
     pub(crate) fn note_end(&self, name: &str, casualty: Option<&Supervised>, how: &str) {
         if self.ended.lock().insert(name.to_owned()) {
             tracing::warn!(program = name, "{how} a program that has lost {}", self.loss());
         }
         self.rescue.extend_outage();
+
         if let Some(application) = casualty {
             let casualty = Casualty {
                 was_ended: true,
@@ -133,7 +160,7 @@ impl<'a> ProcessScan<'a> {
         }
     }
 
-    /// Returns whether that has worked.
+    /// Sends SIGKILL through the helper. Returns whether that has worked.
     pub(crate) async fn kill(&self, processes: &[&SeenProcess]) -> bool {
         let ended = self.ask(HelperRequest::End(
             processes.iter().map(|process| process.stat.key).collect(),
@@ -142,15 +169,19 @@ impl<'a> ProcessScan<'a> {
         ended.await.inspect_err(failed).is_ok()
     }
 
-    /// Those of the services of `processes` that are one application each. Without an answer of systemd, none is.
+    /// Returns those services of `processes` that are one application each, unlike cron. Empty if systemd
+    /// does not answer, or if the daemon may only touch containers.
     pub(crate) async fn whole_services<'p>(
         &self,
         processes: impl IntoIterator<Item = &'p SeenProcess>,
     ) -> BTreeMap<&'p Supervised, ServiceState> {
         let units = processes.into_iter().filter(|process| !process.is_in_container());
-        let units = BTreeSet::from_iter(units.filter_map(|process| process.unit.as_ref()));
-        let names = units.iter().map(|unit| unit.key());
-        let names = Vec::from_iter(names.filter(|_| self.rescue.settings.includes_machine));
+        let units: BTreeSet<&Supervised> = units.filter_map(|process| process.unit.as_ref()).collect();
+        let names: Vec<&str> = if self.rescue.settings.includes_machine {
+            units.iter().map(|unit| unit.key()).collect()
+        } else {
+            Vec::new()
+        };
         let states = services::states(&names, self.rescue.now_ms())
             .await
             .unwrap_or_default();

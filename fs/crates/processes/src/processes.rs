@@ -1,4 +1,19 @@
-//! Reads from /proc what each process has on a dead mount. That sends no request to any filesystem.
+//! Reads from /proc what each process has on a dead mount.
+//!
+//! **Problem.** After a mount has ended, the daemon must find all its users. Paths cannot find them: a
+//! container can have a directory above the mount, or one that the machine has bound from the tree.
+//!
+//! **Method.** [`scan`] goes by device number, which all copies of a mount share. For each process, it looks
+//! at the open files, the mappings, the working and root directories and the watches of inotify. Anything of
+//! these on the mount is a [`Hold`]. It also reads the process's mount table ([`MountView`]), and its
+//! container or service. The same scan finds the users of files that a restore has replaced.
+//!
+//! Invariants:
+//!
+//! - A scan sends no request to any filesystem. It reads only /proc, and attributes that the kernel has
+//!   cached.
+//! - A process is named by its id together with its start time ([`ProcessKey`]). So a signal never reaches
+//!   another process that has got the same id.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +33,8 @@ use crate::supervised::Supervised;
 
 /// The kernel's own device numbers have so many bits for the minor number.
 const MINOR_BITS: u32 = 20;
-/// Without a session of systemd, a login stays in the service of these processes.
+/// The processes through which people log in. If systemd makes no session for a login, its processes stay in
+/// the service of one of these, but are no part of that service's application.
 const LOGIN_NAMES: [&str; 3] = ["sshd", "dropbear", "login"];
 /// `PF_FORKNOEXEC` among the flags of a process.
 const FORKED_FLAG: u32 = 0x40;
@@ -40,25 +56,28 @@ impl ProcessKey {
         ProcessStat::read(self.id).filter(|stat| stat.key == self)
     }
 
-    /// Stays the same for the next run of the application.
+    /// A checksum of the command line, by which the daemon recognises the next run of a killed application.
     pub(crate) fn command_sum(self) -> u32 {
         crc32fast::hash(process_text(self.id, "cmdline").as_bytes())
     }
 
-    /// The kernel counts from the boot, as the monotonic clock does.
+    /// The start of the process on the monotonic clock, which counts from the boot as the kernel's ticks do.
     pub(crate) fn started_at(self) -> Moment {
         Moment::START
             + Duration::from_millis(self.start_ticks * 1000 / rustix::param::clock_ticks_per_second())
     }
 
-    /// A descriptor for signals, which can reach no other process.
+    /// Opens a pidfd, through which a signal can reach only this process. `None` if it has ended.
     pub(crate) fn open(self) -> Option<OwnedFd> {
         let id = Pid::from_raw(self.id.try_into().ok()?)?;
         let descriptor = pidfd_open(id, PidfdFlags::empty()).ok()?;
+
+        // Check after the open that the id still belongs to the same process.
         self.stat().map(|_| descriptor)
     }
 }
 
+/// The needed fields of `/proc/PID/stat`.
 #[derive(Debug, Clone)]
 pub(crate) struct ProcessStat {
     pub(crate) key: ProcessKey,
@@ -66,15 +85,18 @@ pub(crate) struct ProcessStat {
     pub(crate) parent_id: u32,
     pub(crate) group_id: u32,
     pub(crate) session_id: u32,
-    /// It still runs the binary of its parent.
+    /// It has not called exec since its fork, so it still runs the binary of its parent.
     pub(crate) is_fork: bool,
 }
 
 impl ProcessStat {
     pub(crate) fn read(id: u32) -> Option<Self> {
         let text = process_text(id, "stat");
+
+        // The name stands in parentheses, and can contain anything. Index 0 of the rest is field 3 of
+        // proc(5).
         let (head, rest) = text.rsplit_once(") ")?;
-        let fields = Vec::from_iter(rest.split(' '));
+        let fields: Vec<&str> = rest.split(' ').collect();
         let number = |index: usize| fields.get(index)?.parse::<u32>().ok();
         Some(Self {
             key: ProcessKey {
@@ -90,40 +112,48 @@ impl ProcessStat {
     }
 }
 
-/// What a process has on a dead mount. No new mount can replace that. The most dangerous kind comes last.
+/// What a process has on a dead mount. Unlike a bind mount, it cannot be replaced from outside. The most
+/// dangerous kind comes last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Hold {
     /// A file that is open for reading, a mapping, a working directory, or a watch of inotify.
     Reader,
+    /// A file that is open for writing, or a mapping that can change its file.
     Writer,
+    /// A lock, or an open file on which some application had a lock.
     Lock,
 }
 
 /// A mount table. Processes with the same namespace and the same root directory share it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct MountView {
-    /// The oldest of these processes.
+    /// The oldest of these processes. It serves as the table's name.
     pub(crate) process: ProcessKey,
+    /// The text of `/proc/PID/mountinfo`.
     pub(crate) table: String,
     /// Whether it is the machine's own namespace.
     pub(crate) is_of_machine: bool,
 }
 
+/// One process, as a scan has seen it.
 #[derive(Debug, Clone)]
 pub(crate) struct SeenProcess {
     pub(crate) stat: ProcessStat,
     /// The name of the executable file. For a script, that is its interpreter.
     pub(crate) executable: String,
+    /// Its container or service. `None` also in a login, and in the daemon's own unit.
     pub(crate) unit: Option<Supervised>,
+    /// The most dangerous of its holds.
     pub(crate) hold: Option<Hold>,
-    /// It could write beside a successor, if it reached the new mount.
+    /// If it reached the new mount, it could write beside a successor that another node has started.
     pub(crate) is_stale_writer: bool,
     pub(crate) view: Arc<MountView>,
 }
 
 impl SeenProcess {
     pub(crate) fn describe(&self) -> String {
-        let (name, id) = (&self.stat.name, self.stat.key.id);
+        let name = &self.stat.name;
+        let id = self.stat.key.id;
         match &self.unit {
             Some(Supervised::Service(unit)) => format!("{name} (process {id}) of {unit}"),
             _ => format!("{name} (process {id})"),
@@ -135,27 +165,37 @@ impl SeenProcess {
     }
 }
 
-/// The machine comes first, because the kernel passes its mounts on to most services.
+/// Returns each mount table of `processes` once. The machine's comes first, because the kernel passes its
+/// mounts on to most services.
 pub(crate) fn distinct_views<'p>(processes: impl Iterator<Item = &'p SeenProcess>) -> Vec<&'p MountView> {
     let views = processes.map(|process| &*process.view);
-    let sorted = BTreeMap::from_iter(views.map(|view| ((!view.is_of_machine, view.process), view)));
+    let sorted: BTreeMap<_, _> = views
+        .map(|view| ((!view.is_of_machine, view.process), view))
+        .collect();
     sorted.into_values().collect()
 }
 
-/// Returns all processes with their holds on `mounts`, the oldest first. Threads of the kernel do not count.
-/// Only the inodes count for which `is_lost` is true.
+/// Returns all processes with their holds on `mounts`, the oldest first. Only the inodes for which `is_lost`
+/// is true count as holds. Threads of the kernel are left out, as are processes that end during the scan.
 pub(crate) fn scan(mounts: &[RecordedMount], is_lost: &dyn Fn(u64) -> bool) -> Vec<SeenProcess> {
     let first_groups = process_text(1, "cgroup");
     let unit_of = |id| Supervised::of(&process_text(id, "cgroup"), &first_groups);
-    // A container that runc is still setting up has a copy of the machine's whole table.
+
+    // Skip a container that runc is still setting up: for that moment, it has a copy of the machine's whole
+    // table.
     let stats = process_ids().filter_map(ProcessStat::read);
-    let mut stats = Vec::from_iter(stats.filter(|stat| !stat.name.starts_with("runc:[")));
+    let mut stats: Vec<ProcessStat> = stats.filter(|stat| !stat.name.starts_with("runc:[")).collect();
     stats.sort_by_key(|stat| stat.key.start_ticks);
+
+    // The processes of an ignored unit count as having none, so that the unit never ends as a whole.
     let logins = stats.iter().filter(|stat| LOGIN_NAMES.contains(&&*stat.name));
     let logins = logins.filter_map(|stat| unit_of(stat.key.id));
-    let mut ignored_units = Vec::from_iter(logins.filter(|unit| matches!(unit, Supervised::Service(_))));
+    let mut ignored_units: Vec<Supervised> = logins
+        .filter(|unit| matches!(unit, Supervised::Service(_)))
+        .collect();
     // The daemon must not end itself with the service or the container that has started it.
     ignored_units.extend(unit_of(std::process::id()));
+
     let own_namespace = fs::read_link("/proc/self/ns/mnt").ok();
     let mut views = BTreeMap::new();
     let see = |stat: ProcessStat| {
@@ -165,6 +205,8 @@ pub(crate) fn scan(mounts: &[RecordedMount], is_lost: &dyn Fn(u64) -> bool) -> V
             .file_name()?
             .display()
             .to_string();
+
+        // Read each mount table only once, for its oldest process.
         let location = (
             fs::read_link(key.path("ns/mnt")).ok()?,
             identify(&key.path("root")),
@@ -177,18 +219,21 @@ pub(crate) fn scan(mounts: &[RecordedMount], is_lost: &dyn Fn(u64) -> bool) -> V
             };
             views.insert(location.clone(), Arc::new(view));
         }
+
         let unit = unit_of(key.id).filter(|unit| !ignored_units.contains(unit));
-        let holds = Vec::from_iter(
-            mounts
-                .iter()
-                .filter_map(|mount| Some((strongest_hold(key, mount, is_lost)?, mount))),
-        );
-        // After a clean stop, nothing starts a successor for a person's editor.
+        let holds: Vec<(Hold, &RecordedMount)> = mounts
+            .iter()
+            .filter_map(|mount| Some((strongest_hold(key, mount, is_lost)?, mount)))
+            .collect();
+
+        // A writer outside of any unit, such as a person's editor, is spared after a clean stop of the
+        // daemon, because nothing starts a successor for it.
         let is_stale_writer = |(hold, mount): &(Hold, &RecordedMount)| match hold {
             Hold::Reader => false,
             Hold::Writer => unit.is_some() || mount.may_have_successors,
             Hold::Lock => true,
         };
+
         Some(SeenProcess {
             hold: holds.iter().map(|(hold, _)| *hold).max(),
             is_stale_writer: holds.iter().any(is_stale_writer),
@@ -201,12 +246,15 @@ pub(crate) fn scan(mounts: &[RecordedMount], is_lost: &dyn Fn(u64) -> bool) -> V
     stats.into_iter().filter_map(see).collect()
 }
 
+/// The most dangerous hold that one process has on one mount, if it has any.
 fn strongest_hold(process: ProcessKey, mount: &RecordedMount, is_lost: &dyn Fn(u64) -> bool) -> Option<Hold> {
     if mount.lockers.contains(&process) {
         return Some(Hold::Lock);
     }
+
     let counts = |(device, inode): &(u64, u64)| *device == mount.device && is_lost(*inode);
     let inode_at = |link: &Path| Some(identify(link).filter(counts)?.1);
+
     let directories = ["cwd", "root"].into_iter();
     let directories = directories.filter_map(|link| inode_at(&process.path(link)).map(|_| Hold::Reader));
     let descriptors = fs::read_dir(process.path("fd")).into_iter().flatten().flatten();
@@ -222,6 +270,7 @@ fn strongest_hold(process: ProcessKey, mount: &RecordedMount, is_lost: &dyn Fn(u
             &info(),
         ))
     });
+
     let mappings = file_mappings(process.id)
         .into_iter()
         .filter(|mapping| counts(&(mapping.device, mapping.ino)));
@@ -232,10 +281,12 @@ fn strongest_hold(process: ProcessKey, mount: &RecordedMount, is_lost: &dyn Fn(u
             Hold::Reader
         }
     });
+
     directories.chain(files).chain(mappings).max()
 }
 
-/// `info` is the file's entry in `fdinfo`. It lists only the locks of directories, which the kernel grants by itself.
+/// The hold of one open file. `info` is its entry in `fdinfo`. That lists only the locks of directories,
+/// which the kernel grants by itself. For the others, `is_locked` comes from the daemon's record.
 fn hold_of_file(is_locked: bool, info: &str) -> Hold {
     let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
     let flags = flags.and_then(|flags| u32::from_str_radix(flags.trim(), 8).ok());
@@ -248,7 +299,7 @@ fn hold_of_file(is_locked: bool, info: &str) -> Hold {
     }
 }
 
-/// Each with its device first.
+/// The device and the inode of each watch in the `fdinfo` of an inotify descriptor.
 fn watched_inodes(info: &str) -> impl Iterator<Item = (u64, u64)> {
     info.lines().filter_map(|line| {
         let field =

@@ -1,4 +1,15 @@
-//! What a daemon leaves in the machine's memory, so that the next one knows its dead mounts and their applications.
+//! The record that a daemon leaves for the next one: its mounts, and the applications that have lost them.
+//!
+//! The daemon that ends a mount is not the one that repairs the damage. So it keeps a [`MountRecord`] as JSON
+//! in /run, which lasts until the next boot, as dead mounts do. `rescue.rs` saves it after each change.
+//!
+//! **Which mounts are ours.** A machine can run several nodes, and the kernel gives the device number of a
+//! vanished mount to the next filesystem. So the number alone could make the daemon kill the users of another
+//! filesystem. The record therefore also has the inode of the mount's entry in `/sys/class/bdi`. That entry
+//! exists exactly as long as anything refers to the mount, and its inode is not given out again.
+//!
+//! **Locks.** The kernel lists no locks of a FUSE filesystem, so the record does. After a crash of the
+//! daemon, that list can be 5 seconds old.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,23 +23,26 @@ use crate::access::EarlierAccess;
 use crate::processes::ProcessKey;
 use crate::supervised::Supervised;
 
-/// One mount of this node with all its copies.
+/// One mount of this node. Its bind mounts have the same device number, so this stands for them too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RecordedMount {
     pub(crate) device: u64,
-    /// The kernel gives the number of a device to the next filesystem, but never the inode of its entry in sysfs.
+    /// The kernel gives the number of a device to the next filesystem, but never the inode of its entry in
+    /// sysfs.
     sysfs_inode: u64,
     /// The inodes on which applications had locks. The kernel does not list the locks of a FUSE filesystem.
     pub(crate) locked: BTreeSet<u64>,
     /// The processes that had a lock without an open file, as PostgreSQL has.
     #[serde(default)]
     pub(crate) lockers: BTreeSet<ProcessKey>,
-    /// It has not ended with a clean stop.
+    /// The mount has not ended with a clean stop. So another node may run second instances of its
+    /// applications.
     #[serde(default)]
     pub(crate) may_have_successors: bool,
 }
 
 impl RecordedMount {
+    /// `None` if no mount has this device number.
     pub(crate) fn of(device: u64) -> Option<Self> {
         Some(Self {
             device,
@@ -50,14 +64,16 @@ fn sysfs_inode(device: u64) -> Option<u64> {
     Some(std::fs::metadata(entry).ok()?.ino())
 }
 
-/// A container or a service that the daemon has ended, or that has failed on the mount.
+/// A container or a service that the daemon has ended, or that has failed on the mount. The daemon starts it
+/// if necessary, and `status` reports it until it runs again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Casualty {
     #[serde(rename = "program")]
     pub(crate) application: Supervised,
     pub(crate) ended_ms: i64,
+    /// How many more attempts to start it the daemon may make.
     pub(crate) starts_left: u32,
-    /// By the daemon. It stays a finding also if its supervisor forgets it.
+    /// The daemon itself has ended it. It then stays a casualty even if its supervisor no longer lists it.
     #[serde(default)]
     pub(crate) was_ended: bool,
 }
@@ -66,7 +82,8 @@ pub(crate) struct Casualty {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KilledProcess {
     pub(crate) name: String,
-    /// An older process with the same command is not its next run.
+    /// The start of the machine's newest process at the time of the kill. Only a later process with the same
+    /// command line counts as the application's next run.
     pub(crate) newest_start_ticks: u64,
 }
 
@@ -77,7 +94,8 @@ pub(crate) struct Outage {
     pub(crate) until_ms: i64,
 }
 
-/// Docker and systemd report times of the wall clock, so these times use it, too.
+/// All that one node remembers. Docker and systemd report times of the wall clock, so the times in
+/// milliseconds use it too.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct MountRecord {
@@ -91,17 +109,19 @@ pub(crate) struct MountRecord {
     pub(crate) outage: Option<Outage>,
     /// By the name of the container or of the unit.
     pub(crate) casualties: BTreeMap<String, Casualty>,
-    /// By [`ProcessKey::command_sum`].
+    /// By the checksum of the command line ([`ProcessKey::command_sum`]).
     pub(crate) killed: BTreeMap<u32, KilledProcess>,
-    /// Whether the next two fields are about the newest mount.
+    /// Whether `users` and `access` are about the newest mount. A *survey* fills them at the mount's end.
     pub(crate) is_surveyed: bool,
     /// The services that had something on the last mount at its end.
     pub(crate) users: BTreeSet<String>,
+    /// What each sandbox was allowed to do with that mount.
     pub(crate) access: Vec<EarlierAccess>,
 }
 
 impl MountRecord {
-    /// Two nodes in different mount namespaces can have the same mount point.
+    /// The record's file. Its name depends on the node too, because two nodes in different mount namespaces
+    /// can have the same mount point.
     pub(crate) fn path(directory: &Path, node_name: &str, mount_point: &Path) -> PathBuf {
         let key = [node_name.as_bytes(), mount_point.as_os_str().as_encoded_bytes()];
         directory.join(format!("mounts-{:08x}.json", crc32fast::hash(&key.concat())))
@@ -117,6 +137,7 @@ impl MountRecord {
         })
     }
 
+    /// Replaces the file by a rename, so that a crash cannot leave half a record.
     pub(crate) fn save(&self, path: &Path) -> io::Result<()> {
         let new = path.with_extension("new");
         let mut private = std::fs::DirBuilder::new();
@@ -136,7 +157,7 @@ impl MountRecord {
             .chain(self.killed.values().map(|killed| &killed.name))
     }
 
-    /// Adds the mount with this device, unless the record has it.
+    /// Adds the mount with this device, unless the record has it, and forgets the mounts that have vanished.
     pub(crate) fn add(&mut self, device: u64) {
         self.mounts.retain(RecordedMount::exists);
         if self.mounts.iter().all(|mount| mount.device != device) {

@@ -1,4 +1,18 @@
-//! Gives the machine and its services the new mount, or restarts them.
+//! Gives the machine and its services the new mount, or restarts them. This is step 3 of the rescue.
+//!
+//! When a mount ends, each bind mount of it stays behind as a *dead copy*, on which all calls fail. After the
+//! daemon has mounted again, it calls [`ProcessScan::repair`] until no application lacks the mount. One pass
+//! does this:
+//!
+//! 1. In each mount table outside of containers, the privileged helper puts the new mount in the place of the
+//!    dead copies. The machine's own table comes first, because services and new containers inherit from it.
+//! 2. A process that *holds* the dead mount, with an open file or a working directory, cannot be repaired in
+//!    place. Its service is restarted, as is one whose table the helper has refused. A process without such a
+//!    service is only reported.
+//! 3. `containers.rs` does the same for the containers.
+//!
+//! A sandbox with a holder keeps its dead copy until it restarts. The holder could otherwise reach the new
+//! mount through an absolute path, and write there what it has read from the old one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -14,7 +28,8 @@ use crate::services::ServiceState;
 use crate::supervised::Supervised;
 use crate::{pods, services};
 
-/// The service of a process, if a restart repeats no job and ends no other application. `whole` is from [`ProcessScan::whole_services`].
+/// Returns the service of a process, if a restart would repeat no job and end no other application. `whole`
+/// comes from [`ProcessScan::whole_services`].
 pub(crate) fn restartable_service<'p>(
     process: &'p SeenProcess,
     whole: &BTreeMap<&Supervised, ServiceState>,
@@ -26,60 +41,87 @@ pub(crate) fn restartable_service<'p>(
 }
 
 impl ProcessScan<'_> {
-    /// Replaces the dead copies, and tells `status` what `all` have lost. Returns whether they have lost anything.
+    /// Makes one pass over `all` processes, and tells `status` what they still lack. `new_device` is the
+    /// device number of the new mount. Returns whether anything lacked the mount when the pass began.
     pub(crate) async fn repair(&self, all: &[SeenProcess], new_device: u64, memory: &mut ScanMemory) -> bool {
         let outside = || all.iter().filter(|process| !process.is_in_container());
-        // systemd and the runtimes watch and open files for others, and go on without them.
-        let mut stuck =
-            Vec::from_iter(outside().filter(|process| process.hold.is_some() && !is_protected(process)));
+
+        // Only a restart helps these processes. Protected ones, such as systemd and the runtimes, do not
+        // count: they watch and open files for others, and go on without them.
+        let mut stuck: Vec<&SeenProcess> = outside()
+            .filter(|process| process.hold.is_some() && !is_protected(process))
+            .collect();
         let mut views = distinct_views(outside());
         views.retain(|view| !self.dead_copies(view).is_empty() || self.needs_restart(view));
+
+        // The names that `status` reports outside of containers.
         let mut others = BTreeSet::new();
         for view in &views {
-            // A holder would reach the new mount through an absolute path, with what it has read from the old one.
+            // A sandbox with a holder keeps its dead copy.
             if !view.is_of_machine && stuck.iter().any(|holder| holder.view.process == view.process) {
                 continue;
             }
+
             let replaced = self.replace(view, new_device, None, None).await;
             if view.is_of_machine {
-                // A container can have a mount point of the machine below a prefix.
-                let points = Vec::from_iter(self.dead_copies(view).iter().map(|copy| copy.entry.point()));
+                // The kernel has passed the machine's new bind mounts on to the sandboxes, without their
+                // restrictions. A container can have such a mount point below a prefix, so only the end of
+                // the path is compared.
+                let points: Vec<String> = self
+                    .dead_copies(view)
+                    .iter()
+                    .map(|copy| copy.entry.point())
+                    .collect();
                 self.restrict_sandboxes(Some(new_device), |point| {
                     points.iter().any(|new| point.ends_with(new))
                 })
                 .await;
             }
+
             let Err(error) = replaced else { continue };
             let first = all.iter().find(|process| process.stat.key == view.process);
             memory.log_refusal(&first.map(SeenProcess::describe).unwrap_or_default(), &error);
-            match first.filter(|_| !view.is_of_machine) {
-                Some(first) if matches!(error, HelperError::Refused(_)) => stuck.push(first),
-                Some(first) => others.extend([first.describe()]),
-                None => others.extend(self.dead_copies(view).iter().map(describe_copy)),
+            match first {
+                Some(first) if !view.is_of_machine => {
+                    if matches!(error, HelperError::Refused(_)) {
+                        stuck.push(first);
+                    } else {
+                        // The helper has not answered, so the next pass tries again.
+                        others.insert(first.describe());
+                    }
+                }
+                _ => others.extend(self.dead_copies(view).iter().map(describe_copy)),
             }
         }
+
         memory
             .machine_repaired_at
             .get_or_insert(self.rescue.settings.clock.monotonic());
         others.extend(self.restart_services(stuck, all, memory).await);
+
         let containers = self.repair_containers(all, new_device, memory).await;
         let has_lost = !(others.is_empty() && views.is_empty() && containers.is_none());
+
+        // Forget the applications that have ended.
         for times in [&mut memory.asked_at, &mut memory.stopped_at] {
             times.retain(|first, _| first.stat().is_some());
         }
+
         *self.rescue.settings.shown.others.lock() = others;
         *self.rescue.settings.shown.containers.lock() = containers.unwrap_or_default();
         has_lost
     }
 
-    /// Restarts the services of the `stuck` processes. Returns the names of all their applications.
+    /// Restarts the services of the `stuck` processes, where that is allowed. Returns a name for each stuck
+    /// application, whether it restarts or not.
     pub(crate) async fn restart_services(
         &self,
         stuck: Vec<&SeenProcess>,
         all: &[SeenProcess],
         memory: &mut ScanMemory,
     ) -> BTreeSet<String> {
-        let (whole, mut names) = (self.whole_services(stuck.iter().copied()).await, BTreeSet::new());
+        let whole = self.whole_services(stuck.iter().copied()).await;
+        let mut names = BTreeSet::new();
         for process in stuck {
             let service = restartable_service(process, &whole, all);
             let first = all
@@ -101,6 +143,8 @@ impl ProcessScan<'_> {
             .is_some_and(|earlier| earlier.needs_restart)
     }
 
+    /// Asks the helper to replace the dead copies in one mount table. `container` is the one that has the
+    /// table, if any. After a restore, `restored` has the ids of the only copies to replace.
     pub(crate) async fn replace(
         &self,
         view: &MountView,
@@ -111,10 +155,14 @@ impl ProcessScan<'_> {
         if self.needs_restart(view) {
             return Err(HelperError::Refused("it had a mount within the tree".into()));
         }
+
         let bundle = container.and_then(|container| container.bundle.as_ref());
         let exclusive = (self.rescue.settings.exclusive_volumes)().await;
         let exclusive = exclusive.ok_or_else(|| std::io::Error::other("the node has no quorum"))?;
-        // Another node may have used the volume meanwhile. A container would go on with what it has read before that.
+
+        // One node at a time may write to an exclusive volume, and another one may have done so meanwhile. A
+        // container would go on with what it had read before, so it never gets such a volume back in place.
+        // The machine gets it back only while this node is its holder.
         let withheld = exclusive
             .into_iter()
             .filter(|(_, is_held)| container.is_some() || !is_held);
@@ -130,7 +178,8 @@ impl ProcessScan<'_> {
         .await
     }
 
-    /// systemd gives the service its own stop signal and grace period.
+    /// Has systemd restart a service, with the service's own stop signal and grace period. `first` is its
+    /// oldest process, by which later passes know that this run has been asked already.
     pub(crate) async fn restart_service(
         &self,
         service: &Supervised,
@@ -151,6 +200,7 @@ impl ProcessScan<'_> {
     }
 }
 
+/// Names a mount for the administrator: by its pod, or else by its mount point.
 pub(crate) fn describe_copy(copy: &MountCopy<'_>) -> String {
     let point = copy.entry.escaped_point;
     pods::owning(Path::new(point)).unwrap_or_else(|| format!("the mount {point}"))

@@ -1,30 +1,37 @@
-//! What `status` says about the applications that have lost the mount.
+//! What `bramble status` says about the applications that have lost the mount, or a directory of it.
+//!
+//! The daemon repairs or restarts what it safely can. Its scans and its loop of starts write the names of the
+//! remaining applications into [`LostApplications`], which turns them into warnings for the administrator.
 
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 
+/// The most names that are listed of one kind. The others are only counted.
 const NAMES_MAX: usize = 20;
 
+/// The names of the affected applications, by what they have lost.
 #[derive(Debug, Default)]
 pub struct LostApplications {
-    /// They run with a dead mount.
+    /// Containers that run with a dead mount.
     pub(crate) containers: Mutex<BTreeSet<String>>,
     /// Processes and bind mounts outside of containers that have a dead mount.
     pub(crate) others: Mutex<BTreeSet<String>>,
-    /// They have ended with the mount, and have not run since.
+    /// Applications that have ended with the mount, and have not run since.
     pub(crate) down: Mutex<BTreeSet<String>>,
-    /// They have a directory that was removed or replaced.
+    /// Applications that still have a directory which was removed, or replaced by a restore.
     pub(crate) with_removed: Mutex<BTreeSet<String>>,
     pub(crate) fenced_s: Mutex<Option<u64>>,
 }
 
 impl LostApplications {
-    /// Each application that is down has its own warning, so that its acknowledgement outlasts the return of another.
+    /// Returns one warning for each kind of loss. But each application that is down has its own, so that the
+    /// administrator's acknowledgement of it stays valid when another one returns.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let listed =
             |names: &Mutex<_>| Some(limited(&names.lock()).join(", ")).filter(|names| !names.is_empty());
+
         let containers = listed(&self.containers).map(|names| {
             format!("these containers cannot use the filesystem until they are restarted: {names}")
         });
@@ -42,6 +49,7 @@ impl LostApplications {
         });
         let down = limited(&self.down.lock()).into_iter();
         let down = down.map(|name| format!("{name} had lost the filesystem, and has not run again"));
+
         containers
             .into_iter()
             .chain(others)

@@ -1,8 +1,27 @@
-//! The one loop that starts applications.
+//! Starts the containers and services that are down because a mount has ended. This is step 4 of the rescue.
 //!
-//! A container or a service gets one start for each end of a mount, if the daemon has ended it, or if it has failed on the
-//! mount. A job, a container without a restart policy, and an application that a person has stopped get none. `status` reports each
-//! until it runs. A container that shares the network of such a container restarts after it.
+//! **Problem.** Most supervisors start their applications again by themselves. But Docker gives up after one
+//! failed start, and systemd needs `Restart=`. Yet the daemon must not start what a person has stopped, or
+//! repeat a job.
+//!
+//! **Method.** One loop calls [`ApplicationRescue::restart_round`] as long as the mount lives. It keeps a
+//! list of *casualties*: the applications that the daemon has ended, and those with evidence that they have
+//! failed on the mount. Each round asks systemd and the runtimes about them, and [`next_step`] decides. The
+//! evidence is:
+//!
+//! - For a container: a restart policy, and the error of a failed start. Podman notes no such error, so the
+//!   daemon starts none of its containers.
+//! - For a service: it used the filesystem, and has failed during the *outage*. That lasts from the last
+//!   moment of the old mount until 30 seconds after the new one, or after the last application that the
+//!   daemon has ended.
+//!
+//! Invariants:
+//!
+//! - A casualty gets one start for each end of a mount, with up to [`STARTS_MAX`] attempts.
+//! - A job gets none. The one exception is a container whose restart by the daemon has failed.
+//! - `status` reports a casualty until it runs.
+//!
+//! A container that shares the network of a restarted container restarts after it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +39,15 @@ use crate::supervised::Supervised;
 /// Attempts to start an application. One that succeeds is the last.
 const STARTS_MAX: u32 = 3;
 
+/// What follows the stop of a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AfterStop {
+    /// Its runtime starts it again.
+    Restart,
+    /// The daemon asks for no start, as for a task that Swarm replaces.
+    Nothing,
+}
+
 impl Casualty {
     pub(crate) fn new(application: Supervised, ended_ms: i64) -> Self {
         Self {
@@ -32,7 +60,9 @@ impl Casualty {
 }
 
 impl MountRecord {
-    /// An application stays a casualty until its outage is over, and the next mount can end before that.
+    /// Gives each casualty all its attempts again, before a new mount. An application stays a casualty until
+    /// its outage is over, and the next mount can end before that: a loose cable can fence a node several
+    /// times in a minute.
     pub(crate) fn renew_starts(&mut self) {
         for casualty in self.casualties.values_mut() {
             casualty.starts_left = STARTS_MAX;
@@ -40,26 +70,33 @@ impl MountRecord {
     }
 }
 
+/// What a round does about one casualty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum NextStep {
+    /// It is no casualty any more.
     Forget,
     /// It runs, but can still fail from the outage.
     Watch,
     Start,
+    /// It does not run, and the daemon does not start it now. `status` reports it.
     Report,
 }
 
 fn next_step(casualty: &Casualty, run: &LastRun, is_outage_over: bool) -> NextStep {
     let has_returned = run.started_ms > casualty.ended_ms;
-    // A container fails only at its start. So the daemon's own restart has failed, for example for lack of a shared network.
+
+    // A container counts as failed only if its start has failed. If the daemon has ended it, that start was
+    // the daemon's own restart, which may have lacked a shared network. So it gets another one, even as a
+    // job.
     let is_restarted = casualty.was_ended && matches!(casualty.application, Supervised::Container(_));
     let may_start = (!run.is_job || is_restarted) && casualty.starts_left > 0;
+
     match run.phase {
         RunPhase::Running if is_outage_over && has_returned => NextStep::Forget,
-        // It may also be on its way down.
+        // The outage goes on, or this is still the old run, which is on its way down.
         RunPhase::Running => NextStep::Watch,
         RunPhase::Down if run.has_failed && may_start => NextStep::Start,
-        // It has finished, or a person has stopped it.
+        // It has run again, and has then finished or was stopped by a person.
         RunPhase::Down if has_returned && !run.has_failed => NextStep::Forget,
         RunPhase::Down | RunPhase::Changing => NextStep::Report,
     }
@@ -70,9 +107,11 @@ fn has_failed_in_outage(record: &MountRecord, run: &LastRun) -> bool {
     run.has_failed && !run.is_job && record.outage.is_some_and(is_within)
 }
 
-/// Whether a container has the network namespace of an earlier run of its network's provider. `casualty` is its own record.
+/// Whether a container still has the network namespace of an earlier run of its `provider`, the container
+/// whose network it shares. `casualty` is the record of the container itself.
 fn has_old_network(run: &LastRun, casualty: Option<&Casualty>, provider: &LastRun) -> bool {
-    // Two restarts at once would look like a person's stop.
+    // Never restart it twice at once. Each restart would take the other one's stop for that of a person, and
+    // leave the container stopped.
     let is_restarting = casualty.is_some_and(|casualty| run.started_ms <= casualty.ended_ms);
     run.phase == RunPhase::Running
         && provider.phase == RunPhase::Running
@@ -80,6 +119,7 @@ fn has_old_network(run: &LastRun, casualty: Option<&Casualty>, provider: &LastRu
         && !is_restarting
 }
 
+/// A container or a service, as its supervisor describes it in this round.
 struct ObservedApplication {
     application: Supervised,
     run: LastRun,
@@ -90,6 +130,7 @@ struct ObservedApplication {
 }
 
 impl ObservedApplication {
+    /// Returns whether the supervisor has accepted the start.
     async fn start(&self, name: &str) -> bool {
         tracing::warn!(program = name, "starting a program that has ended with the mount");
         let key = self.application.key();
@@ -103,46 +144,61 @@ impl ObservedApplication {
     }
 }
 
+/// By the name of the container or of the service.
 type ObservedApplications = BTreeMap<String, ObservedApplication>;
 
-/// The ids of the stopped containers that need no help. For one without files, only a start of Docker changes that.
+/// The ids of the stopped containers in which the last round has found no evidence. Those that do not use the
+/// filesystem are not inspected again, because only a start of Docker could change their state.
 pub(crate) type LeftAlone = BTreeSet<String>;
 
 impl ApplicationRescue {
+    /// Observes the applications, updates the casualties, and starts those that need it.
     pub(crate) async fn restart_round(&self, left_alone: &mut LeftAlone) {
         self.forget_returned_processes().await;
+
+        // Observe without the record's lock. `record` is a copy from before the questions, and `now` below is
+        // the record after them.
         let record = self.record.lock().clone();
         let is_outage_over = !self.is_in_outage();
         let services = self.observe_services(&record).await;
-        let is_complete = services.is_some();
-        let (mut observed, mut still_alone) = (services.unwrap_or_default(), LeftAlone::new());
+        let has_systemd_answered = services.is_some();
+        let mut observed = services.unwrap_or_default();
+        let mut still_alone = LeftAlone::new();
         for runtime in self.running_runtimes() {
             self.observe_containers(runtime, &record, (left_alone, &mut still_alone), &mut observed)
                 .await;
         }
         *left_alone = still_alone;
+
         let mut starts = Vec::new();
         self.change_record(|now| {
-            now.casualties
-                .retain(|name, casualty| casualty.was_ended || !is_complete || observed.contains_key(name));
+            // Forget a casualty that its supervisor no longer lists, unless the daemon has ended it.
+            now.casualties.retain(|name, casualty| {
+                casualty.was_ended || !has_systemd_answered || observed.contains_key(name)
+            });
+
             let mut running = BTreeSet::new();
             for (name, seen) in &observed {
+                // If the daemon has ended the application again meanwhile, the observation is out of date.
                 let known = record.casualties.get(name);
+                if now.casualties.get(name) != known {
+                    continue;
+                }
                 let new = seen
                     .has_evidence
                     .then(|| Casualty::new(seen.application.clone(), seen.run.ended_ms));
-                // The daemon may have ended the application again meanwhile.
-                let Some(mut casualty) = known
-                    .cloned()
-                    .or(new)
-                    .filter(|_| now.casualties.get(name) == known)
-                else {
+
+                let Some(mut casualty) = known.cloned().or(new) else {
                     continue;
                 };
+
                 let step = next_step(&casualty, &seen.run, is_outage_over);
-                // systemd forgets the times of a unit that a person stops next.
+
+                // It has returned. Note that with an end at the time 0, because systemd forgets the times of
+                // a unit if a person stops it next.
                 if step == NextStep::Watch && seen.run.started_ms > casualty.ended_ms {
-                    (casualty.ended_ms, casualty.was_ended) = (0, false);
+                    casualty.ended_ms = 0;
+                    casualty.was_ended = false;
                 }
                 now.casualties.insert(name.clone(), casualty);
                 match step {
@@ -152,18 +208,21 @@ impl ApplicationRescue {
                     NextStep::Report => {}
                 }
             }
-            // The starts take turns, so `status` gets the names first.
+
+            // Tell `status` now, because the starts run one after the other, and can take long.
             *self.settings.shown.down.lock() = now
                 .down()
                 .filter(|name| !running.contains(name))
                 .cloned()
                 .collect();
-            if is_complete && is_outage_over && now.outage == record.outage {
+
+            if has_systemd_answered && is_outage_over && now.outage == record.outage {
                 now.outage = None;
             }
         });
+
         for (name, seen) in starts {
-            // Without a quorum, the attempt would be wasted.
+            // This call answers only with a quorum. Without one, the attempt would be wasted.
             if (self.settings.exclusive_volumes)().await.is_none() {
                 return;
             }
@@ -180,13 +239,17 @@ impl ApplicationRescue {
         }
     }
 
+    /// Stops reporting a killed application without a supervisor once a newer process has the same command
+    /// line.
     async fn forget_returned_processes(&self) {
         if self.record.lock().killed.is_empty() {
             return;
         }
+
         let commands = tokio::task::spawn_blocking(|| {
             let keys = process_ids().filter_map(ProcessStat::read).map(|stat| stat.key);
-            Vec::from_iter(keys.map(|key| (key.command_sum(), key.start_ticks)))
+            keys.map(|key| (key.command_sum(), key.start_ticks))
+                .collect::<Vec<_>>()
         });
         let commands = commands.await.unwrap_or_default();
         self.change_record(|record| {
@@ -198,17 +261,25 @@ impl ApplicationRescue {
         });
     }
 
-    /// The casualties, and during an outage all that are down. `None` if systemd does not answer.
+    /// Asks systemd about the services among the casualties, and during an outage about all that are down.
+    /// `None` if systemd does not answer.
     async fn observe_services(&self, record: &MountRecord) -> Option<ObservedApplications> {
-        let applications = record.casualties.values().map(|known| &known.application);
-        let units = applications
-            .filter(|application| matches!(application, Supervised::Service(_)))
-            .map(Supervised::key);
-        let units = units.chain(record.outage.map(|_| "*.service"));
-        let units = Vec::from_iter(units.filter(|_| self.settings.includes_machine));
+        let mut units: Vec<&str> = Vec::new();
+        if self.settings.includes_machine {
+            for casualty in record.casualties.values() {
+                if let Supervised::Service(unit) = &casualty.application {
+                    units.push(unit);
+                }
+            }
+            if record.outage.is_some() {
+                units.push("*.service");
+            }
+        }
+
         let states = services::states(&units, self.now_ms()).await.ok()?;
         let observed = states.into_iter().map(|(name, state)| {
-            // Bramble's own units have put these behind the daemon.
+            // Docker and Bramble's own services come after the daemon only because Bramble's unit files say
+            // so. That is no sign that they use the tree.
             let is_own = name.starts_with("bramble") || name == "docker.service";
             let uses_tree = record.users.contains(&name) || state.follows_daemon;
             let seen = ObservedApplication {
@@ -222,7 +293,8 @@ impl ApplicationRescue {
         Some(observed.collect())
     }
 
-    /// Restarts a container that has lost its network, because the daemon has ended the container that owns it.
+    /// Restarts a container that has lost its network, because the container that provides it is a casualty
+    /// and has restarted. Returns `Some` if it has begun that restart.
     async fn renew_network(
         &self,
         runtime: &DockerSocket,
@@ -256,20 +328,20 @@ impl ApplicationRescue {
             "restarting a container that has lost its network"
         );
 
-        self.begin_stop(runtime, &container.id, true);
+        self.begin_stop(runtime, &container.id, AfterStop::Restart);
         Some(())
     }
 
-    /// Returns at once, because the runtime answers only after the container's grace period.
-    pub(crate) fn begin_stop(&self, runtime: &DockerSocket, id: &str, restarts: bool) {
+    /// Stops a container in a background task, because the runtime answers only after the container's grace
+    /// period.
+    pub(crate) fn begin_stop(&self, runtime: &DockerSocket, id: &str, after: AfterStop) {
         let runtime = runtime.clone();
         let id = id.to_owned();
         let now_ms = self.now_ms();
         task::spawn(async move {
-            let stopped = if restarts {
-                runtime.restart_container(&id, now_ms).await
-            } else {
-                runtime.stop_container(&id).await
+            let stopped = match after {
+                AfterStop::Restart => runtime.restart_container(&id, now_ms).await,
+                AfterStop::Nothing => runtime.stop_container(&id).await,
             };
             if let Err(error) = stopped {
                 tracing::warn!(id, %error, "the restart of a container has not ended well yet");
@@ -277,7 +349,9 @@ impl ApplicationRescue {
         });
     }
 
-    /// Docker does not apply a restart policy again after a start has failed.
+    /// Adds the casualties and the stopped containers of one runtime to `observed`, except for those that
+    /// cannot start yet. `left_alone` is from the last round, and `still_alone` is for the next. `None` if
+    /// the runtime does not answer.
     async fn observe_containers(
         &self,
         runtime: DockerSocket,
@@ -290,7 +364,8 @@ impl ApplicationRescue {
         for container in &containers {
             self.renew_network(&runtime, container, &containers).await;
         }
-        // Swarm replaces its tasks, and `status` has their services.
+
+        // Skip Swarm's tasks. Swarm replaces them, and `status` reports their services.
         for container in containers.iter().filter(|container| !container.is_task()) {
             let is_known = record.casualties.contains_key(&container.name());
             if !is_known && container.is_active() {
@@ -300,14 +375,20 @@ impl ApplicationRescue {
                 still_alone.insert(container.id.clone());
                 continue;
             }
+
             let Ok(details) = briefly(runtime.inspect_container(&container.id)).await? else {
                 continue;
             };
-            // The error of a dead bind mount does not name the tree.
-            let (obstacle, run) = (details.start_obstacle(mount), details.last_run());
+
+            // The error of a dead bind mount does not name the tree. So during an outage, any failed start of
+            // a container with a mount counts as evidence.
+            let obstacle = details.start_obstacle(mount);
+            let run = details.last_run();
             let has_evidence = obstacle.is_some()
                 || has_failed_in_outage(record, &run) && container.usable_mounts().count() > 0;
-            // Docker starts no container while the provider of its network is down.
+
+            // Waste no attempt. Docker starts no container while the provider of its network is down, and
+            // attaches none to a network of Swarm while Swarm does not work.
             let mut may_start = container
                 .network_provider(&containers)
                 .is_none_or(Container::is_active);
@@ -315,14 +396,19 @@ impl ApplicationRescue {
                 let own = briefly(runtime.own()).await?.ok()?;
                 may_start = own.state == SwarmState::Active && own.error.is_empty();
             }
-            still_alone.extend((!has_evidence).then(|| container.id.clone()));
+
+            if !has_evidence {
+                still_alone.insert(container.id.clone());
+            }
             let seen = ObservedApplication {
                 application: Supervised::Container(container.id.clone()),
                 run,
                 has_evidence,
                 runtime: Some(runtime.clone()),
             };
-            observed.extend(may_start.then(|| (container.name(), seen)));
+            if may_start {
+                observed.insert(container.name(), seen);
+            }
         }
         Some(())
     }

@@ -1,4 +1,11 @@
-//! What the runtimes of containers know: the mounts that a container was given, and how its last run has ended.
+//! Finds out which runtime runs a container, and which mounts it has given to the container.
+//!
+//! Docker, Podman and the containerd of Kubernetes all start a container from a *bundle*: a directory with a
+//! file `config.json`, as the OCI specification describes it. [`Bundle`] reads that file through /proc, so it
+//! needs no answer from the runtime. A repair compares these declared mounts with the container's present
+//! mount table, to notice a mount that has gone.
+//!
+//! [`briefly`] limits the questions that do need a runtime's API.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,7 +20,8 @@ use crate::pods;
 /// A stalled Docker must not hold up the other applications.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// `None` if the runtime does not answer in time.
+/// Waits a short time for the answer to a request. `None` if the runtime does not answer in time, or cannot
+/// be reached. A refusal is an answer.
 pub(crate) async fn briefly<T>(
     question: impl Future<Output = Result<T, DockerError>>,
 ) -> Option<Result<T, DockerError>> {
@@ -21,7 +29,8 @@ pub(crate) async fn briefly<T>(
     (!matches!(answer, Err(DockerError::Silent(..)))).then_some(answer)
 }
 
-/// Podman's socket speaks Docker's API. RUN/podman/podman.sock belongs to RUN/docker.sock.
+/// Returns Podman's socket, which speaks Docker's API, if it exists. For `RUN/docker.sock`, it is
+/// `RUN/podman/podman.sock`.
 pub(crate) fn podman_beside(docker: &DockerSocket) -> Option<DockerSocket> {
     let socket = docker.path().with_file_name("podman/podman.sock");
     socket.exists().then(|| DockerSocket::new(&socket, true))
@@ -59,16 +68,21 @@ struct DeclaredMount {
 }
 
 impl Bundle {
-    /// `monitor_id` is the process that waits for the container: a shim of containerd, or conmon.
+    /// Reads a container's bundle. `monitor_id` is the process that waits for the container: a shim of
+    /// containerd, or Podman's conmon. `None` if that process leads to no bundle.
     pub(crate) fn of(container_id: &str, monitor_id: u32) -> Option<Self> {
         let command = process_text(monitor_id, "cmdline");
         let words = || command.split('\0');
         let after = |option| words().skip_while(|word| *word != option).nth(1);
+
+        // conmon has the bundle in its option `-b`. The directory is relative to the monitor's entry in
+        // /proc.
         let (runtime, directory) = match after("-b") {
             Some(bundle) => (RuntimeKind::Podman, format!("root{bundle}")),
-            // One shim can serve all containers of a pod. It works in the bundle of the first.
+            // One shim can serve all containers of a pod. Its working directory is the bundle of the first,
+            // and the others lie beside that.
             None => {
-                // With `userns-remap`, the name ends with a user and a group.
+                // Docker's namespace in containerd is `moby`. With `userns-remap`, a user and a group follow.
                 let is_docker =
                     after("-namespace").is_some_and(|name| name.split('-').next() == Some("moby"));
                 let runtime = if is_docker {
@@ -79,6 +93,7 @@ impl Bundle {
                 (runtime, format!("cwd/../{container_id}"))
             }
         };
+
         Self::parse(
             runtime,
             &process_text(monitor_id, &format!("{directory}/config.json")),
@@ -92,6 +107,7 @@ impl Bundle {
         Some(Self { runtime, pod, mounts })
     }
 
+    /// Where the container was given mounts, as paths within the container.
     pub(crate) fn mount_points(&self) -> Vec<PathBuf> {
         self.mounts
             .iter()
@@ -99,7 +115,8 @@ impl Bundle {
             .collect()
     }
 
-    /// The paths from the tree's root that the container was given. A directory that was renamed since has its old path.
+    /// The paths from the tree's root that the container was given. A directory that was renamed since has
+    /// its old path.
     pub(crate) fn sources_in(&self, mount_point: &Path) -> impl Iterator<Item = PathBuf> {
         let inside = self
             .mounts
@@ -108,8 +125,11 @@ impl Bundle {
         inside.map(|path| Path::new("/").join(path))
     }
 
-    /// Whether `table` lacks a mount that lay within a bind mount. A failed lookup in a dead copy removes such a mount.
-    /// The container can rename another one into its place, but not into a bind mount.
+    /// Whether the container's `table` lacks a declared mount that lay within one of its bind mounts. Such a
+    /// mount may have hidden a part of the tree, and a failed lookup in a dead mount removes it.
+    ///
+    /// A mount at that point whose parent is the root mount does not count. The container can bring one there
+    /// by renaming directories, but it cannot move one into a bind mount.
     pub(crate) fn has_lost_inner_mount(&self, table: &str) -> bool {
         let root = mount_table::mounted_on(table, "/".as_ref())
             .last()

@@ -1,4 +1,9 @@
-//! Asks systemd about its services, and starts them.
+//! Asks systemd about its services, and starts or restarts them, through `systemctl`.
+//!
+//! The daemon starts a service that has failed on a dead mount, but must not start one that a person has
+//! stopped. systemd's own state `failed` does not tell the two apart: a stop can leave a unit failed, and a
+//! crash can leave it merely inactive. So [`has_failed`] decides from the unit's timestamps and from the way
+//! in which its main process has ended.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,32 +18,40 @@ const PROPERTIES: &str = "--property=Id,LoadState,ActiveState,Result,Type,Transi
     Restart,After,ExecMainCode,ExecMainStatus,ExecMainExitTimestampMonotonic,ActiveExitTimestampMonotonic,\
     InactiveEnterTimestampMonotonic,InactiveExitTimestampMonotonic";
 
+/// What `systemctl show` prints about one unit, by the name of the property.
 type UnitProperties<'t> = BTreeMap<&'t str, &'t str>;
 
 #[derive(Debug, Clone)]
 pub(crate) struct ServiceState {
     pub(crate) run: LastRun,
-    /// Its processes are one application. Those of cron or of rc.local have nothing to do with each other.
+    /// Its processes are one application: it has a main process, and systemd ends all of them together. The
+    /// processes of cron or of rc.local have nothing to do with each other.
     pub(crate) is_whole: bool,
-    /// Its author has said that it needs the filesystem.
+    /// Its unit has `After=bramble.service`, so its author has said that it needs the filesystem.
     pub(crate) follows_daemon: bool,
     /// The paths for which its sandbox has a rule.
     pub(crate) sandbox_paths: Vec<PathBuf>,
 }
 
+/// Splits the output of `systemctl show`, which has an empty line between two units.
 fn units(shown: &str) -> impl Iterator<Item = UnitProperties<'_>> {
     shown
         .split("\n\n")
         .map(|unit| unit.lines().filter_map(|line| line.split_once('=')).collect())
 }
 
-/// By the name of the unit. A pattern matches those that are in systemd's memory, and do not run.
+/// Returns the states of the units `names`, by name, or none on a machine without systemd. A pattern such as
+/// `*.service` matches only the units that are in systemd's memory and do not run. `now_ms` is the time of
+/// the wall clock.
 pub(crate) async fn states(names: &[&str], now_ms: i64) -> io::Result<BTreeMap<String, ServiceState>> {
     if names.is_empty() || !Path::new("/run/systemd/system").is_dir() {
         return Ok(BTreeMap::new());
     }
+
+    // systemd's timestamps count from the boot. `boot_ms` converts them to the wall clock.
     let since_boot = clock_gettime(ClockId::Monotonic);
     let boot_ms = now_ms - since_boot.tv_sec * 1000 - since_boot.tv_nsec / 1_000_000;
+
     let show = ["show", "--all", "--state=inactive,failed", PROPERTIES, "--"];
     let shown = systemctl(&[&show, names].concat()).await?;
     Ok(units(&shown)
@@ -46,22 +59,38 @@ pub(crate) async fn states(names: &[&str], now_ms: i64) -> io::Result<BTreeMap<S
         .collect())
 }
 
+/// Whether the last run of a unit has ended with an error, and not because somebody has stopped it.
+fn has_failed(unit: &UnitProperties<'_>) -> bool {
+    let value = |name| unit.get(name).copied().unwrap_or_default();
+    let time_us = |name| value(name).parse::<i64>().unwrap_or(0);
+
+    // A stop takes the unit out of the state `active` after its start, and before its main process ends. The
+    // exit status of that process then says nothing.
+    let started_us = time_us("InactiveExitTimestampMonotonic");
+    let was_stopped = (started_us + 1..time_us("ExecMainExitTimestampMonotonic"))
+        .contains(&time_us("ActiveExitTimestampMonotonic"));
+
+    // The code is that of waitid(2). 1 means an exit, with its status, and 2 a signal, with its number. It is
+    // 0 if no main process has ended.
+    match (value("ExecMainCode"), value("ExecMainStatus")) {
+        _ if was_stopped || value("Result") == "timeout" => false,
+        // A process reports SIGINT or SIGTERM with these statuses. Those signals come from a person.
+        ("1", "130" | "143") => false,
+        // No exit, the status 0, or SIGHUP, SIGINT or SIGTERM: systemd's own verdict holds.
+        ("0", _) | ("1", "0") | ("2", "1" | "2" | "15") => value("ActiveState") == "failed",
+        // The process has ended badly. That counts even if its unit tells systemd to ignore the status, as
+        // Debian's unit for PostgreSQL does. But a unit with `Restart=always` is inactive only if a person
+        // has stopped it while it waited for its restart.
+        _ => value("ActiveState") == "failed" || value("Restart") != "always" && value("Result") == "success",
+    }
+}
+
+/// Returns the unit's name and state, or `None` if systemd has not loaded such a unit.
 fn state_of(unit: &UnitProperties<'_>, boot_ms: i64) -> Option<(String, ServiceState)> {
     let value = |name| unit.get(name).copied().unwrap_or_default();
     let time_us = |name| value(name).parse::<i64>().unwrap_or(0);
     let started_us = time_us("InactiveExitTimestampMonotonic");
-    // A stop takes the unit out of the state `active` before its process ends. The status of that process says nothing.
-    let was_stopped = (started_us + 1..time_us("ExecMainExitTimestampMonotonic"))
-        .contains(&time_us("ActiveExitTimestampMonotonic"));
-    // Debian's unit for PostgreSQL tells systemd to ignore the exit status, so the state alone shows no failure.
-    // The codes are those of waitid(2). SIGHUP, SIGINT and SIGTERM come from a person.
-    let has_failed = match (value("ExecMainCode"), value("ExecMainStatus")) {
-        _ if was_stopped || value("Result") == "timeout" => false,
-        ("1", "130" | "143") => false,
-        ("0", _) | ("1", "0") | ("2", "1" | "2" | "15") => value("ActiveState") == "failed",
-        // With a policy, only a stop during the pause leaves a unit inactive.
-        _ => value("ActiveState") == "failed" || value("Restart") != "always" && value("Result") == "success",
-    };
+
     let run = LastRun {
         phase: match value("ActiveState") {
             "inactive" | "failed" => RunPhase::Down,
@@ -72,12 +101,14 @@ fn state_of(unit: &UnitProperties<'_>, boot_ms: i64) -> Option<(String, ServiceS
         },
         started_ms: boot_ms + started_us / 1000,
         ended_ms: boot_ms + time_us("InactiveEnterTimestampMonotonic") / 1000,
-        has_failed,
+        has_failed: has_failed(unit),
         // `systemd-run` makes transient units.
         is_job: value("Type") == "oneshot"
             || value("Transient") == "yes"
             || value("TriggeredBy").contains(".timer"),
     };
+
+    // A path in these rules can have the prefixes `-` and `+`.
     let rules = ["ReadWritePaths", "ReadOnlyPaths", "InaccessiblePaths"].map(value);
     let paths = rules.iter().flat_map(|paths| paths.split_whitespace());
     let state = ServiceState {
@@ -91,15 +122,17 @@ fn state_of(unit: &UnitProperties<'_>, boot_ms: i64) -> Option<(String, ServiceS
     (value("LoadState") == "loaded").then(|| (value("Id").to_owned(), state))
 }
 
+/// Queues the start of a unit, and does not wait for it.
 pub(crate) async fn start(unit: &str) -> io::Result<()> {
-    // The unit may have used up its starts while the mount was dead. This fails for a unit that is not in memory.
+    // The unit may have reached systemd's limit of starts while the mount was dead. The reset fails for a
+    // unit that is not in memory, which does no harm.
     let _ = systemctl(&["reset-failed", "--", unit]).await;
     systemctl(&["start", "--no-block", "--job-mode=fail", "--", unit])
         .await
         .map(drop)
 }
 
-/// Does nothing to a unit that a person is stopping.
+/// Queues the restart of a unit that runs. It does nothing to a unit that a person is stopping.
 pub(crate) async fn restart(unit: &str) -> io::Result<()> {
     systemctl(&["try-restart", "--no-block", "--job-mode=fail", "--", unit])
         .await

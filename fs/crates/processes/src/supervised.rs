@@ -1,4 +1,7 @@
-//! Tells from its control group whether a process belongs to a container or to a service.
+//! Tells from its control group whether a process belongs to a container or to a service of systemd.
+//!
+//! Such a *unit* has a supervisor that can stop it and start it again as a whole. A process outside of any
+//! unit, as in a person's login, can only be killed or reported.
 
 use bramble_base::process::container_id;
 use serde::{Deserialize, Serialize};
@@ -6,13 +9,14 @@ use serde::{Deserialize, Serialize};
 /// An application that its supervisor can start again as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Supervised {
-    /// With its id.
+    /// With the container's id.
     Container(String),
-    /// With the name of its unit.
+    /// With the name of its unit, such as `nginx.service`.
     Service(String),
 }
 
 impl Supervised {
+    /// The id or the name by which its supervisor knows it.
     pub(crate) fn key(&self) -> &str {
         match self {
             Self::Container(key) | Self::Service(key) => key,
@@ -25,7 +29,9 @@ impl Supervised {
         if let Some(id) = container_id(groups) {
             return Some(Self::Container(id.to_owned()));
         }
-        // systemd's hierarchy is the one in which it has its own group.
+
+        // Each line is the process's group in one hierarchy. systemd, the first process, sits in `init.scope`
+        // at the root of its own hierarchy. That root is a prefix of the line that matters in `groups`.
         let mut roots = first_groups
             .lines()
             .filter_map(|line| line.strip_suffix("/init.scope"));
@@ -34,6 +40,9 @@ impl Supervised {
                 .lines()
                 .find_map(|line| line.strip_prefix(root)?.strip_prefix('/'))
         });
+
+        // The unit is the first part of the path that is no slice. The search stops at `user.slice`, because
+        // a user's own services do not belong to the machine's systemd.
         let mut parts = below?.split('/');
         let unit = parts.find(|part| *part == "user.slice" || !part.ends_with(".slice"))?;
         unit.ends_with(".service").then(|| Self::Service(unit.to_owned()))

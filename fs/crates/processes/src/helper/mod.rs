@@ -1,7 +1,13 @@
-//! The process that ends applications and replaces dead mounts for the daemon.
+//! The privileged process that sends signals and changes mounts for the daemon, and the daemon's end of the
+//! connection to it.
 //!
-//! The daemon's sandbox forbids signals to other users, and other mount namespaces. So systemd starts this process for
-//! each connection to `bramble-repair.socket`. A daemon without that socket starts it as its own child.
+//! The daemon's sandbox forbids signals to other users' processes, and entering other mount namespaces. So
+//! systemd starts this helper for each connection to `bramble-repair.socket`, with those rights and without a
+//! network (`scripts/systemd/bramble-repair@.service`). A daemon without that socket starts it as its own
+//! child.
+//!
+//! The daemon sends one `HelperRequest` at a time, as a line of JSON, and waits for a line with the answer.
+//! `replace.rs` and `restrict.rs` carry out the requests that change mounts.
 
 mod replace;
 mod restrict;
@@ -32,19 +38,29 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum HelperRequest {
+    /// Sends SIGKILL to these processes.
     End(Vec<ProcessKey>),
+    /// Sends SIGTERM.
     Terminate(ProcessKey),
+    /// Restricts or hides mounts in a sandbox.
     Restrict(Restriction),
+    /// Puts the new mount in the place of the dead ones in a mount table.
     Replace(Replacement),
 }
 
-/// The reason of a refusal.
-type HelperAnswer = Result<(), String>;
+/// The helper's reason for a refusal. It travels as plain text.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+struct RefusalReason(String);
+
+type HelperAnswer = Result<(), RefusalReason>;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HelperError {
+    /// The request cannot be carried out.
     #[error("{0}")]
     Refused(String),
+    /// The request has got no answer, and may succeed later.
     #[error("the helper for dead mounts does not answer: {0}")]
     Silent(#[from] io::Error),
 }
@@ -62,16 +78,17 @@ pub fn serve() -> io::Result<()> {
             HelperRequest::Restrict(restriction) => restriction.run(),
             HelperRequest::Replace(replacement) => replacement.run(),
         };
-        send(socket.get_ref(), &answer.map_err(|error| error.to_string()))?;
+        let answer: HelperAnswer = answer.map_err(|error| RefusalReason(error.to_string()));
+        send(socket.get_ref(), &answer)?;
     }
     Ok(())
 }
 
-/// Goes on after an error, and returns the first one.
+/// Signals each process that still lives. Goes on after an error, and returns the first one.
 fn signal_all(processes: &[ProcessKey], signal: Signal) -> Result<(), Errno> {
     let living = processes.iter().filter_map(|process| process.open());
     let errors = living.filter_map(|process| pidfd_send_signal(process, signal).err());
-    let errors = Vec::from_iter(errors.filter(|error| *error != Errno::SRCH));
+    let errors: Vec<Errno> = errors.filter(|error| *error != Errno::SRCH).collect();
     errors.first().map_or(Ok(()), |error| Err(*error))
 }
 
@@ -81,6 +98,7 @@ fn send(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()> {
     socket.write_all(&line)
 }
 
+/// Reads one message. `None` at the end of the connection.
 fn receive<T: DeserializeOwned>(socket: &mut BufReader<UnixStream>) -> io::Result<Option<T>> {
     let mut line = Vec::new();
     socket.take(MESSAGE_BYTES_MAX).read_until(b'\n', &mut line)?;
@@ -89,7 +107,8 @@ fn receive<T: DeserializeOwned>(socket: &mut BufReader<UnixStream>) -> io::Resul
         .transpose()?)
 }
 
-/// The daemon's end. The helper starts with the first request, and ends when this is dropped.
+/// The daemon's end of the connection. The helper starts with the first request, and ends when this is
+/// dropped.
 #[derive(Default)]
 pub(crate) struct Helper {
     socket: Option<BufReader<UnixStream>>,
@@ -101,18 +120,20 @@ impl Helper {
         std::path::Path::new(SOCKET).exists()
     }
 
-    /// Blocks.
+    /// Sends a request, and blocks until its answer comes.
     pub(crate) fn ask(&mut self, request: &HelperRequest) -> Result<(), HelperError> {
-        // After an error, the socket is closed, so no late answer can pass for that of the next request.
+        // The socket is put back only after an answer. An error closes it, so no late answer can pass for
+        // that of the next request.
         let mut socket = match self.socket.take() {
             Some(socket) => socket,
             None => self.connect()?,
         };
+
         send(socket.get_ref(), request)?;
         let answer: HelperAnswer =
             receive(&mut socket)?.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         self.socket = Some(socket);
-        answer.map_err(HelperError::Refused)
+        answer.map_err(|RefusalReason(reason)| HelperError::Refused(reason))
     }
 
     fn connect(&mut self) -> io::Result<BufReader<UnixStream>> {
@@ -123,12 +144,14 @@ impl Helper {
             self.child = Some(command.arg(COMMAND).stdin(OwnedFd::from(theirs)).spawn()?);
             io::Result::Ok(own)
         })?;
+
         socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
         socket.set_write_timeout(Some(ANSWER_TIMEOUT))?;
         Ok(BufReader::new(socket))
     }
 
-    /// The child ends when it finds its socket closed. A signal could end it between the two steps of a replacement.
+    /// Reaps the child in the background. It ends by itself when it finds its socket closed. A signal could
+    /// end it between the two steps of a replacement.
     fn end_child(&mut self) {
         if let Some(mut child) = self.child.take() {
             drop(std::thread::Builder::new().spawn(move || child.wait()));
