@@ -42,7 +42,34 @@ nav:
       - Changelog: CHANGELOG.md
   - Design:
       - Architecture and glossary: ARCHITECTURE.md
-      - Decisions: docs/design/README.md
+      - Decisions:
+          - Contents: docs/design/README.md
+          - The log and the journal: docs/design/journal.md
+          - The metadata engine: docs/design/metadata-engine.md
+          - Chunks: docs/design/chunks.md
+          - The cleaner: docs/design/cleaner.md
+          - Compression: docs/design/compression.md
+          - Space: docs/design/space.md
+          - Reads: docs/design/reads.md
+          - Leases and locks: docs/design/leases.md
+          - Write-behind: docs/design/write-behind.md
+          - What the kernel caches: docs/design/kernel-cache.md
+          - Watchers: docs/design/watchers.md
+          - Membership: docs/design/membership.md
+          - Devices: docs/design/devices.md
+          - Fail-slow nodes: docs/design/fail-slow.md
+          - The daemon: docs/design/daemon.md
+          - Dead mounts: docs/design/dead-mounts.md
+          - Volumes: docs/design/volumes.md
+          - Kubernetes: docs/design/kubernetes.md
+          - Backups: docs/design/backups.md
+          - Import: docs/design/import.md
+          - Findings, alerts and wear: docs/design/monitoring.md
+          - Tests: docs/design/tests.md
+          - The simulation: docs/design/simulation.md
+          - Measurements of single mechanisms: docs/design/measurements.md
+          - Raft library and patched crates: docs/design/dependencies.md
+          - What Bramble leaves out: docs/design/left-out.md
       - Promises and their tests: docs/design/promises.md
       - Formats: docs/FORMAT.md
       - Contributing: CONTRIBUTING.md
