@@ -1,4 +1,9 @@
-//! Gives a node the cluster's virtual address, and starts keepalived.
+//! Sets up keepalived on a new node, so that the node can take the cluster's virtual address.
+//!
+//! The virtual address is one IP address that keepalived keeps on a healthy node. All nodes need the same
+//! address, password and VRRP router id. So a new node takes them from the other nodes where it can.
+//! `crate::vip` writes the configuration. This module chooses its settings, and starts the service. `bramble
+//! bootstrap` and the first boot of a spare card call it once the daemon runs.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,6 +20,7 @@ use crate::vip::{self, SharedVip, VipArgs, VirtualAddress};
 
 const UNIT: &str = "keepalived.service";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to check whether a node has taken the address. After that, the setup goes on without an error.
 const HOLDER_CHECKS_MAX: u32 = 15;
 
 pub(super) struct AddressSetup<'a> {
@@ -22,12 +28,15 @@ pub(super) struct AddressSetup<'a> {
     pub(super) store: &'a Path,
     /// keepalived's configuration file.
     pub(super) output: &'a Path,
+    /// The network interface that the administrator has chosen.
     pub(super) interface: Option<String>,
+    /// Which Docker must answer for this node to have the address.
     pub(super) docker: DockerArgs,
 }
 
 impl AddressSetup<'_> {
-    /// If the cluster has this address already, its password and its router id apply.
+    /// Sets up the address that the administrator has given. If other nodes have that address already, this
+    /// node also takes their password and router id.
     pub(super) fn give(&self, address: VirtualAddress) -> CommandResult {
         match SharedVip::of_cluster(self.store) {
             Ok(Some(shared)) if shared.address == address => self.give_shared(&shared),
@@ -35,11 +44,14 @@ impl AddressSetup<'_> {
         }
     }
 
+    /// Sets up the address with settings that come from another node.
     pub(super) fn give_shared(&self, shared: &SharedVip) -> CommandResult {
         self.apply(None, |args| shared.configure(args))
     }
 
-    /// Uses this node's earlier settings, or else those of the others. The node works without, so a failure is a warning.
+    /// Sets up the address if the administrator has given none: with this node's earlier settings, or else
+    /// with those of the other nodes. The node also works without the address, so a failure is only a
+    /// warning.
     pub(super) fn inherit(&self, has_joined_swarm: bool) {
         let inherited = if MemoryDir::of(self.store).device_store().vip().exists() {
             self.apply(None, |args| vip::configure(&args))
@@ -57,11 +69,12 @@ impl AddressSetup<'_> {
         let Some(shared) = SharedVip::of_cluster(self.store)? else {
             return Ok(());
         };
-        let (ip, status) = (
-            shared.address.ip,
-            admin::detailed_status(self.store, admin::fresh_docker())?,
-        );
-        // The daemon may not know of the join yet.
+
+        let ip = shared.address.ip;
+        let status = admin::detailed_status(self.store, admin::fresh_docker())?;
+
+        // If this command has just joined the Swarm, the daemon's status may not show that yet, and does not
+        // count.
         if !has_joined_swarm
             && status
                 .own_member()
@@ -72,10 +85,13 @@ impl AddressSetup<'_> {
             ));
             return Ok(());
         }
+
         say(&format!("this node inherits the virtual address {ip}"));
         self.give_shared(&shared)
     }
 
+    /// Writes keepalived's configuration with `write`, which returns whether the file has changed. On a
+    /// machine with systemd, then enables and reloads keepalived.
     fn apply(
         &self,
         address: Option<VirtualAddress>,
@@ -98,6 +114,7 @@ impl AddressSetup<'_> {
             };
             say(&format!("{} is written{next}", self.output.display()));
         }
+
         if !self.machine.has_systemd() {
             return Ok(());
         }
@@ -106,10 +123,12 @@ impl AddressSetup<'_> {
         }
         self.machine.run("systemctl", &["enable", UNIT])?;
         self.machine.run("systemctl", &["reload-or-restart", UNIT])?;
+
         self.wait_for_holder()
     }
 
-    /// Until a node has the address, `status` says ACT. Scripts run it right after `bootstrap`.
+    /// Waits until some node has the address, or may have it for all that this node knows. Until then,
+    /// `bramble status` reports a problem, and scripts run it right after `bootstrap`.
     fn wait_for_holder(&self) -> CommandResult {
         for _ in 0..HOLDER_CHECKS_MAX {
             let nodes = admin::detailed_status(self.store, admin::fresh_docker())?

@@ -10,19 +10,22 @@ use raftstore::clock::SystemClock;
 use super::say;
 use crate::command::admin;
 
+/// Prints the hints that need no daemon, so they can come before the setup.
 pub(super) fn print_for_machine() {
     for note in MachineReader::of_this_machine().facts(&SystemClock).notes() {
         say(&format!("note: {note}"));
     }
 }
 
-/// Needs the daemon, which watches the voltage and knows the clocks of the other nodes.
+/// Prints the hints for a node that runs. They come from its daemon, which watches the voltage and knows the
+/// clocks of the other nodes. Also warns if updatedb would index the filesystem.
 pub(super) fn print_for_node(store: &Path, mount: &Path) {
     if let Ok(status) = admin::parsed_status(store) {
         for finding in status.machine_findings() {
             say(&format!("WARNING: {} {}", finding.text, finding.advice));
         }
     }
+
     if std::fs::read_to_string("/etc/updatedb.conf").is_ok_and(|settings| !is_pruned(&settings, mount)) {
         say(&format!(
             "note: updatedb (plocate or mlocate) reads all directories of the cluster every day. Add `{MOUNT_TYPE}` to \
@@ -37,6 +40,7 @@ fn is_pruned(settings: &str, mount: &Path) -> bool {
         .lines()
         .filter_map(|line| line.split_once('='))
         .any(|(name, value)| {
+            // A line has the form `NAME="word word"`.
             let mut words = value.split('"').nth(1).unwrap_or_default().split_whitespace();
             match name.trim() {
                 "PRUNEFS" => words.any(|kind| kind.eq_ignore_ascii_case(MOUNT_TYPE)),

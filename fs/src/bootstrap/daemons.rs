@@ -1,4 +1,9 @@
-//! Asks the daemons of all nodes about Docker Swarm, over mutual TLS with this node's certificate.
+//! Lets `bramble bootstrap` reach the Docker of the other machines, through their Bramble daemons.
+//!
+//! To join the Swarm, a machine must learn which Swarm the others are in, and get a join token. It may also
+//! have to remove the dead machine that it replaces. It cannot reach their Docker, but each daemon can reach
+//! its own. So this implementation of `SwarmPeers`, a trait of the crate `swarm`, calls the daemons over
+//! mutual TLS, with this node's certificate.
 
 use std::path::Path;
 use std::time::Duration;
@@ -40,12 +45,17 @@ impl<'a> Daemons<'a> {
 
 #[async_trait]
 impl SwarmPeers for Daemons<'_> {
+    /// Asks all daemons about their Docker. A node that does not answer gets a report with the reason.
     async fn reports(&self) -> Result<Vec<NodeSwarmReport>> {
         let members = self.members().await?;
-        let listens = members.iter().map(|member| &*member.listen).collect();
+        let addresses = members.iter().map(|member| &*member.listen).collect();
         let request = SwarmLookRequest { tokens: true };
-        let answers = self.peers.call_all(listens, SWARM_REPORT_TIMEOUT, request).await;
-        let views = members
+        let answers = self
+            .peers
+            .call_all(addresses, SWARM_REPORT_TIMEOUT, request)
+            .await;
+
+        let reports = members
             .into_iter()
             .zip(answers)
             .map(|(member, answer)| NodeSwarmReport {
@@ -62,13 +72,16 @@ impl SwarmPeers for Daemons<'_> {
                 }
                 .map_err(|error| error.to_string()),
             });
-        Ok(views.collect())
+        Ok(reports.collect())
     }
 
+    /// Asks the daemon of the node named `via` to remove a machine from the Swarm. `node_id` is Swarm's id of
+    /// that machine.
     async fn remove(&self, via: &str, node_id: &str) -> Result<()> {
         let members = self.members().await?;
         let member = members.iter().find(|member| member.name == via);
         let member = member.ok_or_else(|| anyhow!("{via} has left the cluster"))?;
+
         let request = SwarmRemoveRequest {
             node_id: node_id.to_owned(),
         };

@@ -1,4 +1,22 @@
-//! Prepares and mounts the disk for the store. It never erases data without a confirmation.
+//! Prepares and mounts the disk for the store, the directory in which a node keeps everything.
+//!
+//! The administrator names a device, and one wrong letter can name a disk with valuable data. So this module
+//! first finds out what the device holds (`DiskContents`), and then does only what is necessary:
+//!
+//! | the device holds | `prepare` |
+//! |---|---|
+//! | a store, or an empty filesystem | mounts it as it is |
+//! | zeros at its beginning, and is a partition | formats it with ext4 |
+//! | anything else, or is a blank whole disk | formats it after a confirmation |
+//!
+//! It then adds the mount to fstab, by the filesystem's UUID. `bramble bootstrap --disk`, `bramble move` and
+//! the first boot of a spare card call it. These rules hold:
+//!
+//! - No data is erased unless the administrator types the device's name, or repeats it in `--yes-erase`.
+//! - A mounted device is never erased.
+//! - `prepare` mounts only on an empty directory, so it hides no files.
+//! - `prepare` replaces a line of fstab only if that line mounts the same device, or if Bramble has written
+//!   it for a device that is gone.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +34,8 @@ const SUPPORTED_FILESYSTEMS: [&str; 4] = ["ext4", "xfs", "btrfs", "f2fs"];
 /// Mount options in fstab. With them, the machine also boots if the disk appears late or not at all.
 const FSTAB_OPTIONS: &str = "noatime,nofail,x-systemd.device-timeout=infinity";
 
-/// The copy of `bramble move` has this name until it is complete, so that nothing takes it for a store.
+/// `bramble move` gives its copy of the store this name until the copy is complete, so that nothing takes it
+/// for a store.
 pub(super) const UNFINISHED_NAME: &str = "store.moving";
 
 /// The disk to prepare, and where to mount it.
@@ -31,6 +50,7 @@ pub(super) struct DiskRequest<'a> {
     pub(super) fstab: &'a Path,
 }
 
+/// What a device holds, which decides whether it may be used or erased.
 #[derive(Debug, PartialEq, Eq)]
 enum DiskContents {
     /// The beginning of the device contains only zeros.
@@ -45,19 +65,24 @@ enum DiskContents {
     Data(String),
 }
 
+/// The output of `lsblk --json`.
 #[derive(Debug, Deserialize)]
 struct Lsblk {
     blockdevices: Vec<Device>,
 }
 
+/// A disk or a partition, as `lsblk` describes it.
 #[derive(Debug, Deserialize)]
 pub(super) struct Device {
     pub(super) path: String,
+    /// `part` for a partition.
     #[serde(rename = "type")]
     kind: String,
+    /// In bytes.
     pub(super) size: u64,
     #[serde(default)]
     mountpoints: Vec<Option<String>>,
+    /// The partitions of a disk.
     #[serde(default)]
     pub(super) children: Vec<Device>,
 }
@@ -70,19 +95,18 @@ impl Device {
     }
 }
 
-/// Mounts the requested device. It must have a store or an empty filesystem; otherwise this makes a new
+/// Mounts the requested device, now and at each boot. Formats it first, unless it has a store or an empty
 /// filesystem.
 pub(super) fn prepare(machine: &dyn Machine, request: &DiskRequest, say: &dyn Fn(&str)) -> CommandResult {
-    let (name, at) = (
-        request.device.display().to_string(),
-        request.at.display().to_string(),
-    );
+    let name = request.device.display().to_string();
+    let at = request.at.display().to_string();
     let device = find_device(machine, &name)?;
     let mounts = device.mounts();
     if mounts.contains(&at) {
         say(&format!("{name} is already mounted at {at}"));
         return Ok(());
     }
+
     check_unmounted(&device, request)?;
     if request.at.join("store/identity").exists() {
         bail!(
@@ -92,11 +116,13 @@ pub(super) fn prepare(machine: &dyn Machine, request: &DiskRequest, say: &dyn Fn
     }
     check_mount_point(request.at)?;
     let earlier = earlier_mount(machine, request, &device)?;
+
     let found = detect_contents(machine, &device)?;
     match found {
         DiskContents::Store => say(&format!("{name} holds a store, which is used as it is")),
         found => make_empty(machine, request, &device, &found, say)?,
     }
+
     mount(machine, request, earlier.as_deref(), say)
 }
 
@@ -118,12 +144,19 @@ pub(super) fn prepare_for_move(
     Ok(())
 }
 
+/// Fails if the device or one of its partitions is mounted.
 fn check_unmounted(device: &Device, request: &DiskRequest) -> CommandResult {
-    let (name, mounts) = (request.device.display(), device.mounts());
-    let advice = match mounts.iter().any(|point| request.at.starts_with(point)) {
-        _ if mounts.is_empty() => return Ok(()),
-        true => "It has the system or this node's store, so choose",
-        false => "Unmount it first, or choose",
+    let name = request.device.display();
+    let mounts = device.mounts();
+    if mounts.is_empty() {
+        return Ok(());
+    }
+
+    let is_mounted_above_store = mounts.iter().any(|point| request.at.starts_with(point));
+    let advice = if is_mounted_above_store {
+        "It has the system or this node's store, so choose"
+    } else {
+        "Unmount it first, or choose"
     };
     Err(anyhow!(
         "{name} is in use ({}): it was left alone. {advice} another disk with --disk",
@@ -131,6 +164,8 @@ fn check_unmounted(device: &Device, request: &DiskRequest) -> CommandResult {
     ))
 }
 
+/// Gives the device an empty filesystem. Asks first, unless the device has one already or is a blank
+/// partition.
 fn make_empty(
     machine: &dyn Machine,
     request: &DiskRequest,
@@ -150,13 +185,17 @@ fn make_empty(
     format(machine, &name, say)
 }
 
-/// Finds the one device that [`prepare`] mounts without erasing anything: it has a store or an empty filesystem.
+/// Finds the one unmounted device that [`prepare`] mounts without erasing anything: it has a store or an
+/// empty filesystem. A spare card uses this, because it has no administrator to ask. Fails if there is none,
+/// or several.
 pub(super) fn find_usable(machine: &dyn Machine) -> Result<PathBuf> {
-    let (mut usable, mut others) = (Vec::new(), String::new());
+    let mut usable = Vec::new();
+    let mut others = String::new();
     // blkid fails if it finds no device.
     let names = machine
         .run("blkid", &["--cache-file", "/dev/null", "-o", "device"])
         .unwrap_or_default();
+
     for name in names.lines() {
         let device = find_device(machine, name)?;
         if device.mounts().is_empty() {
@@ -167,6 +206,7 @@ pub(super) fn find_usable(machine: &dyn Machine) -> Result<PathBuf> {
             }
         }
     }
+
     match usable.as_slice() {
         [name] => Ok(name.into()),
         [] => Err(anyhow!(
@@ -179,12 +219,15 @@ pub(super) fn find_usable(machine: &dyn Machine) -> Result<PathBuf> {
     }
 }
 
-/// Returns fstab's line for the mount point, if the new mount may replace it: it mounts `device`, or an earlier call
-/// has written it for a device that does not exist any more. Fails if another device is mounted there.
+/// Returns fstab's line for the mount point, which the new mount will replace. Fails unless that line mounts
+/// `device`, or Bramble has written it for a device that does not exist any more.
 fn earlier_mount(machine: &dyn Machine, request: &DiskRequest, device: &Device) -> Result<Option<String>> {
     let Some(line) = fstab_line(request)? else {
         return Ok(None);
     };
+
+    // Field 0 of the line names the device, and field 3 has the options. `FSTAB_OPTIONS` identifies our own
+    // line.
     let field = |index| line.split_whitespace().nth(index).unwrap_or_default();
     let may_replace = match machine.run("findfs", &[field(0)]) {
         Ok(found) => found == device.path,
@@ -219,6 +262,7 @@ fn read_fstab(fstab: &Path) -> Result<String> {
     }
 }
 
+/// Asks `lsblk` about the device with the path `name`.
 pub(super) fn find_device(machine: &dyn Machine, name: &str) -> Result<Device> {
     let columns = "PATH,TYPE,SIZE,MOUNTPOINTS";
     // Without --tree, lsblk lists the partitions beside their disk.
@@ -226,6 +270,7 @@ pub(super) fn find_device(machine: &dyn Machine, name: &str) -> Result<Device> {
         "lsblk",
         &["--json", "--tree", "--bytes", "--output", columns, name],
     );
+
     let none =
         |why: Error| anyhow!("{name} is not a disk or partition of this machine ({why}): `lsblk` lists them");
     let listed: Lsblk = serde_json::from_str(&listed.map_err(none)?).map_err(|error| none(error.into()))?;
@@ -237,12 +282,14 @@ pub(super) fn find_device(machine: &dyn Machine, name: &str) -> Result<Device> {
 fn check_mount_point(at: &Path) -> CommandResult {
     std::fs::create_dir_all(at)
         .map_err(|error| anyhow!("cannot create the directory {}: {error}", at.display()))?;
+
     if let Some(kind) = mount_point::mounted(at)? {
         bail!(
             "another filesystem ({kind}) is mounted at {}: unmount it first",
             at.display()
         );
     }
+
     let mut entries = std::fs::read_dir(at).cannot("list", at)?;
     match entries.next() {
         None => Ok(()),
@@ -254,6 +301,8 @@ fn check_mount_point(at: &Path) -> CommandResult {
     }
 }
 
+/// Finds out what the device holds. Whatever is not recognised as blank, empty or Bramble's own counts as
+/// data.
 fn detect_contents(machine: &dyn Machine, device: &Device) -> Result<DiskContents> {
     if !device.children.is_empty() {
         let parts = device.children.iter().map(|part| part.path.clone());
@@ -262,6 +311,7 @@ fn detect_contents(machine: &dyn Machine, device: &Device) -> Result<DiskContent
             parts.collect::<Vec<_>>().join(", ")
         )));
     }
+
     // blkid fails if it recognizes nothing on the device.
     let probed = machine
         .run("blkid", &["-p", "-o", "export", &device.path])
@@ -272,6 +322,7 @@ fn detect_contents(machine: &dyn Machine, device: &Device) -> Result<DiskContent
             .find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
         line.map(str::to_owned)
     };
+
     if let Some(kind) = value("TYPE") {
         let label = value("LABEL").map_or_else(String::new, |label| format!(", labelled {label}"));
         if !SUPPORTED_FILESYSTEMS.contains(&kind.as_str()) {
@@ -288,7 +339,8 @@ fn detect_contents(machine: &dyn Machine, device: &Device) -> Result<DiskContent
     Ok(DiskContents::Data("data of an unknown kind".into()))
 }
 
-/// Mounts a filesystem read-only for a moment to see what is in it.
+/// Mounts a filesystem read-only for a moment to see what is in it. `what` describes it for the
+/// administrator.
 fn inspect_filesystem(machine: &dyn Machine, device: &str, what: &str) -> Result<DiskContents> {
     let dir = tempfile::tempdir().cannot("create a directory in", std::env::temp_dir())?;
     let at = dir.path().display().to_string();
@@ -298,10 +350,12 @@ fn inspect_filesystem(machine: &dyn Machine, device: &str, what: &str) -> Result
     {
         return Ok(DiskContents::Data(format!("{what} that cannot be mounted")));
     }
+
     let listed = list(dir.path());
     let unmounted = machine.run("umount", &[&at]);
     let names = listed.map_err(|error| anyhow!("cannot read {device}: {error}"))?;
     unmounted?;
+
     Ok(match names.as_slice() {
         [] => DiskContents::Empty,
         [name] if name == UNFINISHED_NAME => DiskContents::UnfinishedCopy,
@@ -328,6 +382,7 @@ fn list(dir: &Path) -> std::io::Result<Vec<String>> {
     Ok(names)
 }
 
+/// Lists a few of the names for a message.
 fn first_names(names: &[String]) -> String {
     const SHOWN: usize = 5;
     let mut text = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
@@ -337,7 +392,7 @@ fn first_names(names: &[String]) -> String {
     text
 }
 
-/// Asks the administrator before a device is erased.
+/// Succeeds only if the administrator allows erasing the device, with `--yes-erase` or by typing its name.
 fn confirm(
     machine: &dyn Machine,
     request: &DiskRequest,
@@ -350,6 +405,7 @@ fn confirm(
             "{name} is in use, perhaps by a container or a daemon that has its files open: it was left alone"
         );
     }
+
     if let Some(erase) = request.erase {
         if erase == request.device {
             return Ok(());
@@ -359,6 +415,9 @@ fn confirm(
             erase.display()
         );
     }
+
+    // If a partition holds a store, the administrator has probably meant that partition. So do not offer to
+    // erase the whole disk.
     for part in &device.children {
         if detect_contents(machine, part)? == DiskContents::Store {
             bail!(
@@ -367,6 +426,7 @@ fn confirm(
             );
         }
     }
+
     let holds = match found {
         DiskContents::Store => format!("{name} holds a store that this node does not use"),
         DiskContents::UnfinishedCopy => format!("{name} holds an unfinished copy of a store"),
@@ -386,6 +446,7 @@ fn confirm(
     }
 }
 
+/// Erases the device. The package's udev rule recognises the store's disk by the label `bramble`.
 fn format(machine: &dyn Machine, name: &str, say: &dyn Fn(&str)) -> CommandResult {
     say(&format!("making a filesystem (ext4) on {name}"));
     machine.run("wipefs", &["--all", "--quiet", name])?;
@@ -394,6 +455,7 @@ fn format(machine: &dyn Machine, name: &str, say: &dyn Fn(&str)) -> CommandResul
         .map(drop)
 }
 
+/// Mounts the device now, and adds it to fstab in place of the line `earlier`.
 fn mount(
     machine: &dyn Machine,
     request: &DiskRequest,
@@ -407,11 +469,10 @@ fn mount(
     mount_now(machine, request, say)
 }
 
+/// Mounts the device. The caller has added it to fstab.
 pub(super) fn mount_now(machine: &dyn Machine, request: &DiskRequest, say: &dyn Fn(&str)) -> CommandResult {
-    let (name, at) = (
-        request.device.display().to_string(),
-        request.at.display().to_string(),
-    );
+    let name = request.device.display().to_string();
+    let at = request.at.display().to_string();
     machine.run("mount", &["-o", "noatime", &name, &at])?;
     say(&format!("{name} is mounted at {at}, now and at each boot"));
     Ok(())
@@ -425,28 +486,30 @@ pub(super) fn write_fstab(
 ) -> CommandResult {
     let name = request.device.display().to_string();
     let value = |tag: &str| machine.run("blkid", &["-p", "-s", tag, "-o", "value", &name]);
-    let (uuid, kind) = (value("UUID")?, value("TYPE")?);
-    let (fstab, at) = (request.fstab, request.at.display());
+    let uuid = value("UUID")?;
+    let kind = value("TYPE")?;
+    let fstab = request.fstab;
+    let at = request.at.display();
     let device = format!("UUID={uuid}");
     if earlier.is_some_and(|line| line.split_whitespace().next() == Some(&device)) {
         return Ok(());
     }
+
     let line = format!("{device}  {at}  {kind}  {FSTAB_OPTIONS}  0  2");
     replace_fstab_line(fstab, earlier, &line)
 }
 
-/// Makes `line` name the mounted filesystem by its UUID. A label or a device's name can lead to another disk after a boot.
-/// Returns the new line.
+/// Rewrites fstab's `line` so that it names the mounted filesystem by its UUID, and returns the new line. A
+/// label or a device's name can lead to another disk after a boot.
 pub(super) fn pin_fstab_line(machine: &dyn Machine, request: &DiskRequest, line: &str) -> Result<String> {
     let mut fields = line.split_whitespace();
-    let (named, options) = (
-        fields.next().unwrap_or_default(),
-        fields.nth(2).unwrap_or_default(),
-    );
-    // A bind mount names a directory.
+    let named = fields.next().unwrap_or_default();
+    let options = fields.nth(2).unwrap_or_default();
+    // A bind mount names a directory, which has no UUID.
     if named.starts_with("UUID=") || options.split(',').any(|option| option.ends_with("bind")) {
         return Ok(line.into());
     }
+
     let at = request.at.display().to_string();
     let device = machine.run(
         "findmnt",
@@ -460,11 +523,13 @@ pub(super) fn pin_fstab_line(machine: &dyn Machine, request: &DiskRequest, line:
         ],
     )?;
     let uuid = machine.run("blkid", &["-p", "-s", "UUID", "-o", "value", &device])?;
+
     let pinned = line.replacen(named, &format!("UUID={uuid}"), 1);
     replace_fstab_line(request.fstab, Some(line), &pinned)?;
     Ok(pinned)
 }
 
+/// Removes the line `earlier` and appends `line`, in one atomic and durable step.
 fn replace_fstab_line(fstab: &Path, earlier: Option<&str>, line: &str) -> CommandResult {
     let old = read_fstab(fstab)?;
     let kept = old.lines().filter(|old| Some(*old) != earlier);

@@ -9,11 +9,12 @@ use bramble_base::mount::mount_point;
 use crate::command::CommandResult;
 use crate::vip;
 
-/// The drop-ins of Docker's service.
+/// The directory of the files that add settings to Docker's systemd unit ("drop-ins").
 pub(super) const DOCKER_DROP_INS: &str = "/etc/systemd/system/docker.service.d";
 
-/// Fails if another filesystem is mounted at `mount`, if Docker needs GlusterFS, or if another tool has written
-/// the file `keepalived`.
+/// Fails if another filesystem is mounted at `mount`, if a drop-in in the directory `docker` makes Docker
+/// depend on GlusterFS, or if Bramble has not written the configuration file `keepalived`. The caller passes
+/// that file only if it is going to write it.
 pub(super) fn check(mount: &Path, docker: &Path, keepalived: Option<&Path>) -> CommandResult {
     if let Some(kind) = mount_point::mounted(mount)?
         && kind != mount_point::MOUNT_TYPE
@@ -24,12 +25,14 @@ pub(super) fn check(mount: &Path, docker: &Path, keepalived: Option<&Path>) -> C
             mount.display()
         );
     }
+
     if let Some(file) = needs_gluster(docker) {
         bail!(
             "{0} makes Docker depend on GlusterFS: remove it, and run `systemctl daemon-reload`. Nothing was changed",
             file.display()
         );
     }
+
     match keepalived {
         Some(file) if vip::is_hand_written(file)? => Err(anyhow!(
             "{0} was not written by `bramble vip`: move it away, or omit --vip. Nothing was changed",
@@ -39,7 +42,7 @@ pub(super) fn check(mount: &Path, docker: &Path, keepalived: Option<&Path>) -> C
     }
 }
 
-/// The drop-in that names GlusterFS in a setting.
+/// Returns a drop-in that names GlusterFS outside of a comment.
 fn needs_gluster(drop_ins: &Path) -> Option<PathBuf> {
     let names_gluster = |path: &PathBuf| {
         let text = std::fs::read_to_string(path).unwrap_or_default();
@@ -48,6 +51,7 @@ fn needs_gluster(drop_ins: &Path) -> Option<PathBuf> {
             .filter(|line| !line.trim_start().starts_with(['#', ';']));
         settings.any(|line| line.contains("gluster"))
     };
+
     let entries = std::fs::read_dir(drop_ins).ok()?;
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     paths

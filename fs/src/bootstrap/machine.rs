@@ -1,4 +1,7 @@
-//! Access to the machine that is set up. Tests replace it.
+//! What the setup of a node needs from its machine: other binaries, block devices, the terminal and systemd.
+//!
+//! The steps format disks and start services. They do that through the trait `Machine`, so that tests can
+//! give them a fake one.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -23,6 +26,7 @@ pub(super) trait Machine {
     fn has_systemd(&self) -> bool;
 }
 
+/// The real machine.
 pub(super) struct ThisMachine;
 
 /// How much of a device to check for data. Filesystems, partition tables and volume managers all write their
@@ -33,6 +37,7 @@ impl Machine for ThisMachine {
     fn run(&self, binary: &str, args: &[&str]) -> Result<String> {
         let output = Command::new(binary).args(args).stdin(Stdio::null()).output();
         let output = output.map_err(|error| anyhow!("cannot run {binary}: {error}"))?;
+
         let output_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         if output.status.success() {
             Ok(output_text(&output.stdout))
@@ -46,6 +51,7 @@ impl Machine for ThisMachine {
         #[expect(clippy::disallowed_methods, reason = "a disk that is none of a store's yet")]
         let file = std::fs::File::open(device);
         let cannot = |error: std::io::Error| anyhow!("cannot read {}: {error}", device.display());
+
         let mut start = Vec::new();
         let limit = u64::try_from(START_BYTES).unwrap_or(u64::MAX);
         file.and_then(|file| file.take(limit).read_to_end(&mut start))
@@ -54,6 +60,8 @@ impl Machine for ThisMachine {
     }
 
     fn is_busy(&self, device: &Path) -> bool {
+        // Linux refuses to open a block device with `O_EXCL` while that device is mounted or otherwise
+        // claimed.
         rustix::fs::open(device, OFlags::EXCL | OFlags::CLOEXEC, Mode::empty())
             .is_err_and(|error| error == Errno::BUSY)
     }

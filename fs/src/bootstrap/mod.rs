@@ -1,5 +1,25 @@
-//! `bramble bootstrap`: sets a machine up as a node, in one command. Each step first checks whether it is
-//! already done, so the command can be repeated.
+//! `bramble bootstrap`: turns a machine into a node of the cluster, in one command.
+//!
+//! A new node needs a disk, a store (the directory in which it keeps everything), a running daemon, and often
+//! Docker Swarm and keepalived. Any of these steps can fail or be interrupted. The command keeps no record of
+//! its progress. Instead, each step first checks whether it is done already, so the administrator simply
+//! repeats the command.
+//!
+//! `Bootstrap::run` takes the steps in this order:
+//!
+//! 1. Check the arguments, and look for leftovers of an earlier setup (`earlier_setup`).
+//! 2. With `--disk`, format the disk if necessary, and mount it (`disk`).
+//! 3. Create the store: for a new cluster, or by joining the cluster of `--peer` (`join`).
+//! 4. Start the daemon, and wait until the node is healthy (`service`).
+//! 5. Join the cluster's Docker Swarm (`register`, `daemons`), and configure keepalived for the virtual
+//!    address, which moves to a healthy node (`address`).
+//! 6. Wait until the cluster has copied data and assigned votes (`settle`), and print hints (`advice`).
+//!
+//! A repeated command never replaces an existing store. If the options name another node or another cluster
+//! than the store does, the command fails.
+//!
+//! Two other commands reuse these steps: `card` replaces a dead node without an administrator, and
+//! `store_move` moves a store to another disk. Tests replace the machine through the trait in `machine`.
 
 mod address;
 mod advice;
@@ -59,7 +79,7 @@ use crate::vip::check::DockerArgs;
 
 const FSTAB: &str = "/etc/fstab";
 /// How long the token for the next machine is valid.
-const TOKEN_VALID: Duration = Duration::from_secs(24 * 3600);
+const TOKEN_VALID: Duration = Duration::from_hours(24);
 
 #[derive(Debug, Args)]
 pub(crate) struct BootstrapArgs {
@@ -128,11 +148,13 @@ pub(crate) fn bootstrap(args: &BootstrapArgs) -> CommandResult {
     .run()
 }
 
+/// One run of the command.
 struct Bootstrap<'a> {
     args: &'a BootstrapArgs,
     machine: &'a dyn Machine,
 }
 
+/// Prints a line for the administrator.
 fn say(what: &str) {
     println!("{what}");
 }
@@ -144,10 +166,12 @@ impl Bootstrap<'_> {
         let token = args.peer.as_ref().map(|_| args.token.read()).transpose()?;
         self.check_name()?;
         MoveGate::check(&MemoryDir::of(&args.store))?;
-        // These come first, because they can explain why a later step fails or waits.
+
+        // The hints about the machine come first, because they can explain why a later step fails or waits.
         advice::print_for_machine();
         let keepalived = args.vip.map(|_| &*args.keepalived_config);
         earlier_setup::check(&args.mount, Path::new(earlier_setup::DOCKER_DROP_INS), keepalived)?;
+
         let store = std::path::absolute(&*args.store).cannot("resolve", &*args.store)?;
         let parent = store
             .parent()
@@ -172,9 +196,10 @@ impl Bootstrap<'_> {
                 store.display()
             ));
         }
+
         let is_new = !Layout::new(Arc::new(RealDisk), &store).identity().exists();
         if is_new {
-            self.make(&store, token.as_ref())?;
+            self.create_store(&store, token.as_ref())?;
         } else {
             self.check_store(&store, token.as_ref())?;
         }
@@ -186,6 +211,7 @@ impl Bootstrap<'_> {
             };
             say(&format!("the store is on {device}{advice}"));
         }
+
         service::start(self.machine, args.start, &store, &args.docker_plugin, &say)?;
         if is_new {
             service::wait_for_store(&store);
@@ -199,9 +225,12 @@ impl Bootstrap<'_> {
         if let Ok(status) = admin::parsed_status(&store) {
             say(&format!("status page: {}", status.web.line()));
             if !is_new {
-                self.check_data(&store, &status)?;
+                self.check_data_option(&store, &status)?;
             }
         }
+
+        // An address from `--vip` applies in any case. An inherited one comes after the Swarm, because a
+        // machine outside of the cluster's Swarm must not take it.
         if let Some(address) = args.vip {
             self.address_setup(&store).give(address)?;
         }
@@ -209,11 +238,13 @@ impl Bootstrap<'_> {
         if args.vip.is_none() && !args.no_vip {
             self.address_setup(&store).inherit(has_joined_swarm);
         }
+
         let silent = settle::wait(&store, &say)?;
         advice::print_for_node(&store, &config.mount);
         if is_new && args.peer.is_none() {
             describe_schedule(&store)?;
         }
+
         if silent.is_empty() {
             say(match admin::parsed_status(&store)?.cluster.nodes.len() {
                 1 => "done: this node is ready. Add two more, so that one may fail",
@@ -234,6 +265,8 @@ impl Bootstrap<'_> {
 
     /// Refuses an invalid name before the disk is changed.
     fn check_name(&self) -> CommandResult {
+        // Only a whole configuration can be validated. The real address is not known yet, so one that is
+        // reserved for documentation takes its place.
         let config = Config {
             name: self.args.name.clone().unwrap_or_else(host_name),
             listen: SocketAddr::from(([192, 0, 2, 1], DEFAULT_PORT)).into(),
@@ -248,7 +281,7 @@ impl Bootstrap<'_> {
     }
 
     /// Creates the store, for the first node of a new cluster or for one that joins.
-    fn make(&self, store: &Path, token: Option<&JoinToken>) -> CommandResult {
+    fn create_store(&self, store: &Path, token: Option<&JoinToken>) -> CommandResult {
         let args = self.args;
         let listen = match (&args.listen, &args.peer) {
             (Some(listen), _) => listen.clone(),
@@ -263,6 +296,7 @@ impl Bootstrap<'_> {
                 );
             }
         };
+
         let config = new_config(store, listen, &args.mount, args.name.clone())?;
         match (&args.peer, token) {
             (Some(peer), Some(token)) => {
@@ -273,7 +307,8 @@ impl Bootstrap<'_> {
                  and --token"
             )),
             _ => {
-                // This token is never printed, so it need not stay valid.
+                // `init` makes a first join token. This command never prints that one, so it may expire at
+                // once.
                 create::init(Arc::new(RealDisk), store, &config, Duration::ZERO)?;
                 say(&format!("{} is the first node of a new cluster", config.name));
                 Ok(())
@@ -281,10 +316,12 @@ impl Bootstrap<'_> {
         }
     }
 
-    /// Checks that an existing store belongs to the node and the cluster that the options name.
+    /// Checks that an existing store belongs to the node and the cluster that the options name. Only a new
+    /// address can be accepted, and only if the administrator confirms it.
     fn check_store(&self, store: &Path, token: Option<&JoinToken>) -> CommandResult {
         let layout = Layout::new(Arc::new(RealDisk), store);
-        let (identity, config) = (Identity::load(&layout)?, config(store)?);
+        let identity = Identity::load(&layout)?;
+        let config = config(store)?;
         let args = self.args;
         let differs = |what: &str, has: String, asked: String| {
             anyhow!(
@@ -295,9 +332,11 @@ impl Bootstrap<'_> {
                 config.name
             )
         };
+
         if let Some(name) = args.name.as_ref().filter(|name| **name != config.name) {
             return Err(differs("name", config.name.clone(), name.clone()));
         }
+
         if let Some(listen) = args.listen.as_ref().filter(|listen| **listen != config.listen) {
             let question = format!(
                 "The address of {} is {}. Change it to {listen}? (yes/no)",
@@ -316,6 +355,7 @@ impl Bootstrap<'_> {
                 config.name
             ));
         }
+
         if let Some(token) = token {
             let own = Credentials::load(&layout)?.authority.fingerprint();
             ensure!(
@@ -335,10 +375,13 @@ impl Bootstrap<'_> {
         Ok(())
     }
 
-    /// An old command line must not undo a later `node set`, which would move or drop copies.
-    fn check_data(&self, store: &Path, status: &Status) -> CommandResult {
+    /// Fails if `--data` contradicts whether this node keeps file data now. The administrator may have
+    /// changed that with `bramble node set`. Repeating the old command line must not undo it, which would
+    /// move or drop copies.
+    fn check_data_option(&self, store: &Path, status: &Status) -> CommandResult {
         let own = status.own_member();
-        let (name, store) = (&status.node.name, store_option(store));
+        let name = &status.node.name;
+        let store = store_option(store);
         let (has, command) = match (own.map(|own| !own.without_data), self.args.data.keeps_data()) {
             (Some(true), Some(false)) => ("all", format!("`bramble node set {name} --data none{store}`")),
             (Some(false), Some(true)) => ("none", format!("`bramble node set {name} --data all{store}`")),
@@ -385,6 +428,7 @@ impl Bootstrap<'_> {
     }
 }
 
+/// Tells the administrator of a new cluster which snapshots it takes by default.
 fn describe_schedule(store: &Path) -> CommandResult {
     let list: VolumeList = admin::ask_volumes(store, Action::List(Default::default()))?;
     if let Some(schedule) = list.default_snapshot_schedule {
@@ -396,11 +440,13 @@ fn describe_schedule(store: &Path) -> CommandResult {
     Ok(())
 }
 
-/// Returns false on a machine without Docker.
+/// Brings this machine's Docker into the cluster's Swarm. Returns false if there is no Docker to do that
+/// with.
 fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> Result<bool> {
     let Some(docker) = plugin.docker() else {
         return Ok(false);
     };
+
     let runtime = Runtime::new()?;
     if runtime.block_on(docker.own()) == Err(DockerError::Absent) {
         say(
@@ -409,6 +455,8 @@ fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> Result<bo
         );
         return Ok(false);
     }
+
+    // A machine's role in the Swarm follows from whether its node votes in Raft, so the votes must be final.
     settle::wait_for_votes(store)?;
     let enroll = Enroll {
         name: &config.name,
@@ -425,6 +473,7 @@ fn join_swarm(store: &Path, config: &Config, plugin: &PluginSocket) -> Result<bo
     let enrolled = runtime
         .block_on(enroll.run())
         .explain("this machine is not in the Swarm yet")?;
+
     let role = if enrolled.is_manager { "manager" } else { "worker" };
     say(&format!(
         "Swarm: this machine is a {role} of {}; {} machines, {} of them managers",
@@ -447,7 +496,7 @@ fn new_config(store: &Path, listen: NodeAddress, mount: &Path, name: Option<Stri
 }
 
 fn create_mount_point(mount: &Path) -> CommandResult {
-    // A dead mount answers no call, so it would not count as a directory.
+    // A mount whose daemon has died fails each call, so `create_dir_all` would not see a directory there.
     if mount_point::mounted(mount)?.is_none() {
         std::fs::create_dir_all(mount)
             .map_err(|error| anyhow!("cannot create the mount point {}: {error}", mount.display()))?;

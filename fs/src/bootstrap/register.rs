@@ -1,5 +1,12 @@
-//! Records in the filesystem which Swarm is the cluster's. All machines see the same record, and Raft decides
-//! which machine writes it first.
+//! Records which Docker Swarm belongs to the cluster, in a file of the replicated filesystem.
+//!
+//! Several machines can run `bramble bootstrap` at the same time, and must not each found a Swarm of their
+//! own. The crate `swarm` does the joining, and uses this implementation of its `SwarmRegister` to agree with
+//! the other machines. Two files in the filesystem's directory `.bramble` serve that purpose:
+//!
+//! - A lock file lets one machine at a time found or join the Swarm.
+//! - The record has the Swarm's id. A machine writes a draft, and renames it without replacing. So the first
+//!   record wins, even if a machine has lost the lock without noticing, and nobody reads half a record.
 
 use std::fs::{File, TryLockError};
 use std::io::{Read as _, Seek as _, Write as _};
@@ -20,11 +27,12 @@ use crate::command::{Explain as _, tree};
 const LOCK_NAME: &str = "swarm.lock";
 /// Between two attempts to lock.
 const LOCK_INTERVAL: Duration = Duration::from_millis(500);
-/// Together, the attempts take longer than a machine needs to join the Swarm.
+/// Together, the attempts take ten minutes, which is longer than a machine needs to join the Swarm.
 const LOCK_ATTEMPTS_MAX: u32 = 1200;
 /// Limit for reading the record, bytes.
 const RECORD_BYTES_MAX: u64 = 4096;
 
+/// The register in the mounted filesystem ("the tree").
 pub(super) struct TreeRegister<'a> {
     /// Where the filesystem is mounted.
     pub(super) mount: PathBuf,
@@ -34,6 +42,7 @@ pub(super) struct TreeRegister<'a> {
     pub(super) say: &'a (dyn Fn(&str) + Sync),
 }
 
+/// The contents of the record, as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 struct SwarmRecord {
     /// Swarm's own id.
@@ -47,10 +56,13 @@ struct SwarmLock(#[expect(dead_code, reason = "holds the lock")] File);
 impl EnrollLock for SwarmLock {}
 
 impl TreeRegister<'_> {
+    /// The record's path relative to the mount point, for messages.
     fn path(&self) -> String {
         Path::new(tree::DIR).join(RECORD_NAME).display().to_string()
     }
 
+    /// Opens a file in `.bramble`. Fails with `ENOTCONN` if the filesystem cannot be opened, so that `ENOENT`
+    /// always means a missing file.
     fn open(&self, name: &str, flags: OFlags) -> Result<File, Errno> {
         let root = tree::open(&self.mount).map_err(|_| Errno::NOTCONN)?;
         let path = format!("{}/{name}", tree::DIR);
@@ -68,6 +80,7 @@ impl TreeRegister<'_> {
         let mut file = self
             .open(&draft, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC)
             .cannot("create", self.mount.join(tree::DIR).join(&draft))?;
+
         let line = serde_json::to_string(&record)?;
         writeln!(file, "{line}")
             .and_then(|()| file.sync_all())
@@ -83,11 +96,13 @@ impl SwarmRegister for TreeRegister<'_> {
         let mut file = self
             .open(LOCK_NAME, OFlags::RDWR | OFlags::CREATE)
             .explain(&failed)?;
+
         let mut has_said = false;
         for _ in 0..LOCK_ATTEMPTS_MAX {
             match file.try_lock() {
                 Ok(()) => {
-                    // A machine that waits for the lock prints this name. Errors do no harm.
+                    // Leave this node's name in the file, so that a waiting machine can print it. An error
+                    // only costs that message.
                     let _ = file
                         .rewind()
                         .and_then(|()| file.set_len(0))
@@ -105,6 +120,7 @@ impl SwarmRegister for TreeRegister<'_> {
             }
             tokio::time::sleep(LOCK_INTERVAL).await;
         }
+
         Err(anyhow!(
             "another machine has been trying to join the Swarm for ten minutes: check `bramble bootstrap` \
              there, then repeat this command"
@@ -117,6 +133,7 @@ impl SwarmRegister for TreeRegister<'_> {
             Err(Errno::NOENT) => return Ok(None),
             Err(error) => bail!("cannot read {} in the filesystem: {error}", self.path()),
         };
+
         let mut bytes = Vec::new();
         let read = file.take(RECORD_BYTES_MAX).read_to_end(&mut bytes);
         let damaged = |why: String| {
@@ -127,6 +144,7 @@ impl SwarmRegister for TreeRegister<'_> {
             )
         };
         read.map_err(|error| damaged(error.to_string()))?;
+
         let record: SwarmRecord =
             serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
         if record.swarm_id.is_empty() {
@@ -139,6 +157,7 @@ impl SwarmRegister for TreeRegister<'_> {
         let failed = format!("cannot write {} in the filesystem", self.path());
         let draft = self.draft(swarm_id).explain(&failed)?;
         let root = tree::open(&self.mount).explain(&failed)?;
+
         let path = |name: &str| format!("{}/{name}", tree::DIR);
         // This machine may have lost the lock meanwhile. `NOREPLACE` still lets only one machine succeed.
         let placed = rustix::fs::renameat_with(
@@ -154,6 +173,7 @@ impl SwarmRegister for TreeRegister<'_> {
                 Ok(swarm_id.to_owned())
             }
             Err(Errno::EXIST) => {
+                // Another machine was first. The caller gets that machine's Swarm.
                 let _ = rustix::fs::unlinkat(&root, path(&draft), rustix::fs::AtFlags::empty());
                 let recorded = self.recorded()?;
                 recorded.ok_or_else(|| anyhow!("{failed}: it has just been removed"))

@@ -1,4 +1,8 @@
-//! Starts the daemon, and waits until the node is healthy.
+//! Starts the daemon of a store, and waits until its node is healthy.
+//!
+//! The daemon normally runs as a systemd unit. On a machine without systemd, it is started once in the
+//! background. `bramble bootstrap`, `bramble move` and the first boot of a spare card use this module.
+//! Starting and waiting are separate steps, so that the wait can print why the node is not healthy yet.
 
 use std::path::Path;
 use std::time::Duration;
@@ -48,6 +52,7 @@ pub(super) fn start(
         StartMode::Auto => StartMode::Background,
         how => how,
     };
+
     match how {
         StartMode::Auto | StartMode::Systemd => with_systemd(machine, store, say),
         StartMode::Background if is_running(store) => {
@@ -70,6 +75,7 @@ fn with_systemd(machine: &dyn Machine, store: &Path, say: &dyn Fn(&str)) -> Comm
              another disk with --disk), or add --start other and start the daemon yourself",
         store.display()
     );
+
     let is = |what: &str| machine.run("systemctl", &["--quiet", what, UNIT]).is_ok();
     if machine.run("systemctl", &["cat", UNIT]).is_err() {
         bail!("{UNIT} is missing: install Bramble's package first");
@@ -78,13 +84,17 @@ fn with_systemd(machine: &dyn Machine, store: &Path, say: &dyn Fn(&str)) -> Comm
         say(&format!("{UNIT} is already enabled and running"));
         return Ok(());
     }
+
     machine.run("systemctl", &["enable", UNIT])?;
-    // The unit becomes ready only with a quorum. `wait_healthy` follows, and says what it waits for.
+    // A blocking start would wait silently until the cluster has a quorum. The caller runs `wait_healthy`
+    // next, which says what it waits for.
     machine.run("systemctl", &["start", "--no-block", UNIT])?;
     say(&format!("{UNIT} is enabled and started"));
     Ok(())
 }
 
+/// Starts the daemon in a session of its own, so that it outlives this command. Its log lies beside the
+/// store.
 fn in_the_background(
     machine: &dyn Machine,
     store: &Path,
@@ -98,6 +108,8 @@ fn in_the_background(
         PluginSocket::Off => "off".to_owned(),
         PluginSocket::At(path) => path.display().to_string(),
     };
+
+    // The shell only redirects the streams. It gets the paths as arguments, so they need no quoting.
     let script = r#"exec "$1" run --store "$2" --docker-plugin "$3" >>"$4" 2>&1 </dev/null"#;
     let [binary, store, at] = [&binary, store, &log].map(|path: &Path| path.display().to_string());
     let args = [
@@ -108,8 +120,9 @@ fn in_the_background(
     Ok(())
 }
 
-/// If the store replaces one whose device has failed, waits until the daemon, which has worked without a device, ends
-/// to use it.
+/// Waits for a limited time until no temporary node runs. After a device has failed, the daemon continues the
+/// mount as such a node, with a store in memory. When it finds the new store that the caller has created, it
+/// ends in order to use that store.
 pub(super) fn wait_for_store(store: &Path) {
     let memory = MemoryDir::of(store);
     for _ in 0..ABSENT_CHECKS_MAX {
@@ -120,26 +133,32 @@ pub(super) fn wait_for_store(store: &Path) {
     }
 }
 
+/// Polls the daemon until the node is healthy, and prints each new reason why it is not. Fails early if the
+/// cluster has removed the node, or if a daemon that the caller has started stays absent.
 pub(super) fn wait_healthy(store: &Path, how: StartMode, say: &dyn Fn(&str)) -> CommandResult {
     let runtime = Runtime::new()?;
-    let (mut last_reason, mut absent) = (String::new(), 0);
+    let mut last_reason = String::new();
+    let mut absent_checks = 0;
     for _ in 0..CHECKS_MAX {
         let error = match runtime.block_on(admin::check_health(store)) {
             Ok(_) => return Ok(()),
             Err(error @ DaemonError::Removed(_)) => return Err(error.into()),
             Err(error) => error,
         };
+
         let log = "the reason is in `journalctl -u bramble`, or in bramble.log next to the store";
-        absent = match error {
-            DaemonError::NotRunning { .. } => absent + 1,
+        absent_checks = match error {
+            DaemonError::NotRunning { .. } => absent_checks + 1,
             _ => 0,
         };
-        if absent > ABSENT_CHECKS_MAX && how != StartMode::Other {
+        if absent_checks > ABSENT_CHECKS_MAX && how != StartMode::Other {
             let why = MemoryDir::of(store).last_error().unwrap_or_else(|| log.into());
             bail!("the daemon does not run: {why}");
         }
-        // The message would tell the user to start a daemon that this command has just started.
-        let is_starting = absent > 0 && how != StartMode::Other;
+
+        // The error for an absent daemon advises starting it, which this command has just done. So do not
+        // print that one.
+        let is_starting = absent_checks > 0 && how != StartMode::Other;
         let why = error.to_string();
         if why != last_reason && !is_starting {
             say(&format!("waiting: {why}"));
@@ -147,6 +166,7 @@ pub(super) fn wait_healthy(store: &Path, how: StartMode, say: &dyn Fn(&str)) -> 
         }
         std::thread::sleep(CHECK_INTERVAL);
     }
+
     Err(anyhow!(
         "the node is not healthy after {} s: {last_reason}. The daemon continues to try; repeat this command \
          later",

@@ -1,4 +1,12 @@
-//! Waits until the cluster has nothing left to do, and prints the progress.
+//! Waits until the cluster has absorbed a new node, and prints the progress.
+//!
+//! A node is healthy long before the cluster is as safe as it will be: the node still has to receive its
+//! chunks (pieces of file data), and the leader may have to change who votes. `bramble bootstrap` should
+//! report success only after that. So `wait` polls the local daemon's status each second, and
+//! `cluster_progress` reduces each status to one verdict. `bramble upgrade` uses that verdict, too.
+//!
+//! One status proves little, because the work comes in steps with pauses between them. So a verdict ends the
+//! wait only after it has stayed the same for several checks. Work in progress never ends it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +26,8 @@ const CLEAN_CHECKS_MIN: u32 = 5;
 const UNREACHABLE_CHECKS_MIN: u32 = 15;
 /// How many checks in a row must find only a warning. Some warnings stay until the daemon restarts.
 const WARNING_CHECKS_MIN: u32 = 30;
-/// If a vote comes later, the daemons correct the role in Swarm.
+/// Limit for `wait_for_votes`. If a node gets its vote later, the daemons correct its machine's role in
+/// Swarm.
 const VOTE_CHECKS_MAX: u32 = 30;
 
 /// What the cluster still has to do.
@@ -28,12 +37,15 @@ pub(crate) enum ClusterProgress {
     Clean,
     /// It is still working. Describes on what.
     Busy(String),
-    /// Perhaps nothing: `status` has this warning. Nodes that cannot be reached are listed, too.
+    /// No known work, but the status has this warning, which may pass. Also has the names of unreachable
+    /// nodes.
     Warning(String, Vec<String>),
     /// Nothing, except that these nodes cannot be reached.
     Unreachable(Vec<String>),
 }
 
+/// Judges one status. The first unfinished thing decides: the quorum, this node's join, its chunks, the
+/// chunks of the other nodes, and then the votes.
 pub(crate) fn cluster_progress(status: &Status) -> ClusterProgress {
     let cluster = &status.cluster;
     if let Some(why) = &cluster.waiting_for {
@@ -45,20 +57,22 @@ pub(crate) fn cluster_progress(status: &Status) -> ClusterProgress {
     if own.role == "joining" {
         return ClusterProgress::Busy("this node is joining the cluster".into());
     }
-    let copying = |own: bool| {
-        let of = cluster
+
+    let copying = || {
+        cluster
             .nodes
             .iter()
-            .filter(move |node| (node.id == status.node.id) == own);
-        of.filter(|node| node.reachable && !node.chunks_complete)
+            .filter(|node| node.reachable && !node.chunks_complete)
     };
-    if status.chunks.pending > 0 || copying(true).next().is_some() {
+    if status.chunks.pending > 0 || copying().any(|node| node.id == status.node.id) {
         return ClusterProgress::Busy(match status.chunks.pending {
             0 => "copying: looking for missing chunks".into(),
             _ => format!("copying: {}", status.chunks.progress()),
         });
     }
-    let others: Vec<String> = copying(false)
+
+    let others: Vec<String> = copying()
+        .filter(|node| node.id != status.node.id)
         .map(|node| match node.chunks_missing {
             0 => node.name.clone(),
             missing => format!("{} ({missing} missing)", node.name),
@@ -67,6 +81,7 @@ pub(crate) fn cluster_progress(status: &Status) -> ClusterProgress {
     if !others.is_empty() {
         return ClusterProgress::Busy(format!("copying to {}", others.join(", ")));
     }
+
     let silent: Vec<String> = cluster
         .nodes
         .iter()
@@ -86,7 +101,8 @@ pub(crate) fn cluster_progress(status: &Status) -> ClusterProgress {
     }
 }
 
-/// The number of voters, if the leader is about to change it.
+/// The number of voters that the cluster should have, if it has another number now. `None` while a node is
+/// unreachable, because the change may then never come.
 fn awaited_voters(status: &Status) -> Option<u64> {
     let nodes = &status.cluster.nodes;
     let data_nodes = nodes.iter().filter(|node| !node.without_data).count();
@@ -94,7 +110,8 @@ fn awaited_voters(status: &Status) -> Option<u64> {
     (nodes.iter().all(|node| node.reachable) && status.raft.voters != wanted).then_some(wanted)
 }
 
-/// A new node gets its vote a moment after it has become healthy.
+/// Waits for a limited time until the right number of nodes vote. A new node gets its vote a moment after it
+/// has become healthy.
 pub(super) fn wait_for_votes(store: &Path) -> Result<()> {
     for _ in 0..VOTE_CHECKS_MAX {
         if awaited_voters(&admin::parsed_status(store)?).is_none() {
@@ -107,30 +124,41 @@ pub(super) fn wait_for_votes(store: &Path) -> Result<()> {
 
 /// Waits while the cluster is working, without a time limit. Returns the names of nodes that cannot be reached.
 pub(super) fn wait(store: &Path, say: &dyn Fn(&str)) -> Result<Vec<String>> {
-    let (mut last_message, mut steady) = (String::new(), 0);
-    let (mut last, mut chunks) = (None, 0);
+    let mut last_message = String::new();
+    let mut equal_checks = 0;
+    let mut last = None;
+    let mut chunks = 0;
+
     let silent = loop {
         let status = admin::parsed_status(store)?;
-        let now = cluster_progress(&status);
-        steady = if last.as_ref() == Some(&now) {
-            steady + 1
+        let progress = cluster_progress(&status);
+        equal_checks = if last.as_ref() == Some(&progress) {
+            equal_checks + 1
         } else {
             0
         };
-        match &now {
+
+        match &progress {
             ClusterProgress::Busy(what) | ClusterProgress::Warning(what, _) if *what != last_message => {
                 say(what);
                 last_message.clone_from(what);
             }
             ClusterProgress::Busy(_) => {}
-            ClusterProgress::Warning(_, silent) if steady >= WARNING_CHECKS_MIN => break silent.clone(),
-            ClusterProgress::Clean if steady >= CLEAN_CHECKS_MIN => break Vec::new(),
-            ClusterProgress::Unreachable(silent) if steady >= UNREACHABLE_CHECKS_MIN => break silent.clone(),
+            ClusterProgress::Warning(_, silent) if equal_checks >= WARNING_CHECKS_MIN => {
+                break silent.clone();
+            }
+            ClusterProgress::Clean if equal_checks >= CLEAN_CHECKS_MIN => break Vec::new(),
+            ClusterProgress::Unreachable(silent) if equal_checks >= UNREACHABLE_CHECKS_MIN => {
+                break silent.clone();
+            }
             ClusterProgress::Clean | ClusterProgress::Warning(..) | ClusterProgress::Unreachable(_) => {}
         }
-        (last, chunks) = (Some(now), status.chunks.count);
+
+        last = Some(progress);
+        chunks = status.chunks.count;
         std::thread::sleep(CHECK_INTERVAL);
     };
+
     say(&format!("this node has all its chunks: {chunks}"));
     Ok(silent)
 }

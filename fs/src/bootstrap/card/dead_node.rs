@@ -1,4 +1,14 @@
-//! Finds the node that a card replaces.
+//! Finds the dead node that a machine with a spare card replaces.
+//!
+//! No administrator confirms the choice, and the replacement removes the old node from the cluster. So a node
+//! counts as dead only if both of these hold:
+//!
+//! - The leader has not heard from it for the time that the card's settings give (`ask`).
+//! - No machine answers at its address, not even with a refused connection (`is_running`). This test is left
+//!   out if the new machine has that address itself.
+//!
+//! The machine is no member yet. It recognises the cluster, and proves its right to ask, with the card's
+//! token.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -34,6 +44,7 @@ pub(super) fn ask(peers: &[NodeAddress], token: &JoinToken) -> Result<(SocketAdd
     ))
 }
 
+/// Checks that `peer` belongs to the token's cluster, and only then sends it the token's secret.
 async fn ask_one(peer: &NodeAddress, token: &JoinToken) -> Result<(SocketAddr, SilentNodesResponse)> {
     let peer = peer.resolve(&SystemResolver)?;
     let authority = match tls::fetch_authority(peer, token.ca_fingerprint, CONNECT_TIMEOUT).await {
@@ -43,6 +54,7 @@ async fn ask_one(peer: &NodeAddress, token: &JoinToken) -> Result<(SocketAddr, S
         }
         fetched => fetched?,
     };
+
     match joiner::silent_nodes(peer, tls::joiner_config(&authority), token.secret.clone()).await {
         Ok(answer) => Ok((peer, answer)),
         Err(WireError::Refused(why)) => bail!(why),
@@ -50,7 +62,8 @@ async fn ask_one(peer: &NodeAddress, token: &JoinToken) -> Result<(SocketAddr, S
     }
 }
 
-/// Chooses among `silent` for the machine with the address `own`. The error says what the card waits for.
+/// Chooses the first dead node among `silent`. `own` is this machine's address, and `wait` the silence after
+/// which a node counts as dead. The error says what the card still waits for.
 pub(super) fn choose(
     silent: &[SilentNode],
     wait: Duration,
@@ -64,12 +77,16 @@ pub(super) fn choose(
             .resolve(&SystemResolver)
             .ok()
     };
-    // The cluster gives a node's address to no node of another name.
+
+    // If this machine has the address of a silent node, only that node is a candidate: the cluster refuses a
+    // node with the address of another member.
     let at_own_address = silent
         .iter()
         .find(|node| address(node).is_some_and(|address| address.ip() == own));
+    let candidates = at_own_address.map_or(silent, std::slice::from_ref);
+
     let mut reason = "no node is dead".to_owned();
-    for node in at_own_address.map_or(silent, std::slice::from_ref) {
+    for node in candidates {
         let SilentNode {
             name,
             listen,

@@ -1,4 +1,7 @@
-//! Installs Debian packages on a machine that has booted from a card.
+//! Installs Debian packages on a machine that has booted from a spare card in order to replace a dead node.
+//!
+//! These are Docker and keepalived, and a newer Bramble if the cluster was upgraded while the card lay in a
+//! drawer.
 
 use anyhow::{Result, anyhow, bail};
 use bramble_proto::SilentNodesResponse;
@@ -7,6 +10,7 @@ use raftstore::meta::FEATURE_LEVEL;
 use crate::bootstrap::machine::Machine;
 use crate::command::CommandResult;
 
+/// `None` unless the package is completely installed.
 pub(super) fn installed_version(machine: &dyn Machine, package: &str) -> Option<String> {
     let state = machine.run(
         "dpkg-query",
@@ -17,10 +21,12 @@ pub(super) fn installed_version(machine: &dyn Machine, package: &str) -> Option<
 
 /// Installs the newest version.
 pub(super) fn install(machine: &dyn Machine, package: &str) -> CommandResult {
-    // A source that fails may not be the one of this package.
+    // A failed update is no reason to stop, because the repository that fails may not be the one of this
+    // package. Its error only adds to that of a failed installation.
     let update_error = machine
         .run("apt-get", &["-qq", "update"])
         .map_or_else(|error| error.to_string(), |_| String::new());
+
     let keep_settings = "-oDpkg::Options::=--force-confold";
     let installed = machine.run(
         "apt-get",
@@ -33,18 +39,24 @@ pub(super) fn install(machine: &dyn Machine, package: &str) -> CommandResult {
     })
 }
 
-/// Upgrades Bramble if the cluster has a newer one. Returns whether another binary is installed now.
+/// Tries to upgrade Bramble if the cluster runs a newer version. Returns whether another binary is installed
+/// now.
+///
+/// A failed upgrade is an error only if this binary could not join: the cluster's feature level, the version
+/// of its replicated rules, is higher than this binary knows.
 pub(super) fn follow_upgrade(machine: &dyn Machine, cluster: &SilentNodesResponse) -> Result<bool> {
     let is_required = cluster.feature_level > FEATURE_LEVEL;
-    let is_newer = [
+    let newer_test = [
         "--compare-versions",
         &cluster.version,
         "gt",
         env!("CARGO_PKG_VERSION"),
     ];
-    if !is_required && machine.run("dpkg", &is_newer).is_err() {
+    // dpkg fails if the comparison is false.
+    if !is_required && machine.run("dpkg", &newer_test).is_err() {
         return Ok(false);
     }
+
     let before = installed_version(machine, "bramble");
     let installed = install(machine, "bramble");
     let has_changed = installed_version(machine, "bramble") != before;

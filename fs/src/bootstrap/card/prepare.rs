@@ -1,4 +1,12 @@
-//! `bramble card`: turns a freshly flashed card into a spare card.
+//! `bramble card`: turns a freshly flashed SD card with Raspberry Pi OS into a spare card. A machine that
+//! boots from such a card replaces a dead node by itself.
+//!
+//! The command runs on a healthy node, with the card in a reader. It mounts the card's two partitions
+//! read-only, and makes all checks before it writes, so a wrong device stays unchanged. Then it copies
+//! Bramble's package, this node's setup and its kernel settings.
+//!
+//! The join token comes last, after a sync. It never expires, so the cluster should only have one for a card
+//! that is complete. If the card was prepared before, its old token is revoked.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,6 +35,7 @@ use crate::command::store_arg::StoreArg;
 use crate::command::{CommandResult, Explain as _, admin, token};
 use crate::vip::SharedVip;
 
+/// The package's script that copies Bramble and the service for the first boot to a card.
 const COPY_SOFTWARE: &str = "/usr/lib/bramble/card/copy-software";
 
 #[derive(Debug, Args)]
@@ -45,11 +54,14 @@ pub(crate) struct CardArgs {
 
 pub(crate) fn prepare(args: &CardArgs) -> CommandResult {
     mount_point::check_privileges()?;
-    let (machine, store, name) = (&ThisMachine, &*args.store, args.device.display().to_string());
+    let machine = &ThisMachine;
+    let store = &*args.store;
+    let name = args.device.display().to_string();
     let refused = |why: Error| anyhow!("cannot prepare {name}: {why}. Nothing was written");
     let (boot, root) = open_card(machine, &name).map_err(refused)?;
     let setup = node_setup(machine, store).map_err(refused)?;
     let settings = settings(args).map_err(refused)?;
+
     boot.make_writable()?;
     root.make_writable()?;
     discard_token(store, &root.at)?;
@@ -66,6 +78,7 @@ pub(crate) fn prepare(args: &CardArgs) -> CommandResult {
             &root.at.to_string_lossy(),
         ],
     )?;
+
     let id = add_token(store, &root.at)?;
 
     say(&format!(
@@ -90,8 +103,10 @@ pub(crate) fn prepare(args: &CardArgs) -> CommandResult {
     Ok(())
 }
 
+/// Has the cluster create a token for the card at `root`, and writes it there. Revokes it if the write fails.
 /// Returns the token's id.
 fn add_token(store: &Path, root: &Path) -> Result<String> {
+    // `valid_s` does not count for a card, whose token never expires.
     let request = CreateTokenRequest {
         valid_s: 0,
         for_card: true,
@@ -101,6 +116,7 @@ fn add_token(store: &Path, root: &Path) -> Result<String> {
     })?;
     let token: JoinToken = created.into_inner().token.parse()?;
     let id = token_id(&token.hash());
+
     let written = write(&root.join(TOKEN_FILE), &token.to_string(), 0o600);
     if written.is_err() {
         token::remove(store, &id)?;
@@ -108,10 +124,12 @@ fn add_token(store: &Path, root: &Path) -> Result<String> {
     written.map(|()| id)
 }
 
+/// The settings that the administrator can edit later. All present nodes become the card's peers.
 fn settings(args: &CardArgs) -> Result<CardSettings> {
     let status = admin::parsed_status(&args.store)?;
     let nodes = status.cluster.nodes;
-    // With the setting of a witness, the card would ignore the working disk of a dead node.
+    // By default, the card keeps its store on the same kind of device as this node. A node without data is no
+    // good model: if it has no disk, the card would ignore the working disk of a dead node.
     if args.separate_disk.is_none()
         && nodes
             .iter()
@@ -122,6 +140,7 @@ fn settings(args: &CardArgs) -> Result<CardSettings> {
                     --separate-disk yes for a store on a USB disk, or --separate-disk no for one on the card"
         );
     }
+
     let has_disk = mount_point::mounted(files::parent(&args.store))?.is_some();
     Ok(CardSettings {
         peers: nodes
@@ -133,6 +152,7 @@ fn settings(args: &CardArgs) -> Result<CardSettings> {
     })
 }
 
+/// Finds out what the new machine needs in order to be like this one.
 fn node_setup(machine: &dyn Machine, store: &Path) -> Result<NodeSetup> {
     admin::is_healthy(store)?;
     let runtime = Runtime::new()?;
@@ -143,6 +163,7 @@ fn node_setup(machine: &dyn Machine, store: &Path) -> Result<NodeSetup> {
         None | Some(Err(DockerError::Absent)) => false,
         Some(own) => own?.state != SwarmState::Inactive,
     };
+
     let vip = SharedVip::load(store)?;
     let docker = ["docker-ce", "docker.io"]
         .into_iter()
@@ -159,17 +180,15 @@ fn node_setup(machine: &dyn Machine, store: &Path) -> Result<NodeSetup> {
     })
 }
 
-/// Returns the boot partition and the root partition.
+/// Mounts and checks the card. Returns the boot partition and the root partition.
 fn open_card<'a>(machine: &'a dyn Machine, name: &str) -> Result<(CardPartition<'a>, CardPartition<'a>)> {
     let whole_card = "give the whole card with its two partitions of Raspberry Pi OS, such as /dev/sdb. `lsblk` lists the devices";
     let device = disk::find_device(machine, name).map_err(|_| anyhow!(whole_card))?;
     let [boot, root] = device.children.as_slice() else {
         bail!(whole_card);
     };
-    let (boot, root) = (
-        CardPartition::open(machine, boot)?,
-        CardPartition::open(machine, root)?,
-    );
+    let boot = CardPartition::open(machine, boot)?;
+    let root = CardPartition::open(machine, root)?;
     check_system(machine, &boot.at, &root.at)?;
     Ok((boot, root))
 }
@@ -182,6 +201,7 @@ pub(super) fn check_system(machine: &dyn Machine, boot: &Path, root: &Path) -> C
     if root.join("usr/bin/bramble").exists() {
         bail!("Bramble is installed on it: use a freshly flashed card");
     }
+
     let architecture = |root: &Path, package: &str| {
         let database = format!("--admindir={}", root.join("var/lib/dpkg").display());
         machine.run("dpkg-query", &[&database, "-W", "-f", "${Architecture}", package])
@@ -197,7 +217,8 @@ pub(super) fn check_system(machine: &dyn Machine, boot: &Path, root: &Path) -> C
     Ok(())
 }
 
-/// A mounted partition. A mount that a desktop has made is used as it is, and stays.
+/// A mounted partition of the card. If this command has mounted it, the mount is read-only at first, and ends
+/// with this value. A mount that a desktop has made is used as it is, and stays.
 struct CardPartition<'a> {
     machine: &'a dyn Machine,
     at: PathBuf,
@@ -213,6 +234,7 @@ impl<'a> CardPartition<'a> {
                 is_own_mount: false,
             });
         }
+
         // A `TempDir` would delete the card's files if the unmount failed.
         let at = tempfile::tempdir()
             .cannot("create a directory in", std::env::temp_dir())?

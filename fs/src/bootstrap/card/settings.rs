@@ -1,4 +1,8 @@
-//! The settings of a card that the administrator can edit on any computer.
+//! The file `bramble-card.txt` of a spare card, an SD card with which a new machine replaces a dead node.
+//!
+//! The file lies in the card's boot partition, so the administrator can edit it on any computer. It has lines
+//! of the form `NAME = VALUE`. `Display` writes it, and `parse` tolerates what editors and people add: byte
+//! order marks, quotes, comments and capitals.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,15 +16,22 @@ use super::SETTINGS_FILE;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct CardSettings {
+    /// The nodes that the card asks which node is dead. One that answers is enough.
     pub(super) peers: Vec<NodeAddress>,
+    /// A node counts as dead after this time without contact.
     pub(super) wait: Duration,
+    /// Whether the new node keeps its store on a USB disk, instead of the card.
     pub(super) separate_disk: bool,
 }
 
 impl CardSettings {
+    /// All three settings are required. If one appears twice, the last line counts.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self> {
-        let (mut peers, mut wait, mut separate_disk) = (None, None, None);
+        let mut peers = None;
+        let mut wait = None;
+        let mut separate_disk = None;
         let contents = String::from_utf8_lossy(&parse::edited_file(bytes)).into_owned();
+
         for (number, line) in parse::content_lines(&contents) {
             let (name, value) = line.split_once('=').unwrap_or_default();
             let value = parse::bare(value);
@@ -36,6 +47,7 @@ impl CardSettings {
             };
             parsed.map_err(|why| anyhow!("{SETTINGS_FILE}, line {number}: {why}"))?;
         }
+
         let missing = |example: &str| anyhow!("{SETTINGS_FILE} needs a line such as: {example}");
         Ok(Self {
             peers: peers.ok_or_else(|| missing("peers = 192.168.1.11"))?,
@@ -69,9 +81,11 @@ fn addresses(value: &str) -> Result<Vec<NodeAddress>> {
     value.split_whitespace().map(|word| Ok(word.parse()?)).collect()
 }
 
+/// Parses the setting `wait`, which is also the option `--wait` of `bramble card`.
 pub(super) fn wait_time(value: &str) -> Result<Duration> {
     let wait = parse::duration(value)?;
-    // People who write 30 mean minutes. After 30 seconds, a card would replace a node that only reboots.
+    // The unit is required. Someone who writes 30 means minutes, but would get seconds, and the card would
+    // then replace a node that only reboots.
     if wait < SILENCE_MIN || !parse::bare(value).contains(char::is_alphabetic) {
         bail!(
             "give a time of at least {}s with its unit, such as 10m",

@@ -1,4 +1,14 @@
-//! Copies a store in passes. A pass without a daemon leaves an exact and durable copy.
+//! Copies the files of a store for `bramble move`, in passes, while the daemon still writes to them.
+//!
+//! Applications wait during the last pass, which runs without a daemon. So that pass must read as little as
+//! possible, and still leave an exact and durable copy. Each pass lists the store, removes what the store no
+//! longer has, and compares files block by block. It writes only the blocks that differ.
+//!
+//! A pass skips a file only if its copy is *final*. That needs two things:
+//!
+//! - The file's stamp (inode number, size and ctime) is the same as when it was copied.
+//! - That copy began at least `SETTLE_TIME` after a pass had first seen this stamp. An earlier copy could
+//!   have missed a write that had set the ctime already, but had not changed the bytes yet.
 #![expect(
     clippy::disallowed_methods,
     reason = "the copy needs the times and the modes of real files"
@@ -22,20 +32,26 @@ use rustix::fs::Advice;
 
 use crate::command::Explain as _;
 
+/// The unit that is compared and written.
 const BLOCK_BYTES: u64 = 1 << 20;
 /// Linux sets a file's times when a write begins, and a slow device can then hold that write up. So equal times prove
 /// equal contents only for a copy that began this long after the times were first seen.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
 
+/// All files and directories, relative to the store. A directory precedes its contents.
 type StoreListing = BTreeMap<PathBuf, Metadata>;
 
+/// What the passes know about one file of the source.
 struct CopiedFile {
-    /// Inode, size and ctime.
+    /// Inode number, size, and the seconds and nanoseconds of the ctime.
     stamp: (u64, u64, i64, i64),
+    /// When a pass first saw this stamp.
     seen_at: Moment,
+    /// The copy is exact and durable as long as the stamp stays the same.
     is_final: bool,
 }
 
+/// A copy in progress. A new command starts without this knowledge, and compares each file again.
 pub(super) struct StoreCopy {
     source: Layout,
     target: PathBuf,
@@ -53,6 +69,7 @@ impl StoreCopy {
         }
     }
 
+    /// The size of all that the copy will have.
     pub(super) fn source_bytes(&self) -> Result<u64> {
         Ok(self.list_source()?.values().map(Metadata::len).sum())
     }
@@ -74,34 +91,40 @@ impl StoreCopy {
         })
     }
 
-    /// Returns the bytes that it has written.
+    /// Brings the copy up to date, and syncs it. Returns the number of bytes that it has written.
     pub(super) fn pass(&mut self) -> Result<u64> {
         let listing = self.list_source()?;
         self.match_names(&listing)?;
         self.note_stamps(&listing);
+
         let due: Vec<_> = self.files.iter_mut().filter(|(_, file)| !file.is_final).collect();
         let total_bytes = due.iter().map(|(path, _)| listing[*path].len()).sum();
         let mut meter = ProgressMeter::new(Arc::clone(&self.clock), "store");
-        let (mut done_bytes, mut written_bytes) = (0, 0);
+        let mut done_bytes = 0;
+        let mut written_bytes = 0;
+
         for (path, file) in due {
-            let (from, to) = (self.source.root().join(path), self.target.join(path));
+            let from = self.source.root().join(path);
+            let to = self.target.join(path);
             let failed = format!("cannot copy {} to the new disk", from.display());
             let Some(source) = unless_missing(File::open(&from)).explain(&failed)? else {
                 continue;
             };
+
             let is_settled = self.clock.monotonic() >= file.seen_at + SETTLE_TIME;
             written_bytes += update_file(&source, &to, is_settled).explain(&failed)?;
             file.is_final = is_settled;
             done_bytes += listing[path].len();
             meter.update(done_bytes, total_bytes);
         }
+
         File::open(&self.target)
             .and_then(|dir| Ok(rustix::fs::syncfs(dir)?))
             .explain("cannot sync the new disk")?;
         Ok(written_bytes)
     }
 
-    /// Gives the copy the directories of the source, and no other names.
+    /// Removes each name from the copy that the source lacks, and creates the missing directories.
     fn match_names(&self, listing: &StoreListing) -> Result<()> {
         // Backwards, so that a directory is empty at its turn.
         for (name, found) in list(&self.target, |_| true)?.iter().rev() {
@@ -118,6 +141,7 @@ impl StoreCopy {
                 remove(&path).cannot("change", &path)?;
             }
         }
+
         let directories = listing
             .iter()
             .filter(|(_, found)| found.is_dir())
@@ -132,8 +156,10 @@ impl StoreCopy {
         Ok(())
     }
 
+    /// Updates `files` from a listing. A file with a new stamp starts again as not final.
     fn note_stamps(&mut self, listing: &StoreListing) {
-        let (mut known, seen_at) = (std::mem::take(&mut self.files), self.clock.monotonic());
+        let mut known = std::mem::take(&mut self.files);
+        let seen_at = self.clock.monotonic();
         for (path, found) in listing.iter().filter(|(_, found)| found.is_file()) {
             let stamp = (found.ino(), found.len(), found.ctime(), found.ctime_nsec());
             let unchanged = known.remove(path).filter(|file| file.stamp == stamp);
@@ -149,7 +175,7 @@ impl StoreCopy {
     }
 }
 
-/// The daemon deletes files during a pass.
+/// Turns a missing file into `None`. That is no error, because the daemon deletes files during a pass.
 fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -159,7 +185,8 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 /// The names below `root`, relative to it. Symbolic links count as their targets.
 fn list(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> Result<StoreListing> {
-    let (mut listing, mut unread) = (StoreListing::new(), vec![PathBuf::new()]);
+    let mut listing = StoreListing::new();
+    let mut unread = vec![PathBuf::new()];
     while let Some(directory) = unread.pop() {
         let listed = root.join(&directory);
         for entry in unless_missing(fs::read_dir(&listed))
@@ -171,7 +198,9 @@ fn list(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> Result<StoreListing> 
             if is_wanted(&path)
                 && let Some(found) = unless_missing(fs::metadata(root.join(&path))).cannot("list", &listed)?
             {
-                unread.extend(found.is_dir().then(|| path.clone()));
+                if found.is_dir() {
+                    unread.push(path.clone());
+                }
                 listing.insert(path, found);
             }
         }
@@ -179,8 +208,9 @@ fn list(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> Result<StoreListing> 
     Ok(listing)
 }
 
-/// Writes only the blocks that differ, and returns their size.
-fn update_file(source: &File, to: &Path, is_last_time: bool) -> io::Result<u64> {
+/// Makes the file `to` equal to `source`. Writes only the blocks that differ, and returns their size.
+/// `is_settled` says that no later pass reads this copy again, unless the source changes.
+fn update_file(source: &File, to: &Path, is_settled: bool) -> io::Result<u64> {
     let target = File::options()
         .read(true)
         .write(true)
@@ -188,7 +218,11 @@ fn update_file(source: &File, to: &Path, is_last_time: bool) -> io::Result<u64> 
         .truncate(false)
         .mode(source.metadata()?.mode())
         .open(to)?;
-    let (mut new, mut old, mut offset, mut written_bytes) = (Vec::new(), Vec::new(), 0, 0);
+
+    let mut new = Vec::new();
+    let mut old = Vec::new();
+    let mut offset = 0;
+    let mut written_bytes = 0;
     while source.take(BLOCK_BYTES).read_to_end(&mut new)? > 0 {
         old.resize(new.len(), 0);
         if target.read_at(&mut old, offset)? < new.len() || old != new {
@@ -198,11 +232,14 @@ fn update_file(source: &File, to: &Path, is_last_time: bool) -> io::Result<u64> 
         offset += new.len() as u64;
         new.clear();
     }
+
     if target.metadata()?.len() > offset {
         target.set_len(offset)?;
     }
-    if is_last_time {
-        // The sites need the machine's memory.
+
+    if is_settled {
+        // Drop the copy from the page cache, because applications need that memory. Only clean pages can be
+        // dropped.
         target.sync_data()?;
         rustix::fs::fadvise(&target, 0, None, Advice::DontNeed)?;
     }
