@@ -1,4 +1,4 @@
-//! The extended attributes that an import copies.
+//! The extended attributes that `bramble import` copies: all, including ACLs, except for GlusterFS's own.
 
 use std::os::fd::AsFd;
 
@@ -19,6 +19,7 @@ const GLUSTER_PREFIXES: [&str; 9] = [
     "trusted.pgfid.",
 ];
 
+/// Reads the attributes of `file` that a copy must have.
 pub(super) fn copied_xattrs(file: impl AsFd) -> rustix::io::Result<XattrSet> {
     let mut xattrs = XattrSet::read(file)?;
     xattrs.0.retain(|name, _| {
@@ -29,8 +30,12 @@ pub(super) fn copied_xattrs(file: impl AsFd) -> rustix::io::Result<XattrSet> {
     Ok(xattrs)
 }
 
+/// A hash of all names and values. The import records it, to notice a later change of the attributes.
 pub(super) fn xattrs_digest(xattrs: &XattrSet) -> u64 {
-    digest(&Vec::from_iter(
-        xattrs.0.iter().flat_map(|(name, value)| [&name[..], &value[..]]),
-    ))
+    let parts: Vec<&[u8]> = xattrs
+        .0
+        .iter()
+        .flat_map(|(name, value)| [&name[..], &value[..]])
+        .collect();
+    digest(&parts)
 }

@@ -1,4 +1,12 @@
-//! Makes the bytes of a copy equal to those of its original. Writes only what differs.
+//! Makes the bytes of a copy equal to those of its original, for `bramble import`.
+//!
+//! A database changes a few pages of a large file between two passes of the import, and the last pass runs
+//! while the database is stopped. So `update` reads both files once, compares them in pieces of 64 KiB, and
+//! writes only the pieces that differ. A piece of zeros becomes a hole, and what is a hole in both files is
+//! not even read.
+//!
+//! `update` remembers the changed ranges and a checksum of their bytes. After a sync, `ContentsUpdate::is_in`
+//! verifies the copy with these, without reading the original a second time.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -13,15 +21,19 @@ use super::free_space::PassSpace;
 use super::listing::FileStamp;
 
 const READ_BYTES_MAX: usize = 1 << 20;
-/// The unit that is compared and written. A smaller one would split the copy into more extents.
+/// The unit that is compared and written. With a smaller one, Bramble would store the copy in more fragments
+/// (extents).
 const PIECE_BYTES: usize = 64 << 10;
 static ZEROS: [u8; PIECE_BYTES] = [0; PIECE_BYTES];
 
 /// Why a copy is not complete.
 #[derive(Debug)]
 pub(super) enum ContentsError {
+    /// The original cannot be read.
     Original(io::Error),
+    /// The copy cannot be read or written.
     Copy(io::Error),
+    /// The cluster is nearly full.
     NoSpace(SpaceShortage),
 }
 
@@ -36,6 +48,7 @@ pub(super) struct ContentsUpdate {
     checksum: crc32fast::Hasher,
 }
 
+/// What one piece of the copy needs: nothing, a hole, or the original's bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PieceAction {
     Keep,
@@ -43,7 +56,8 @@ enum PieceAction {
     Write,
 }
 
-/// Gives `copy` the size in `stamp`, and the bytes of `original`.
+/// Gives `copy` the bytes of `original`, up to the size that the listing has shown in `stamp`. With `space`,
+/// it fails before the cluster is full.
 pub(super) fn update(
     original: &File,
     stamp: &FileStamp,
@@ -56,33 +70,47 @@ pub(super) fn update(
         has_changed: old_size != size,
         ..ContentsUpdate::default()
     };
+
     let length_at = |offset: u64| (size - offset).min(READ_BYTES_MAX as u64) as usize;
-    let (mut wanted, mut present) = (vec![0; length_at(0)], vec![0; length_at(0)]);
+    // `wanted` gets the bytes of the original, and `present` those of the copy.
+    let mut wanted = vec![0; length_at(0)];
+    let mut present = vec![0; length_at(0)];
     let mut offset = 0;
     while offset < size {
         if stamp.stored_bytes < size {
-            // Skips what is a hole in both files.
+            // The original has holes. Skip to the first piece in which either file has data.
             let data = next_data(original, offset).min(next_data(copy, offset));
             if data >= size {
                 break;
             }
             offset = offset.max(data - data % PIECE_BYTES as u64);
         }
+
         let length = length_at(offset);
-        let (wanted, present) = (&mut wanted[..length], &mut present[..length]);
+        let wanted = &mut wanted[..length];
+        let present = &mut present[..length];
         original.read_exact_at(wanted, offset).map_err(|error| {
-            // An application has truncated the original since the listing.
+            // If an application has truncated the original since the listing, report ESTALE. The caller then
+            // treats the file as vanished, and leaves it to the next pass.
             let is_short = error.kind() == ErrorKind::UnexpectedEof;
             ContentsError::Original(if is_short { Errno::STALE.into() } else { error })
         })?;
+
+        // Beyond its end, the copy counts as zeros: it has a hole there once it has its final size.
         let old_length = old_size.saturating_sub(offset).min(length as u64) as usize;
         let (old, beyond) = present.split_at_mut(old_length);
         copy.read_exact_at(old, offset).map_err(ContentsError::Copy)?;
-        beyond
-            .chunks_mut(PIECE_BYTES)
-            .for_each(|piece| piece.copy_from_slice(&ZEROS[..piece.len()]));
-        let turn = space.filter(|_| old_length < length).map(PassSpace::turn);
-        let turn = turn.transpose().map_err(ContentsError::NoSpace)?;
+        for piece in beyond.chunks_mut(PIECE_BYTES) {
+            piece.copy_from_slice(&ZEROS[..piece.len()]);
+        }
+
+        // Only a write that extends the copy counts against the free space. It needs the turn, which one
+        // thread has at a time.
+        let extends_copy = old_length < length;
+        let turn = match space {
+            Some(space) if extends_copy => Some(space.turn().map_err(ContentsError::NoSpace)?),
+            _ => None,
+        };
         let written_before = done.written_bytes;
         done.write_differences(copy, offset, wanted, present)
             .map_err(ContentsError::Copy)?;
@@ -90,9 +118,11 @@ pub(super) fn update(
             turn.note_growth(done.written_bytes - written_before)
                 .map_err(ContentsError::NoSpace)?;
         }
+
         done.read_bytes += length as u64;
         offset += length as u64;
     }
+
     if copy.metadata().map_err(ContentsError::Copy)?.len() != size {
         copy.set_len(size).map_err(ContentsError::Copy)?;
     }
@@ -104,6 +134,7 @@ pub(super) fn share(original: &File, stamp: &FileStamp, copy: &File) -> io::Resu
     if original.metadata()?.dev() != copy.metadata()?.dev() {
         return Ok(false);
     }
+
     let mut left_bytes = stamp.size_bytes;
     while left_bytes > 0 {
         let length = usize::try_from(left_bytes).unwrap_or(usize::MAX);
@@ -115,15 +146,18 @@ pub(super) fn share(original: &File, stamp: &FileStamp, copy: &File) -> io::Resu
     Ok(true)
 }
 
+/// The first offset from `offset` on that is in no hole. `u64::MAX` if only holes follow.
 fn next_data(file: &File, offset: u64) -> u64 {
     match rustix::fs::seek(file, SeekFrom::Data(offset)) {
         Err(Errno::NXIO) => u64::MAX,
-        // A GlusterFS volume with shards cannot find holes.
+        // A filesystem that cannot find holes, such as a GlusterFS volume with shards, counts as all data.
         found => found.unwrap_or(offset),
     }
 }
 
 impl ContentsUpdate {
+    /// Changes the copy's bytes at `offset` from `present` to `wanted`. Adjacent pieces that need the same
+    /// action share one system call.
     fn write_differences(
         &mut self,
         copy: &File,
@@ -142,10 +176,12 @@ impl ContentsUpdate {
             }
         };
         let actions: Vec<_> = pieces.map(action).collect();
+
         let mut start = 0;
         for run in actions.chunk_by(|a, b| a == b) {
             let end = wanted.len().min(start + run.len() * PIECE_BYTES);
-            let (bytes, range) = (&wanted[start..end], offset + start as u64..offset + end as u64);
+            let bytes = &wanted[start..end];
+            let range = offset + start as u64..offset + end as u64;
             start = end;
             match run.first() {
                 Some(PieceAction::Write) => {
@@ -158,6 +194,7 @@ impl ContentsUpdate {
                 }
                 _ => continue,
             }
+
             self.has_changed = true;
             self.checksum.update(bytes);
             match self.ranges.last_mut() {
@@ -168,11 +205,14 @@ impl ContentsUpdate {
         Ok(())
     }
 
-    /// Reads the changed ranges of `copy` again. [`update`] has compared all others.
+    /// Whether `copy` has what [`update`] has written. Reads only the changed ranges, because [`update`] has
+    /// compared all others.
     pub(super) fn is_in(&self, copy: &File) -> io::Result<bool> {
-        // Otherwise the kernel could answer from its cache.
+        // Drop the cached pages, so that the bytes come from the filesystem itself.
         rustix::fs::fadvise(copy, 0, None, Advice::DontNeed)?;
-        let (mut checksum, mut buffer) = (crc32fast::Hasher::new(), Vec::new());
+
+        let mut checksum = crc32fast::Hasher::new();
+        let mut buffer = Vec::new();
         for range in &self.ranges {
             for offset in range.clone().step_by(READ_BYTES_MAX) {
                 let length = (range.end - offset).min(READ_BYTES_MAX as u64) as usize;

@@ -1,4 +1,8 @@
-//! Reports what still uses the source in Docker, on all nodes.
+//! Tells the administrator what still uses the source of `bramble import` in Docker, on all nodes.
+//!
+//! There are two kinds of users. Running containers must be stopped before the last pass. Docker's local
+//! volumes that bind the source must be removed: Docker ignores new options for an existing volume, so the
+//! containers would go on writing to the source after the import.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,7 +15,8 @@ use super::output::say;
 use super::source::ImportSource;
 use crate::command::all_nodes;
 
-/// Returns whether it has named any. The copy does not depend on the answer, so a failure is only a note.
+/// Asks the daemons of all nodes, and prints the users. Returns whether there are any. The copy does not
+/// depend on the answer, so a failure is only a note.
 pub(super) fn report(store: &Path, source: &ImportSource) -> bool {
     let answers = match all_nodes::path_users(store, Default::default()) {
         Ok(answers) => answers,
@@ -22,15 +27,18 @@ pub(super) fn report(store: &Path, source: &ImportSource) -> bool {
             return false;
         }
     };
+
     let table = mount_table::read_own().unwrap_or_default();
-    let (mut running, mut commands) = (Vec::new(), String::new());
+    let mut running = Vec::new();
+    let mut commands = String::new();
     for (node, machine) in &answers.given {
         let names = |kind| {
             let users = machine
                 .users
                 .iter()
                 .filter(|user| user.kind == kind && source.contains(&table, &user.mount.source));
-            Vec::from_iter(BTreeSet::from_iter(users.map(|user| user.name.as_str())))
+            let distinct: BTreeSet<&str> = users.map(|user| user.name.as_str()).collect();
+            distinct.into_iter().collect::<Vec<_>>()
         };
         running.extend(
             names(PathUserKind::RunningContainer)
@@ -42,6 +50,7 @@ pub(super) fn report(store: &Path, source: &ImportSource) -> bool {
             commands += &format!("    docker volume rm {volumes}    # on {node}\n");
         }
     }
+
     if !running.is_empty() {
         say(&format!(
             "These containers use the source now: {}.",
@@ -60,5 +69,6 @@ pub(super) fn report(store: &Path, source: &ImportSource) -> bool {
             human_list(&answers.missing)
         ));
     }
+
     !running.is_empty() || !commands.is_empty()
 }

@@ -1,4 +1,8 @@
-//! Why an import fails.
+//! Why `bramble import` fails. Each message is written for the administrator, and says what to do next.
+//!
+//! One variant is usually no failure: applications change the source during an import, so a file can vanish
+//! at any moment. `ImportError::reading` recognises that as `Vanished`, and `unless_vanished` lets the caller
+//! go on.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -107,6 +111,8 @@ pub(crate) enum ImportError {
     StillInUse(String),
     #[error("the command of {option} has failed: {why}")]
     Hook { option: &'static str, why: String },
+    /// Wraps an error that comes while the applications are stopped, so that the administrator starts them
+    /// again.
     #[error(
         "{0}\nThe import is not finished, and the source is unchanged. Start the stack there again, or repeat the command"
     )]
@@ -122,21 +128,24 @@ pub(crate) enum ImportError {
         path: PathBuf,
         cause: io::Error,
     },
-    /// The next pass sees what has become of the file.
+    /// A pass skips such a file, and the next pass sees what has become of it.
     #[error("{0} was removed or replaced while the import read it")]
     Vanished(PathBuf),
 }
 
 impl ImportError {
+    /// An error that reads "cannot `action` `path`".
     pub(super) fn io(action: &'static str, path: &Path, cause: impl Into<io::Error>) -> Self {
         Self::Io {
             action,
+            // Collecting the components drops a trailing slash.
             path: path.components().collect(),
             cause: cause.into(),
         }
     }
 
-    /// For an error in a tree that applications change meanwhile.
+    /// Classifies an error from a tree that applications change meanwhile: `Vanished` if the file or a
+    /// directory above it seems removed or replaced, and otherwise `Io`.
     pub(super) fn reading(path: &Path, cause: impl Into<io::Error>) -> Self {
         let cause = cause.into();
         match Errno::from_io_error(&cause) {

@@ -1,7 +1,13 @@
-//! Mounts a GlusterFS volume for one pass.
+//! Mounts a GlusterFS volume for one pass of `bramble import`.
 //!
-//! A mount that is in use can show old attributes, and old bytes of a file whose mtime is the same. Without the option
-//! `acl`, it does not return ACLs. A new mount has none of these problems.
+//! The import finds changed files by their attributes, so it cannot use the mount that the applications have.
+//! A mount that is in use can show old attributes, and old bytes of a file whose mtime is the same. Without
+//! the option `acl`, it does not return ACLs. So each pass makes a new, read-only mount, and detaches it at
+//! once: only an open directory keeps it alive.
+//!
+//! In GlusterFS's terms, a *brick* is the directory in which one server keeps its part of a volume. A
+//! replicated volume has each file on several bricks, and a distributed one spreads its files over them. The
+//! *translators* are the layers of the client.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -20,7 +26,8 @@ const GLUSTER_TYPE: &str = "fuse.glusterfs";
 /// A mount serves one pass, so the kernel may keep what the listing has fetched.
 const GLUSTER_OPTIONS: &str =
     "ro,acl,nosuid,nodev,attribute-timeout=86400,entry-timeout=86400,log-level=ERROR";
-/// Without `features.ctime`, each brick has its own times. With this, all mounts read a file from the same brick.
+/// Without the volume's option `features.ctime`, each brick has its own times for a file. This keeps a mount
+/// from preferring the local brick, so all passes read a name from the same one.
 const SAME_BRICK_OPTION: &str = "xlator-option=*replicate*.choose-local=off";
 
 /// A directory of a GlusterFS volume.
@@ -37,6 +44,7 @@ impl GlusterDirectory {
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (server, path) = text.rsplit_once(":/").or_else(|| text.split_once(':'))?;
         let (volume, below) = path.split_once('/').unwrap_or((path, ""));
+
         // mount.glusterfs is a shell script that splits and expands its arguments.
         let is_plain = |word: &str| {
             word.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
@@ -77,22 +85,27 @@ impl GlusterDirectory {
 
     /// Mounts the volume read-only. The mount ends with the returned tree, also if this process is killed.
     pub(super) fn mount(&self, name: &Path) -> ImportResult<OpenTree> {
-        // A client unmounts its path when it ends, so no later mount may have the same path.
+        // GlusterFS's client process unmounts its path when it ends, which can be during the next pass. So
+        // each mount gets a path of its own.
         static MOUNTS: AtomicU32 = AtomicU32::new(0);
         let number = MOUNTS.fetch_add(1, Ordering::Relaxed);
         let dir = PathBuf::from(format!("/run/bramble-import-{}-{number}", std::process::id()));
-        let (point, log) = (dir.join("mount"), dir.join("log"));
+        let point = dir.join("mount");
+        let log = dir.join("log");
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&point);
         made.map_err(|error| ImportError::io("create", &point, error))?;
+
         let root = self.run_mount(&point, &log).and_then(|()| {
             let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
             rustix::fs::open(&point, flags, Mode::empty())
                 .map_err(|error| ImportError::io("open", name, error))
         });
-        // The open directory keeps the mount alive.
+
+        // Clean up now, also after a failure. If the root is open, it keeps the detached mount alive.
         let _ = rustix::mount::unmount(&point, UnmountFlags::DETACH);
         let _ = fs::remove_file(&log);
         let _ = fs::remove_dir(&point).and_then(|()| fs::remove_dir(&dir));
+
         let mut tree = OpenTree::new(root?, name);
         if may_lack_files(&Path::new(&path_of(&tree.root)).join(".meta/graphs/active")) {
             return Err(ImportError::BrickOffline(self.volume.clone()));
@@ -102,11 +115,13 @@ impl GlusterDirectory {
         Ok(tree)
     }
 
+    /// Runs `mount`. The client writes its log to `log`.
     fn run_mount(&self, point: &Path, log: &Path) -> ImportResult<()> {
         let failed = |why: String| ImportError::GlusterMount {
             volume: self.volume.clone(),
             why,
         };
+
         let options = format!("{GLUSTER_OPTIONS},{SAME_BRICK_OPTION},log-file={}", log.display());
         let output = Command::new("mount")
             .args(["-t", "glusterfs", "-o", &options, &self.volume])
@@ -117,7 +132,9 @@ impl GlusterDirectory {
         if output.status.success() {
             return Ok(());
         }
-        // The client prints only that it has failed. Its log has the reason.
+
+        // The client prints only that it has failed. The reason is in the first line of its log with the
+        // level E.
         let log = fs::read_to_string(log).unwrap_or_default();
         let logged = log
             .lines()
@@ -129,13 +146,17 @@ impl GlusterDirectory {
     }
 }
 
-/// A distributed volume leaves the files of offline bricks out of its listings, and reports no error. `graph` is the
+/// Whether the volume is distributed and has an offline brick. Such a volume leaves the files of that brick
+/// out of its listings, and reports no error, so the import would remove their copies. `graph` is the
 /// directory in which the client shows its translators.
 fn may_lack_files(graph: &Path) -> bool {
     let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
-    let (mut is_distributed, mut is_offline) = (false, false);
+    let mut is_distributed = false;
+    let mut is_offline = false;
     for translator in entries(graph) {
         let name = translator.file_name().to_string_lossy().into_owned();
+        // The translator `dht` distributes files over its subvolumes. Each `client` translator is the
+        // connection to one brick.
         if name.ends_with("-dht") {
             is_distributed |= entries(&translator.path().join("subvolumes")).count() > 1;
         } else if name.contains("-client-") {

@@ -1,4 +1,10 @@
-//! Lists the files of a directory tree, without following any symbolic link.
+//! Lists a directory tree for `bramble import`, with the *stamp* of each name: the part of stat's result that
+//! shows whether a file has changed.
+//!
+//! The listing goes level by level, with several directories at once, and follows no symbolic link.
+//! Applications may change the tree meanwhile, so names can vanish. But the import removes the copy of each
+//! name that a listing of the source lacks. So a listing leaves a name out only after `vanished::confirm` has
+//! checked that it was not merely unreadable.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -17,13 +23,15 @@ use serde::{Deserialize, Serialize};
 use super::error::{ImportError, ImportResult, unless_vanished};
 use super::{parallel, vanished};
 
-/// An import has three listings in memory.
+/// Limit for one tree. An import has three such lists in memory: of the source, of the target, and its
+/// record.
 pub(super) const NAMES_MAX: usize = 500_000;
 
 /// All names of a tree, relative to its root. The root is the empty path. A directory precedes its contents.
 pub(super) type TreeListing = BTreeMap<PathBuf, FileStamp>;
 
-/// What stat(2) says about a file, without the time of access.
+/// What stat(2) says about a file, without the time of access. The ctime also reveals a change after which an
+/// application has restored the size and the mtime. The import's record stores this struct.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileStamp {
     pub(super) ino: u64,
@@ -34,7 +42,8 @@ pub(super) struct FileStamp {
     /// The numbers of a device file.
     pub(super) rdev: u64,
     pub(super) size_bytes: u64,
-    /// GlusterFS changes no time when an application punches a hole. It changes only this.
+    /// The allocated blocks, in bytes. When an application punches a hole, GlusterFS changes only this, and
+    /// no time.
     pub(super) stored_bytes: u64,
     pub(super) mtime: Timestamp,
     pub(super) ctime: Timestamp,
@@ -55,7 +64,9 @@ impl FileStamp {
             ctime: time(stat.stx_ctime),
             ..Self::default()
         };
-        // The fields that stay zero differ between filesystems, and between the bricks of GlusterFS.
+        // Some fields stay zero for some kinds of files, such as the size of a directory. They would differ
+        // between filesystems, and between the servers of GlusterFS. The mode of a symbolic link is made
+        // uniform.
         match stamp.kind() {
             FileType::Directory => return stamp,
             FileType::RegularFile => {
@@ -95,13 +106,15 @@ pub(super) fn device_of(stat: &Statx) -> u64 {
     rustix::fs::makedev(stat.stx_dev_major, stat.stx_dev_minor)
 }
 
-/// Opens a regular file that is open with O_PATH. Opening it by name could open a device that has taken its place.
+/// Reopens an O_PATH descriptor of a regular file for reading. Opening the file by name again could open a
+/// device that has taken its place.
 pub(super) fn open_for_reading(file: &OwnedFd) -> rustix::io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::CLOEXEC;
     rustix::fs::open(path_of(file), flags, Mode::empty()).map(File::from)
 }
 
-/// Opens the file that a listing has shown as `listed`, with O_PATH.
+/// Opens `path` with O_PATH. Fails with `Vanished` unless it still is the file that a listing has shown as
+/// `listed`.
 pub(super) fn find_listed(
     tree: &OpenTree,
     path: &Path,
@@ -117,12 +130,11 @@ pub(super) fn find_listed(
     Ok((file, stat))
 }
 
-/// Asks the filesystem for a stamp, also if the kernel has one in its cache.
+/// Asks the filesystem for the stamp of `path`, also if the kernel has one in its cache. `None` after any
+/// error.
 pub(super) fn present_stamp(tree: &OpenTree, path: &Path) -> Option<FileStamp> {
-    let (file, flags) = (
-        tree.open(path, OFlags::PATH).ok()?,
-        AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC,
-    );
+    let file = tree.open(path, OFlags::PATH).ok()?;
+    let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
     Some(FileStamp::of(
         &rustix::fs::statx(file, "", flags, StatxFlags::BASIC_STATS).ok()?,
     ))
@@ -132,12 +144,16 @@ pub(super) fn present_stamp(tree: &OpenTree, path: &Path) -> Option<FileStamp> {
 pub(super) fn list_tree(tree: &OpenTree, enters: impl Fn(&Path) -> bool) -> ImportResult<TreeListing> {
     let root = stat_of(&tree.root).map_err(|error| ImportError::io("read", &tree.name, error))?;
     let mut listing = TreeListing::from([(PathBuf::new(), FileStamp::of(&root))]);
-    let (mut level, count) = (vec![PathBuf::new()], AtomicUsize::new(0));
+
+    let mut level = vec![PathBuf::new()];
+    let count = AtomicUsize::new(0);
     while !level.is_empty() {
         let found = parallel::map(&level, |dir| {
             unless_vanished(list_directory(tree, dir, device_of(&root), &count))
         })?;
-        let (mut next, mut missed) = (Vec::new(), Vec::new());
+
+        let mut next = Vec::new();
+        let mut unread = Vec::new();
         for (dir, entries) in level.iter().zip(found) {
             let Some(entries) = entries else {
                 // An import must not take an unreadable tree for an empty one.
@@ -145,13 +161,13 @@ pub(super) fn list_tree(tree: &OpenTree, enters: impl Fn(&Path) -> bool) -> Impo
                     return Err(ImportError::io("list", &tree.name, Errno::NOENT));
                 }
                 listing.remove(dir);
-                missed.push(dir.clone());
+                unread.push(dir.clone());
                 continue;
             };
             for (name, stamp) in entries {
                 let path = dir.join(name);
                 let Some(stamp) = stamp else {
-                    missed.push(path);
+                    unread.push(path);
                     continue;
                 };
                 if stamp.is_dir() && enters(&path) {
@@ -160,13 +176,15 @@ pub(super) fn list_tree(tree: &OpenTree, enters: impl Fn(&Path) -> bool) -> Impo
                 listing.insert(path, stamp);
             }
         }
-        vanished::confirm(tree, missed)?;
+
+        vanished::confirm(tree, unread)?;
         level = next;
     }
     Ok(listing)
 }
 
-/// A name has no stamp if it seems to have vanished.
+/// Lists one directory. A name has no stamp if it seems to have vanished. `device` is that of the tree's
+/// root, and `count` the number of names that all threads have found so far.
 fn list_directory(
     tree: &OpenTree,
     dir: &Path,
@@ -176,6 +194,7 @@ fn list_directory(
     let failed = |error| ImportError::reading(&tree.show(dir), error);
     let opened = tree.open(dir, OFlags::DIRECTORY | OFlags::NOATIME);
     let mut entries = Dir::new(opened.map_err(failed)?).map_err(failed)?;
+
     let mut found = Vec::new();
     while let Some(entry) = entries.read() {
         let entry = entry.map_err(failed)?;
@@ -183,6 +202,7 @@ fn list_directory(
         if name == "." || name == ".." {
             continue;
         }
+
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
         let stat = rustix::fs::statx(
             entries.fd().map_err(failed)?,
@@ -195,8 +215,10 @@ fn list_directory(
             found.push((name.to_owned(), None));
             continue;
         };
+
         let stamp = FileStamp::of(&stat);
-        // Inode numbers identify hard links only within one filesystem.
+        // Refuse a mount inside the tree, because inode numbers identify hard links only within one
+        // filesystem.
         if stamp.is_dir() && device_of(&stat) != device {
             return Err(ImportError::OtherFilesystem(tree.show(&dir.join(name))));
         }

@@ -1,4 +1,26 @@
-//! `bramble import`. docs/design/import.md gives the reasons.
+//! `bramble import`: copies a GlusterFS volume or a directory (the *source*) into a directory of Bramble's
+//! filesystem (the *target*), with little downtime.
+//!
+//! The applications that use the source (the *stack*) must be stopped for an exact copy, but a whole copy
+//! takes too long for that. So the import copies in *passes*. Each pass compares the source's metadata with a
+//! *record* of what earlier passes have copied, and reads only the files that have changed. The import writes
+//! through the mount, like any application. `import` has these steps:
+//!
+//! 1. Run passes while the stack works, until another one would not shorten the stop (`copy_live`).
+//! 2. Have the stack stopped (`stop_stack`).
+//! 3. Wait until nothing can write to the source, and run passes until one finds no difference (`copy_rest`).
+//! 4. Have the stack started on the target, and check the source once more meanwhile (`check_late`).
+//!
+//! These rules hold:
+//!
+//! - The import never writes to the source.
+//! - It changes or removes only those names of the target that its record has.
+//! - It can be killed at any moment, and repeated on any node.
+//! - Once it has finished, no later import changes the copies, which may be newer than the source by then.
+//!
+//! Read `pass` first, then `plan` (what a pass does), `record`, `listing`, and `copier` with `contents` (one
+//! file). docs/design/import.md says why rsync does not do this work, and which changes could hide from a
+//! pass.
 
 mod attributes;
 mod contents;
@@ -34,7 +56,7 @@ use bramble_data_dir::config::Config;
 use bramble_data_dir::layout::Layout;
 use clap::{ArgGroup, Args};
 use error::{ImportError, ImportResult};
-use pass::{CopyPass, PassReport};
+use pass::{CopyPass, PassReport, SpaceCheck};
 use plan::Reread;
 use raftstore::clock::{Clock, Moment, SystemClock};
 use raftstore::disk::RealDisk;
@@ -95,10 +117,15 @@ pub(crate) struct ImportArgs {
     no_space_check: bool,
 }
 
-/// An empty command would succeed, and the import would finish while the stack still writes to the source.
-fn stop_command(text: &str) -> Result<String, &'static str> {
+#[derive(Debug, thiserror::Error)]
+#[error("give the command that stops the stack, or use --stopped")]
+struct EmptyStopCommand;
+
+/// Parses `--stop`. An empty command would succeed, and the import would finish while the stack still writes
+/// to the source.
+fn stop_command(text: &str) -> Result<String, EmptyStopCommand> {
     match parse::trim(text) {
-        "" => Err("give the command that stops the stack, or use --stopped"),
+        "" => Err(EmptyStopCommand),
         _ => Ok(text.to_owned()),
     }
 }
@@ -114,18 +141,24 @@ fn import(args: &ImportArgs, clock: &dyn Clock) -> ImportResult<()> {
     if !(args.prepare || args.stopped || args.stop.is_some() || std::io::stdin().is_terminal()) {
         return Err(ImportError::NoTerminal);
     }
+
     let (mut import, first_view) = RunningImport::open(args, clock)?;
     if args.stopped {
-        // The pass needs a listing from after the wait for the stack's applications.
+        // Processes of the stack may still be ending. The first pass must list the source after `copy_rest`
+        // has waited for them, so this listing is of no use.
         drop(first_view);
     } else {
         import.copy_live(first_view)?;
     }
+
+    // Report the containers and Docker volumes that use the source. With `--stopped`, the stack is down
+    // already, so that report comes after the copy.
     let may_have_users = args.stopped || docker_users::report(&args.store, &import.source);
     if args.prepare {
         say("The import is prepared. To finish it, repeat the command without --prepare.");
         return Ok(());
     }
+
     import.stop_stack()?;
     let began_at = clock.monotonic();
     import
@@ -137,10 +170,13 @@ fn import(args: &ImportArgs, clock: &dyn Clock) -> ImportResult<()> {
         import.target.tree.name.display(),
         import.mount_lines()
     ));
-    // The stack is down now, so the import asks again only if it must.
+
+    // Asking all nodes prolongs the downtime. So ask now only if the first report has named users, or was
+    // left out.
     if may_have_users {
         docker_users::report(&args.store, &import.source);
     }
+
     let started = match &args.start {
         Some(command) => run_hook("--start", command),
         None => {
@@ -148,9 +184,12 @@ fn import(args: &ImportArgs, clock: &dyn Clock) -> ImportResult<()> {
             Ok(())
         }
     };
+
+    // The check also runs if the start has failed.
     import.check_late().and(started)
 }
 
+/// Runs the shell command of `option`, which is `--stop` or `--start`.
 fn run_hook(option: &'static str, command: &str) -> ImportResult<()> {
     say(&format!("Running: {command}"));
     let why = match Command::new("/bin/sh").args(["-c", command]).status() {
@@ -167,10 +206,13 @@ struct RunningImport<'a> {
     source: ImportSource,
     target: ImportTarget,
     record: ImportRecord,
+    /// How many passes this command has made.
     passes: u32,
 }
 
 impl<'a> RunningImport<'a> {
+    /// Checks the source, creates the target, and opens its record. Also returns a first listing of the
+    /// source.
     fn open(args: &'a ImportArgs, clock: &'a dyn Clock) -> ImportResult<(Self, SourceView)> {
         // Without a majority, calls on the filesystem would wait without a message.
         admin::is_healthy(&args.store).map_err(ImportError::Daemon)?;
@@ -181,9 +223,12 @@ impl<'a> RunningImport<'a> {
             .as_ref()
             .map(|to| target::directory_path(to, &mount))
             .transpose()?;
+
         let source = ImportSource::find(&args.source, &mount, &args.store)?;
-        // A source that cannot be read must not leave a new volume behind.
+        // List the source before the target is created: a source that cannot be read must not leave a new
+        // volume behind.
         let view = source.view()?;
+
         let filesystem = OpenTree::new(tree::open(&mount).map_err(ImportError::Daemon)?, &mount);
         let path = match &args.volume {
             Some(name) => {
@@ -193,6 +238,7 @@ impl<'a> RunningImport<'a> {
             None => directory.unwrap_or_default(),
         };
         source.check_apart(&mount, &path)?;
+
         let target = ImportTarget::open(filesystem, path, &args.store)?;
         let record = ImportRecord::open(&target, &source.origin())?;
         let import = Self {
@@ -206,11 +252,18 @@ impl<'a> RunningImport<'a> {
         Ok((import, view))
     }
 
+    /// Runs one pass, and prints its figures. Without a `view`, it lists the source first.
     fn pass(&mut self, view: Option<SourceView>, reread: Reread) -> ImportResult<PassReport> {
         let began_at = self.clock.monotonic();
         let view = view.map_or_else(|| self.source.view(), Ok)?;
-        let report = CopyPass::new(&view, &self.target, &mut self.record, self.clock)
-            .run(reread, !self.args.no_space_check)?;
+        let space_check = if self.args.no_space_check {
+            SpaceCheck::Off
+        } else {
+            SpaceCheck::On
+        };
+        let report =
+            CopyPass::new(&view, &self.target, &mut self.record, self.clock).run(reread, space_check)?;
+
         self.passes += 1;
         say(&format!(
             "Pass {}: {} of {} names differed, read {}, wrote {}, {:.1} s",
@@ -224,13 +277,17 @@ impl<'a> RunningImport<'a> {
         Ok(report)
     }
 
-    /// Copies while the stack runs, until another pass would not shorten the stop.
+    /// Copies while the stack runs, until another pass would not shorten the stop: a pass has found no
+    /// difference, or has taken more than half as long as the one before.
     fn copy_live(&mut self, first_view: SourceView) -> ImportResult<()> {
-        let (source, target) = (self.source.name().display(), self.target.tree.name.display());
+        let source = self.source.name().display();
+        let target = self.target.tree.name.display();
         say(&format!(
             "Copying {source} to {target}. The stack can run meanwhile."
         ));
-        let (mut view, mut last_took) = (Some(first_view), Duration::MAX);
+
+        let mut view = Some(first_view);
+        let mut last_took = Duration::MAX;
         for _ in 0..LIVE_PASSES_MAX {
             let began_at = self.clock.monotonic();
             let report = self.pass(view.take(), Reread::Unsettled)?;
@@ -243,6 +300,7 @@ impl<'a> RunningImport<'a> {
         Ok(())
     }
 
+    /// Runs the command of `--stop`, or asks the administrator to stop the stack.
     fn stop_stack(&self) -> ImportResult<()> {
         if let Some(command) = &self.args.stop {
             run_hook("--stop", command).map_err(|error| ImportError::AfterStop(Box::new(error)))?;
@@ -251,7 +309,7 @@ impl<'a> RunningImport<'a> {
                 "\n{}\nStop the stack now, on all nodes. Then press Enter.",
                 self.mount_lines()
             ));
-            // An Enter from the time of the passes confirms nothing.
+            // An Enter that was typed during the passes must not count as the confirmation.
             discard_typed_lines();
             if !std::io::stdin()
                 .read_line(&mut String::new())
@@ -263,7 +321,10 @@ impl<'a> RunningImport<'a> {
         Ok(())
     }
 
-    /// Copies until a pass finds no difference. `docker stack rm` returns while its containers still run.
+    /// Copies until a pass finds no difference and no writer, and then marks the import as finished.
+    ///
+    /// A stop command can return while the applications still run, as `docker stack rm` does. So each pass
+    /// first waits for the writers that it can detect.
     fn copy_rest(&mut self) -> ImportResult<()> {
         let deadline = self.clock.monotonic() + self.args.stop_timeout;
         let mut reread = if self.args.read_all {
@@ -276,12 +337,15 @@ impl<'a> RunningImport<'a> {
             self.wait_for_writers(deadline)?;
             let is_late = self.clock.monotonic() > deadline;
             let report = self.pass(None, reread)?;
-            // This pass can have found files that the wait did not know.
+
+            // The wait only knows the files in the record. This pass can have added others, so look for
+            // writers again.
             let is_in_use =
                 report.saw_lock || writers::find_local(&self.source, &self.record.copies).is_some();
             match report.example {
                 None if !is_in_use => break,
-                // Only a pass after the first one shows that the source still changes.
+                // The first pass finds the changes from before the stop. Only a difference in a later pass
+                // shows that the source still changes.
                 Some(path) if is_late && !is_first => {
                     let path = self.source.name().join(path);
                     return Err(ImportError::StillInUse(format!(
@@ -291,6 +355,9 @@ impl<'a> RunningImport<'a> {
                 }
                 _ => {}
             }
+
+            // If no writer was left, this pass has read the final bytes, and the next one can trust all
+            // stamps.
             reread = if is_in_use {
                 Reread::Unsettled
             } else {
@@ -298,18 +365,22 @@ impl<'a> RunningImport<'a> {
             };
             is_first = false;
         }
+
         self.record.finish()?;
         self.target.sync()
     }
 
+    /// Waits until no process of this machine can write a copied file, and no known write lock is left.
     fn wait_for_writers(&self, deadline: Moment) -> ImportResult<()> {
-        let (tree, mut said) = (self.source.open()?, None);
+        let tree = self.source.open()?;
+        let mut said = None;
         let copies = &self.record.copies;
         loop {
             let writer = match writers::find_local(&self.source, copies) {
                 None => writers::find_lock(&tree, copies)?,
                 local => local,
             };
+
             let Some(writer) = writer else { return Ok(()) };
             if self.clock.monotonic() > deadline {
                 return Err(ImportError::StillInUse(writer));
@@ -322,9 +393,12 @@ impl<'a> RunningImport<'a> {
         }
     }
 
+    /// Copies late changes of extended attributes, and fails if anything else in the source has changed since
+    /// the last pass. The stack is starting on the target meanwhile.
     fn check_late(&self) -> ImportResult<()> {
         say("Checking that the source has not changed since.");
-        let (view, copies) = (self.source.view()?, &self.record.copies);
+        let view = self.source.view()?;
+        let copies = &self.record.copies;
         if matches!(self.source, ImportSource::Gluster { .. }) {
             let count = late_check::copy_xattrs(&view, &self.target, copies)?;
             if count > 0 {
@@ -333,6 +407,7 @@ impl<'a> RunningImport<'a> {
                 ));
             }
         }
+
         late_check::check_unchanged(&view, &self.target, copies)?;
         say(&format!(
             "Done. Keep {} until you trust the copy: it is your way back.",
@@ -341,6 +416,7 @@ impl<'a> RunningImport<'a> {
         Ok(())
     }
 
+    /// The advice on how to change the stack file.
     fn mount_lines(&self) -> String {
         match &self.args.volume {
             Some(name) => mount_lines::for_volume(name),
@@ -349,6 +425,7 @@ impl<'a> RunningImport<'a> {
     }
 }
 
+/// Reads and drops the input that waits on the terminal, without blocking.
 fn discard_typed_lines() {
     let stdin = std::io::stdin();
     while rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0) {

@@ -1,9 +1,11 @@
-//! Tells the administrator how a stack finds its files after the import.
+//! The advice that `bramble import` prints on how the containers find their files afterwards: the lines for
+//! the stack file, which is Docker's description of the services and their mounts.
 
 use std::path::Path;
 
 use super::target::ImportTarget;
 
+/// The advice after an import into the volume `name`.
 pub(super) fn for_volume(name: &str) -> String {
     format!(
         "In the stack file, give the service the volume in place of the old directory:
@@ -20,9 +22,10 @@ pub(super) fn for_volume(name: &str) -> String {
     )
 }
 
-/// `source` is a directory of this machine, or `SERVER:/VOLUME`.
+/// The advice after an import into a directory. `source` is a directory of this machine, or `SERVER:/VOLUME`.
 pub(super) fn for_directory(source: &Path, target: &ImportTarget) -> String {
-    let (new, mount) = (target.tree.name.display(), target.filesystem.name.display());
+    let new = target.tree.name.display();
+    let mount = target.filesystem.name.display();
     let mut text = format!(
         "In the stack file, bind mounts need this directory, or one below it:
 
@@ -30,6 +33,7 @@ pub(super) fn for_directory(source: &Path, target: &ImportTarget) -> String {
       - {new}:/PATH/IN/THE/CONTAINER
 "
     );
+
     if let Some(old_mount) = mount_point_for(source, &target.path) {
         text += &format!(
             "
@@ -41,7 +45,9 @@ Or keep the stack file, and mount Bramble at {} in place of {mount}. GLUSTERFS.m
     text
 }
 
-/// The mount point with which `target`, a path in the filesystem, gets the path of `source`.
+/// Where Bramble would have to be mounted so that `target`, a path in its filesystem, gets the old path
+/// `source`. For example, `/mnt/old/a/b` and `a/b` give `/mnt/old`. `None` if there is no such directory, or
+/// only `/`.
 fn mount_point_for<'a>(source: &'a Path, target: &Path) -> Option<&'a Path> {
     let mount = source.ancestors().nth(target.components().count())?;
     (source.is_absolute() && mount.parent().is_some() && mount.join(target) == source).then_some(mount)

@@ -1,4 +1,25 @@
-//! One pass: makes the target equal to the source as a listing has shown it.
+//! One pass of `bramble import`: makes the target equal to the source, as one listing has shown the source.
+//!
+//! Applications may change the source during the pass, and the import may be killed at any moment. The pass
+//! copes with both through the import's record, which has the *stamp* (the result of stat) that each file had
+//! when it was copied. It lists the target, lets `plan` select the work, removes what the source has lost,
+//! and then copies in batches:
+//!
+//! 1. *Claim* the batch's names: record them as incomplete, and sync.
+//! 2. Copy the files, and sync.
+//! 3. Read back what was written, and compare it.
+//! 4. Record the names as complete.
+//!
+//! These rules hold:
+//!
+//! - A name is claimed durably before its copy is created or written. So the next import knows a half-written
+//!   copy as its own.
+//! - A copy is recorded as complete only when it is durable and compared.
+//! - The recorded stamp is that of the listing, from before the file was read. So a change during the copy
+//!   gives the file another stamp, and the next pass copies it again.
+//! - If a write might leave the stamp as it is, the file is recorded as *unsettled*, and a later pass reads
+//!   it again. That concerns files with a very recent ctime, and files that a process of this machine has
+//!   mapped.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -21,18 +42,28 @@ use super::source::SourceView;
 use super::target::ImportTarget;
 use super::{parallel, writers};
 
-/// A later write may leave a ctime that is younger than this as it is: clocks are coarse, those of two machines
-/// differ, and GlusterFS takes the time before a write reaches the bricks.
+/// A file whose ctime is at most this many seconds old is unsettled, because a later write may leave that
+/// ctime as it is. Clocks are coarse, those of two machines differ, and GlusterFS takes the time before a
+/// write reaches its servers.
 const SETTLE_S: i64 = 3;
-/// An interrupted import repeats at most one batch.
+/// The limits of a batch. An interrupted import repeats at most one batch.
 const BATCH_FILES_MAX: usize = 1000;
 const BATCH_BYTES_MAX: u64 = 256 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Whether a pass stops before the cluster is full. A quota is checked in both cases.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SpaceCheck {
+    On,
+    Off,
+}
+
+/// What a pass has found and done.
 #[derive(Debug, Default)]
 pub(super) struct PassReport {
-    /// Names that differed from the source, and one of them.
+    /// How many names differed from the source.
     pub(super) differences: usize,
+    /// One of those names. `None` if the pass has found no difference.
     pub(super) example: Option<PathBuf>,
     /// Whether a file that the pass read had a write lock.
     pub(super) saw_lock: bool,
@@ -43,7 +74,7 @@ pub(super) struct PassReport {
 impl PassReport {
     fn differs(&mut self, path: &Path) {
         self.differences += 1;
-        // A file says more than its directory, which a pass handles last.
+        // Keep the first name. Directories come last in a pass, and a file tells the administrator more.
         self.example.get_or_insert_with(|| path.to_owned());
     }
 }
@@ -53,10 +84,12 @@ pub(super) struct CopyPass<'a> {
     target: &'a ImportTarget,
     record: &'a mut ImportRecord,
     clock: &'a dyn Clock,
+    /// The wall clock's time after the listing of the source, and before any file was read.
     listed_at: Timestamp,
     /// Inode numbers of files that a process of this machine can write through a mapping.
     mapped: BTreeSet<u64>,
     report: PassReport,
+    /// `None` if the pass does not watch the cluster's free space.
     space: Option<PassSpace<'a>>,
 }
 
@@ -73,16 +106,21 @@ impl<'a> CopyPass<'a> {
             record,
             clock,
             listed_at: clock.wall(),
-            // A mapping that begins after this changes the ctime with its first write.
+            // A mapping that begins later needs no entry here, because its first write changes the ctime.
             mapped: writers::mapped_files().iter().map(|file| file.ino).collect(),
             report: PassReport::default(),
             space: None,
         }
     }
 
-    pub(super) fn run(mut self, reread: Reread, checks_space: bool) -> ImportResult<PassReport> {
-        let (source, target, copies) = (&self.view.listing, self.target, &self.record.copies);
+    pub(super) fn run(mut self, reread: Reread, space_check: SpaceCheck) -> ImportResult<PassReport> {
+        let source = &self.view.listing;
+        let target = self.target;
+        let copies = &self.record.copies;
         target.check_names(source)?;
+
+        // Directories of the target that neither the record nor the source has belong to others, and are not
+        // entered.
         let is_copied = |path: &Path| copies.contains_key(path) || source.contains_key(path);
         let present = list_tree(&target.tree, is_copied)?;
         let planner = Planner {
@@ -95,15 +133,18 @@ impl<'a> CopyPass<'a> {
         let plan = planner
             .plan()
             .map_err(|conflict| conflict.into_error(|path| target.tree.show(path)))?;
+
         let removed = plan.removals.iter().filter_map(|path| present.get(*path));
         let removed_bytes = removed.map(|stamp| stamp.stored_bytes).sum();
-        let (growth, net_growth) = (
-            DecodedSize(plan.growth_bytes),
-            DecodedSize(plan.growth_bytes.saturating_sub(removed_bytes)),
-        );
+        let growth = DecodedSize(plan.growth_bytes);
+        let net_growth = DecodedSize(plan.growth_bytes.saturating_sub(removed_bytes));
         check_quota(target, net_growth)?;
+
         self.remove(&plan)?;
-        self.space = (checks_space && net_growth.0 > 0).then(|| PassSpace::begin(target, growth));
+        if space_check == SpaceCheck::On && net_growth.0 > 0 {
+            self.space = Some(PassSpace::begin(target, growth));
+        }
+
         let directories: Vec<_> = plan
             .directories
             .iter()
@@ -113,6 +154,7 @@ impl<'a> CopyPass<'a> {
         for path in &plan.new_directories {
             self.copier().make_directory(path)?;
         }
+
         self.copy_in_batches(&plan.jobs)?;
         // Directories come last, because each new name changes their mtime.
         self.copy_in_batches(&directories)?;
@@ -129,6 +171,7 @@ impl<'a> CopyPass<'a> {
         }
     }
 
+    /// The job that gives a directory its attributes. The directory exists by the time that the job runs.
     fn directory_job<'p>(&self, path: &'p Path) -> Option<CopyJob<'p>> {
         Some(CopyJob {
             stamp: *self.view.listing.get(path)?,
@@ -139,12 +182,14 @@ impl<'a> CopyPass<'a> {
         })
     }
 
+    /// Removes the copies that the plan names, and then drops them from the record.
     fn remove(&mut self, plan: &PassPlan) -> ImportResult<()> {
-        // In this order, the contents of a directory precede it.
+        // Backwards, so that the contents of a directory go before it.
         for path in plan.removals.iter().rev() {
             self.copier().remove(path)?;
             self.report.differs(path);
         }
+
         let removed = plan.removals.iter().map(|path| path.to_path_buf());
         let forgotten = removed.chain(plan.forgotten.iter().cloned());
         self.record.update(forgotten.map(|path| (path, None)).collect())
@@ -164,6 +209,7 @@ impl<'a> CopyPass<'a> {
                 .filter(|path| self.record.copies.get(*path) != Some(&state));
             claims.extend(new.map(|path| (path.to_owned(), Some(state))));
         }
+
         if claims.is_empty() {
             return Ok(());
         }
@@ -173,10 +219,13 @@ impl<'a> CopyPass<'a> {
 
     fn copy_in_batches(&mut self, jobs: &[CopyJob]) -> ImportResult<()> {
         let bytes_of = |jobs: &[CopyJob]| jobs.iter().map(|job| job.stamp.stored_bytes).sum::<u64>();
-        let (started_at, total_bytes) = (self.clock.monotonic(), bytes_of(jobs));
-        let (mut rest, mut said_at) = (jobs, started_at);
+        let started_at = self.clock.monotonic();
+        let total_bytes = bytes_of(jobs);
+        let mut rest = jobs;
+        let mut said_at = started_at;
         while !rest.is_empty() {
             let mut bytes = 0_u64;
+            // The job that crosses the limit of bytes still belongs to the batch, so no batch is empty.
             let fitting = rest.iter().take(BATCH_FILES_MAX).take_while(|job| {
                 let has_capacity = bytes < BATCH_BYTES_MAX;
                 bytes = bytes.saturating_add(job.stamp.stored_bytes);
@@ -185,6 +234,7 @@ impl<'a> CopyPass<'a> {
             let batch;
             (batch, rest) = rest.split_at(fitting.count());
             self.copy_batch(batch)?;
+
             if !rest.is_empty() && self.clock.monotonic() > said_at + PROGRESS_INTERVAL {
                 said_at = self.clock.monotonic();
                 let progress = progress_text(
@@ -202,16 +252,21 @@ impl<'a> CopyPass<'a> {
         Ok(())
     }
 
+    /// Claims, copies, syncs, compares and records one batch.
     fn copy_batch(&mut self, jobs: &[CopyJob]) -> ImportResult<()> {
         self.claim(jobs)?;
+
         let copier = self.copier();
+        // A job has no outcome if its original has vanished since the listing.
         let outcomes = parallel::map(jobs, |job| unless_vanished(copier.copy(job)))?;
         let done: Vec<_> = jobs.iter().zip(outcomes).collect();
         self.target.sync()?;
+
         let are_equal = parallel::map(&done, |(job, outcome)| match outcome {
             Some(outcome) => Ok(!outcome.has_changed || copier.compare(job, outcome)?),
             None => Ok(false),
         })?;
+
         let mut states = Vec::new();
         for ((job, outcome), is_equal) in done.iter().zip(are_equal) {
             if outcome.as_ref().is_none_or(|outcome| outcome.has_changed) {
@@ -225,6 +280,7 @@ impl<'a> CopyPass<'a> {
                 }
                 return Err(ImportError::Mismatch(self.target.tree.show(job.path)));
             }
+
             self.report.saw_lock |= outcome.was_locked;
             self.report.read_bytes += outcome.contents.read_bytes;
             self.report.written_bytes += outcome.contents.written_bytes;
@@ -234,11 +290,13 @@ impl<'a> CopyPass<'a> {
         self.record.update(states)
     }
 
-    /// After a chmod, the listed mode contradicts the ACL that the pass has read. No copy can have both.
+    /// Whether a copy can differ without being damaged. For example, after a chmod of the original, the
+    /// listed mode contradicts the ACL that the pass has read, and no copy can have both.
     fn has_changed_since_listing(&self, job: &CopyJob) -> bool {
         present_stamp(&self.view.tree, job.path) != Some(job.stamp)
     }
 
+    /// The record's entry for a copy that is durable and compared.
     fn completed(&self, stamp: &FileStamp, outcome: &CopyOutcome) -> CopyState {
         let is_young = stamp.ctime.sec >= self.listed_at.sec.saturating_sub(SETTLE_S);
         CopyState {

@@ -1,4 +1,13 @@
-//! Copies one file or directory that does not change to a new place, where it appears at once.
+//! Copies one file or directory to a new path, where it appears at once and complete.
+//!
+//! `bramble undelete` and the restore of a site use this to bring files back, for example from a snapshot.
+//! Unlike the source of an import, the original does not change, so one pass is enough, and no record is
+//! needed.
+//!
+//! The copy is made in a hidden directory beside its target (a *draft*), and then renamed. So applications
+//! never see half a copy. A failed copy removes its draft, and the next copy into that directory removes the
+//! draft of a killed one. Within one filesystem, the copy shares the bytes of its original, and needs no
+//! space for them.
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
@@ -19,13 +28,17 @@ use super::plan::CopyJob;
 /// The directory for an unfinished copy. It is beside the target, because a rename cannot enter a volume.
 const DRAFT_NAME: &str = ".bramble-unfinished-copy";
 
-/// Each shared file waits for its commit, and one flush of the devices serves all that wait. A thread has three
-/// open files, of the usual 1,024.
+/// Threads for a copy that shares bytes. Each such file waits for its own commit, and one flush of the
+/// devices serves all that wait, so many threads are faster. A thread has three open files, and a process
+/// usually may have 1,024.
 const THREADS_MAX: usize = 192;
 
-/// A complete copy. What no rename has taken is removed with this value.
+/// A complete copy in the hidden directory. Dropping this value removes the directory, with whatever the
+/// caller has not renamed out of it.
 pub(crate) struct DraftCopy {
+    /// The directory that has the hidden one.
     parent: OpenTree,
+    /// The absolute path of the copy.
     pub(crate) path: PathBuf,
 }
 
@@ -54,7 +67,7 @@ impl PathCopier {
         ))
     }
 
-    /// `None` if the path does not exist.
+    /// `None` if the path does not exist, or leads through a symbolic link.
     pub(crate) fn metadata(&self, path: &Path) -> ImportResult<Option<Metadata>> {
         let found = match self.0.open(relative(path), OFlags::PATH) {
             Ok(file) => File::from(file).metadata().map(Some),
@@ -64,8 +77,8 @@ impl PathCopier {
         found.map_err(|error| ImportError::io("read", path, error))
     }
 
-    /// Returns a directory and those below it, the deepest first. `None` if there is anything else in them. Docker creates
-    /// such directories for the missing sources of bind mounts.
+    /// If `top` contains nothing but directories, returns them all, the deepest first and `top` last.
+    /// Otherwise `None`. Docker creates such bare directories for the missing sources of bind mounts.
     pub(crate) fn bare_directories(&self, top: &Path) -> ImportResult<Option<Vec<PathBuf>>> {
         let mut found = vec![top.to_owned()];
         let mut next = 0;
@@ -81,11 +94,12 @@ impl PathCopier {
             }
             next += 1;
         }
+
         found.reverse();
         Ok(Some(found))
     }
 
-    /// Removes the directories below `top`, if there is nothing else.
+    /// Removes the directories below `top`, if `top` contains nothing else. `top` itself stays.
     pub(crate) fn remove_bare_below(&self, top: &Path) -> ImportResult<()> {
         if self.metadata(top)?.is_none() {
             return Ok(());
@@ -102,7 +116,8 @@ impl PathCopier {
         Ok(())
     }
 
-    /// Creates the missing directories above `to`. Each gets the attributes of the one as far above `from`.
+    /// Creates the missing directories above `to`. Each gets the attributes of the directory that is as many
+    /// levels above `from`.
     pub(crate) fn copy_parents(&self, from: &Path, to: &Path) -> ImportResult<()> {
         let pairs: Vec<_> = from.ancestors().zip(to.ancestors()).skip(1).collect();
         for (from, to) in pairs.into_iter().rev() {
@@ -116,6 +131,7 @@ impl PathCopier {
         Ok(())
     }
 
+    /// Copies `from` to `to`, and syncs. Unless `may_replace` is set, it fails if `to` exists.
     pub(crate) fn copy(
         &self,
         from: &Path,
@@ -147,7 +163,7 @@ impl PathCopier {
             path: to.with_file_name(DRAFT_NAME).join(name),
         };
 
-        // An interrupted command can have left one.
+        // A killed command can have left its draft behind.
         draft.remove();
         let made = draft.parent.make_directory(Path::new(DRAFT_NAME));
         made.map_err(|error| ImportError::io("write", to, error))?;
@@ -178,7 +194,7 @@ fn subtree(tree: &OpenTree, path: &Path) -> ImportResult<OpenTree> {
         .map_err(|error| ImportError::io("open", &tree.show(path), error))
 }
 
-/// Lists `name` with all that is below it.
+/// Lists `name` with all that is below it. The paths are relative to `tree`, so each begins with `name`.
 fn list(tree: &OpenTree, name: &Path) -> ImportResult<TreeListing> {
     let stat = tree.open(name, OFlags::PATH).and_then(stat_of);
     let stamp = FileStamp::of(&stat.map_err(|error| ImportError::io("read", &tree.show(name), error))?);
@@ -191,7 +207,9 @@ fn list(tree: &OpenTree, name: &Path) -> ImportResult<TreeListing> {
         .collect())
 }
 
+/// Copies all names of `listing` into the copier's empty target.
 fn copy_all(copier: &FileCopier<'_>, listing: &TreeListing, meter: ProgressMeter) -> ImportResult<()> {
+    // One job for each inode number. Further names of an inode become hard links.
     let mut jobs = BTreeMap::<u64, CopyJob>::new();
     for (path, &stamp) in listing {
         if stamp.is_dir() {
@@ -212,12 +230,13 @@ fn copy_all(copier: &FileCopier<'_>, listing: &TreeListing, meter: ProgressMeter
         }
     }
 
-    let jobs = Vec::from_iter(jobs.into_values());
+    let jobs: Vec<CopyJob> = jobs.into_values().collect();
     let total_bytes = jobs.iter().map(|job| job.stamp.stored_bytes).sum();
     let progress = Mutex::new((meter, 0));
     let device_of = |tree: &OpenTree| rustix::fs::fstat(&tree.root).map(|stat| stat.st_dev);
-    let is_shared = device_of(copier.source) == device_of(copier.target);
-    let threads = if is_shared { THREADS_MAX } else { 1 };
+    let shares_bytes = device_of(copier.source) == device_of(copier.target);
+    let threads = if shares_bytes { THREADS_MAX } else { 1 };
+
     parallel::map_on(threads, &jobs, |job| {
         copier.copy(job)?;
         let (meter, done_bytes) = &mut *progress.lock();
@@ -226,7 +245,7 @@ fn copy_all(copier: &FileCopier<'_>, listing: &TreeListing, meter: ProgressMeter
         Ok(())
     })?;
 
-    // New entries would change the times of a directory.
+    // Directories get their attributes last, because each new entry changes their times.
     for (path, _) in listing.iter().filter(|(_, stamp)| stamp.is_dir()) {
         copy_attributes((copier.source, path), (copier.target, path))?;
     }

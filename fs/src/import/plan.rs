@@ -1,4 +1,21 @@
-//! Decides what one pass does, from the two listings and the record. Does no I/O.
+//! Decides what one pass of `bramble import` does. Does no I/O.
+//!
+//! The planner has three inputs: a listing of the source, a listing of the target, and the record of earlier
+//! passes. A listing has the *stamp* (the result of stat) of each name. The record has the names that the
+//! import has made in the target, each with the stamp of its original and whether the copy was completed.
+//!
+//! A file needs a job unless its copy exists, is complete, and was made from an original with the present
+//! stamp. All hard links of a file share one job. A copy is removed if the source has lost its name, or has
+//! another file under that name.
+//!
+//! The plan never harms files of others. It fails with a `TargetConflict` instead:
+//!
+//! - It removes or overwrites only names that the record has. An existing directory is taken over only if it
+//!   is empty.
+//! - A complete copy must still have the recorded size, mtime, owner and mode. Otherwise another application
+//!   has changed it.
+//! - An incomplete copy need only be of the recorded kind. So an interrupted import owns the names of its
+//!   last batch, whoever writes to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,13 +28,16 @@ use super::record::{CopyState, CopyStates};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reread {
     Nothing,
+    /// The files that may have changed without a new stamp, because they were read just after a write or were
+    /// mapped.
     Unsettled,
     All,
 }
 
-/// One file of the source that is no directory, with all its hard links.
+/// The work for one file of the source, with all its hard links.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct CopyJob<'a> {
+    /// The original's stamp in the listing.
     pub(super) stamp: FileStamp,
     /// The name that gets the contents.
     pub(super) path: &'a Path,
@@ -30,12 +50,14 @@ pub(super) struct CopyJob<'a> {
 }
 
 impl<'a> CopyJob<'a> {
+    /// All names of the file.
     pub(super) fn names(&self) -> impl Iterator<Item = &'a Path> {
         let others = self.linked.iter().chain(&self.unlinked).copied();
         std::iter::once(self.path).chain(others)
     }
 }
 
+/// What a pass does. All paths are relative to the roots of the source and the target.
 #[derive(Debug, Default)]
 pub(super) struct PassPlan<'a> {
     /// Names to remove from the target.
@@ -43,22 +65,27 @@ pub(super) struct PassPlan<'a> {
     /// Names of the record that neither tree has.
     pub(super) forgotten: Vec<PathBuf>,
     pub(super) new_directories: BTreeSet<&'a Path>,
+    /// The files to copy or to compare. None of them is a directory.
     pub(super) jobs: Vec<CopyJob<'a>>,
     /// Directories that get their attributes at the end of the pass.
     pub(super) directories: BTreeSet<&'a Path>,
-    /// How much the target grows.
+    /// How much the jobs add to the target. The removals are not subtracted.
     pub(super) growth_bytes: u64,
 }
 
 /// A file in the target that the import may not change.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum TargetConflict<'a> {
+    /// A directory that the import did not make has contents.
     NotEmpty(&'a Path),
+    /// A name that the import did not make is needed for a copy, or lies in a directory that must go.
     InTheWay(&'a Path),
+    /// Another application has changed a copy.
     Altered(&'a Path),
 }
 
 impl TargetConflict<'_> {
+    /// `show` turns a relative path into the one that the administrator sees.
     pub(super) fn into_error(self, show: impl Fn(&Path) -> PathBuf) -> ImportError {
         match self {
             Self::NotEmpty(path) => ImportError::NotEmpty(show(path)),
@@ -73,7 +100,8 @@ pub(super) struct Planner<'a, 'r> {
     pub(super) target: &'a TreeListing,
     pub(super) copies: &'r CopyStates,
     pub(super) reread: Reread,
-    /// True for directories that may have other files, and that keep their attributes.
+    /// True for the directories of the target that also serve others, such as the filesystem's root. They may
+    /// have other files, and keep their attributes.
     pub(super) is_shared: &'r dyn Fn(&Path) -> bool,
 }
 
@@ -85,11 +113,14 @@ impl<'a> Planner<'a, '_> {
             forgotten: self.copies.keys().filter(is_gone).cloned().collect(),
             ..PassPlan::default()
         };
+
         let mut hard_links = BTreeMap::<_, Vec<&Path>>::new();
         for (path, stamp) in self.source {
             if stamp.is_dir() {
                 match self.remaining(&plan, path) {
-                    None => drop(plan.new_directories.insert(path)),
+                    None => {
+                        plan.new_directories.insert(path);
+                    }
                     Some(found) if found.looks_like(stamp) && self.is_current(path, stamp) => continue,
                     Some(_) => {}
                 }
@@ -104,7 +135,9 @@ impl<'a> Planner<'a, '_> {
         for names in hard_links.values() {
             self.add_job(&mut plan, names);
         }
-        // A new or removed name changes the mtime of its directory.
+
+        // A new or removed name changes the mtime of its directory, so that directory needs its attributes
+        // again.
         let named = plan.jobs.iter().flat_map(CopyJob::names);
         let touched = named.chain(plan.removals.iter().chain(&plan.new_directories).copied());
         let is_directory = |path: &&Path| self.source.get(*path).is_some_and(FileStamp::is_dir);
@@ -114,6 +147,7 @@ impl<'a> Planner<'a, '_> {
         Ok(plan)
     }
 
+    /// Checks each name of the target for conflicts, and returns the copies that must go.
     fn removals(&self) -> Result<BTreeSet<&'a Path>, TargetConflict<'a>> {
         let mut removals = BTreeSet::new();
         for (path, found) in self.target {
@@ -122,6 +156,7 @@ impl<'a> Planner<'a, '_> {
                 self.check_not_imported(path, found, &removals)?;
                 continue;
             };
+
             // A copy that is not complete can be in any state.
             let has_contents = state.is_complete && !found.is_dir();
             if found.kind() != state.source.kind() || (has_contents && !found.looks_like(&state.source)) {
@@ -161,6 +196,8 @@ impl<'a> Planner<'a, '_> {
         self.target.get(path).filter(|_| !plan.removals.contains(path))
     }
 
+    /// Whether the record has a complete copy of an original with this stamp, which this pass need not read
+    /// again.
     fn is_current(&self, path: &Path, stamp: &FileStamp) -> bool {
         self.copies.get(path).is_some_and(|state| {
             let is_trusted = match self.reread {
@@ -172,7 +209,9 @@ impl<'a> Planner<'a, '_> {
         })
     }
 
+    /// Adds a job for the file with these `names`, unless its copy and all its links are up to date.
     fn add_job(&self, plan: &mut PassPlan<'a>, names: &[&'a Path]) {
+        // Prefer a name that the target has, so that its bytes need not be copied again.
         let existing = names.iter().find(|name| self.remaining(plan, name).is_some());
         let Some(&path) = existing.or(names.first()) else {
             return;
@@ -180,6 +219,7 @@ impl<'a> Planner<'a, '_> {
         let Some(&stamp) = self.source.get(path) else {
             return;
         };
+
         let copy = self.remaining(plan, path);
         let is_linked = |name: &&Path| {
             let other = self.remaining(plan, name);
@@ -190,13 +230,16 @@ impl<'a> Planner<'a, '_> {
         if copy.is_some() && unlinked.is_empty() && names.iter().all(|name| self.is_current(name, &stamp)) {
             return;
         }
+
         let stored_bytes = |stamp: &FileStamp| stamp.stored_bytes.min(stamp.size_bytes);
-        // A complete copy can be smaller than its original, because zeros become holes.
+        // For a complete copy, count what its original had. The copy can be smaller, because zeros become
+        // holes, and would then seem to grow in each pass.
         let had_bytes = match (copy, self.copies.get(path)) {
             (Some(_), Some(state)) if state.is_complete => stored_bytes(&state.source),
             (copy, _) => copy.map_or(0, stored_bytes),
         };
         plan.growth_bytes += stored_bytes(&stamp).saturating_sub(had_bytes);
+
         plan.jobs.push(CopyJob {
             stamp,
             path,
@@ -207,7 +250,8 @@ impl<'a> Planner<'a, '_> {
     }
 }
 
-/// Whether a pass can change the copy in place into one of `wanted`.
+/// Whether a pass can update a copy in place, so that it equals the original `wanted`. Otherwise the pass
+/// removes it first.
 fn can_become(state: &CopyState, wanted: &FileStamp) -> bool {
     if state.source.kind() != wanted.kind() {
         false
@@ -215,6 +259,7 @@ fn can_become(state: &CopyState, wanted: &FileStamp) -> bool {
         // The copy of a replaced file may have hard links that must keep the old contents.
         state.source.ino == wanted.ino
     } else {
+        // A symbolic link or a special file is never updated. It stays only if nothing has changed.
         wanted.is_dir() || (state.is_complete && state.source == *wanted)
     }
 }

@@ -1,4 +1,19 @@
-//! Remembers what an import has copied, in a file of the filesystem. Any node can continue the import with it.
+//! The record of `bramble import`: which names of the target the import has made, and from which state of
+//! their originals.
+//!
+//! A pass needs it to skip unchanged files, and to tell its own copies from the files of others. The record
+//! lies in the replicated filesystem, as `.bramble/import-ID`, where ID is a hash of the target's path. So
+//! any node can continue an interrupted import.
+//!
+//! The file is a log of `RecordEvent`s: the source's name, each change of a name's state, and at last the
+//! mark that the import has finished. Opening replays the log into memory, and rewrites it if it has grown
+//! long. Nothing here syncs: the caller syncs the whole filesystem when an event must be durable.
+//!
+//! - A lock on `.bramble/import-ID.lock` excludes a second import into the same target, on all nodes.
+//! - Each event has a checksum. The first torn event ends the log, and is cut off.
+//! - The record counts as long as the target has one of its copies. Until then, it refuses another source,
+//!   and any import after the finished one. Once the administrator has deleted the copies, a new import
+//!   begins.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -17,7 +32,7 @@ use super::listing::FileStamp;
 use super::target::ImportTarget;
 use crate::command::tree;
 
-/// An event has one path of at most 4 KiB.
+/// A longer event is damage, because an event has only one path, of at most 4 KiB.
 const EVENT_BYTES_MAX: u32 = 16 << 10;
 /// Opening a record rewrites it if it has more events than this for each name.
 const EVENTS_PER_NAME_MAX: usize = 4;
@@ -25,7 +40,7 @@ const EVENTS_PER_NAME_MAX: usize = 4;
 /// What an import knows about one name of the target.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CopyState {
-    /// The original, before the import read it.
+    /// The original's stamp (the result of stat), from before the import read the file.
     pub(super) source: FileStamp,
     /// False from before the first change of the copy until the copy is durable and compared.
     pub(super) is_complete: bool,
@@ -33,24 +48,36 @@ pub(super) struct CopyState {
     pub(super) is_unsettled: bool,
     /// An application had a write lock on the original.
     pub(super) was_locked: bool,
+    /// A hash of the extended attributes that were copied.
     pub(super) xattrs_digest: u64,
 }
 
+/// By the path relative to the target.
 pub(super) type CopyStates = BTreeMap<PathBuf, CopyState>;
 
-/// The file is a sequence of these, each after its length and CRC-32. New variants go at the end.
+/// The file is a sequence of these, each after its length and CRC-32. postcard stores a variant by its
+/// position, so new variants go at the end.
 #[derive(Serialize, Deserialize)]
 enum RecordEvent {
-    Begun { origin: String },
-    Changed { path: Vec<u8>, state: Option<CopyState> },
+    /// `origin` identifies the source.
+    Begun {
+        origin: String,
+    },
+    /// A name has a new state. With `None`, the record forgets it.
+    Changed {
+        path: Vec<u8>,
+        state: Option<CopyState>,
+    },
     Finished,
 }
 
 pub(super) struct ImportRecord {
     pub(super) copies: CopyStates,
+    /// The source's name that the replay has found. Only `open` uses it, and `is_finished`.
     origin: Option<String>,
     is_finished: bool,
     file: File,
+    /// The file's path, for messages.
     name: PathBuf,
     _lock: File,
 }
@@ -68,11 +95,13 @@ impl ImportRecord {
                 .open(path, OFlags::RDWR | OFlags::CREATE | flags);
             opened.map(File::from).map_err(|error| failed(error.into()))
         };
+
         let lock = create(&path.with_extension("lock"), OFlags::empty())?;
         match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Err(ImportError::Busy(target.tree.name.clone())),
             locked => locked.map_err(|error| failed(error.into()))?,
         }
+
         let mut record = Self {
             copies: CopyStates::new(),
             origin: None,
@@ -82,6 +111,7 @@ impl ImportRecord {
             _lock: lock,
         };
         let events = record.replay().map_err(failed)?;
+
         if !record.has_copies_in(target) {
             record.copies.clear();
         } else if record.is_finished {
@@ -90,6 +120,8 @@ impl ImportRecord {
             let target = target.tree.name.clone();
             return Err(ImportError::OtherOrigin { target, origin });
         }
+
+        // Begin a new log, or compact a long one: write the present states to a new file, and rename it.
         if record.copies.is_empty() || events > record.copies.len() * EVENTS_PER_NAME_MAX {
             let new = path.with_extension("new");
             record.file = create(&new, OFlags::APPEND | OFlags::TRUNC)?;
@@ -107,7 +139,9 @@ impl ImportRecord {
         Ok(record)
     }
 
-    /// False for a new target, and after the administrator has deleted the copies.
+    /// Whether the target still has one of the topmost copies. False for a new target, and after the
+    /// administrator has deleted the copies. Directories that the import shares with others prove nothing, so
+    /// the names directly in them count instead.
     fn has_copies_in(&self, target: &ImportTarget) -> bool {
         let mut own = self.copies.keys().filter(|path| {
             let is_on_top = |dir: &Path| dir.as_os_str().is_empty() || target.is_shared(dir);
@@ -120,7 +154,8 @@ impl ImportRecord {
     fn replay(&mut self) -> io::Result<usize> {
         let mut reader = BufReader::new(self.file.try_clone()?);
         reader.rewind()?;
-        let (mut events, mut valid_bytes) = (0, 0);
+        let mut events = 0;
+        let mut valid_bytes = 0;
         while let Some(body) = read_frame(&mut reader)? {
             let event = postcard::from_bytes(&body);
             match event.map_err(|_| io::Error::other("a newer version of Bramble has written it"))? {
@@ -129,8 +164,10 @@ impl ImportRecord {
                 RecordEvent::Finished => self.is_finished = true,
             }
             events += 1;
+            // The length and the checksum take four bytes each.
             valid_bytes += 8 + body.len() as u64;
         }
+
         // A killed import can leave a part of an event, which would hide all later ones.
         self.file.set_len(valid_bytes)?;
         Ok(events)
@@ -152,7 +189,7 @@ impl ImportRecord {
         Ok(())
     }
 
-    /// From now on, no import changes the copies.
+    /// Marks the import as finished. From now on, no import changes the copies.
     pub(super) fn finish(&self) -> ImportResult<()> {
         self.append([RecordEvent::Finished])
     }
@@ -169,7 +206,7 @@ impl ImportRecord {
     }
 }
 
-/// A hash of several byte strings.
+/// The first 64 bits of a SHA-256 of several byte strings. Their lengths count too, so their borders matter.
 pub(super) fn digest(parts: &[&[u8]]) -> u64 {
     let mut hasher = Sha256::new();
     for part in parts {
@@ -187,6 +224,7 @@ fn changed(path: &Path, state: Option<CopyState>) -> RecordEvent {
     RecordEvent::Changed { path, state }
 }
 
+/// Puts the length and the CRC-32 in front of an encoded event.
 fn frame(body: &[u8]) -> Vec<u8> {
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
     [&length.to_le_bytes(), &crc32fast::hash(body).to_le_bytes(), body].concat()
@@ -198,14 +236,17 @@ fn read_frame(reader: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
         result => result.map(|()| true),
     };
-    let (mut length, mut checksum) = ([0; 4], [0; 4]);
+    let mut length = [0; 4];
+    let mut checksum = [0; 4];
     if !read(&mut length)? || !read(&mut checksum)? {
         return Ok(None);
     }
+
     let length = u32::from_le_bytes(length);
     if !(1..=EVENT_BYTES_MAX).contains(&length) {
         return Ok(None);
     }
+
     let mut body = vec![0; length as usize];
     let is_whole = read(&mut body)? && crc32fast::hash(&body) == u32::from_le_bytes(checksum);
     Ok(is_whole.then_some(body))

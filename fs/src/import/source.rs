@@ -1,4 +1,8 @@
-//! Checks and opens the source of an import.
+//! The source of `bramble import`: a local directory, or a directory of a GlusterFS volume.
+//!
+//! `ImportSource::find` decides once which of the two the administrator has named, and refuses sources that
+//! would give a wrong copy. A path in a mounted GlusterFS volume counts as that volume, because the import
+//! makes mounts of its own. Each pass of the import then calls `view`, which opens and lists the source anew.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -12,7 +16,8 @@ use super::error::{ImportError, ImportResult};
 use super::gluster::GlusterDirectory;
 use super::listing::{TreeListing, list_tree};
 
-/// GlusterFS sets this attribute on the root of each brick.
+/// GlusterFS sets this attribute on the root of each brick, the directory in which one server keeps its part
+/// of a volume. A brick may lack files or parts of them, so it is no source.
 const BRICK_XATTR: &str = "trusted.glusterfs.volume-id";
 
 pub(super) enum ImportSource {
@@ -21,6 +26,7 @@ pub(super) enum ImportSource {
         device: u64,
     },
     Gluster {
+        /// What messages call the source.
         name: PathBuf,
         directory: GlusterDirectory,
     },
@@ -33,7 +39,8 @@ pub(super) struct SourceView {
 }
 
 impl ImportSource {
-    /// `given` is a directory or `SERVER:/VOLUME`. `mount` and `store` are those of this node.
+    /// Identifies and checks the source. `given` is a directory or `SERVER:/VOLUME`. `mount` is this node's
+    /// mount point of Bramble, and `store` its store, which the source must not contain.
     pub(super) fn find(given: &Path, mount: &Path, store: &Path) -> ImportResult<Self> {
         let path = match given.canonicalize() {
             Ok(path) => path,
@@ -50,7 +57,9 @@ impl ImportSource {
         if !found.is_dir() {
             return Err(ImportError::SourceNotDirectory(path));
         }
-        // Through another mount of the filesystem, the path would not show whether the source contains the target.
+
+        // A source in Bramble's own filesystem must lie strictly below `mount`. Through another mount, its
+        // path would not show `check_apart` whether it contains the target.
         let is_below = |mount: PathBuf| path.parent().is_some_and(|parent| parent.starts_with(mount));
         if fs::metadata(mount).is_ok_and(|tree| tree.dev() == found.dev())
             && !mount.canonicalize().is_ok_and(is_below)
@@ -60,6 +69,7 @@ impl ImportSource {
         if store.canonicalize().is_ok_and(|store| store.starts_with(&path)) {
             return Err(ImportError::SourceHasStore(path));
         }
+
         let table = mount_table::read_own()
             .map_err(|error| ImportError::io("read", Path::new(mount_table::OWN_PATH), error))?;
         if let Some(directory) = GlusterDirectory::mounted_at(&table, &path) {
@@ -68,10 +78,12 @@ impl ImportSource {
                 directory,
             });
         }
+
         let is_brick = |dir: &&Path| rustix::fs::getxattr(*dir, BRICK_XATTR, &mut [0_u8; 64][..]).is_ok();
         if let Some(brick) = path.ancestors().find(is_brick) {
             return Err(ImportError::Brick(brick.to_owned()));
         }
+
         let device = found.dev();
         Ok(Self::Directory { path, device })
     }
@@ -93,6 +105,7 @@ impl ImportSource {
         }
     }
 
+    /// What messages call the source.
     pub(super) fn name(&self) -> &Path {
         match self {
             Self::Directory { path: name, .. } | Self::Gluster { name, .. } => name,
@@ -116,8 +129,9 @@ impl ImportSource {
         }
     }
 
-    /// The device of the source's files. On GlusterFS each mount has its own, but inode numbers are random and the same
-    /// in all mounts.
+    /// The device number of the source's files, to recognise them among the open files of processes. `None`
+    /// for GlusterFS, where each mount has its own number. There the inode number is enough, because it is
+    /// random, and the same in all mounts.
     pub(super) fn device(&self) -> Option<u64> {
         match self {
             Self::Directory { device, .. } => Some(*device),
@@ -125,6 +139,7 @@ impl ImportSource {
         }
     }
 
+    /// Opens the source's root. For GlusterFS, each call makes a new mount, which has nothing in its caches.
     pub(super) fn open(&self) -> ImportResult<OpenTree> {
         match self {
             Self::Gluster { name, directory } => directory.mount(name),
@@ -134,10 +149,12 @@ impl ImportSource {
         }
     }
 
+    /// Opens and lists the source. Fails if it is empty.
     pub(super) fn view(&self) -> ImportResult<SourceView> {
         let tree = self.open()?;
         let listing = list_tree(&tree, |_| true)?;
-        // A mount point without its filesystem is empty. A pass would remove all copies.
+        // The listing has only the root. That is how a mount point without its filesystem looks, and a pass
+        // would then remove all copies.
         if listing.len() == 1 {
             return Err(ImportError::EmptySource(tree.name));
         }

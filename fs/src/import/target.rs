@@ -1,4 +1,8 @@
-//! Checks, creates and opens the target of an import.
+//! The target of `bramble import`: the directory of Bramble's filesystem that gets the copies.
+//!
+//! The administrator names it by a path (`directory_path`), or as a volume, which the daemon creates if
+//! necessary (`volume_path`). The target can be the whole filesystem. It then includes names and directories
+//! that Bramble itself needs, which `check_names` and `is_shared` protect.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -19,11 +23,14 @@ use crate::command::{admin, tree};
 const RESERVED: [&str; 2] = [tree::DIR, ".snapshots"];
 
 pub(super) struct ImportTarget {
+    /// The target's directory.
     pub(super) tree: OpenTree,
     /// The whole filesystem.
     pub(super) filesystem: OpenTree,
     /// The target, relative to the mount point.
     pub(super) path: PathBuf,
+    /// Asks the daemon how much of the free space the import must leave, so that no snapshot is removed
+    /// early.
     pub(super) snapshot_space: SnapshotSpaceRequest,
 }
 
@@ -34,6 +41,7 @@ impl ImportTarget {
         let mut reached = PathBuf::new();
         for part in &path {
             reached.push(part);
+            // The directory of all volumes gets the restrictive mode that protects them.
             let is_hidden = reached == Path::new(VOLUMES_DIRECTORY);
             let mode = Mode::from_raw_mode(if is_hidden { HIDDEN_MODE } else { 0o755 });
             let parent = filesystem.parent(&reached);
@@ -53,12 +61,14 @@ impl ImportTarget {
         })
     }
 
+    /// Whether the target is the root of the filesystem.
     pub(super) fn is_whole_tree(&self) -> bool {
         self.path.as_os_str().is_empty()
     }
 
-    /// Whether the import shares this directory of the target with others. It then keeps its owner and mode, which
-    /// protect all volumes.
+    /// Whether `path`, relative to the target, is the root of the filesystem or the directory of all volumes.
+    /// The import shares these two with others: they may have other files, and they keep their owner and
+    /// mode, which protect all volumes.
     pub(super) fn is_shared(&self, path: &Path) -> bool {
         let path = self.path.join(path);
         path.as_os_str().is_empty() || path == Path::new(VOLUMES_DIRECTORY)
@@ -73,7 +83,7 @@ impl ImportTarget {
         }
     }
 
-    /// Puts all changes of this node on the devices of a majority.
+    /// Makes all changes of this node durable: they are then on the devices of a majority of the nodes.
     pub(super) fn sync(&self) -> ImportResult<()> {
         self.filesystem
             .sync()
@@ -89,11 +99,13 @@ pub(super) fn directory_path(given: &Path, mount: &Path) -> ImportResult<PathBuf
             Component::Normal(name) => path.push(name),
             Component::CurDir => {}
             _ => {
-                let (path, mount) = (given.to_owned(), mount.to_owned());
+                let path = given.to_owned();
+                let mount = mount.to_owned();
                 return Err(ImportError::OutsideTree { path, mount });
             }
         }
     }
+
     match RESERVED.iter().find(|name| path.starts_with(name)) {
         Some(name) => Err(ImportError::Reserved(mount.join(name))),
         None => Ok(path),
@@ -113,6 +125,7 @@ pub(super) fn volume_path(name: &str, store: &Path, mount: &Path) -> ImportResul
             ask_daemon(store, Action::Create(create))?
         }
     };
+
     let moved = || {
         ImportError::Daemon(anyhow::anyhow!(
             "the directory of volume {name} was moved: give it with --to"

@@ -1,5 +1,17 @@
-//! `bramble health --vip`: checks whether this node may have the virtual address. keepalived runs the check
-//! every two seconds, so each part has a time limit.
+//! `bramble health --vip`: checks whether this node may have the virtual address, at which visitors reach the
+//! cluster's websites. keepalived runs the check every two seconds, and moves the address away if it fails
+//! twice in a row.
+//!
+//! The node passes if its daemon reports it as healthy, Docker answers, and a synced write through the mount
+//! succeeds. A broken node often hangs instead of failing, so each part has a time limit. The write needs
+//! more care:
+//!
+//! - A call that hangs in a filesystem may be impossible to end. So a child process writes (`probe_write`),
+//!   and the check itself can always end in time.
+//! - The child holds the lock of a state file in /run until it ends. While it hangs, later checks fail, and
+//!   start no further child.
+//! - Each synced write wears the devices of all nodes. So the state file has the time of the last successful
+//!   write, and a check writes only if that is `WRITE_EVERY` ago.
 
 use std::io::{Read as _, Seek as _, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -89,6 +101,7 @@ pub(crate) fn check(store: &Path, docker: &DockerArgs) -> CommandResult {
         let refusal = admin::explained_health(store).await?;
         refusal.map_or(Ok(()), |why| bail!(why))
     };
+
     runtime.block_on(async {
         let begun = Instant::now();
         tokio::try_join!(
@@ -98,8 +111,9 @@ pub(crate) fn check(store: &Path, docker: &DockerArgs) -> CommandResult {
         // Last, and only if the others succeeded: an unhealthy filesystem would leave a hung process behind.
         within("a write to the filesystem", begun + LIMIT, write(store)).await
     })?;
+
     println!("healthy");
-    // Scripts also run the check before they start keepalived, so this is no failure.
+    // A missing keepalived is only a warning, because scripts also run the check before they start it.
     if !runs_keepalived() {
         eprintln!(
             "WARNING: keepalived does not run on this machine, so it cannot take the virtual address. `bramble status` says \
@@ -109,6 +123,7 @@ pub(crate) fn check(store: &Path, docker: &DockerArgs) -> CommandResult {
     Ok(())
 }
 
+/// Fails if `check` has not ended at `end`. `what` names it in that error.
 async fn within(what: &str, end: Instant, check: impl Future<Output = CommandResult>) -> CommandResult {
     let limit = end.saturating_duration_since(Instant::now());
     match tokio::time::timeout_at(end, check).await {
@@ -117,18 +132,20 @@ async fn within(what: &str, end: Instant, check: impl Future<Output = CommandRes
     }
 }
 
-/// Sends Docker's own health request.
+/// Sends Docker's own health request to `socket`. With `None`, Docker is not checked.
 async fn ask_docker(socket: Option<PathBuf>) -> CommandResult {
     let Some(socket) = socket else { return Ok(()) };
     let docker = DockerSocket::new(&socket, true);
     if !docker.is_running() && is_service_stopped().await {
-        // A connection to systemd's socket would start Docker again.
+        // Do not connect: systemd listens on the socket of a stopped Docker, and would start it again.
         bail!("Docker is stopped");
     }
-    // Visitors must leave before Docker ends their connections.
+    // Give the address up before Docker stops, so that visitors reach another node when it ends their
+    // connections.
     if docker.is_stop_announced() {
         bail!("Docker is stopping");
     }
+
     docker.ping().await.map_err(|error| match error {
         DockerError::Refused(answer) => anyhow!("Docker is not healthy: it answers {answer:?}"),
         error => error.into(),
@@ -145,6 +162,7 @@ async fn write(store: &Path) -> CommandResult {
     if state.is_fresh() {
         return Ok(());
     }
+
     // The child inherits the locked file as its standard input, and keeps the lock until it ends.
     let mut child = tokio::process::Command::new(std::env::current_exe()?)
         .args(["probe-write", "--name", &config.name, "--mount"])
@@ -153,6 +171,7 @@ async fn write(store: &Path) -> CommandResult {
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()?;
+
     let mut why = String::new();
     if let Some(mut stderr) = child.stderr.take() {
         // Ends when the child does.
@@ -196,6 +215,7 @@ impl StateFile {
             .open(&path)
             .cannot("use", &path)?;
         rustix::fs::fchmod(&file, Mode::RUSR | Mode::WUSR).cannot("use", &path)?;
+
         match file.try_lock() {
             Ok(()) => Ok(Some(Self(file))),
             Err(std::fs::TryLockError::WouldBlock) => Ok(None),
@@ -203,6 +223,8 @@ impl StateFile {
         }
     }
 
+    /// Whether a write has succeeded within `WRITE_EVERY`. The file has whole seconds, and is empty before
+    /// the first write.
     fn is_fresh(&self) -> bool {
         let mut text = String::new();
         let read = (&self.0).take(32).read_to_string(&mut text);
@@ -210,17 +232,20 @@ impl StateFile {
             .ok()
             .and_then(|_| text.trim().parse().ok())
             .map(|written_s| Moment::START + Duration::from_secs(written_s));
+
         let now = SystemClock.monotonic();
         written.is_some_and(|written| written <= now && now.since(written) < WRITE_EVERY)
     }
 }
 
-/// Runs in the other process: writes to the filesystem, syncs, and saves the time in the state file, which is
-/// its standard input.
+/// The child process, `bramble probe-write`: writes to the filesystem, syncs, and saves the time in the state
+/// file, which is its standard input. `name` is this node's.
 pub(crate) fn probe_write(mount: &Path, name: &str) -> CommandResult {
     write_to(mount, name).map_err(|error| anyhow!("{}: {error}", mount.display()))?;
+
     let state = std::io::stdin().as_fd().try_clone_to_owned();
     let mut state = std::fs::File::from(state?);
+    // The fixed width overwrites all of the earlier time.
     let now = format!("{:<20}\n", SystemClock.monotonic().since_start().as_secs());
     state.rewind()?;
     Ok(state.write_all(now.as_bytes())?)
@@ -240,6 +265,7 @@ fn accept_full(written: rustix::io::Result<()>) -> rustix::io::Result<()> {
     }
 }
 
+/// Overwrites this node's file in `.bramble` with the present time, and syncs it.
 fn write_time(root: &OwnedFd, name: &str) -> rustix::io::Result<()> {
     tree::make_dir(root)?;
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;

@@ -1,5 +1,18 @@
 //! `bramble vip`: writes this node's configuration for keepalived, which keeps a virtual address on a healthy
 //! node.
+//!
+//! Visitors reach the cluster's websites at one IP address, which must move when its node fails. keepalived
+//! does the moving: its instances elect a holder with the protocol VRRP. Each instance needs the addresses of
+//! all other nodes, a priority of its own, and a router id and password that are the same everywhere. This
+//! module derives the addresses, the priority and the default router id from the node's store. So it needs no
+//! quorum, and the nodes agree without asking each other.
+//!
+//! `configure` gathers the input, and `configuration` turns it into text. The settings are saved in the
+//! store, so that the file can be written again without options when a node joins or leaves. `check` is the
+//! health check that keepalived runs, and `shared` hands the settings to a new node.
+//!
+//! A configuration that does not begin with `MARK` is the administrator's, and is never overwritten or
+//! removed.
 
 pub(crate) mod check;
 mod paths;
@@ -110,7 +123,8 @@ struct VipSettings {
     address: VirtualAddress,
     interface: Option<String>,
     password_file: Option<PathBuf>,
-    /// A copy for joining nodes. The daemon cannot read the file itself, which may lie in its own mount.
+    /// A copy of the password in `password_file`, which the daemon gives to joining nodes. The daemon cannot
+    /// read that file itself, because it may lie in the daemon's own mount.
     password: Option<String>,
     router_id: Option<u8>,
     docker: DockerArgs,
@@ -120,12 +134,14 @@ struct VipSettings {
 struct ConfigurationInput<'a> {
     settings: &'a VipSettings,
     interface: String,
+    /// The paths of Bramble's binary and of the store, for the command line of the health check.
     binary: String,
     store: String,
     config: &'a Config,
     /// This node's own address.
     own: IpAddr,
-    /// Whether the interface has no address of that family but this one and the virtual one.
+    /// Whether `own` is the interface's only address of its IP version, apart from the virtual one.
+    /// keepalived then chooses the right source address by itself.
     is_own_alone: bool,
     identity: &'a Identity,
     /// The cluster's nodes, in the order of their ids.
@@ -136,15 +152,20 @@ pub(crate) fn vip(args: VipArgs) -> CommandResult {
     if args.remove {
         return remove(&args);
     }
-    if let (true, Some(path)) = (configure(&args)?, &args.output) {
+
+    let has_changed = configure(&args)?;
+    if has_changed && let Some(path) = &args.output {
         println!("{} is written: now reload keepalived", path.display());
     }
     Ok(())
 }
 
+/// Deletes the saved settings, and keepalived's configuration if this command has written it.
 fn remove(args: &VipArgs) -> CommandResult {
     let layout = Layout::new(Arc::new(RealDisk), &args.store);
+    // Fail if `--store` names no store.
     Identity::load(&layout)?;
+
     let config = args.output.clone().unwrap_or_else(|| KEEPALIVED_CONFIG.into());
     let own_config = (!is_hand_written(&config)?).then_some(config);
     for path in own_config
@@ -161,16 +182,20 @@ fn remove(args: &VipArgs) -> CommandResult {
     Ok(())
 }
 
-/// Returns whether the file of `--output` has changed.
+/// Writes or prints keepalived's configuration, and saves the settings in the store. Returns whether the file
+/// of `--output` has changed.
 pub(crate) fn configure(args: &VipArgs) -> Result<bool> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let layout = Layout::new(Arc::clone(&disk), &args.store);
     let identity = Identity::load(&layout)?;
     let config = Config::load(&layout)?;
     let own = own_address(&layout, &config)?;
+
     let mut settings = choose_settings(args, &layout)?;
     settings.password = settings.password_file.as_deref().map(password).transpose()?;
     let store = std::path::absolute(&*args.store).cannot("resolve", &*args.store)?;
+
+    // If the administrator has named the interface, a failure of this search is no error.
     let found = interface_of(own);
     let interface = match &settings.interface {
         Some(interface) => interface.clone(),
@@ -189,6 +214,7 @@ pub(crate) fn configure(args: &VipArgs) -> Result<bool> {
         own,
         identity: &identity,
     };
+
     let new_text = configuration(&input)?;
     let saved = serde_json::to_vec_pretty(&settings)?;
     let has_changed = match &args.output {
@@ -198,6 +224,7 @@ pub(crate) fn configure(args: &VipArgs) -> Result<bool> {
         }
         Some(path) => write_configuration(&*disk, path, &new_text)?,
     };
+
     files::replace_file(&*disk, &layout.vip(), &saved, 0o600)
         .map_err(|error| anyhow!("cannot write {}: {error}", layout.vip().display()))?;
     Ok(has_changed)
@@ -219,6 +246,7 @@ fn choose_settings(args: &VipArgs, layout: &Layout) -> Result<VipSettings> {
             docker: args.docker.clone(),
         });
     }
+
     if args.interface.is_some() || args.password_file.is_some() || args.router_id.is_some() {
         bail!("add --address: the other options are used only together with it");
     }
@@ -257,6 +285,7 @@ fn members(layout: &Layout, own_ip: IpAddr, own: NodeId) -> Result<Vec<(NodeId, 
     Ok(members)
 }
 
+/// The text of keepalived's configuration. Fails if the addresses cannot work together.
 fn configuration(input: &ConfigurationInput) -> Result<String> {
     let own = input.own;
     let address = input.settings.address;
@@ -266,6 +295,8 @@ fn configuration(input: &ConfigurationInput) -> Result<String> {
         .map(|(_, ip)| *ip)
         .filter(|ip| *ip != own)
         .collect();
+
+    // Exactly one member, this node, may have this machine's address.
     if own.is_loopback() || input.members.len() - peers.len() != 1 {
         bail!(
             "several nodes run on this machine ({own}): a virtual address needs each node on its own machine"
@@ -287,6 +318,7 @@ fn configuration(input: &ConfigurationInput) -> Result<String> {
             address.ip
         );
     }
+
     let rank = input
         .members
         .iter()
@@ -298,12 +330,14 @@ fn configuration(input: &ConfigurationInput) -> Result<String> {
         .router_id
         .unwrap_or_else(|| router_id(&input.identity.cluster_id));
 
-    // With this line, keepalived 2.2.7 needs a reload if it starts before the machine has its address.
+    // Name the source address only if keepalived could choose a wrong one. With that line, keepalived 2.2.7
+    // needs a reload if it starts before the machine has its address.
     let source = if input.is_own_alone {
         String::new()
     } else {
         format!("    unicast_src_ip {own}\n")
     };
+
     let mut out = String::new();
     // Writing to a String cannot fail.
     let _ = write!(
@@ -342,7 +376,8 @@ fn configuration(input: &ConfigurationInput) -> Result<String> {
     Ok(out)
 }
 
-/// The priority of the node at position `rank`: from 1 to 254, and different for each of `nodes`.
+/// The priority of the node at position `rank`: from 1 to 254, and different for each of `nodes`. `None` if
+/// there are too many nodes for that.
 fn priority(rank: usize, nodes: usize) -> Option<usize> {
     let step = ((PRIORITY_FIRST - 1) / nodes.max(1)).min(PRIORITY_STEP_MAX);
     (step > 0).then_some(PRIORITY_FIRST - rank * step)
@@ -356,6 +391,8 @@ fn router_id(cluster_id: &str) -> u8 {
     u8::try_from(number % 255).unwrap_or(0) + 1
 }
 
+/// Reads the password from a file that may also have comments. Accepts only what VRRP and keepalived's syntax
+/// allow.
 fn password(path: &Path) -> Result<String> {
     let text = read_secret(path);
     let text = text.map_err(|error| anyhow!("cannot read the password from {}: {error}", path.display()))?;
@@ -367,7 +404,9 @@ fn password(path: &Path) -> Result<String> {
             path.display()
         );
     }
+
     let password = parse::bare(line);
+    // A `#` directly after the password may be meant as a part of it, and must not be dropped as a comment.
     let usable = (1..=PASSWORD_BYTES_MAX).contains(&password.len())
         && !line.contains(&format!("{password}#"))
         && password
@@ -395,6 +434,7 @@ fn interface_of(ip: IpAddr) -> Result<(String, Vec<IpAddr>)> {
     struct Assigned {
         local: Option<IpAddr>,
     }
+
     let unknown = |why: String| {
         anyhow!("cannot find the network interface with the address {ip} ({why}): add --interface")
     };
@@ -402,10 +442,11 @@ fn interface_of(ip: IpAddr) -> Result<(String, Vec<IpAddr>)> {
     let output = output.map_err(|error| unknown(format!("ip: {error}")))?;
     let all: Vec<Interface> =
         serde_json::from_slice(&output.stdout).map_err(|error| unknown(format!("ip: {error}")))?;
+
     all.into_iter()
         .map(|interface| {
             let addresses = interface.addr_info.iter().filter_map(|assigned| assigned.local);
-            (interface.ifname, Vec::from_iter(addresses))
+            (interface.ifname, addresses.collect::<Vec<IpAddr>>())
         })
         .find(|(_, addresses)| addresses.contains(&ip))
         .ok_or_else(|| unknown("no interface has it".into()))
@@ -444,6 +485,7 @@ fn write_configuration(disk: &dyn Disk, path: &Path, new_text: &str) -> Result<b
         }
         _ => {}
     }
+
     files::replace_file(disk, path, new_text.as_bytes(), 0o600)
         .map_err(|error| anyhow!("cannot write {name}: {error}"))?;
     Ok(true)
@@ -453,10 +495,9 @@ fn write_configuration(disk: &dyn Disk, path: &Path, new_text: &str) -> Result<b
 pub(crate) fn address(text: &str) -> Result<VirtualAddress> {
     let wrong = || anyhow!("give an IP address with its prefix length, such as 192.168.1.100/24");
     let (ip, prefix) = parse::bare(text).split_once('/').ok_or_else(wrong)?;
-    let (ip, prefix): (IpAddr, u8) = (
-        ip.parse().map_err(|_| wrong())?,
-        prefix.parse().map_err(|_| wrong())?,
-    );
+    let ip: IpAddr = ip.parse().map_err(|_| wrong())?;
+    let prefix: u8 = prefix.parse().map_err(|_| wrong())?;
+
     let longest = if ip.is_ipv4() { 32 } else { 128 };
     if prefix == 0 || prefix > longest || ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() {
         return Err(wrong());

@@ -1,4 +1,5 @@
-//! Paths in keepalived's configuration.
+//! Checks the paths that `bramble vip` writes into keepalived's configuration, as words of the command line
+//! of the health check.
 
 use std::path::Path;
 
