@@ -1,4 +1,6 @@
-//! The connection to Kubernetes, and the names that Bramble has there.
+//! The connection to Kubernetes's API server, and the names that Bramble has there.
+//!
+//! Requests go through `ask`, which gives them a time limit, and errors that say what to do.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -18,14 +20,15 @@ pub const MEMBER_LABEL: &str = "bramble/member";
 /// The kubelet notes here what each CSI driver calls the node.
 const NODE_IDS_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
 
-/// A server that has lost its power never closes its connections.
+/// A request needs a time limit, because a server that has lost its power never closes its connections.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn connect(account: Kubeconfig) -> Result<Client> {
     let mut config = Config::from_custom_kubeconfig(account, &KubeConfigOptions::default()).await?;
     config.connect_timeout = Some(CONNECT_TIMEOUT);
-    // A proxy in root's environment is for the internet.
+    // Ignore a proxy in root's environment. It is meant for the internet, and not for the cluster's own
+    // server.
     config.proxy_url = None;
     Ok(Client::try_from(config)?)
 }
@@ -54,7 +57,8 @@ where
     ask(Api::all(client.clone()).list(&ListParams::default())).await
 }
 
-/// For a creation that another node, or an earlier attempt, may have done.
+/// Takes "already exists" for a success, because another node or an earlier attempt may have created the
+/// object.
 pub fn unless_present<T>(creation: kube::Result<T>) -> kube::Result<()> {
     match creation {
         Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
@@ -62,7 +66,8 @@ pub fn unless_present<T>(creation: kube::Result<T>) -> kube::Result<()> {
     }
 }
 
-/// The name of the node in Bramble, while its kubelet knows the service.
+/// The name that a node of Kubernetes has in Bramble, which can be another one. `None` unless the service is
+/// registered with that node's kubelet.
 pub fn registered_name(node: &Node) -> Option<String> {
     let ids = node.annotations().get(NODE_IDS_ANNOTATION)?;
     serde_json::from_str::<BTreeMap<String, String>>(ids)
@@ -70,7 +75,7 @@ pub fn registered_name(node: &Node) -> Option<String> {
         .remove(DRIVER)
 }
 
-/// The name of the volume in Bramble. `None` for another driver.
+/// The name of the Bramble volume behind a PersistentVolume. `None` if it belongs to another driver.
 pub fn volume_of(persistent: &PersistentVolume) -> Option<&str> {
     let source = persistent.spec.as_ref()?.csi.as_ref()?;
     (source.driver == DRIVER).then_some(&source.volume_handle)

@@ -1,4 +1,13 @@
-//! Asks this node's daemon, as the command line does.
+//! The client of this node's Bramble daemon. Like the command line, it speaks gRPC on the daemon's control
+//! socket.
+//!
+//! The Kubernetes service asks the daemon for two things:
+//!
+//! - Actions on volumes. One of them takes a *hold*, which records that a pod on this node uses the volume.
+//!   An *exclusive* volume can be written on one node at a time, its *holder*, and a writer's hold makes this
+//!   node the holder.
+//! - The *presence*: this node's name, mount point and session, and for how long the leader has not heard
+//!   from each node.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -16,7 +25,9 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::FailureLog;
 
-/// `bramble.service` has a fixed store. The first socket exists only while the store's device has failed.
+/// The daemon's control sockets, in the order to try. The paths are fixed, like the store of
+/// `bramble.service`. The first exists only while the store's device has failed, and the daemon works from
+/// memory.
 const SOCKETS: [&str; 2] = [
     "/run/bramble/var-lib-bramble-store/memory/store/control.sock",
     "/var/lib/bramble/store/control.sock",
@@ -25,15 +36,18 @@ const PRESENCE_INTERVAL: Duration = Duration::from_secs(1);
 const PRESENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Enough for the list of 4,096 volumes with their snapshots.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
-/// In the id of a hold, the uid of the pod follows.
+/// The id of a pod's hold is this prefix and the pod's uid. The daemon's listing can add words after a space.
 pub const USER_PREFIX: &str = "pod ";
 
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
+    /// The daemon has understood the request, and says why it does not fulfil it.
     #[error("{0}")]
     Refused(String),
+    /// The daemon does not run, or cannot serve the request now.
     #[error("Bramble does not answer ({0}): `bramble status` says why")]
     Silent(String),
+    /// The daemon does not know the request, or its answer cannot be parsed.
     #[error("Bramble's daemon is older than this program: update its package, and run `bramble upgrade`")]
     Outdated,
 }
@@ -52,13 +66,17 @@ impl From<tonic::Status> for DaemonError {
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct ListedVolume {
     pub name: String,
+    /// The volume's directory, relative to the mount point. `None` if a directory above it was renamed.
     pub path: Option<String>,
+    /// The quota. `None` for no limit.
     pub size_bytes: Option<u64>,
     pub used_bytes: u64,
     pub inodes: u64,
     pub labels: BTreeMap<String, String>,
+    /// The holds on all nodes.
     pub users: Vec<ListedUser>,
     pub exclusive: bool,
+    /// The node that may write to an exclusive volume now.
     #[serde(rename = "owner")]
     pub holder: Option<String>,
 }
@@ -73,6 +91,7 @@ impl ListedVolume {
     }
 }
 
+/// One hold of a volume.
 #[derive(Debug, Clone, Deserialize)]
 pub struct ListedUser {
     pub node: String,
@@ -110,9 +129,11 @@ impl Daemon {
             .into_inner())
     }
 
-    /// Waits for the first answer. Then the channel gets a value each second, which has no nodes while the daemon is away.
+    /// Starts a task that asks for the presence each second, and waits for the first answer. The channel also
+    /// gets a value after a failed request: the last answer with an empty `silent_ms`.
     pub async fn watch_presence(&self) -> watch::Receiver<PresenceResponse> {
-        let (daemon, (sender, mut receiver)) = (self.clone(), watch::channel(PresenceResponse::default()));
+        let daemon = self.clone();
+        let (sender, mut receiver) = watch::channel(PresenceResponse::default());
         tokio::spawn(async move {
             let mut log = FailureLog::default();
             loop {
@@ -124,11 +145,13 @@ impl Daemon {
                 tokio::time::sleep(PRESENCE_INTERVAL).await;
             }
         });
+
         drop(receiver.wait_for(|presence| !presence.node.is_empty()).await);
         receiver
     }
 
-    /// Has no time limit, because a large clone takes long. The daemon itself ends a request that makes no progress.
+    /// Runs an action on volumes, and parses the JSON of its answer. Has no time limit, because a large clone
+    /// takes long. The daemon itself ends a request that makes no progress.
     pub async fn act<T: DeserializeOwned>(&self, action: Action) -> Result<T, DaemonError> {
         let request = VolumeRequest { action: Some(action) };
         let json = self.0.clone().volume(request).await?.into_inner().json;
@@ -146,8 +169,10 @@ impl Daemon {
             .volumes)
     }
 
+    /// Sets one option or label of a volume.
     pub async fn set(&self, volume: &str, option: &str, value: &str) -> Result<ListedVolume, DaemonError> {
-        let (name, options) = (volume.to_owned(), HashMap::from([(option.into(), value.into())]));
+        let name = volume.to_owned();
+        let options = HashMap::from([(option.into(), value.into())]);
         self.act(Action::Set(VolumeSet { name, options })).await
     }
 }

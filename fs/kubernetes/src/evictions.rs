@@ -1,17 +1,30 @@
-//! Records in Bramble which pods the failover deletes.
+//! Keeps the successor of an evicted pod from writing beside that pod, on the same node.
 //!
-//! The lock of a volume belongs to a node. So it does not keep a successor from a deleted pod that still runs on the same
-//! node. That node may have no account, and then only this record tells a successor from a neighbour.
+//! The failover deletes the pods of a silent node without waiting for their end, and Kubernetes creates
+//! successors. On another node, a successor is safe, because only one node at a time holds an exclusive
+//! volume. But the silent node may return with the old pod still running, and get the successor too. The
+//! volume's lock belongs to the node, so it does not separate these two. The failover's taint does not
+//! either: it does not bind a pod with `nodeName`, or one that the scheduler has just placed.
+//!
+//! So before it deletes pods, the failover writes their uids into the volume's label `bramble.evicted.NODE`
+//! (`record`). While one of them still holds the volume (`lingering`), that node publishes the volume to no
+//! other writer. The label is in Bramble, because the node may have no account in Kubernetes, and could not
+//! otherwise tell a successor from a pod that rightly shares the volume.
+//!
+//! If a service fails between the label and the deletion, and the node returns, new writers there wait until
+//! the labelled pod ends. Their events say so.
 
 use std::collections::BTreeSet;
 
 use crate::daemon::{Daemon, DaemonError, ListedVolume};
 
-/// Each node has a label of its own, so that the verdicts on two nodes cannot overwrite each other.
+/// The key of the label. Each node has its own, so that the evictions from two nodes cannot overwrite each
+/// other.
 fn label(node: &str) -> String {
     format!("bramble.evicted.{node}")
 }
 
+/// The uids in the label for `node`.
 fn recorded<'v>(volume: &'v ListedVolume, node: &str) -> BTreeSet<&'v str> {
     let uids = volume.labels.get(&label(node));
     uids.into_iter().flat_map(|uids| uids.split(' ')).collect()
@@ -22,13 +35,21 @@ pub fn lingering<'v>(volume: &'v ListedVolume, node: &str) -> BTreeSet<&'v str> 
     &recorded(volume, node) & &volume.pods_on(node)
 }
 
-/// `None` if the label has all of `pod_uids`. Drops the pods that have ended, because labels have a limit.
+/// The label's new value with `pod_uids`. `None` if it has them all, or if the volume is not exclusive, and
+/// so allows several writers. Drops the pods that have ended, because labels have a limited size.
 fn new_record(volume: &ListedVolume, node: &str, pod_uids: &BTreeSet<&str>) -> Option<String> {
     let is_needed = volume.exclusive && !pod_uids.is_subset(&recorded(volume, node));
-    is_needed.then(|| Vec::from_iter(&lingering(volume, node) | pod_uids).join(" "))
+    if !is_needed {
+        return None;
+    }
+
+    let still_holding = lingering(volume, node);
+    let uids: Vec<&str> = still_holding.union(pod_uids).copied().collect();
+    Some(uids.join(" "))
 }
 
-/// Must precede the deletion of the pods, which creates their successors.
+/// Records that these pods of `node` are evicted. Call it before their deletion, which creates their
+/// successors.
 pub async fn record(
     daemon: &Daemon,
     volume: &str,

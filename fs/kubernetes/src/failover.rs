@@ -1,8 +1,24 @@
-//! Moves the pods of a silent node.
+//! Moves the pods of a silent node: one that Bramble's leader no longer hears, because it is off, frozen or
+//! cut off.
 //!
-//! Kubernetes waits for a dead node, because it cannot know that the old pods have stopped writing. Here their successors
-//! fence that node, or wait there for the old pods ([`evictions`]). All nodes with an account do the same
-//! steps, and each step can be repeated.
+//! Kubernetes waits long for such a node, because it cannot know that the old pods have stopped writing.
+//! Bramble can make sure of that. So each service with an account watches how long each node has been silent,
+//! which its daemon reports each second. After the `FailoverDelay`, a *round* taints the node, so that it
+//! gets no new pods, and deletes its pods with Bramble's volumes, so that their controllers create
+//! successors. The taint goes when the node is heard again.
+//!
+//! These rules make that safe:
+//!
+//! - A wrong verdict costs a restart, but no data of an exclusive volume. A successor on another node takes
+//!   the volume's lock, which ends the old node's mount. One on the same node waits for the old pod
+//!   ([`evictions`]).
+//! - Silence counts only while this node is in contact with a leader. So after a restart of the network's
+//!   switch, the last node to return keeps its pods.
+//! - All services act, without a lock, so any node that reaches both Bramble and Kubernetes is enough. Each
+//!   step can be repeated: a taint is patched with the node's version, and a pod is deleted with its uid.
+//!
+//! A round also runs each minute without a fault. After two failed rounds in a row, the reason stands in
+//! `FAILOVER_PATH`, and the daemon reports it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,34 +40,38 @@ use crate::daemon::{Daemon, DaemonError};
 use crate::settings::{FAILOVER_PATH, announce};
 use crate::{FailureLog, evictions};
 
-/// On the CSIDriver: a [`FailoverDelay`].
+/// The annotation of the CSIDriver object that has the [`FailoverDelay`] for all nodes.
 pub const DELAY_ANNOTATION: &str = "bramble/failover-after";
 pub const SILENT_TAINT: &str = "bramble/silent";
-/// No session ends sooner, so a successor would have to wait in any case.
+/// Bramble takes no lock from a silent node sooner, so a successor would have to wait in any case.
 const DELAY_MIN: Duration = Duration::from_secs(6);
 const DEFAULT_DELAY: FailoverDelay = FailoverDelay(Duration::from_secs(10));
 /// A node that works sends several keep-alives in this time.
 const HEARD_WITHIN: Duration = Duration::from_secs(3);
-/// After each change, the pause between two rounds doubles from the first time to the second.
+/// The pause between two rounds starts at this time whenever a node's [`Contact`] changes, and doubles with
+/// each round, up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// After a longer wait for the daemon, the verdict is too old for a deletion.
+/// Limit for recording an eviction. After a longer wait for the daemon, the verdict is too old for a
+/// deletion.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The silence after which a node's pods move.
+/// The silence after which a node's pods move. `Duration::MAX` stands for `never`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FailoverDelay(Duration);
 
-impl FromStr for FailoverDelay {
-    type Err = String;
+#[derive(Debug, thiserror::Error)]
+#[error("give a time of at least {DELAY_MIN:?}, such as 30s or 2m, or `never`")]
+pub struct InvalidDelay;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for FailoverDelay {
+    type Err = InvalidDelay;
+
+    fn from_str(text: &str) -> Result<Self, InvalidDelay> {
         match humantime::parse_duration(text.trim()) {
             _ if text.trim().eq_ignore_ascii_case("never") => Ok(Self(Duration::MAX)),
             Ok(delay) if delay >= DELAY_MIN => Ok(Self(delay)),
-            _ => Err(format!(
-                "give a time of at least {DELAY_MIN:?}, such as 30s or 2m, or `never`"
-            )),
+            _ => Err(InvalidDelay),
         }
     }
 }
@@ -66,6 +86,7 @@ impl fmt::Display for FailoverDelay {
 }
 
 impl FailoverDelay {
+    /// Reads the cluster's setting from Kubernetes.
     pub async fn read(client: &Client) -> Result<Self> {
         let driver = ask(Api::<CSIDriver>::all(client.clone()).get(DRIVER)).await?;
         let text = driver.annotations().get(DELAY_ANNOTATION);
@@ -77,14 +98,19 @@ impl FailoverDelay {
     }
 }
 
+/// The verdict on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Contact {
+    /// It works, and loses its taint.
     Heard,
+    /// It has not been silent for long enough. Nothing changes.
     Doubtful,
+    /// Its pods move.
     Silent,
 }
 
-/// By the names in Bramble. `watched` is the time for which this node has had a majority.
+/// Judges each node, by its name in Bramble. `watched` is the time for which this node has been in contact
+/// with a leader without a break.
 fn contacts(
     presence: &PresenceResponse,
     watched: Duration,
@@ -92,7 +118,8 @@ fn contacts(
 ) -> BTreeMap<String, Contact> {
     let contact = |silence: Duration| match silence {
         _ if silence < HEARD_WITHIN => Contact::Heard,
-        // After an outage of the network, all nodes have been silent, and one is the last to return.
+        // Count only the silence that this node has watched. After an outage of the network, all nodes have
+        // been silent for long, and one is the last to return.
         _ if silence.min(watched) < delay.0 => Contact::Doubtful,
         _ => Contact::Silent,
     };
@@ -102,36 +129,49 @@ fn contacts(
         .collect()
 }
 
+/// Runs the failover. With each presence, it starts a round if a verdict has changed, or if the pause is
+/// over.
 pub async fn watch(client: Client, daemon: Daemon, mut presence: watch::Receiver<PresenceResponse>) {
-    let (mut majority_since, mut delay, mut log) = (Instant::now(), DEFAULT_DELAY, FailureLog::default());
-    let (mut known, mut pause, mut due_at) = (BTreeMap::new(), PAUSE_MIN, Instant::now());
+    let mut majority_since = Instant::now();
+    let mut delay = DEFAULT_DELAY;
+    let mut log = FailureLog::default();
+    let mut known = BTreeMap::new();
+    let mut pause = PAUSE_MIN;
+    let mut due_at = Instant::now();
+
     while presence.changed().await.is_ok() {
         let seen = presence.borrow_and_update().clone();
+        // The daemon is away, or has no recent word from a leader.
         if seen.silent_ms.is_empty() {
             majority_since = Instant::now();
             continue;
         }
+
         let watched = majority_since.elapsed();
         let present = contacts(&seen, watched, delay);
         if present != known {
-            (known, pause) = (present, PAUSE_MIN);
+            known = present;
+            pause = PAUSE_MIN;
         } else if Instant::now() < due_at {
             continue;
         }
+
         let round = async {
             delay = FailoverDelay::read(&client).await?;
-            // The request may have waited, and the node may be back.
+            // Judge again: the request may have waited, and the node may be back.
             let present = contacts(&presence.borrow(), watched, delay);
             act(&client, &daemon, &present).await
         };
         let had_failed = log.failure().is_some();
-        // Further rounds find a pod that the scheduler has placed before it knew of the taint.
         let has_worked = log.note("move the pods of silent nodes", round.await).is_some();
-        // A single round also fails if another node has just changed the same taint.
-        announce(
-            FAILOVER_PATH,
-            log.failure().filter(|_| had_failed).unwrap_or_default(),
-        );
+
+        // Report only the second failure in a row. A single round also fails if another node has just changed
+        // the same taint.
+        let lasting_failure = if had_failed { log.failure() } else { None };
+        announce(FAILOVER_PATH, lasting_failure.unwrap_or_default());
+
+        // Rounds also follow a successful one. They find a pod that the scheduler has placed on the silent
+        // node before it knew of the taint.
         pause = if has_worked {
             PAUSE_MAX.min(2 * pause)
         } else {
@@ -141,15 +181,17 @@ pub async fn watch(client: Client, daemon: Daemon, mut presence: watch::Receiver
     }
 }
 
+/// One round: applies the verdicts to all nodes of Kubernetes that have the service.
 async fn act(client: &Client, daemon: &Daemon, contacts: &BTreeMap<String, Contact>) -> Result<()> {
     let nodes = Api::<Node>::all(client.clone());
     for node in ask(nodes.list(&ListParams::default().labels(MEMBER_LABEL))).await? {
         let member = registered_name(&node).unwrap_or_else(|| node.name_any());
         match contacts.get(&member) {
-            Some(Contact::Heard) => set_taint(client, &node, false).await?,
+            Some(Contact::Heard) => set_taint(client, &node, SilentTaint::Absent).await?,
             Some(Contact::Silent) => {
-                // The scheduler takes the node for ready for another half minute.
-                set_taint(client, &node, true).await?;
+                // Taint first. The scheduler takes the node for ready for another half minute, and could
+                // place the successors there.
+                set_taint(client, &node, SilentTaint::Present).await?;
                 delete_pods(client, daemon, &node.name_any(), &member).await?;
             }
             Some(Contact::Doubtful) | None => {}
@@ -158,7 +200,16 @@ async fn act(client: &Client, daemon: &Daemon, contacts: &BTreeMap<String, Conta
     Ok(())
 }
 
-pub async fn set_taint(client: &Client, node: &Node, is_wanted: bool) -> Result<()> {
+/// Whether a node should have the taint that keeps new pods away from it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum SilentTaint {
+    Present,
+    Absent,
+}
+
+/// Adds or removes the taint, unless `node` is as wanted. Fails if the node has changed since it was read.
+pub async fn set_taint(client: &Client, node: &Node, wanted: SilentTaint) -> Result<()> {
+    let is_wanted = wanted == SilentTaint::Present;
     let mut taints = node
         .spec
         .as_ref()
@@ -167,16 +218,22 @@ pub async fn set_taint(client: &Client, node: &Node, is_wanted: bool) -> Result<
     if taints.iter().any(|taint| taint.key == SILENT_TAINT) == is_wanted {
         return Ok(());
     }
+
     taints.retain(|taint| taint.key != SILENT_TAINT);
-    taints.extend(is_wanted.then(|| Taint {
-        key: SILENT_TAINT.into(),
-        effect: "NoSchedule".into(),
-        ..Taint::default()
-    }));
-    // The patch replaces all taints, so the version must protect those of others.
+    if is_wanted {
+        taints.push(Taint {
+            key: SILENT_TAINT.into(),
+            effect: "NoSchedule".into(),
+            ..Taint::default()
+        });
+    }
+
+    // The patch replaces all taints. With the version, it fails if somebody has changed the node meanwhile,
+    // instead of dropping that change.
     let patch =
         json!({ "metadata": { "resourceVersion": node.resource_version() }, "spec": { "taints": taints } });
-    let (nodes, name) = (Api::<Node>::all(client.clone()), node.name_any());
+    let nodes = Api::<Node>::all(client.clone());
+    let name = node.name_any();
     ask(nodes.patch(&name, &PatchParams::default(), &Patch::Merge(patch))).await?;
     tracing::info!(
         node = name,
@@ -186,16 +243,21 @@ pub async fn set_taint(client: &Client, node: &Node, is_wanted: bool) -> Result<
     Ok(())
 }
 
-/// `member` is the name of `node` in Bramble.
+/// Records the eviction of each pod of `node` that must move, and then deletes these pods without a grace
+/// period. `member` is the name of `node` in Bramble.
 async fn delete_pods(client: &Client, daemon: &Daemon, node: &str, member: &str) -> Result<()> {
     let persistent = list_all::<PersistentVolume>(client).await?.items;
-    let claims = BTreeMap::from_iter(persistent.iter().filter_map(|own| {
-        let claim = own.spec.as_ref()?.claim_ref.clone()?;
-        Some((claim.namespace.zip(claim.name)?, volume_of(own)?))
-    }));
+    let claims: ClaimedVolumes<'_> = persistent
+        .iter()
+        .filter_map(|own| {
+            let claim = own.spec.as_ref()?.claim_ref.clone()?;
+            Some((claim.namespace.zip(claim.name)?, volume_of(own)?))
+        })
+        .collect();
     let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
     let pods = ask(Api::<Pod>::all(client.clone()).list(&on_node)).await?;
-    let moving = Vec::from_iter(pods.iter().filter(|pod| must_move(pod, &claims)));
+    let moving: Vec<&Pod> = pods.iter().filter(|pod| must_move(pod, &claims)).collect();
+
     let mut pods_by_volume = BTreeMap::<_, BTreeSet<_>>::new();
     for pod in &moving {
         for volume in volumes_of(pod, &claims) {
@@ -209,22 +271,24 @@ async fn delete_pods(client: &Client, daemon: &Daemon, node: &str, member: &str)
         let recording = evictions::record(daemon, volume, member, &pod_uids);
         let recorded = tokio::time::timeout(RECORD_TIMEOUT, recording).await;
         match recorded.map_err(|late| DaemonError::Silent(late.to_string()))? {
-            // The volume is gone, or the daemon is too old for the label. Pods must also move during an update.
+            // The volume is gone, or the daemon is too old for the label. Go on, because pods must also move
+            // during an update of Bramble.
             Err(DaemonError::Refused(why)) => tracing::warn!(volume, "cannot record an eviction: {why}"),
             recorded => recorded?,
         }
     }
+
     for pod in moving {
-        let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
-        // A StatefulSet gives the successor the same name, and another node may have deleted this pod already.
+        let namespace = pod.namespace().unwrap_or_default();
+        let name = pod.name_any();
+        // Delete only the pod with this uid. Another node may have deleted it already, and a StatefulSet
+        // gives the successor the same name.
         let same = Preconditions {
             uid: pod.uid(),
             resource_version: None,
         };
-        let (api, params) = (
-            Api::<Pod>::namespaced(client.clone(), &namespace),
-            DeleteParams::default().grace_period(0).preconditions(same),
-        );
+        let api = Api::<Pod>::namespaced(client.clone(), &namespace);
+        let params = DeleteParams::default().grace_period(0).preconditions(same);
         let deletion = async {
             match api.delete_opt(&name, &params).await {
                 Err(kube::Error::Api(status)) if status.is_conflict() => Ok(None),
@@ -244,11 +308,13 @@ async fn delete_pods(client: &Client, daemon: &Daemon, node: &str, member: &str)
 /// Our volumes, by the namespace and the name of their claims.
 type ClaimedVolumes<'v> = BTreeMap<(String, String), &'v str>;
 
+/// The names of the Bramble volumes that `pod` uses.
 fn volumes_of<'v>(pod: &Pod, claims: &ClaimedVolumes<'v>) -> impl Iterator<Item = &'v str> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.filter_map(|volume| {
         let name = match &volume.persistent_volume_claim {
             Some(source) => source.claim_name.clone(),
+            // Kubernetes names the claim of an ephemeral volume after the pod and the volume.
             None => volume
                 .ephemeral
                 .as_ref()
@@ -258,8 +324,11 @@ fn volumes_of<'v>(pod: &Pod, claims: &ClaimedVolumes<'v>) -> impl Iterator<Item 
     })
 }
 
+/// Whether deleting the pod helps: it uses Bramble, has not ended, and its controller will create a successor
+/// on another node.
 fn must_move(pod: &Pod, claims: &ClaimedVolumes<'_>) -> bool {
     let Some(spec) = &pod.spec else { return false };
+
     let mut owners = pod.owner_references().iter();
     let gets_successor =
         owners.any(|owner| owner.controller == Some(true) && !matches!(&*owner.kind, "DaemonSet" | "Node"));
@@ -267,11 +336,12 @@ fn must_move(pod: &Pod, claims: &ClaimedVolumes<'_>) -> bool {
         pod.status.as_ref().and_then(|status| status.phase.as_deref()),
         Some("Succeeded" | "Failed")
     );
-    // The successor of such a pod could land on the silent node again and again.
+    // If the pod tolerates the taint, its successor could land on the silent node again and again.
     let ignores_taint = spec.tolerations.iter().flatten().any(|toleration| {
         matches!(toleration.key.as_deref(), None | Some("" | SILENT_TAINT))
             && matches!(toleration.effect.as_deref(), None | Some("" | "NoSchedule"))
     });
+
     let uses_bramble = volumes_of(pod, claims).next().is_some();
     uses_bramble && gets_successor && !has_ended && !ignores_taint
 }

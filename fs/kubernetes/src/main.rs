@@ -1,15 +1,27 @@
-//! Serves Bramble's volumes to Kubernetes. docs/design/kubernetes.md gives the reasons.
+//! `bramble-kubernetes`: lets the pods of Kubernetes use Bramble's volumes.
 //!
-//! Each node runs this binary as a service, and as a client of its [`daemon`]. The service mounts volumes for the kubelet
-//! ([`node`]). If it has an account in Kubernetes, it also serves the [`claims`], and moves the pods of a silent node
-//! ([`failover`]). [`setup`] installs and removes it. Another unit stops the pods in a [`shutdown`].
+//! A volume is a directory of the replicated filesystem, which each node has mounted. Each node runs this
+//! binary as a systemd service, beside Bramble's daemon. The service has three jobs:
+//!
+//! - [`node`] is the CSI driver: it binds a volume's directory into a pod when the kubelet asks for that.
+//! - [`claims`] is the provisioner: it creates, grows and deletes the volumes of PersistentVolumeClaims.
+//! - [`failover`] deletes the pods of a node that Bramble no longer hears, so that they start elsewhere.
+//!
+//! The last two need an account in Kubernetes, which only some nodes may have. The service keeps no state:
+//! the kernel's table has the mounts, Kubernetes has its objects, and the daemon knows which pod *holds*
+//! (uses) which volume. The daemon also decides which node may write to an *exclusive* volume.
+//!
+//! Read [`daemon`] and [`api`] first, the clients of the two sides, and then the three jobs. [`evictions`]
+//! connects the failover with the driver, and [`tree`] opens paths in the mount. Two more commands run
+//! outside of the service: [`setup`] installs and removes it, and writes its [`settings`]. [`shutdown`] stops
+//! the pods before the daemon stops. docs/design/kubernetes.md has the rejected alternatives.
 
 mod api;
 mod claims;
 mod daemon;
 mod evictions;
 mod failover;
-// The crate of this file would bring all of Raft and the storage engines along.
+// This file is shared as source, because its crate would bring all of Raft and the storage engines along.
 #[expect(dead_code, reason = "the daemon uses the rest")]
 #[path = "../../crates/base/src/mount/mount_table.rs"]
 mod mount_table;
@@ -54,7 +66,7 @@ async fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("bramble-kubernetes: {error:#}");
-            // The runtime would wait for calls that hang in the filesystem.
+            // Do not return: dropping the runtime would wait for threads that hang in the filesystem.
             std::process::exit(1)
         }
     }
@@ -72,13 +84,17 @@ async fn run(command: KubernetesCommand) -> Result<()> {
     }
 }
 
+/// Runs the service. It begins to work once the daemon has answered for the first time.
 async fn serve() -> Result<()> {
-    // The journal adds the time.
+    // systemd's journal adds the time.
     let log = tracing_subscriber::fmt().without_time().with_ansi(false);
     log.with_max_level(tracing::Level::INFO).init();
+
     let settings = ServiceSettings::load()?;
-    // The kubelet would try the socket of the last boot, with longer and longer pauses.
+    // Remove a socket from the last boot before the wait for the daemon. The kubelet would try it meanwhile,
+    // with longer and longer pauses.
     settings.remove_socket()?;
+
     let daemon = Daemon::new();
     let presence = daemon.watch_presence().await;
     if let Some(account) = settings.account.clone() {
@@ -87,6 +103,7 @@ async fn serve() -> Result<()> {
         tokio::spawn(claims::serve(client.clone(), daemon.clone(), mount));
         tokio::spawn(failover::watch(client, daemon.clone(), presence.clone()));
     }
+
     node::serve(&settings.socket(), daemon, presence).await
 }
 
@@ -107,18 +124,23 @@ fn systemctl(words: &[&str], unit: &str) -> Result<()> {
     Ok(())
 }
 
-/// Logs a failure that repeats only once, because the journal may be on an SD card.
+/// The last failure of a task that repeats. The same failure is logged only once in a row, because systemd's
+/// journal may be on an SD card.
 #[derive(Default)]
 struct FailureLog(Option<String>);
 
 impl FailureLog {
+    /// The error of the last attempt. `None` if it has succeeded.
     fn failure(&self) -> Option<&str> {
         self.0.as_deref()
     }
 
+    /// Notes the result of an attempt to do `work`, and returns its value.
     fn note<T>(&mut self, work: &str, result: Result<T>) -> Option<T> {
         let text = result.as_ref().err().map(|error| format!("{error:#}"));
-        if let Some(error) = text.as_ref().filter(|_| text != self.0) {
+        if text != self.0
+            && let Some(error) = &text
+        {
             tracing::warn!("cannot {work} now: {error}");
         }
         self.0 = text;

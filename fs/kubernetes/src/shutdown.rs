@@ -1,6 +1,17 @@
-//! Stops the pods that have Bramble's files, before a shutdown stops the daemon.
+//! `bramble-kubernetes stop-pods`: stops the pods that have Bramble's files, before a shutdown stops the
+//! daemon.
 //!
-//! The kubelet leaves its containers running, and may have ended already. So the kernel's list of processes decides.
+//! A kubelet leaves its containers running when it ends, and systemd knows no order between them and the
+//! daemon. A database could thus lose its filesystem before it has saved its data. So `bramble-pods.service`,
+//! which systemd stops before the daemon, runs this command.
+//!
+//! The kubelet may have ended already, so the command reads /proc instead. It finds each process that is in a
+//! pod's control group and has a mount of Bramble, asks it to stop, and waits until none is left, or for 90
+//! seconds.
+//!
+//! Each process gets only one signal, because a second one makes many applications end without saving. If a
+//! container is a systemd scope, systemd may be stopping it already, so the command leaves the signal to
+//! systemd. Any other process gets SIGTERM from here: nobody else would send it before the daemon has ended.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +27,8 @@ use crate::tree::MOUNT_TYPE;
 /// systemd's default for an application that it stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Each kubelet keeps its pods below a control group whose name ends so, or with this and `.slice`.
+/// Each kubelet keeps its pods below a control group whose name ends with this word. If systemd manages the
+/// groups, `.slice` follows.
 const PODS_GROUP: &str = "kubepods";
 
 #[derive(Debug, thiserror::Error)]
@@ -27,29 +39,33 @@ pub enum ShutdownError {
     Late(BTreeSet<StopTarget>),
 }
 
+/// What must be asked to stop.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StopTarget {
-    /// systemd may be stopping it already. A second signal makes many applications end without saving.
+    /// A container that is a unit of systemd, by its name.
     Scope(String),
+    /// A process that systemd does not manage, by its id.
     Process(i32),
 }
 
 impl StopTarget {
-    /// `None` for a process that is no pod's, or has none of Bramble's files.
+    /// The target for a process, given by its directory in /proc. `None` if it is no pod's, or has no mount
+    /// of Bramble.
     fn of(process: &Path) -> Option<Self> {
         let pid = process.file_name()?.to_str()?.parse().ok()?;
         let groups = std::fs::read_to_string(process.join("cgroup")).ok()?;
         let (_, group) = groups.lines().find_map(|line| line.split_once(PODS_GROUP))?;
         let table = mount_table::read(&process.join("mountinfo")).ok()?;
         mount_table::entries(&table).find(|entry| entry.kind == MOUNT_TYPE)?;
-        // A pod with a systemd of its own has further scopes.
-        let scope =
-            (group.starts_with(".slice/")).then(|| group.split('/').find(|name| name.ends_with(".scope")));
-        Some(
-            scope
-                .flatten()
-                .map_or(Self::Process(pid), |name| Self::Scope(name.into())),
-        )
+
+        // Take the outermost scope. A pod with a systemd of its own has further ones, which the machine's
+        // systemd does not know.
+        if group.starts_with(".slice/")
+            && let Some(scope) = group.split('/').find(|name| name.ends_with(".scope"))
+        {
+            return Some(Self::Scope(scope.into()));
+        }
+        Some(Self::Process(pid))
     }
 
     fn all(processes: &Path) -> io::Result<BTreeSet<Self>> {
@@ -69,13 +85,16 @@ impl StopTarget {
 }
 
 pub async fn stop_pods() -> Result<(), ShutdownError> {
-    let (processes, deadline) = (Path::new("/proc"), Instant::now() + STOP_TIMEOUT);
-    // Only once, because an application may start helpers to save its data.
+    let processes = Path::new("/proc");
+    let deadline = Instant::now() + STOP_TIMEOUT;
+
+    // Only the processes of this first scan are asked. An application may start helpers to save its data.
     for target in StopTarget::all(processes)? {
         if let Err(error) = target.ask_to_stop() {
             eprintln!("cannot stop {target:?}: {error:#}");
         }
     }
+
     loop {
         match StopTarget::all(processes)? {
             left if left.is_empty() => return Ok(()),

@@ -1,6 +1,16 @@
-//! Creates, grows and deletes the volumes of claims.
+//! The provisioner: creates, grows and deletes the Bramble volumes behind Kubernetes's PersistentVolumeClaims
+//! ("claims").
 //!
-//! Each round reads all objects again, so no step rests on a cache. A watch only tells when the next round is due.
+//! It works in rounds, on each node with an account. A round lists all claims, PersistentVolumes and volumes,
+//! lets the pure functions of `plan` decide the steps, and carries them out. A step that fails or is refused
+//! becomes an event of its object, which `kubectl describe` shows.
+//!
+//! - No step rests on a cache. A watch only tells when the next round is due.
+//! - One node at a time carries steps out. It takes a `flock` in Bramble's filesystem, and then reads all
+//!   objects again. It holds the lock only while it has steps, and no node waits for the lock: Bramble would
+//!   end the mount of a holder that is silent for six seconds while another node waits.
+//! - Each step changes Bramble first, and Kubernetes last. So after an interruption, Kubernetes still shows
+//!   the need, and the next round repeats the step.
 
 mod plan;
 mod quantity;
@@ -27,12 +37,15 @@ use crate::api::{DRIVER, ask, list_all, unless_present};
 use crate::daemon::{Daemon, ListedVolume};
 use crate::tree::{self, off_thread};
 
-/// A watch does not notice a dead server.
+/// The longest pause after a round without work. Rounds must also come without a change, because a watch does
+/// not notice a dead server.
 const CALM_INTERVAL: Duration = Duration::from_secs(60);
+/// The longest pause after a round that had work or has failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// The holder of the lock may have read the objects before their last change.
+/// The pause if another node has the lock. That node may have read the objects before their last change, so
+/// this one must try again.
 const LOCK_INTERVAL: Duration = Duration::from_millis(500);
-/// Kubernetes changes a claim several times in a row.
+/// The pause between a change and its round, because Kubernetes changes a claim several times in a row.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
 struct ClaimServer {
@@ -41,23 +54,24 @@ struct ClaimServer {
     mount: PathBuf,
 }
 
-/// The resource versions of the lists of claims and of PersistentVolumes.
+/// The resource versions of the lists of claims and of PersistentVolumes. The watches begin there, so they
+/// miss no change since a round has read the lists.
 type ListVersions = [String; 2];
 
+/// Runs rounds forever. `mount` is Bramble's mount point.
 pub async fn serve(client: Client, daemon: Daemon, mount: PathBuf) {
-    let (server, mut log) = (
-        ClaimServer {
-            client,
-            daemon,
-            mount,
-        },
-        FailureLog::default(),
-    );
+    let server = ClaimServer {
+        client,
+        daemon,
+        mount,
+    };
+    let mut log = FailureLog::default();
     loop {
         let Some(([claims, persistent], interval)) = log.note("serve claims", server.round().await) else {
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         };
+
         tokio::select! {
             () = server.change_of::<PersistentVolumeClaim>(&claims) => {}
             () = server.change_of::<PersistentVolume>(&persistent) => {}
@@ -68,14 +82,14 @@ pub async fn serve(client: Client, daemon: Daemon, mount: PathBuf) {
 }
 
 impl ClaimServer {
+    /// Waits until an object of the kind `K` has changed since `version`. If the watch fails or ends, returns
+    /// after a pause.
     async fn change_of<K>(&self, version: &str)
     where
         K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
     {
-        let (api, params) = (
-            Api::<K>::all(self.client.clone()),
-            WatchParams::default().disable_bookmarks(),
-        );
+        let api = Api::<K>::all(self.client.clone());
+        let params = WatchParams::default().disable_bookmarks();
         let change = async {
             std::pin::pin!(api.watch_metadata(&params, version).await.ok()?)
                 .next()
@@ -88,9 +102,11 @@ impl ClaimServer {
     }
 
     async fn read(&self) -> Result<(StorageState, ListVersions)> {
-        let (claims, persistent) = (list_all(&self.client).await?, list_all(&self.client).await?);
+        let claims = list_all(&self.client).await?;
+        let persistent = list_all(&self.client).await?;
         let versions =
             [claims.metadata, persistent.metadata].map(|list| list.resource_version.unwrap_or_default());
+
         let state = StorageState {
             claims: claims.items,
             persistent: persistent.items,
@@ -101,10 +117,11 @@ impl ClaimServer {
         Ok((state, versions))
     }
 
-    /// Also returns the longest wait until the next round.
+    /// Runs one round. Returns the versions that it has read, and the longest wait until the next round.
     async fn round(&self) -> Result<(ListVersions, Duration)> {
         let (mut state, mut versions) = self.read().await?;
-        // Only for the work itself: a waiter for a lock would fence its holder after six seconds of silence.
+
+        // Refusals only become events, which need no lock.
         let mut lock = None;
         if state.tasks().iter().any(|(_, step)| step.is_ok()) {
             let mount = self.mount.clone();
@@ -112,15 +129,19 @@ impl ClaimServer {
             if lock.is_none() {
                 return Ok((versions, LOCK_INTERVAL));
             }
+            // Another node may have done the steps before this one got the lock.
             (state, versions) = self.read().await?;
         }
+
         let tasks = state.tasks();
         let interval = if tasks.is_empty() {
             CALM_INTERVAL
         } else {
             RETRY_INTERVAL
         };
+
         for (object, step) in tasks {
+            // The reason of the event, should the step fail. Only a claim has a namespace.
             let reason = match step {
                 Ok(ClaimStep::Grow { .. }) => "VolumeResizeFailed",
                 Ok(ClaimStep::Label { .. }) => "VolumeLabelFailed",
@@ -135,21 +156,21 @@ impl ClaimServer {
                 self.report(&object, reason, &format!("{error:#}")).await?;
             }
         }
+
         drop(lock);
         Ok((versions, interval))
     }
 
-    /// Each step changes Bramble first. So the next round repeats one that was interrupted.
+    /// Does one step for `object`: first in Bramble, and then in Kubernetes.
     async fn carry_out(&self, object: &ObjectReference, step: ClaimStep) -> Result<()> {
-        let (name, all_persistent) = (
-            object.name.as_deref().unwrap_or_default(),
-            Api::<PersistentVolume>::all(self.client.clone()),
-        );
+        let name = object.name.as_deref().unwrap_or_default();
+        let all_persistent = Api::<PersistentVolume>::all(self.client.clone());
         let create = async |persistent| {
             let persistent = serde_json::from_value(persistent)?;
             ask(async { unless_present(all_persistent.create(&PostParams::default(), &persistent).await) })
                 .await
         };
+
         match step {
             ClaimStep::Provide { volume, persistent } => {
                 if let Some(volume) = volume {
@@ -177,17 +198,18 @@ impl ClaimServer {
                         .set(&volume, "size", &format!("{size_bytes}B"))
                         .await?;
                 }
-                let (capacity, params) = (
-                    json!({ "capacity": { "storage": quantity::size_text(size_bytes) } }),
-                    PatchParams::default(),
-                );
+
+                let capacity = json!({ "capacity": { "storage": quantity::size_text(size_bytes) } });
+                let params = PatchParams::default();
                 ask(all_persistent.patch(&persistent, &params, &Patch::Merge(json!({ "spec": capacity }))))
                     .await?;
                 let namespace = object.namespace.as_deref().unwrap_or_default();
                 let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), namespace);
                 ask(claims.patch_status(name, &params, &Patch::Merge(json!({ "status": capacity })))).await?;
             }
-            ClaimStep::Label { volume, key, value } => drop(self.daemon.set(&volume, key, &value).await?),
+            ClaimStep::Label { volume, key, value } => {
+                self.daemon.set(&volume, key, &value).await?;
+            }
             ClaimStep::Delete { volume } => {
                 if let Some(name) = volume {
                     let removal = VolumeRemove {
@@ -196,6 +218,7 @@ impl ClaimServer {
                     };
                     self.daemon.act::<ListedVolume>(Action::Remove(removal)).await?;
                 }
+
                 let same = Preconditions {
                     uid: object.uid.clone(),
                     resource_version: None,
@@ -206,7 +229,8 @@ impl ClaimServer {
         Ok(())
     }
 
-    /// The name of the event follows from its text, so that all nodes and rounds create only one.
+    /// Creates a warning event for `object`. The event's name is a hash of the object and the message, so all
+    /// nodes and rounds together create only one.
     async fn report(&self, object: &ObjectReference, reason: &str, message: &str) -> Result<()> {
         let key = BuildHasherDefault::<DefaultHasher>::new().hash_one((&object.uid, message));
         let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
@@ -221,6 +245,7 @@ impl ClaimServer {
             "lastTimestamp": now,
             "count": 1,
         }))?;
+
         let events = Api::<Event>::namespaced(
             self.client.clone(),
             object.namespace.as_deref().unwrap_or("default"),

@@ -1,4 +1,20 @@
-//! Decides what the claims need. All functions are pure.
+//! Decides what the provisioner must do for Kubernetes's claims. All functions are pure.
+//!
+//! Three kinds of things are involved. A *claim* (PersistentVolumeClaim) asks for storage. Kubernetes binds
+//! it to a *PersistentVolume* (`persistent` in the code), which names a *volume*, a directory of Bramble.
+//! `StorageState::tasks` looks at all of them, and returns the next step for each one that needs any. It
+//! remembers nothing, so what must be known later stands in labels of the volume.
+//!
+//! A volume outlives Kubernetes's objects, for example in a restore from a backup, or when Kubernetes is
+//! installed anew. These rules keep its files safe:
+//!
+//! - A deletion needs evidence: a released PersistentVolume with the policy `Delete`, whose name is in the
+//!   volume's label. No other PersistentVolume may name the volume. A missing object never justifies one.
+//! - A new claim *takes a volume over* if the volume's label has the claim's name, no PersistentVolume names
+//!   it, nothing uses it, and it is not labelled with this installation of Kubernetes. The new
+//!   PersistentVolume has the policy `Retain`, because the earlier policy is lost.
+//! - If somebody deletes a claim and its volume stays, the volume is marked as `(deleted)`. So no later claim
+//!   of that name takes it over.
 
 use std::collections::HashMap;
 
@@ -17,15 +33,17 @@ const PROVISIONER_ANNOTATION: &str = "volume.kubernetes.io/storage-provisioner";
 const CREATOR_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
 /// A label of a volume: the PersistentVolume that it was made for. Only that one can delete it.
 const MADE_FOR_LABEL: &str = "bramble.persistent-volume";
-/// A label of a volume: its last claim, for `bramble volume ls`.
+/// A label of a volume: `NAMESPACE/NAME` of its last claim. `bramble volume ls` shows it, and a takeover
+/// finds the volume by it.
 const CLAIM_LABEL: &str = "bramble.claim";
-/// A label of a volume: the installation of Kubernetes that has had it last. A restore creates a volume without it, and so does
-/// version 0.7.0.
+/// A label of a volume: the installation of Kubernetes that has had it last. A restore creates a volume
+/// without this label, and so does version 0.7.0.
 const INSTALLATION_LABEL: &str = "bramble.kubernetes-installation";
-/// Ends the claim's label once somebody has deleted the claim. Unlike [`INSTALLATION_LABEL`], this also keeps a claim away
-/// after a restore, in a later installation, and under a service of version 0.7.0.
+/// Appended to [`CLAIM_LABEL`] once somebody has deleted the claim. Unlike [`INSTALLATION_LABEL`], this also
+/// prevents a takeover after a restore, in a later installation, and under a service of version 0.7.0.
 const DELETED_MARK: &str = " (deleted)";
-/// With the longest namespace, this keeps a volume's name within 128 bytes.
+/// A new volume is named `NAMESPACE_CLAIM_UID`, with the claim's name and uid cut to these lengths. With the
+/// longest namespace, that stays within the 128 bytes of a volume's name.
 const CLAIM_NAME_CHARS_MAX: usize = 48;
 const UID_CHARS: usize = 8;
 /// The kubelet tells a driver only the first access mode, so the widest one must come first.
@@ -36,19 +54,21 @@ const ACCESS_MODES: [&str; 4] = [
     "ReadOnlyMany",
 ];
 
+/// All that one round has read from Kubernetes and from Bramble.
 #[derive(Default)]
 pub struct StorageState {
     pub claims: Vec<PersistentVolumeClaim>,
     pub persistent: Vec<PersistentVolume>,
     pub classes: Vec<StorageClass>,
     pub volumes: Vec<ListedVolume>,
-    /// Its uid identifies the installation. That of a namespace would need a right that the account of an earlier `setup` lacks.
+    /// Its uid identifies the installation of Kubernetes. The uid of a namespace would do too, but reading it
+    /// needs a right that the account of an earlier `setup` lacks.
     pub driver: CSIDriver,
 }
 
 #[derive(Debug, PartialEq)]
 pub enum ClaimStep {
-    /// `volume` is `None` if an earlier attempt has created it.
+    /// Creates a volume and its PersistentVolume. `volume` is `None` if an earlier attempt has created it.
     Provide {
         volume: Option<VolumeCreate>,
         persistent: Value,
@@ -59,18 +79,20 @@ pub enum ClaimStep {
         options: Vec<(String, String)>,
         persistent: Value,
     },
-    /// `volume` is `None` if its limit needs no change.
+    /// Raises the volume's limit, and the capacity of the PersistentVolume and the claim. `volume` is `None`
+    /// if its limit needs no change.
     Grow {
         volume: Option<String>,
         persistent: String,
         size_bytes: u64,
     },
+    /// Sets a label of a volume.
     Label {
         volume: String,
         key: &'static str,
         value: String,
     },
-    /// `volume` is `None` if it is gone.
+    /// Deletes a volume and its PersistentVolume. `volume` is `None` if it is gone already.
     Delete { volume: Option<String> },
 }
 
@@ -112,18 +134,21 @@ pub enum ClaimRefusal {
     NamedTwice(String),
 }
 
-/// The claim or the PersistentVolume that needs a step, and the step or the reason why there is none. The CSIDriver stands for
-/// the volumes themselves.
+/// An object that needs a step, with the step or the reason for refusing it. The object is a claim or a
+/// PersistentVolume. A volume is no object of Kubernetes, so the CSIDriver stands for it.
 pub type Task = (ObjectReference, Result<ClaimStep, ClaimRefusal>);
 
 fn requested_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
     storage_bytes(claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref())
 }
 
+/// The value of [`CLAIM_LABEL`] for this claim.
 fn claim_text(claim: &PersistentVolumeClaim) -> String {
     format!("{}/{}", claim.namespace().unwrap_or_default(), claim.name_any())
 }
 
+/// The name of the PersistentVolume that the provisioner makes for this claim. All nodes and rounds get the
+/// same.
 fn persistent_name(claim: &PersistentVolumeClaim) -> String {
     format!("pvc-{}", claim.uid().unwrap_or_default())
 }
@@ -133,12 +158,13 @@ fn granted_bytes(volume: &ListedVolume, requested_bytes: u64) -> u64 {
     requested_bytes.max(volume.size_bytes.unwrap_or(0))
 }
 
-/// A volume without a limit gets none, because its files can exceed the request.
+/// Whether the volume's limit is below the request. A volume without a limit gets none, because its files can
+/// exceed the request.
 fn must_grow(volume: &ListedVolume, requested_bytes: u64) -> bool {
     volume.size_bytes.is_some_and(|limit| limit < requested_bytes)
 }
 
-/// `None` if the volume has the mark, or no claim.
+/// The step that appends [`DELETED_MARK`]. `None` if the volume has the mark, or no claim.
 fn marking_as_deleted(volume: &ListedVolume) -> Option<ClaimStep> {
     let claim = volume.labels.get(CLAIM_LABEL)?;
     if claim.ends_with(DELETED_MARK) {
@@ -153,6 +179,7 @@ fn marking_as_deleted(volume: &ListedVolume) -> Option<ClaimStep> {
 }
 
 impl StorageState {
+    /// All steps that are due now, in the order in which to do them.
     pub fn tasks(&self) -> Vec<Task> {
         let living = self
             .claims
@@ -168,7 +195,7 @@ impl StorageState {
             .iter()
             .filter_map(|volume| Some((self.driver.object_ref(&()), Ok(self.relabelling(volume)?))));
 
-        // A volume can only get a label before its deletion.
+        // Deletions come last, because setting a label of a deleted volume would fail.
         of_claims.chain(of_volumes).chain(released).collect()
     }
 
@@ -181,13 +208,15 @@ impl StorageState {
         label.is_some_and(|uid| uid == self.installation())
     }
 
-    /// Records what a later claim must know about a volume that was made for a claim.
+    /// Keeps the labels up to date that decide about a later takeover. Only for volumes that were made for a
+    /// claim.
     fn relabelling(&self, volume: &ListedVolume) -> Option<ClaimStep> {
         let made_for = volume.labels.get(MADE_FOR_LABEL)?;
         let is_named = self.naming(&volume.name).next().is_some();
 
         if !self.is_of_this_installation(volume) {
-            // The label waits for the PersistentVolume, so that a takeover can be repeated until that exists.
+            // Set the label only once the PersistentVolume exists. The label ends a takeover, which must be
+            // repeatable until then.
             return is_named.then(|| ClaimStep::Label {
                 volume: volume.name.clone(),
                 key: INSTALLATION_LABEL,
@@ -195,7 +224,7 @@ impl StorageState {
             });
         }
 
-        // A new volume exists before its PersistentVolume.
+        // The volume is in use, or it is new, and its claim still waits for the PersistentVolume.
         if is_named
             || self
                 .claims
@@ -205,7 +234,8 @@ impl StorageState {
             return None;
         }
 
-        // A PersistentVolume that is deleted with its claim leaves the phase `Released` too soon for any round.
+        // Both objects are gone. `deletion` may not have marked the volume: a PersistentVolume that is
+        // deleted together with its claim leaves the phase `Released` too soon for any round.
         marking_as_deleted(volume)
     }
 
@@ -219,12 +249,15 @@ impl StorageState {
             .find(|persistent| persistent.metadata.name.as_deref() == Some(name))
     }
 
-    /// Anybody can write the name of a PersistentVolume into a claim, so that one must name the claim, too.
+    /// The PersistentVolume of a claim. Anybody can write the name of a PersistentVolume into a claim, so
+    /// that one must name the claim, too.
     fn bound_to(&self, claim: &PersistentVolumeClaim) -> Option<&PersistentVolume> {
         let persistent = self.persistent_named(claim.spec.as_ref()?.volume_name.as_ref()?)?;
         (persistent.spec.as_ref()?.claim_ref.as_ref()?.uid == claim.metadata.uid).then_some(persistent)
     }
 
+    /// What a claim needs: a volume if it is unbound, more space if its request has grown, or else its name
+    /// in the volume's label.
     fn step_for(&self, claim: &PersistentVolumeClaim) -> Option<Result<ClaimStep, ClaimRefusal>> {
         if claim
             .spec
@@ -237,9 +270,11 @@ impl StorageState {
             let is_served = self.persistent_named(&persistent_name(claim)).is_some();
             return (is_ours && !is_served).then(|| self.provision(claim));
         }
+
         let persistent = self.bound_to(claim)?;
         let volume = self.volume(volume_of(persistent)?)?;
-        let (size_bytes, text) = (requested_bytes(claim)?, claim_text(claim));
+        let size_bytes = requested_bytes(claim)?;
+        let text = claim_text(claim);
         if size_bytes > storage_bytes(claim.status.as_ref()?.capacity.as_ref())? {
             return Some(Ok(ClaimStep::Grow {
                 volume: must_grow(volume, size_bytes).then(|| volume.name.clone()),
@@ -247,6 +282,7 @@ impl StorageState {
                 size_bytes: granted_bytes(volume, size_bytes),
             }));
         }
+
         let is_labelled = volume.labels.get(CLAIM_LABEL) == Some(&text);
         // Several PersistentVolumes can name one volume. Their claims must not take the label from each other.
         let is_first = self.naming(&volume.name).next() == Some(persistent);
@@ -259,12 +295,15 @@ impl StorageState {
         })
     }
 
+    /// The PersistentVolumes that name `volume`.
     fn naming(&self, volume: &str) -> impl Iterator<Item = &PersistentVolume> {
         self.persistent
             .iter()
             .filter(move |persistent| volume_of(persistent) == Some(volume))
     }
 
+    /// The step that gives an unbound claim its PersistentVolume: with an earlier volume that it takes over,
+    /// or with a new one, which is empty or a clone.
     fn provision(&self, claim: &PersistentVolumeClaim) -> Result<ClaimStep, ClaimRefusal> {
         let spec = claim.spec.clone().unwrap_or_default();
         if spec.volume_mode.as_deref() == Some("Block") {
@@ -282,35 +321,39 @@ impl StorageState {
         let class = class.ok_or_else(|| ClaimRefusal::MissingClass(class_name.clone()))?;
         let size_bytes = requested_bytes(claim).ok_or(ClaimRefusal::TooLarge)?;
         let asked = spec.access_modes.unwrap_or_default();
-        let modes = Vec::from_iter(
-            ACCESS_MODES
-                .into_iter()
-                .filter(|mode| asked.iter().any(|own| own == mode)),
-        );
+        let modes: Vec<&str> = ACCESS_MODES
+            .into_iter()
+            .filter(|mode| asked.iter().any(|own| own == mode))
+            .collect();
 
         let mut options = options_of(class)?;
         options.insert("size".into(), format!("{size_bytes}B"));
+        // `ReadWriteOnce` and `ReadWriteOncePod` allow one writing node, which Bramble enforces for an
+        // exclusive volume.
         if modes
             .first()
             .is_some_and(|mode| mode.starts_with("ReadWriteOnce"))
         {
             options.insert("exclusive".into(), "true".into());
         }
-        let (namespace, uid) = (
-            claim.namespace().unwrap_or_default(),
-            claim.uid().unwrap_or_default(),
-        );
+
+        let namespace = claim.namespace().unwrap_or_default();
+        let uid = claim.uid().unwrap_or_default();
         let new_name = format!(
             "{namespace}_{:.CLAIM_NAME_CHARS_MAX$}_{uid:.UID_CHARS$}",
             claim.name_any()
         );
-        let earlier = self
-            .earlier_volume(claim)
-            .filter(|_| self.volume(&new_name).is_none())
-            .transpose()?;
+        // If an interrupted attempt has created the new volume already, the claim stays with that one.
+        let earlier = if self.volume(&new_name).is_none() {
+            self.earlier_volume(claim).transpose()?
+        } else {
+            None
+        };
         let name = earlier.map_or(new_name, |volume| volume.name.clone());
         let capacity_bytes = earlier.map_or(size_bytes, |volume| granted_bytes(volume, size_bytes));
-        // The earlier PersistentVolume may have had the policy `Retain`, and it is gone.
+
+        // After a takeover, the earlier PersistentVolume is gone. It may have had the policy `Retain`, so
+        // assume that.
         let policy = if earlier.is_some() {
             Some("Retain")
         } else {
@@ -331,6 +374,7 @@ impl StorageState {
                 "storageClassName": class_name,
             },
         });
+
         if let Some(earlier) = earlier {
             let size = must_grow(earlier, size_bytes).then(|| ("size".into(), format!("{size_bytes}B")));
             let exclusive = ("exclusive".into(), options.contains_key("exclusive").to_string());
@@ -343,6 +387,7 @@ impl StorageState {
                 persistent,
             });
         }
+
         match self.volume(&name).map(|volume| volume.labels.get(MADE_FOR_LABEL)) {
             Some(made_for) if made_for == Some(&persistent_name(claim)) => {
                 return Ok(ClaimStep::Provide {
@@ -353,9 +398,11 @@ impl StorageState {
             Some(_) => return Err(ClaimRefusal::NameTaken(name)),
             None => {}
         }
+
         let source = self.source_of(claim, size_bytes)?;
         if source.is_none() {
-            // Many images run as a user that no manifest names. Only root can reach the directory from outside.
+            // Let any user write, because many images run as a user that no manifest names. Outside of a pod,
+            // only root can reach the directory.
             options.entry("mode".into()).or_insert("0777".into());
         }
         let labels = [
@@ -373,8 +420,9 @@ impl StorageState {
         Ok(ClaimStep::Provide { volume, persistent })
     }
 
-    /// The volume of an earlier claim with this name, after a restore or in a new installation of Kubernetes. An installation
-    /// loses a claim only if somebody deletes it, so it never takes one of its own volumes.
+    /// The volume of an earlier claim with this name, after a restore or in a new installation of Kubernetes.
+    /// A volume of this installation never counts: its claim can only be gone because somebody has deleted
+    /// it.
     fn earlier_volume(&self, claim: &PersistentVolumeClaim) -> Option<Result<&ListedVolume, ClaimRefusal>> {
         let text = claim_text(claim);
         let is_earlier = |volume: &&ListedVolume| {
@@ -383,9 +431,11 @@ impl StorageState {
                 && !self.is_of_this_installation(volume)
                 && self.naming(&volume.name).next().is_none()
         };
-        match Vec::from_iter(self.volumes.iter().filter(is_earlier))[..] {
+        let candidates: Vec<&ListedVolume> = self.volumes.iter().filter(is_earlier).collect();
+
+        match candidates[..] {
             [] => None,
-            // The claim waits, because an empty volume would hide the files for good.
+            // Refuse, so that the claim waits. With a new, empty volume, it would never get its files back.
             [volume] if let Some(user) = volume.users.first() => Some(Err(ClaimRefusal::InUse {
                 volume: volume.name.clone(),
                 node: user.node.clone(),
@@ -398,7 +448,8 @@ impl StorageState {
         }
     }
 
-    /// The volume to clone. The API server copies `dataSource` to `dataSourceRef`.
+    /// The name of the volume to clone, or `None` for an empty volume. Reads only `dataSourceRef`, because
+    /// the API server copies `dataSource` there.
     fn source_of(
         &self,
         claim: &PersistentVolumeClaim,
@@ -417,6 +468,7 @@ impl StorageState {
         {
             return Err(ClaimRefusal::SourceInOtherNamespace);
         }
+
         let mut neighbours = self
             .claims
             .iter()
@@ -438,11 +490,15 @@ impl StorageState {
         Ok(Some(volume))
     }
 
+    /// What a PersistentVolume needs once its claim is deleted, which gives it the phase `Released`. With the
+    /// policy `Delete`, it goes with its volume. Otherwise the volume stays, and only gets a mark.
     fn deletion(&self, persistent: &PersistentVolume) -> Option<Result<ClaimStep, ClaimRefusal>> {
-        let (name, own_name) = (volume_of(persistent)?, persistent.name_any());
+        let name = volume_of(persistent)?;
+        let own_name = persistent.name_any();
         if persistent.status.as_ref()?.phase.as_deref()? != "Released" {
             return None;
         }
+
         if persistent
             .spec
             .as_ref()?
@@ -450,6 +506,7 @@ impl StorageState {
             .as_deref()?
             != "Delete"
         {
+            // Another PersistentVolume names the volume, so the label may be that of another claim.
             if self.naming(name).count() > 1 {
                 return None;
             }
@@ -457,6 +514,7 @@ impl StorageState {
             // Somebody has deleted the claim on purpose, so the next one of its name starts empty.
             return marking_as_deleted(self.volume(name)?).map(Ok);
         }
+
         let Some(volume) = self.volume(name) else {
             return Some(Ok(ClaimStep::Delete { volume: None }));
         };
@@ -475,9 +533,11 @@ impl StorageState {
     }
 }
 
+/// The options of a new volume, from the parameters of its StorageClass.
 fn options_of(class: &StorageClass) -> Result<HashMap<String, String>, ClaimRefusal> {
     let mut options = HashMap::new();
-    // Charts copy these from other drivers, such as the type of the filesystem.
+    // Skip the parameters of CSI's sidecars, such as the type of the filesystem. Helm charts copy them from
+    // other drivers.
     for (name, value) in class
         .parameters
         .iter()

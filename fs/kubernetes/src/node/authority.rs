@@ -1,7 +1,11 @@
-//! Corrects the header `:authority` of the kubelet's requests.
+//! A relay between the kubelet and the CSI driver's gRPC server, which corrects the HTTP/2 header
+//! `:authority`.
 //!
-//! For the registration, the kubelet sends the socket's path there. That is no valid host, so the crate `h2` resets the
-//! stream before any service sees it. Headers are compressed across requests, so each block must be coded again.
+//! When the kubelet registers a plugin, it sends the socket's path in that header. That is no valid host, so
+//! the crate `h2` resets the stream before any service sees it. The relay reads the kubelet's frames, and
+//! replaces the value with `localhost`. HTTP/2 compresses headers with a table that spans all requests of a
+//! connection, so the relay must decode and encode every block of headers, and not only the wrong one. All
+//! other frames, and all answers, pass unchanged.
 
 use std::io;
 
@@ -17,12 +21,12 @@ const HEADERS_KIND: u8 = 1;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-/// Returns the connection for the server.
+/// Starts the relay for one connection of the kubelet. Returns the stream that the server uses in its place.
 pub fn corrected(kubelet: UnixStream) -> DuplexStream {
     let (for_server, own) = tokio::io::duplex(FRAME_BYTES_MAX);
     tokio::spawn(async move {
-        let ((requests, mut to_kubelet), (mut answers, to_server)) =
-            (kubelet.into_split(), tokio::io::split(own));
+        let (requests, mut to_kubelet) = kubelet.into_split();
+        let (mut answers, to_server) = tokio::io::split(own);
         tokio::select! {
             Err(error) = relay(requests, to_server) => {
                 if error.kind() == io::ErrorKind::InvalidData {
@@ -35,21 +39,29 @@ pub fn corrected(kubelet: UnixStream) -> DuplexStream {
     for_server
 }
 
-/// Ends only with an error, such as the end of the connection.
+/// Copies the kubelet's frames, and corrects their headers. Ends only with an error, such as the end of the
+/// connection.
 async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
     let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
-    let (mut decoder, mut encoder, mut preface) = (Decoder::new(), Encoder::new(), [0; PREFACE_BYTES]);
+    let mut decoder = Decoder::new();
+    let mut encoder = Encoder::new();
+    let mut preface = [0; PREFACE_BYTES];
+
     from.read_exact(&mut preface).await?;
     to.write_all(&preface).await?;
+
     loop {
         let mut head = [0; FRAME_HEAD_BYTES];
         from.read_exact(&mut head).await?;
+        // A frame begins with three bytes of length, its kind and its flags.
         let [high, middle, low, kind, flags, ..] = head;
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-        // Go's gRPC neither pads nor splits the few headers of a request.
+        // Refuse headers with padding, a priority or a continuation, which this relay cannot parse. The
+        // kubelet's gRPC library sends none of these for the few headers of a request.
         if length > FRAME_BYTES_MAX || (kind == HEADERS_KIND && flags & !END_STREAM != END_HEADERS) {
             return Err(invalid(format!("a frame begins with {head:?}")));
         }
+
         let mut body = vec![0; length];
         from.read_exact(&mut body).await?;
         if kind == HEADERS_KIND {
@@ -60,8 +72,10 @@ async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin
                 *value = b"localhost".into();
             }
             body = encoder.encode(headers.iter().map(|(name, value)| (&name[..], &value[..])));
+            // The new block has another length.
             head[..3].copy_from_slice(&(body.len() as u32).to_be_bytes()[1..]);
         }
+
         to.write_all(&[&head[..], &body].concat()).await?;
     }
 }

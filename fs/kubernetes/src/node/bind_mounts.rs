@@ -1,4 +1,12 @@
-//! Makes, finds and removes the bind mounts of pods. The kernel's table is their only record.
+//! Makes, finds and removes the bind mounts through which pods get Bramble's volumes.
+//!
+//! A volume is a directory in the mount of the whole filesystem ("the tree"). The CSI driver binds it to a
+//! path in the kubelet's directory of the pod, and the container runtime binds that path into the containers.
+//! The kernel's mount table is the only record of these mounts, so the service can restart at any time.
+//!
+//! A bind mount is *dead* once the mount of the tree from which it was made has ended, for example after the
+//! node has lost its session. It stays in the table with its old device number, and each call in it fails. So
+//! finding and removing mounts never touches the filesystem.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,21 +29,25 @@ pub struct PodMount {
     pub only_reads: bool,
 }
 
-/// The kubelet mounts at `pods/UID/volumes/kubernetes.io~csi/NAME/mount`. Its call to unpublish names no pod.
+/// Extracts the pod's uid from the path of a mount, which ends with
+/// `pods/UID/volumes/kubernetes.io~csi/NAME/mount`. Neither the mount table nor the kubelet's call to
+/// unpublish names the pod in another way.
 pub fn pod_uid_of(target: &Path) -> Option<&str> {
-    let parts = Vec::from_iter(target.to_str()?.rsplit('/').take(6));
+    let parts: Vec<&str> = target.to_str()?.rsplit('/').take(6).collect();
     match parts[..] {
         ["mount", _, "kubernetes.io~csi", "volumes", uid, "pods"] if target.is_absolute() => Some(uid),
         _ => None,
     }
 }
 
+/// All mounts of Bramble in `table`, which is the text of a mountinfo file.
 fn tree_mounts(table: &str) -> impl Iterator<Item = MountEntry<'_>> {
     mount_table::entries(table).filter(|entry| entry.kind == MOUNT_TYPE)
 }
 
+/// The directory that a mount shows, relative to the tree's root.
 fn directory_of(entry: &MountEntry<'_>) -> PathBuf {
-    // The kernel marks each name that has left its cache.
+    // The kernel appends `//deleted` once the name has left its cache, also if the directory still exists.
     entry
         .root()
         .trim_end_matches("//deleted")
@@ -43,7 +55,7 @@ fn directory_of(entry: &MountEntry<'_>) -> PathBuf {
         .into()
 }
 
-/// Includes the dead ones.
+/// The mounts of volumes that the kubelet has for pods, including the dead ones.
 pub fn pod_mounts(table: &str) -> Vec<PodMount> {
     let of_pod = |entry: MountEntry<'_>| {
         Some(PodMount {
@@ -55,7 +67,8 @@ pub fn pod_mounts(table: &str) -> Vec<PodMount> {
     tree_mounts(table).filter_map(of_pod).collect()
 }
 
-/// Whether a container can write to `directory` through the present mount of the tree.
+/// Whether a container has a writable mount of `directory`, or of a part of it, that is not dead. `mount` is
+/// the tree's mount point. Reads the mount table of one process in each mount namespace.
 pub fn has_writing_container(directory: &Path, mount: &Path) -> io::Result<bool> {
     let own = mount_table::read_own()?;
     let mut namespaces = BTreeSet::new();
@@ -73,11 +86,15 @@ pub fn has_writing_container(directory: &Path, mount: &Path) -> io::Result<bool>
     Ok(false)
 }
 
+/// The test of [`has_writing_container`] for the mount table of one namespace. `own` is the machine's table.
 fn writes_below(table: &str, own: &str, directory: &Path, mount: &Path) -> bool {
+    // Only mounts with the device of the present tree are alive.
     let device = mount_table::mounted_on(own, mount).last().map(|tree| tree.device);
-    // A service with a namespace of its own has all mounts of the machine.
+    // A systemd service with a namespace of its own has copies of all mounts of the machine, and is no
+    // container. So ignore the mount points that the machine has, too.
     let is_of_machine =
         |entry: &MountEntry<'_>| tree_mounts(own).any(|own| own.escaped_point == entry.escaped_point);
+
     tree_mounts(table).any(|entry| {
         Some(entry.device) == device
             && !entry.has_option("ro")
@@ -86,8 +103,12 @@ fn writes_below(table: &str, own: &str, directory: &Path, mount: &Path) -> bool 
     })
 }
 
-/// Takes the `mountOptions` of a PersistentVolume.
-pub fn parse_options(options: &[String], only_reads: bool) -> Result<MountFlags, String> {
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the mount option {0:?} is unknown: Bramble takes ro, nosuid, nodev and noexec")]
+pub struct UnknownMountOption(String);
+
+/// Turns the `mountOptions` of a PersistentVolume into flags. `only_reads` adds the option `ro`.
+pub fn parse_options(options: &[String], only_reads: bool) -> Result<MountFlags, UnknownMountOption> {
     let words = options.iter().flat_map(|option| option.split(','));
     let flags = words
         .chain(only_reads.then_some("ro"))
@@ -98,15 +119,14 @@ pub fn parse_options(options: &[String], only_reads: bool) -> Result<MountFlags,
             "noexec" => Ok(MountFlags::NOEXEC),
             // Bramble never writes a time of access.
             "rw" | "defaults" | "noatime" | "nodiratime" | "relatime" => Ok(MountFlags::empty()),
-            other => Err(format!(
-                "the mount option {other:?} is unknown: Bramble takes ro, nosuid, nodev and noexec"
-            )),
+            other => Err(UnknownMountOption(other.to_owned())),
         });
     flags.collect()
 }
 
 fn is_mounted(target: &Path) -> io::Result<bool> {
-    // The kubelet's directory can be behind a link. The mount itself can be dead.
+    // The table has canonical paths, and the kubelet's directory can be behind a symbolic link. Resolve only
+    // the parent, because the mount itself can be dead.
     let parent = target.parent().unwrap_or(target).canonicalize()?;
     let point = parent.join(target.file_name().unwrap_or_default());
     Ok(mount_table::mounted_on(&mount_table::read_own()?, &point)
@@ -114,7 +134,8 @@ fn is_mounted(target: &Path) -> io::Result<bool> {
         .is_some())
 }
 
-/// Can be repeated. Fails if the mount of `directory` has ended.
+/// Binds the open `directory` to `target`, with `flags`. Can be repeated. Fails if the mount of `directory`
+/// has ended.
 pub fn bind(directory: &OwnedFd, target: &Path, mut flags: MountFlags) -> io::Result<()> {
     // A bind mount must not lift the restrictions of the tree.
     let restrictions = rustix::fs::fstatvfs(directory)?.f_flag;
@@ -126,10 +147,13 @@ pub fn bind(directory: &OwnedFd, target: &Path, mut flags: MountFlags) -> io::Re
         MountFlags::NODEV,
         flags.contains(MountFlags::NODEV) || restrictions.contains(StatVfsMountFlags::NODEV),
     );
+
     if !is_mounted(target)? {
         std::fs::create_dir_all(target)?;
         rustix::mount::mount_bind(format!("/proc/self/fd/{}", directory.as_raw_fd()), target)?;
     }
+
+    // A bind mount gets its flags only from a remount.
     Ok(rustix::mount::mount_remount(
         target,
         MountFlags::BIND | flags,
@@ -137,7 +161,8 @@ pub fn bind(directory: &OwnedFd, target: &Path, mut flags: MountFlags) -> io::Re
     )?)
 }
 
-/// Can be repeated. Sends no request to the filesystem, so it works on a dead mount and without a quorum.
+/// Detaches all mounts at `target`, and removes that directory. Can be repeated. Sends no request to the
+/// filesystem, so it works on a dead mount and without a quorum.
 pub fn unbind(target: &Path) -> io::Result<()> {
     let removal = || {
         while is_mounted(target)? {
@@ -199,6 +224,11 @@ mod tests {
             parse("noatime,noexec", true),
             Ok(MountFlags::NOEXEC | MountFlags::RDONLY)
         );
-        assert!(parse("suid", false).unwrap_err().contains("\"suid\" is unknown"));
+        assert!(
+            parse("suid", false)
+                .unwrap_err()
+                .to_string()
+                .contains("\"suid\" is unknown")
+        );
     }
 }

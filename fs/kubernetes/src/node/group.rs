@@ -1,4 +1,11 @@
-//! Gives a volume to a pod's `fsGroup`. Other pods may change the tree meanwhile, so no step follows a link.
+//! Gives all files of a volume to a pod's `fsGroup`, the group through which the pod's processes get access.
+//!
+//! The kubelet would change each file at each start of the pod. So the CSI driver takes this work over, and
+//! does it once: it walks the volume depth first, and changes the top directory last. If that directory has
+//! the group, an earlier walk has finished. After an interruption, the next call walks again.
+//!
+//! The walk runs as root, and other pods may change the volume meanwhile. So it opens each entry relative to
+//! its directory, follows no symbolic link, and changes a file only through its descriptor.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -11,17 +18,20 @@ use crate::tree::DIRECTORY;
 /// Each level keeps two descriptors open. A path of 4,096 bytes has no more levels.
 const DEPTH_MAX: usize = 2048;
 
-/// Does nothing if the top directory has the group. That one changes last, so the next call repeats an interrupted walk.
+/// Gives `top` and all below it to `group`. Does nothing if `top` has that group already.
 pub fn hand_over(top: &OwnedFd, group: u32) -> io::Result<()> {
     if rustix::fs::fstat(top)?.st_gid == group {
         return Ok(());
     }
+
     let enter = |location: OwnedFd| {
         io::Result::Ok((
             Dir::new(rustix::fs::openat(&location, ".", DIRECTORY, Mode::empty())?)?,
             location,
         ))
     };
+
+    // The stack of open directories, each with its unread entries. A directory changes after its last entry.
     let mut levels = vec![enter(top.try_clone()?)?];
     while let Some((entries, directory)) = levels.last_mut() {
         let Some(entry) = entries.next().transpose()? else {
@@ -32,11 +42,13 @@ pub fn hand_over(top: &OwnedFd, group: u32) -> io::Result<()> {
         if matches!(entry.file_name().to_bytes(), b"." | b"..") {
             continue;
         }
+
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let location = match rustix::fs::openat(&*directory, entry.file_name(), flags, Mode::empty()) {
             Err(Errno::NOENT) => continue,
             opened => opened?,
         };
+
         if !FileType::from_raw_mode(rustix::fs::fstat(&location)?.st_mode).is_dir() {
             change(&location, group)?;
         } else if levels.len() < DEPTH_MAX {
@@ -50,13 +62,14 @@ pub fn hand_over(top: &OwnedFd, group: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Adds the same permissions as the kubelet does for other drivers.
+/// Gives one file, which may be open with O_PATH, to `group`. Adds the same permissions as the kubelet does
+/// for other drivers: read and write for owner and group, and for a directory also search and set-group-id.
 fn change(location: &OwnedFd, group: u32) -> io::Result<()> {
     let mode = rustix::fs::fstat(location)?.st_mode;
     let kind = FileType::from_raw_mode(mode);
     if !kind.is_symlink() {
         let added = if kind.is_dir() { 0o2770 } else { 0o660 };
-        // fchmod takes no descriptor that is only a path.
+        // fchmod refuses a descriptor with O_PATH, so go through its link in /proc.
         rustix::fs::chmod(
             format!("/proc/self/fd/{}", location.as_raw_fd()),
             Mode::from_raw_mode(mode | added),

@@ -1,4 +1,10 @@
-//! Answers the kubelet: its registration of plugins, and the services Identity and Node of CSI.
+//! The CSI driver: the gRPC server that the kubelet calls to give a Bramble volume to a pod ("publish"), and
+//! to take it away.
+//!
+//! One Unix socket serves three services: the kubelet's registration of plugins, and CSI's Identity and Node.
+//! The kubelet finds the socket in its plugin directory, so the driver needs no sidecar for the registration.
+//! This file only translates requests and errors. `publisher` does the work, with `bind_mounts` for the
+//! mounts and `group` for a pod's `fsGroup`. `authority` repairs a header of the kubelet's requests.
 
 mod authority;
 mod bind_mounts;
@@ -39,14 +45,16 @@ mod registration {
     tonic::include_proto!("pluginregistration");
 }
 
-/// A capability of the plugin: only some nodes can mount its volumes.
+/// CSI's number for a capability of the plugin: only some nodes can mount its volumes.
 const VOLUME_ACCESSIBILITY_CONSTRAINTS: i32 = 2;
-/// Capabilities of the node. With the second one, the kubelet leaves `fsGroup` to the service.
+/// CSI's numbers for capabilities of the node. With the second one, the kubelet leaves `fsGroup` to the
+/// service.
 const GET_VOLUME_STATS: i32 = 2;
 const VOLUME_MOUNT_GROUP: i32 = 6;
 
 type Answer<T> = Result<Response<T>, Status>;
 
+/// Answers the kubelet on `socket`, until the server fails.
 pub async fn serve(
     socket: &Path,
     daemon: Daemon,
@@ -54,9 +62,11 @@ pub async fn serve(
 ) -> anyhow::Result<()> {
     let publisher = Arc::new(Publisher::new(daemon, &presence.borrow()));
     tokio::spawn(Arc::clone(&publisher).keep_holds(presence));
+
     let listener =
         UnixListener::bind(socket).with_context(|| format!("cannot listen on {}", socket.display()))?;
     std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o600))?;
+
     let plugin = KubeletPlugin(publisher);
     let server = tonic::transport::Server::builder()
         .add_service(RegistrationServer::new(plugin.clone()))
@@ -73,7 +83,8 @@ struct KubeletPlugin(Arc<Publisher>);
 impl From<PublishError> for Status {
     fn from(error: PublishError) -> Self {
         let text = error.to_string();
-        // After `aborted` and `unavailable`, the kubelet knows that the volume may be mounted, and unpublishes it later.
+        // The code tells the kubelet whether the call may have had an effect. After `aborted` and
+        // `unavailable`, it assumes that the volume may be mounted, and unpublishes it later.
         match error {
             PublishError::Invalid(_) => Self::invalid_argument(text),
             PublishError::Busy => Self::aborted(text),
@@ -91,11 +102,13 @@ fn capabilities(numbers: &[i32]) -> Answer<Capabilities> {
     Ok(Response::new(Capabilities { capabilities }))
 }
 
+/// Checks the kubelet's request to publish, and extracts what the publisher needs.
 fn publication(request: PublishRequest) -> Result<Publication, PublishError> {
     let capability = request.volume_capability.unwrap_or_default();
     let Some(mount) = capability.mount else {
         return Err(PublishError::Invalid("Bramble has no block volumes".into()));
     };
+
     let sharing = capability.access_mode.unwrap_or_default().mode();
     let only_reads = request.readonly
         || matches!(
@@ -104,9 +117,11 @@ fn publication(request: PublishRequest) -> Result<Publication, PublishError> {
         );
     let group = Some(mount.volume_mount_group).filter(|group| !group.is_empty());
     let group = group.map(|group| group.parse()).transpose();
+
     Ok(Publication {
         pod_volume: PodVolume::new(request.volume_id, request.target_path.into())?,
-        flags: bind_mounts::parse_options(&mount.mount_flags, only_reads).map_err(PublishError::Invalid)?,
+        flags: bind_mounts::parse_options(&mount.mount_flags, only_reads)
+            .map_err(|unknown| PublishError::Invalid(unknown.to_string()))?,
         pod_only_reads: request.readonly,
         has_one_writer: sharing != Sharing::MultiNodeMultiWriter,
         group: group.map_err(|error| PublishError::Invalid(format!("fsGroup is no group id: {error}")))?,
@@ -114,7 +129,8 @@ fn publication(request: PublishRequest) -> Result<Publication, PublishError> {
 }
 
 impl KubeletPlugin {
-    /// Finishes `work` also if the kubelet gives up, so that its repeated call cannot overtake it.
+    /// Runs `work` in a task of its own, so that it is not cancelled if the kubelet gives up. The work then
+    /// keeps its turn until it has really ended, and the kubelet's repeated call cannot overtake it.
     async fn finish<T: Send + 'static, F>(&self, work: impl FnOnce(Arc<Publisher>) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, PublishError>> + Send + 'static,
@@ -195,6 +211,7 @@ impl Node for KubeletPlugin {
     }
 
     async fn node_get_info(&self, _: Request<Nothing>) -> Answer<NodeInfo> {
+        // The kubelet turns this topology into a label of its node, which the PersistentVolumes require.
         let segments = HashMap::from([(MEMBER_LABEL.into(), "true".into())]);
         Ok(Response::new(NodeInfo {
             node_id: self.0.node.clone(),

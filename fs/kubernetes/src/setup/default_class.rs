@@ -1,4 +1,9 @@
-//! The StorageClass of the claims that name none.
+//! Makes `bramble` the default StorageClass, which claims without a class get, for `setup --default-class`.
+//!
+//! The usual way is to remove the default mark from all other classes. That does not last, because k3s marks
+//! its `local-path` again at each start. But if several classes have the mark, Kubernetes takes the newest.
+//! So this module changes no other class. It marks ours, and if any class is newer, it deletes ours and
+//! creates it anew with the same fields.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -16,12 +21,13 @@ const BETA_DEFAULT_ANNOTATION: &str = "storageclass.beta.kubernetes.io/is-defaul
 /// Kubernetes notes the time of a creation in whole seconds.
 const CREATION_TIME_STEP: Duration = Duration::from_secs(1);
 
-/// Among classes of the same age, Kubernetes takes the first name.
+/// The newest class. Among classes of the same age, Kubernetes takes the first name.
 fn newest<'c>(classes: impl IntoIterator<Item = &'c StorageClass>) -> Option<&'c StorageClass> {
     let rank = |class: &&StorageClass| (class.creation_timestamp(), Reverse(class.name_any()));
     classes.into_iter().max_by_key(rank)
 }
 
+/// The class that Kubernetes uses as the default: the newest one with a mark.
 fn winner(classes: &[StorageClass]) -> Option<&StorageClass> {
     newest(classes.iter().filter(|class| {
         [DEFAULT_ANNOTATION, BETA_DEFAULT_ANNOTATION]
@@ -34,8 +40,8 @@ fn is_ours(class: Option<&StorageClass>) -> bool {
     class.is_some_and(|class| class.name_any() == DRIVER)
 }
 
-/// k3s marks `local-path` as a default again at each start. So the other classes stay as they are, and ours becomes the
-/// newest one, also among those that have no mark now.
+/// Marks our class, and makes it the newest one. Classes without a mark count too, because they can get one
+/// later.
 pub async fn choose_ours(client: &Client) -> Result<()> {
     let api = Api::<StorageClass>::all(client.clone());
     let mark = Patch::Merge(json!({ "metadata": { "annotations": { DEFAULT_ANNOTATION: "true" } } }));
@@ -43,9 +49,13 @@ pub async fn choose_ours(client: &Client) -> Result<()> {
     if is_ours(newest(&list_all(client).await?.items)) {
         return Ok(());
     }
+
+    // Wait, so that the new class cannot have the same time of creation as another one.
     tokio::time::sleep(CREATION_TIME_STEP).await;
-    (ours.metadata.resource_version, ours.metadata.managed_fields) = (None, None);
-    // Claims and PersistentVolumes know their class only by its name, so they do not notice this.
+    ours.metadata.resource_version = None;
+    ours.metadata.managed_fields = None;
+    // Claims and PersistentVolumes know their class only by its name, so they do not notice that it is
+    // replaced.
     let renewal = async {
         api.delete(DRIVER, &DeleteParams::default()).await?;
         api.create(&PostParams::default(), &ours).await
@@ -56,6 +66,7 @@ pub async fn choose_ours(client: &Client) -> Result<()> {
             json!(ours)
         )
     })?;
+
     ensure!(
         is_ours(winner(&list_all(client).await?.items)),
         "another default StorageClass is still newer than {DRIVER}: check the clocks of the servers, and repeat the command"
@@ -63,6 +74,7 @@ pub async fn choose_ours(client: &Client) -> Result<()> {
     Ok(())
 }
 
+/// Prints which class is the default.
 pub async fn report(client: &Client) -> Result<()> {
     if let Some(class) = winner(&list_all(client).await?.items) {
         println!("Default StorageClass: {}", class.name_any());

@@ -1,4 +1,13 @@
-//! The commands `setup` and `remove`.
+//! The commands `bramble-kubernetes setup` and `remove`, which the administrator runs on each node. Both can
+//! be repeated.
+//!
+//! `install` saves the service's settings, starts its systemd unit, and waits until the kubelet has accepted
+//! it as a CSI driver. With an administrator's kubeconfig, it first creates Bramble's objects in Kubernetes
+//! (`objects`, `default_class`). The service never gets the administrator's rights, but only the token of its
+//! own account. Without such a kubeconfig, the node gets no account, and its service only mounts volumes.
+//!
+//! `remove` undoes that for this node, and deletes the objects if no other node has the service. It never
+//! deletes a volume.
 
 mod default_class;
 mod objects;
@@ -17,7 +26,7 @@ use serde_json::json;
 
 use crate::api::{self, DRIVER, MEMBER_LABEL, ask, list_all, registered_name};
 use crate::daemon::Daemon;
-use crate::failover::{self, FailoverDelay, SILENT_TAINT};
+use crate::failover::{self, FailoverDelay, SILENT_TAINT, SilentTaint};
 use crate::settings::{REGISTRATION_PATH, SETTINGS_PATH, ServiceSettings, unless_missing};
 use crate::{mount_table, node, systemctl};
 
@@ -27,7 +36,7 @@ const SHUTDOWN_UNIT: &str = "bramble-pods.service";
 const ADMIN_KUBECONFIGS: [&str; 2] = ["/etc/rancher/k3s/k3s.yaml", "/etc/kubernetes/admin.conf"];
 const NEEDS_ADMIN: &str =
     "needs an administrator's rights: run this on the control plane, or give --kubeconfig";
-/// That of both k3s and kubeadm.
+/// The kubelet's directory with both k3s and kubeadm.
 const DEFAULT_KUBELET_DIR: &str = "/var/lib/kubelet";
 const REGISTRATION_CHECKS_MAX: u32 = 100;
 const REGISTRATION_CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -67,6 +76,7 @@ impl AdminArgs {
         let Some(path) = self.kubeconfig.or_else(usual) else {
             return Ok(None);
         };
+
         let connection = async {
             let config = Kubeconfig::read_from(&path)?;
             anyhow::Ok(Some((api::connect(config.clone()).await?, config)))
@@ -77,7 +87,7 @@ impl AdminArgs {
     }
 }
 
-/// The same server as in `admin`, with the rights of `token`.
+/// A kubeconfig for the service: the server of `admin`'s current context, with the rights of `token`.
 fn account_of(admin: &Kubeconfig, token: &str) -> Result<Kubeconfig> {
     let context = admin
         .contexts
@@ -86,8 +96,14 @@ fn account_of(admin: &Kubeconfig, token: &str) -> Result<Kubeconfig> {
     let name = context
         .and_then(|named| named.context.as_ref())
         .map(|context| &context.cluster);
+    let clusters: Vec<_> = admin
+        .clusters
+        .iter()
+        .filter(|cluster| Some(&cluster.name) == name)
+        .collect();
+
     Ok(serde_json::from_value(json!({
-        "clusters": Vec::from_iter(admin.clusters.iter().filter(|cluster| Some(&cluster.name) == name)),
+        "clusters": clusters,
         "users": [{ "name": DRIVER, "user": { "token": token } }],
         "contexts": [{ "name": DRIVER, "context": { "cluster": name, "user": DRIVER } }],
         "current-context": DRIVER,
@@ -110,6 +126,7 @@ pub async fn install(args: SetupArgs) -> Result<()> {
             settings.registry().display()
         );
     }
+
     let node = Daemon::new().presence().await?.node;
     match args.admin.connect().await? {
         Some((client, admin)) => {
@@ -126,11 +143,13 @@ pub async fn install(args: SetupArgs) -> Result<()> {
         None if args.default_class => bail!("--default-class {NEEDS_ADMIN}"),
         None => {}
     }
+
     settings.node = Some(node.clone());
     settings.save()?;
     systemctl(&["enable"], UNIT)?;
     systemctl(&["restart"], UNIT)?;
     await_registration().await?;
+
     println!("Pods on {node} can use Bramble's volumes.");
     if settings.account.is_none() {
         println!(
@@ -140,6 +159,7 @@ pub async fn install(args: SetupArgs) -> Result<()> {
     Ok(())
 }
 
+/// Waits until the restarted service has written down the kubelet's answer to its registration.
 async fn await_registration() -> Result<()> {
     for _ in 0..REGISTRATION_CHECKS_MAX {
         match std::fs::read_to_string(REGISTRATION_PATH) {
@@ -154,11 +174,10 @@ async fn await_registration() -> Result<()> {
 }
 
 pub async fn remove(args: AdminArgs) -> Result<()> {
-    let pods = BTreeSet::from_iter(
-        node::pod_mounts(&mount_table::read_own()?)
-            .into_iter()
-            .map(|mount| mount.pod_uid),
-    );
+    let pods: BTreeSet<String> = node::pod_mounts(&mount_table::read_own()?)
+        .into_iter()
+        .map(|mount| mount.pod_uid)
+        .collect();
     if !pods.is_empty() {
         bail!(
             "pods on this node have Bramble's volumes ({}), and could not end without the service. Delete them, or move them \
@@ -166,17 +185,21 @@ pub async fn remove(args: AdminArgs) -> Result<()> {
             pods.len()
         );
     }
-    let (admin, settings) = (args.connect().await?, ServiceSettings::load().ok());
-    // A node that has left Bramble has no daemon.
+
+    let admin = args.connect().await?;
+    let settings = ServiceSettings::load().ok();
+    // This node's name in Bramble. A node that has left Bramble has no daemon, so the settings have the name,
+    // too.
     let name = match Daemon::new().presence().await {
         Ok(presence) => Some(presence.node),
         Err(_) => settings.as_ref().and_then(|settings| settings.node.clone()),
     };
-    // Before the kubelet forgets this node's name in Bramble.
+    // List the nodes before the service stops, because the kubelet then forgets this node's name in Bramble.
     let members = match &admin {
         Some((client, _)) => list_all::<Node>(client).await?.items,
         None => Vec::new(),
     };
+
     systemctl(&["disable", "--now"], UNIT)?;
     systemctl(&["stop"], SHUTDOWN_UNIT)?;
     if let Some(settings) = settings {
@@ -187,13 +210,16 @@ pub async fn remove(args: AdminArgs) -> Result<()> {
         "{} serves Kubernetes no more. All volumes stay: see `bramble volume ls`.",
         name.as_deref().unwrap_or("This node")
     );
+
     let (Some((client, _)), Some(name)) = (admin, name) else {
         println!("Run this with its name in Kubernetes, so that it gets only pods without claims:");
-        // While the node has the label, the failover would bring the taint back.
+        // The label must go first: while the node has it, the failover would bring the taint back.
         println!("  kubectl label node NAME {MEMBER_LABEL}-");
         println!("  kubectl taint node NAME {SILENT_TAINT}-    # if it has this taint");
         return Ok(());
     };
+
+    // Take the label from this node, and from each other one whose service is no longer registered.
     let mut others = Vec::new();
     for node in members
         .iter()
@@ -213,10 +239,11 @@ pub async fn remove(args: AdminArgs) -> Result<()> {
     Ok(())
 }
 
-/// The kubelet never removes the label of a driver.
+/// Removes Bramble's label and taint from a node. The kubelet sets the label of a driver, but never removes
+/// it.
 async fn forget(client: &Client, node: &Node) -> Result<()> {
     let patch = Patch::Merge(json!({ "metadata": { "labels": { MEMBER_LABEL: null } } }));
     let nodes = Api::<Node>::all(client.clone());
     let node = ask(nodes.patch(&node.name_any(), &PatchParams::default(), &patch)).await?;
-    failover::set_taint(client, &node, false).await
+    failover::set_taint(client, &node, SilentTaint::Absent).await
 }
