@@ -1,4 +1,9 @@
 //! Where a node is reached: an IP address or a host name, with a port.
+//!
+//! A `NodeAddress` is what the administrator has typed. It is stored, and sent to other nodes, as text. A
+//! host name stays a name, and is resolved when it is used, because its address may change. Resolving skips
+//! the addresses that other machines cannot reach, such as the loopback address that Debian gives a machine's
+//! own name in /etc/hosts.
 
 use std::fmt;
 use std::io;
@@ -24,6 +29,7 @@ pub enum NodeAddress {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+/// A text that is no address.
 #[error(
     "{0:?} is not an address: give an IP address or a host name, with or without a port, as in 192.168.1.11 or pi-1.lan:7400"
 )]
@@ -65,11 +71,12 @@ impl Resolver for SystemResolver {
     }
 }
 
-/// The addresses of `host` that other machines can reach; IPv4 first.
+/// The addresses of `host` that other machines can reach; IPv4 first. Fails if there is none.
 pub fn addresses_of(resolver: &dyn Resolver, host: &str) -> Result<Vec<IpAddr>, NameError> {
     let found = resolver
         .look_up(host)
         .map_err(|error| NameError::Unknown(host.to_owned(), error.to_string()))?;
+
     // A link-local address needs an interface, which a name does not give.
     let is_usable = |ip: &IpAddr| match ip {
         IpAddr::V4(_) => true,
@@ -78,6 +85,7 @@ pub fn addresses_of(resolver: &dyn Resolver, host: &str) -> Result<Vec<IpAddr>, 
     let (loopback, mut others): (Vec<IpAddr>, Vec<IpAddr>) =
         found.into_iter().filter(is_usable).partition(IpAddr::is_loopback);
     others.sort_by_key(IpAddr::is_ipv6);
+
     match loopback.first() {
         _ if !others.is_empty() => Ok(others),
         Some(ip) => Err(NameError::Loopback(host.to_owned(), *ip)),
@@ -139,11 +147,13 @@ impl FromStr for NodeAddress {
     type Err = AddressSyntax;
 
     fn from_str(text: &str) -> Result<Self, AddressSyntax> {
-        // `IP#PORT` is the notation of dnsmasq, and no comment.
+        // `parse::bare` strips quotes, and a comment that begins with `#`. But `IP#PORT` is the notation of
+        // dnsmasq. Keep that text whole, so that it is refused, and does not silently get the default port.
         let has_port = text
             .split_once('#')
             .is_some_and(|(_, rest)| rest.parse::<u16>().is_ok());
         let text = if has_port { text } else { parse::bare(text) };
+
         if let Ok(address) = text.parse().or_else(|_| format!("{text}:{DEFAULT_PORT}").parse()) {
             return Ok(Self::Ip(address));
         }
@@ -151,11 +161,13 @@ impl FromStr for NodeAddress {
         if let Ok(ip) = text.parse() {
             return Ok(Self::Ip(SocketAddr::new(ip, DEFAULT_PORT)));
         }
+
         let wrong = || AddressSyntax(text.to_owned());
         let (host, port) = match text.rsplit_once(':') {
             Some((host, port)) => (host, port.parse().map_err(|_| wrong())?),
             None => (text, DEFAULT_PORT),
         };
+        // As a name, `localhost` would be refused when it resolves to a loopback address.
         if host.eq_ignore_ascii_case("localhost") {
             return Ok(Self::Ip(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port)));
         }

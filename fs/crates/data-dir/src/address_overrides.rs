@@ -1,8 +1,11 @@
-//! Addresses that an administrator has set.
+//! Addresses of other nodes that an administrator has set in this node's store.
 //!
 //! Nodes find each other by the addresses in the replicated metadata, which only a leader can change. If all
-//! nodes have new addresses, they cannot elect a leader. So an administrator can set addresses in each store.
-//! Such an address applies while the replicated metadata still has the address that it replaces.
+//! nodes have new addresses, for example in a new network, they cannot elect a leader. So an administrator
+//! can set addresses in each store, with `bramble node address`.
+//!
+//! Such an override names the address that it replaces, and applies only while the replicated metadata still
+//! has that one. So once a leader has recorded a new address, an old override cannot hide it.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +19,9 @@ use super::layout::Layout;
 /// The address of another node, as an administrator has set it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetAddress {
+    /// The node's name.
     pub name: String,
+    /// Its new address.
     pub listen: String,
     /// The address that this one replaces.
     pub instead_of: String,

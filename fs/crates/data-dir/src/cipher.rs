@@ -1,7 +1,8 @@
-//! Chooses the cipher of connections between nodes.
+//! Chooses the cipher of the TLS connections between nodes.
 //!
-//! TLS prefers AES-256-GCM. A processor without AES instructions needs 15 times as long for it as for
-//! ChaCha20-Poly1305. The Raspberry Pi 3 and 4 have such processors.
+//! rustls prefers AES-256-GCM. A processor without AES instructions needs 15 times as long for it as for
+//! ChaCha20-Poly1305, and the Raspberry Pi 3 and 4 have such processors. So on these, ChaCha20 moves to the
+//! front of the list. All ciphers stay on offer, so nodes with different processors still agree on one.
 
 use rustls::crypto::CryptoProvider;
 use rustls::{CipherSuite, SupportedCipherSuite};
@@ -16,18 +17,20 @@ pub(super) fn has_aes() -> bool {
     return false;
 }
 
-/// The ciphers, with the fastest one first.
+/// rustls's algorithms, with that cipher first which is fastest on a processor with or without AES
+/// instructions.
 pub(super) fn provider(has_aes: bool) -> CryptoProvider {
     #[expect(deprecated, reason = "see docs/design/dependencies.md")]
     let mut provider = rustls::crypto::ring::default_provider();
     if !has_aes {
-        // The order of the others stays.
+        // `false` sorts first, and the sort is stable, so the other ciphers keep their order.
         provider.cipher_suites.sort_by_key(|suite| !is_chacha(suite));
     }
     provider
 }
 
-/// Makes the connections that this process opens use the fastest cipher. Later calls have no effect.
+/// Makes this order the default of the process, for connections that name no provider, such as gRPC's. The
+/// daemon calls it at its start. Later calls have no effect.
 pub fn prefer_fastest() {
     let _ = provider(has_aes()).install_default();
 }

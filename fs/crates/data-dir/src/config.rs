@@ -1,4 +1,8 @@
-//! A node's configuration, which is kept in the store and shown by `status`.
+//! A node's configuration: the file `config.json` in its store.
+//!
+//! `bramble init` or `join` writes the file, and the administrator may edit it. It is not replicated, so each
+//! node has its own. `Config::load` accepts comments and units (`config_syntax`), but refuses unknown keys,
+//! so that a misspelt setting is not silently ignored.
 
 use std::path::PathBuf;
 
@@ -37,10 +41,11 @@ pub enum MountOption {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ResourceLimits {
-    /// Log that is kept even if every voter has it and this node has applied it, bytes.
+    /// How much of Raft's log the journal keeps, even if every voter has it and this node has applied it,
+    /// bytes.
     #[serde(deserialize_with = "config_syntax::size")]
     pub journal_bytes_max: u64,
-    /// One journal segment, bytes.
+    /// The size of one file (segment) of the journal, bytes.
     #[serde(deserialize_with = "config_syntax::size")]
     pub journal_segment_bytes: u64,
     /// Journal segments that are created while the device is idle, so that a burst of writes need not wait
@@ -50,16 +55,17 @@ pub struct ResourceLimits {
     /// Log entries that are kept for nodes that return.
     #[serde(deserialize_with = "config_syntax::count")]
     pub journal_entries_max: u64,
-    /// The engine's cache, bytes.
+    /// The cache of the key-value engine that stores the metadata, bytes.
     #[serde(deserialize_with = "config_syntax::size")]
     pub engine_cache_bytes_max: u64,
     /// The engine's write buffers, bytes.
     #[serde(deserialize_with = "config_syntax::size")]
     pub engine_buffer_bytes_max: u64,
-    /// Payloads of proposals that wait for their answers, bytes.
+    /// File data in this node's proposals (changes on their way into Raft's log) that wait for their answers,
+    /// bytes.
     #[serde(deserialize_with = "config_syntax::size")]
     pub inflight_bytes_max: u64,
-    /// Proposals that wait for their answers.
+    /// The number of such proposals.
     #[serde(deserialize_with = "config_syntax::count")]
     pub inflight_proposals_max: u32,
     /// Kept free on each device, percent of its size.
@@ -73,7 +79,7 @@ impl Default for ResourceLimits {
         Self {
             journal_bytes_max: 128 << 20,
             journal_segment_bytes: 8 << 20,
-            // At this size, payloads are moved out of the journal.
+            // At this size, the data of small writes is moved from the journal into chunks.
             journal_ready_bytes: 96 << 20,
             journal_entries_max: 200_000,
             engine_cache_bytes_max: engine.cache_bytes_max,
@@ -99,6 +105,7 @@ impl ResourceLimits {
     }
 }
 
+/// The contents of `config.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
@@ -108,7 +115,7 @@ pub struct Config {
     pub listen: NodeAddress,
     /// Where the filesystem is mounted.
     pub mount: PathBuf,
-    /// The engine under the metadata.
+    /// The key-value engine that stores the metadata.
     #[serde(default, with = "super::engine_name")]
     pub engine: EngineKind,
     /// What writes do without a quorum.
@@ -118,7 +125,8 @@ pub struct Config {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(deserialize_with = "config_syntax::words")]
     pub mount_options: Vec<MountOption>,
-    /// Absent unless the administrator has set it, because older releases refuse the key.
+    /// Whether to compress new data; see [`Config::compresses`]. The file has the key only if the
+    /// administrator has set it, because older releases refuse it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(deserialize_with = "config_syntax::yes_or_no")]
     pub compression: Option<bool>,
@@ -166,6 +174,7 @@ impl Config {
                 self.name
             ));
         }
+
         let is_everywhere = matches!(&self.listen, NodeAddress::Ip(address) if address.ip().is_unspecified());
         if is_everywhere || self.listen.port() == 0 {
             return refuse(format!(
@@ -174,12 +183,14 @@ impl Config {
                 self.listen
             ));
         }
+
         if !self.mount.is_absolute() {
             return refuse(format!(
                 "the mount point {} must be an absolute path",
                 self.mount.display()
             ));
         }
+
         let limits = &self.limits;
         let segments_ok = limits.journal_segment_bytes >= SEGMENT_BYTES_MIN
             && limits.journal_bytes_max / SEGMENTS_MIN >= limits.journal_segment_bytes;
@@ -189,6 +200,7 @@ impl Config {
                 SEGMENT_BYTES_MIN >> 20
             ));
         }
+
         if limits.inflight_proposals_max == 0
             || limits.inflight_bytes_max < 1 << 20
             || limits.reserve_percent > 50
@@ -213,6 +225,7 @@ impl Config {
             path,
             reason: error.to_string(),
         })?;
+
         config.limits.raise_to_minimum();
         config.validate()?;
         Ok(config)
@@ -221,7 +234,8 @@ impl Config {
     /// Writes the configuration into a store, durably.
     pub fn save(&self, layout: &Layout) -> std::io::Result<()> {
         let text = serde_json::to_string_pretty(self).map_err(std::io::Error::other)?;
-        let (disk, path) = (&**layout.disk(), layout.config());
+        let disk = &**layout.disk();
+        let path = layout.config();
         files::replace_file(disk, &path, format!("{text}\n").as_bytes(), 0o644)
     }
 }

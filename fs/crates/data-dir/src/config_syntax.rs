@@ -1,4 +1,8 @@
-//! Reads `config.json` as people write it: with comments, units, and words in any case.
+//! Reads a node's `config.json` as people write it: with comments, units, and words in any case.
+//!
+//! `from_bytes` turns the edited file into plain JSON. The other functions are the `deserialize_with` hooks
+//! of `Config`'s fields. They read a value as text, so that `5` and `"5"` mean the same, and parse it like an
+//! option of the command line.
 
 use bramble_base::human::parse;
 use clap::ValueEnum;
@@ -15,7 +19,8 @@ pub(super) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, serde_j
             "it has a / outside of quotes: a path needs quotes, and a comment begins with //",
         ));
     }
-    // Comments became spaces. With their line breaks, an error reports the right line.
+
+    // The comments have become spaces. Restore their line breaks, so that an error reports the right line.
     for (byte, _) in plain.iter_mut().zip(original).filter(|(_, old)| *old == b'\n') {
         *byte = b'\n';
     }
@@ -30,6 +35,7 @@ pub(super) fn scalar<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::E
     })
 }
 
+/// A number of bytes, such as `67108864` or `"64 MB"`.
 pub(super) fn size<'de, D: Deserializer<'de>>(input: D) -> Result<u64, D::Error> {
     parse::size(&scalar(input)?).map_err(Error::custom)
 }
@@ -38,6 +44,7 @@ pub(super) fn count<'de, D: Deserializer<'de>, T: TryFrom<u64>>(input: D) -> Res
     parse::count(&scalar(input)?).map_err(Error::custom)
 }
 
+/// A number with or without `%`.
 pub(super) fn percent<'de, D: Deserializer<'de>>(input: D) -> Result<u8, D::Error> {
     parse::count(parse::trim(&scalar(input)?).trim_end_matches('%')).map_err(Error::custom)
 }
@@ -46,10 +53,12 @@ pub(super) fn yes_or_no<'de, D: Deserializer<'de>>(input: D) -> Result<Option<bo
     parse::boolean(&scalar(input)?).map(Some).map_err(Error::custom)
 }
 
+/// The name of a variant of `T`, in any case.
 pub(super) fn word<'de, D: Deserializer<'de>, T: ValueEnum>(input: D) -> Result<T, D::Error> {
     choice(&scalar(input)?)
 }
 
+/// A list of such names.
 pub(super) fn words<'de, D: Deserializer<'de>, T: ValueEnum>(input: D) -> Result<Vec<T>, D::Error> {
     Vec::<String>::deserialize(input)?
         .iter()
@@ -64,6 +73,7 @@ fn choice<T: ValueEnum, E: Error>(text: &str) -> Result<T, E> {
     })
 }
 
+/// The error for a `text` that is none of the `known` words.
 pub(super) fn unknown_word<E: Error>(text: &str, known: impl Iterator<Item = String>) -> E {
     let known: Vec<String> = known.collect();
     E::custom(format!("{text:?} is unknown: give {}", known.join(" or ")))

@@ -1,4 +1,8 @@
-//! The speed of a store's device: measured at the first start, and saved in the store.
+//! The speed of the device under a node's store: measured at the first start, and saved in the store.
+//!
+//! SD cards and USB sticks differ too much for fixed sizes. So the daemon derives the sizes of its batches
+//! and the rates of its background work from this speed. A missing or damaged file only causes a new
+//! measurement.
 
 use bramble_base::device::{DeviceSpeed, measure};
 use raftstore::clock::Clock;
@@ -18,6 +22,7 @@ pub fn device_of(layout: &Layout, clock: &dyn Clock) -> Option<DeviceSpeed> {
     {
         return Some(known);
     }
+
     let device = match measure(disk, clock, &layout.device_trial()) {
         Ok(device) => device,
         Err(error) => {
@@ -30,12 +35,13 @@ pub fn device_of(layout: &Layout, clock: &dyn Clock) -> Option<DeviceSpeed> {
         write_bytes_per_s = device.write_bytes_per_s,
         "measured the device"
     );
+
     save(layout, &device);
     Some(device)
 }
 
-/// Saves a higher rate if the daemon has written clearly faster than `device` says. Another process may have used the
-/// device during the measurement. Blocks.
+/// Saves a higher rate if the daemon has written over 1.5 times as fast as `device` says. The measurement can
+/// be too low, because another process may have used the device during it. Blocks.
 pub fn correct(layout: &Layout, device: &mut DeviceSpeed, written_bytes_per_s: u64) {
     if written_bytes_per_s / 3 > device.write_bytes_per_s / 2 {
         device.write_bytes_per_s = written_bytes_per_s;

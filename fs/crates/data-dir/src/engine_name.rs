@@ -1,4 +1,5 @@
-//! Reads and writes the name of the key-value engine, in `config.json` and on the command line.
+//! Reads and writes the name of the key-value engine that stores a node's metadata, in `config.json` and on
+//! the command line. Both accept the name in any case.
 
 use bramble_base::human::parse;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -7,13 +8,15 @@ use serde::{Deserializer, Serializer};
 
 use super::config_syntax;
 
-/// Only simulations may keep the metadata in memory.
+/// The engines that an administrator can choose. The one that keeps the metadata only in memory is for
+/// simulations.
 fn offered() -> impl Iterator<Item = EngineKind> {
     EngineKind::ALL
         .into_iter()
         .filter(|kind| *kind != EngineKind::Memory)
 }
 
+/// clap's parser for the option that chooses the engine.
 pub fn argument() -> impl TypedValueParser<Value = EngineKind> {
     PossibleValuesParser::new(offered().map(EngineKind::name))
         .try_map(|name| name.to_lowercase().parse::<EngineKind>())

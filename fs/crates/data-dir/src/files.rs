@@ -1,4 +1,12 @@
-//! Small files of the store: configuration, identity, certificates. Each is replaced as a whole, durably.
+//! Reads and writes the small files of a node's store, such as its configuration, identity and certificates.
+//!
+//! Each file is replaced as a whole, through a temporary file and a rename, so a power cut leaves the old or
+//! the new contents.
+//!
+//! A device can also flip a bit, and JSON with another digit is still valid. So the JSON files that only
+//! Bramble writes end with a CRC-32. That last line consists of spaces and tabs, which JSON ignores, so
+//! releases that know no checksum still parse the file. `read` verifies the line if it is there. A file
+//! without it is valid, too.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +19,9 @@ use serde::de::DeserializeOwned;
 
 /// Longer files were not written by this binary.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Begins the checksum's line, and tells it from other white space.
 const CHECKSUM_MARK: &str = "\n \t \t \t";
+/// The mark, 32 bits and a line break.
 const CHECKSUM_LINE_BYTES: usize = CHECKSUM_MARK.len() + 33;
 
 /// Creates a directory that only its owner can enter, durably; its parent must exist.
@@ -34,8 +44,10 @@ pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
         );
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
+
     let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];
     file.read_exact_at(&mut bytes, 0)?;
+
     if let Some((text, line)) = bytes.split_last_chunk::<CHECKSUM_LINE_BYTES>()
         && line.starts_with(CHECKSUM_MARK.as_bytes())
         && line != checksum_line(text).as_bytes()
@@ -48,7 +60,8 @@ pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The last line for a JSON file with `text`. It has a tab or a space for each bit, so older releases can parse the file.
+/// The last line for a JSON file with `text`: the mark, and a tab (1) or a space (0) for each bit of the
+/// CRC-32.
 fn checksum_line(text: &[u8]) -> String {
     let bits = format!("{:032b}", crc32fast::hash(text));
     format!("{CHECKSUM_MARK}{}\n", bits.replace('0', " ").replace('1', "\t"))
@@ -77,6 +90,7 @@ pub fn replace_json(disk: &dyn Disk, path: &Path, value: &impl Serialize) -> io:
     replace_with_checksum(disk, path, serde_json::to_string(value)?)
 }
 
+/// As [`replace_json`], for JSON that is text already.
 pub(crate) fn replace_with_checksum(disk: &dyn Disk, path: &Path, json: String) -> io::Result<()> {
     let checksum = checksum_line(json.as_bytes());
     replace_file(disk, path, (json + &checksum).as_bytes(), 0o600)
@@ -93,6 +107,7 @@ pub fn visit(disk: &dyn Disk, path: &Path, depth_max: u32, visit_file: &mut dyn 
         }
         Ok(_) => {}
         Err(_) => {
+            // What cannot be listed is taken for a file.
             if let Ok(file) = disk.open(path, Open::Read) {
                 visit_file(&*file);
             }

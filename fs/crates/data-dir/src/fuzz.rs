@@ -1,4 +1,5 @@
-//! The small files of a store, and values that people type.
+//! Fuzz tests of the parsers for a store's small files, and for values that people type. Each test gives
+//! valid samples, which the fuzzer mutates. No input may cause a panic.
 
 use bramble_base::device::DeviceSpeed;
 use bramble_base::human::parse;

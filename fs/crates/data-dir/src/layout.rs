@@ -1,4 +1,13 @@
-//! The store directory of a node: its layout, its identity, and its lock.
+//! The store, the directory in which a node keeps everything: its paths, its identity, and its lock.
+//!
+//! `Layout` only names the paths. `Store` is a store that a daemon or an offline command has opened, and
+//! `NewStore` one that `bramble init` or `join` is creating. These rules hold:
+//!
+//! - One process at a time has a store open, because `Store` holds the lock file.
+//! - A store exists completely or not at all. It is built in a temporary directory, and then renamed.
+//! - A binary refuses a store with a newer format than it knows, and checks that before all else.
+//!
+//! These are the main files. docs/FORMAT.md describes all of them.
 //!
 //! ```text
 //! STORE/
@@ -47,8 +56,9 @@ pub const FORMAT_VERSION: u32 = 1;
 /// The version of a store that may have compressed data. This binary reads no newer one.
 pub const COMPRESSED_FORMAT_VERSION: u32 = 2;
 
-/// A store's device, and the paths on it. The lock, the socket and the process id are always files of the
-/// machine's own filesystem, since they mean nothing after a restart.
+/// The paths of a store, and the `Disk` through which to use them, which a simulation replaces. The lock, the
+/// socket and the process id do not go through that `Disk`. They are always real files of the machine, since
+/// they mean nothing after a restart.
 #[derive(Clone)]
 pub struct Layout {
     disk: Arc<dyn Disk>,
@@ -69,141 +79,183 @@ impl Layout {
             root: root.to_owned(),
         }
     }
+
     #[must_use]
     pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
+
     /// The store's directory.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
     }
+
     /// Space on the store's device; zeros if unknown.
     #[must_use]
     pub fn device_space(&self) -> Space {
         self.disk.space(&self.root).unwrap_or_default()
     }
+
     #[must_use]
     pub fn config(&self) -> PathBuf {
         self.root.join("config.json")
     }
+
+    /// The journal's last failed writes.
     #[must_use]
     pub fn journal_failures(&self) -> PathBuf {
         self.journal().join("failures")
     }
+
     #[must_use]
     pub fn identity(&self) -> PathBuf {
         self.root.join("identity")
     }
+
     #[must_use]
     pub fn members(&self) -> PathBuf {
         self.root.join("members")
     }
+
+    /// The nodes that `bramble recover` has removed. The daemon asks them whether they run a second cluster.
     #[must_use]
     pub fn former_members(&self) -> PathBuf {
         self.root.join("former-members")
     }
+
     #[must_use]
     pub fn addresses(&self) -> PathBuf {
         self.root.join("addresses")
     }
+
+    /// The measured speed of the device.
     #[must_use]
     pub fn device(&self) -> PathBuf {
         self.root.join("medium")
     }
+
     /// `medium.trial`, while the device is being measured.
     #[must_use]
     pub fn device_trial(&self) -> PathBuf {
         self.root.join("medium.trial")
     }
+
     #[must_use]
     pub fn start(&self) -> PathBuf {
         self.root.join("start")
     }
+
     #[must_use]
     pub fn known_journals(&self) -> PathBuf {
         self.root.join("journals")
     }
+
     #[must_use]
     pub fn tls(&self) -> PathBuf {
         self.root.join("tls")
     }
+
     #[must_use]
     pub fn journal(&self) -> PathBuf {
         self.root.join("journal")
     }
+
     #[must_use]
     pub fn meta(&self) -> PathBuf {
         self.root.join("meta")
     }
+
     #[must_use]
     pub fn spool(&self) -> PathBuf {
         self.root.join("spool")
     }
+
     #[must_use]
     pub fn chunks(&self) -> PathBuf {
         self.root.join("chunks")
     }
+
     #[must_use]
     pub fn control_socket(&self) -> PathBuf {
         self.root.join("control.sock")
     }
+
     #[must_use]
     pub fn draining(&self) -> PathBuf {
         self.root.join("draining")
     }
+
     #[must_use]
     pub fn reserve(&self) -> PathBuf {
         self.root.join("reserve")
     }
+
     #[must_use]
     pub fn repairs(&self) -> PathBuf {
         self.root.join("repairs")
     }
+
+    /// What has happened on all nodes, for `bramble events`.
     #[must_use]
     pub fn events(&self) -> PathBuf {
         self.root.join("events")
     }
+
+    /// Tells the next daemon how this one has ended. A planned stop removes the file.
     #[must_use]
     pub fn running(&self) -> PathBuf {
         self.root.join("running")
     }
+
+    /// The history of the device's wear.
     #[must_use]
     pub fn wear(&self) -> PathBuf {
         self.root.join("wear")
     }
+
+    /// The daily sizes of the volumes.
     #[must_use]
     pub fn growth(&self) -> PathBuf {
         self.root.join("growth")
     }
+
+    /// The alerts that this node has sent for a missing quorum.
     #[must_use]
     pub fn alerts(&self) -> PathBuf {
         self.root.join("alerts")
     }
+
     #[must_use]
     pub fn leftovers(&self) -> PathBuf {
         self.root.join("leftovers")
     }
+
     #[must_use]
     pub fn probe(&self) -> PathBuf {
         self.root.join("probe")
     }
+
     #[must_use]
     pub fn vip(&self) -> PathBuf {
         self.root.join("vip.json")
     }
+
     #[must_use]
     pub fn known_stacks(&self) -> PathBuf {
         self.root.join("stacks.json")
     }
+
     #[must_use]
     pub fn docker_used(&self) -> PathBuf {
         self.root.join("docker-used")
     }
+
     #[must_use]
     pub fn pid(&self) -> PathBuf {
         self.root.join("run.pid")
     }
+
     #[must_use]
     pub fn lock(&self) -> PathBuf {
         self.root.join("lock")
@@ -219,7 +271,7 @@ pub struct FirstToken {
     pub valid_s: u64,
 }
 
-/// The cluster was restarted from this store alone.
+/// Records that `bramble recover` has restarted the cluster from this store alone, without the other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Takeover {
     /// All other nodes with lower ids are refused permanently.
@@ -303,7 +355,8 @@ impl StoreError {
 }
 
 impl Identity {
-    /// Reads the identity. A newer format is reported as such, not as damage.
+    /// Reads the identity. The version is checked before the other fields are parsed, so that a newer format
+    /// is reported as such, and not as damage.
     pub fn load(layout: &Layout) -> Result<Self, StoreError> {
         let path = layout.identity();
         let damaged = |reason: String| StoreError::Damaged {
@@ -320,6 +373,7 @@ impl Identity {
             }
             Err(error) => return Err(StoreError::io(&path, error)),
         };
+
         let value: serde_json::Value = serde_json::from_slice(&bytes).map_err(|e| damaged(e.to_string()))?;
         let version = value.get("format_version").and_then(serde_json::Value::as_u64);
         let version = version.ok_or_else(|| damaged("it has no format version".into()))?;
@@ -329,6 +383,7 @@ impl Identity {
                 found: version,
             });
         }
+
         serde_json::from_value(value).map_err(|e| damaged(e.to_string()))
     }
 
@@ -376,6 +431,7 @@ impl Store {
         let layout = Layout::new(disk, root);
         let identity = Identity::load(&layout)?;
         let config = Config::load(&layout)?;
+
         let path = layout.lock();
         #[expect(clippy::disallowed_methods, reason = "a lock file holds no data")]
         let lock = fs::OpenOptions::new()
@@ -398,6 +454,7 @@ impl Store {
         let layout = Layout::new(disk, root);
         let identity = Identity::load(&layout)?;
         let config = Config::load(&layout)?;
+
         #[expect(clippy::disallowed_methods, reason = "a lock file holds no data")]
         let lock = match fs::File::open(layout.lock()) {
             Ok(lock) => Some(lock),
@@ -430,6 +487,7 @@ fn try_lock(lock: &fs::File, root: &Path) -> Result<(), StoreError> {
 pub struct NewStore {
     target: PathBuf,
     layout: Layout,
+    /// The directory has its final name, so dropping this value must not remove it.
     committed: bool,
 }
 
@@ -448,6 +506,7 @@ impl NewStore {
             }
             Err(error) => return Err(StoreError::io(target, error)),
         }
+
         let name = target.file_name().map(|n| n.to_string_lossy().into_owned());
         let name = name.ok_or_else(|| {
             StoreError::io(
@@ -463,7 +522,9 @@ impl NewStore {
             );
             return Err(StoreError::io(target, missing));
         }
-        // A process with the same id may have left one at a power cut.
+
+        // The name has this process's id. An earlier process with the same id may have left such a directory
+        // at a power cut.
         let made = disk
             .remove_dir_all(&temporary)
             .and_then(|()| files::create_private_dir(&*disk, &temporary));
@@ -481,7 +542,8 @@ impl NewStore {
         &self.layout
     }
 
-    /// Writes the store's files, and moves it to its final path. A failure leaves nothing behind.
+    /// Writes the store's files, and renames it to its final path. A failure before that rename leaves
+    /// nothing behind.
     pub fn commit(
         mut self,
         config: &Config,
@@ -497,6 +559,7 @@ impl NewStore {
         for dir in [layout.journal(), layout.meta(), layout.spool(), layout.chunks()] {
             files::create_private_dir(&*layout.disk, &dir).map_err(|error| StoreError::io(&dir, error))?;
         }
+
         let disk = &*layout.disk;
         disk.sync_dir(layout.root())
             .map_err(|error| StoreError::io(layout.root(), error))?;

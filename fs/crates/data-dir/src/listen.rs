@@ -1,4 +1,7 @@
 //! Checks that a node can listen on its address, and explains a failure to the administrator.
+//!
+//! The commands that create a store or change its address check this first, so that a wrong address fails
+//! there, and not at the daemon's start.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,7 +23,9 @@ pub enum ListenError {
     Other(NodeAddress, io::Error),
 }
 
-/// Checks that this machine can listen on `listen`. Returns the address that it resolves to now.
+/// Checks that this machine can listen on `listen`, by doing so for a moment. If the status page of another
+/// node on this machine has the port, that node gives it up. Returns the address that `listen` resolves to
+/// now.
 pub fn check_listen(listen: &NodeAddress) -> Result<SocketAddr, ListenError> {
     let address = listen.resolve(&SystemResolver)?;
     match listen_with_priority(&address.into()) {
@@ -29,6 +34,7 @@ pub fn check_listen(listen: &NodeAddress) -> Result<SocketAddr, ListenError> {
     }
 }
 
+/// Turns the error of a failed `bind` into advice.
 #[must_use]
 pub fn listen_error(listen: &NodeAddress, error: io::Error) -> ListenError {
     let listen = listen.clone();

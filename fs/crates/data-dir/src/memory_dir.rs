@@ -1,5 +1,11 @@
 //! What a node keeps in the machine's memory, so that it can go on when the device of its store has failed.
 //!
+//! The other nodes have all files, so applications need not stop with the device. The next daemon continues
+//! the mount as a *temporary node*, whose store is in a tmpfs. But it can only join the cluster with this
+//! node's identity, certificates and addresses, which were on the failed device. So a working daemon keeps
+//! copies of these small files in /run (`update_copies`). The same directory carries notes from one daemon to
+//! the next, and to the command line. A boot empties it.
+//!
 //! ```text
 //! /run/bramble/var-lib-bramble-store/     named after the store
 //!   path          the path of the store
@@ -33,6 +39,7 @@ const HASH_BYTES: usize = 8;
 /// Why a node cannot use its device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceFailure {
+    /// The error, for the administrator.
     pub what: String,
     /// The device can be read and written all the same.
     pub answers: bool,
@@ -46,16 +53,19 @@ pub struct DeviceFailure {
 pub struct MemoryDir {
     /// The store on its device.
     store: Layout,
+    /// The directory in memory. It is a `Layout`, because the copies have the same names as in the store.
     copies: Layout,
     is_simulated: bool,
 }
 
 impl MemoryDir {
+    /// The directory for the store at this path. Creates nothing.
     #[must_use]
     pub fn of(store: &Path) -> Self {
         Self::below(Path::new(RUN_DIR), store)
     }
 
+    /// As [`MemoryDir::of`], with `directory` in place of [`RUN_DIR`].
     pub(crate) fn below(directory: &Path, store: &Path) -> Self {
         let store = std::path::absolute(store).unwrap_or_else(|_| store.to_owned());
         let copies = Layout::new(Arc::new(RealDisk), &directory.join(key(&store)));
@@ -76,7 +86,7 @@ impl MemoryDir {
         }
     }
 
-    /// A simulated machine cannot mount anything.
+    /// Whether the temporary store needs a tmpfs to be mounted. A simulated machine cannot mount anything.
     #[must_use]
     pub fn has_tmpfs(&self) -> bool {
         !self.is_simulated
@@ -110,7 +120,7 @@ impl MemoryDir {
         Layout::new(Arc::clone(self.copies.disk()), &self.tmpfs().join("store"))
     }
 
-    /// Whether a daemon uses the store in memory.
+    /// Whether a temporary node runs: its daemon has locked the store in memory.
     #[must_use]
     pub fn is_in_use(&self) -> bool {
         #[expect(clippy::disallowed_methods, reason = "a lock file holds no data")]
@@ -127,12 +137,14 @@ impl MemoryDir {
         self.copies.root().join("failure")
     }
 
-    /// Creates the directory, which only root can enter.
+    /// Creates the directory, which only root can enter, and writes the file `path` anew. A working daemon
+    /// repeats this every few seconds, so a new `path` also shows that a daemon works.
     pub fn create(&self) -> io::Result<()> {
         if !self.is_simulated {
             create_run_dir(files::parent(self.copies.root()))?;
         }
         files::create_private_dir(self.memory(), self.copies.root())?;
+
         let path = self.copies.root().join("path");
         let text = format!("{}\n", self.store.root().display());
         files::replace_file(self.memory(), &path, text.as_bytes(), 0o600)
@@ -140,7 +152,8 @@ impl MemoryDir {
 
     /// Copies the store's small files, as far as they have changed.
     pub fn update_copies(&self) -> io::Result<()> {
-        let (from, to) = (self.device_store(), &self.copies);
+        let from = self.device_store();
+        let to = &self.copies;
         files::create_private_dir(self.memory(), &to.tls())?;
         let credentials = ["ca.pem", "ca.key", "node.pem", "node.key"];
         let credentials = credentials.map(|name| (from.tls().join(name), to.tls().join(name)));
@@ -149,9 +162,11 @@ impl MemoryDir {
             (from.members(), to.members()),
             (from.addresses(), to.addresses()),
             (from.device(), to.device()),
-            // Without this, the copies are not used.
+            // The identity comes last, because the copies are not used without it. So they are complete by
+            // then.
             (from.identity(), to.identity()),
         ];
+
         for (source, copy) in credentials.into_iter().chain(others) {
             let bytes = match files::read(&**from.disk(), &source) {
                 // The node has not needed this file yet.
@@ -173,13 +188,14 @@ impl MemoryDir {
         files::replace_file(self.memory(), &self.failure_path(), text.as_bytes(), 0o600)
     }
 
+    /// What [`MemoryDir::note_failure`] has recorded, if anything.
     #[must_use]
     pub fn failure(&self) -> Option<DeviceFailure> {
         let bytes = files::read(self.memory(), &self.failure_path()).ok()?;
         serde_json::from_slice(&bytes).ok()
     }
 
-    /// The next daemon uses the device again.
+    /// Forgets the failure, so that the next daemon uses the device again.
     pub fn clear_failure(&self) {
         let _ = self.memory().remove(&self.failure_path());
     }
@@ -188,7 +204,8 @@ impl MemoryDir {
         self.copies.root().join("last-error")
     }
 
-    /// Leaves the file `path` alone, because a new one would say that a daemon works.
+    /// Records why the daemon has failed, for the command line. It does not call [`MemoryDir::create`],
+    /// because a new file `path` would say that a daemon works.
     pub fn note_last_error(&self, text: &str) -> io::Result<()> {
         create_run_dir(self.copies.root())?;
         files::replace_file(self.memory(), &self.last_error_path(), text.as_bytes(), 0o600)
@@ -210,6 +227,7 @@ impl MemoryDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             names => names?,
         };
+
         let kept = [self.tmpfs(), self.parent_socket()];
         let paths = names.iter().map(|name| root.join(name));
         for path in paths.filter(|path| !kept.contains(path)) {
@@ -217,6 +235,7 @@ impl MemoryDir {
                 .remove(&path)
                 .or_else(|_| self.memory().remove_dir_all(&path))?;
         }
+
         // These fail as long as a tmpfs or a socket is there.
         let _ = std::fs::remove_dir(self.tmpfs());
         let _ = std::fs::remove_dir(root);
@@ -224,23 +243,25 @@ impl MemoryDir {
     }
 }
 
-/// In a container, [`RUN_DIR`] is often on a device.
+/// Whether [`RUN_DIR`] really is in memory. In a container, it is often on a device.
 #[must_use]
 pub fn is_run_dir_in_memory() -> bool {
     statfs(RUN_DIR).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC)
 }
 
-/// Creates [`RUN_DIR`], which only root can enter. Any user who can open a file in it can also hold that file's lock.
+/// Creates [`RUN_DIR`] or a directory in it, which only root can enter. Otherwise any user could open a lock
+/// file in it, and hold that lock.
 pub fn create_run_dir(path: &Path) -> io::Result<()> {
     std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(path)?;
-    // An earlier version may have created it.
+    // An earlier version may have created the directory with another mode.
     RealDisk.set_mode(path, 0o700)
 }
 
-/// Names the directory of the store at this absolute path. bramble.service contains the name for its own store.
+/// The name of the directory for the store at this absolute path: the escaped path, or its hash if that is
+/// too long. bramble.service contains the name for its own store, so the rule must not change.
 fn key(store: &Path) -> String {
     let store = store.to_string_lossy();
     let escaped = |c: char| match c {
@@ -256,7 +277,8 @@ fn key(store: &Path) -> String {
     }
 }
 
-/// The files of the daemon that runs for `store`. While the device of that store has failed, they are in memory.
+/// Where the daemon that runs for `store` has its files, such as its control socket: in the temporary store
+/// if a temporary node runs, and otherwise in `store`.
 #[must_use]
 pub fn served_layout(store: &Path) -> Layout {
     let temporary = MemoryDir::of(store).temporary_store();

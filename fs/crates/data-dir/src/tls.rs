@@ -1,13 +1,21 @@
-//! Certificates: the cluster's own authority, made by `init`, and one certificate for each node.
+//! The certificates with which the nodes of a cluster recognise each other, and the TLS settings that use
+//! them.
 //!
-//! A node's certificate has the DNS names `bramble`, which the client checks, and `node-<id>.bramble`, which
-//! the server checks. Its common name is the node's name.
+//! `bramble init` creates the cluster's own certificate `Authority`. It signs one certificate for each node,
+//! which that node uses as a server and as a client (`Credentials`). A node's certificate has two DNS names:
+//! `bramble`, which a client checks, and `node-<id>.bramble`, from which a server learns who calls. Its
+//! common name is the node's name.
+//!
+//! A joining node has no certificate yet, but only a token with the authority's fingerprint. It fetches the
+//! authority's certificate from a peer, and compares the two (`fetch_authority`). Only then does it send the
+//! token's secret, with a `KeyRequest` for the cluster to sign.
 //!
 //! Certificates practically do not expire: a Raspberry Pi has no clock battery, so a date must not decide
 //! which nodes may take part.
 //!
-//! Every call of a removed node is refused. This stops an honest node only: every node has the authority's
-//! key, and can sign a certificate for another id with it. `bramble rekey` replaces the authority.
+//! The servers refuse every call of a removed node. This stops an honest node only: every node has the
+//! authority's key, and can sign a certificate for another id with it. `bramble rekey` replaces the
+//! authority.
 
 use std::io;
 use std::net::SocketAddr;
@@ -33,9 +41,11 @@ use super::layout::Layout;
 
 /// The DNS name that every node's certificate is valid for.
 pub const SERVER_NAME: &str = "bramble";
-/// While this file exists in `tls/`, it has the credentials, and the other four files can be of different ages.
+/// The file in `tls/` that makes the change of the other four atomic. It has all new credentials, and exists
+/// while those files are replaced one by one. As long as it exists, it counts instead of them.
 const PENDING_NAME: &str = "pending";
-/// A date in 2030. The certificates of all releases are valid then.
+/// A date in 2030, at which the certificates of all releases are valid. [`Credentials::verify`] uses it in
+/// place of the clock, which may be wrong.
 const VALID_DATE: Duration = Duration::from_secs(1_900_000_000);
 
 /// Why certificates could not be made, read or checked.
@@ -76,6 +86,7 @@ pub struct Authority {
 }
 
 impl Authority {
+    /// Creates a new authority. It can sign the certificates of nodes, but no further authorities.
     pub fn create(cluster_id: &str) -> Result<Self, TlsError> {
         let key = new_key()?;
         let mut params = valid_at_any_date(Vec::new())?;
@@ -101,6 +112,7 @@ impl Authority {
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
+
         request.params = params;
         let key = KeyPair::from_pem(&self.key_pem)?;
         let issuer = Issuer::from_ca_cert_pem(&self.certificate_pem, key)?;
@@ -113,11 +125,13 @@ impl Authority {
     }
 }
 
-/// Names its curve, because rcgen's default is P-384, with which each connection costs several times the processor time.
+/// Creates a key on the curve P-256. With rcgen's default, P-384, each connection costs several times the
+/// processor time.
 fn new_key() -> Result<KeyPair, TlsError> {
     Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
 }
 
+/// The parameters of a certificate for the DNS `names`. It keeps rcgen's default end, the year 4096.
 fn valid_at_any_date(names: Vec<String>) -> Result<CertificateParams, TlsError> {
     let mut params = CertificateParams::new(names)?;
     // A machine without a clock battery starts at this date.
@@ -153,13 +167,16 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Writes the four files of `tls/`. After a power cut, [`Self::load`] finds all old ones or all new ones.
+    /// Writes the four files of `tls/`. After a power cut, [`Self::load`] finds all old ones or all new ones,
+    /// because the pending file is written first.
     pub fn save(&self, layout: &Layout) -> Result<(), TlsError> {
-        let (disk, dir) = (&**layout.disk(), layout.tls());
+        let disk = &**layout.disk();
+        let dir = layout.tls();
         files::create_private_dir(disk, &dir).map_err(|source| TlsError::Io {
             path: dir.clone(),
             source,
         })?;
+
         let path = dir.join(PENDING_NAME);
         files::replace_json(disk, &path, self).map_err(|source| TlsError::Io { path, source })?;
         self.replace_files(layout)
@@ -170,8 +187,10 @@ impl Credentials {
         Self::pending(layout).map_or(Ok(()), |new| new.replace_files(layout))
     }
 
+    /// Replaces the four files, and then removes the pending file.
     fn replace_files(&self, layout: &Layout) -> Result<(), TlsError> {
-        let (disk, dir) = (&**layout.disk(), layout.tls());
+        let disk = &**layout.disk();
+        let dir = layout.tls();
         let parts = [
             ("ca.pem", &self.authority.certificate_pem, 0o644),
             ("ca.key", &self.authority.key_pem, 0o600),
@@ -183,6 +202,7 @@ impl Credentials {
             files::replace_file(disk, &path, text.as_bytes(), mode)
                 .map_err(|source| TlsError::Io { path, source })?;
         }
+
         let path = dir.join(PENDING_NAME);
         let removed = disk.remove(&path).and_then(|()| disk.sync_dir(&dir));
         removed.map_err(|source| TlsError::Io { path, source })
@@ -192,11 +212,13 @@ impl Credentials {
         files::read_json(&**layout.disk(), &layout.tls().join(PENDING_NAME))
     }
 
-    /// Reads the four files of `tls/`.
+    /// Reads the credentials from `tls/`: from the pending file after an interrupted save, and otherwise from
+    /// the four files.
     pub fn load(layout: &Layout) -> Result<Self, TlsError> {
         if let Some(new) = Self::pending(layout) {
             return Ok(new);
         }
+
         let read = |name: &str| {
             let path = layout.tls().join(name);
             files::read_text(&**layout.disk(), &path).map_err(|source| TlsError::Io { path, source })
@@ -217,18 +239,19 @@ impl Credentials {
             let provider = Arc::new(cipher::provider(cipher::has_aes()));
             let verifier =
                 WebPkiClientVerifier::builder_with_provider(Arc::new(self.roots()?), provider).build();
-            let (verifier, date) = (
-                verifier.map_err(unusable)?,
-                UnixTime::since_unix_epoch(VALID_DATE),
-            );
-            // A leader with a damaged key of the authority would refuse each node that joins.
+            let verifier = verifier.map_err(unusable)?;
+            let date = UnixTime::since_unix_epoch(VALID_DATE);
+
+            // Test the authority's key by signing a trial certificate. A leader with a damaged key would
+            // refuse each node that joins.
             let issued = Self::issue(&self.authority, SERVER_NAME, 0)?;
             for pem in [&self.certificate_pem, &issued.certificate_pem] {
                 verifier
                     .verify_client_cert(&der_of(pem)?, &[], date)
                     .map_err(unusable)?;
             }
-            // This compares the key with the certificate.
+
+            // Building this configuration checks that the node's key belongs to its certificate.
             self.server_config().map(drop)
         };
         verify().map_err(|error| TlsError::Damaged {
@@ -262,7 +285,8 @@ impl Credentials {
             .identity(TlsIdentity::from_pem(self.chain(), &self.key_pem))
     }
 
-    /// As [`Credentials::client_config`], for connections without gRPC.
+    /// As [`Credentials::client_config`], for the connections that carry Bramble's own frames in place of
+    /// gRPC.
     pub fn frame_client_config(&self) -> Result<rustls::ClientConfig, TlsError> {
         let (chain, key) = self.chain_and_key()?;
         let mut config =
@@ -272,11 +296,13 @@ impl Credentials {
                 .with_root_certificates(self.roots()?)
                 .with_client_auth_cert(chain, key)
                 .map_err(unusable)?;
-        // All nodes have the same name, so a saved TLS session would mostly be that of another node.
+        // rustls saves sessions by the server's name, which is the same for all nodes. So it would mostly try
+        // to resume the session of another node.
         config.resumption = rustls::client::Resumption::disabled();
         Ok(config)
     }
 
+    /// The only certificate that a node trusts: that of its cluster's authority.
     fn roots(&self) -> Result<rustls::RootCertStore, TlsError> {
         let mut roots = rustls::RootCertStore::empty();
         roots
@@ -304,6 +330,7 @@ impl Credentials {
                 .allow_unauthenticated()
                 .build()
                 .map_err(unusable)?;
+
         let (chain, key) = self.chain_and_key()?;
         let mut config = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -312,7 +339,8 @@ impl Credentials {
             .with_single_cert(chain, key)
             .map_err(unusable)?;
         config.alpn_protocols.push(b"h2".to_vec());
-        // The slower of the two processors decides: a client without AES also has ChaCha20 first.
+        // If either side lacks AES instructions, the connection should use ChaCha20. A client without them
+        // lists it first. A server without them must insist on its own order.
         config.ignore_client_order = !has_aes;
         Ok(Arc::new(config))
     }
@@ -375,8 +403,9 @@ pub fn name_of(der: &[u8]) -> Option<String> {
     name.as_str().ok().map(str::to_owned)
 }
 
-/// Asks `peer` for its cluster's authority and compares that with the fingerprint in the token. Nothing is
-/// sent to the peer on this connection, so it need not be trusted yet.
+/// Returns the certificate of `peer`'s authority as PEM, if it has the fingerprint `expected` from the token.
+/// Nothing is sent to the peer on this connection, so it need not be trusted yet. The next connection
+/// verifies the peer against the result.
 ///
 /// # Errors
 /// [`TlsError::Unreachable`] or [`TlsError::OtherCluster`].
@@ -393,6 +422,7 @@ pub async fn fetch_authority(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate { provider }))
         .with_no_client_auth();
+
     let name = ServerName::try_from(SERVER_NAME).map_err(unusable)?;
     let handshake = async {
         let stream = tokio::net::TcpStream::connect(peer).await?;
@@ -405,6 +435,7 @@ pub async fn fetch_authority(
         Ok(Err(error)) => return Err(unreachable(&error)),
         Err(_) => return Err(unreachable(&"it does not answer")),
     };
+
     let (_, session) = stream.get_ref();
     let chain = session.peer_certificates().unwrap_or_default();
     let authority = chain

@@ -1,7 +1,8 @@
-//! Join tokens: `BRAMBLE-1-<SHA-256 of the CA certificate>-<secret>`, both in lower-case hex.
+//! Join tokens, with which an administrator admits a new node (the joiner) to the cluster.
 //!
-//! The first part lets the joiner recognise the cluster before it trusts anything; the second proves to the
-//! cluster that an administrator asked for this joiner. The cluster keeps only the secret's SHA-256.
+//! A token is `BRAMBLE-1-<SHA-256 of the CA certificate>-<secret>`, both in lower-case hex. The first part
+//! lets the joiner recognise the cluster before it trusts anything. The second proves to the cluster that an
+//! administrator asked for this joiner. The cluster keeps only the secret's SHA-256.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +11,8 @@ use bramble_base::human::parse;
 use rand::TryRng;
 use sha2::{Digest, Sha256};
 
-/// This validity marks the token of a spare card. Its deadline saturates, so no node shortens or expires it.
+/// The validity, in seconds, that marks the token of a spare card: an SD card that replaces a dead node,
+/// perhaps years later. A deadline computed from it saturates, so no node shortens or expires the token.
 pub const CARD_VALID_S: u64 = u64::MAX;
 const SECRET_BYTES: usize = 20;
 /// Starts every token; the number is the format's version.
@@ -77,11 +79,13 @@ impl FromStr for JoinToken {
     type Err = TokenSyntax;
 
     fn from_str(text: &str) -> Result<Self, TokenSyntax> {
-        // Terminals and mail clients break the long line.
+        // Terminals and mail clients break the long line. So join the lines, in lower case, and drop spaces
+        // and quotes.
         let text: String = parse::content_lines(text)
             .map(|(_, line)| parse::keyword(line))
             .collect();
         let text = text.replace(|c: char| c.is_whitespace() || parse::QUOTES.contains(&c), "");
+
         let rest = text.strip_prefix(&PREFIX.to_lowercase()).ok_or(TokenSyntax)?;
         let (fingerprint, secret) = rest.split_once('-').ok_or(TokenSyntax)?;
         let ca_fingerprint = unhex(fingerprint)
@@ -104,6 +108,7 @@ pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// The inverse of [`hex`]. `None` for any other text.
 fn unhex(text: &str) -> Option<Vec<u8>> {
     let digits: Vec<u8> = text
         .bytes()
