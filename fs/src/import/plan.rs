@@ -193,7 +193,10 @@ impl<'a> Planner<'a, '_> {
 
     /// What the target has at `path` after the removals.
     fn remaining(&self, plan: &PassPlan, path: &Path) -> Option<&'a FileStamp> {
-        self.target.get(path).filter(|_| !plan.removals.contains(path))
+        if plan.removals.contains(path) {
+            return None;
+        }
+        self.target.get(path)
     }
 
     /// Whether the record has a complete copy of an original with this stamp, which this pass need not read
