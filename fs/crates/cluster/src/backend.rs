@@ -1,7 +1,7 @@
 //! The cluster as the filesystem sees it: [`NodeBackend`] implements the trait [`Backend`].
 //!
-//! This backend holds no change back. The crate `write-behind` wraps it, and adds leases and changes in
-//! memory. Here, each kind of call goes its own way:
+//! This backend holds no change back. The crate `write-behind` wraps it, and keeps changes in memory for the
+//! files that this node has leased. Here, each kind of call goes its own way:
 //!
 //! - A change goes to the [`Proposer`], which returns once the change is committed and this node has applied
 //!   it. So `sync` has nothing left to write.
@@ -9,11 +9,11 @@
 //!   index, and waits until this node has applied the log that far. That makes the read linearizable.
 //! - File data goes to the [`ChunkReplicator`], which stores it on several nodes as immutable chunks.
 //!
-//! The rest of the file is about free space. Each node reports its device with its keep-alives, and the
-//! leader passes the reports on, so they are seconds old. [`NodeBackend::space_model`] corrects them by what
-//! this node has seen since. Overwritten data stays on the devices as *garbage* until the *cleaner* frees it.
-//! So writers slow down when they would outrun the cleaner, and a chunk that the devices refuse waits for the
-//! cleaner before it fails with ENOSPC.
+//! The rest of the file is about free space. Each node reports its device with its *keep-alives*, the message
+//! to the leader that renews its session each second. The leader passes the reports on, so they are seconds
+//! old. [`NodeBackend::space_model`] corrects them by what this node has seen since. Overwritten data stays
+//! on the devices as *garbage* until the *cleaner* frees it. So writers slow down when they would outrun the
+//! cleaner, and a chunk that the devices refuse waits for the cleaner before it fails with ENOSPC.
 
 use std::cell::Cell;
 use std::sync::{Arc, OnceLock};
@@ -61,6 +61,7 @@ pub struct NodeBackend {
     /// The error with which this node's journal has failed, if it has.
     journal_poison: watch::Receiver<Option<JournalError>>,
     cluster: ClusterParts,
+    /// Which files applications here have recently locked or opened for writing.
     opens: Arc<OpenRecord>,
     maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
     /// Limits all writes.
@@ -75,7 +76,7 @@ pub struct NodeBackend {
 pub struct NodeBackendParts {
     pub cluster: ClusterParts,
     pub opens: Arc<OpenRecord>,
-    /// Chunk maintenance, once it has started.
+    /// The background work on chunks, such as repairs and the count of garbage, once it has started.
     pub maintenance: Arc<OnceLock<Arc<ChunkMaintenance>>>,
     pub leader: Arc<LeaderClient>,
     pub proposer: Arc<Proposer>,
@@ -109,9 +110,10 @@ impl NodeBackend {
         }
     }
 
-    /// Called before the session moves to another node id, which looks like its end to this daemon. From now
-    /// on, no call reports the end of the session, and the next daemon finds out whether it goes on. Only a
-    /// daemon that is about to end may call this.
+    /// Called before the session moves to another node id, as when the device has failed and the machine goes
+    /// on from memory. To this daemon, the move looks like the end of the session. From now on, no call
+    /// reports the end of the session, and the next daemon finds out whether it goes on. Only a daemon that
+    /// is about to end may call this.
     pub fn leave_session_to_successor(&self) {
         self.session.leave_to_successor();
     }
@@ -122,7 +124,8 @@ impl NodeBackend {
     /// The reports are seconds old, but an application that writes or deletes a file asks at once. This node
     /// knows which chunks have arrived in its own store since a report, and which have lost their last
     /// reference. It assumes the same for each other device, in proportion to the number of placement groups
-    /// that the two nodes store.
+    /// that the two nodes store. A placement group is a fixed fraction of all chunks, which the same nodes
+    /// keep.
     pub fn space_model(&self) -> Result<SpaceModel, KvError> {
         let reader = self.meta.reader();
         let store = self.chunks.store();
@@ -143,6 +146,8 @@ impl NodeBackend {
         let own_expiring_bytes = store.expiring_bytes();
         let device = |node| {
             reported.device_of(node, |stats| {
+                // Converts bytes on this node's device to bytes on that of `node`. If this node stores no
+                // group, it sees no chunks arrive or die, and corrects nothing.
                 let share = |bytes: u64| {
                     (bytes * groups(node))
                         .checked_div(groups(self.cluster.id))
@@ -168,6 +173,7 @@ impl NodeBackend {
             })
         };
 
+        // Nodes that are being removed do not count, nor do temporary ones, whose stores are in memory.
         let witnesses = roles::nodes_without_data(&reader)?;
         let staying = reader
             .nodes()?
@@ -211,7 +217,8 @@ impl NodeBackend {
         Ok(waited < CLEANER_WAIT_MAX && bottleneck.is_some_and(|device| device.is_worth_waiting()))
     }
 
-    /// Whether the leader may wait for a silent node whose session it has not suspended yet.
+    /// Whether the leader may be waiting for the answer of a silent node. It stops waiting once it has
+    /// *suspended* the session of that node, after about 6 seconds of silence.
     fn has_overdue_session(&self) -> Result<bool, KvError> {
         let reader = self.meta.reader();
         let reported = Arc::clone(&self.session.view().borrow());
@@ -234,8 +241,9 @@ impl NodeBackend {
     }
 }
 
-/// The bytes that only expiring snapshots hold on the device that has sent `stats`. `df` offers them as free,
-/// because those snapshots are removed when a write needs their space.
+/// The bytes that only expiring snapshots (those that are removed automatically) hold on the device that has
+/// sent `stats`. `df` offers them as free, because those snapshots are removed when a write needs their
+/// space.
 ///
 /// The deletion of a file raises this figure, and the application asks before the next report. So if this
 /// node stores more than half as much data as the other, it scales its own present count to the other's data.

@@ -3,13 +3,15 @@
 //! All nodes apply the same log, so their states must be equal at each log index. Raft itself never checks
 //! that. Each node runs the three loops of [`MetaChecksums::run`]:
 //!
-//! 1. The leader proposes a *checkpoint*, an entry that changes nothing, after it has cut (purged) its log.
-//! 2. Each node computes a checksum of its state right after that entry, and reports it with its keep-alives.
-//!    The leader's answers carry all reports to all nodes.
+//! 1. The leader proposes a *checkpoint*, an entry that changes nothing, after it has cut (purged) its log,
+//!    or after 12 hours without a cut.
+//! 2. Each node computes a checksum of its state right after that entry, and reports it with its keep-alives,
+//!    which it sends to the leader each second. The leader's answers carry all reports to all nodes.
 //! 3. Each node compares its checksum with the others. `status` reports any difference.
 //!
 //! A node acts on a difference only if more than half of all members agree on another checksum. It then marks
-//! its state as damaged, and its next start replaces the state with a peer's. Only checksums of the same log
+//! its state as damaged, and its next start replaces the state with a peer's. The exception is a node that
+//! has repaired its store too often lately: it only reports the difference. Only checksums of the same log
 //! entry, from binaries of the same version, are compared.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -261,6 +263,8 @@ fn compare(node: NodeId, sums: &VecDeque<StateSum>, reports: &[MemberState]) -> 
     let difference = Difference {
         log_index: own.log_index,
         others,
+        // `reports` has one entry for each member, so nodes without a comparable checksum count against the
+        // majority.
         is_outvoted: most * 2 > reports.len(),
     };
     Some((!difference.others.is_empty()).then_some(difference))

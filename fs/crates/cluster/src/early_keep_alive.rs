@@ -1,9 +1,10 @@
 //! Keeps a session open while a restarted daemon is still opening its store.
 //!
-//! A new daemon can continue the mount and the session of the last one, so that applications keep their open
-//! files and locks. But on a slow device, the start can take longer than the leader waits for a silent
-//! session. So the daemon runs [`keep_alive`] as a task from early in its start, and aborts that task once
-//! the node runs. `session.rs` then takes over.
+//! A node's leases (permissions to use an inode without asking) and file locks belong to its *session*, which
+//! it renews with a *keep-alive* to the leader each second. A new daemon can continue the mount and the
+//! session of the last one, so that applications keep their open files and locks. But on a slow device, the
+//! start can take longer than the leader waits for a silent session. So the daemon runs [`keep_alive`] as a
+//! task from early in its start, and aborts that task once the node runs. `session.rs` then takes over.
 //!
 //! The task does not know the leader, so it sends keep-alives to all other members. It also gives up the last
 //! daemon's *clean* leases, those without uncommitted changes, so that other nodes need not wait for these
@@ -54,6 +55,7 @@ pub async fn keep_alive(
     };
 
     let send_once = async |listen: &str| {
+        // `None` means that no lease may be given up now. The keep-alive is still sent, but no report.
         let held = leases_to_report(&earlier.leases, &clock);
         let answer = peers.call(listen, ANSWER_TIMEOUT, request.clone()).await;
 

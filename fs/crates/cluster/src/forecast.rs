@@ -1,17 +1,18 @@
 //! Predicts the space and the fault tolerance of a cluster, before a command changes its nodes.
 //!
 //! `join`, `node rm` and `node set` can leave a cluster too small for its data. So the leader first builds a
-//! [`ClusterPlan`] of the present nodes, from their last keep-alives. It derives a second plan with the
-//! change, and asks both how much data fits and how many nodes may fail. It then refuses the command, or
-//! shows the forecast to the administrator.
+//! [`ClusterPlan`] of the present nodes, from the statistics that each sends it every second. It derives a
+//! second plan with the change, and asks both how much data fits and how many nodes may fail. It then refuses
+//! the command, or shows the forecast to the administrator.
 //!
 //! The data *fits* if the devices can hold all copies of the live chunks and of the space that files have
-//! reserved. Garbage and expiring snapshots do not count, because they give way. If a device with data has
-//! not reported its size, the space is unknown, and no bytes count as missing.
+//! reserved. Overwritten data (garbage) and snapshots that expire by themselves do not count, because their
+//! space is freed when it is needed. If a device with data has not reported its size, the space is unknown,
+//! and no bytes count as missing.
 //!
-//! Chunks are spread evenly over the placement groups, and each node stores whole groups. So the size of all
-//! data is estimated as one node's bytes per group, times the number of groups. A *witness* is a node that
-//! votes, but keeps no data.
+//! Chunks, the immutable pieces of file data, are spread evenly over a fixed number of *placement groups*,
+//! and each node stores whole groups. So the size of all data is estimated as one node's bytes per group,
+//! times the number of groups. A *witness* is a node that votes, but keeps no data.
 
 use bramble_base::human::human_bytes;
 use bramble_chunk::roles::{self, DATA_NODES_MIN};
@@ -33,7 +34,7 @@ pub(crate) struct PlannedNode {
     pub(crate) is_live: bool,
     /// The space that its device has for chunks, including the chunks that it stores now. `None` if the node
     /// has not reported to this leader.
-    pub(crate) free_bytes: Option<u64>,
+    pub(crate) chunk_space_bytes: Option<u64>,
 }
 
 /// The nodes of a cluster as they are, or as they will be.
@@ -63,8 +64,9 @@ pub fn small_third<T: Copy>(devices: impl IntoIterator<Item = (T, u64)>) -> Opti
 }
 
 impl ClusterPlan {
-    /// The cluster as it is now. Leaves out temporary nodes, and the nodes that are being removed. `subject`,
-    /// the node that the command is about, stays even if it is being removed.
+    /// The cluster as it is now. Leaves out temporary nodes, whose stores are only in memory, and the nodes
+    /// that are being removed. `subject`, the node that the command is about, stays even if it is being
+    /// removed.
     pub(crate) fn present(reader: &Reader, liveness: &Liveness, subject: &str) -> Result<Self, KvError> {
         let table = reader.placement_table()?;
         let without_data = roles::names_without_data(reader)?;
@@ -118,7 +120,7 @@ impl ClusterPlan {
         let nodes = reports.into_iter().map(|(node, stats, groups)| PlannedNode {
             keeps_data: !without_data.contains(&node.name),
             is_live: liveness.may_be_live(node.id),
-            free_bytes: stats.map(|stats| {
+            chunk_space_bytes: stats.map(|stats| {
                 let pack_bytes = stats.pack_bytes.unwrap_or(data_bytes / all_groups * groups);
                 let space = Space {
                     capacity_bytes: stats.capacity_bytes,
@@ -134,6 +136,7 @@ impl ClusterPlan {
             nodes: nodes.collect(),
             replicas: reader.cluster()?.map_or(1, |cluster| cluster.replicas as usize),
             data_bytes,
+            // If no node is complete, `least_group_bytes` is still `u64::MAX`, and `data_bytes` stands in.
             compressed_bytes: least_group_bytes.saturating_mul(all_groups).min(data_bytes),
             reserved_bytes: reader.claimed_bytes()?,
         })
@@ -143,6 +146,7 @@ impl ClusterPlan {
         self.nodes.iter().find(|node| node.name == name)
     }
 
+    /// This plan without the node `name`.
     pub(crate) fn without(&self, name: &str) -> Self {
         let mut plan = self.clone();
         plan.nodes.retain(|node| node.name != name);
@@ -165,13 +169,14 @@ impl ClusterPlan {
         self.data_nodes().count() < DATA_NODES_MIN.min(self.nodes.len())
     }
 
+    /// The copies that each chunk gets. No node keeps more than one.
     fn copies(&self) -> usize {
         self.replicas.min(self.data_nodes().count())
     }
 
     /// How much data fits with all its copies. `None` if the size of a device is unknown.
     fn space_bytes(&self) -> Option<u64> {
-        let free_spaces: Option<Vec<u64>> = self.data_nodes().map(|node| node.free_bytes).collect();
+        let free_spaces: Option<Vec<u64>> = self.data_nodes().map(|node| node.chunk_space_bytes).collect();
         Some(fitting_bytes(free_spaces?, &(self.copies()..=self.copies())))
     }
 
@@ -186,7 +191,7 @@ impl ClusterPlan {
 
     /// How much more space a joining node needs for its share of the data. The newcomer is not blamed for
     /// bytes that would be missing even if its device were unlimited, or if it did not join.
-    pub(crate) fn lacking_bytes(mut self, newcomer: PlannedNode) -> u64 {
+    pub(crate) fn newcomer_shortfall_bytes(mut self, newcomer: PlannedNode) -> u64 {
         self.data_bytes = self.compressed_bytes;
         if self.node(&newcomer.name).is_some() {
             // The newcomer replaces a dead node of its name. Reservations must not prevent that, because the
@@ -194,8 +199,9 @@ impl ClusterPlan {
             self.reserved_bytes = 0;
         }
 
+        // The same join with an unlimited device shows what is missing for other reasons.
         let ample = self.with(PlannedNode {
-            free_bytes: Some(u64::MAX),
+            chunk_space_bytes: Some(u64::MAX),
             ..newcomer.clone()
         });
         let unavoidable_bytes = ample
@@ -216,7 +222,7 @@ impl ClusterPlan {
     pub(crate) fn small_third(&self) -> Option<&PlannedNode> {
         let free_spaces: Option<Vec<_>> = self
             .data_nodes()
-            .map(|node| Some((node, node.free_bytes?)))
+            .map(|node| Some((node, node.chunk_space_bytes?)))
             .collect();
         small_third(free_spaces?)
     }
@@ -274,7 +280,7 @@ mod tests {
             name: format!("pi{number}"),
             keeps_data: *gib > 0,
             is_live: true,
-            free_bytes: Some(gib << 30),
+            chunk_space_bytes: Some(gib << 30),
         };
         ClusterPlan {
             nodes: sizes_gib.iter().enumerate().map(node).collect(),
@@ -312,7 +318,7 @@ mod tests {
     fn a_newcomer_needs_room_only_for_data_that_the_others_cannot_take() {
         let lacking_gib = |sizes: &[u64]| {
             let plan = plan(sizes);
-            plan.clone().lacking_bytes(plan.nodes[0].clone()) >> 30
+            plan.clone().newcomer_shortfall_bytes(plan.nodes[0].clone()) >> 30
         };
         assert_eq!(lacking_gib(&[60, 100, 100]), 10);
         for sizes in [

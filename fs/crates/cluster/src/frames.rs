@@ -1,13 +1,15 @@
 //! A minimal protocol for the two most frequent calls between nodes: proposals and Raft's append requests.
 //!
-//! Each synced write needs one proposal and two append requests. With gRPC, HTTP/2 would take a tenth of the
-//! processor time of such a write. So these messages travel as *frames*, directly on a TLS connection. A
-//! frame is a length (32 bits, big-endian) and that many bytes, encoded with postcard. It has nothing to do
-//! with the frames of HTTP/2, of the journal or of a snapshot.
+//! A proposal is a change that a follower asks the leader to commit. With three nodes, each synced write on a
+//! follower needs one proposal and two append requests. With gRPC, HTTP/2 would take a tenth of the processor
+//! time of such a write. So these messages travel as *frames*, directly on a TLS connection. A frame is a
+//! length (32 bits, big-endian) and that many bytes, encoded with postcard. It has nothing to do with the
+//! frames of HTTP/2, of the journal or of a snapshot.
 //!
 //! The node has only one port. The caller selects a [`FrameProtocol`] in the TLS handshake (ALPN).
 //!
-//! - Frames have no request ids. Each request gets one answer, in the order of the requests.
+//! - Frames have no request ids. Answers come in the order of the requests, one for each. After a refused
+//!   append request, the connection ends without the remaining answers.
 //! - Neither side accepts a frame of more than `MESSAGE_BYTES_MAX`, so a wrong length cannot exhaust the
 //!   memory.
 //! - A broken connection or an undecodable answer gives [`WireError::Unknown`], because the other node may

@@ -1,8 +1,9 @@
 //! Connects this node's lease holder with the leader.
 //!
 //! A lease lets a node use an inode without asking. The *holder* is the part of this node that uses leases:
-//! the crate `write-behind`. The leader keeps its table of leases only in memory, so a new leader must learn
-//! from each node what it holds.
+//! the crate `write-behind`. Leases belong to the node's *session*, which it renews with a *keep-alive* each
+//! second. The leader keeps its table of leases only in memory, so a new leader must learn from each node
+//! what it holds.
 //!
 //! [`LeaseClient::run`] therefore keeps one stream, the *link*, open to the current leader, and opens a new
 //! one after each failure or election. Each link begins with a *hello*, which lists all leases that the
@@ -10,11 +11,12 @@
 //! and recalls) flow back. The client also tells the holder until when the keep-alives have made its leases
 //! valid, and when its session has ended.
 //!
-//! - Each message carries the log index that this node has applied. The leader passes it on in its grants, so
-//!   the next holder of a lease sees all changes that were committed under it.
+//! - Each message on a link carries the log index that this node has applied. The leader passes it on in its
+//!   grants, so the next holder of a lease sees all changes that were committed under it.
 //! - Once a leader has welcomed this node, the node takes no order from the leader of an earlier term.
 //! - A daemon that inherits leases from the last one sends no hello before its holder is set. An empty hello
-//!   would let the leader give those leases away.
+//!   would let the leader give those leases away. Until then, `report_leases` tells the leader which of them
+//!   the node keeps, without opening a link.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -42,7 +44,7 @@ const OUTGOING_MAX: usize = 16;
 const HELLO_PART_LEASES: usize = 4096;
 
 /// The lease holder of this node. It is set just before the filesystem is mounted. Until then this node holds
-/// no leases.
+/// no leases, except those that it inherits from an earlier daemon.
 pub struct LeaseHolderSlot {
     holder: watch::Sender<Option<Arc<dyn LeaseHolder>>>,
     /// The holder will inherit the leases of an earlier daemon, so this node must not report that it has
@@ -153,6 +155,7 @@ impl LeaseClient {
                 continue;
             }
 
+            // The holder can take orders now, so keep-alives may extend the leases from here on.
             self.session.end_start();
             let holder = holder.unwrap_or_else(|| Arc::new(NoLeases));
             tokio::select! {
@@ -185,8 +188,9 @@ impl LeaseClient {
         loop {
             if let Err(error) = self.leader.remember_leader(self.link(session, holder).await) {
                 tracing::debug!(%error, "cannot open a lease connection");
-                // The leader has bypassed this session while it was silent, and granted one of the reported
-                // leases to another node. The holder must give up what it can before the next hello.
+                // While this node was silent, the leader has *bypassed* its session: it has granted leases
+                // without recalling them, and one of them is in the hello. The holder must give up what it
+                // can before the next hello.
                 if matches!(error, WireError::Refused(_)) {
                     holder.bypassed();
                 }
@@ -198,6 +202,7 @@ impl LeaseClient {
     /// Runs one link until it fails, or until another node leads.
     async fn link(&self, session: SessionId, holder: &dyn LeaseHolder) -> Result<(), WireError> {
         let (to_leader, outgoing) = mpsc::channel(OUTGOING_MAX);
+        // Read before the stream opens, so that an election in between ends this link too.
         let leader = raft::leader(&self.raft);
         let mut orders = self.leader.leases(outgoing).await?;
 
@@ -257,6 +262,7 @@ impl LeaseClient {
         while let Some(order) = orders.next().await {
             match order? {
                 ToHolder::Welcome { term } => {
+                    // The welcome is the first message of each link, so this one check covers all its orders.
                     if self.term.fetch_max(term, Ordering::SeqCst) > term {
                         return Err(WireError::NotNow(format!(
                             "the leader of term {term} is outdated"

@@ -6,11 +6,13 @@
 //! migrates when all nodes run this version, and the leader commits the higher level. Until then, these rules
 //! hold:
 //!
-//! - The node uses no session, so it has no mount and writes no chunk. It still reports its level with
-//!   keep-alives, because the leader waits for that. It decides this only after it has caught up with the
-//!   log, because a blank store begins at level 0 (`session.rs`).
-//! - It proposes only changes of the members and of the placement, which each release knows. It still repairs
-//!   chunks, because `node rm` waits for that.
+//! - The node uses no session (the registration under which it changes files), so it has no mount and writes
+//!   no chunk. It still reports its level in its periodic keep-alives to the leader, because the leader waits
+//!   for that. It decides this only after it has caught up with the log, because a blank store begins at
+//!   level 0 (`session.rs`).
+//! - It proposes only the ops that keep the cluster together, such as changes of the members, of the
+//!   placement of chunks, and of sessions. Each release knows them. It still repairs chunks, because `node
+//!   rm` waits for that.
 //!
 //! This module has the check that those callers use, and its message for the administrator.
 

@@ -1,10 +1,11 @@
 //! Keeps an application on this node from writing beside one on a node that returns from silence.
 //!
-//! While a node is silent, Swarm may start its database again on another node. If the silent node then
-//! returns and just goes on, two instances write the same files. Leases and locks do not always reveal that,
-//! because an idle database may hold neither. So before the leader resumes the session
-//! (`leader/resumption.rs`), it sends the other nodes the files that the returning node, the *writer*, has
-//! open for writing. This module answers on each of those nodes:
+//! Suppose that a database runs on a node that falls silent. Docker Swarm may then start a second instance of
+//! it on another node. If the silent node then returns and just goes on, two instances write the same files.
+//! Leases and locks do not always reveal that, because an idle database may hold neither. The leader has
+//! *suspended* the session of the silent node, so that node can commit nothing. Before the leader resumes the
+//! session (`leader/resumption.rs`), it sends the other nodes the files that the returning node, the
+//! *writer*, has open for writing. This module answers on each of those nodes:
 //!
 //! - It records when applications here have last locked a file, or opened it for writing. If that may have
 //!   happened to one of the writer's files during its absence, the leader ends the writer's session.
@@ -105,12 +106,14 @@ impl OpenRecord {
         // The absence counts a quarter longer: the writer's clock may run a tenth too slow, and this one a
         // tenth too fast.
         let since = now.minus(Duration::from_millis(request.absent_ms).saturating_mul(5) / 4);
+        // A file without an entry compares as `None`, which is less than any moment.
         let is_recent = |ino: &Ino| {
             state
                 .generations
                 .iter()
                 .any(|opens| opens.get(ino) >= Some(&since))
         };
+        // If the absence began before the record is complete, a use may have been forgotten.
         let was_opened = since < state.complete_since || request.inodes.iter().any(is_recent);
 
         if !was_opened {
@@ -126,6 +129,7 @@ impl OpenRecord {
         while let Some(writer) = self.note_open(ino, writes) {
             // In a box, because few opens need this large future.
             let written = Box::pin(cluster.call(writer, ANSWER_TIMEOUT, WrittenFilesRequest {}));
+            // A writer that does not answer keeps its guard until that expires.
             match written.await {
                 Ok(written) if !written.inodes.contains(&ino) => self.unguard(writer, ino),
                 _ => tokio::time::sleep(POLL_INTERVAL).await,

@@ -1,16 +1,20 @@
 //! Commits each of this node's proposals exactly once, even if the leader changes meanwhile.
 //!
-//! If a connection breaks or a leader dies, the node cannot know whether its proposal is in the log. So each
-//! proposal carries the node's session and a sequence number. The [`Proposer`] sends it again and again with
-//! the same number, until a leader answers. The state machine remembers its answers for each session, and
-//! answers a repeat with the first answer. The backend calls [`Proposer::submit`] for each change.
+//! A *proposal* is a change of the replicated state (an *op*) on its way into Raft's log. If a connection
+//! breaks or a leader dies, the node cannot know whether its proposal is in the log. So each proposal carries
+//! a sequence number, and the node's *session*: its registration in the cluster, which expires if the node
+//! stays silent. The [`Proposer`] sends it again and again with the same number, until a leader answers. The
+//! state machine remembers its answers for each session, and answers a repeat with the first answer. The
+//! backend calls [`Proposer::submit`] for each change.
 //!
 //! - A caller gets its answer only after this node has applied the entry. So its next read sees the change.
 //! - If the session has expired, the op moves to the next session only if it certainly was not applied, and
 //!   relies on nothing of the old session.
-//! - While the session is suspended because the node was silent, the proposal waits until it resumes or ends.
-//! - The mount log, which outlives the daemon, notes the proposals that the next daemon must know. If this
-//!   daemon ends before the answer, the next one asks the cluster for the outcome (`session.rs`).
+//! - Before the leader ends the session of a silent node, it may *suspend* it. The state machine then refuses
+//!   the proposal, which waits until the session resumes or ends.
+//! - A restarted daemon can continue the mount of the last one, with the help of the *mount log*: records in
+//!   memory that outlive a daemon. It notes the proposals that carry changes of applications. If this daemon
+//!   ends before the answer, the next one asks the cluster for the outcome (`session.rs`).
 //! - The proposals in flight are limited in number and bytes. A caller that gives up before its proposal is
 //!   admitted leaves nothing behind. After that, the proposal runs to its end.
 
@@ -31,7 +35,7 @@ use super::client::wire::WireError;
 use super::leader::leadership::Decided;
 use super::session::SessionKeeper;
 
-/// Bytes of payload for one permit.
+/// Bytes of payload (the file data that travels in a proposal) for one permit.
 const BYTES_PER_PERMIT: u64 = 1024;
 
 /// Commits proposals under this node's session.
@@ -110,6 +114,8 @@ impl Proposer {
                 return Err(error);
             }
 
+            // The mount log gets the outcome before `proposal_done`. After that call, the next proposal lets
+            // the state machine forget the answer, and the next daemon could not ask for it.
             if is_logged {
                 let reply = decided.as_ref().ok().and_then(|(_, answer)| answer.as_ref().ok());
                 self.log.decided(seq, reply);
@@ -165,7 +171,7 @@ impl Proposer {
             match self.leader.propose(proposal).await {
                 // The session is moving to another node id, so it may not have ended at all. This process
                 // ends within seconds, and the next daemon asks for the outcome.
-                Ok((_, Err(MetaError::SessionExpired(_)))) if self.session.is_left() => {
+                Ok((_, Err(MetaError::SessionExpired(_)))) if self.session.is_left_to_successor() => {
                     std::future::pending().await
                 }
                 Ok((_, Err(MetaError::SessionSuspended))) => {
@@ -237,6 +243,7 @@ impl InFlightLimit {
 
     async fn admit(&self, payload_bytes: usize) -> Result<[OwnedSemaphorePermit; 2], BackendError> {
         let stopped = |_| BackendError::stopped("the daemon is shutting down");
+        // The `+ 1` covers the remainder of the division.
         let permits = u64::try_from(payload_bytes).unwrap_or(u64::MAX) / BYTES_PER_PERMIT + 1;
         // A payload above the limit takes all permits. Otherwise it would wait for ever.
         let permits = u32::try_from(permits).unwrap_or(u32::MAX).min(self.bytes_permits);

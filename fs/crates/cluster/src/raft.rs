@@ -20,8 +20,8 @@ use tokio::sync::watch;
 
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// Entries in one append request. With payloads of up to 64 KiB each, a request stays well below the message
-/// limit.
+/// Entries in one append request. The journal also limits them to about 1 MiB, or to one larger entry, so a
+/// request stays below the limit for messages.
 pub const APPEND_ENTRIES_MAX: u64 = 64;
 
 /// Timings for machines in one home. A failed leader is replaced within two to three seconds. A busy SD card
@@ -48,8 +48,8 @@ pub fn config(cluster_id: &str) -> Result<Arc<Config>, ConfigError> {
         notification_channel_size: Some(4096),
         state_machine_channel_size: Some(256),
         install_snapshot_timeout: 600_000,
-        // The daemon's housekeeping purges the log, and openraft must not. It goes by the log's size, and
-        // keeps all entries whose effects the metadata engine has not written to the device yet.
+        // The daemon's housekeeping purges the log, and openraft must not. Housekeeping goes by the log's
+        // size, and keeps all entries whose effects the metadata engine has not written to the device yet.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,

@@ -1,5 +1,8 @@
 //! Numbers the proposals and the chunks of one session.
 //!
+//! A *session* is a node's registration in the cluster, a *proposal* is a change that it asks Raft to commit,
+//! and a *chunk* is a piece of file data that it stores before a proposal refers to it.
+//!
 //! The state machine remembers its answer to each numbered proposal, so that it can recognise a repeat. The
 //! nodes keep each stored chunk, because a proposal may yet refer to it. Neither can go on for ever. So each
 //! proposal carries two *low watermarks*, each the lowest number that the session still uses:
@@ -86,6 +89,7 @@ impl SequenceNumbers {
 
     /// Returns the next proposal's number, its acknowledgement low watermark and its chunk low watermark.
     pub fn next_proposal(&mut self) -> (u64, u64, u64) {
+        // Taken first, so that the number is in use, and the low watermark does not pass it.
         let seq = self.proposals.take();
         (seq, self.proposals.low_watermark(), self.chunks.low_watermark())
     }

@@ -1,12 +1,12 @@
 //! Keeps this node's session alive, and opens a new one if the cluster has ended it.
 //!
-//! A node's leases, file locks and proposals belong to its *session*, a record in the replicated state. If
-//! the node dies, the leader must be able to give the leases to others, and the node must have stopped using
-//! them by then. So [`SessionKeeper::run`], a task of each daemon, sends the leader a *keep-alive* every
-//! second. Each confirmed one makes the leases valid for [`LEASE_VALIDITY`] more. The leader waits longer
-//! than that before it *suspends* a silent session, which then keeps its locks but cannot commit, or before
-//! it ends the session. Keep-alives also carry this node's statistics, and the answers carry those of all
-//! nodes.
+//! A node's leases (permissions to use an inode without asking), its file locks and its proposals (changes
+//! for Raft's log) belong to its *session*, a record in the replicated state. If the node dies, the leader
+//! must be able to give the leases to others, and the node must have stopped using them by then. So
+//! [`SessionKeeper::run`], a task of each daemon, sends the leader a *keep-alive* every second. If the leader
+//! confirms it, the leases are valid until [`LEASE_VALIDITY`] after it was sent. The leader waits longer than
+//! that before it *suspends* a silent session, which then keeps its locks but cannot commit, or before it
+//! ends the session. Keep-alives also carry this node's statistics, and the answers carry those of all nodes.
 //!
 //! # Continuing a session
 //!
@@ -21,10 +21,12 @@
 //!   from its arrival, which is later. So a delayed answer cannot make the leases last too long.
 //! - The keep-alives of a daemon that has not taken over the last one's leases yet preserve the session, but
 //!   extend no lease.
-//! - A node that cannot return its leases in time, because its device hangs or its log lags, sends no
-//!   keep-alives. The leader then treats it as silent, and the other nodes go on.
+//! - A node that cannot return its leases in time, because its device hangs, or because its log lags while
+//!   the leader asks for a lease back (a *recall*), sends no keep-alives. The leader then treats it as
+//!   silent, and the other nodes go on.
 //! - A session counts as open only after this node has applied its opening, and only if the cluster's feature
-//!   level is high enough for this binary (`minimum_level.rs`).
+//!   level (the version of the rules by which all nodes apply the log) is high enough for this binary
+//!   (`minimum_level.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -135,7 +137,8 @@ pub struct SessionKeeper {
     /// This daemon continues a session, and has not taken over its leases yet.
     is_starting: AtomicBool,
     /// See [`SessionKeeper::leave_to_successor`].
-    is_left: AtomicBool,
+    is_left_to_successor: AtomicBool,
+    /// See [`SessionKeeper::mounted_flag`].
     is_mounted: Arc<AtomicBool>,
     /// The session to continue, until `run` takes it.
     earlier: Mutex<Option<EarlierSession>>,
@@ -166,6 +169,7 @@ impl SessionKeeper {
         fail_slow: Arc<FailSlowDetector>,
         earlier: Option<EarlierSession>,
     ) -> Self {
+        // No lease of an earlier daemon can be valid for longer than this.
         let latest = parts.clock.monotonic() + LEASE_VALIDITY;
         Self {
             node: parts.id,
@@ -187,7 +191,7 @@ impl SessionKeeper {
             wake: Notify::new(),
             wanted: Mutex::default(),
             is_starting: AtomicBool::new(earlier.is_some()),
-            is_left: AtomicBool::new(false),
+            is_left_to_successor: AtomicBool::new(false),
             is_mounted: Arc::default(),
             earlier: Mutex::new(earlier),
             continued: OnceLock::new(),
@@ -270,6 +274,7 @@ impl SessionKeeper {
     fn holds_others_up(&self) -> bool {
         let oldest_recall = || self.holder.get()?.status().oldest_recall;
         let is_late = self.fail_slow.is_far_behind(self.meta.applied_index())
+            // `None` means that no recall waits, and compares as less.
             && oldest_recall() >= Some(LAGGING_RECALL_MAX);
         if !self.is_late.swap(is_late, Ordering::Relaxed) && is_late {
             tracing::warn!(
@@ -296,22 +301,22 @@ impl SessionKeeper {
         }
     }
 
-    /// Called before the session moves to another node id, as between a temporary node and its original node.
-    /// For this daemon, the move looks like the session's end. So it ignores any end from now on, and the
-    /// next daemon finds out whether the session goes on.
+    /// Called before the session moves to another node id, as when a machine whose device has failed goes on
+    /// from memory under a temporary id. For this daemon, the move looks like the session's end. So it
+    /// ignores any end from now on, and the next daemon finds out whether the session goes on.
     pub(super) fn leave_to_successor(&self) {
-        self.is_left.store(true, Ordering::Relaxed);
+        self.is_left_to_successor.store(true, Ordering::Relaxed);
     }
 
     /// Whether [`SessionKeeper::leave_to_successor`] was called.
-    pub(super) fn is_left(&self) -> bool {
-        self.is_left.load(Ordering::Relaxed)
+    pub(super) fn is_left_to_successor(&self) -> bool {
+        self.is_left_to_successor.load(Ordering::Relaxed)
     }
 
     /// Called when the cluster has ended `session`. If that is the current one, `run` opens the next.
     pub fn session_lost(&self, session: SessionId) {
         let was_open = self.state.send_if_modified(|state| {
-            let lost = *state == SessionState::Open(session) && !self.is_left();
+            let lost = *state == SessionState::Open(session) && !self.is_left_to_successor();
             if lost {
                 *state = SessionState::Opening("the cluster has ended the last session".into());
             }
@@ -341,6 +346,7 @@ impl SessionKeeper {
             self.wanted.lock().insert(other.0);
             let view = Arc::clone(&self.view.borrow());
             let silence = view.report_of(node).and_then(|report| view.silence(report));
+            // An unknown silence (`None`) counts as short.
             if silence < Some(OVERDUE_AFTER) && self.meta.reader().suspension(other)?.is_none() {
                 break;
             }
@@ -379,7 +385,8 @@ impl SessionKeeper {
             let session = match state {
                 SessionState::Removed => return,
                 SessionState::Open(session) => session,
-                // Without a session, the keep-alive only tells the leader that this node is alive.
+                // `SYSTEM` stands for no session. The keep-alive then only tells the leader that this node is
+                // alive.
                 SessionState::Opening(_) => SessionId::SYSTEM,
             };
 
@@ -470,6 +477,8 @@ impl SessionKeeper {
         };
 
         let _ = self.continued.set(outcomes);
+        // The numbers are set before the state, because waiting proposals take theirs as soon as the session
+        // is open.
         *self.numbers() = numbers;
         self.state.send_replace(SessionState::Open(session));
         tracing::info!(session = session.0, "session continued");
@@ -480,7 +489,8 @@ impl SessionKeeper {
     async fn settle_undecided(&self, earlier: &EarlierSession) -> Option<(Outcomes, SequenceNumbers)> {
         let mut outcomes = Outcomes::new();
         for number in &earlier.undecided {
-            // With a low watermark of 1, the cluster forgets none of its answers.
+            // Each proposal has a *low watermark*: the number below which the cluster may forget its answers.
+            // Numbers begin at 1, so with 1 it forgets none.
             let (_, answer) = self.propose_placeholder(earlier.session, *number, 1).await?;
             let outcome = match answer {
                 // This is the placeholder's own answer, so the old op was not committed.
@@ -535,7 +545,8 @@ impl SessionKeeper {
             session,
             seq,
             ack_low_watermark,
-            // 0 lets the nodes drop no chunk of the session.
+            // Below this number, the nodes may drop the session's chunks that no file uses. 0 lets them drop
+            // none.
             chunk_low_watermark: 0,
             time: self.clock.wall(),
             // No application waits for an answer like that of this op, so the two cannot be confused.
@@ -624,6 +635,8 @@ impl SessionKeeper {
                 self.fail_slow.note_view(&view);
                 self.view.send_replace(Arc::new(view));
 
+                // A starting daemon cannot answer recalls yet, so its leases must run out while its session
+                // stays.
                 if response.alive && !is_starting {
                     self.validity.send_replace(Some((session, sent + LEASE_VALIDITY)));
                 } else if !response.alive && session != SessionId::SYSTEM {

@@ -2,8 +2,8 @@
 //! such as backups and alerts keep what all nodes must know.
 //!
 //! A caller takes a copy of a record, changes its value, and commits it. Each record has a version, and the
-//! state machine refuses a write unless it follows the version that it has. So no writer replaces a value
-//! that it has not read.
+//! state machine refuses a write unless its version is the next after the stored one. So no writer replaces a
+//! value that it has not read.
 
 use raftstore::meta::{MetaError, RecordCopy, RecordValue, SharedRecord};
 

@@ -18,15 +18,15 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The kernel closes a connection whose other end has acknowledged neither data nor probes for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// Sets the options for each connection that `connector` will open. Closes nothing now.
-pub fn close_opened<R>(connector: &mut HttpConnector<R>) {
+/// Sets the options for each connection that `connector` will open.
+pub fn configure_connector<R>(connector: &mut HttpConnector<R>) {
     connector.set_keepalive(Some(PROBE_AFTER));
     connector.set_keepalive_interval(Some(PROBE_INTERVAL));
     connector.set_tcp_user_timeout(Some(SILENCE_MAX));
 }
 
-/// Sets the options for a connection that this node has accepted. Closes nothing now.
-pub fn close_accepted(socket: impl AsFd) -> io::Result<()> {
+/// Sets the options for a connection that this node has accepted.
+pub fn configure_accepted(socket: impl AsFd) -> io::Result<()> {
     sockopt::set_socket_keepalive(&socket, true)?;
     sockopt::set_tcp_keepidle(&socket, PROBE_AFTER)?;
     sockopt::set_tcp_keepintvl(&socket, PROBE_INTERVAL)?;

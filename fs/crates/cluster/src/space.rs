@@ -12,8 +12,8 @@
 //! # Terms
 //!
 //! A device's *spare* bytes can be written at once. Its *free* bytes also include its garbage. Its *offered*
-//! bytes also include what only expiring snapshots hold, because those are removed when a write needs the
-//! space.
+//! bytes also include what only expiring snapshots hold. Those snapshots would be removed automatically
+//! later, and go early when a write needs the space.
 //!
 //! A *replica* is a node that is meant to keep chunks. A *node without data*, such as a witness that only
 //! votes, normally keeps none. But while too few replicas answer, it serves as a *handoff node*: it keeps new
@@ -25,9 +25,10 @@
 //!   does not cause ENOSPC.
 //! - An absent replica has no free space now, but unlimited free space in the *lasting* figures, which tell
 //!   what fits once all replicas are back. So an absence never reduces those figures, against which
-//!   reservations are checked.
-//! - A device that has not reported counts as the emptiest, because the start of a node or of a leader must
-//!   not cause ENOSPC.
+//!   reservations of space (`fallocate`) are checked.
+//! - In the figures of space, a device that has not reported counts as the emptiest, with at least 256 MiB.
+//!   The start of a node or of a leader must not cause ENOSPC. The bottleneck and the cleaners are chosen
+//!   only among the devices that have reported.
 
 use std::cmp::Reverse;
 use std::ops::RangeInclusive;
@@ -164,6 +165,7 @@ impl SpaceModel {
             lasting_expiring_bytes: fitting(&self.replicas, DeviceFreeSpace::offered_bytes) - lasting_bytes,
             // This layer holds no changes in memory.
             uncommitted_bytes: 0,
+            // Too few devices have reported, so the figures are a guess.
             is_presumed: self.emptiest_first().len() < needed,
             is_estimated: self.is_estimated,
             takes_small_files: enough_receivers(|free_space| free_space.takes_small_files),
@@ -200,7 +202,8 @@ impl SpaceModel {
     ///
     /// The cleaner copies the live bytes of old chunks into new chunks, so one node's work frees space on all
     /// replicas of those chunks. All nodes compute the same order of cleaners from the same reports. Each
-    /// then cleans only the placement groups that no earlier one stores.
+    /// then cleans only the placement groups (sets of chunks with the same replicas) that no earlier one
+    /// stores.
     #[must_use]
     pub fn cleaning_need(&self, node: NodeId, leader: NodeId, is_resting: bool) -> Option<CleaningNeed> {
         let mut cleaners = self.emptiest_first();
@@ -210,7 +213,7 @@ impl SpaceModel {
         if has_handoff_node {
             // Cleaning now moves old data from the replica to the handoff node, which gets the new chunks.
             // That gains space only while the replica is the fuller of the two. So only the fullest device
-            // stays in the list.
+            // stays in the list. That list is not empty, because it has the handoff node.
             cleaners.drain(..cleaners.len() - 1);
         }
 

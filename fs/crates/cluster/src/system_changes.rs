@@ -1,7 +1,8 @@
 //! Commits changes that belong to no session, such as those of an administrator, from any node.
 //!
-//! Unlike the proposals of `proposer.rs`, these have no sequence number. A retry can therefore apply an op
-//! twice, so each op must be harmless to repeat. And they do not wait for a majority for ever: after
+//! A node's changes of files carry its session and a sequence number, by which the state machine recognises a
+//! repeat (`proposer.rs`). The changes here have neither. A retry can therefore apply such a change (an *op*)
+//! twice, so each must be harmless to repeat. And they do not wait for a majority for ever: after
 //! [`CHANGE_TIMEOUT`], the caller gets an error, although an attempt that has reached a leader may still
 //! commit.
 
@@ -26,13 +27,15 @@ pub struct SystemChanges {
 }
 
 impl SystemChanges {
-    /// Proposes a change to the current leader, and retries until one accepts it.
+    /// Proposes a change to the current leader, and retries until one accepts it, or until [`CHANGE_TIMEOUT`]
+    /// is over.
     pub async fn commit(&self, op: Op) -> Result<(), WireError> {
         Ok(self.answer_to(op).await??)
     }
 
     /// Like [`SystemChanges::commit`], for a caller that needs to know why the state machine refused.
     pub(crate) async fn answer_to(&self, op: Op) -> Result<Result<(), MetaError>, WireError> {
+        // During an unfinished upgrade, an older binary might have to apply the op.
         crate::minimum_level::check(&self.meta.reader(), None)?;
 
         let proposal = system_proposal(op, &*self.clock);

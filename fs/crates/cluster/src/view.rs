@@ -1,11 +1,11 @@
 //! What this node knows about all nodes: the reports in the leader's last answer to its keep-alive.
 //!
-//! Each node sends its statistics with its keep-alives. The leader answers with the latest ones of all
-//! members, and with how long each member has been silent. `session.rs` turns each answer into a new
-//! [`ClusterView`], from which `status`, `df` and others read.
+//! Each node sends the leader a *keep-alive* every second, with its statistics. The leader answers with the
+//! latest ones of all members, and with how long each member has been silent. `session.rs` turns each answer
+//! into a new [`ClusterView`], from which `status`, `df` and others read.
 //!
 //! A new leader begins with empty reports, which say nothing about whether a node is alive. So each view
-//! carries two things over from the one before:
+//! carries two things over from the one before, unless that one is 6 seconds old:
 //!
 //! - The last statistics of a node that was answering. So an election does not make its free space unknown.
 //! - Since when the reports have shown no keep-alive of a node. So a node that died before the election
@@ -108,14 +108,16 @@ impl ClusterView {
         }
     }
 
-    /// Whether the node was sending keep-alives when the leader sent the report.
+    /// Whether the node was sending keep-alives when the leader sent the report. A node from which a new
+    /// leader has had none yet counts as heard for the first 6 seconds.
     #[must_use]
     pub fn is_heard(&self, node: &MemberState) -> bool {
         self.silence(node)
             .is_some_and(|silence| silence < SESSION_TIMEOUT)
     }
 
-    /// The reports of the nodes that are not down.
+    /// The reports of the nodes that are not down. Unlike [`ClusterView::is_heard`], this gives no grace to a
+    /// node from which a new leader has had no keep-alive yet.
     pub fn live_nodes(&self) -> impl Iterator<Item = &MemberState> {
         let is_live = |node: &&MemberState| node.silent_ms.is_some_and(|ms| ms < DOWN_AFTER_MS);
         self.nodes.iter().filter(is_live)

@@ -1,9 +1,10 @@
 //! Slows this node's writers down, so that they do not fill the devices faster than the cleaner frees
 //! garbage.
 //!
-//! The backend calls [`WriteRateLimiter::admit`] before it acknowledges a write. The limiter is a token
-//! bucket that can go into debt: bytes pass first, and the next turn waits until the rate has paid for them.
-//! Two things set it apart from a plain bucket:
+//! Overwritten data stays on the devices as *garbage* until a background task, the *cleaner*, frees it. The
+//! backend calls [`WriteRateLimiter::admit`] before it acknowledges a write. The limiter is a token bucket
+//! that can go into debt: bytes pass first, and the next turn waits until the rate has paid for them. Two
+//! things set it apart from a plain bucket:
 //!
 //! - The rate follows the free space, and can change or end while a writer waits. So the limiter asks for it
 //!   again every [`RATE_AGE_MAX`], and never sleeps longer than that.

@@ -1,8 +1,9 @@
 //! Sends one gRPC request to another node, and waits a limited time for the answer.
 //!
 //! The type of the request selects the method and the connection ([`PeerRequest`]), so a caller needs only
-//! [`Peers::call`] with an address, or [`ClusterParts::call`] with a node id. Nothing here repeats a failed
-//! call: the caller knows whether that is safe. In all signatures, `listen` is the address on which a node
+//! [`Peers::call`] with an address, or [`ClusterParts::call`] with a node id. A failed call is not repeated,
+//! because only the caller knows whether that is safe. The exception is [`Peers::call_leader`], which follows
+//! one referral by a node that has done nothing. In all signatures, `listen` is the address on which a node
 //! listens.
 
 use std::time::Duration;

@@ -5,7 +5,8 @@
 //! in both directions, which the receiver checks.
 //!
 //! The transport also tells `chunk` which nodes are worth asking first. It leaves out a node that a call has
-//! just failed to reach, and one that is fail-slow (it answers, but far more slowly than the others).
+//! just failed to reach, and any other node that is fail-slow (it answers, but far more slowly than the
+//! others).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -123,6 +124,8 @@ pub fn id_of(name: &ChunkName) -> ChunkId {
 
 #[async_trait]
 impl ChunkTransport for GrpcChunkTransport {
+    /// Sends the chunk to `to`, which forwards it to the nodes in `chain`. Returns the nodes that have it on
+    /// their devices, once they are `enough` or all have finished.
     async fn put(
         &self,
         to: NodeId,

@@ -5,16 +5,16 @@
 //! calls either a *report*. With one report for each commit, a follower would get twice as many messages, and
 //! apply its entries one by one.
 //!
-//! `merge_reports` sits in the leader's stream of requests to one follower (`raft_network.rs`). It holds a
-//! request without entries back, and lets a request with entries repeat the commit that was reported last.
-//! The follower then applies many entries at once.
+//! `delay_commit_reports` sits in the leader's stream of requests to one follower (`raft_network.rs`). It
+//! holds a request without entries back, and lets a request with entries repeat the commit that was reported
+//! last. The follower then applies many entries at once.
 //!
 //! - Entries are never delayed, so no commit and no fsync takes longer.
 //! - A follower is never told of more than is committed. Telling it less is always safe in Raft.
 //! - The newest report leaves after 20 ms at the latest.
-//! - A node that has recently asked the leader for something gets each report at once, because its
-//!   applications may wait until it has applied the commit. The leader's request handlers record such nodes
-//!   in [`CommitWaiters`].
+//! - A node that has recently sent the leader a proposal, a request for the read index or a message about
+//!   leases gets each report at once, because its applications may wait until it has applied the commit. The
+//!   leader's request handlers record such nodes in [`CommitWaiters`].
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -73,19 +73,19 @@ impl CommitWaiters {
         }
     }
 
-    fn may_wait(&self, node: NodeId) -> bool {
+    fn is_waiting(&self, node: NodeId) -> bool {
         self.ends
             .lock()
             .get(&node)
             .is_some_and(|end| *end > Instant::now())
     }
 
-    /// Returns once `node` may wait for commits.
+    /// Returns once `node` counts as waiting for commits.
     pub(super) async fn until_waiting(&self, node: NodeId) {
         loop {
             // Created before the check, so that no notification in between is lost.
             let noted = self.noted.notified();
-            if self.may_wait(node) {
+            if self.is_waiting(node) {
                 return;
             }
             noted.await;
@@ -96,7 +96,7 @@ impl CommitWaiters {
 pub(super) type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
 /// Returns the requests for `target` with delayed reports. Entries are never delayed.
-pub(super) fn merge_reports(
+pub(super) fn delay_commit_reports(
     target: NodeId,
     waiters: Arc<CommitWaiters>,
     requests: impl Stream<Item = AppendRequest> + Send + Unpin + 'static,
@@ -114,7 +114,7 @@ pub(super) fn merge_reports(
     }))
 }
 
-/// The state of [`merge_reports`] for one follower.
+/// The state of [`delay_commit_reports`] for one follower.
 struct DelayedReports<S> {
     target: NodeId,
     waiters: Arc<CommitWaiters>,
@@ -145,7 +145,8 @@ impl<S: Stream<Item = AppendRequest> + Unpin> DelayedReports<S> {
                 return Some(self.report(delayed));
             };
 
-            // A request without entries is only a report.
+            // A request without entries is only a report. If the follower is waiting, the next pass sends it
+            // at once.
             let Some(last) = request.entries.last() else {
                 self.delay(request);
                 continue;
@@ -154,7 +155,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> DelayedReports<S> {
             // Entries leave now. They report their commit, unless the last report is recent and nobody waits.
             let reported = match self.reported {
                 Some((commit, at))
-                    if at.elapsed() < REPORT_DELAY_MAX && !self.waiters.may_wait(self.target) =>
+                    if at.elapsed() < REPORT_DELAY_MAX && !self.waiters.is_waiting(self.target) =>
                 {
                     commit
                 }
@@ -222,7 +223,7 @@ mod tests {
         let waiters = Arc::<CommitWaiters>::default();
         let (sender, requests) = mpsc::unbounded_channel();
         let requests = UnboundedReceiverStream::new(requests);
-        let mut sent = merge_reports(2, Arc::clone(&waiters), requests);
+        let mut sent = delay_commit_reports(2, Arc::clone(&waiters), requests);
         let send = |entries| sender.send(request(entries)).unwrap();
 
         for entries in [0, 0, 3] {
@@ -264,7 +265,7 @@ mod tests {
     async fn entries_leave_at_once_and_report_commits_in_groups() {
         let waiters = Arc::<CommitWaiters>::default();
         let (sender, requests) = mpsc::unbounded_channel();
-        let mut sent = merge_reports(2, Arc::clone(&waiters), UnboundedReceiverStream::new(requests));
+        let mut sent = delay_commit_reports(2, Arc::clone(&waiters), UnboundedReceiverStream::new(requests));
         let send = |committed: u64| {
             let mut next = request(committed + 2);
             next.leader_commit = Some(next.entries[committed as usize].log_id);

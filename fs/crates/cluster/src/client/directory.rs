@@ -1,4 +1,5 @@
-//! This node's list of the members: their names and addresses, and which ids have been removed.
+//! This node's address book: the names and addresses of the members, and which ids have been removed. It has
+//! nothing to do with the directories of the filesystem.
 //!
 //! A node needs addresses before it can read the current state of the cluster, and while it has no majority.
 //! So the directory answers from memory, and combines three sources:
@@ -35,7 +36,8 @@ struct DirectoryState {
     overrides: Vec<SetAddress>,
     /// All ids below this one were assigned. 0 until the replicated state was read.
     assigned_below: NodeId,
-    /// The two arguments of [`Directory::refuse_below`], if it was called.
+    /// Set by [`Directory::refuse_below`]: the lowest id that is not refused, and the id of this node, which
+    /// is exempt.
     refused: Option<(NodeId, NodeId)>,
     /// The voters and learners in Raft's own membership. A removed node leaves it later than the list of
     /// members.
@@ -137,6 +139,7 @@ impl Directory {
     /// Whether `node` is known to have been removed. Ids are never reused, so an assigned id without a member
     /// was removed. A higher id may belong to a node that has just joined. A node does not count as removed
     /// while it is a member of Raft: of two voters, the removed one is needed to commit its own removal.
+    /// [`Directory::refuse_below`] overrides all of that.
     #[must_use]
     pub fn was_removed(&self, node: NodeId) -> bool {
         let known = self.known.read();

@@ -6,7 +6,8 @@
 //! the next request. Raft puts all entries of the pause into that request.
 //!
 //! There is no pause while the node votes, while it lacks committed entries, or while its applications may
-//! wait for a commit, which the leader assumes after each request from it.
+//! wait for a commit, which the leader assumes for a second after each proposal, read or message about leases
+//! from it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,6 +39,7 @@ pub(super) fn group_entries(
             }
 
             let request = requests.next().await?;
+            // A node that lacks committed entries even after this request gets the next one without a pause.
             let has_caught_up = request.last_log_id() >= request.leader_commit;
             let pause_end = (has_caught_up && is_learner()).then(|| Instant::now() + GROUP_INTERVAL);
             Some((request, (requests, waiters, is_learner, pause_end)))

@@ -4,7 +4,7 @@
 //! the cluster: it gets too few timely answers to work, but its heartbeats still prevent an election. Two
 //! rules end that, and `raft_network.rs` applies them to each heartbeat:
 //!
-//! - An answer confirms the leader only if it arrives within the heartbeat interval of 500 ms.
+//! - An answer to a heartbeat confirms the leader only if it arrives within the heartbeat interval of 500 ms.
 //! - A voter is *stray* if it still answers, although the last confirmation by a majority is clearly older. A
 //!   stray voter gets no heartbeat until its last answer is 4 s old. That is enough for an election.
 //!
@@ -63,8 +63,13 @@ impl Followers {
         })
     }
 
+    pub(super) fn forget_late_answers(&self, node: NodeId) {
+        self.late.lock().remove(&node);
+    }
+
     /// Records that `node` has answered a heartbeat. Returns false if the answer is too late to confirm this
-    /// leader: over such a link, the keep-alives of the other nodes would time out.
+    /// leader: over such a link, the keep-alives with which the other nodes renew their sessions would time
+    /// out.
     pub(super) fn note_answer(&self, node: NodeId, round_trip: Duration) -> bool {
         let mut late = self.late.lock();
         let before = late.remove(&node).map_or(Duration::ZERO, |answers| answers.total);
@@ -72,7 +77,7 @@ impl Followers {
         let is_prompt = round_trip <= HEARTBEAT_INTERVAL;
         if !is_prompt {
             // One late answer can be the end of an outage, and only a second one shows a slow link. So one
-            // answer adds at most `STRAY_AFTER`, and `is_stray` needs more than that.
+            // answer adds at most `STRAY_AFTER`, and `must_pause_heartbeats` needs more than that.
             let total = before + round_trip.min(STRAY_AFTER);
             let last_at = Instant::now();
             late.insert(node, LateAnswers { total, last_at });
@@ -80,9 +85,9 @@ impl Followers {
         is_prompt
     }
 
-    /// Whether `node` is a voter that hears this leader although no majority confirms it. Further heartbeats
-    /// would make it refuse its vote to the others.
-    pub(super) fn is_stray(&self, node: NodeId) -> bool {
+    /// Whether `node` is stray: a voter that hears this leader although no majority confirms it. Further
+    /// heartbeats would make it refuse its vote to the others.
+    pub(super) fn must_pause_heartbeats(&self, node: NodeId) -> bool {
         // Late answers count only once they add up, so that one short delay causes no election.
         let late = self
             .late
@@ -102,6 +107,8 @@ impl Followers {
             Some((age, majority_age))
         });
 
+        // The pause ends when the answer is `STRAY_PAUSE` old. If the next heartbeat is answered, and there
+        // is still no majority, another pause begins.
         ages.is_some_and(|(age, majority_age)| age < STRAY_PAUSE && majority_age > age + STRAY_AFTER)
             && !self.is_learner(node)
     }

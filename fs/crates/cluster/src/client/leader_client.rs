@@ -1,5 +1,8 @@
 //! Sends this node's requests to the leader: proposals, read indices, keep-alives and lease messages.
 //!
+//! A *proposal* is a change for Raft's log. A *read index* says how far a node must apply the log before it
+//! reads. A *keep-alive* renews the node's session, and a *lease* lets it use an inode without asking.
+//!
 //! Callers need not know who leads. If this node does, a request is a direct call of [`Leadership`].
 //! Otherwise it goes to the leader that Raft knows. A node whose Raft knows none asks the other members in
 //! turn, and follows their hint.
@@ -10,8 +13,8 @@
 //! - An attempt that may have committed a proposal never fails with an error that says that nothing was done.
 //! - [`WireError::Stopped`] from a remote leader does not reach the callers of proposals, read indices and
 //!   keep-alives, who would take it for the end of this node. The next leader can serve them.
-//! - A failed leader may never answer. So a proposal, a read index and the opening of a lease connection give
-//!   up once another node leads, and do not wait for their timeout.
+//! - A failed leader may never answer. So a read index and the opening of a lease connection give up once
+//!   another node leads, and a proposal a second later. They do not wait for their timeout.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,9 +1,21 @@
 //! The messages of a lease connection, and their conversion to and from protobuf.
 //!
 //! A lease permits a node to cache an inode (shared) or to change it in memory (exclusive) without asking
-//! anyone. The leader grants and recalls leases over one gRPC stream for each session. The holder begins with
-//! a hello that lists the leases which it has, because a new leader does not know them. The leader answers
-//! with a welcome. Then the holder requests and releases leases, and the leader grants and recalls them.
+//! anyone. Its [`LeaseKey`] usually names one inode. It can also name a range of inodes with consecutive
+//! numbers, a project (a directory tree with a quota), or the right to move a directory.
+//!
+//! Each node, as a *holder* of leases, has one gRPC stream to the leader, which grants and recalls them. The
+//! holder begins with a hello that lists the leases which it has, because a new leader does not know them.
+//! The leader answers with a welcome, or ends the stream with an error. Then the holder sends these messages:
+//!
+//! - `Acquire` requests leases. The leader recalls conflicting ones, and then grants the request.
+//! - `TryRange` requests a shared lease of a range. The leader grants it only if that needs no recall, and
+//!   otherwise does not answer.
+//! - `Release` gives leases up, or reduces them to shared ones.
+//! - `Claim` reports inodes that the holder has just created. No other node knows them, so it has their
+//!   exclusive leases without a grant.
+//!
+//! On the wire, each message of the holder is a `Said`, and each message of the leader an `Order`.
 //!
 //! Leases do not travel through the Raft log, but the changes under them do. So messages carry a log index: a
 //! release says up to where the log has the holder's changes, and a grant says up to where the next holder
@@ -24,7 +36,8 @@ use raftstore::meta::SessionId;
 use super::wire::WireError;
 
 /// A starting daemon puts this in place of the log index of its hello. It only reports the leases of its
-/// session, and cannot act on grants or recalls yet.
+/// session, and cannot act on grants or recalls yet. An ordinary hello never has this index, because its node
+/// has applied the log entry that opened its session.
 pub const REPORT_ONLY: u64 = 0;
 
 /// A message from a lease holder to the leader.
@@ -51,7 +64,8 @@ pub enum LeaseMessage {
     Message {
         message: ToLeader,
         /// How many grants the holder had received when it sent this. A release can cross a new grant of the
-        /// same lease, and with this number the leader keeps that grant. Other messages arrive with 0.
+        /// same lease, and with this number the leader keeps that grant. Only a release carries the number on
+        /// the wire, so other messages are decoded with 0.
         grants_seen: u64,
     },
 }
@@ -73,12 +87,12 @@ pub enum ToHolder {
     },
     /// Other nodes need these leases. Each comes with the mode that the holder may keep, or `None`.
     Recalled(Vec<KeptLease>),
-    /// The holder has reported or claimed these leases, but other sessions hold them.
+    /// The holder has reported or claimed these leases, but other sessions hold them. That is a defect.
     Refused(Vec<LeaseKey>),
 }
 
-/// Encodes a key with the mode that its holder keeps. The field `ino` carries any key as a number, also that
-/// of a project or of a range of inodes.
+/// Encodes a key with the mode that its holder keeps after a release or a recall: `None` if it keeps nothing.
+/// Despite its name, the field `ino` carries any kind of key.
 fn encode_kept((key, mode): KeptLease) -> WireLease {
     let mode = match mode {
         None => WireMode::None,
@@ -194,6 +208,8 @@ impl From<ToHolder> for LeaseResponse {
             ToHolder::Recalled(leases) => WireOrder::Recalled(LeaseRecalled {
                 kept: leases.into_iter().map(encode_kept).collect(),
             }),
+            // A refusal is only a list of numbers, so it reuses the message of a claim, with keys in
+            // `inodes`.
             ToHolder::Refused(keys) => WireOrder::Refused(LeaseClaim {
                 inodes: keys.into_iter().map(LeaseKey::number).collect(),
             }),

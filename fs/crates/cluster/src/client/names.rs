@@ -128,7 +128,7 @@ impl HostNames {
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(timeout));
         // Sets TCP options with which the kernel closes the connection if the peer falls silent.
-        silent_peers::close_opened(&mut connector);
+        silent_peers::configure_connector(&mut connector);
 
         first_of_attempts(move || connector.clone().oneshot(uri.clone()).err_into()).boxed()
     }

@@ -1,8 +1,9 @@
 //! This node's connections to the other nodes, all over TLS.
 //!
-//! On a single connection, a snapshot or a chunk would delay the heartbeats that keep the leader in office.
-//! So [`Peers`] keeps one gRPC channel for each address and kind of traffic ([`Lane`]). A channel connects at
-//! its first call, and again at the next call after it has broken. Each attempt to connect has a timeout.
+//! On a single connection, a Raft snapshot or a chunk (up to 1 MiB of file data) would delay the heartbeats
+//! that keep the leader in office. So [`Peers`] keeps one gRPC channel for each address and kind of traffic
+//! ([`Lane`]). A channel connects at its first call, and again at the next call after it has broken. Each
+//! attempt to connect has a timeout.
 //!
 //! Log entries and batches of changes use no gRPC, but *frames*: messages with only a length before them
 //! (`frames.rs`). [`Peers::open_frames`] opens such a connection, and its caller owns it.
@@ -30,7 +31,7 @@ use super::names::HostNames;
 use super::wire::{WireError, innermost};
 use crate::frames::FrameProtocol;
 
-/// Largest message, bytes: an append request with as many entries as it may have, each with its payload.
+/// Largest message, bytes. It must hold the largest log entry, which has almost 4 MiB.
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// A peer that does not accept a connection within this time counts as unreachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +49,7 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_millis(200);
 /// A kind of traffic. Each has its own connection to each peer, so that it never waits behind another kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Lane {
-    /// Heartbeats, votes, proposals, reads: small and urgent.
+    /// Heartbeats, votes, keep-alives, leases, reads, and proposals other than batches: small and urgent.
     Urgent,
     /// Raft's snapshots.
     Bulk,

@@ -13,10 +13,13 @@
 //!
 //! - Followers learn of commits in groups (`commit_reports.rs`), and learners get their entries in groups
 //!   (`entry_groups.rs`). That saves messages and syncs.
-//! - A late answer to a heartbeat counts as lost, and a leader without a majority pauses its heartbeats
-//!   (`followers.rs`). So a leader behind a bad link cannot prevent an election.
-//! - A stream to a peer that hangs, or is too far behind, is ended. Raft purges no entry that an open stream
-//!   still needs, so that peer would otherwise fill this node's journal.
+//! - A leader behind a bad link must not prevent an election (`followers.rs`). So a successful answer to a
+//!   heartbeat counts as lost if it takes over 500 ms. And if a voter still answers, although no majority has
+//!   done so for about a second, that voter gets no heartbeat for 4 s. It can then vote for another node.
+//! - Raft purges no entry that an open stream still needs, so one bad peer could fill this node's journal
+//!   (the log's files). So a stream is ended if its peer owes an answer for a minute. It is also ended if the
+//!   journal has reached twice its size limit, and the peer lacks entries that are due to be purged
+//!   (`transfers.rs`).
 
 use std::future::Future;
 use std::sync::Arc;
@@ -48,7 +51,7 @@ use tonic::transport::Channel;
 use super::answers::{AnswerStream, TransferProgress};
 use super::append_stream::{self, AppendAnswers, AppendInput};
 use super::calls::timed;
-use super::commit_reports::{CommitWaiters, merge_reports};
+use super::commit_reports::{CommitWaiters, delay_commit_reports};
 use super::directory::Directory;
 use super::entry_groups::group_entries;
 use super::followers::Followers;
@@ -84,8 +87,9 @@ pub struct Network {
 }
 
 impl Network {
-    /// `transfers` tracks the snapshots that are sent. `waiters` has the nodes for which nothing may be
-    /// delayed.
+    /// `directory` has the addresses of the members. `transfers` keeps log entries for the receivers of
+    /// snapshots. `waiters` has the nodes whose applications wait for a commit, so that their messages must
+    /// not be delayed.
     #[must_use]
     pub fn new(
         peers: Arc<Peers>,
@@ -125,13 +129,14 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> PeerClient {
-        // Late answers from an earlier term say nothing about this one. A round trip of zero clears them.
-        self.followers.note_answer(target, Duration::ZERO);
+        // Late answers from an earlier term say nothing about this one.
+        self.followers.forget_late_answers(target);
         self.client(target, node, ClientPurpose::Heartbeats)
     }
 }
 
-/// What openraft has created a client for. It sends both heartbeats and entries through `stream_append`.
+/// What openraft has created a client for. openraft calls `stream_append` for both heartbeats and entries, so
+/// that method tells them apart by this.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ClientPurpose {
     Heartbeats,
@@ -149,7 +154,7 @@ pub struct PeerClient {
 }
 
 impl PeerClient {
-    /// The peer's present address.
+    /// The address on which the peer listens now.
     fn listen(&self) -> String {
         // The directory learns of a changed address before Raft's membership does.
         let listen = self.network.directory.listen(self.target);
@@ -227,7 +232,8 @@ fn rpc_error(error: WireError) -> RPCError<TypeConfig> {
 impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotData;
 
-    /// Sends one heartbeat. Entries go through `stream_append`.
+    /// Sends one heartbeat. Only `stream_append` calls this, through `stream_append_sequential`. Entries
+    /// never come here.
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
@@ -241,7 +247,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             .await?;
         let answer = answer.into_result(&rpc).map_err(rpc_error)?;
 
-        // A late success must not confirm this leader. A late refusal still counts, such as a higher vote.
+        // A success after more than one heartbeat interval must not confirm this leader. A late refusal still
+        // counts, such as a higher vote.
         let is_prompt = self.network.followers.note_answer(self.target, sent.elapsed());
         if !is_prompt && answer.is_ok() {
             return Err(rpc_error(WireError::Unknown("the answer is late".into())));
@@ -265,18 +272,19 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
         if self.purpose == ClientPurpose::Heartbeats {
             // No majority confirms this leader, and a heartbeat would keep this voter from electing another.
-            if followers.is_stray(target) {
+            if followers.must_pause_heartbeats(target) {
                 let error = WireError::NotNow("no majority follows this leader".into());
                 return Box::pin(future::ready(Err(rpc_error(error))));
             }
-            // A heartbeat is a single request, which costs less than a stream.
+            // This calls `append_entries` for each heartbeat. A single call costs less than a stream.
             return stream_append_sequential(self, input, option);
         }
 
         let waiters = Arc::clone(&self.network.waiters);
         let is_learner = move || followers.is_learner(target);
+        // These two only delay: entries for a learner, and the news of a commit for any peer.
         let input = group_entries(target, Arc::clone(&waiters), is_learner, input);
-        let mut input = merge_reports(target, waiters, input);
+        let mut input = delay_commit_reports(target, waiters, input);
 
         Box::pin(async move {
             // Connect only once there is a request. Otherwise an idle leader would try to connect to a dead
@@ -302,9 +310,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let results = stream::unfold(Some(answers), move |answers| async move {
                 let mut answers = answers?;
                 let result = match answers.next().await? {
-                    // The peer lacks entries that the full journal must purge, but Raft purges none that an
-                    // open stream still needs. So end the stream. The peer then gets a snapshot.
-                    Ok(Ok(Some(received))) if transfers.needs_overdue(received.index) => {
+                    // The outer `Ok` is the connection's, and the inner one says that the peer has accepted
+                    // the request. `received` is the last entry that it has.
+                    //
+                    // The journal is far over its size limit, and must purge entries that this peer lacks.
+                    // Raft purges none that an open stream still needs, so end the stream. The peer then gets
+                    // a snapshot.
+                    Ok(Ok(Some(received))) if transfers.lacks_overdue_entries(received.index) => {
                         Err(WireError::NotNow("the node is too far behind for the log".into()))
                     }
                     result => result,
@@ -395,7 +407,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let sent = client.install_snapshot(frames).await;
             match (sent, failure.get()) {
                 // An error while reading the snapshot explains more than the peer's answer to the broken
-                // stream.
+                // stream. The peer may have got a part, so the outcome counts as unknown.
                 (_, Some(error)) => Err(WireError::Unknown(error.to_string())),
                 (Ok(response), None) => decode(&response.into_inner().data),
                 (Err(status), None) => Err(status.into()),
@@ -407,6 +419,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             () = progress.stall(SNAPSHOT_TIMEOUT) => return Err(unreachable("the transfer has stalled")),
             result = transfer => result.map_err(failed)?,
         };
+        // Keeps those entries for a little longer, until Raft has begun to send them.
         sending.succeed();
         Ok(response)
     }

@@ -5,12 +5,14 @@
 //! snapshot, and might never catch up. So `raft_network.rs` registers each transfer here, and the daemon's
 //! housekeeping asks for [`Transfers::purge_limit`] before it purges.
 //!
-//! No receiver may fill the leader's journal, so each hold is bounded:
+//! A transfer thus *holds* the log entries after its snapshot. No receiver may fill the leader's journal (the
+//! log's files), so each hold is bounded:
 //!
 //! - It ends at once if the transfer fails, and 30 s after a success.
 //! - A transfer that goes on loses its hold after 10 minutes.
-//! - If the journal is far over its limit, housekeeping purges anyway, and calls [`Transfers::set_overdue`].
-//!   The network then ends the streams of entries to nodes that are behind that point.
+//! - If the journal reaches twice its size limit, housekeeping purges anyway, and marks the entries up to
+//!   that point as *overdue* with [`Transfers::set_overdue`]. The network then ends the streams of entries to
+//!   nodes that are behind that point.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +82,7 @@ impl Transfers {
     }
 
     /// Whether a node that has the log up to `log_index` needs entries that must be purged.
-    pub(super) fn needs_overdue(&self, log_index: u64) -> bool {
+    pub(super) fn lacks_overdue_entries(&self, log_index: u64) -> bool {
         log_index < self.0.lock().overdue_index
     }
 
@@ -113,6 +115,7 @@ impl Drop for ActiveTransfer {
         if !self.succeeded {
             state.transfers.retain(|transfer| transfer.number != self.number);
         }
+        // After a failure, the transfer is gone by now, and this finds nothing.
         for transfer in &mut state.transfers {
             if transfer.number == self.number {
                 transfer.until = Instant::now() + HAND_OVER_TIME;

@@ -63,7 +63,8 @@ pub enum WireError {
     /// The device is full.
     #[error("the device is full")]
     NoSpace,
-    /// The request could not be decoded.
+    /// The request could not be decoded, is too large or is not allowed, or the callee does not know its
+    /// method.
     #[error("malformed request: {0}")]
     Malformed(String),
     /// The callee has stopped for good. It may have done the request before that.
@@ -99,7 +100,9 @@ impl WireError {
         matches!(self, Self::Unreachable(why) if why == OTHER_AUTHORITY)
     }
 
-    /// True if it is certain that the callee did nothing.
+    /// True if it is certain that the callee has not done what was requested. A request of several steps can
+    /// still have left its first ones behind: a refused removal, for example, can leave its node marked as
+    /// leaving.
     #[must_use]
     pub fn nothing_done(&self) -> bool {
         !matches!(self, Self::Unknown(_) | Self::Stopped(_))

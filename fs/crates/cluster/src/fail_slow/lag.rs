@@ -2,12 +2,12 @@
 //!
 //! A number of entries would not say for how long applications wait. So the *lag* is the age of the oldest
 //! log index that this node knows of and has not applied. The node learns of indices from the leader's
-//! answers to its keep-alives, which say how far each node has applied the log. Only this node's monotonic
-//! clock is used.
+//! answers to its keep-alives (one message each second). Those answers say how far each node has applied the
+//! log. Only this node's monotonic clock is used.
 //!
-//! A node *lags* once its lag reaches 5 s, and then counts as fail-slow. It recovers when its lag has stayed
-//! below 1 s for as long as it lagged before, but for at most a minute. So a node that catches up only now
-//! and then does not alternate between the two states.
+//! A node *lags* once its lag reaches 5 s, and then counts as fail-slow: it answers, but is too slow for the
+//! others to rely on. It recovers when its lag has stayed below 1 s for as long as it lagged before, but for
+//! at most a minute. So a node that catches up only now and then does not alternate between the two states.
 
 use std::collections::VecDeque;
 use std::time::Duration;

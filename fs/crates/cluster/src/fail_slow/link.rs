@@ -6,7 +6,8 @@
 //!
 //! - Only the fastest probe of the series is reported.
 //! - The series is *certain* once it has lasted 10 s. A different result starts a new series.
-//! - A series that is slow and certain ends only at the third fast probe in a row.
+//! - The exception is a series that is slow and certain: the first two fast probes in a row may be luck, and
+//!   only the third ends it.
 //! - A slow probe counts as fast if the link or the node's network interface has carried over 4 MiB a second
 //!   since the last probe. That link is busy, and not bad.
 //!
@@ -90,6 +91,7 @@ impl ProbeKind {
     }
 }
 
+/// Whether the reported series is one of fast probes.
 pub(super) fn is_fast(link: &LinkReport) -> bool {
     link.probe_us
         .is_some_and(|probe_us| Duration::from_micros(probe_us) <= FAST_PROBE_MAX)
@@ -102,6 +104,7 @@ impl LinkMeter {
         !self.is_trusted || now >= self.probed_at + interval
     }
 
+    /// Makes the link due in the next round.
     pub(super) fn probe_soon(&mut self) {
         self.is_trusted = false;
     }

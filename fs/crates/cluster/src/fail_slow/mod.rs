@@ -9,7 +9,8 @@
 //! - Its *links*: how long it takes to exchange 64 KiB with each other node (`link.rs`).
 //!
 //! Each keep-alive carries these figures to the leader, and the leader's answer carries the figures of all
-//! nodes back. Each node then computes the same verdict from the same figures (`verdict.rs`).
+//! nodes back. The leader only passes figures on. Each node computes the verdict itself (`verdict.rs`), when
+//! it turns that answer into a [`ClusterView`]. The same figures give the same verdict.
 //!
 //! [`FailSlowDetector`] holds this node's measurements. The session (`session.rs`) calls it around each
 //! keep-alive, and a task of its own probes the links. This module only measures and judges.
@@ -48,7 +49,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that the leader has not heard for this long may be behind a bad link.
 const DOUBTFUL_SILENCE: Duration = Duration::from_millis(2500);
 
-/// Returns the bytes that this node's network interface has sent and received, if they are known.
+/// Returns the bytes that this node's network interface has sent and received, if they are known. They show
+/// whether other traffic explains a slow probe.
 pub type InterfaceCounter = Box<dyn Fn() -> Option<u64> + Send + Sync>;
 
 /// Measures this node's lag and links, and remembers which nodes are fail-slow.
@@ -63,7 +65,7 @@ pub struct FailSlowDetector {
 struct DetectorState {
     lag: LagMeter,
     links: BTreeMap<NodeId, LinkMeter>,
-    /// The fail-slow nodes, according to the leader's last answer to a keep-alive.
+    /// The fail-slow nodes, as this node has judged them from the figures in the leader's last answer.
     slow_nodes: Vec<NodeId>,
 }
 
@@ -88,13 +90,14 @@ impl FailSlowDetector {
         let links = state.links.iter().filter_map(|(peer, link)| link.report(*peer));
         NodeProgress {
             lag_ms: lag.as_millis() as u64,
+            // A flag that stays set for a while after a long lag, until the node has recovered.
             lags: state.lag.lags(),
             links: links.collect(),
         }
     }
 
-    /// Whether this node's lag is long at this moment. Unlike the flag in its report, this is false as soon
-    /// as the node has caught up.
+    /// Whether this node's lag is long at this moment. Unlike the flag `lags` in its report, this is false as
+    /// soon as the node has caught up.
     pub(super) fn is_far_behind(&self, applied_index: u64) -> bool {
         self.state
             .lock()
@@ -103,7 +106,8 @@ impl FailSlowDetector {
             >= lag::LONG_LAG
     }
 
-    /// Takes in the figures of all nodes, which the leader has sent in its answer to a keep-alive.
+    /// Takes in the leader's answer to a keep-alive: the figures of all nodes, and this node's verdict on
+    /// them.
     pub(super) fn note_view(&self, view: &ClusterView) {
         let state = &mut *self.state.lock();
         let now = self.clock.monotonic();
@@ -112,8 +116,9 @@ impl FailSlowDetector {
         for node in &view.nodes {
             state.lag.note_index(node.applied_index, now);
 
-            // A good link is probed rarely. Do not wait that long if the leader misses the other node, or if
-            // the other node finds its link to this one slow or dead.
+            // A good link is probed rarely. Do not wait that long if the leader has not heard from the other
+            // node for a while (an unknown silence, `None`, compares as less), or if the other node finds its
+            // link to this one slow or dead.
             let mut links = node.progress.iter().flat_map(|progress| &progress.links);
             let is_doubtful = view.silence(node) >= Some(DOUBTFUL_SILENCE)
                 || links.any(|link| link.peer == self.id && !link::is_fast(link));
@@ -145,6 +150,7 @@ impl FailSlowDetector {
             let due: Vec<_> = {
                 let links = &mut self.state.lock().links;
                 links.retain(|peer, _| members.contains_key(peer));
+                // With more peers, a good link is probed less often. `members` includes this node.
                 let others = members.iter().filter(|(peer, _)| **peer != self.id);
                 others
                     .filter(|(peer, _)| links.entry(**peer).or_default().is_due(now, members.len() - 1))
@@ -169,13 +175,14 @@ impl FailSlowDetector {
         };
 
         // An empty probe comes first. It opens the connection, so that the handshake is not measured. It also
-        // tells a peer that does not answer at all from a link that drops only large packets.
+        // tells a peer that does not answer at all from a link that drops only large packets. On such a link
+        // the full probe fails, and is recorded as if it had taken `PROBE_TIMEOUT`.
         let outcome = match send(&[]).await {
             Ok(_) => ProbeOutcome::Took(send(&PROBE_DATA).await.unwrap_or(PROBE_TIMEOUT)),
             Err(_) => ProbeOutcome::NoAnswer,
         };
 
-        // The connection may hang, so the next probe gets a new one.
+        // One of the probes has failed. The connection may hang, so the next probe gets a new one.
         if matches!(
             outcome,
             ProbeOutcome::NoAnswer | ProbeOutcome::Took(PROBE_TIMEOUT)

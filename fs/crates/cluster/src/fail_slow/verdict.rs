@@ -1,15 +1,16 @@
 //! Decides which nodes are fail-slow, and which links are cut.
 //!
-//! Each node reports to the leader whether it lags behind the log, and how long a probe of 64 KiB takes on
-//! its link to each other node. The leader sends all reports to all nodes. The verdict depends on nothing
-//! else, so nodes with the same reports agree. Reports of nodes that the leader no longer hears are ignored.
+//! A fail-slow node still answers, but far more slowly than the others. Each node reports to the leader
+//! whether it lags behind the log, and how long a probe of 64 KiB takes on its link to each other node. The
+//! leader sends all reports to all nodes. The verdict depends on nothing else, so nodes with the same reports
+//! agree. Reports of nodes that the leader no longer hears are ignored.
 //!
 //! - A link is *slow* if all its probes of 10 s took over 30 ms, and five times as long as the best link of
 //!   the cluster. So if all links are equally slow, none counts.
-//! - A node is *fail-slow* if it lags, or if both ends call each of its links slow. A single slow link does
-//!   not show which end is at fault.
-//! - A pair of nodes is *cut* if no probe passes between them, although a third node reaches both. The third
-//!   node proves that both run, so a dead node is in no cut pair.
+//! - A node is *fail-slow* if it lags, or if both ends call each of its links slow. Only links to nodes that
+//!   the leader hears count. A single slow link does not show which end is at fault.
+//! - A pair of nodes is *cut* if no probe of 64 KiB has passed between them for 10 s, although a third node
+//!   reaches both. The third node proves that both run, so a dead node is in no cut pair.
 //!
 //! The choice of the leader, the transport of chunks and `status` use the verdict (docs/design/fail-slow.md).
 
@@ -74,6 +75,8 @@ impl HeardNodes<'_> {
             .filter(|link| self.0.contains_key(&link.peer))
             .filter_map(|link| link.probe_us)
             .min()?;
+        // `is_certain` says that the probes of 10 s agree. `probe_us` is the fastest of them, or `None` if
+        // they had no answer: such a link is not slow, but dead or cut.
         let is_slow = |link: &&LinkReport| {
             link.is_certain
                 && !is_fast(link)

@@ -2,13 +2,17 @@
 //! copy of its store.
 //!
 //! Such a copy, for example a restored disk image, has forgotten votes and entries, and must not take part in
-//! Raft. So each node reports to the others before it starts Raft, and every 5 s afterwards. The handler of
-//! that call passes the report to [`KnownJournals::compare`]. The sender is an older copy in these cases:
+//! Raft. So each node reports to all others before it starts Raft, and to some of them every 5 s afterwards.
+//! A report names the store's last *start*: a count of its starts, and a random nonce. The handler of that
+//! call passes the report to [`KnownJournals::compare`]. The sender is an older copy in these cases:
 //!
 //! - Its last start is not the one that this node knows, and has no higher number.
 //! - It has the known start, but begins with fewer frames (synced writes of its journal) than it had
 //!   reported.
 //! - This node leads, and the sender begins without entries that it has acknowledged in this term.
+//!
+//! A starting sender must also wait if its id has just reported from another address: two copies of its store
+//! would run at once.
 //!
 //! This node remembers only reports of running nodes that it has found current. So a copy that is refused
 //! changes nothing. A new start is saved at once, and the number of frames every 10 minutes. A lost or stale

@@ -9,7 +9,9 @@
 //! answer, so all nodes can start at once. The daemon runs [`JournalCheck::run`] from its start:
 //!
 //! 1. The node reports the state in which it has found its store, until enough nodes call that state current.
-//! 2. It counts this start, saves the new number, and tells the nodes that have answered.
+//!    Usually they must be a majority of the voters, together with this node.
+//! 2. It counts this start, saves the new number, and tells the nodes that have answered. A node without
+//!    peers skips this after its first start, and one that cannot save the number goes on with the old one.
 //! 3. It starts Raft, and then reports every 5 s (`recipients.rs` chooses to whom).
 //!
 //! These rules hold:
@@ -265,12 +267,14 @@ impl JournalCheck {
         let applied = self.cluster.meta.applied_state().membership;
         let mut helper = StorageHelper::new(&mut log, &mut machine);
 
-        // An error is ignored: Raft has just read the same entries, and reports their errors itself.
+        // Searches only the entries after the applied membership. An error is ignored: Raft has just read the
+        // same entries, and reports their errors itself.
         let logged = helper
             .last_membership_in_log(applied.log_id().as_ref().map_or(0, |id| id.index + 1))
             .await
             .unwrap_or_default();
 
+        // Newest first: those in the log, and then the applied one.
         let memberships = logged.iter().rev().chain([&applied]).take(2);
         memberships
             .map(|stored| stored.membership().get_joint_config().clone())
@@ -299,6 +303,8 @@ impl JournalCheck {
         let members = self.cluster.directory.members();
         if answers.asked.keys().any(|id| !members.contains_key(id)) {
             let addresses: BTreeSet<&String> = answers.asked.values().collect();
+            // The `1` is this node. With it, the machines are one more than `addresses`, so half of them is
+            // `div_ceil(2)` of the addresses.
             return 1 + current.len() > addresses.len().div_ceil(2);
         }
 

@@ -1,8 +1,10 @@
 //! Remembers when this node last had contact with the leaders of earlier terms.
 //!
-//! A new leader must not give away the leases of a silent node before they have run out. They run out a fixed
-//! time after the last keep-alive that an earlier leader has confirmed, but the new leader does not know when
-//! that was. Counting from the election would be safe, but would make each failover seconds longer.
+//! A node's leases (permissions to use an inode without asking) and file locks belong to its *session*, which
+//! it renews with a *keep-alive* to the leader each second. A new leader must not give away the leases of a
+//! silent node before they have run out. They run out a fixed time after the last keep-alive that an earlier
+//! leader has confirmed, but the new leader does not know when that was. Counting from the election would be
+//! safe, but would make each failover seconds longer.
 //!
 //! So each node notes when it hears from a leader, and a leader notes each keep-alive. A new leader asks the
 //! voters for their last contact before its term, and takes the latest among the answers of a majority

@@ -9,6 +9,9 @@
 //!   then. So a restart of all nodes extends a token by at most a tenth of its time, and by at most 10
 //!   minutes.
 //!
+//! The token of a spare card (a prepared SD card that replaces a dead node) never expires. It needs no case
+//! here: its remaining time is `u64::MAX`, so its deadline saturates, and no time ever seems to have passed.
+//!
 //! `reconcile.rs` calls [`JoinTimers::update`] in each round, and proposes the result if this node leads.
 
 use std::collections::BTreeMap;
@@ -66,7 +69,8 @@ impl JoinTimers {
         for node in joins.into_iter().map(|join| join.node) {
             let end = before.joins.get(&node).copied().unwrap_or(now + CONFIRM_WITHIN);
             self.joins.insert(node, end);
-            // A node that has started completes its join at once. Any other fails at the deadline.
+            // A node that has started completes its join at once. Any other fails at the deadline. `failed`
+            // takes effect only when the op is due.
             let failed = !has_started(node);
             if !failed || end <= now {
                 due.push(Op::Join(JoinOp::Finish { node, failed }));

@@ -1,10 +1,11 @@
 //! Serves the three basic requests that nodes send to the leader, including those of this node.
 //!
-//! - A *proposal* goes into Raft's log unchecked, except for its size. The state machine judges it.
+//! - A *proposal* is a change for Raft's log. This module checks only its size, and the state machine judges
+//!   it.
 //! - A *read index* is a log index that covers all changes answered so far. A node that has applied it can
 //!   read its own state linearizably.
-//! - A *keep-alive* renews a node's session. If the leader confirms it, the node may use its leases for some
-//!   more seconds without asking.
+//! - A *keep-alive* renews a node's session, to which its locks and its leases (permissions to use an inode
+//!   without asking) belong. If the leader confirms it, the node may use those leases for some more seconds.
 //!
 //! The danger is a node that still believes that it leads, while the others have elected a successor. Raft
 //! protects proposals against that. For the other two requests, these rules hold:
@@ -13,8 +14,9 @@
 //!   message that it sent after the request arrived. It does not rely on openraft's leader lease.
 //! - A new leader handles no keep-alive until it is *ready*: it has applied all that earlier leaders
 //!   committed, and so knows each session that they have suspended or ended.
-//! - It extends no leases of a session that is suspended, that it has decided to suspend or end, or whose
-//!   node it is about to remove.
+//! - It extends no leases of a session that is *suspended* (its node was silent, so it cannot commit, and
+//!   others can get its leases). The same holds for a session that it has *condemned* (decided to suspend or
+//!   end), and for a node that it is about to remove.
 //!
 //! [`Leadership`] also owns what the leader keeps in memory: the last keep-alives ([`Liveness`]) and the
 //! leases ([`LeaseManager`]).
@@ -196,16 +198,17 @@ impl Leadership {
         }
     }
 
-    /// Proposes an op that belongs to no session.
+    /// Proposes an op (a change of the replicated state) that belongs to no session.
     ///
     /// # Errors
     /// Like [`Leadership::propose`]. If the state machine refuses the op, [`WireError::Refused`].
     pub async fn propose_system(&self, op: Op) -> Result<Reply, WireError> {
-        Ok(self.answer_to_system(op).await??)
+        Ok(self.try_propose_system(op).await??)
     }
 
     /// Like [`Leadership::propose_system`], for a caller that needs to know why the state machine refused.
-    pub async fn answer_to_system(&self, op: Op) -> Result<Result<Reply, MetaError>, WireError> {
+    pub async fn try_propose_system(&self, op: Op) -> Result<Result<Reply, MetaError>, WireError> {
+        // During an unfinished upgrade, an older binary might have to apply the op.
         if !op.is_allowed_below_minimum_level() {
             crate::minimum_level::check(&self.meta.reader(), None)?;
         }

@@ -1,5 +1,8 @@
 //! Owns the leader's table of leases, and connects it with the nodes that hold them.
 //!
+//! A lease lets a node use an inode without asking: a shared one to read, an exclusive one to change it.
+//! Leases belong to the node's *session*, and the leader *recalls* one that another node needs.
+//!
 //! The rules for granting and recalling are in [`LeaseTable`], which does no I/O. This module feeds the table
 //! with each node's messages, and sends the table's *orders* (grants and recalls) back. `lease_server.rs`
 //! calls it for each node's stream, the *link*. The table is only in memory. So each link begins with a
@@ -8,8 +11,8 @@
 //! # Bypassed sessions
 //!
 //! A silent node can neither report nor return its leases. Once they have run out and its session is
-//! suspended, `sessions.rs` *bypasses* the session: the table grants leases without asking it, and records
-//! them. If the node returns, its hello is checked against that record:
+//! suspended, so that it can commit nothing, `sessions.rs` *bypasses* the session: the table grants leases
+//! without asking it, and records them. If the node returns, its hello is checked against that record:
 //!
 //! - If another node has got one of the leases as an exclusive one, the hello is refused. The node then gives
 //!   up all leases that it can. If the conflict remains, the session must end.
@@ -127,8 +130,8 @@ struct LeaseState {
     taken_from: BTreeMap<SessionId, (LeaseKey, u32)>,
     /// The number of the next link.
     next_number: u64,
-    /// Log index that covers all changes made under released leases. This node may not have applied it yet,
-    /// if a newer leader committed them.
+    /// The least log index that a grant may carry: it covers all changes made under released leases. This
+    /// node may not have applied it yet, if a newer leader committed them.
     log_low_watermark: u64,
 }
 
@@ -272,6 +275,7 @@ impl LeaseManager {
     /// What this leader knows about the leases of `session`.
     pub(super) fn knowledge(&self, session: SessionId) -> LeaseKnowledge {
         let state = self.state();
+        // The pattern matches a count of at least `REFUSED_REPORTS_MAX`.
         if let Some(&(lease, REFUSED_REPORTS_MAX..)) = state.taken_from.get(&session) {
             return LeaseKnowledge::Taken(lease);
         }
@@ -384,12 +388,15 @@ impl LeaseManager {
         state.next_number += 1;
         state.log_low_watermark = state.log_low_watermark.max(hello.log_index);
         let ended = CancellationToken::new();
+        // The queue is still empty, so this fails only if the stream has ended.
         let _ = orders.try_send(Ok(ToHolder::Welcome { term: state.term }));
         let outgoing = Outgoing {
             number,
             orders,
             _ended: ended.clone().drop_guard(),
         };
+        // The insertion drops the session's earlier link, which closes it. After a mere report, `outgoing` is
+        // dropped instead, which ends this stream.
         if !is_report_only {
             state.links.insert(hello.session, outgoing);
         }
@@ -477,6 +484,8 @@ impl LeaseManager {
     /// Sends the table's orders to the lease holders.
     fn dispatch(&self, state: &mut LeaseState) {
         let Some(table) = &mut state.table else { return };
+        // A holder may have applied more than this node, and reports that with its release. Changes that this
+        // node has applied count too, such as those of a bypassed session.
         let log_index = state.log_low_watermark.max(self.meta.applied_index());
         loop {
             let orders = table.change().take_orders();

@@ -1,12 +1,15 @@
 //! The leader's memory of keep-alives: which nodes and sessions are alive, and what each node has last
 //! reported.
 //!
-//! Each node sends the leader a keep-alive every second, and `leadership.rs` records it here in two ways:
+//! A node's leases (permissions to use an inode without asking) and file locks belong to its *session*, which
+//! it renews with a *keep-alive* to the leader each second. `leadership.rs` records each keep-alive here in
+//! two ways:
 //!
-//! - For the *node*: its statistics, version and address. The leader's decisions about voters, placement and
-//!   feature levels read them, and [`Liveness::report`] passes them on to all nodes.
+//! - For the *node*: its statistics, version and address. The leader reads them to choose the voters, the
+//!   nodes for each chunk, and the feature level (the version of the rules for applying the log), and
+//!   [`Liveness::report`] passes them on to all nodes.
 //! - For its *session*: a timer. `sessions.rs` regularly asks for the [`Liveness::verdicts`] of those timers:
-//!   which sessions it must suspend or end.
+//!   which sessions it must end, or *suspend* so that they cannot commit.
 //!
 //! The invariants:
 //!
@@ -51,7 +54,9 @@ pub struct LastKeepAlive {
     pub progress: Option<NodeProgress>,
     /// The address on which it listens. Empty if another live node has reported the same one.
     pub listen: String,
-    /// The highest feature level that its binary supports. 0 until that binary has mounted the filesystem.
+    /// The highest feature level that its binary supports. A daemon normally reports it only once it has
+    /// mounted the filesystem. Until then, this is the last level that the node has reported to this leader,
+    /// or 0.
     pub feature_level: u32,
 }
 
@@ -129,8 +134,9 @@ impl Liveness {
     }
 
     /// Starts all timeouts again, because this process has stood still, or had no majority for a while.
-    /// Healthy nodes could not reach it then. Sessions keep their verdicts, which may be in the log already.
-    pub fn restart(&self) {
+    /// Healthy nodes could not reach it then. It also forgets the last keep-alives. Sessions keep their
+    /// verdicts, which may be in the log already.
+    pub fn restart_timeouts(&self) {
         let mut state = self.state();
         *state = LivenessState {
             since: self.clock.monotonic(),
@@ -213,7 +219,7 @@ impl Liveness {
         let weight_bytes = self.last_keep_alive(node).map(|last| last.stats.weight_bytes);
         StorageNode {
             node,
-            capacity_bytes: weight_bytes.filter(|bytes| *bytes > 0),
+            weight_bytes: weight_bytes.filter(|bytes| *bytes > 0),
         }
     }
 
@@ -226,7 +232,7 @@ impl Liveness {
         nodes.into_iter().map(of_node).min().unwrap_or(0)
     }
 
-    /// Whether the node has sent a keep-alive recently.
+    /// Whether the node has sent a keep-alive within [`SILENT_AFTER`].
     #[must_use]
     pub fn is_live(&self, node: NodeId) -> bool {
         let now = self.clock.monotonic();
@@ -237,7 +243,7 @@ impl Liveness {
     }
 
     /// Whether the node has been silent for an hour. If it has never called this leader, the time counts from
-    /// the leader's election.
+    /// the leader's election, or from the last restart of all timeouts.
     #[must_use]
     pub fn is_lost(&self, node: NodeId) -> bool {
         let now = self.clock.monotonic();
@@ -251,7 +257,9 @@ impl Liveness {
         self.state().last_join = self.clock.monotonic();
     }
 
-    /// For how long the node has certainly been a member, and silent.
+    /// For how long the node has certainly been a member, and silent. Without any keep-alive of the node,
+    /// this counts from when the leader began to count. If it has registered any node since, the time counts
+    /// from then, because it may have been this one.
     #[must_use]
     pub fn silence(&self, node: NodeId) -> Duration {
         let state = self.state();

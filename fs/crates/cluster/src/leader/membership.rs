@@ -5,16 +5,19 @@
 //! Raft's own membership follows them: in each round, `reconcile.rs` builds a [`MembershipView`], asks for
 //! the [`next_change`], and carries that one change out.
 //!
-//! Five nodes vote if the cluster has five, and four of them keep data. Otherwise up to three vote. If there
-//! is a choice, a node that has been silent for 5 minutes has the weakest *claim* to a vote, and a node
-//! without data comes next. If a learner has a better claim than a voter, the two swap in one joint change.
+//! Five nodes vote if the cluster has at least five, and at least four of them keep file data. Otherwise up
+//! to three vote. If there is a choice, a node that has been silent for 5 minutes has the weakest *claim* to
+//! a vote, and a node without data comes next. If a learner has a better claim than a voter, the two swap in
+//! one change, through Raft's joint consensus. The leader never demotes or swaps itself.
 //!
-//! - Voters are removed, demoted or swapped only while a majority of the old voters and one of the new voters
-//!   follow the leader. A change that cannot commit would block all later entries.
+//! - Voters are removed, demoted or swapped only while a majority of the old voters, and a majority of the
+//!   new voters, follow the leader. A change that cannot commit would block all later entries.
 //! - A learner gets a vote only if it is live, and has nearly all of the log.
-//! - A temporary node never votes, because its journal is only in memory.
-//! - Silence can cost a node its vote, but never its membership. Only an administrator knows whether it comes
-//!   back.
+//! - A temporary node never votes. It continues the mount of a node whose device has failed, and has its log
+//!   only in memory.
+//! - Silence can cost a node its vote, but never its membership: only an administrator knows whether it comes
+//!   back. Other modules do unregister two kinds of silent nodes: temporary ones, and those that never
+//!   complete their join.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -39,13 +42,13 @@ pub struct MembershipView {
     pub following: BTreeSet<NodeId>,
     /// Raft's voters; while the configuration is joint, those of both halves.
     pub voters: BTreeSet<NodeId>,
-    /// A change of the voters was not finished: decisions need a majority of the old voters *and* one of the
-    /// new ones.
+    /// A change of the voters was not finished: decisions need a majority of the old voters *and* a majority
+    /// of the new ones.
     pub joint: bool,
     pub learners: BTreeSet<NodeId>,
     /// Members that have nearly all of the log.
     pub caught_up: BTreeSet<NodeId>,
-    /// Nodes that keep no chunks: witnesses and workers.
+    /// Nodes that keep no file data.
     pub without_data: BTreeSet<NodeId>,
     /// Nodes that have been silent for [`VOTE_MOVES_AFTER`].
     pub long_silent: BTreeSet<NodeId>,
@@ -88,8 +91,8 @@ impl MembershipView {
         voters.intersection(&self.following).count() > voters.len() / 2
     }
 
-    /// Whether the removal of these voters could be committed: that takes a majority of the old voters and
-    /// one of the new ones.
+    /// Whether the removal of these voters could be committed: that takes a majority of the old voters and a
+    /// majority of the new ones.
     fn could_remove(&self, voters: &BTreeSet<NodeId>) -> bool {
         self.could_decide(&self.voters) && self.could_decide(&(&self.voters - voters))
     }
@@ -171,6 +174,7 @@ pub fn next_change(view: &MembershipView) -> Option<MembershipChange> {
     // Too many voters: the weakest one that the quorum can spare becomes a learner.
     let lasting = &members - &view.temporary;
     let wanted = voters_wanted(lasting.len(), (&lasting - &view.without_data).len());
+    // In descending order, so that of equally weak voters the newest one loses its vote.
     let other_voters = view
         .voters
         .iter()
@@ -190,7 +194,8 @@ pub fn next_change(view: &MembershipView) -> Option<MembershipChange> {
     let mut ready: Vec<NodeId> = view.learners.iter().copied().filter(is_ready).collect();
     ready.sort_by_key(|learner| std::cmp::Reverse(view.claim_to_vote(*learner)));
     let missing = wanted.saturating_sub(view.voters.len());
-    // From three voters directly to five: four would tolerate no more failures than three.
+    // From three voters directly to five: four would tolerate no more failures than three. Below three, one
+    // learner at a time is promoted.
     let step = if view.voters.len() >= 3 {
         missing
     } else {

@@ -2,11 +2,12 @@
 //! node has them open. `reaper.rs` takes them from here in pages.
 //!
 //! The replicated state has a table of all orphans. But a scan of it is slow, because it must pass the
-//! deleted rows of all files that were freed lately. So this list follows the events of `apply` in memory.
-//! Only a new leader scans the table, or one whose list has overflowed.
+//! deleted rows of all files that were freed lately. So this list follows the events of `apply`, the state
+//! machine, in memory. Only a new leader scans the table, or one whose list has overflowed.
 //!
 //! The list also remembers the *likely users* of each orphan. The reaper cannot ask a silent node what it has
-//! open, so it keeps the orphans that the node is likely to use.
+//! open, so it keeps the orphans that the node is likely to use. A user is named by its *session*, a node's
+//! registration in the cluster.
 //!
 //! - Each orphan is in the list, or a scan will reach it. So none stays for ever.
 //! - Pages go round the list, so orphans that stay open do not hide the others.
@@ -92,7 +93,8 @@ impl ListedOrphans {
             return;
         }
 
-        // The list is full. The users join those of the other unlisted orphans, if there are any.
+        // The list is full. The users join those of the other unlisted orphans, if there are any. Otherwise
+        // they replace `missed_users`, which then describes no orphan.
         if self.is_complete() {
             self.missed_users = LikelyUsers::These(users);
         } else if let LikelyUsers::These(known) = &mut self.missed_users {
@@ -195,6 +197,7 @@ impl Observer for OrphanList {
         for event in events {
             match event {
                 Event::Orphaned { ino, by } => self.set_users(*ino, vec![*by]),
+                // A snapshot has replaced the state, without an event for each orphan.
                 Event::Reset => self.reset(),
                 _ => {}
             }

@@ -1,8 +1,8 @@
 //! Decides which nodes store which chunks. All functions are pure.
 //!
-//! A chunk's name selects one of a fixed number of *placement groups*, and a table in the replicated state
-//! lists the nodes of each group, its *replicas*. `reconcile.rs` asks for the [`changes`] of that table, and
-//! commits them. The nodes then copy the chunks.
+//! A chunk is an immutable piece of file data. Its name selects one of a fixed number of *placement groups*,
+//! and a table in the replicated state lists the nodes of each group, its *replicas*. `reconcile.rs` asks for
+//! the [`changes`] of that table, and commits them. The nodes then copy the chunks.
 //!
 //! Each node should hold a *share* of the groups that matches the size of its device, so that all devices
 //! fill up at about the same time. But each change moves data. So the plan begins with the present table, and
@@ -34,11 +34,11 @@ pub struct StorageNode {
     pub node: NodeId,
     /// The size of its device, less what other processes use. `None` while the node has not reported that to
     /// this leader.
-    pub capacity_bytes: Option<u64>,
+    pub weight_bytes: Option<u64>,
 }
 
-/// Returns the nodes that get chunks: all but those for which `leaving` is true, unless too few nodes remain
-/// for all replicas.
+/// Returns the nodes that get chunks: all but those for which `leaving` is true. If too few would remain for
+/// all replicas, the leaving nodes all stay.
 #[must_use]
 pub fn eligible(
     candidates: &[StorageNode],
@@ -159,7 +159,8 @@ impl PlacementPlan {
         }
     }
 
-    /// Moves single replicas until no move brings two nodes nearer to their shares.
+    /// Moves single replicas until no move brings two nodes nearer to their shares. This ends, because each
+    /// move lowers the sum of the squares of all excesses.
     fn balance(&mut self) {
         while let Some((group, at, to)) = self.best_move() {
             let from = std::mem::replace(&mut self.groups[group][at], to);
@@ -199,7 +200,7 @@ fn shares(
     let known = weights(candidates);
     let unknown = candidates
         .iter()
-        .filter(|candidate| candidate.capacity_bytes.is_none());
+        .filter(|candidate| candidate.weight_bytes.is_none());
     let unknown: Vec<(NodeId, u64)> = unknown.map(|candidate| (candidate.node, 1)).collect();
     let kept = |node: &NodeId| held.get(node).copied().unwrap_or(0);
     let kept_by_all: i64 = unknown.iter().map(|(node, _)| kept(node)).sum();
@@ -225,7 +226,7 @@ fn shares(
 fn weights(candidates: &[StorageNode]) -> Vec<(NodeId, u64)> {
     let known = candidates
         .iter()
-        .filter_map(|candidate| Some((candidate.node, candidate.capacity_bytes?.max(1))));
+        .filter_map(|candidate| Some((candidate.node, candidate.weight_bytes?.max(1))));
     let mut known: Vec<(NodeId, u64)> = known.collect();
     known.sort_by_key(|(node, bytes)| (*bytes, *node));
 
@@ -299,7 +300,7 @@ mod tests {
     fn candidates(capacities: &[u64]) -> Vec<StorageNode> {
         let candidate = |(node, gb): (NodeId, &u64)| StorageNode {
             node,
-            capacity_bytes: Some(gb * 1_000_000_000),
+            weight_bytes: Some(gb * 1_000_000_000),
         };
         (1..).zip(capacities).map(candidate).collect()
     }
@@ -398,13 +399,11 @@ mod tests {
         settle(&mut table, &all);
         for unheard in [vec![0], vec![1, 2], vec![0, 1, 2, 3]] {
             let mut candidates = all.clone();
-            unheard
-                .iter()
-                .for_each(|at| candidates[*at].capacity_bytes = None);
+            unheard.iter().for_each(|at| candidates[*at].weight_bytes = None);
             assert_eq!(settle(&mut table, &candidates), 0, "{unheard:?}");
         }
         // A new node gets its share all the same.
-        all[1].capacity_bytes = None;
+        all[1].weight_bytes = None;
         all.extend([StorageNode { node: 5, ..all[3] }]);
         settle(&mut table, &all);
         assert_eq!(held(&table, &all), [10, 59, 41, 41, 41]);

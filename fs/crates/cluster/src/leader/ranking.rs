@@ -7,7 +7,8 @@
 //! Measurements can flap, and each hand-over interrupts the cluster. So the [`HandOverBrake`] delays a
 //! hand-over by its reason:
 //!
-//! - If the leader's device fails, or its node is being drained, the hand-over never waits.
+//! - If the leader's device fails, or its node is being *drained* (it hands its work over, as before a
+//!   reboot), the hand-over never waits.
 //! - Any other waits for [`LEADS_MIN`] after the election, and after the last attempt.
 //! - Hand-overs for measured slowness are also spaced by a pause that doubles each time.
 
@@ -35,7 +36,7 @@ pub(super) struct LeaderRank {
     pub(super) is_slow: bool,
     /// The number of running nodes that it cannot reach.
     pub(super) cut_links: usize,
-    /// It is a witness, whose device is usually the slowest.
+    /// It is a witness: it votes, but keeps no file data. Its device is usually the slowest.
     pub(super) is_without_data: bool,
 }
 

@@ -1,17 +1,18 @@
 //! Frees deleted files once no node has them open.
 //!
 //! POSIX keeps an unlinked file, an *orphan*, alive while a process has it open. Opens are not replicated, so
-//! only each node knows its own. The leader's [`Reaper`] therefore takes a page of orphans, asks the nodes
-//! which of them they use, and proposes `Op::Reap` for the others.
+//! only each node knows its own. The leader's [`Reaper`] therefore takes a *page* of orphans (a bounded part
+//! of their list), asks the nodes which of them they use, and proposes `Op::Reap` for the others.
 //!
 //! - A node answers only after it has applied the unlinks, and opens no orphan that it has called unused. So
 //!   its answer stays true until the proposal commits.
-//! - The reaper needs an answer from each node that has a session or may be alive. A node without a session
-//!   still has its files open, and may be about to open another session. If an answer is missing, the round
-//!   frees nothing.
-//! - The exception is a silent node whose session is suspended, because it may stay away for minutes. The
-//!   reaper keeps only the orphans that this session has removed itself, or has last reported as open
-//!   (`orphan_list.rs`).
+//! - The reaper needs an answer from each node that may be alive, or has a *session*: a registration in the
+//!   cluster, which the node renews each second. A node without a session still has its files open, and may
+//!   be about to open another session. If an answer is missing, the round frees nothing.
+//! - The exception is a node that has been silent for so long that the leader has *suspended* its session. It
+//!   may stay away for minutes. The reaper then keeps the orphans of which that session is a *likely user*:
+//!   it has removed them itself, or has last reported them as open. A new leader lacks that knowledge for
+//!   older orphans, and keeps them all (`orphan_list.rs`).
 //!
 //! The reaper has its own task, because it waits for other nodes. A new node can answer only after the
 //! leader's periodic work has added it to Raft, so that work must not wait for the reaper.
@@ -158,6 +159,7 @@ impl Reaper {
     /// Asks `node` which of the `inodes` it uses. It answers once it has applied the log up to `log_index`.
     async fn open_on(&self, node: NodeId, log_index: u64, inodes: &[Ino]) -> Result<Vec<Ino>, RoundError> {
         if node == self.parts.id {
+            // `log_index` is this node's own applied index, so there is nothing to wait for.
             return Ok(self.open_files.open_of(inodes));
         }
 

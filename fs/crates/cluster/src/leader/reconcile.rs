@@ -4,8 +4,9 @@
 //! get their replicas, join tokens expire, and large deletions go on in small steps. The [`Reconciler`] runs
 //! on every node. While that node leads, it does a *round* of these steps twice a second.
 //!
-//! - Each step derives its work from the replicated state and the last keep-alives. So a failed round or a
-//!   change of the leader loses nothing: the next round finds the same work again.
+//! - Each step derives its work from the replicated state and the last keep-alives, the reports that each
+//!   node sends every second. So a failed round or a change of the leader loses nothing: the next round finds
+//!   the same work again.
 //! - Each step does a bounded amount of work in one round, because all changes wait while a node applies an
 //!   entry.
 //! - A new leader decides nothing before it has applied all that earlier leaders committed. This task waits
@@ -44,7 +45,8 @@ use crate::raft::{self, Raft};
 pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// A learner that lacks no more than this many log entries may vote.
 const CAUGHT_UP_ENTRIES: u64 = 256;
-/// Placement groups that move to other nodes in one round. Groups that lack copies do not count.
+/// Placement groups (sets of chunks that the same nodes store) that move to other nodes in one round. Groups
+/// that lack copies all change at once, beyond this limit.
 const PLACEMENTS_PER_ROUND: usize = 16;
 /// Directory entries of removed volumes and snapshots that one proposal removes, and the number of such
 /// proposals in one round.
@@ -167,8 +169,8 @@ impl Reconciler {
 
         self.release_locks().await?;
         self.raise_feature_level(&nodes).await?;
-        // Below the minimum feature level, this step can be refused. Its error is kept for later, because the
-        // steps that remove a node must work even then.
+        // While the cluster's feature level is too old for this binary, this step can be refused. Its error
+        // is kept for later, because the steps that remove a node must work even then.
         let expired = self.expire_tokens_and_joins().await;
         self.follow_addresses(&nodes).await?;
         self.remove_temporary(&nodes).await?;
@@ -195,7 +197,8 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Continues the pass that moves or deletes the saved rows of removed snapshots.
+    /// Continues the pass that moves or deletes the saved rows of removed snapshots. A saved row is an old
+    /// version of a row of the metadata, which a snapshot shows.
     async fn scan_rows(&self) -> Result<(), RoundError> {
         for _ in 0..SCAN_STEPS_PER_ROUND {
             if !self.meta.reader().has_row_scans()? {
@@ -219,7 +222,8 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Frees the remaining locks of expired sessions. One log entry can free only some of them.
+    /// Frees the remaining file locks of nodes whose sessions have expired. One log entry can free only some
+    /// of them.
     async fn release_locks(&self) -> Result<(), RoundError> {
         for _ in 0..RELEASES_PER_ROUND {
             let Some(session) = self.meta.reader().expired_lock_holder()? else {
@@ -243,8 +247,8 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Raises the cluster's feature level to the highest one that every node supports. An older binary could
-    /// not read log entries of a higher level.
+    /// Raises the cluster's feature level, the version of the rules for applying the log, to the highest one
+    /// that every node supports. An older binary could not read log entries of a higher level.
     async fn raise_feature_level(&self, nodes: &[NodeInfo]) -> Result<(), RoundError> {
         let reached = self.meta.reader().feature_level()?;
         if reached >= FEATURE_LEVEL {
@@ -302,6 +306,7 @@ impl Reconciler {
         }
 
         let liveness = self.leadership.liveness();
+        // A node that has just been registered is silent only since this leader first saw it.
         let silent = |node| {
             let last = liveness.last_keep_alive(node).map(|last| last.at);
             let since = self.temporary_since.get(&node).copied();
@@ -430,6 +435,7 @@ pub fn membership_view(
         matched.is_some_and(|matched| matched.index + CAUGHT_UP_ENTRIES >= last)
     };
 
+    // This is openraft's term for the members without a vote.
     let learners: BTreeSet<NodeId> = membership.non_write_voter_ids().collect();
     let mut live: BTreeSet<NodeId> = registered
         .iter()

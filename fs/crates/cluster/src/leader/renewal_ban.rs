@@ -1,8 +1,10 @@
 //! Lets the leases of a node run out before the leader removes the node.
 //!
-//! A removal ends the node's session, and the leader then gives its leases to others at once. But the removed
-//! node may still run, and use those leases until they expire. The same holds when a new node takes the name
-//! of another. So the leader first imposes a [`RenewalBan`]:
+//! A node's leases (permissions to use an inode without asking) and file locks belong to its *session*, which
+//! it renews with a *keep-alive* to the leader each second. A removal ends the session, and the leader then
+//! gives its leases to others at once. But the removed node may still run, and use those leases until they
+//! expire. The same holds when a new node takes the name of another. So the leader first imposes a
+//! [`RenewalBan`]:
 //!
 //! 1. It confirms no more keep-alives of the node, so the leases are not extended. The node still answers
 //!    recalls, and commits its changes.
@@ -68,7 +70,7 @@ impl RenewalBan {
     /// Proposes the op that ends the sessions of the nodes.
     ///
     /// # Errors
-    /// As [`Leadership::answer_to_system`]. [`WireError::NotNow`] if there was an election.
+    /// As [`Leadership::try_propose_system`]. [`WireError::NotNow`] if there was an election.
     pub async fn propose(self, op: Op) -> Result<Result<Reply, MetaError>, WireError> {
         // The entry commits even if the caller is gone, and the ban must stand until then.
         task::outlive_caller(async move {
@@ -79,7 +81,7 @@ impl RenewalBan {
                     "the leader has changed meanwhile: try again".into(),
                 ));
             }
-            let answer = self.leadership.answer_to_system(op).await;
+            let answer = self.leadership.try_propose_system(op).await;
             drop(self);
             answer
         })

@@ -1,19 +1,34 @@
 //! Decides whether a suspended session may go on once its node is back.
 //!
-//! While a node is silent, Swarm may start its database again on another node. The old instance must then
-//! never write again. Usually the new one needs a lock or a lease of the old one, which ends the silent
-//! session. But an idle database may hold neither. What it does have is files that are open for writing.
+//! A node's locks and leases (permissions to use an inode without asking) belong to its *session*. If the
+//! node is *silent*, so that the leader gets no keep-alives from it, the leader *suspends* the session: the
+//! node can commit nothing until the session resumes.
+//!
+//! Suppose that a database ran on that node. Docker Swarm, which supervises such services, may have started a
+//! second instance on another node meanwhile. The old instance must then never write again. Usually the new
+//! one needs a lock or a lease of the old one, which ends the silent session. But an idle database may hold
+//! neither. What it does have is files that are open for writing.
 //!
 //! So before the leader resumes a session (`sessions.rs`), it asks two questions:
 //!
-//! 1. It asks the returning node, the *writer*, which files it has open for writing, and how long it was
-//!    away. It adds the files of which the session has uncommitted changes or locks, if other nodes have read
-//!    them meanwhile.
-//! 2. It asks the other nodes whether an application has locked one of those files in that time, or has
-//!    opened it for writing. If not, each node also delays new opens of them for a while (`open_record.rs`).
+//! 1. The leader asks the returning node, the *writer*, which files it has open for writing, and how long it
+//!    was silent. The leader adds the *reclaimed* files. The writer has uncommitted changes or locks of
+//!    those, but other nodes got shared leases of them during its silence, which the leader has just taken
+//!    back. A shared lease also allows a shared lock, so those nodes may have done more than read.
+//! 2. The leader asks the other nodes whether an application has locked one of those files in that time, or
+//!    has opened it for writing. A node that says no also *guards* the files: for 15 s, a new open waits
+//!    while the writer has the file open (`open_record.rs`). Swarm often stops the old instance in that time.
+//!    That is no guarantee: only a lock keeps a later second instance out for certain.
 //!
-//! The session may resume only if all those nodes say no. A node that does not answer counts as a yes. Mere
-//! reads never end a session.
+//! These rules decide:
+//!
+//! - The session may resume only if all nodes that are asked say no. One that does not answer counts as a
+//!   yes.
+//! - A node that is still silent, and fell silent before the writer or at most 2 s after it, is not asked. It
+//!   may be running, cut off from the leader. But an open or a lock needs a valid lease, and its leases ran
+//!   out at about the same time as the writer's. If it were asked, an outage of two nodes would end the
+//!   session of the one that returns first.
+//! - Mere reads never end a session.
 
 use std::time::Duration;
 
@@ -32,11 +47,14 @@ const QUESTION_TIME_MAX: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The questions about one returning node.
-pub(super) struct ResumptionCheck(pub(super) ClusterParts);
+pub(super) struct ResumptionCheck {
+    pub(super) parts: ClusterParts,
+}
 
 impl ResumptionCheck {
     /// Whether other nodes have at most read the files that `writer` has open for writing, and the
-    /// `reclaimed` ones, whose leases it has taken back from readers. `None` if `writer` does not answer.
+    /// `reclaimed` ones. `None` if `writer` does not answer or has no address, and the caller then asks
+    /// again.
     pub(super) async fn may_resume(self, writer: NodeId, reclaimed: Vec<Ino>) -> Option<bool> {
         let WrittenFilesResponse {
             mut inodes,
@@ -52,14 +70,17 @@ impl ResumptionCheck {
             inodes,
             absent_ms,
         };
-        // A node that fell silent together with the writer, or earlier, was absent too, and is not asked. The
-        // last keep-alives of two nodes that fail together can be `KEEP_ALIVE_SPREAD` apart.
+        // A node that fell silent together with the writer, or earlier, is not asked (see the rules above).
+        // `absent_ms` is the length of the writer's silence. The last keep-alives of two nodes that fail
+        // together can be `KEEP_ALIVE_SPREAD` apart.
         let was_present = |node: NodeId| {
-            self.0.leadership.liveness().silence(node) + KEEP_ALIVE_SPREAD < Duration::from_millis(absent_ms)
+            self.parts.leadership.liveness().silence(node) + KEEP_ALIVE_SPREAD
+                < Duration::from_millis(absent_ms)
         };
-        let members = self.0.directory.members();
-        // The writer is left out by its address, because a temporary node and its original node share one.
-        let address = self.0.directory.listen(writer)?;
+        let members = self.parts.directory.members();
+        // The writer is left out by its address, because a machine can have two ids: if its device has
+        // failed, it goes on from memory under a temporary one.
+        let address = self.parts.directory.listen(writer)?;
         let others = members
             .iter()
             .filter(|(node, member)| member.listen != address && was_present(**node));
@@ -87,8 +108,10 @@ impl ResumptionCheck {
 
     /// Sends one request. After a failure, the next one uses a new connection.
     async fn ask<R: PeerRequest>(&self, node: NodeId, request: R) -> Option<R::Answer> {
-        let listen = self.0.directory.listen(node)?;
-        let answer = self.0.peers.call(&listen, ANSWER_TIMEOUT, request).await;
-        answer.inspect_err(|_| self.0.peers.renew(&listen, R::LANE)).ok()
+        let listen = self.parts.directory.listen(node)?;
+        let answer = self.parts.peers.call(&listen, ANSWER_TIMEOUT, request).await;
+        answer
+            .inspect_err(|_| self.parts.peers.renew(&listen, R::LANE))
+            .ok()
     }
 }

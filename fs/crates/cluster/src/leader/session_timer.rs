@@ -1,15 +1,19 @@
 //! Decides when the leader suspends or ends one session. It does no I/O, and all times are on the leader's
 //! monotonic clock.
 //!
-//! Other nodes must not wait long for the leases and locks of a dead node. But a node that is only cut off
-//! for a while should keep its session, because its applications end with it. So a silent session loses only
-//! what another node wants. After about 6 seconds without a keep-alive, its [`SessionVerdict`] is one of
-//! these:
+//! A node's leases (permissions to use an inode without asking) and file locks belong to its *session*, which
+//! it renews with a *keep-alive* to the leader each second. Other nodes must not wait long for those of a
+//! dead node. But a node that is only cut off for a while should keep its session, because its applications
+//! end with it. So a silent session loses only what another node wants. After about 6 seconds without a
+//! keep-alive, its [`SessionVerdict`] is one of these:
 //!
 //! - *Suspend*, if no node wants anything. The session cannot commit, but keeps its locks, and can resume.
-//! - *Bypass*, if other nodes wait for its leases. It is suspended, and the leader grants those leases
-//!   without asking it.
-//! - *End*, if another node waits for one of its locks, or after 3 minutes of silence.
+//! - *Bypass*, if other nodes wait for its leases, or a new leader waits for its report of them. It is
+//!   suspended, and the leader grants those leases without asking it.
+//! - *End*, if another node waits for one of its locks or open files, or after 3 minutes of silence.
+//!
+//! Keep-alives do not always prevent a verdict. Those of a daemon that is still starting extend no lease, so
+//! its session is bypassed once it has kept another node waiting for 5.5 seconds.
 //!
 //! `liveness.rs` keeps one [`SessionTimer`] for each session, and `sessions.rs` carries the verdicts out.
 //!
@@ -195,6 +199,7 @@ impl SessionTimer {
             _ if is_blocking => silent.min(self.unwanted_at + BLOCKING_MAX),
             _ => silent,
         };
+        // This keeps the invariant: none of the shorter waits above may end while the node can use a lease.
         deadline.max(self.invalid_at())
     }
 

@@ -1,14 +1,15 @@
 //! The leader's task that suspends, resumes and ends the sessions of silent nodes.
 //!
-//! A node's leases and locks belong to its session. If the node falls silent, the others must go on without
-//! it, but it should lose only what they want. [`SessionWatch`] checks all sessions at least twice a second.
-//! `session_timer.rs` gives the verdicts, and this module commits them through the log:
+//! A node's leases (permissions to use an inode without asking) and file locks belong to its *session*, which
+//! it renews with a *keep-alive* to the leader each second. If the node falls silent, the others must go on
+//! without it, but it should lose only what they want. [`SessionWatch`] checks all sessions at least twice a
+//! second. `session_timer.rs` gives the verdicts, and this module commits them through the log:
 //!
 //! - It *suspends* a silent session. The state machine then refuses its proposals, but its locks stay.
-//! - It also *bypasses* the session if others wait for its leases. The leader then grants them without a
-//!   recall, and keeps a *record* of them in memory.
-//! - It *resumes* the session once the node is back, has reported its leases, and no other node has written
-//!   its files (`resumption.rs`).
+//! - It also *bypasses* the session if others wait for its leases. The leader then grants them without asking
+//!   for them back, and keeps a *record* of those grants in memory.
+//! - It *resumes* the session once the node is back, has reported its leases, and no other node has locked
+//!   the files that it writes, or opened them for writing (`resumption.rs`).
 //! - It *ends* the session if another node needs its locks, has taken a lease that it cannot do without, or
 //!   may write its files. It also does so after 3 minutes of silence.
 //!
@@ -201,7 +202,8 @@ impl SessionWatch {
             }
         }
 
-        // Silence counts only while the nodes could have reached this leader.
+        // Silence counts only while the nodes could have reached this leader. The test costs a round of
+        // heartbeats, so it runs only while a session is in doubt.
         let is_cut_off = state.is_alert && !self.has_majority().await;
         state.cut_off_in = is_cut_off.then_some(term);
         if is_cut_off && !was_cut_off {
@@ -215,14 +217,14 @@ impl SessionWatch {
         }
         if is_cut_off || was_cut_off || now.since(before) >= SILENT_AFTER {
             // This leader had no majority, or its process has stood still since the last check.
-            liveness.restart();
+            liveness.restart_timeouts();
             return Ok(());
         }
 
         let verdicts = liveness.verdicts(&self.judged(state, &sessions));
         // Whether an earlier leader has the record of a bypassed session, and may just not have called this
-        // leader yet. Waiting for it costs nothing: until its own session is suspended, no node gets a lease
-        // anyway.
+        // leader yet. Waiting for it costs nothing. This leader has no report of that node's own leases
+        // either, and so grants none until that node's session is suspended.
         let record_may_still_come = |suspension: Option<Suspension>| {
             let Some(Suspension::LeasesBypassedBy { leader, .. }) = suspension else {
                 return false;
@@ -384,6 +386,8 @@ impl SessionWatch {
         if before.is_none() {
             tracing::warn!(session = session.0, "suspended the session of a silent node");
         }
+        // Only now that the suspension is applied may the verdict be dropped. At each moment, one of the two
+        // keeps the leader from extending the session's leases.
         self.parts.leadership.liveness().note_suspended(session);
         Ok(())
     }
@@ -393,7 +397,9 @@ impl SessionWatch {
     async fn resume(&self, state: &mut WatchState, term: u64, session: &Session) -> Result<(), RoundError> {
         let key = (term, session.id);
         let answers = state.resumptions.entry(key).or_insert_with(|| {
-            let check = ResumptionCheck(self.parts.clone());
+            let check = ResumptionCheck {
+                parts: self.parts.clone(),
+            };
             let reclaimed = self.parts.leadership.leases().reclaimed(session.id);
             AbortOnDropHandle::new(task::spawn(check.may_resume(session.node, reclaimed)))
         });

@@ -2,8 +2,9 @@
 //!
 //! The daemon calls [`LeadershipTransfer::step_down`] before it stops. It also calls
 //! [`LeadershipTransfer::review`] regularly, which replaces a leader that would slow the cluster: its device
-//! hangs or is full, it is being drained, it is fail-slow, or it is a witness. `ranking.rs` has the order of
-//! those faults, and limits how often leadership moves.
+//! hangs or is full, it is being drained (as before a reboot), it is fail-slow (it answers, but far more
+//! slowly than the others), it cannot reach some nodes, or it is a witness (a voter without file data).
+//! `ranking.rs` has the order of those faults, and limits how often leadership moves.
 //!
 //! This module only chooses the successor. Raft's own transfer of leadership does the rest, so a bad choice
 //! or a failed attempt costs time, but no safety.
@@ -35,6 +36,7 @@ pub struct OwnFitness {
 #[derive(Clone)]
 pub struct LeadershipTransfer {
     parts: ClusterParts,
+    /// Delays the hand-overs that are not urgent.
     brake: Arc<Mutex<HandOverBrake>>,
 }
 
@@ -126,6 +128,7 @@ impl LeadershipTransfer {
 
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
+        // The last log entry that the node has acknowledged.
         let matched = |node: &NodeId| Some((*metrics.replication.as_ref()?.get(node)?)?.index);
         let voters = metrics.membership_config.membership().voter_ids();
         let mut candidates: Vec<(NodeId, LeaderRank)> = voters.filter_map(candidate).collect();

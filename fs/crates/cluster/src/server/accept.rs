@@ -7,8 +7,8 @@
 //! 2. The caller has selected a protocol with *frames* (ALPN). These are messages with only a length before
 //!    them, which carry log entries and batches without gRPC (`frames.rs`).
 //! 3. The caller has asked for the server name `node-ID.bramble` (SNI), and not for the name that all nodes
-//!    share. By convention, such a connection carries chunks. A separate runtime serves it, so that file data
-//!    cannot delay Raft.
+//!    share. By convention, such a connection carries chunks, the pieces of file data. A separate runtime
+//!    serves it, so that file data cannot delay Raft.
 //! 4. Any other connection carries a member's ordinary gRPC calls.
 //!
 //! Anyone on the network can connect without a certificate. Such callers must not use up the memory or the
@@ -247,9 +247,8 @@ async fn shake_hands(listener: TcpListener, handshakes: Handshakes, senders: Con
             None => return,
         };
 
-        // `close_accepted` closes nothing now. It sets TCP options with which the kernel closes the
-        // connection if the caller falls silent.
-        let Ok(caller) = silent_peers::close_accepted(&stream).and_then(|()| stream.peer_addr()) else {
+        // Sets TCP options with which the kernel closes the connection if the caller falls silent.
+        let Ok(caller) = silent_peers::configure_accepted(&stream).and_then(|()| stream.peer_addr()) else {
             // The caller has gone.
             continue;
         };
@@ -262,7 +261,8 @@ async fn shake_hands(listener: TcpListener, handshakes: Handshakes, senders: Con
                 return;
             };
 
-            // Sending waits while the queue is full, and fails only if that server has stopped.
+            // `get_ref` gives the socket and the state of TLS. Sending waits while the queue is full, and
+            // fails only if that server has stopped.
             if stream.get_ref().1.peer_certificates().is_none() {
                 let _ = senders.joiners.send(stream).await;
             } else if let Some(protocol) = stream.get_ref().1.alpn_protocol().and_then(FrameProtocol::named) {

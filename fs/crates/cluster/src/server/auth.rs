@@ -1,12 +1,12 @@
 //! Finds out which node is calling, and refuses callers that are not members.
 //!
 //! The cluster's authority signs a certificate with the node's id for each node, and TLS has checked that
-//! signature before a request gets here. But a removed node still has its certificate. So each request is
-//! also checked against this node's list of removed ids, even on a connection that was open before the
-//! removal.
+//! signature before a request gets here. But a removed node still has its certificate. So each call is also
+//! checked against this node's list of removed ids, even on a connection that was open before the removal. A
+//! stream, such as that of log entries or of leases, is one call, and is checked only when it opens.
 //!
 //! [`MemberAuth`] is an interceptor in front of the services for Raft, metadata and chunks. The cluster
-//! service and the server for frames call it themselves.
+//! service and the server for log entries and batches (`frame_callers.rs`) call it themselves.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -53,11 +53,11 @@ impl MemberAuth {
     /// [`WireError::NotMember`] without a node's certificate, [`WireError::Removed`] for a node that was
     /// removed.
     pub fn caller<T>(&self, request: &Request<T>) -> Result<NodeId, WireError> {
-        self.holder(&request.peer_certs().ok_or(WireError::NotMember)?)
+        self.member_of(&request.peer_certs().ok_or(WireError::NotMember)?)
     }
 
     /// As [`MemberAuth::caller`], for the certificates of a connection.
-    pub(super) fn holder(&self, certificates: &[CertificateDer<'_>]) -> Result<NodeId, WireError> {
+    pub(super) fn member_of(&self, certificates: &[CertificateDer<'_>]) -> Result<NodeId, WireError> {
         let certificate = certificates.first().ok_or(WireError::NotMember)?;
         let node = self.node_of(certificate.as_ref()).ok_or(WireError::NotMember)?;
         if self.directory.was_removed(node) {

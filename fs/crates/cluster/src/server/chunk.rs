@@ -60,8 +60,8 @@ impl Chunk for ChunkService {
             return Err(WireError::NotNow("the data was damaged in transit".into()).into());
         }
 
-        // Chunks that free space elsewhere may use a part of the device's reserve, so the store must know
-        // their origin.
+        // The cleaner rewrites chunks to free the space of old ones, and the journal moves its data into
+        // chunks to shrink. Both may use a part of the device's reserve, so the store must know their origin.
         let origin = if request.from_cleaner {
             ChunkOrigin::Cleaner
         } else if request.frees_journal {

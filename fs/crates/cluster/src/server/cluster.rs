@@ -2,11 +2,11 @@
 //!
 //! A caller may reach any node. Its request takes one of three ways:
 //!
-//! - Joins, removals, changes of `--data`, and their forecasts need the leader. Another node forwards them.
-//!   Methods whose names end in `_here` are the leader's part.
-//! - A node asks for a new id (a rejoin), or for a temporary node that continues its mount from memory, only
-//!   on its own behalf. Forwarding would hide the caller's certificate, so another node only names the
-//!   leader.
+//! - Joins, removals, changes of `--data` (whether a node keeps file data), and their forecasts need the
+//!   leader. Another node forwards them. Methods whose names end in `_as_leader` are the leader's part.
+//! - A node that has lost its journal asks for a new id (a *rejoin*). One whose device has failed asks for a
+//!   *temporary node*, an id under which its machine goes on from memory. It may ask for these only on its
+//!   own behalf. Forwarding would hide the caller's certificate, so another node only names the leader.
 //! - All other calls concern the callee itself, and need no leader: its list of members, its report, its
 //!   Docker, its binary, and what it knows of the caller's journal.
 //!
@@ -84,8 +84,10 @@ pub struct ClusterService {
     journals: Arc<KnownJournals>,
     binary: Arc<dyn RunningBinary>,
     node_report: NodeReportSource,
-    /// The leader holds this from the last check of a change until its commit. So two callers cannot both
-    /// replace the same node, or each take the data away from one of the last nodes that keep it.
+    /// The leader holds this while it commits a join, a rejoin, a removal or a change of `--data`. The last
+    /// three check under it, so two of them cannot each take the data away from one of the last nodes that
+    /// keep it. A join does most of its checks before. Only the check of a spare card is under the lock, so
+    /// two cards cannot both replace the same node.
     change_lock: tokio::sync::Mutex<()>,
 }
 
@@ -150,8 +152,9 @@ impl ClusterService {
         self.nodes()
     }
 
-    /// Like [`ClusterService::catch_up`], for a caller that goes on to judge which nodes are silent.
-    async fn observed_nodes(&self) -> Result<Vec<NodeInfo>, WireError> {
+    /// Like [`ClusterService::catch_up`], for a caller that goes on to judge which nodes are silent. Fails
+    /// until this leader has prepared itself for its term.
+    async fn catch_up_and_check_ready(&self) -> Result<Vec<NodeInfo>, WireError> {
         let nodes = self.catch_up().await?;
         // Until a new leader is ready, it still has the keep-alives from its earlier term as leader. They
         // would make running nodes look silent.
@@ -169,7 +172,7 @@ impl ClusterService {
 
     /// Registers a temporary node. It has its store in memory, and continues the mount of the node
     /// `original`, whose device has failed.
-    async fn add_temporary_here(
+    async fn add_temporary_as_leader(
         &self,
         request: &AddTemporaryNodeRequest,
     ) -> Result<AddTemporaryNodeResponse, WireError> {
@@ -196,7 +199,7 @@ impl ClusterService {
     /// Two steps take seconds: the other nodes copy its chunks, and its leases run out. Nodes can die and
     /// other commands can run meanwhile, so the checks are repeated after the waits. If the copying takes too
     /// long, this fails, the copying goes on, and the administrator repeats the command.
-    async fn remove_here(&self, request: &RemoveNodeRequest) -> Result<RemoveNodeResponse, WireError> {
+    async fn remove_as_leader(&self, request: &RemoveNodeRequest) -> Result<RemoveNodeResponse, WireError> {
         let nodes = self.catch_up().await?;
         let node = find_node(&nodes, &request.node)?;
         self.may_remove(node, &nodes)?;
@@ -216,9 +219,10 @@ impl ClusterService {
         self.may_remove(node, &nodes)?;
         given_away?;
 
-        // The removal gives the node's leases to others at once. So the leader first stops renewing them, and
-        // waits until they are invalid. That includes the node's temporary node, whose session can go back to
-        // the original node at any time.
+        // The removal gives the node's leases to others at once. A lease lets a node use an inode without
+        // asking, and this node may still run. So the leader first stops renewing them, and waits until they
+        // are invalid. That includes the node's temporary node, whose session can go back to the original
+        // node at any time.
         let banned = nodes
             .iter()
             .filter(|other| other.id == node.id || other.original() == Some(&node.name));
@@ -230,7 +234,6 @@ impl ClusterService {
         // Another command may have changed meanwhile which nodes keep data. `leaving` skips the check for
         // free space, because the chunks are copied by now.
         let _changing = self.change_lock.lock().await;
-        // Another command may have taken a node's data away meanwhile.
         self.check_removal(
             &NodeInfo {
                 leaving: true,
@@ -301,7 +304,7 @@ impl Cluster for ClusterService {
         }
         match self.leader_elsewhere()? {
             Some(mut leader) => forwarded(leader.join(request)).await,
-            None => Ok(Response::new(self.join_here(request).await?)),
+            None => Ok(Response::new(self.join_as_leader(request).await?)),
         }
     }
 
@@ -324,7 +327,7 @@ impl Cluster for ClusterService {
             return forwarded(leader.silent_nodes(request)).await;
         }
 
-        let nodes = self.observed_nodes().await?;
+        let nodes = self.catch_up_and_check_ready().await?;
         Ok(Response::new(SilentNodesResponse {
             nodes: spare_cards::silent_nodes(self.leadership.liveness(), &nodes),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -342,7 +345,8 @@ impl Cluster for ClusterService {
         if let Some(mut leader) = self.leader_elsewhere()? {
             return forwarded(leader.finish_join(request)).await;
         }
-        self.finish_join_here(request.node_id, request.failed).await?;
+        self.finish_join_as_leader(request.node_id, request.failed)
+            .await?;
         Ok(Response::new(FinishJoinResponse {}))
     }
 
@@ -357,7 +361,7 @@ impl Cluster for ClusterService {
         };
 
         self.check_direct(name == request.name)?;
-        Ok(Response::new(self.rejoin_here(&request).await?))
+        Ok(Response::new(self.rejoin_as_leader(&request).await?))
     }
 
     async fn add_temporary_node(
@@ -365,7 +369,9 @@ impl Cluster for ClusterService {
         request: Request<AddTemporaryNodeRequest>,
     ) -> Result<Response<AddTemporaryNodeResponse>, Status> {
         self.check_direct(self.auth.caller(&request)? == request.get_ref().original)?;
-        Ok(Response::new(self.add_temporary_here(request.get_ref()).await?))
+        Ok(Response::new(
+            self.add_temporary_as_leader(request.get_ref()).await?,
+        ))
     }
 
     async fn remove_temporary_node(
@@ -442,7 +448,7 @@ impl Cluster for ClusterService {
         let request = request.into_inner();
         match self.leader_elsewhere()? {
             Some(mut leader) => forwarded(leader.remove_node(request)).await,
-            None => Ok(Response::new(self.remove_here(&request).await?)),
+            None => Ok(Response::new(self.remove_as_leader(&request).await?)),
         }
     }
 
@@ -466,7 +472,7 @@ impl Cluster for ClusterService {
         let request = request.into_inner();
         match self.leader_elsewhere()? {
             Some(mut leader) => forwarded(leader.forecast(request)).await,
-            None => Ok(Response::new(self.forecast_here(&request).await?)),
+            None => Ok(Response::new(self.forecast_as_leader(&request).await?)),
         }
     }
 
@@ -478,7 +484,7 @@ impl Cluster for ClusterService {
         let request = request.into_inner();
         match self.leader_elsewhere()? {
             Some(mut leader) => forwarded(leader.set_node_data(request)).await,
-            None => Ok(Response::new(self.set_data_here(&request).await?)),
+            None => Ok(Response::new(self.set_data_as_leader(&request).await?)),
         }
     }
 

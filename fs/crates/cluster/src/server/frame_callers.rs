@@ -2,13 +2,14 @@
 //! gRPC.
 //!
 //! A connection carries either the leader's append requests, which go to [`RaftService`], or a follower's
-//! proposals, which go to [`MetaService`]. `accept.rs` has done the TLS handshake, in which the caller has
-//! chosen between the two. Each connection gets a task.
+//! proposals (changes that it asks the leader to commit), which go to [`MetaService`]. `accept.rs` has done
+//! the TLS handshake, in which the caller has chosen between the two. Each connection gets a task.
 //!
 //! - Answers have the order of the requests, because frames have no ids. Proposals are handled one at a time,
 //!   and append requests overlap.
 //! - No gRPC interceptor protects these connections, so this module refuses removed nodes itself: at the
-//!   start of each connection, and again for each proposal.
+//!   start of each connection, and again for each proposal. Append requests are not checked again: Raft
+//!   refuses those of an outdated leader by their term.
 
 use std::sync::Arc;
 
@@ -75,7 +76,7 @@ impl FrameServer {
         let (input, mut output) = tokio::io::split(connection);
         let mut requests = frames::receive(input);
 
-        match (protocol, self.auth.holder(&certificates)) {
+        match (protocol, self.auth.member_of(&certificates)) {
             (_, Err(refusal)) => {
                 // Read the first request, and answer it with the refusal. Closing a socket with unread data
                 // resets the connection, which would discard the answer.
@@ -96,7 +97,7 @@ impl FrameServer {
                 while let Some(frame) = requests.next().await.transpose()? {
                     let answer = async {
                         // The caller may have been removed since it connected.
-                        let caller = self.auth.holder(&certificates)?;
+                        let caller = self.auth.member_of(&certificates)?;
                         self.meta.propose_for(caller, decode(&frame)?).await
                     };
                     frames::send(&mut output, &answer.await).await?;

@@ -1,9 +1,11 @@
 //! Keeps a member from proposing in the name of another node.
 //!
-//! `apply` sees only a log entry, and not who has sent it. So before the leader accepts a proposal
-//! (`meta.rs`), it compares the node in the caller's certificate with the session and the node that the
-//! proposal names. A node may use and end only its own sessions, and open a session or hold a volume only for
-//! itself.
+//! A proposal is a change that a node asks the leader to commit. It usually names the node's *session*, to
+//! which its locks and leases belong. The state machine, `apply`, sees only a log entry, and not who has sent
+//! it. So before the leader accepts a proposal (`meta.rs`), it compares the node in the caller's certificate
+//! with the session and the node that the proposal names. A node may use and end only its own sessions, and
+//! open a session or hold an exclusive volume only for itself. Any member may propose without a session, as
+//! `SessionId::SYSTEM`.
 
 use raftstore::kv::KvError;
 use raftstore::meta::{MetaError, MetaStore, NodeId, Op, Proposal, SessionId, VolumeOp};

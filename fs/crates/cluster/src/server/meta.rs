@@ -1,8 +1,10 @@
 //! The gRPC service `Meta`: the calls about metadata, sessions and open files. An interceptor in front of it
 //! admits only members (`auth.rs`), so a handler looks at the caller only if it needs the id.
 //!
-//! **Each node calls the leader** with `propose`, `read_index`, `keep_alive` and `leases`. [`Leadership`]
-//! does that work, and refuses it on another node. This file adds two things:
+//! **Each node calls the leader** to commit a change (`propose`), to learn how far it must apply the log
+//! before a read (`read_index`), to renew the *session* to which its locks and leases belong (`keep_alive`),
+//! and for permissions to use inodes without asking (`leases`). [`Leadership`] does that work, and refuses it
+//! on another node. This file adds two things:
 //!
 //! - A caller may act only for itself, and may not propose the ops that are reserved for the leader.
 //! - The leader usually tells followers of commits in groups. A node whose application waits for a commit
@@ -14,8 +16,9 @@
 //! - Before the leader frees files without a name: `open_inodes`.
 //! - For inotify watchers on another node: `uncommitted_inodes` and `unfinished_files`.
 //! - For snapshots of volumes: `commit_changes` and `make_room`.
-//! - Before the leader lets the session of a node go on that has been silent: `written_files`, `guard_files`
-//!   and `taken_leases`.
+//! - Before the leader lets the session of a node go on that has been silent: `written_files` and
+//!   `guard_files`.
+//! - For a new leader, about what this node has granted as an earlier one: `taken_leases`.
 //! - To measure a link: `probe`.
 
 use std::sync::Arc;
@@ -131,8 +134,8 @@ impl MetaService {
         match decided {
             // A lock was refused. The application now waits for the entry that frees it.
             (_, Ok(Reply::Blocked(_))) => self.waiters.note_blocked(caller),
-            // The caller still has to apply the entry. A note lasts for a second, so the first one may have
-            // expired during a slow commit.
+            // The caller still has to apply the entry. A caller counts as waiting for only a second, so the
+            // call of `note` above may have expired during a slow commit.
             _ => self.waiters.note(caller),
         }
         Ok(decided)
@@ -189,7 +192,7 @@ impl Meta for MetaService {
         let waiters = Arc::clone(&self.waiters);
         let responses = responses.map(move |response| {
             // The holder must apply the log up to a grant's index before it uses the lease. The grant can
-            // come long after its request, whose note has then expired.
+            // come long after its request, when the caller no longer counts as waiting.
             waiters.note(caller);
             response.map(LeaseResponse::from).map_err(Status::from)
         });

@@ -6,11 +6,12 @@
 //!
 //! - Each message that goes to openraft names the node that it is meant for, and any other node refuses it.
 //!   An address can pass to a new id, which must not vote or acknowledge entries in the name of the old one.
-//! - Entries that are received but not answered yet take at most 16 MiB. Beyond that this node stops reading,
-//!   so a slow device makes the leader wait, and does not fill the memory.
+//! - Entries that Raft has got but not answered yet take at most 16 MiB. Beyond that, each stream keeps the
+//!   one request that it has read, and stops reading, so a slow device makes the leader wait, and does not
+//!   fill the memory.
 //! - Each heartbeat, entry and snapshot is recorded in [`LeaderContacts`] before Raft sees it. A new leader
-//!   asks the voters for their last such contact, which bounds how long the leases of an earlier leader can
-//!   stay valid.
+//!   asks the voters for their last such contact, which bounds how long the leases (permissions to use an
+//!   inode without asking) that an earlier leader has granted can stay valid.
 //!
 //! The trace events with the field `promise` are for the simulation, which checks that an acknowledged vote
 //! or entry is on the device.
@@ -59,8 +60,8 @@ pub struct RaftService {
     append_bytes: Arc<Semaphore>,
     contacts: Arc<LeaderContacts>,
     /// The last other node for which append requests have arrived here. It only keeps the warning from being
-    /// repeated. The leader keeps sending such requests, for example while a temporary node has the address
-    /// of a node whose device has failed.
+    /// repeated. The leader keeps sending such requests, for example while a machine whose device has failed
+    /// runs under a temporary id at the same address.
     mistaken: Arc<AtomicU64>,
 }
 

@@ -1,4 +1,5 @@
-//! Tells a node that repeats its rejoin from an old store that another machine has replaced.
+//! Distinguishes two callers with a removed id: a node that repeats its rejoin, and an old store whose node
+//! another machine has replaced.
 //!
 //! A node that has lost its journal *rejoins*: the leader removes its id, and gives it a new one under the
 //! same name. If that answer is lost, the node asks again with its old certificate. A replaced store that
@@ -10,7 +11,8 @@
 //! - Before it gives out a new id in a rejoin, it records the caller's old id under the node's name.
 //! - Before a machine with a join token takes a name, it erases the entry of that name.
 //!
-//! A removed id may rejoin only if the record has it, and the present node of that name has not started.
+//! A removed id may rejoin only if the record has it, and the leader has not heard from the present node of
+//! that name. During an unfinished upgrade, the record is not used, because no machine can join then.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +60,10 @@ impl RejoinRecord<'_> {
 
         // The write fails if the record has changed since it was read, for example through an interrupted
         // earlier request. The caller then repeats its request.
-        let answer = self.leadership.answer_to_system(change.into_op(ids.name)).await?;
+        let answer = self
+            .leadership
+            .try_propose_system(change.into_op(ids.name))
+            .await?;
         answer
             .map(drop)
             .map_err(|error| WireError::NotNow(error.to_string()))

@@ -1,10 +1,11 @@
 //! The leader's checks that the removal of a node loses no data and no majority, with refusals that tell the
 //! administrator what to do. `bramble node rm` uses them (`cluster.rs`), and so does a join that replaces a
-//! node.
+//! node. `--force` skips the checks for data, but not that for the majority.
 //!
-//! Chunks belong to placement groups, and a replicated table lists the nodes of each group. The leader does
-//! not know single chunks. But each node says in its keep-alives whether it has all chunks of its groups. So
-//! a node can go once the other live nodes all say so.
+//! Chunks, the pieces of file data, belong to placement groups, and a replicated table lists the nodes of
+//! each group. The leader does not know single chunks. But each node says in its keep-alives, which it sends
+//! the leader every second, whether it has all chunks of its groups. So a node can go once the other live
+//! nodes all say so.
 //!
 //! If the node runs, and enough others remain for all copies, it first *gives its chunks away*. The leader
 //! marks it as leaving, the placement moves its groups to other nodes, and those copy the chunks. That can

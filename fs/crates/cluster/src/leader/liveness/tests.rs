@@ -74,7 +74,7 @@ fn a_session_that_is_being_expired_is_not_brought_back_by_a_late_sign_of_life() 
     assert!(liveness.is_condemned(session) && !liveness.is_condemned(other));
     assert_eq!(overdue(&liveness, &[session, other]), [session]);
     // Its expiry may be in the log, so this holds even if this node was suspended since.
-    liveness.restart();
+    liveness.restart_timeouts();
     assert!(liveness.is_condemned(session));
     assert!(overdue(&liveness, &[other]).is_empty() && !liveness.is_condemned(session));
 }

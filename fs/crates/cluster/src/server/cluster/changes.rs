@@ -1,14 +1,19 @@
 //! The leader's checks and forecasts for the changes that move file data: a join, a removal, and `--data`,
-//! which sets whether a node keeps chunks at all.
+//! which sets whether a node keeps chunks (pieces of file data) at all.
 //!
 //! Each check builds a [`ClusterPlan`] of the present nodes with their free space, derives the plan after the
 //! change, and compares the two. The handlers in `cluster.rs` and `join.rs` call these checks before they
-//! commit anything. The rules are:
+//! commit anything. Methods that end in `_as_leader` run only on the leader. The rules are:
 //!
-//! - Two nodes must go on keeping data. Only a forced removal may leave one, and nothing may leave none.
+//! - `--data none` needs two other nodes that keep data and run.
+//! - A removal must leave two nodes with data, running or not. It may leave one if that is the only node
+//!   left, or if it is forced.
 //! - A change must not leave more data without space for its copies than before. A shortage that exists
-//!   already refuses nothing.
-//! - A joining node needs space for its own share.
+//!   already refuses nothing. This is not checked for a removal that is forced, whose node is dead, or whose
+//!   copying has begun.
+//! - A joining node needs space for its own share of the data.
+//!
+//! If a device with data has not reported its size, the space is unknown, and the checks of space pass.
 
 use bramble_base::human::human_bytes;
 use bramble_chunk::roles::{self, DATA_NODES_MIN};
@@ -29,16 +34,16 @@ impl ClusterService {
         )?)
     }
 
-    /// Whether the joining node `name` will keep data. `wish` is its option `--data`. Without that, it has
-    /// the setting of the node that it replaces, and a node with a new name keeps data.
+    /// Decides whether the joining node `name` will keep data. `wish` is its option `--data`. Without that,
+    /// it has the setting of the node that it replaces, and a node with a new name keeps data.
     ///
     /// # Errors
     /// If it wishes to keep no data, but the cluster needs it to.
-    pub(super) fn joins_with_data(&self, name: &str, wish: Option<bool>) -> Result<bool, WireError> {
+    pub(super) fn decide_keeps_data(&self, name: &str, wish: Option<bool>) -> Result<bool, WireError> {
         let now = self.plan(name)?;
         let inherited = now.node(name).is_none_or(|old| old.keeps_data);
         if inherited && wish == Some(false) {
-            self.check_gives_data_up(&now, name)?;
+            self.check_may_keep_no_data(&now, name)?;
         }
         Ok(wish.unwrap_or(inherited))
     }
@@ -53,7 +58,7 @@ impl ClusterService {
     ) -> Result<(), WireError> {
         match self
             .plan(name)?
-            .lacking_bytes(newcomer(name, keeps_data, free_bytes))
+            .newcomer_shortfall_bytes(newcomer(name, keeps_data, free_bytes))
         {
             0 => Ok(()),
             lacking_bytes => Err(WireError::Refused(format!(
@@ -66,8 +71,9 @@ impl ClusterService {
     }
 
     /// Checks that the cluster can do without the node `name` as a keeper of data.
-    fn check_gives_data_up(&self, now: &ClusterPlan, name: &str) -> Result<(), WireError> {
-        // A cluster whose upgrade is unfinished cannot record the setting.
+    fn check_may_keep_no_data(&self, now: &ClusterPlan, name: &str) -> Result<(), WireError> {
+        // This fails in a cluster whose upgrade is unfinished. `None` only leaves the names of the old nodes
+        // out of the error.
         crate::minimum_level::check(&self.meta.reader(), None)?;
 
         let rest = now.without(name);
@@ -80,8 +86,8 @@ impl ClusterService {
             .map_err(|why| WireError::Refused(format!("{name} must keep data: {why}")))
     }
 
-    /// Checks that the remaining nodes can keep the data without `node`. `force` is the option of `bramble
-    /// node rm`.
+    /// Checks that the remaining nodes can keep the data without `node`. A removal checks twice, the second
+    /// time under `change_lock`. `force` is the option of `bramble node rm`.
     pub(super) fn check_removal(&self, node: &NodeInfo, force: bool) -> Result<(), WireError> {
         let now = self.plan(&node.name)?;
         let rest = now.without(&node.name);
@@ -98,8 +104,9 @@ impl ClusterService {
             ));
         }
 
-        // Free space is checked only if it is meaningful. A dead node's chunks move to the others anyway. A
-        // leaving node's chunks are being copied already, and the plan would count them twice.
+        // A refusal would save no space if the node is dead: after an hour of silence, the leader gives its
+        // chunks to the others even if it stays a member. A node that is marked as leaving has passed this
+        // check. Its chunks are being copied already, and the plan would count them twice.
         if force || !removed.is_live || node.leaving {
             return Ok(());
         }
@@ -107,7 +114,7 @@ impl ClusterService {
     }
 
     /// Describes for the administrator what the requested change would do. Changes nothing.
-    pub(super) async fn forecast_here(
+    pub(super) async fn forecast_as_leader(
         &self,
         request: &ForecastRequest,
     ) -> Result<ForecastResponse, WireError> {
@@ -121,7 +128,7 @@ impl ClusterService {
         let after = match (request.change(), now.node(name).cloned()) {
             (NodeChange::Join, _) => now.with(newcomer(
                 name,
-                self.joins_with_data(name, request.keeps_data)?,
+                self.decide_keeps_data(name, request.keeps_data)?,
                 request.free_bytes,
             )),
             (NodeChange::SetData, Some(node)) => now.with(PlannedNode {
@@ -132,21 +139,22 @@ impl ClusterService {
         };
 
         // With three nodes, each has a copy of everything, so a small third device limits the whole cluster.
-        // That node is better off as a witness, which votes but keeps no data.
+        // That node is better off as a witness, which votes but keeps no data. `small_third` finds it: its
+        // device is less than half as large as each of the other two.
         let is_small = after.small_third().is_some_and(|small| small.name == *name);
         Ok(ForecastResponse {
             message: now.forecast(&after),
-            proposes_witness: is_small && self.check_gives_data_up(&now, name).is_ok(),
+            proposes_witness: is_small && self.check_may_keep_no_data(&now, name).is_ok(),
         })
     }
 
     /// Checks and commits `bramble node set NODE --data ...`. The chunks move later, in the background.
-    pub(super) async fn set_data_here(
+    pub(super) async fn set_data_as_leader(
         &self,
         request: &SetNodeDataRequest,
     ) -> Result<SetNodeDataResponse, WireError> {
         let _changing = self.change_lock.lock().await;
-        let nodes = self.observed_nodes().await?;
+        let nodes = self.catch_up_and_check_ready().await?;
         let name = &find_node(&nodes, &request.node)?.name;
         let now = self.plan(name)?;
 
@@ -169,7 +177,7 @@ impl ClusterService {
                 format!("node {name} keeps data, and copies its share of the chunks")
             }
             Some(_) => {
-                self.check_gives_data_up(&now, name)?;
+                self.check_may_keep_no_data(&now, name)?;
                 format!("node {name} keeps no data. It drops each chunk once the other nodes have it")
             }
         };
@@ -182,7 +190,7 @@ impl ClusterService {
     /// belongs to the name, because a rejoin or a replacement changes the id.
     pub(super) async fn record_keeps_data(&self, name: &str, keeps_data: bool) -> Result<(), WireError> {
         if let Some(op) = roles::set_keeps_data(&self.meta.reader(), name, keeps_data)? {
-            let answer = self.leadership.answer_to_system(op).await?;
+            let answer = self.leadership.try_propose_system(op).await?;
             answer.map_err(|error| WireError::NotNow(error.to_string()))?;
             tracing::info!(name, keeps_data, "the role of a node has changed");
         }
@@ -190,13 +198,14 @@ impl ClusterService {
     }
 }
 
-/// A joining node as part of a plan. `free_bytes` is 0 if the node has not reported it.
+/// A joining node as part of a plan. In a request, a `free_bytes` of 0 means that the space is unknown. So a
+/// device without any space passes as unknown, too.
 fn newcomer(name: &str, keeps_data: bool, free_bytes: u64) -> PlannedNode {
     PlannedNode {
         name: name.to_owned(),
         keeps_data,
         is_live: true,
-        free_bytes: (free_bytes > 0).then_some(free_bytes),
+        chunk_space_bytes: (free_bytes > 0).then_some(free_bytes),
     }
 }
 

@@ -11,8 +11,9 @@
 //!
 //! - A blank store never gets an id that was used before, because Raft forbids a node to forget votes and
 //!   entries.
-//! - An id is retired only if the other voters have a majority without it, and only after its leases have run
-//!   out. A replacement also needs the old node to be silent, and the other nodes to have all their chunks.
+//! - An id is retired only if the other voters have a majority without it, and only after its leases
+//!   (permissions to use an inode without asking) have run out. A replacement also needs the old node to be
+//!   silent, and the other nodes to have all their chunks.
 //! - The token is checked first, but used up last, by the log entry that registers the node. So a refused
 //!   machine can try again with the same token.
 //! - An answer can get lost. A repeated join gets the same node, and a repeated rejoin gets another new id.
@@ -49,8 +50,8 @@ impl ClusterService {
 
     /// Commits `op`, which registers a node named `name`, and removes the node that has this name now.
     async fn add_node(&self, name: &str, op: Op) -> Result<NodeInfo, WireError> {
-        // The removal gives the old node's leases to others at once. So the ban first stops their renewal,
-        // and waits until they are invalid.
+        // The removal gives the old node's leases to others at once. So the leader first stops their renewal
+        // (a *ban*), and waits until they are invalid.
         let replaced = self.nodes()?.into_iter().filter(|node| node.name == name);
         let replaced = replaced.map(|node| node.id).collect();
         let ban = RenewalBan::impose(&self.leadership, &self.meta, replaced).await?;
@@ -113,9 +114,10 @@ impl ClusterService {
         let token = hash_secret(&request.token_secret);
         self.check_token(&token)?;
 
-        // The cluster must be ready for the node, and the node's binary for the cluster.
+        // The cluster must be ready for the node, and the node's binary for the cluster. The feature level is
+        // the version of the rules by which all nodes apply the log.
         if nodes.is_empty() {
-            // The founder has not registered itself yet, so the new node would get the founder's id.
+            // The cluster's first node has not registered itself yet, so the new node would get its id.
             return Err(WireError::NotNow("its first node is still starting".into()));
         }
         crate::minimum_level::check(&self.meta.reader(), None)
@@ -130,7 +132,7 @@ impl ClusterService {
         }
 
         // The data must fit.
-        let keeps_data = self.joins_with_data(&request.name, request.keeps_data)?;
+        let keeps_data = self.decide_keeps_data(&request.name, request.keeps_data)?;
         self.check_newcomer(&request.name, keeps_data, request.free_bytes)?;
 
         // The name and the address must be free, or belong to the node that is replaced. A temporary node,
@@ -161,7 +163,7 @@ impl ClusterService {
         if self.meta.reader().tokens()?.contains(&(token, CARD_VALID_S)) {
             spare_cards::check_name(
                 self.leadership.liveness(),
-                &self.observed_nodes().await?,
+                &self.catch_up_and_check_ready().await?,
                 &request.name,
             )?;
         }
@@ -182,7 +184,7 @@ impl ClusterService {
 
     /// The first step of a join. Returns all that the machine needs for its store. That includes the key of
     /// the certificate authority, so that each node can admit others.
-    pub(super) async fn join_here(&self, request: JoinRequest) -> Result<JoinResponse, WireError> {
+    pub(super) async fn join_as_leader(&self, request: JoinRequest) -> Result<JoinResponse, WireError> {
         let node = match self.register(&request).await {
             Ok(node) => node,
             // A caller that got no answer repeats its request. Its token is used up by then, but its node is
@@ -217,7 +219,7 @@ impl ClusterService {
 
     /// The second step of a join: keeps the pending node, or removes it if it has `failed` to write its
     /// store. Does nothing if the node is not pending, so the call can be repeated.
-    pub(super) async fn finish_join_here(&self, node: NodeId, failed: bool) -> Result<(), WireError> {
+    pub(super) async fn finish_join_as_leader(&self, node: NodeId, failed: bool) -> Result<(), WireError> {
         self.catch_up().await?;
         let joins = self.meta.reader().pending_joins()?;
         if joins.iter().any(|join| join.node == node) {
@@ -274,7 +276,10 @@ impl ClusterService {
     }
 
     /// Retires the id of a node that has lost its journal, and gives the node a new one.
-    pub(super) async fn rejoin_here(&self, request: &RejoinRequest) -> Result<RejoinResponse, WireError> {
+    pub(super) async fn rejoin_as_leader(
+        &self,
+        request: &RejoinRequest,
+    ) -> Result<RejoinResponse, WireError> {
         let _changing = self.change_lock.lock().await;
         let nodes = self.catch_up().await?;
 
