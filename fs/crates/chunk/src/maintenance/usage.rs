@@ -1,22 +1,24 @@
 //! Counts how many bytes of each local chunk the files use, and tells the store. The rest is garbage, which
-//! `df` offers as free and the cleaner frees.
+//! `df` offers as free, and which the *cleaner* frees by copying the used bytes elsewhere.
 //!
-//! The log reports each chunk that loses or gains users, so the work follows the overwrites, and an idle
-//! store has none. Only a start or an overflow of events needs a *walk* over all chunks. A chunk is counted
-//! in up to two steps:
+//! The log reports each chunk that loses or gains users, so usually only those are counted again. A *walk*
+//! over all chunks is needed after a start, after events were lost (a full queue, a failed count, a Raft
+//! snapshot), and after the removal of a lasting snapshot. A chunk is counted in up to two steps:
 //!
-//! 1. Its references say how many bytes each file uses. For one file, that is the exact figure.
+//! 1. Its references say how many bytes each file uses. For one file, that figure is taken as it is.
 //! 2. If several files or snapshots use parts of it, the parts may overlap, and their sum is only an upper
-//!    bound. A *survey* then reads the extents of these files, and counts each byte once. That is expensive,
-//!    so it runs for many chunks together, with long pauses.
+//!    bound. A *survey* then reads the *extents* of these files, their pointers into chunks, and counts
+//!    overlapping parts once. That is expensive, so it runs for many chunks together, with long pauses.
 //!
 //! A partly used chunk counts as fully used while it is *unsettled*, which means that its writer may still
-//! propose ops that refer to more of it. It is counted again after later log entries.
+//! commit changes that refer to more of it. It is counted again after later log entries.
 //!
-//! The same steps find the bytes that only expiring snapshots use (`expiring.rs`). All others are *lasting*.
+//! The same steps find the bytes that only *expiring* snapshots use, those that Bramble removes by itself
+//! (`expiring.rs`). All other snapshots and used bytes are *lasting*. The *keepers* are the list of snapshots
+//! that tells the two apart.
 //!
 //! The counts are not replicated, and may be out of date. A wrong count can cost a needless copy or a wrong
-//! figure in `df`, but never drops a chunk.
+//! figure in `df`, but no chunk is deleted because of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -87,8 +89,9 @@ struct SurveyedChunk {
 struct OpenCounts {
     /// Later ops may still use more of these.
     unsettled: BTreeSet<ChunkId>,
-    /// Several files use parts of these. Only the extents show whether the parts overlap.
-    shared: BTreeSet<ChunkId>,
+    /// These need a survey. Several files or snapshots use parts of them, and only the extents show whether
+    /// the parts overlap, or which of them expire.
+    to_survey: BTreeSet<ChunkId>,
     /// All chunks need a count.
     needs_walk: bool,
     /// The applied log index at the last count of the unsettled chunks.
@@ -113,13 +116,14 @@ impl Maintainer {
             };
             let counted = async {
                 if !self.has_counted.load(Ordering::Relaxed) {
+                    // The walk below lists only chunks with references, so first mark those without any.
                     self.count_dead().await?;
                 }
                 self.count_changes(&mut open).await?;
                 if std::mem::take(&mut open.needs_walk) {
                     self.count_all(&mut open).await?;
                 }
-                if !open.shared.is_empty()
+                if !open.to_survey.is_empty()
                     && last_survey.end.elapsed() >= (last_survey.end - last_survey.start) * pause_factor()
                 {
                     let begun = Instant::now();
@@ -144,9 +148,9 @@ impl Maintainer {
             }
 
             if compared_at.elapsed() >= self.grace() {
-                // A chunk has stayed unsettled for a whole grace. Its writer may be this node, and may
-                // propose nothing more. No event reports such a chunk, so ask for the proposal that settles
-                // it (`low_watermark.rs`).
+                // A chunk has stayed unsettled for a whole *grace*, the time for which a dead chunk is kept.
+                // Its writer may be this node, and may propose nothing more. No event reports such a chunk,
+                // so ask for the proposal that settles it (`low_watermark.rs`).
                 if !earlier_unsettled.is_disjoint(&open.unsettled) {
                     self.replicator.low_watermark_needed.notify_one();
                 }
@@ -193,6 +197,7 @@ impl Maintainer {
     /// Reads the snapshots again. Returns whether a lasting one has gone, which needs a walk: the bytes that
     /// it shared with expiring snapshots now expire, and no event names their chunks.
     async fn read_keepers(self: &Arc<Self>) -> Result<bool, KvError> {
+        // With the old list taken out, `keepers` reads a new one.
         let earlier = self.keepers.lock().take();
         let keepers = self.blocking(Self::keepers).await?;
         let has_lost_lasting = earlier.is_some_and(|earlier| keepers.has_lost_lasting(&earlier));
@@ -219,7 +224,7 @@ impl Maintainer {
                     let page = maintainer.replicator.view.chunk_uses(after, PAGE_CHUNKS)?;
                     let mut found = OpenCounts::default();
                     let keepers = maintainer.keepers()?;
-                    maintainer.replicator.store.count_inherited(|| {
+                    maintainer.replicator.store.deduct_from_inherited(|| {
                         page.iter().try_for_each(|chunk| {
                             maintainer.count_one(chunk, EarlierCount::Outdated, &keepers, &mut found)
                         })
@@ -274,8 +279,8 @@ impl Maintainer {
         let capacity_left = UNSETTLED_CHUNKS_MAX - open.unsettled.len();
         open.unsettled
             .extend(found.unsettled.into_iter().take(capacity_left));
-        open.shared.extend(found.shared);
-        if open.shared.len() >= SURVEY_CHUNKS_MAX {
+        open.to_survey.extend(found.to_survey);
+        if open.to_survey.len() >= SURVEY_CHUNKS_MAX {
             self.survey(open).await?;
         }
         Ok(())
@@ -303,21 +308,22 @@ impl Maintainer {
                 // The chunk did not count as garbage yet, so no event has told reclaiming about it.
                 Fate::Dead if store.set_used_bytes(id, 0) > 0 => self.watcher.add_dead(id),
                 Fate::Dead => {}
+                // The chunk has just got its first reference, or may still get one. Count it again later.
                 Fate::Live | Fate::Undecided => open.unsettled.extend([id]),
             }
             return Ok(());
         }
 
         let earlier_bytes = store.used_bytes(id).unwrap_or(len);
-        // A sum that equals the length could hide overlapping parts. But small files that fill a chunk
-        // exactly are too common to survey them all, so such a chunk counts as whole unless it had garbage
-        // before.
+        // A chunk is *whole* if one file uses all of it, or if the parts add up to exactly its length. Such a
+        // sum could hide overlapping parts. But small files that fill a chunk exactly are too common to
+        // survey them all, so the sum is trusted unless the chunk had garbage before.
         let is_whole = (used_bytes == len && earlier_bytes == len) || parts().any(|bytes| bytes >= len);
         if !is_whole && !view.is_settled(id)? {
             open.unsettled.insert(id);
             used_bytes = len;
         } else if !is_whole && chunk.files.len() > 1 {
-            open.shared.insert(id);
+            open.to_survey.insert(id);
             // The sum may count shared bytes twice. Keep a lower figure of an earlier survey until the next
             // one.
             used_bytes = used_bytes.min(earlier_bytes);
@@ -326,7 +332,7 @@ impl Maintainer {
 
         if self.count_expiring(chunk, len, earlier, keepers)? {
             if view.is_settled(id)? {
-                open.shared.insert(id);
+                open.to_survey.insert(id);
             } else {
                 open.unsettled.insert(id);
             }
@@ -336,14 +342,14 @@ impl Maintainer {
 
     /// Counts the bytes of shared chunks once, however many snapshots and clones show them.
     async fn survey(self: &Arc<Self>, open: &mut OpenCounts) -> Result<(), KvError> {
-        let shared = std::mem::take(&mut open.shared);
+        let to_survey = std::mem::take(&mut open.to_survey);
         self.blocking(move |maintainer| {
             let store = &maintainer.replicator.store;
             let view = &maintainer.replicator.view;
             let keepers = maintainer.keepers()?;
 
             let mut chunks = BTreeMap::<_, SurveyedChunk>::new();
-            view.visit_extents(&shared, &mut |ino, extent, id, offset| {
+            view.visit_extents(&to_survey, &mut |ino, extent, id, offset| {
                 let chunk = chunks.entry(id).or_default();
                 chunk.used.add(offset, extent.len);
                 match keepers.of_extent(ino, &extent)? {

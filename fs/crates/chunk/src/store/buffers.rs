@@ -1,5 +1,6 @@
-//! Reuses memory for large reads. A new buffer must be zeroed before a read fills it, and reuse avoids that:
-//! sequential reads reach 3,000 to 3,600 MiB/s instead of 2,100 to 3,100.
+//! Reuses memory for large reads of chunks, the pieces of file data of at most 1 MiB. A new buffer must be
+//! zeroed before a read fills it, and reuse avoids that: sequential reads reach 3,000 to 3,600 MiB/s instead
+//! of 2,100 to 3,100.
 
 use std::sync::Arc;
 

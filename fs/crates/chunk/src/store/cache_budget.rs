@@ -1,13 +1,16 @@
-//! Limits how much newly written data stays in the kernel's page cache.
+//! Limits how many newly written chunks (pieces of file data) stay in the kernel's page cache. Several nodes
+//! store each chunk, and each node decides for its own cache.
 //!
-//! An application often reads what it has written. So its node leaves such chunks to the kernel, as a local
-//! filesystem does. The kernel evicts pages that were used only once before those that are used often.
+//! An application often reads what it has written. So the node that has made a chunk leaves it to the kernel,
+//! as a local filesystem does ([`ChunkCaching::Keep`]). The kernel evicts pages that were used only once
+//! before those that are used often.
 //!
 //! The other nodes often read a small upload at once, but seldom a large copy. Caching that copy would
-//! displace other files on all nodes, and the kernel would have to find a new page for each block. So all
-//! other new chunks share a budget, a token bucket of 16 MiB that refills in 16 s. After each sync, the
-//! store's writer evicts the chunks that do not fit. So every node reads a small upload from memory, and a
-//! large copy fills only one node's cache.
+//! displace other files on all nodes, and the kernel would have to find a new page for each block. So the
+//! chunks that other nodes send, and the copies that this node makes to repair or to free space, share a
+//! budget: a token bucket of 16 MiB that refills in 16 s. After each sync, the store's writer evicts the
+//! chunks that do not fit. So every node reads a small upload from memory, and a large copy fills only one
+//! node's cache.
 
 use std::time::Duration;
 
@@ -36,6 +39,7 @@ pub(super) struct CacheBudget {
 impl CacheBudget {
     /// Returns whether these bytes may stay in the cache, and charges them if so.
     pub(super) fn take(&mut self, bytes: u64, now: Instant) -> bool {
+        // The bucket is kept as a time: it is empty when it needs all of `REFILL_TIME` to become full again.
         let cost = REFILL_TIME.mul_f64(bytes as f64 / BURST_BYTES_MAX as f64);
         let refilled_at = self.refilled_at.map_or(now, |at| at.max(now)) + cost;
         let fits = refilled_at <= now + REFILL_TIME;

@@ -1,9 +1,10 @@
 //! An ordered map from chunks to their locations on the device, built to need little memory.
 //!
 //! The index of a store can have a million chunks, and a `BTreeMap` takes over 50 bytes for each. This map
-//! takes about 17. A chunk's id is a session and a number that counts up, so many ids differ only in their
-//! last bits. These ids share a *bucket*, which stores their common part once, and for each chunk only a
-//! 16-bit offset and the location. The offsets are sorted, so a look-up is a binary search.
+//! takes about 17. A chunk's id is its writer's session (that node's connection to the cluster) and a number
+//! `seq` that counts up, so many ids differ only in their last bits. These ids share a *bucket*, which stores
+//! their common part once, and for each chunk only a 16-bit offset and the location. The offsets are sorted,
+//! so a look-up is a binary search.
 
 use std::collections::BTreeMap;
 
@@ -109,6 +110,7 @@ impl ChunkMap {
                 seq: first.seq + u64::from(*offset),
                 ..*first
             };
+            // `None` is less than any `Some`, so without `after` no chunk is skipped.
             let start = bucket.offsets.partition_point(|offset| Some(id(offset)) <= after);
             bucket.offsets[start..]
                 .iter()

@@ -1,9 +1,12 @@
 //! Compaction: frees the space of dropped chunks in packs that also have live ones.
 //!
-//! A pack is an append-only file of chunks, and frees its space only when it is removed. So compaction
-//! chooses a pack with much garbage, and appends its live chunks to the active pack, whole and under the same
-//! names. Only this node's index changes. The *cleaner* is different: it frees unused bytes *inside* of
-//! chunks, which needs new chunks and a change of the metadata. `maintenance/compaction.rs` calls
+//! A pack is an append-only file with one *record* for each chunk, and frees its space only when it is
+//! removed. Only the *active* pack takes new records, and all others are *sealed*. Here, a chunk is *live*
+//! while the store's index has it. The blocks of a dropped chunk are *dead*.
+//!
+//! So compaction chooses a pack with much garbage, and appends its live chunks to the active pack, whole and
+//! under the same names. Only this node's index changes. The *cleaner* is different: it frees unused bytes
+//! *inside* of chunks, which needs new chunks and a change of the metadata. `maintenance/compaction.rs` calls
 //! [`ChunkStore::compact_step`], and limits its rate.
 //!
 //! - The index points to a chunk's new record only once that is durable, and only if the chunk is still at
@@ -11,7 +14,7 @@
 //!   chunk twice.
 //! - Each chunk is verified when it is read. A damaged one stays where it is, and is reported for repair.
 //! - A pack whose chunks the cleaner will probably empty waits for the cleaner, so that its bytes move only
-//!   once.
+//!   once. The exception is an *exhausted* device, which has hardly any space left.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -20,7 +23,7 @@ use raftstore::meta::ChunkId;
 
 use super::cache_budget::ChunkCaching;
 use super::error::{ChunkStoreError, ReadError};
-use super::garbage::GARBAGE_PARTS_MAX;
+use super::garbage::NEGLIGIBLE_GARBAGE_DIVISOR;
 use super::index::Pack;
 use super::recover::listed;
 use super::writer::Purpose;
@@ -33,7 +36,8 @@ const DEAD_PER_UNUSED_MIN: u64 = 8;
 /// What [`ChunkStore::compact_step`] did.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CompactStep {
-    /// Bytes of chunks that were copied. If this is 0 and `damaged` is empty, there is nothing to compact.
+    /// Bytes of chunks that were copied, as a rate limit counts them. If this is 0 and `damaged` is empty,
+    /// there is nothing to compact at the moment.
     pub copied_bytes: u64,
     /// Chunks that could not be copied since they are damaged. Repair writes them to another pack.
     pub damaged: Vec<ChunkId>,
@@ -60,6 +64,7 @@ impl ChunkStore {
     pub async fn compact_step(self: &Arc<Self>, bytes_max: u64) -> Result<CompactStep, ChunkStoreError> {
         let mut compaction = self.compacting.lock().await;
         let mut step = CompactStep::default();
+        // Go on until there is something to report, because an empty result tells the caller to stop.
         while step == CompactStep::default() {
             if compaction.left.is_empty() {
                 let Some(pack) = self.next_pack(&mut compaction) else {
@@ -80,6 +85,8 @@ impl ChunkStore {
                     Err(MoveError::Damaged) => step.damaged.push(id),
                     Err(MoveError::Gone) => {}
                     Err(MoveError::Store(error)) => {
+                        // The next step chooses a pack anew. Each chunk that has not moved is still in its
+                        // old record.
                         compaction.left.clear();
                         return Err(error);
                     }
@@ -97,7 +104,7 @@ impl ChunkStore {
         Ok(step)
     }
 
-    /// The best pack to compact; `None` if none is worth it.
+    /// The best pack to compact; `None` if none is worth it, or if the best one must be sealed first.
     fn next_pack(&self, compaction: &mut Compaction) -> Option<u32> {
         let shortage = self.free_space().shortage();
         let mut packs = self.victims(shortage, self.shared.options.compact_live_percent_max);
@@ -112,7 +119,7 @@ impl ChunkStore {
         // The share of dropped chunks in the pack, in 32nds. So it is 0 for a share that is not worth the
         // work.
         let dead_parts = |pack: &Pack| {
-            u64::from(pack.dead_blocks()) * u64::from(GARBAGE_PARTS_MAX)
+            u64::from(pack.dead_blocks()) * u64::from(NEGLIGIBLE_GARBAGE_DIVISOR)
                 / u64::from(pack.record_blocks.max(1))
         };
         let needs_no_cleaner = |pack: &Pack| {
@@ -152,11 +159,13 @@ impl ChunkStore {
     /// Copies the chunk at `location` into the active pack.
     async fn move_chunk(self: &Arc<Self>, id: ChunkId, location: Location) -> Result<(), MoveError> {
         if self.used_bytes(id).is_none() {
-            // The chunk has been dropped, or has no references and soon will be.
+            // The chunk has been dropped, or counts as unused by all files and soon will be. If that count is
+            // wrong, nothing is lost: the chunk stays in its pack, and so keeps the pack from being removed.
             return Err(MoveError::Gone);
         }
 
         let store = Arc::clone(self);
+        // A length of 0 reads the whole chunk.
         let data = match tokio::task::spawn_blocking(move || store.read(id, 0, 0)).await {
             Ok(Ok(data)) => data,
             Ok(Err(ReadError::Bad(_))) => return Err(MoveError::Damaged),

@@ -1,7 +1,9 @@
-//! Keeps the list of this node's damaged copies over a restart, in a small file beside the packs.
+//! Keeps the list of this node's damaged copies of chunks over a restart, in a small file beside the *packs*.
+//! Those are the append-only files that hold a *record* for each chunk.
 //!
-//! A start reads only the packs' directories, so it does not see damage inside of chunks. Without the list,
-//! the node would report that it has all its chunks, until a read or a scrub found the damage again.
+//! A start lists the chunks, but reads the bytes of only the last written ones. So it does not see damage
+//! inside of the others. Without the list, the node would report that it has all its chunks, until a read or
+//! a scrub (the regular read of all chunks) found the damage again.
 //!
 //! An entry names the chunk and the position of its record. A repair writes a new record elsewhere, so the
 //! old entry loses its effect, and the list need not be saved for that. A list that is damaged itself is
@@ -73,6 +75,7 @@ pub(super) fn load(files: &PackFiles, index: &mut Index) {
         }
     };
 
+    // A missing list has no bytes. It fails to decode as a damaged one does, and both mark nothing.
     for (id, pack, block) in decode(&bytes).unwrap_or_default() {
         if let Some(at) = index.get(id)
             && (at.pack, at.block()) == (pack, block)

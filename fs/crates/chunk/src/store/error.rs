@@ -1,4 +1,5 @@
-//! Errors of the local chunk store.
+//! Errors of the local chunk store, which keeps this node's chunks (pieces of file data) in large files, the
+//! *packs*.
 
 use std::io;
 
@@ -31,7 +32,7 @@ pub enum ChunkStoreError {
     /// Not a length that a chunk may have.
     #[error("a chunk cannot have {0} bytes (1 to {CHUNK_BYTES_MAX} are allowed)")]
     BadLength(usize),
-    /// The device could not be read while opening.
+    /// An I/O error while the store was being opened.
     #[error("the chunk store cannot read its device: {0}")]
     Io(String),
     /// The store was closed.
@@ -45,7 +46,7 @@ pub enum ReadError {
     /// It is not in this store.
     #[error("this node does not have chunk {0}")]
     Missing(ChunkId),
-    /// The bytes asked for are damaged on the device.
+    /// The bytes asked for are damaged on the device, or the device cannot read them.
     #[error("this node's copy of chunk {0} is damaged")]
     Bad(ChunkId),
     /// The range goes beyond the chunk's end.

@@ -5,9 +5,9 @@
 //! has left the cache or has been removed. A running store never uses a pack's number twice, so a cached
 //! handle is never that of another pack.
 //!
-//! A *note* is a small file beside the packs, such as the list of damaged chunks or the progress of
-//! scrubbing. A note is either replaced atomically and durably, or overwritten without a sync and protected
-//! by a checksum. No chunk depends on a note.
+//! A *note* is a small file beside the packs, such as the list of damaged chunks or the progress of scrubbing
+//! (the regular read of all chunks). A note is either replaced atomically and durably, or overwritten without
+//! a sync and protected by a checksum. No chunk depends on a note.
 
 use std::collections::VecDeque;
 use std::io;
@@ -74,7 +74,8 @@ impl PackFiles {
     }
 
     /// Removes a pack. Readers that have it open can still read it. The removal is not synced: if a crash
-    /// brings the pack back, its chunks are duplicates or garbage, and are dropped again.
+    /// brings the pack back, each of its chunks has a newer record, which wins, or was no longer needed here,
+    /// and is dropped again.
     pub(super) fn remove(&self, pack: u32) -> io::Result<()> {
         self.open.lock().retain(|(number, _)| *number != pack);
         self.disk.remove(&self.path(pack))
@@ -153,4 +154,9 @@ impl PackFiles {
 /// Byte offset of a block.
 pub(super) fn at_block(block: u32) -> u64 {
     u64::from(block) * BLOCK_BYTES as u64
+}
+
+/// The size of so many blocks.
+pub(super) fn bytes_of_blocks(blocks: u32) -> u64 {
+    at_block(blocks)
 }

@@ -7,16 +7,20 @@
 //! | pack header | record | record | ... | directory body | directory header |
 //! ```
 //!
-//! A *record* is a header block, followed by a body with the bytes of one chunk, raw or compressed. The
-//! *directory* lists all records, and is written when the pack is *sealed*, which means that it takes no more
-//! chunks. A *void* is a header that covers the blocks of a record that a power cut has torn.
+//! A *record* is a header block, followed by a body with the bytes of one chunk, raw or compressed. A chunk
+//! has at most 1 MiB, which is 256 blocks. A compressed body consists of *frames*: pieces of 16 KiB of the
+//! chunk, each compressed by itself (`frames.rs`). The *directory* lists all records. It is written, if the
+//! device has space for it, when the pack is *sealed*, which means that it takes no more chunks. A *void* is
+//! a header that covers the blocks of a record that a power cut has torn.
 //!
 //! - A header has a checksum for each block of its body, so a reader verifies only the blocks that it needs.
 //! - A header names its own cluster, pack and block, and is valid only there. So recovery can search for
 //!   headers block by block, even if a chunk contains a copy of a pack.
 //! - A header says up to which block the pack was durable when it was written. Recovery tells torn writes
 //!   from later damage by that mark.
-//! - The decoders take any bytes, and reject damaged ones without a panic.
+//! - The decoders take any bytes from the device, and reject damaged ones without a panic.
+//!   [`decode_directory`] also takes a header, which must be one that [`decode_directory_header`] has
+//!   accepted.
 
 use raftstore::compression::CODEC_ZSTD;
 use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
@@ -31,18 +35,39 @@ pub const FORMAT_VERSION: u32 = 1;
 
 const PACK_MAGIC: [u8; 8] = *b"BRMBLPAK";
 const RECORD_MAGIC: [u8; 8] = *b"BRMBLREC";
-/// The constants that end in `_AT` are byte offsets in a header block.
+
+// Byte offsets in the header of a pack. The magic comes first, and all numbers are little-endian.
+const PACK_VERSION_AT: usize = 8;
+const PACK_NUMBER_AT: usize = 12;
+const PACK_IDENTITY_AT: usize = 16;
 const PACK_CRC_AT: usize = 60;
+
+// Byte offsets in the header of a record, a directory or a void.
+const RECORD_TAG_AT: usize = 8;
+const RECORD_PACK_AT: usize = 12;
+const RECORD_BLOCK_AT: usize = 16;
+const DURABLE_TO_AT: usize = 20;
+const ID_SESSION_AT: usize = 24;
+const ID_SEQ_AT: usize = 32;
+/// The bytes of the body. A void has no body, and has the number of its blocks here.
+const LENGTH_AT: usize = 40;
+const KIND_AT: usize = 44;
+/// Only a compressed chunk has this field and the next two.
+const DECODED_LEN_AT: usize = 48;
+const CODEC_AT: usize = 52;
+const UNEVEN_BLOCKS_AT: usize = 53;
 const RECORD_CRC_AT: usize = 60;
 /// The checksums of the body's blocks begin here.
 const TABLE_AT: usize = 64;
 /// The stored lengths of frames follow the checksums of the largest chunk.
 const FRAME_TABLE_AT: usize = TABLE_AT + 4 * (CHUNK_BYTES_MAX as usize / BLOCK_BYTES);
+
 const KIND_CHUNK: u32 = 1;
 const KIND_DIRECTORY: u32 = 2;
 const KIND_VOID: u32 = 3;
 const KIND_COMPRESSED_CHUNK: u32 = 4;
-/// The size of one entry of a directory.
+/// The size of one entry of a directory: the chunk's session (8 bytes) and number (8), the record's block
+/// (2), saved blocks (1), uneven blocks (1), and the decoded length (4).
 const ENTRY_BYTES: usize = 24;
 
 /// Largest body of a directory record: as many blocks as its crc table has capacity for.
@@ -94,9 +119,9 @@ pub enum PackHeader {
 pub fn encode_pack_header(identity: &StoreIdentity, pack: u32) -> Vec<u8> {
     let mut block = vec![0; BLOCK_BYTES];
     block[..8].copy_from_slice(&PACK_MAGIC);
-    put_u32(&mut block, 8, FORMAT_VERSION);
-    put_u32(&mut block, 12, pack);
-    block[16..32].copy_from_slice(&identity.0);
+    put_u32(&mut block, PACK_VERSION_AT, FORMAT_VERSION);
+    put_u32(&mut block, PACK_NUMBER_AT, pack);
+    block[PACK_IDENTITY_AT..][..16].copy_from_slice(&identity.0);
     let crc = crc32fast::hash(&block[..PACK_CRC_AT]);
     put_u32(&mut block, PACK_CRC_AT, crc);
     block
@@ -111,15 +136,15 @@ pub fn decode_pack_header(block: &[u8]) -> PackHeader {
         return PackHeader::Damaged;
     }
 
-    let version = get_u32(block, 8);
+    let version = get_u32(block, PACK_VERSION_AT);
     if version > FORMAT_VERSION {
         return PackHeader::Newer(version);
     }
     let mut identity = [0; 16];
-    identity.copy_from_slice(&block[16..32]);
+    identity.copy_from_slice(&block[PACK_IDENTITY_AT..][..16]);
     PackHeader::Good {
         identity: StoreIdentity(identity),
-        pack: get_u32(block, 12),
+        pack: get_u32(block, PACK_NUMBER_AT),
     }
 }
 
@@ -134,12 +159,14 @@ pub struct RecordPosition {
     pub block: u32,
 }
 
-/// The header of a chunk's record; the chunk's bytes follow in the next block.
+/// The header of a chunk's record, whose body follows it. A directory has such a header too, but after its
+/// body, and with an `id` of zeros.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordHeader {
     pub id: ChunkId,
-    /// Length of the body in bytes, 1 to [`CHUNK_BYTES_MAX`].
-    pub len: u32,
+    /// The stored bytes of the body: 1 to [`CHUNK_BYTES_MAX`], or up to `DIRECTORY_BYTES_MAX` for a
+    /// directory.
+    pub body_len: u32,
     /// All blocks of the pack below this were on the device when the record was written.
     pub durable_to: u32,
     /// crc32 of each block of the body; the last one may be shorter than a block.
@@ -155,9 +182,10 @@ pub struct RecordSize {
     pub len: u32,
     /// Blocks that compression has saved.
     pub saved_blocks: u8,
-    /// How unevenly the chunk has shrunk: the sum of the bytes by which its compressed frames exceed their
-    /// mean, in blocks. So any part of the chunk takes at most this many blocks more than its proportional
-    /// share of the body. 0 for a raw record.
+    /// How unevenly the chunk has shrunk. If all frames had shrunk alike, a quarter of the chunk would take a
+    /// quarter of the body. A frame that has shrunk less exceeds its share, and this is the sum of all such
+    /// excesses, rounded down to blocks. At worst, a part of the chunk has all these frames. So apart from
+    /// rounding, it takes at most its share plus this sum. 0 for a raw record.
     pub uneven_blocks: u8,
 }
 
@@ -168,6 +196,7 @@ impl RecordSize {
         let len = frames.map_or(body_bytes, |frames| frames.len);
         Self {
             len,
+            // A chunk has at most 256 blocks, and its body at least one. So the difference fits into a byte.
             saved_blocks: (body_blocks(len) - body_blocks(body_bytes)) as u8,
             uneven_blocks: frames.map_or(0, |frames| frames.uneven_blocks),
         }
@@ -179,10 +208,14 @@ impl RecordSize {
         record_blocks(self.len) - u32::from(self.saved_blocks)
     }
 
-    /// The most blocks of the body that any `decoded_blocks` of the chunk can take. It assumes the part that
-    /// has shrunk least, which still takes no more than it would raw, nor more than the whole body.
+    /// The most blocks of the body that any `decoded_blocks` of the chunk can take. The index needs this to
+    /// estimate garbage, because it knows how much of a chunk the files use, but not which part.
+    ///
+    /// It is the lowest of three bounds: the part's share of the body plus `uneven_blocks`, the part's raw
+    /// size, and the whole body.
     #[must_use]
     pub fn blocks_of_part(self, decoded_blocks: u32) -> u32 {
+        // Without the header block.
         let body = self.blocks() - 1;
         let share = (body * decoded_blocks).div_ceil(body_blocks(self.len));
         (share + u32::from(self.uneven_blocks))
@@ -218,14 +251,14 @@ fn encode_record(
 ) -> Vec<u8> {
     let mut block = vec![0; BLOCK_BYTES];
     block[..8].copy_from_slice(&RECORD_MAGIC);
-    put_u32(&mut block, 8, position.identity.tag());
-    put_u32(&mut block, 12, position.pack);
-    put_u32(&mut block, 16, position.block);
-    put_u32(&mut block, 20, durable_to);
-    put_u64(&mut block, 24, id.session);
-    put_u64(&mut block, 32, id.seq);
-    put_u32(&mut block, 40, len);
-    put_u32(&mut block, 44, kind);
+    put_u32(&mut block, RECORD_TAG_AT, position.identity.tag());
+    put_u32(&mut block, RECORD_PACK_AT, position.pack);
+    put_u32(&mut block, RECORD_BLOCK_AT, position.block);
+    put_u32(&mut block, DURABLE_TO_AT, durable_to);
+    put_u64(&mut block, ID_SESSION_AT, id.session);
+    put_u64(&mut block, ID_SEQ_AT, id.seq);
+    put_u32(&mut block, LENGTH_AT, len);
+    put_u32(&mut block, KIND_AT, kind);
     for (slot, crc) in crcs.enumerate() {
         put_u32(&mut block, TABLE_AT + 4 * slot, crc);
     }
@@ -247,10 +280,10 @@ fn record_crc(block: &[u8]) -> u32 {
 fn check_record(block: &[u8], position: &RecordPosition, kind: u32) -> bool {
     block.len() == BLOCK_BYTES
         && block[..8] == RECORD_MAGIC
-        && get_u32(block, 8) == position.identity.tag()
-        && get_u32(block, 12) == position.pack
-        && get_u32(block, 16) == position.block
-        && get_u32(block, 44) == kind
+        && get_u32(block, RECORD_TAG_AT) == position.identity.tag()
+        && get_u32(block, RECORD_PACK_AT) == position.pack
+        && get_u32(block, RECORD_BLOCK_AT) == position.block
+        && get_u32(block, KIND_AT) == kind
         && record_crc(block) == get_u32(block, RECORD_CRC_AT)
 }
 
@@ -260,7 +293,7 @@ fn decode_record(block: &[u8], position: &RecordPosition, kind: u32, len_max: us
         return None;
     }
 
-    let len = get_u32(block, 40);
+    let len = get_u32(block, LENGTH_AT);
     if len == 0 || len as usize > len_max {
         return None;
     }
@@ -270,11 +303,11 @@ fn decode_record(block: &[u8], position: &RecordPosition, kind: u32, len_max: us
         .collect();
     Some(RecordHeader {
         id: ChunkId {
-            session: get_u64(block, 24),
-            seq: get_u64(block, 32),
+            session: get_u64(block, ID_SESSION_AT),
+            seq: get_u64(block, ID_SEQ_AT),
         },
-        len,
-        durable_to: get_u32(block, 20),
+        body_len: len,
+        durable_to: get_u32(block, DURABLE_TO_AT),
         crcs,
         frames: None,
     })
@@ -301,9 +334,9 @@ pub fn encode_chunk_header(
 
     // A compressed chunk has further fields, so the header's checksum is computed again.
     if let Some(frames) = frames {
-        put_u32(&mut block, 48, frames.len);
-        block[52] = CODEC_ZSTD;
-        block[53] = frames.uneven_blocks;
+        put_u32(&mut block, DECODED_LEN_AT, frames.len);
+        block[CODEC_AT] = CODEC_ZSTD;
+        block[UNEVEN_BLOCKS_AT] = frames.uneven_blocks;
         for (slot, len) in block[FRAME_TABLE_AT..]
             .as_chunks_mut()
             .0
@@ -327,8 +360,8 @@ pub fn decode_chunk_header(block: &[u8], position: &RecordPosition) -> Option<Re
     }
 
     let header = of_kind(KIND_COMPRESSED_CHUNK)?;
-    let len = get_u32(block, 48);
-    if len > CHUNK_BYTES_MAX || block[52] != CODEC_ZSTD {
+    let len = get_u32(block, DECODED_LEN_AT);
+    if len > CHUNK_BYTES_MAX || block[CODEC_AT] != CODEC_ZSTD {
         return None;
     }
 
@@ -339,10 +372,10 @@ pub fn decode_chunk_header(block: &[u8], position: &RecordPosition) -> Option<Re
         .take((len as usize).div_ceil(FRAME_BYTES));
     let frames = FrameTable {
         len,
-        uneven_blocks: block[53],
+        uneven_blocks: block[UNEVEN_BLOCKS_AT],
         stored_lens: slots.map(|slot| u16::from_le_bytes(*slot)).collect(),
     };
-    frames.fits(header.len).then_some(RecordHeader {
+    frames.fits(header.body_len).then_some(RecordHeader {
         frames: Some(frames),
         ..header
     })
@@ -367,14 +400,14 @@ pub fn encode_void(position: &RecordPosition, blocks: u32) -> Vec<u8> {
 #[must_use]
 pub fn decode_void(block: &[u8], position: &RecordPosition) -> Option<u32> {
     check_record(block, position, KIND_VOID)
-        .then(|| get_u32(block, 40))
+        .then(|| get_u32(block, LENGTH_AT))
         .filter(|blocks| *blocks > 0)
 }
 
 impl RecordHeader {
     #[must_use]
     pub fn size(&self) -> RecordSize {
-        RecordSize::of_body(self.len, self.frames.as_ref())
+        RecordSize::of_body(self.body_len, self.frames.as_ref())
     }
 
     /// Counts the blocks of `bytes` that are bad; `bytes` begins with block `first` of the body, and ends
@@ -442,7 +475,7 @@ pub fn encode_directory(
 pub fn decode_directory_header(block: &[u8], position: &RecordPosition) -> Option<RecordHeader> {
     let header = decode_record(block, position, KIND_DIRECTORY, DIRECTORY_BYTES_MAX)?;
     // The body must fit between the pack's header and this block.
-    (body_blocks(header.len) < position.block).then_some(header)
+    (body_blocks(header.body_len) < position.block).then_some(header)
 }
 
 /// Reads the body of a directory; `None` if it is damaged or lists an impossible record.
@@ -452,8 +485,10 @@ pub fn decode_directory(
     position: &RecordPosition,
     body: &[u8],
 ) -> Option<Vec<DirectoryEntry>> {
-    let end = position.block - body_blocks(header.len);
-    if body.len() != header.len as usize
+    // The records end where the body of the directory begins. `decode_directory_header` has checked that this
+    // subtraction cannot overflow.
+    let end = position.block - body_blocks(header.body_len);
+    if body.len() != header.body_len as usize
         || header.bad_blocks(0, body) > 0
         || !body.len().is_multiple_of(ENTRY_BYTES)
     {
@@ -473,6 +508,7 @@ pub fn decode_directory(
                 uneven_blocks: bytes[19],
             },
         };
+        // The second condition leaves the body at least one block, and the third excludes the pack's header.
         let fits = entry.size.len <= CHUNK_BYTES_MAX
             && u32::from(entry.size.saved_blocks) < body_blocks(entry.size.len)
             && entry.block >= 1
@@ -549,7 +585,7 @@ mod tests {
         let block = encode_chunk_header(&position(17), id, &body, None, 4);
         let header = decode_chunk_header(&block, &position(17)).expect("good header");
         assert_eq!(
-            (header.id, header.len, header.durable_to, header.crcs.len()),
+            (header.id, header.body_len, header.durable_to, header.crcs.len()),
             (id, 4097, 4, 2)
         );
         assert_eq!(header.bad_blocks(0, &body), 0);
@@ -589,7 +625,7 @@ mod tests {
         let last = 1401 + (bytes.len() / BLOCK_BYTES) as u32 - 1;
         let block = &bytes[bytes.len() - BLOCK_BYTES..];
         let header = decode_directory_header(block, &position(last)).expect("good header");
-        let body = &bytes[..header.len as usize];
+        let body = &bytes[..header.body_len as usize];
         assert_eq!(decode_directory(&header, &position(last), body), Some(entries));
         let mut flipped = body.to_vec();
         flipped[5] ^= 1;

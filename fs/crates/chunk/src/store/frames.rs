@@ -1,14 +1,15 @@
 //! Compresses a chunk so that a reader can still fetch and decode only a small part of it.
 //!
 //! The chunk is cut into *frames* of 16 KiB, and each is compressed by itself. A frame that does not shrink
-//! stays raw. The stored frames follow each other without gaps in the *body* of the chunk's record. The
-//! record's header has a [`FrameTable`] with their stored lengths, from which a reader computes where a frame
-//! begins. A compressed frame is always shorter than its decoded bytes, so the length also tells which frames
-//! are raw.
+//! stays raw. The stored frames follow each other without gaps in the *body* of the chunk's record on the
+//! device. The record's header has a [`FrameTable`] with their stored lengths, from which a reader computes
+//! where a frame begins. A compressed frame is always shorter than its decoded bytes, so the length also
+//! tells which frames are raw.
 //!
-//! The table also records how unevenly the frames have shrunk. The store needs that to bound the space that
-//! the live part of a chunk takes, because it knows only how many bytes are live, not which. `docs/FORMAT.md`
-//! has the layout.
+//! The table also records how unevenly the frames have shrunk: the sum of the bytes by which frames exceed
+//! the size that they would have at the chunk's mean ratio. Any part of the chunk takes at most its share of
+//! the body plus that sum. The store needs this bound for the part that files still use, because it knows
+//! only how large that part is, not where it lies. `docs/FORMAT.md` has the layout.
 
 use std::ops::Range;
 
@@ -16,9 +17,10 @@ use raftstore::compression::{Encoder, PROBE_BYTES, Undecodable, expand, looks_ra
 
 use super::format::{BLOCK_BYTES, body_blocks};
 
-/// Decoded size of each frame but the last: a page of InnoDB.
+/// Decoded size of each frame but the last: a page of InnoDB, the engine of MySQL and MariaDB.
 pub(super) const FRAME_BYTES: usize = 16 << 10;
-/// A chunk that saves less than one part in this many stays raw, because its reads need no copy then.
+/// A chunk that saves less than 1/16 of its blocks stays raw. A read then returns the bytes as they come from
+/// the device, without decoding them into a second buffer.
 const SAVED_PARTS_MAX: u32 = 16;
 
 /// How the body of a record holds a compressed chunk.
@@ -65,6 +67,8 @@ pub(super) fn compress(encoder: &mut Encoder, data: &[u8]) -> Option<(Vec<u8>, F
             .filter(|piece| looks_random(piece))
             .count()
             * PROBE_BYTES;
+        // Random pieces do not shrink, so their stored and decoded sizes are the same. They are only judged
+        // by samples, so cap them at what the frame really takes.
         let random = random.min(stored);
         above_mean(random, random) + above_mean(stored - random, frame.len() - random)
     };

@@ -4,16 +4,17 @@
 //! # Kinds of free bytes
 //!
 //! - *Spare* bytes are those that the device has available above its reserve.
-//! - *Garbage* is in the packs (the files of chunks), but no file uses it. The cleaner can free it, so it
-//!   counts as *free* together with the spare bytes.
+//! - *Garbage* is in the packs (the files of chunks), but no file uses it. The *cleaner* can free it by
+//!   copying the used bytes around it elsewhere, so it counts as *free* together with the spare bytes.
 //! - *Expiring* bytes are held only by snapshots that Bramble may remove early. `df` *offers* them too.
 //!
 //! # The reserve
 //!
-//! Freeing space needs space: a removal is a log entry, and the cleaner copies before it frees. Writes that
-//! were accepted on an old report must still be stored, too. So the writers stop one after the other, and
-//! those that free space stop last. With the default limits, each stops when the device has only this much
-//! left:
+//! Freeing space needs space: the removal of a file is an entry in the *journal* (Raft's log on the same
+//! device), and the cleaner copies before it frees. A node accepts a write by reports of free space that are
+//! seconds old, and must still be able to store it. So the writers stop one after the other, and those that
+//! free space stop last. With the daemon's default limits (`reserve_percent` 3, `reserve_bytes` 64 MiB), each
+//! stops when the device has only this much left:
 //!
 //! | who stops | share of the device | but at least |
 //! |---|---|---|
@@ -26,23 +27,28 @@
 //! | all other changes that free nothing | | 16 MiB |
 //! | exclusive locks | | 8 MiB |
 //!
-//! Removals and compaction never stop at such a line.
+//! Small writes travel in the log, and the *merger* later moves them from the journal into chunks. The three
+//! lines for new chunks (accepted writes, merger, cleaner) count only bytes that are really available
+//! (`kept_bytes`). The other lines count garbage as free. Removals never stop at such a line, nor does
+//! compaction, which moves whole chunks out of nearly dead packs.
 //!
 //! # Urgency
 //!
 //! Garbage is left alone while it is small beside the spare bytes, because cleaning gets cheaper as more
 //! bytes die. From twice the spare bytes on, the cleaner speeds up. From three times on, it has no limit, and
-//! writers slow down until they write as fast as it frees.
+//! writers slow down until they write as fast as it frees. With fewer than four packs of spare bytes, it has
+//! no limit, however little garbage there is.
 //!
 //! When another process fills the device, the spare bytes shrink, so garbage gives way to that process too.
 //! But a fast writer such as `docker pull` cannot wait for the cleaner. So on a device that is *shared* with
-//! other processes, garbage must leave the last fifth free. Only overwrites slow down for that fifth, because
-//! other writes make no garbage.
+//! other processes, garbage must leave the last fifth free, though it may always take a tenth. The spare
+//! bytes beyond that fifth are the *slack*, and take the place of the spare bytes in the two ratios above.
+//! But among the writers, only overwrites slow down for that fifth, because other writes make no garbage.
 
 use raftstore::disk::Space;
 
 use super::StoreOptions;
-use super::files::at_block;
+use super::files::bytes_of_blocks;
 use super::format::PACK_BLOCKS_MAX;
 
 /// A pack takes at most one part in this many of the device. Emptying a pack needs space for its live bytes first.
@@ -77,7 +83,8 @@ const HISTORY_MARGIN_PARTS: u64 = 3;
 pub enum ChunkOrigin {
     /// An application. Repair has the same limit, and so has the merger while the cluster has free space.
     Application,
-    /// The merger of a full cluster. Payload that stayed in the journal would keep all later segments in use.
+    /// The merger of a full cluster. It may use a part of the reserve, because one small write that stays in
+    /// the journal keeps all later files of the journal in use.
     Journal,
     /// The chunk frees more than it takes, so it may use a part of the reserve.
     Cleaner,
@@ -104,8 +111,8 @@ pub struct DeviceFreeSpace {
     pub garbage_bytes: u64,
     /// Bytes that applications can write in addition once the expiring snapshots are gone, too.
     pub expiring_bytes: u64,
-    /// Expiring snapshots can hold this much in the reserve, where they cost no application any space. So a small site keeps its
-    /// history on a full cluster.
+    /// Expiring snapshots can hold this much inside the reserve, where they cost no application any space. So
+    /// snapshots that hold little (the *history*) survive on a full cluster.
     pub history_bytes: u64,
     /// Whether other processes use the device.
     pub is_shared: bool,
@@ -148,14 +155,16 @@ impl StoreOptions {
 
         // Expiring bytes, up to `history_bytes`, count as lying inside the reserve. So less of it must stay
         // empty.
-        let unused_reserve_bytes = reserve_bytes - expiring_bytes.min(history_bytes);
-        let spare = |bytes: u64| bytes.saturating_sub(unused_reserve_bytes);
+        let empty_reserve_bytes = reserve_bytes - expiring_bytes.min(history_bytes);
+        let spare = |bytes: u64| bytes.saturating_sub(empty_reserve_bytes);
 
         let spare_bytes = spare(space.available_bytes);
         // What the device would have available after all cleaning.
-        let unused_bytes = space.available_bytes.saturating_add(garbage_bytes);
-        let free_bytes = spare(unused_bytes).min(capacity_bytes).max(spare_bytes);
-        let offered_bytes = unused_bytes
+        let cleaned_bytes = space.available_bytes.saturating_add(garbage_bytes);
+        // The `max` keeps the subtraction for `garbage_bytes` below from overflowing.
+        let free_bytes = spare(cleaned_bytes).min(capacity_bytes).max(spare_bytes);
+        // Without the expiring snapshots, nothing lies inside the reserve, so all of it is subtracted.
+        let offered_bytes = cleaned_bytes
             .saturating_add(expiring_bytes)
             .saturating_sub(reserve_bytes);
 
@@ -171,13 +180,13 @@ impl StoreOptions {
             expiring_bytes: offered_bytes.min(capacity_bytes).saturating_sub(free_bytes),
             history_bytes,
             is_shared,
-            takes_small_files: unused_bytes >= self.upkeep_bytes(space),
-            takes_overwrites: unused_bytes
+            takes_small_files: cleaned_bytes >= self.upkeep_bytes(space),
+            takes_overwrites: cleaned_bytes
                 >= self
                     .upkeep_bytes(space)
                     .midpoint(self.kept_bytes(space, ChunkOrigin::Application)),
-            takes_changes: unused_bytes >= self.reserve_bytes / 4,
-            takes_locks: unused_bytes >= self.reserve_bytes / 8,
+            takes_changes: cleaned_bytes >= self.reserve_bytes / 4,
+            takes_locks: cleaned_bytes >= self.reserve_bytes / 8,
             slack_bytes: spare_bytes.saturating_sub(if is_shared { courtesy_bytes } else { 0 }),
             pack_bytes: self.pack_bytes_on(space),
         }
@@ -188,7 +197,7 @@ impl StoreOptions {
         (space.capacity_bytes / PACK_PARTS)
             .max(PACK_BYTES_MIN)
             .min(self.pack_bytes)
-            .min(at_block(PACK_BLOCKS_MAX))
+            .min(bytes_of_blocks(PACK_BLOCKS_MAX))
     }
 
     /// The lower part of the reserve, which even small files may not use. It is left to the journal and the
@@ -232,7 +241,8 @@ impl DeviceFreeSpace {
         self.free_bytes() + self.expiring_bytes
     }
 
-    /// With fewer free bytes, the cleaner is short of free space even after it has freed all garbage.
+    /// The spare bytes below which the device is always short of space. So with fewer free bytes than this,
+    /// even freeing all garbage cannot end the shortage.
     #[must_use]
     pub fn working_bytes(&self) -> u64 {
         SHORT_PACKS * self.pack_bytes

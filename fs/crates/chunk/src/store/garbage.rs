@@ -2,18 +2,24 @@
 //! space.
 //!
 //! A pack is an append-only file of chunks, and has two kinds of garbage. *Dead* blocks belong to chunks that
-//! the store has dropped, and compaction frees them. *Inner* garbage is in chunks that are still in the
-//! index, but of which files use only a part, or nothing. The cleaner frees it by copying the used parts of
-//! such *sparse* chunks. `maintenance/usage.rs` reports the used bytes of each chunk.
+//! the store has dropped, and *compaction* frees them by moving the other chunks to a new pack. *Inner*
+//! garbage is in *live* chunks, those that are still in the store's index, but of which files use only a
+//! part, or nothing. The cleaner frees it by copying the used parts of such *sparse* chunks.
+//! `maintenance/usage.rs` reports the used bytes of each chunk.
 //!
-//! Both ask [`ChunkStore::victims`] for the best packs. As in a log-structured filesystem, a pack's merit is
-//! the garbage that it frees for each block that must be copied, weighted by its age.
+//! Compaction and the cleaner both ask [`ChunkStore::victims`] for the best packs. As in a log-structured
+//! filesystem, a pack's merit is the garbage that it frees for each block that must be copied, weighted by
+//! its age.
 //!
-//! The store also remembers which chunks have died in the last seconds. The reports of the devices are that
-//! old, so a node adds these bytes to them, and `df` shows a deletion at once.
+//! The store also remembers the bytes of the chunks that have lost their last reference in the last seconds.
+//! `df` is computed from the free space that the nodes report, and these reports are seconds old. A node adds
+//! these bytes to them, so that `df` shows a deletion at once.
 //!
-//! The counts are only in memory, and may be out of date. They steer the cleaner and `df`, but never drop a
-//! chunk.
+//! *Expiring* snapshots are those that Bramble removes by itself when space is needed (`expiring.rs`).
+//! *Spare* bytes are those that the device has available above its reserve (`free_space.rs`).
+//!
+//! The counts are only in memory, and may be out of date. They steer the cleaner and `df`, but no chunk is
+//! deleted because of them.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -24,18 +30,20 @@ use raftstore::disk::Space;
 use raftstore::meta::ChunkId;
 use tokio::time::Instant;
 
-use super::files::at_block;
+use super::files::bytes_of_blocks;
 use super::format::body_blocks;
 use super::index::{Location, Pack};
 use super::{ChunkOrigin, ChunkStore, DeviceFreeSpace, Shortage};
 
-/// Less than one part in this many of a chunk or pack is not worth moving the rest, and does not count as garbage.
-pub(super) const GARBAGE_PARTS_MAX: u32 = 32;
+/// Garbage below 1/32 of a chunk or pack counts as none, because freeing it would copy over 31 times as much.
+pub(super) const NEGLIGIBLE_GARBAGE_DIVISOR: u32 = 32;
 /// Packs whose merits differ by less than this are emptied in the order of their age.
 const SIMILAR_MERIT_FACTOR: f64 = 1.5;
-/// New chunks that can wait for their first count. The hourly walk finds dead ones among the others.
+/// Most new chunks that are queued for their first count. If a further one never gets a reference, only the
+/// hourly pass over all chunks finds it.
 const ARRIVALS_MAX: usize = 8192;
-/// After this time, the reports of all working nodes include a dead chunk.
+/// After this time, the reports of all working nodes include the space of a chunk that has lost its last
+/// reference.
 const FREED_AGE_MAX: Duration = Duration::from_secs(5);
 const FREED_ENTRIES_MAX: usize = 1024;
 
@@ -79,18 +87,19 @@ impl Pack {
 
     /// Both kinds of garbage, or 0 if they are too little to be worth the work.
     fn garbage_blocks(&self) -> u32 {
-        self.if_notable(self.dead_blocks() + self.inner_garbage_blocks)
+        self.zero_if_negligible(self.dead_blocks() + self.inner_garbage_blocks)
     }
 
-    /// The garbage that the pack would have in addition without the expiring snapshots.
+    /// The garbage that the pack would have in addition without the expiring snapshots. It is *notable*: both
+    /// figures count as 0 if they are negligible.
     pub(super) fn notable_expiring_blocks(&self) -> u32 {
-        self.if_notable(self.dead_blocks() + self.inner_garbage_blocks + self.expiring_blocks)
+        self.zero_if_negligible(self.dead_blocks() + self.inner_garbage_blocks + self.expiring_blocks)
             - self.garbage_blocks()
     }
 
-    /// `blocks` of this pack, or 0 if they are less than one part in [`GARBAGE_PARTS_MAX`].
-    fn if_notable(&self, blocks: u32) -> u32 {
-        if blocks < self.record_blocks / GARBAGE_PARTS_MAX {
+    /// `blocks` of this pack, or 0 if they are less than one part in [`NEGLIGIBLE_GARBAGE_DIVISOR`].
+    fn zero_if_negligible(&self, blocks: u32) -> u32 {
+        if blocks < self.record_blocks / NEGLIGIBLE_GARBAGE_DIVISOR {
             0
         } else {
             blocks
@@ -105,9 +114,9 @@ impl ChunkStore {
         let Some(at) = index.get(id) else { return 0 };
         index
             .change()
-            .set_unused_blocks(id, at.unused_blocks_beside(used_bytes));
+            .set_unused_blocks(id, at.unused_blocks_for(used_bytes));
         let garbage_blocks = index.get(id).map_or(0, Location::garbage_blocks);
-        at_block(garbage_blocks.saturating_sub(at.garbage_blocks()))
+        bytes_of_blocks(garbage_blocks.saturating_sub(at.garbage_blocks()))
     }
 
     /// The bytes on the device for a part of a chunk, at the chunk's mean ratio of compression. `None` if the
@@ -116,6 +125,7 @@ impl ChunkStore {
     pub fn stored_size(&self, id: ChunkId, part: DecodedSize) -> Option<StoredSize> {
         let size = self.shared.index().get(id)?.size();
         Some(StoredSize(
+            // The `- 1` leaves out the header block.
             part.0 * u64::from(size.blocks() - 1) / u64::from(body_blocks(size.len)),
         ))
     }
@@ -128,8 +138,8 @@ impl ChunkStore {
             .map_or(len.if_raw(), Location::weighted_size)
     }
 
-    /// The bytes of the chunk that files use, as last counted. `None` if the chunk is not here, or counts as
-    /// dead.
+    /// The bytes of the chunk that files use, as last counted. `None` if the chunk is not here, or no file
+    /// refers to it.
     #[must_use]
     pub fn used_bytes(&self, id: ChunkId) -> Option<u64> {
         self.shared.index().get(id)?.used_bytes()
@@ -203,18 +213,19 @@ impl ChunkStore {
         self.shared
             .index()
             .packs()
-            .map(|(_, pack)| at_block(pack.garbage_blocks()))
+            .map(|(_, pack)| bytes_of_blocks(pack.garbage_blocks()))
             .sum()
     }
 
-    /// Says how much of the device's free space the node will take for further segments of its journal.
+    /// Says how much of the device's free space the node will take for further segments, the files of its
+    /// Raft log.
     pub fn set_planned_bytes(&self, bytes: u64) {
         self.shared.planned_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// The space of `device` that new chunks can have. The preallocated rest of the active pack counts as
-    /// available, and the planned journal segments count as used. So `df` does not jump when the node creates
-    /// either file.
+    /// The space of `device` that new chunks can have. The preallocated rest of the pack that is being
+    /// written counts as available, and the planned journal segments count as used. So `df` does not jump
+    /// when the node creates either file.
     #[must_use]
     pub fn steady_space(&self, device: Space) -> Space {
         let available_bytes = device
@@ -246,6 +257,7 @@ impl ChunkStore {
     /// Bytes that applications can still write on this device before any garbage is freed.
     #[must_use]
     pub fn spare_bytes(&self) -> u64 {
+        // The spare bytes depend neither on the garbage nor on other processes, hence the 0 and the `false`.
         self.shared
             .options
             .free_space_beside_snapshots(
@@ -257,13 +269,15 @@ impl ChunkStore {
             .spare_bytes
     }
 
-    /// Whether applications cannot write any more since this device is full.
+    /// Whether the device has no spare bytes. It may still have garbage to free, and a part of its reserve.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.spare_bytes() == 0
     }
 
-    /// The packs that are worth emptying, best first. Without a shortage, those with at most `used_percent_max` in use.
+    /// The packs that are worth emptying, best first. Without a shortage, these are the sealed (finished)
+    /// packs with at most `used_percent_max` in use. A device that is short of space takes the packs with the
+    /// cheaper half of the garbage, and an exhausted one all packs with garbage.
     pub(super) fn victims(&self, shortage: Shortage, used_percent_max: u32) -> Vec<(u32, Pack)> {
         let is_cheap = |pack: &Pack| {
             pack.sealed
@@ -280,7 +294,8 @@ impl ChunkStore {
         drop(index);
 
         // The live bytes of a young pack may still die by themselves, and those of an old one will not. So
-        // age adds merit. Pack numbers count up, and stand for the age.
+        // age adds merit. Pack numbers count up, and stand for the age. A pack without used blocks has an
+        // infinite merit, and comes first.
         let merit = |(number, pack): &(u32, Pack)| {
             f64::from(pack.garbage_blocks()) / f64::from(pack.used_blocks())
                 * f64::from(newest - number + 1).sqrt()
@@ -330,7 +345,9 @@ impl ChunkStore {
                 let chunks = self.live_chunks_in(number).into_iter();
                 chunks
                     .filter(|(_, at)| at.garbage_blocks() > 0 && !at.is_damaged())
-                    .filter_map(|(id, at)| Some((id, StoredSize(at_block(at.stored_blocks_in_use()?)))))
+                    .filter_map(|(id, at)| {
+                        Some((id, StoredSize(bytes_of_blocks(at.stored_blocks_in_use()?))))
+                    })
                     .collect()
             })
     }

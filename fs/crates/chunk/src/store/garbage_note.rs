@@ -1,9 +1,9 @@
 //! Keeps the total of the store's garbage over a restart.
 //!
-//! `df` offers garbage as free space, but the counts of garbage are only in memory. Without help, `df` would
-//! fall at each restart, until the new daemon has counted all chunks. So the daemon saves the total in a
-//! small file, the *note*, whenever it has changed enough. The next daemon reports this *inherited* total for
-//! as long as its own count is lower and incomplete.
+//! Garbage is stored bytes that no file uses. `df` offers it as free space, but the counts of garbage are
+//! only in memory. Without help, `df` would fall at each restart, until the new daemon has counted all
+//! chunks. So the daemon saves the total in a small file, the *note*, whenever it has changed enough. The
+//! next daemon reports this *inherited* total for as long as its own count is lower and incomplete.
 //!
 //! The note also has the size of all packs (the files of chunks) at that time. Packs shrink only when garbage
 //! is freed, so any shrinking since then is subtracted. A wrong or lost note only makes `df` wrong for a
@@ -71,7 +71,8 @@ impl ChunkStore {
         !note.is_inherited && noted_bytes.abs_diff(self.counted_garbage_bytes()) >= NOTED_CHANGE_BYTES_MIN
     }
 
-    /// Saves the present total for the next daemon. Blocks.
+    /// Saves the present total for the next daemon. Blocks. A failed save is not repeated until the total has
+    /// changed again.
     pub(crate) fn save_garbage_note(&self) {
         let note = GarbageNote {
             garbage_bytes: self.counted_garbage_bytes(),

@@ -1,20 +1,39 @@
 //! The store's index: where each chunk is on the device, and how much of it is garbage.
 //!
-//! A chunk is stored as a *record*, a header block and a body, in a *pack*, a large append-only file. The
-//! index maps each chunk to the [`Location`] of its record, and has sums for each [`Pack`]. It is only in
-//! memory. A start rebuilds the locations from the packs, and the background work then counts the garbage
-//! again. A sealed pack is deleted once the index has no chunk in it.
+//! A chunk is a piece of file data of at most 1 MiB, or 256 blocks of 4 KiB. It is stored as a *record*, a
+//! header block and a body, in a *pack*, a large append-only file. The index maps each chunk to the
+//! [`Location`] of its record (always named `at` here), and has sums for each [`Pack`]. It is only in memory.
+//! A start rebuilds the locations from the packs, and the background work then counts the garbage again.
 //!
-//! Three figures describe the garbage of a chunk, all in blocks of 4 KiB:
+//! # What the data depends on
 //!
-//! - *Unused* blocks are decoded blocks that no file uses. The index knows how many there are, but not which.
-//! - *Garbage* blocks are the stored blocks that the cleaner is sure to free. In a compressed chunk, the
-//!   unused part may be the one that has shrunk most, so this is a lower bound.
-//! - *Unmeasured* blocks are the further garbage that there may be. A measurement of the used parts
-//!   (`measurement.rs`) turns that doubt into a figure.
+//! A record is *live* while the index points to it, whether files use its bytes or not. A pack is deleted
+//! only if it is *sealed* (it takes no more records) and has no live record, by two separate counts. The
+//! figures below never delete anything. They only steer `df` and the *cleaner*, which frees garbage by
+//! copying the used bytes of a chunk into a new one.
 //!
-//! A chunk that expiring snapshots use also has a *shadow*: the same figures as they would be without those
-//! snapshots (`expiring.rs`).
+//! # The garbage of a chunk
+//!
+//! A body may be compressed, so there are two units: *decoded* blocks of the chunk, and *stored* blocks of
+//! the record. The index learns how many decoded blocks the files use, but not which, and parts of a chunk
+//! shrink differently. So it can only bound the stored blocks. For example, take 256 decoded blocks in a body
+//! of 128, of which files use 64. Any part takes at most its share of the body plus the record's
+//! `uneven_blocks` (`RecordSize::blocks_of_part`). Let those be 20.
+//!
+//! - *Unused* blocks (decoded) are those that no file uses: 192.
+//! - *Garbage* blocks (stored) are what the cleaner frees at least. The used part takes at most 32 + 20
+//!   blocks, so they are 128 - 52 = 76.
+//! - *Unmeasured* blocks (stored) are the further garbage that there may be. The unused part takes at most 96
+//!   + 20 blocks, so they are 116 - 76 = 40. A *measurement* (`measurement.rs`) finds out what the used part
+//!   really takes, and so replaces that doubt with a figure.
+//!
+//! The bounds hold apart from rounding, and from differences within one of the 16 KiB *frames* in which a
+//! chunk is compressed. Each figure counts as 0 if it is below 1/32 of the record. A chunk to which no file
+//! refers is garbage as a whole, with its header.
+//!
+//! *Expiring* snapshots are those that Bramble removes by itself when space is needed. If only they use a
+//! part of a chunk, the chunk also has a *shadow*: the same figures as they would be without those snapshots
+//! (`expiring.rs`).
 //!
 //! Each change takes a chunk's old figures out of the sums, and puts the new ones in. [`Index`] lists the
 //! invariants, and `index/invariants.rs` checks them in tests and in the simulation.
@@ -30,11 +49,11 @@ use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId, SnapshotSpan};
 use super::chunk_map::ChunkMap;
 use super::expiring::Shadow;
 use super::format::{BLOCK_BYTES, DirectoryEntry, PACK_BLOCKS_MAX, RecordSize, body_blocks, record_blocks};
-use super::garbage::GARBAGE_PARTS_MAX;
+use super::garbage::NEGLIGIBLE_GARBAGE_DIVISOR;
 
-/// Set in [`Location::len`] once a read found damage.
+/// Set in `Location::len_and_marks` once a read found damage.
 const DAMAGED: u32 = 1 << 31;
-/// The bits of [`Location::len`] that hold the number of unused blocks. The length is below them.
+/// The bits of `Location::len_and_marks` that hold the number of unused blocks. The length is below them.
 const UNUSED: u32 = 0x3ff << UNUSED_SHIFT;
 const UNUSED_SHIFT: u32 = CHUNK_BYTES_MAX.ilog2() + 1;
 
@@ -49,7 +68,7 @@ pub struct Location {
     pub pack: u32,
     /// Three values: the decoded length in the low bits, the number of unused blocks in [`UNUSED`], and the
     /// flag [`DAMAGED`].
-    len: u32,
+    len_and_marks: u32,
     block: u16,
     /// This and `uneven_blocks` are those of [`RecordSize`].
     saved_blocks: u8,
@@ -57,12 +76,13 @@ pub struct Location {
     measured: MeasuredGarbage,
 }
 
-/// The last [measurement](super::measurement) of a chunk. Its garbage can only grow afterwards.
+/// The last [measurement](super::measurement) of a chunk, or zeros if there is none. It remains a lower bound
+/// of the garbage while files use no more of the chunk than they did then. Otherwise it is discarded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct MeasuredGarbage {
     /// The chunk's unused blocks when it was measured.
     unused_blocks: u8,
-    /// The stored blocks that the measurement has found to be garbage.
+    /// The stored blocks that the measurement has found to be garbage. They are never more than the body has.
     garbage_blocks: u8,
 }
 
@@ -73,7 +93,7 @@ impl Location {
         assert!(block < PACK_BLOCKS_MAX, "pack {pack} is too long");
         Self {
             pack,
-            len: size.len,
+            len_and_marks: size.len,
             block: block as u16,
             saved_blocks: size.saved_blocks,
             uneven_blocks: size.uneven_blocks,
@@ -96,33 +116,35 @@ impl Location {
         }
     }
 
-    /// Length of the chunk in bytes.
+    /// Decoded length of the chunk in bytes.
     #[must_use]
     pub fn len(self) -> u32 {
-        self.len & !(DAMAGED | UNUSED)
+        self.len_and_marks & !(DAMAGED | UNUSED)
     }
 
-    /// What a rate limit counts for a copy of the chunk.
+    /// What a rate limit counts for a copy of the chunk: its stored size, but at least a quarter of its
+    /// decoded size.
     #[must_use]
     pub fn weighted_size(self) -> StoredSize {
         let len = u64::from(self.len());
         StoredSize(len - u64::from(self.saved_blocks) * BLOCK_BYTES as u64).weighted(DecodedSize(len))
     }
 
-    /// Blocks that no file would use if the record were raw. For a chunk without any reference, this includes
-    /// the header block, so it exceeds the blocks of the body.
+    /// Decoded blocks that no file uses. One more than the chunk has is a special value: it means that no
+    /// file refers to the chunk at all.
     #[must_use]
     pub fn unused_blocks(self) -> u32 {
-        (self.len & UNUSED) >> UNUSED_SHIFT
+        (self.len_and_marks & UNUSED) >> UNUSED_SHIFT
     }
 
     /// The value of [`Location::unused_blocks`] if files use this many bytes.
-    pub(super) fn unused_blocks_beside(self, used_bytes: u64) -> u32 {
+    pub(super) fn unused_blocks_for(self, used_bytes: u64) -> u32 {
         if used_bytes == 0 {
+            // The special value for a chunk without references: its decoded blocks plus one.
             return record_blocks(self.len());
         }
         let unused_bytes = u64::from(self.len()).saturating_sub(used_bytes);
-        self.if_notable((unused_bytes / BLOCK_BYTES as u64) as u32)
+        self.zero_if_negligible((unused_bytes / BLOCK_BYTES as u64) as u32)
     }
 
     fn set_unused_blocks(&mut self, blocks: u32) {
@@ -130,24 +152,26 @@ impl Location {
             blocks <= body_blocks(self.len()) + 1,
             "a chunk has more unused blocks than blocks"
         );
-        self.len = (self.len & !UNUSED) | (blocks << UNUSED_SHIFT);
+        self.len_and_marks = (self.len_and_marks & !UNUSED) | (blocks << UNUSED_SHIFT);
         // Files use more of the chunk than at the measurement, so its result no longer holds.
         if blocks < self.measured.unused_blocks.into() {
             self.measured = MeasuredGarbage::default();
         }
     }
 
-    /// Records the result of a measurement. `then` is this location at its start. The result is ignored if
-    /// files use more of the chunk by now.
-    fn set_measured(&mut self, then: Self, garbage_blocks: u32) {
-        if self.unused_blocks() >= then.unused_blocks() {
-            // The search for the used ranges can miss extents that move into a snapshot meanwhile. So accept
-            // no more garbage than the unused blocks can take.
+    /// Records the result of a measurement. `at_start` is this location at its start. The result is ignored
+    /// if files use more of the chunk by now.
+    fn set_measured(&mut self, at_start: Self, garbage_blocks: u32) {
+        if self.unused_blocks() >= at_start.unused_blocks() {
+            // The search for the used ranges can miss extents that move into a snapshot meanwhile. Their
+            // bytes would then look like garbage. So accept no more than the unused blocks can take, plus one
+            // block, because `unused_blocks` is rounded down.
             let garbage_blocks = garbage_blocks.min(self.size().blocks_of_part(self.unused_blocks()) + 1);
-            // The casts lose nothing: a compressed chunk that is in use has less than 256 blocks of each
-            // kind.
+            // The casts lose nothing. Only compressed chunks that are in use get measured, so of their at
+            // most 256 blocks, less than all are unused, and the body is shorter too. The earlier result
+            // stays if it is higher, because it is still a lower bound.
             self.measured = MeasuredGarbage {
-                unused_blocks: then.unused_blocks() as u8,
+                unused_blocks: at_start.unused_blocks() as u8,
                 garbage_blocks: (garbage_blocks as u8).max(self.measured.garbage_blocks),
             };
         }
@@ -158,43 +182,48 @@ impl Location {
         body_blocks(self.len()).checked_sub(self.unused_blocks())
     }
 
-    /// An upper bound of the body's blocks that files use: the lower of the estimate and the last
-    /// measurement. `None` if no file refers to the chunk.
+    /// An upper bound of the body's blocks that files use: the lower of the bound for any such part, and of
+    /// what the last measurement has left. `None` if no file refers to the chunk.
     pub(super) fn stored_blocks_in_use(self) -> Option<u32> {
         let size = self.size();
+        // The `- 1` leaves out the header. A measurement finds no more garbage than the body has, so this
+        // cannot overflow.
         let measured = size.blocks() - 1 - u32::from(self.measured.garbage_blocks);
         Some(size.blocks_of_part(self.used_blocks()?).min(measured))
     }
 
     /// `blocks` of this record, or 0 if they are not worth any work.
-    pub(super) fn if_notable(self, blocks: u32) -> u32 {
-        if blocks < self.size().blocks() / GARBAGE_PARTS_MAX {
+    pub(super) fn zero_if_negligible(self, blocks: u32) -> u32 {
+        if blocks < self.size().blocks() / NEGLIGIBLE_GARBAGE_DIVISOR {
             0
         } else {
             blocks
         }
     }
 
-    /// Blocks of the record that the cleaner can free, also if the unused part is the one that has shrunk most.
+    /// The stored blocks that the cleaner frees at least: the body less the most that the used part can take,
+    /// or the whole record if no file refers to it.
     #[must_use]
     pub fn garbage_blocks(self) -> u32 {
         let all = self.size().blocks();
         self.stored_blocks_in_use()
-            .map_or(all, |used| self.if_notable(all - 1 - used))
+            .map_or(all, |used| self.zero_if_negligible(all - 1 - used))
     }
 
-    /// The garbage that a measurement may find beyond [`Location::garbage_blocks`]. That much is there if the
-    /// blocks that became unused since the last measurement are the ones that have shrunk least.
+    /// The garbage that a measurement may find beyond [`Location::garbage_blocks`]. The most garbage that
+    /// there can be is what the last measurement has found, plus the most that the blocks which have become
+    /// unused since then can take.
     pub(super) fn unmeasured_blocks(self) -> u32 {
         let newly_unused = self
             .unused_blocks()
             .saturating_sub(self.measured.unused_blocks.into());
-        // If all frames shrink alike, the two bounds differ only by rounding.
+        // There is no doubt if nothing has changed since the measurement, if the whole chunk has shrunk
+        // evenly, or if no file refers to it.
         if newly_unused == 0 || self.uneven_blocks == 0 || self.used_blocks().is_none() {
             return 0;
         }
         let most = u32::from(self.measured.garbage_blocks) + self.size().blocks_of_part(newly_unused);
-        self.if_notable(most.saturating_sub(self.garbage_blocks()))
+        self.zero_if_negligible(most.saturating_sub(self.garbage_blocks()))
     }
 
     /// Blocks that compression saves for the part that files use.
@@ -203,7 +232,8 @@ impl Location {
         sizes.map_or(0, |(decoded, stored)| decoded - stored).into()
     }
 
-    /// Bytes of the chunk that files use; `None` if no file refers to it.
+    /// An upper bound of the decoded bytes that files use, because the unused blocks are rounded down, and
+    /// count as 0 if they are negligible. `None` if no file refers to the chunk.
     #[must_use]
     pub fn used_bytes(self) -> Option<u64> {
         self.len()
@@ -214,7 +244,7 @@ impl Location {
     /// Whether a read found this copy damaged.
     #[must_use]
     pub fn is_damaged(self) -> bool {
-        self.len & DAMAGED != 0
+        self.len_and_marks & DAMAGED != 0
     }
 
     /// Whether the two are the same record.
@@ -280,9 +310,9 @@ pub struct Totals {
     pub chunks: u64,
     /// Chunks whose copy is known to be damaged.
     pub damaged_chunks: u64,
-    /// Bytes of records in use, headers included.
+    /// Bytes of live records, headers included.
     pub live_bytes: u64,
-    /// Bytes of packs that no chunk in use takes.
+    /// Bytes of packs that no live record takes.
     pub dead_bytes: u64,
     pub packs: u64,
 }
@@ -315,10 +345,11 @@ impl Index {
         self.chunks.after(after)
     }
 
-    /// The chunks in the directory of `pack` whose current record is in that pack.
+    /// The chunks whose live records are in `pack`, found through its directory: the list of records at the
+    /// end of a sealed pack.
     #[must_use]
     pub fn in_directory(&self, pack: u32, directory: &[DirectoryEntry]) -> Vec<(ChunkId, Location)> {
-        self.visit(directory.len());
+        self.count_visits(directory.len());
         let in_use = |entry: &DirectoryEntry| {
             let at = self.get(entry.id)?;
             ((at.pack, at.block()) == (pack, entry.block)).then_some((entry.id, at))
@@ -329,7 +360,7 @@ impl Index {
     /// The chunks whose records are in `pack`. Searches all chunks of the store.
     #[must_use]
     pub fn in_pack(&self, pack: u32) -> Vec<(ChunkId, Location)> {
-        self.visit(self.chunks.len());
+        self.count_visits(self.chunks.len());
         let mut found: Vec<_> = self
             .chunks
             .after(None)
@@ -339,8 +370,9 @@ impl Index {
         found
     }
 
-    /// Points a chunk to a new record. An old record is no longer in use then. The new one inherits its
-    /// counts, because compaction and repair do not change what the files use.
+    /// Points a chunk to a new record. An old record stops being live. The new one inherits its counts,
+    /// because moving or repairing a chunk does not change what the files use. `location` must come fresh
+    /// from [`Location::new`]: it is added to the sums as a record without garbage or damage.
     pub fn insert(&mut self, id: ChunkId, location: Location) {
         let old = self.get(id).filter(|old| old.len() == location.len());
         let shadow = self.shadow(id);
@@ -354,17 +386,21 @@ impl Index {
 
         if let Some(old) = old {
             self.set_unused_blocks(id, old.unused_blocks());
-            // A measurement holds only for a record that is compressed in the same way.
+            // A measurement holds only for a record that is compressed in the same way. That of a damaged
+            // record is not kept either: a record that cannot be read is measured as fully used.
             if old.size() == location.size() && !old.is_damaged() {
                 self.recount(id, |at| at.measured = old.measured);
             }
         }
 
+        // The same for the shadow. If the new record is compressed in the same way, the shadow stays as it
+        // is, with its measurement. Otherwise only its unused blocks still hold, and the rest is computed
+        // again.
         if let Some(shadow) = shadow {
-            if shadow.at.size() == location.size() {
+            if shadow.counts.size() == location.size() {
                 self.put_shadow(id, shadow);
-            } else if shadow.at.len() == location.len() {
-                self.set_shadow(id, shadow.at.unused_blocks(), shadow.span);
+            } else if shadow.counts.len() == location.len() {
+                self.set_shadow(id, shadow.counts.unused_blocks(), shadow.span);
             }
         }
     }
@@ -373,12 +409,12 @@ impl Index {
         self.recount(id, |at| at.set_unused_blocks(blocks));
     }
 
-    /// Records the result of a measurement, unless the chunk has another record by now. `then` is the chunk's
-    /// location at the start of the measurement.
-    pub fn set_measured(&mut self, id: ChunkId, then: Location, garbage_blocks: u32) {
+    /// Records the result of a measurement, unless the chunk has another record by now. `at_start` is the
+    /// chunk's location at the start of the measurement.
+    pub fn set_measured(&mut self, id: ChunkId, at_start: Location, garbage_blocks: u32) {
         self.recount(id, |at| {
-            if at.same_record(then) {
-                at.set_measured(then, garbage_blocks);
+            if at.same_record(at_start) {
+                at.set_measured(at_start, garbage_blocks);
             }
         });
     }
@@ -397,20 +433,22 @@ impl Index {
             .collect()
     }
 
-    /// Gives the chunk a shadow: without the snapshots of `span`, it would have `unused_blocks`.
+    /// Gives the chunk a shadow: without the expiring snapshots, it would have `unused_blocks`. `span` is the
+    /// run of snapshots that holds most of the difference.
     pub(super) fn set_shadow(&mut self, id: ChunkId, unused_blocks: u32, span: SnapshotSpan) {
-        let earlier = self.remove_shadow(id).map(|shadow| shadow.at);
-        if let Some(mut at) = earlier.or_else(|| self.get(id)) {
-            at.set_unused_blocks(unused_blocks);
-            self.put_shadow(id, Shadow { at, span });
+        let earlier = self.remove_shadow(id).map(|shadow| shadow.counts);
+        // An earlier shadow keeps its measurement. A new one begins with that of the chunk.
+        if let Some(mut counts) = earlier.or_else(|| self.get(id)) {
+            counts.set_unused_blocks(unused_blocks);
+            self.put_shadow(id, Shadow { counts, span });
         }
     }
 
     /// As [`Index::set_measured`], for the chunk's shadow.
-    pub(super) fn set_shadow_measured(&mut self, id: ChunkId, then: Location, garbage_blocks: u32) {
+    pub(super) fn set_shadow_measured(&mut self, id: ChunkId, at_start: Location, garbage_blocks: u32) {
         if let Some(mut shadow) = self.remove_shadow(id) {
-            if shadow.at.size() == then.size() {
-                shadow.at.set_measured(then, garbage_blocks);
+            if shadow.counts.size() == at_start.size() {
+                shadow.counts.set_measured(at_start, garbage_blocks);
             }
             self.put_shadow(id, shadow);
         }
@@ -420,12 +458,12 @@ impl Index {
     /// blocks than the chunk itself is dropped, because removing the snapshots would free nothing.
     fn put_shadow(&mut self, id: ChunkId, shadow: Shadow) {
         if let Some(at) = self.get(id)
-            && shadow.at.unused_blocks() > at.unused_blocks()
+            && shadow.counts.unused_blocks() > at.unused_blocks()
             && let Some(pack) = self.packs.get_mut(&{ at.pack })
         {
-            pack.expiring_blocks += shadow.blocks(at);
-            self.expiring_blocks += u64::from(shadow.blocks(at));
-            self.unmeasured_shadow_blocks += u64::from(shadow.at.unmeasured_blocks());
+            pack.expiring_blocks += shadow.expiring_blocks(at);
+            self.expiring_blocks += u64::from(shadow.expiring_blocks(at));
+            self.unmeasured_shadow_blocks += u64::from(shadow.counts.unmeasured_blocks());
             self.shadows.insert(id, shadow);
         }
     }
@@ -434,10 +472,10 @@ impl Index {
         let shadow = self.shadows.remove(&id)?;
         let at = self.get(id)?;
         if let Some(pack) = self.packs.get_mut(&{ at.pack }) {
-            pack.expiring_blocks -= shadow.blocks(at);
+            pack.expiring_blocks -= shadow.expiring_blocks(at);
         }
-        self.expiring_blocks -= u64::from(shadow.blocks(at));
-        self.unmeasured_shadow_blocks -= u64::from(shadow.at.unmeasured_blocks());
+        self.expiring_blocks -= u64::from(shadow.expiring_blocks(at));
+        self.unmeasured_shadow_blocks -= u64::from(shadow.counts.unmeasured_blocks());
         Some(shadow)
     }
 
@@ -499,7 +537,7 @@ impl Index {
     pub fn mark_damaged(&mut self, id: ChunkId, location: Location) -> bool {
         match self.chunks.get_mut(&id) {
             Some(at) if at.same_record(location) && !at.is_damaged() => {
-                at.len |= DAMAGED;
+                at.len_and_marks |= DAMAGED;
                 self.damaged.insert(id);
                 true
             }
@@ -522,7 +560,7 @@ impl Index {
         })
     }
 
-    /// Blocks of a pack that are in use; `None` if there is no such pack.
+    /// Blocks of a pack's live records; `None` if there is no such pack.
     #[must_use]
     pub fn live_blocks(&self, pack: u32) -> Option<u32> {
         self.packs.get(&pack).map(|pack| pack.live_blocks)
@@ -530,7 +568,7 @@ impl Index {
 
     /// Removes and returns the sealed packs without live chunks.
     pub fn take_dead_packs(&mut self) -> Vec<u32> {
-        self.visit(self.empty.len());
+        self.count_visits(self.empty.len());
         let packs = &mut self.packs;
         let mut dead = Vec::new();
         self.empty.retain(|number| match packs.get(number) {
@@ -548,7 +586,7 @@ impl Index {
     }
 
     /// In tests, counts the chunks or packs that a search visits.
-    fn visit(&self, entries: usize) {
+    fn count_visits(&self, entries: usize) {
         #[cfg(test)]
         self.visited.set(self.visited.get() + entries);
         let _ = entries;

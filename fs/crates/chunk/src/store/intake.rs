@@ -5,7 +5,8 @@
 //! intake also shows how much the present data shrinks, which turns a rate limit in stored bytes into one in
 //! the applications' bytes.
 //!
-//! Both are estimates. The store's writer adds each new chunk, but not those of repair and compaction.
+//! Both are estimates. The store's writer adds each new chunk, but no copy of an old one that it repairs or
+//! moves. Only the last 1,024 chunks are kept.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use raftstore::meta::ChunkId;
 use tokio::time::Instant;
 
 use super::ChunkStore;
-use super::files::at_block;
+use super::files::bytes_of_blocks;
 use super::format::RecordSize;
 
 const INTAKE_CHUNKS_MAX: usize = 1024;
@@ -40,7 +41,7 @@ impl Intake {
         let mut stored = StoredSize(0);
         let mut decoded = DecodedSize(0);
         for (.., size) in self.0.iter().rev().take_while(|(at, ..)| now - *at < time) {
-            stored.0 += at_block(size.blocks());
+            stored.0 += bytes_of_blocks(size.blocks());
             decoded.0 += u64::from(size.len);
         }
         (stored, decoded)
@@ -64,6 +65,7 @@ impl ChunkStore {
     #[must_use]
     pub fn expected_to_fill(&self, space: StoredSize) -> DecodedSize {
         let (stored, decoded) = self.shared.intake.lock().within(SAMPLE_TIME);
+        // `weighted` counts at least a quarter of the decoded size, so the factor is at most about 4.
         let factor = decoded.0 as f64 / stored.weighted(decoded).0.max(1) as f64;
         DecodedSize((space.0 as f64 * factor.max(1.0)) as u64)
     }

@@ -1,15 +1,17 @@
 //! Measures the garbage of a compressed chunk whose parts shrink differently, such as text beside photos.
 //!
-//! The index knows how many bytes of a chunk are unused, but not which. So it counts only the garbage that is
-//! certain, and `df` may offer too little. `maintenance/measuring.rs` takes such chunks from here, marks the
-//! ranges that the files' extents use, and hands each chunk back.
+//! The index knows how many bytes of a chunk are unused, but not which. So it counts only the garbage (stored
+//! bytes that no file uses) that is certain, and `df` may offer too little. `maintenance/measuring.rs` takes
+//! such chunks from here, marks the ranges that the files' extents point to, and hands each chunk back.
 //!
 //! The measurement then computes what the used bytes would take in a new chunk. A chunk is compressed in
 //! *frames* of 16 KiB. A fully used frame counts with its stored length, and needs no read. The used parts of
-//! the other frames are read, joined and compressed again in memory. The rest of the record is garbage.
+//! the other frames are read, joined and compressed again in memory. The rest of the chunk's *record*, its
+//! form on the device, is garbage.
 //!
-//! Nothing is written, and the result only steers `df` and the cleaner. The same method measures a chunk's
-//! *shadow*, the counts that it would have without the expiring snapshots.
+//! Nothing is written, and the result only steers `df` and the cleaner, the task that frees garbage. The same
+//! method measures a chunk's *shadow*, the counts that it would have without the *expiring* snapshots, which
+//! Bramble removes by itself when space is needed.
 
 use raftstore::compression::Encoder;
 use raftstore::meta::{CHUNK_BYTES_MAX, ChunkId};
@@ -80,9 +82,9 @@ impl ChunkStore {
         chunks_max: usize,
     ) -> Vec<UnmeasuredChunk> {
         self.shadows_after(after)
-            .filter(|(_, _, shadow)| shadow.at.unmeasured_blocks() > 0)
+            .filter(|(_, _, shadow)| shadow.counts.unmeasured_blocks() > 0)
             .take(chunks_max)
-            .map(|(id, at, shadow)| UnmeasuredChunk::without_uses(id, at, Some(shadow.at)))
+            .map(|(id, at, shadow)| UnmeasuredChunk::without_uses(id, at, Some(shadow.counts)))
             .collect()
     }
 
@@ -111,6 +113,7 @@ impl ChunkStore {
     /// Measures the chunk, and records its garbage in the index. The caller must have added all its uses.
     /// Blocks.
     pub(crate) fn measure(&self, chunk: &UnmeasuredChunk, encoder: &mut Encoder) {
+        // The stored blocks without the header.
         let body = chunk.at.size().blocks() - 1;
         // A record that cannot be read counts as fully used. Reporting its damage is left to scrubbing.
         let used = self.stored_bytes_in_use(chunk, encoder).map_or(body, body_blocks);

@@ -3,20 +3,21 @@
 //! A file for each chunk would cost a slow device its own syncs. So one thread appends all chunks to the
 //! *active* pack, and chunks that arrive together share one sync. A full pack is *sealed* with a directory of
 //! its chunks. An index in memory leads from a chunk to its *record* in a pack, and a start rebuilds the
-//! index from the packs. The store knows nothing of files or of other nodes.
+//! index from the packs. The store never reads the metadata and never calls another node. Its callers tell it
+//! which chunks to drop, and how many bytes of each the files use.
 //!
 //! Deletions are not recorded, because the replicated metadata says which chunks are in use. If a crash
-//! brings a deleted chunk back, reclaiming drops it again. A pack's file is removed once no chunk in it is in
-//! use, and [`ChunkStore::compact_step`] copies the last chunks out of mostly dead packs. The store punches
-//! no holes, since an SD card's own flash layer gains nothing from them.
+//! brings a deleted chunk back, the background work drops it again (`maintenance/reclaim.rs`). A pack's file
+//! is removed once no chunk in it is in use, and [`ChunkStore::compact_step`] copies the last chunks out of
+//! mostly dead packs. The store punches no holes, since an SD card's own flash layer gains nothing from them.
 //!
 //! # Invariants
 //!
 //! - A chunk enters the index, and its put returns, only after it is durable.
-//! - Each read verifies the checksums of its blocks. A bad copy is marked as damaged, until a put replaces
-//!   it.
-//! - After a failed write or sync, the store is *poisoned*: it still reads, but writes nothing more. A full
-//!   device is no such failure.
+//! - Each read verifies the checksums of its blocks. [`ChunkStore::read`] marks a bad copy as damaged, until
+//!   a put replaces it.
+//! - After a failed write or sync, the store is *poisoned*: it still reads, but writes nothing more. The
+//!   exception is a write that finds the device full, which only fails its chunk.
 //!
 //! # Files
 //!
@@ -67,7 +68,7 @@ use buffers::Buffers;
 pub use cache_budget::ChunkCaching;
 pub use error::{ChunkStoreError, ReadError};
 use expiring::ExpiringNote;
-use files::{PackFiles, at_block};
+use files::{PackFiles, at_block, bytes_of_blocks};
 pub use format::StoreIdentity;
 pub use free_space::{ChunkOrigin, DeviceFreeSpace, Shortage};
 use garbage_note::GarbageNote;
@@ -78,7 +79,7 @@ use writer::{Job, Purpose, Writer, WriterQueue};
 
 /// Bytes for each permit of [`ChunkStore::pending`].
 const PENDING_UNIT_BYTES: usize = 4096;
-/// The file with the progress of scrubbing.
+/// The file with the progress of scrubbing, the regular read of all chunks.
 const SCRUB_NOTE: &str = "scrubbed";
 const SCRUB_NOTE_BYTES_MAX: usize = 4096;
 /// How often a read follows a chunk that compaction moves to another pack during the read.
@@ -91,11 +92,12 @@ pub struct StoreOptions {
     pub pack_bytes: u64,
     /// Memory for chunks that wait to be written. Further puts wait.
     pub pending_bytes_max: usize,
-    /// Applications cannot write if less than this is free. The journal needs space too, and deleting must stay
+    /// The *reserve* of the device: large writes of applications stop if less than this is free
+    /// (`free_space.rs`). The journal, Raft's log on the same device, needs space too, and deleting must stay
     /// possible. Chunks are refused only at three quarters of it.
     pub reserve_bytes: u64,
-    /// Applications cannot write if less than this percentage of the device is free. Chunks are refused only at
-    /// half of it, since writes that were acknowledged before must still be stored.
+    /// The same as a percentage of the device. The larger of the two counts. Chunks are refused only at half
+    /// of it, since writes that were acknowledged before must still be stored.
     pub reserve_percent: u8,
     /// A sealed pack with at most this percentage in use is compacted.
     pub compact_live_percent_max: u32,
@@ -140,7 +142,8 @@ struct StoreInner {
     files: PackFiles,
     buffers: Buffers,
     index: Mutex<Checked<Index>>,
-    /// The chunks that have recently arrived or died. Whoever needs both locks takes this one before `index`.
+    /// The chunks that have recently arrived, or lost their last reference. Whoever needs both locks takes
+    /// this one before `index`.
     news: Mutex<garbage::GarbageNews>,
     garbage_note: Mutex<GarbageNote>,
     expiring_note: Mutex<ExpiringNote>,
@@ -154,7 +157,7 @@ struct StoreInner {
     poison: watch::Sender<Option<String>>,
     written_bytes: AtomicU64,
     bad_blocks: AtomicU64,
-    /// Damage was found that the list on the device lacks.
+    /// Damage was found since the last attempt to save the list of damaged chunks.
     damage_changed: AtomicBool,
     /// Other processes use the device.
     has_neighbours: AtomicBool,
@@ -167,7 +170,7 @@ impl StoreInner {
     /// Removes a record from the kernel's page cache.
     fn drop_cached(&self, at: Location) {
         if let Ok(file) = self.files.get(at.pack) {
-            file.drop_cached(at_block(at.block()), at_block(at.size().blocks()));
+            file.drop_cached(at_block(at.block()), bytes_of_blocks(at.size().blocks()));
         }
     }
 
@@ -201,7 +204,8 @@ impl StoreInner {
         space.available_bytes >= bytes + self.options.kept_bytes(space, origin)
     }
 
-    /// A device whose space cannot be read counts as empty. The next write shows what is wrong.
+    /// A device whose space cannot be read counts as having unlimited space. The next write shows what is
+    /// wrong.
     fn space(&self) -> Space {
         self.files.space().unwrap_or(Space {
             capacity_bytes: u64::MAX,
@@ -241,6 +245,8 @@ impl ChunkStore {
         let mut recovered = recover::recover(&disk, dir, &files, identity)?;
         damage_list::load(&files, &mut recovered.index);
 
+        // At least two whole chunks, whatever the options say. A put that needs more permits than exist would
+        // wait forever.
         let pending = options.pending_bytes_max.max(2 * CHUNK_BYTES_MAX as usize) / PENDING_UNIT_BYTES;
         let shared = Arc::new(StoreInner {
             identity,
@@ -280,7 +286,8 @@ impl ChunkStore {
         })
     }
 
-    /// Compresses later chunks. Afterwards, a release that knows no compression must never open the store.
+    /// Compresses the chunks that are written from now on. The caller must first make sure that no release of
+    /// Bramble without compression opens this store again.
     pub fn start_compression(&self) {
         self.shared.compresses.store(true, Ordering::Relaxed);
     }
@@ -296,7 +303,8 @@ impl ChunkStore {
             .await
     }
 
-    /// As [`ChunkStore::put`], for a chunk of any origin.
+    /// As [`ChunkStore::put`], for a chunk of any origin. The origin decides how much of the device's reserve
+    /// the chunk may use.
     pub async fn put_from(
         &self,
         origin: ChunkOrigin,
@@ -308,6 +316,8 @@ impl ChunkStore {
         if !self.is_good(id) {
             self.write(id, data, Purpose::Store(origin), caching).await?;
         }
+        // The simulation follows the events with a `promise` field, to check that acknowledged chunks are
+        // durable.
         tracing::trace!(promise = "chunk stored", id.session, id.seq, len);
         Ok(())
     }
@@ -420,7 +430,8 @@ impl ChunkStore {
         self.shared.index().is_good(id)
     }
 
-    /// Whether there is free space for a chunk of any length.
+    /// Whether the device can take a chunk of any length from an application or from repair. That may use the
+    /// upper part of the reserve, so this can be true while [`ChunkStore::is_full`] is, too.
     #[must_use]
     pub fn has_free_space(&self) -> bool {
         self.shared
@@ -440,8 +451,9 @@ impl ChunkStore {
         damaged.into_iter().map(|(id, _)| id).take(chunks_max).collect()
     }
 
-    /// Saves the list of damaged copies if it has changed, so that a restart does not forget them. Blocks. A
-    /// repaired chunk has another record, so its entry in the list has no effect any more.
+    /// Saves the list of damaged copies if new damage was found since the last call, so that a restart does
+    /// not forget them. Blocks. A repaired chunk has another record, so its entry in the list has no effect
+    /// any more.
     pub fn save_damage(&self) {
         if self.shared.damage_changed.swap(false, Ordering::Relaxed) {
             let damaged = self.shared.index().damaged();

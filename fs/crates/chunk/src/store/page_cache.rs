@@ -3,8 +3,9 @@
 //! A *cached* read answers only from the page cache. Waking another thread and waiting for its answer costs
 //! several times as much as copying a page, so the thread that has received a request tries this read itself.
 //! That thread must not wait for a device that hangs. So the read uses only packs (files of chunks) that are
-//! open already, and `DiskFile::read_cached_at`. It verifies the bytes as any read does, but treats each
-//! failure as a miss. The ordinary read that follows reports real damage.
+//! open already, and `DiskFile::read_cached_at`. It verifies the bytes as any read does, by the checksums in
+//! the header of the chunk's *record* in the pack, but treats each failure as a miss. The ordinary read that
+//! follows reports real damage.
 //!
 //! An *exact* read avoids the kernel's read-ahead. When a reader spreads its reads over three nodes,
 //! read-ahead on each would fetch bytes that another node delivers. So this read first asks the kernel to
@@ -37,7 +38,8 @@ struct PackedPart {
 }
 
 impl ChunkStore {
-    /// As [`ChunkStore::read`], but only if the bytes are in the page cache, and good. Does not wait for the device.
+    /// As [`ChunkStore::read`], but only if the bytes are in the page cache, and good. Does not wait for the
+    /// device. Here a `len` of 0 does not mean "to the end".
     pub(crate) fn read_cached(&self, id: ChunkId, offset: u32, len: u32) -> Option<Bytes> {
         let (record, wanted) = self.cached_record(id, offset, len)?;
         record.read(wanted).ok()

@@ -1,4 +1,5 @@
-//! Reads a part of a chunk from its record in a pack, and verifies it. All reads of the store end here.
+//! Reads a part of a chunk from its record in a pack (a large file of chunks), and verifies it. All reads of
+//! an open store end here.
 //!
 //! A record is a header block and a body. The header has a checksum for each 4 KiB block of the body. If the
 //! chunk is compressed, it also has the lengths of the *frames*, pieces of 16 KiB that are compressed one by
@@ -142,7 +143,8 @@ impl OpenRecord<'_> {
     fn read_body(&self, wanted: Range<u32>) -> Result<Bytes, BadBlocks> {
         let unit = BLOCK_BYTES as u32;
         let first = wanted.start / unit;
-        let blocks = first * unit..wanted.end.next_multiple_of(unit).min(self.header.len);
+        // Whole blocks, but not the padding after the body, which the last checksum does not cover.
+        let blocks = first * unit..wanted.end.next_multiple_of(unit).min(self.header.body_len);
 
         let mut bytes = self.store.buffers.take(blocks.len());
         let offset = self.body_at + u64::from(blocks.start);

@@ -6,18 +6,21 @@
 //! The difficulty is to tell a torn write, which is harmless, from damage, which needs repair. The writer
 //! syncs each pack before it begins the next, so only the newest pack can have unfinished writes. Each record
 //! there says up to which block its pack was durable when the record was written. Recovery takes the highest
-//! such mark:
+//! such *mark* (`durable_to`):
 //!
 //! - Beyond the mark, it verifies each record in full, and drops the incomplete ones without counting them as
-//!   damage. A write that a power cut has torn was never acknowledged.
-//! - Below the mark, a gap between records is damage. It is counted, and repair fetches the missing chunks
-//!   from other nodes. The bodies there are not read: reads and scrubbing verify them later.
+//!   damage. A write that a power cut has torn was never acknowledged. The last acknowledged records are
+//!   beyond the mark too, because no later record vouches for them. If one of those is damaged, it is dropped
+//!   as well, and repair finds it missing.
+//! - Below the mark, a gap between records is damage. It is counted, and *repair*, a background task, fetches
+//!   the missing chunks from other nodes. The chunks' bytes there are not read: reads and the regular scrub
+//!   of all chunks verify them later.
 //!
 //! Recovery then writes the good records beyond the mark again, and syncs the pack, because they may so far
 //! be only in the kernel's cache. So each chunk that the index shows as good is durable.
 //!
-//! Packs are read from oldest to newest. So if compaction or repair has left a chunk twice, the later record
-//! wins.
+//! Packs are read from oldest to newest. So if a chunk was written again, to move or to repair it, the later
+//! record wins.
 
 use std::io;
 use std::path::Path;
@@ -137,7 +140,9 @@ pub(super) fn recover(
         }
         let records_end = scan.entries.iter().map(DirectoryEntry::end).max();
         let info = recovered.index.pack_mut(pack);
+        // All packs count as sealed here. The newest one is reopened below, once it is durable.
         info.sealed = true;
+        // The `- 1` leaves out the pack's header.
         info.record_blocks = records_end.unwrap_or(1) - 1;
         info.blocks = blocks_of(file.as_ref()).map_err(io)?;
 
@@ -174,7 +179,8 @@ pub(super) fn recover(
     Ok(recovered)
 }
 
-/// Makes the newest pack durable, and removes what a power cut tore.
+/// Makes the newest pack durable, and removes what a power cut tore. A crash in between does no harm: no good
+/// record changes, and the next start does the same again.
 fn make_durable(
     file: &dyn DiskFile,
     identity: StoreIdentity,
@@ -305,9 +311,9 @@ fn read_directory(
         .ok()?;
 
     let header = decode_directory_header(&body[BLOCK_BYTES..], &position)?;
-    body.resize(header.len as usize, 0);
+    body.resize(header.body_len as usize, 0);
     if body.len() > BLOCK_BYTES {
-        file.read_exact_at(&mut body, at_block(position.block - body_blocks(header.len)))
+        file.read_exact_at(&mut body, at_block(position.block - body_blocks(header.body_len)))
             .ok()?;
     }
     let entries = decode_directory(&header, &position, &body)?;
@@ -326,6 +332,7 @@ fn cover_torn(
     // The first block after the previous record. Block 0 is the pack's header.
     let mut past = 1;
     for entry in &scan.entries {
+        // A gap below the mark is real damage, and stays uncovered.
         if past >= scan.durable_to && entry.block > past {
             let position = RecordPosition {
                 identity,
@@ -374,6 +381,8 @@ fn scan_records(
     let mut entries = Vec::new();
     // The first block of each stretch without a valid header.
     let mut gaps = Vec::new();
+    // In the newest pack, only the records can prove that something was durable. An older one was synced as a
+    // whole.
     let mut durable_to = if newest { 0 } else { blocks };
     let mut in_gap = false;
     let mut at = 1;
@@ -383,6 +392,7 @@ fn scan_records(
             pack,
             block: at,
         };
+        // An unreadable block becomes an empty one, which is no valid header.
         let block = read_block(file, at).unwrap_or_default();
         if let Some(void) = decode_void(&block, &position) {
             at = at.saturating_add(void);
@@ -432,7 +442,7 @@ fn is_whole(file: &dyn DiskFile, identity: StoreIdentity, pack: u32, entry: &Dir
     else {
         return false;
     };
-    let mut body = vec![0; header.len as usize];
+    let mut body = vec![0; header.body_len as usize];
     (header.id, header.size()) == (entry.id, entry.size)
         && file.read_exact_at(&mut body, at_block(entry.block + 1)).is_ok()
         && header.bad_blocks(0, &body) == 0

@@ -1,17 +1,18 @@
 //! Makes the bulk writes of applications give way to the fsyncs of others.
 //!
-//! The journal shares its device with the chunks, and its sync cannot overtake the bytes that the device has
-//! queued. So on a slow device, a large copy would delay each commit of a database. While applications on any
-//! node sync, the store's writer therefore sends chunks to the device in *slices* of 512 KiB, and pauses
-//! between them. Smaller chunks would not help instead, because each one costs a commit of the local
-//! filesystem's journal.
+//! An fsync of a small write waits for the *journal*, Raft's log. The journal shares its device with the
+//! chunks, the pieces of file data that large writes become, and its sync cannot overtake the bytes that the
+//! device has queued. So on a slow device, a large copy would delay each commit of a database. While
+//! applications on any node sync, the store's writer therefore sends the applications' large chunks to the
+//! device in *slices* of up to 512 KiB, and pauses between them. Making the chunks smaller would not help,
+//! because each chunk costs a commit of the local filesystem (such as ext4).
 //!
 //! - Syncs show in the log. An entry that changes file data without adding a chunk is a *small commit*, and
 //!   two of them within 2 s mean that some application syncs.
 //! - Slices begin at two thirds of the device's measured rate. That measurement may come from a busy moment,
 //!   so the rate grows with each slice that the device takes in time. After a slow slice it falls by a third,
 //!   though not below its first value, and stays there for 30 s.
-//! - A fast device, or one beside which nobody syncs, gets all bytes at once.
+//! - The device gets all bytes at once if it is fast or not measured yet, or if no application syncs.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ use tokio::time::Instant;
 
 use super::ChunkStore;
 
-/// Two small commits within this time mean that an application syncs. A node's batches without a sync come less often.
+/// Two small commits within this time mean that an application syncs. Without a sync, a node commits its
+/// changes less often than that.
 const SYNCING_TIME: Duration = Duration::from_secs(2);
 /// A USB stick takes only few requests a second, so smaller slices would delay a sync more.
 pub(super) const SLICE_BYTES_MAX: usize = 512 << 10;
@@ -42,7 +44,7 @@ pub(super) struct SyncPriority {
     /// The present rate of slices.
     bytes_per_s: u64,
     rate_held_until: Option<Instant>,
-    /// The times of the last two log entries that carried file data themselves, the older one first.
+    /// The times of the last two small commits, the older one first.
     small_commits: [Option<Instant>; 2],
     next_slice_at: Option<Instant>,
 }
@@ -74,6 +76,7 @@ impl SyncPriority {
             return None;
         }
 
+        // The `?` ends this for a fast device. The `max` sets the first rate, and undoes a fall below it.
         self.bytes_per_s = self.bytes_per_s.max(self.bytes_per_s_min?);
         let start = self.next_slice_at.map_or(now, |at| at.max(now));
         // The pause has a limit, so that a far too low measurement does not make the store look stalled.

@@ -3,21 +3,24 @@
 //! A sync is expensive on a slow device, and on ext4 each sync of a growing file also commits ext4's own
 //! journal. So the thread commits chunks in groups. For each `Batch`, it takes these steps:
 //!
-//! 1. It compresses each waiting chunk, and appends it as a *record* to the *active* pack. A full pack is
-//!    *sealed*: it gets a directory of its records and a sync, and a new pack begins.
+//! 1. It compresses each waiting chunk if that is on and pays, and appends it as a *record* to the *active*
+//!    pack. A full pack is *sealed*: it gets a directory of its records and a sync, and a new pack begins.
 //! 2. It waits until the device has taken the bytes. Chunks that have arrived meanwhile join the batch.
 //! 3. It calls `fdatasync` once.
 //! 4. It *publishes* the records in the index, so that readers find them, and answers the callers.
 //!
-//! The thread also removes the packs that have no live chunk any more.
+//! The thread also removes the sealed packs in which the index has no chunk any more.
+//!
+//! Besides new chunks, it writes copies of old ones: for *repair*, which fetches missing and damaged chunks
+//! from other nodes, and for *compaction*, which moves chunks out of a pack that is mostly garbage.
 //!
 //! # Invariants
 //!
 //! - A chunk is published and acknowledged only after its sync.
 //! - Only the newest pack can have bytes that are not durable. Recovery relies on that.
-//! - A full device refuses the chunk, and leaves no partial record. Any other error of a write or sync
-//!   *poisons* the store: it writes nothing more. A failed sync is never repeated, because Linux may then
-//!   report success without having written the bytes.
+//! - A write that finds the device full fails only its chunk, and leaves no partial record. Any other error
+//!   of a write, and each error of a sync, *poisons* the store: it writes nothing more. A failed sync is
+//!   never repeated, because Linux may then report success without having written the bytes.
 
 use std::collections::HashMap;
 use std::io;
@@ -34,7 +37,7 @@ use tokio::time::Instant;
 
 use super::cache_budget::{CacheBudget, ChunkCaching};
 use super::error::{ChunkStoreError, is_full};
-use super::files::at_block;
+use super::files::{at_block, bytes_of_blocks};
 use super::format::{
     BLOCK_BYTES, DirectoryEntry, PACK_CHUNKS_MAX, RecordPosition, RecordSize, body_blocks,
     encode_chunk_header, encode_directory, encode_pack_header, record_blocks,
@@ -52,7 +55,7 @@ pub(super) enum Purpose {
     Store(ChunkOrigin),
     /// As `Store`, for a chunk that other nodes have already.
     Repair,
-    /// Compaction moves it out of a sparse pack. Has no effect if the chunk has another location by now.
+    /// Compaction moves it away from this location. Has no effect if the chunk has another location by now.
     Move(Location),
 }
 
@@ -71,7 +74,7 @@ impl Purpose {
 /// A batch of this size takes no more chunks, since its callers have waited long enough.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 /// A pack's space is preallocated if the device has this many times as much free.
-const RESERVE_PARTS: u64 = 16;
+const PREALLOCATION_FREE_FACTOR: u64 = 16;
 
 /// A chunk that waits to be written.
 pub(super) struct Job {
@@ -248,6 +251,7 @@ impl Writer {
                 self.shared.poison(&error);
             }
 
+            // Also without jobs, because only `commit` tells the index that a pack has been sealed.
             self.commit(jobs);
 
             for pack in dead_packs {
@@ -268,7 +272,8 @@ impl Writer {
         while !more.is_empty() {
             let before = batch.bytes;
             self.write_all(more, &mut batch);
-            // While the device takes the bytes, more chunks can arrive.
+            // While the device takes the bytes, more chunks can arrive. The batch ends if this round has
+            // written nothing, if it is large enough, or if the device has failed.
             let goes_on = batch.bytes > before && batch.bytes < BATCH_BYTES_MAX && self.write_back();
             more = if goes_on {
                 self.shared.queue.jobs()
@@ -307,7 +312,7 @@ impl Writer {
         for location in batch.budgeted {
             if !self
                 .cache_budget
-                .take(at_block(location.size().blocks() - 1), now)
+                .take(bytes_of_blocks(location.size().blocks() - 1), now)
             {
                 self.shared.drop_cached(location);
             }
@@ -351,7 +356,8 @@ impl Writer {
     }
 
     /// While applications sync, sends the last record, which has `blocks` blocks, to the device in slices
-    /// with pauses. So a sync of the journal never waits behind a whole chunk (`sync_priority.rs`).
+    /// with pauses. So a sync of Raft's log on the same device waits behind at most one slice of it
+    /// (`sync_priority.rs`).
     fn write_back_slices(&self, blocks: u32) {
         let len = (blocks as usize - 1) * BLOCK_BYTES;
         // A small chunk needs no slice. It goes to the device in one request with the rest of its batch.
@@ -364,7 +370,7 @@ impl Writer {
 
         let slice_blocks = blocks.div_ceil(len.div_ceil(SLICE_BYTES_MAX) as u32);
         for block in (active.end - blocks..active.end).step_by(slice_blocks as usize) {
-            let bytes = at_block(slice_blocks.min(active.end - block));
+            let bytes = bytes_of_blocks(slice_blocks.min(active.end - block));
             let Some(pause) = self.shared.sync_priority.lock().admit(bytes, Instant::now()) else {
                 return;
             };
@@ -382,8 +388,9 @@ impl Writer {
 
     /// The compressed body of the chunk and its table of frames; `None` if the chunk is stored raw.
     fn compress(&mut self, job: &Job) -> Option<(Vec<u8>, FrameTable)> {
-        // Repair, compaction and the cleaner write old bytes, which may fit only because they shrink. So they
-        // compress while the store has compressed chunks, even if compression is off for new ones.
+        // Repair, compaction, and the tasks that may use the reserve to free space write old bytes, which may
+        // fit only because they shrink. So they compress while the store has compressed chunks, even if
+        // compression is off for new ones.
         let is_move = job.purpose != Purpose::Store(ChunkOrigin::Application);
         let is_on = self.shared.compresses.load(Ordering::Relaxed);
         let compresses = is_on || (is_move && self.shared.index().saved_bytes() > 0);
@@ -421,7 +428,7 @@ impl Writer {
         }
 
         if let Some(origin) = job.purpose.origin()
-            && !self.shared.has_space_for(at_block(blocks), origin)
+            && !self.shared.has_space_for(bytes_of_blocks(blocks), origin)
         {
             return JobOutcome::Failed(ChunkStoreError::NoSpace);
         }
@@ -459,6 +466,8 @@ impl Writer {
         let len = data.len() as u32;
         let size = RecordSize::of_body(len, frames);
         let blocks = size.blocks();
+        // Block 0 is the pack's header. A pack without a record takes any chunk, because a new one would be
+        // no larger.
         if let Some(active) = &self.active
             && active.end > 1
             && (at_block(active.end + blocks) > self.pack_bytes || active.entries.len() >= PACK_CHUNKS_MAX)
@@ -507,7 +516,7 @@ impl Writer {
             size,
         });
         self.active = Some(active);
-        self.shared.count_written(at_block(blocks));
+        self.shared.count_written(bytes_of_blocks(blocks));
         Ok(Location::new(position.pack, position.block, size))
     }
 
@@ -529,7 +538,7 @@ impl Writer {
         }
 
         self.shared.count_written(BLOCK_BYTES as u64);
-        self.reserve(file.as_ref());
+        self.preallocate(file.as_ref());
         self.shared.index().change().pack_mut(pack).blocks = 1;
         Ok(ActivePack {
             pack,
@@ -542,10 +551,10 @@ impl Writer {
 
     /// Preallocates the pack's space. On ext4, that halves the blocks that each sync writes to the
     /// filesystem's own journal.
-    fn reserve(&self, file: &dyn DiskFile) {
+    fn preallocate(&self, file: &dyn DiskFile) {
         let bytes = self.pack_bytes;
         let available = self.shared.files.available_bytes().unwrap_or(0);
-        if available / RESERVE_PARTS >= bytes {
+        if available / PREALLOCATION_FREE_FACTOR >= bytes {
             file.reserve(bytes);
         }
     }
@@ -614,6 +623,8 @@ impl Writer {
             if let Some(active) = self.active.as_ref().filter(|active| active.pack == location.pack) {
                 assert!(location.block() < active.durable_to, "chunk {id} is not synced");
             }
+            // The index may have changed since the job began. A move must not bring back a dropped chunk, nor
+            // replace a newer record. A record that is not wanted stays in the pack as garbage.
             let wanted = match purpose {
                 Purpose::Store(_) | Purpose::Repair => {
                     news.add_arrival(id);

@@ -71,7 +71,7 @@ impl Index {
         for (id, shadow) in &self.shadows {
             let chunk = self.get(*id);
             let fits = chunk.is_some_and(|at| {
-                shadow.at.size() == at.size() && shadow.at.unused_blocks() > at.unused_blocks()
+                shadow.counts.size() == at.size() && shadow.counts.unused_blocks() > at.unused_blocks()
             });
             require(fits, SHADOWS, (id, chunk, shadow))?;
         }
@@ -85,7 +85,7 @@ impl Index {
             sum.live_chunks += 1;
             sum.live_blocks += at.size().blocks();
             sum.inner_garbage_blocks += at.garbage_blocks();
-            sum.expiring_blocks += self.shadow(id).map_or(0, |shadow| shadow.blocks(at));
+            sum.expiring_blocks += self.shadow(id).map_or(0, |shadow| shadow.expiring_blocks(at));
         }
 
         for (number, pack) in &self.packs {
@@ -117,7 +117,7 @@ impl Index {
         total("expiring", self.expiring_blocks, expiring.sum())?;
 
         let shadows = self.shadows.values();
-        let unmeasured = shadows.map(|shadow| u64::from(shadow.at.unmeasured_blocks()));
+        let unmeasured = shadows.map(|shadow| u64::from(shadow.counts.unmeasured_blocks()));
         total(
             "unmeasured in shadows",
             self.unmeasured_shadow_blocks,

@@ -87,7 +87,7 @@ async fn a_damaged_frame_is_never_returned_and_spares_the_others() {
         };
         let pack = disk.contents(&path).unwrap();
         let header = decode_chunk_header(&pack[BLOCK_BYTES..2 * BLOCK_BYTES], &position).unwrap();
-        let mut body = pack[2 * BLOCK_BYTES..][..header.len as usize].to_vec();
+        let mut body = pack[2 * BLOCK_BYTES..][..header.body_len as usize].to_vec();
         body[0] ^= 1;
         disk.corrupt(&path, at_block(2), &body).unwrap();
         if has_valid_checksums {

@@ -43,7 +43,7 @@ async fn the_next_daemon_knows_a_notable_total_unless_its_note_is_damaged() {
 
     let store = open(&disk).unwrap();
     assert_eq!(store.expiring_bytes(), NOTED_CHANGE_BYTES_MIN);
-    store.count_inherited(|| store.set_expiring(id(0), 0, SnapshotSpan::of_one(1)));
+    store.deduct_from_inherited(|| store.set_expiring(id(0), 0, SnapshotSpan::of_one(1)));
     assert_eq!(store.expiring_bytes(), NOTED_CHANGE_BYTES_MIN);
     store.drop_inherited_expiring();
     assert_eq!(store.expiring_bytes(), RECORD_BYTES);
