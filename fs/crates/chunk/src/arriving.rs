@@ -1,4 +1,5 @@
-//! Chunks that this node has fetched from another node for a repair, and is still writing to its device.
+//! Chunks (pieces of file data) that this node has fetched from another node to replace a missing or damaged
+//! copy, and is still writing to its device.
 //!
 //! That write can take long on a slow device. Meanwhile, readers take the chunk from this map, so they
 //! neither wait for the write nor fetch the chunk again. `read.rs` adds the chunks, and holds an [`Arrival`]

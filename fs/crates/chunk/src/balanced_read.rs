@@ -1,22 +1,25 @@
 //! Sends each read of an application to the copy that will answer first.
 //!
-//! A chunk is usually on three slow devices, so one reader can get the rate of all three. But a read from
-//! another node costs processor time on both nodes. So the first of these cases that fits decides:
+//! A chunk (a piece of file data) is usually on three nodes, its *replicas*. If their devices are slow, one
+//! reader can get the rate of all three. But a read from another node costs processor time on both nodes. So
+//! the first of these cases that fits decides:
 //!
 //! 1. The bytes are in this node's memory: the page cache, or the journal's cache. They are read there. Up to
 //!    64 KiB are read on the calling thread, because waking another thread would cost more than the copy.
-//! 2. The bytes are a payload, the data of a small write in the journal. This node reads them, because each
-//!    further node would read the whole payload for a part of it.
-//! 3. Recent local reads were as fast as an SSD. This node reads, because others would add little.
+//! 2. The bytes are a payload, the data of a small write in the journal (Raft's log). This node reads them,
+//!    because each further node would read the whole payload for a part of it.
+//! 3. This node has a good copy, and its recent reads were as fast as an SSD. This node reads, because others
+//!    would add little.
 //! 4. A small read continues an earlier one. This node reads, because the kernel's read-ahead probably has
 //!    the bytes (`sequential_reads.rs`).
 //! 5. Otherwise `balancer.rs` chooses the node with the shortest estimated wait.
 //!
-//! The daemon's own read-ahead skips cases 3 and 4. A node that is not a replica of the chunk treats the
-//! nearest reachable replica as its local copy.
+//! The daemon has a read-ahead of its own, which fetches the next parts of a file for a sequential reader
+//! (`Urgency::Ahead`). It skips cases 3 and 4, and never reads on the calling thread. A node that is not a
+//! replica of the chunk treats the nearest reachable replica as its local copy.
 //!
 //! Balancing only gains speed. If the chosen node fails, lacks the chunk or is late, the read falls back to
-//! [`ChunkReplicator::read`], which handles all faults. The merger, the cleaner and repair are not balanced.
+//! [`ChunkReplicator::read`], which handles all faults. Background work does not come here.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -121,6 +124,7 @@ impl ChunkReplicator {
         has_good_copy: bool,
     ) -> Result<Option<Bytes>, BackendError> {
         let patience = self.hedge_after(self.node, len);
+        // The local device hangs. The ordinary read then asks another node at once.
         if self.local_reads.is_hanging(patience) {
             return Ok(None);
         }
@@ -177,6 +181,7 @@ impl ChunkReplicator {
         let mut others = self.transport.nearest(&self.replicas(id)?);
         let nearest = match others.first() {
             _ if has_good_copy => self.node,
+            // This node is no replica, so the nearest one stands in for the local copy.
             Some(&first) if !others.contains(&self.node) => first,
             _ => return Ok(None),
         };

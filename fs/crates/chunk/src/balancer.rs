@@ -1,5 +1,5 @@
-//! Estimates which node will answer a read first. `balanced_read.rs` asks for each read that could go to
-//! several copies.
+//! Estimates which node will answer a read of file data first. `balanced_read.rs` asks for each read that
+//! could go to several copies.
 //!
 //! The reader keeps a `ReadQueue` for each node, itself included. It counts the bytes that it awaits from
 //! that node, and measures the rate at which earlier bytes have arrived. That rate includes the node's
@@ -7,12 +7,14 @@
 //! the time that the queue and the read take at this rate. It grows while the node gives no answer, because
 //! SD cards stall.
 //!
-//! - The nearest copy is preferred. Another node must be a quarter faster, unless the nearest queue is full.
+//! - The *nearest* copy is preferred: this node's own, or else the closest node that has one. Another node
+//!   must be a quarter faster, unless the nearest queue is full.
 //! - Syncs come first. An fsync needs the devices and links of a majority, and cannot overtake a read that
-//!   has begun. So all queues are short. Within 2 s of a commit, each other node gets only one brief read at
-//!   a time. A backup beside a busy database thus reads large extents from its own device only.
+//!   has begun. So all queues are short. Within 2 s of a commit in the Raft log, each node but the nearest
+//!   gets only one brief read at a time. A backup beside a busy database thus reads large extents from its
+//!   own device only.
 //! - A read for which an application waits is never held back: if no queue has capacity, the nearest copy
-//!   gets it. Only read-ahead waits for capacity.
+//!   gets it. Only read-ahead, which fetches bytes before an application asks for them, waits for capacity.
 //! - After a failed read, a node is paused for up to a minute, unless it has the nearest copy.
 //!
 //! The balancer also judges whether the local device is slow enough to need help (`LocalSpeed`), and when a
@@ -114,7 +116,7 @@ struct BalancerState {
     local: LocalSpeed,
     /// The applied log index at the last choice, and the time of that choice.
     last_choice: Option<(u64, Instant)>,
-    /// The log has last been seen to grow after this time.
+    /// The earliest time at which the last commit that this node has noticed can have happened.
     committed_at: Option<Instant>,
 }
 
@@ -133,6 +135,7 @@ impl LocalSpeed {
         let fast_time = Duration::from_secs_f64(work_bytes as f64 / FAST_BYTES_PER_S);
         self.work_bytes = self.work_bytes.saturating_add(work_bytes);
         self.lag = (self.lag + time).saturating_sub(fast_time).min(LAG_MAX);
+        // Two limits keep the verdict from flapping: slow above `SLOW_LAG`, and fast again only at no lag.
         let limit = if self.is_slow { Duration::ZERO } else { SLOW_LAG };
         self.is_slow = self.lag > limit && self.work_bytes >= SAMPLE_BYTES;
     }
@@ -172,6 +175,7 @@ impl ReadQueue {
     /// The time until a further read would end. For an idle node without a recent rate, this forgets the old
     /// rate and returns zero, so that the node gets one read that measures it again.
     fn estimate(&mut self, work_bytes: u64, now: Instant) -> Duration {
+        // While the rate is unknown, `sample_time` is zero, and so is this time.
         let share = (self.queued_bytes + work_bytes) as f64 / self.sample_bytes.max(1) as f64;
         let time = self.sample_time.mul_f64(share);
         let still_for = now - self.moved_at;
@@ -260,6 +264,7 @@ impl BalancerState {
             }
         }
 
+        // If no queue accepts, an application's read still goes to the nearest copy.
         let without_capacity = (urgency == Urgency::Now).then_some(among.nearest);
         best.map(|(_, node)| node).or(without_capacity)
     }
@@ -293,6 +298,7 @@ impl Balancer {
             0 => (Duration::from_secs(1), PRESUMED_BYTES_PER_S),
             bytes => (queue.sample_time, bytes),
         };
+        // Not their sum, because the caller may have queued this read already.
         let share = queue.queued_bytes.max(work_bytes(len)) as f64 / bytes as f64;
         LATE_AFTER_MIN + time.mul_f64(share) * LATE_FACTOR
     }

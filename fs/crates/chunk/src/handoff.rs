@@ -1,9 +1,11 @@
 //! Counts this node's handoff copies: chunks that it keeps for a full, silent or slow replica, although it is
-//! not in their replica set. The node reports the count in its status.
+//! not one of their *replicas*, the nodes that should store them. Chunks of which this node was a replica
+//! until the leader moved them count too, once a walk has met them. The node reports the count in its status.
 //!
-//! Nothing marks such a copy in the store. So the count comes from the *walk* of reclaiming, a pass over all
-//! local chunks that drops each handoff copy once all replicas have the chunk (`maintenance/reclaim.rs`). The
-//! count is what the last walk has kept, plus the copies that have arrived since that walk began.
+//! Nothing marks such a copy in the store. So the count comes from the *walk* of reclaiming (the task that
+//! drops needless copies), a pass over all local chunks that drops each handoff copy once all replicas have
+//! the chunk (`maintenance/reclaim.rs`). The count is what the last walk has kept, plus the copies that have
+//! arrived since that walk began.
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -1,12 +1,13 @@
 //! Names new chunks, and protects them until a file refers to them.
 //!
-//! A writer stores a chunk first, and then proposes the op that refers to it. In between, the chunk has no
-//! reference, just like one whose writer has given up. The nodes must keep the first kind, and drop the
-//! second.
+//! A writer stores a chunk first, and then *proposes* the *op* that refers to it: it sends that change of the
+//! metadata to the Raft log. In between, the chunk has no reference, just like one whose writer has given up.
+//! The nodes must keep the first kind, and drop the second.
 //!
-//! A chunk's name is the writer's session and a number that counts up. Each name comes with a guard, which
-//! the writer holds until its op has been answered. The *low watermark* is the lowest number that still has a
-//! guard, or else the next number. Each proposal carries it into the replicated state.
+//! A chunk's name is the writer's *session* (its node's connection to the cluster) and a number that counts
+//! up. Each name comes with a guard, which the writer holds until its op has been answered. The *low
+//! watermark* is the lowest number that still has a guard, or else the next number. Each proposal carries it
+//! into the replicated state.
 //!
 //! - A session never uses a number twice.
 //! - The low watermark never falls.
@@ -24,7 +25,8 @@ use raftstore::meta::{ChunkId, SessionId};
 #[derive(Debug)]
 pub struct ChunkNamer {
     session: SessionId,
-    /// This namer continues a session in which an earlier daemon may have used lower names.
+    /// This namer continues a session in which an earlier daemon may have used lower names. The names of a
+    /// new session begin with 1.
     pub(super) is_successor: bool,
     state: Mutex<NamerState>,
 }

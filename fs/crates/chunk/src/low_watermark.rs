@@ -1,9 +1,11 @@
 //! Raises the chunk low watermark of a node that proposes nothing.
 //!
-//! A session numbers its chunks in order. Its *low watermark* promises that no later op will be the first to
-//! refer to a chunk with a lower number (`ids.rs`). The nodes drop a chunk without references only once it is
-//! below that mark. But the mark reaches the replicated state only as a part of the session's proposals. So
-//! the last chunks of an idle node would stay on the devices after another node has removed their file.
+//! A *session*, a node's connection to the cluster, numbers its chunks in order. It stores a chunk first, and
+//! then *proposes* the *op* (a change of the metadata) that refers to it. Its *low watermark* promises that
+//! no later op will be the first to refer to a chunk with a lower number (`ids.rs`). While the session lasts,
+//! the nodes drop a chunk without references only once it is below that mark. But the mark reaches the
+//! replicated state only as a part of the session's proposals. So the last chunks of an idle node would stay
+//! on the devices after another node has removed their file.
 //!
 //! This task then proposes a harmless op, only to carry the mark. Each such op costs a commit, so it is sent
 //! only if the committed mark is behind, and one of these holds:
@@ -29,7 +31,8 @@ use super::merger::{Merger, blocking};
 const UNWATCHED_INTERVAL: Duration = Duration::from_mins(2);
 
 impl Merger {
-    /// Raises this node's low watermark whenever reclaiming may wait for it. Runs until it is dropped.
+    /// Raises this node's low watermark whenever the dropping of chunks may wait for it. Runs until it is
+    /// dropped.
     pub async fn run_low_watermark(&self) {
         let mut has_raised_once = false;
         loop {
@@ -42,6 +45,7 @@ impl Merger {
             // An earlier daemon of this session may have written unwatched chunks too. One raise covers them.
             let has_unwatched_chunks = self.replicator.has_unwatched_chunks.load(Ordering::Relaxed)
                 || (!has_raised_once && (self.namer)().is_successor);
+            // An error means that the interval has passed, and nobody has asked.
             if woken.is_err() && !has_unwatched_chunks {
                 continue;
             }
@@ -59,6 +63,7 @@ impl Merger {
         let session = namer.session();
         let committed = blocking(move || view.chunk_low_watermark(session)).await?;
 
+        // `None` means that the replicated state does not have the session, so there is no mark to raise.
         if committed.is_some_and(|committed| committed < namer.low_watermark()) {
             // Any op carries the mark. Nodes of all versions know this one, and it changes no file.
             let op = Op::ReserveInodes { count: 1 };

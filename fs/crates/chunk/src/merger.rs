@@ -1,15 +1,17 @@
 //! Moves the data of small writes out of the journal into chunks, so that old journal segments can be reused.
 //!
-//! A small write commits as the *payload* of a Raft log entry, and the file's extent points into that entry.
-//! A segment must stay while any file points into it. So the daemon gives the leader's merger a *target*: a
-//! log index below which no payload should be in use.
+//! A small write commits as the *payload* of a Raft log entry, and the file's *extent* (its pointer to a
+//! range of bytes) points into that entry. The *journal* stores the log in files, the *segments*. A segment
+//! must stay while any file points into it. So the daemon gives the leader's merger a *target*: a log index
+//! below which no payload should be in use.
 //!
 //! Each round takes the files with the oldest live payloads, and collects their extents below the target in
 //! the order of each file. So scattered small writes become contiguous, small files share a chunk, and
 //! overwritten bytes are never copied. `mover.rs` then writes the new chunks, and proposes to use them.
 //!
-//! - The merger deletes nothing. A payload stays in use until the op that moves its extents is committed, and
-//!   a write that comes in between wins.
+//! - The merger deletes nothing. A payload stays in use until the change that moves its extents is committed,
+//!   and a write that comes in between wins.
+//! - An extent that is longer than a chunk (1 MiB) is not moved.
 //! - A payload of which no reachable node has a good copy is *lost*. The merger reports its files as damaged,
 //!   and goes on with the other payloads. The segment of a lost payload stays.
 
@@ -70,7 +72,7 @@ impl MergerOptions {
     }
 }
 
-/// Returns the namer of the node's current session.
+/// Returns the namer of the node's current session (its connection to the cluster), which names new chunks.
 pub type NamerSource = Arc<dyn Fn() -> Arc<ChunkNamer> + Send + Sync>;
 
 /// Moves live payloads into chunks. Only the leader needs to run it, but it does no harm on other nodes.
@@ -182,6 +184,7 @@ fn plan_merge(
     let mut survivors = Vec::new();
     let mut bytes = 0;
     for ino in payloads.into_iter().map(|payload| payload.ino) {
+        // `expected` is the extent as it is now. The move takes effect only where the file still has it.
         let mut page = view.extents(ino, 0, PAGE_EXTENTS)?;
         while let Some(end) = page.last().map(|last| last.end()) {
             for expected in page {

@@ -1,15 +1,17 @@
 //! Copies live bytes into new chunks, and proposes that the files use those.
 //!
-//! The merger frees journal segments in this way, and the cleaner frees partly overwritten chunks. Both only
-//! make a plan: a list of new chunks, each a list of *survivors*, which are ranges of old chunks that files
-//! still use. For each new chunk, this module reads the survivors, replicates the chunk, and proposes
-//! `Op::Relocate`.
+//! Two tasks do this. The *merger* moves small writes out of Raft's log, and the *cleaner* empties partly
+//! overwritten chunks. The cleaner borrows the node's [`Merger`] for it, so the methods are on that type.
+//! Both only make a plan: a list of new chunks, each a list of *survivors*, which are ranges of old chunks
+//! that files still use. For each new chunk, this module reads the survivors, replicates the chunk, and
+//! proposes the op `Op::Relocate` to the log. That op redirects *extents*, the files' pointers to ranges of
+//! chunks.
 //!
-//! - A move needs no lease. The op names each extent as the plan has seen it, and `apply` moves only the
-//!   parts that are still the same. So a write that comes in between wins.
+//! - A move needs no lease or lock on the file. The op names each extent as the plan has seen it, and the
+//!   state machine moves only the parts that are still the same. So a write that comes in between wins.
 //! - The new chunk is durable before the op is proposed.
-//! - Nothing is deleted here. An old chunk loses its references through the op, and reclaiming drops it
-//!   later.
+//! - Nothing is deleted here. An old chunk loses its references through the op, and each node drops it later
+//!   (`maintenance/reclaim.rs`).
 //! - A survivor that cannot be read any more is left out. Its extents stay as they are.
 
 use std::collections::BTreeSet;
@@ -64,7 +66,8 @@ impl Survivor {
 pub(super) struct MoveTerms {
     /// Decides how much of the devices' reserve the chunk may use.
     pub(super) origin: ChunkOrigin,
-    /// Files may use the chunk only if all its replicas have it. Otherwise the copies of an fsync are enough.
+    /// If true, files may use the chunk only once all its replicas (the nodes that should store it) have it.
+    /// If false, as many copies as an fsync needs are enough.
     pub(super) needs_all_replicas: bool,
     /// The rate limit counts each byte this many times.
     pub(super) cost_factor: f64,
@@ -146,7 +149,8 @@ impl Merger {
         }
 
         match failure {
-            // An expired session is no failure of the move. The next plan uses the node's new session.
+            // If the node's session with the cluster has expired, that is no failure of the move. The next
+            // plan uses the new session.
             None | Some(RelocationError::Backend(BackendError::Meta(MetaError::SessionExpired(_)))) => {
                 Ok(all)
             }
@@ -162,8 +166,8 @@ impl Merger {
         terms: MoveTerms,
     ) -> Result<MovedData, RelocationError> {
         if terms.needs_all_replicas && !self.replicator.silent.list().is_empty() {
-            // A silent node would miss its copy, so no op would refer to the new chunk. A handoff node would
-            // store it for nothing.
+            // A node that has recently not answered would miss its copy, so no op would refer to the new
+            // chunk. It would be written for nothing.
             return Err(RelocationError::MissingCopy);
         }
 
@@ -186,6 +190,7 @@ impl Merger {
             // Get back what compression has saved. The journal takes data faster if it shrinks, and the
             // merger must keep up with the journal.
             let real_cost = cost_of(self.replicator.store.weighted_size(guard.id, DecodedSize(bytes)));
+            // This cannot overflow: `cost` was for at least as many bytes, without compression.
             budget.give_back(StoredSize(cost.0 - real_cost.0)).await;
 
             if !is_on_all_replicas && terms.needs_all_replicas {
@@ -193,6 +198,8 @@ impl Merger {
                 return Err(RelocationError::MissingCopy);
             }
 
+            // One survivor alone can have more extents than an op takes. Until the last op is answered,
+            // `guard` keeps the nodes from dropping the new chunk for lack of references.
             for extents in extents.chunks(OP_EXTENTS_MAX) {
                 let chunk = guard.id;
                 let extents = extents.to_vec();

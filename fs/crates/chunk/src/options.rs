@@ -1,6 +1,8 @@
 //! The limits and timeouts of writing chunks to other nodes, and of reading them from there.
 //!
-//! To *hedge* a request is to send it to a further node while the first one is still pending.
+//! A chunk's *replicas* are the nodes that should store it. Each fetches a missing copy by itself later,
+//! which is *repair*. To *hedge* a request is to send it to a further node while the first one is still
+//! pending.
 
 use std::time::Duration;
 
@@ -20,8 +22,8 @@ pub struct ReplicatorOptions {
     /// A new chunk first travels along a chain, in which each node passes it to the next. If it is not
     /// durable after this time, the nodes that have not answered get it directly.
     pub put_hedge_after: Duration,
-    /// If a replica takes this much longer than the other copies took, a node outside of the replica set is
-    /// asked to keep a copy in its place.
+    /// If a replica takes this much longer than the other copies took, a node that is no replica is asked to
+    /// keep a copy in its place.
     pub handoff_after: Duration,
     /// First wait before a write or read is tried again; doubles up to `backoff_max`.
     pub backoff_min: Duration,

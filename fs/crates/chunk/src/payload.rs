@@ -1,7 +1,7 @@
 //! How this crate reads payloads: the data of small writes, which travels in a Raft log entry.
 //!
-//! A payload counts as a chunk whose name is its log index. Its bytes are in the journal of each node, until
-//! the merger moves them into an ordinary chunk.
+//! A payload counts as a chunk whose name is its log index. Its bytes are in each node's *journal*, the files
+//! of the Raft log, until the leader moves them into an ordinary chunk (`merger.rs`).
 
 use bytes::Bytes;
 

@@ -1,8 +1,12 @@
 //! Copies that this node has promised to keep.
 //!
-//! A node drops a copy that it should not store once all nodes that should store the chunk have it. Two nodes
-//! that have applied different changes of the placement could each drop their copy because the other one has
-//! the chunk. So a node keeps a copy for a while after it told another node about it.
+//! A node drops a copy that it should not store once all nodes that should store the chunk have it. The
+//! leader can change which nodes those are, and nodes learn that at different times. So two nodes could each
+//! drop their copy because the other one has the chunk. So a node keeps a copy for a while after it told
+//! another node about it. The other node relies on that answer for only half as long, counted from its
+//! question. So it drops its own copy while the promise still holds.
+//!
+//! A promise does not protect a chunk that no file uses any more.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 /// After a pause, the bytes of this much time may pass at once.
 const BURST: Duration = Duration::from_millis(500);
 
-/// Lets at most `bytes_per_s_max` bytes through per second.
+/// Lets `bytes_per_s_max` bytes through per second on average.
 #[derive(Debug)]
 pub(super) struct Budget {
     bytes_per_s_max: u64,

@@ -1,18 +1,19 @@
 //! Reads a chunk in spite of faults: from this node if its copy is good, otherwise from another node.
 //!
 //! All other ways to read fall back to [`ChunkReplicator::read`]. It tries the local copy first. If that copy
-//! is missing or damaged, it asks the other nodes: first the chunk's replicas, and then all others, because
-//! nothing records which node has a handoff copy (a copy kept in place of a replica). Each step is *hedged*:
-//! if an answer is unusually late, the next copy is asked too, and the first good answer wins. So a stalled
-//! device costs a reader only a short wait.
+//! is missing or damaged, it asks the other nodes: first the chunk's *replicas* (the nodes that should store
+//! it), and then all others, because nothing records which node has a handoff copy (a copy kept in place of a
+//! replica). Each step is *hedged*: if an answer is unusually late, the next copy is asked too, and the first
+//! good answer wins. So a stalled device costs a reader only a short wait.
 //!
-//! A replica that has to ask another node also repairs itself. It fetches the whole chunk, answers from
-//! memory, and writes its copy in the background.
+//! A replica whose copy is missing or damaged also repairs itself. It fetches the whole chunk, answers from
+//! memory, and writes its copy in the background. Without memory or space for that, it leaves the copy to the
+//! repair in `maintenance/repair.rs`.
 //!
 //! - Only verified bytes are returned. The node that reads a device checks them.
-//! - A read fails with `ChunkGone` if no file refers to the chunk any more, and with `ChunkLost` if a file
-//!   does but no good copy was found. Only the second is an I/O error for the application.
-//! - A read never restores a chunk that no file refers to.
+//! - A read that finds no good copy fails with `ChunkGone` if no file refers to the chunk any more, and with
+//!   `ChunkLost` if a file does. Only the second is an I/O error for the application.
+//! - A read restores a copy only after it has seen that a file refers to the chunk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,9 +39,9 @@ impl ChunkReplicator {
     /// hangs, another node is asked.
     ///
     /// # Errors
-    /// [`BackendError::ChunkGone`] if no file refers to the chunk any more: the caller must read the extents
-    /// again. [`BackendError::ChunkLost`] if no node has a good copy. While some node cannot be reached, the
-    /// read retries for `read_patience` first.
+    /// [`BackendError::ChunkGone`] if no copy was found, and no file refers to the chunk any more: the caller
+    /// must look up the file's chunks again. [`BackendError::ChunkLost`] if no node has a good copy. While
+    /// some node cannot be reached, the read retries for `read_patience` first.
     pub async fn read(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
         let _foreground = self.foreground();
         let here = self.read_here(id, offset, len);
@@ -48,14 +49,15 @@ impl ChunkReplicator {
 
         // If an earlier read of the device is late already, this one will be late too.
         let hedge_after = self.hedge_after(self.node, len);
-        let patience = if self.local_reads.is_hanging(hedge_after) {
+        let local_wait = if self.local_reads.is_hanging(hedge_after) {
             Duration::ZERO
         } else {
             hedge_after
         };
 
-        let found = match tokio::time::timeout(patience, &mut here).await {
+        let found = match tokio::time::timeout(local_wait, &mut here).await {
             Ok(found) => found,
+            // The local read is late. It goes on, and races against the other nodes.
             Err(_) => tokio::select! {
                 found = &mut here => found,
                 fetched = self.read_elsewhere(id, offset, len) => match fetched {
@@ -112,8 +114,8 @@ impl ChunkReplicator {
     }
 
     /// Fetches a whole chunk that this node should store, returns the requested bytes, and writes the chunk
-    /// in the background. If there is no free space for another copy, it fetches only the requested bytes and
-    /// leaves the copy to repair.
+    /// in the background. If there is no memory or free space for another copy, it fetches only the requested
+    /// bytes and leaves the copy to repair.
     async fn read_and_restore(&self, id: ChunkId, offset: u32, len: u32) -> Result<Bytes, BackendError> {
         let lost = BackendError::ChunkLost(id);
         let lock = self.fetch_lock(id);
@@ -129,7 +131,8 @@ impl ChunkReplicator {
             return Ok(bytes);
         }
 
-        // The background write needs memory for the whole chunk, whose length is not known yet.
+        // The background write needs memory for the whole chunk, whose length is not known yet. `laggards`
+        // limits the memory of all such writes.
         let permit = Arc::clone(&self.laggards).try_acquire_many_owned(permits_for(CHUNK_BYTES_MAX as usize));
         let permit = permit.ok();
         let can_store = permit.is_some() && !self.store.is_full();
@@ -196,6 +199,8 @@ impl ChunkReplicator {
                 Err(lacking) => lacking,
             };
 
+            // Another round can help only if the chunk is still needed, and some node has not said that it
+            // lacks it.
             let verdict = self.gone_or_lost(id)?;
             let all_lack_it = nodes.iter().all(|node| lacking.contains(node));
             if matches!(verdict, BackendError::ChunkGone(_)) || all_lack_it || started.elapsed() >= patience {
@@ -210,6 +215,7 @@ impl ChunkReplicator {
     /// All other nodes, in the order in which to ask them: those that should store the chunk, then the rest,
     /// each nearest first. Nodes that are known to be unreachable come last.
     fn sources(&self, id: ChunkId) -> Result<Vec<NodeId>, KvError> {
+        // Each node should have each payload, so none is preferred.
         let replicas = if id.payload_index().is_some() {
             Vec::new()
         } else {
@@ -218,6 +224,7 @@ impl ChunkReplicator {
         let all = self.view.nodes()?;
 
         let mut ordered = Vec::with_capacity(all.len());
+        // `nearest` leaves out the unreachable nodes. The plain lists add them at the end.
         let groups = [
             self.transport.nearest(&replicas),
             self.transport.nearest(&all),

@@ -1,12 +1,15 @@
-//! Sends one new chunk to nodes until it is durable, although some of them may be slow, full or silent.
+//! Sends one new chunk to nodes until it is durable, although some of them may be slow, full or *silent*. A
+//! node counts as silent if it has recently failed to answer, or is known to be unreachable or far too slow.
 //!
 //! `write.rs` repeats [`Replication::attempt`] until enough nodes have the chunk on their device.
-//! `targets.rs` says how many that are, and in which order to ask them: first the chunk's replicas, and then
-//! *handoff nodes*, which keep a copy in place of a replica.
+//! `targets.rs` says how many that are, and in which order to ask them: first the chunk's *replicas*, which
+//! should store it in the end, and then *handoff nodes*, which keep a copy in place of a replica.
 //!
 //! In the first attempt, the writer stores its own copy if it is a replica, and sends the data along a
 //! *chain* of the other nodes. Each passes it on to the next, so each network link carries it once. Later
-//! attempts ask each node directly, because a chain does not show which of its nodes is silent.
+//! attempts ask each node directly, because a chain does not show which of its nodes is silent. So do all
+//! attempts of the *cleaner*, which moves old bytes to free garbage, and must know whether each replica has
+//! the new chunk.
 //!
 //! The writer tracks which copies it still *expects*. Whenever these and the durable ones are too few, it
 //! asks the next node:
@@ -20,9 +23,10 @@
 //! # Invariants
 //!
 //! - A copy counts only after its node has reported it as durable.
-//! - A late request is not cancelled. Its copy still counts if it arrives.
+//! - A request is not cancelled for being late, only after `put_timeout`. Its copy still counts if it
+//!   arrives.
 //! - Silent nodes alone never fail a write. It fails only if a node is full or this node's store has failed,
-//!   and the remaining nodes are too few.
+//!   and the remaining nodes are too few. For the first 20 s, silent nodes count among the remaining ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -162,6 +166,7 @@ impl<'a> Replication<'a> {
             }
         }
 
+        // `needed` is at least a majority of the replicas.
         assert!(
             self.durable.len() > targets.replicas.len() / 2,
             "chunk {} has too few copies",
@@ -194,8 +199,9 @@ impl<'a> Replication<'a> {
     /// Starts an attempt: sends the first requests, and the chain if this attempt has one.
     fn begin(&mut self, targets: &CopyTargets) {
         if !targets.replicas.contains(&self.replicator.node) {
-            // This node will probably have no copy, so it would not notice if the chunk stayed without a
-            // reference (`low_watermark.rs`).
+            // This node will probably have no copy. So it would not notice if the chunk had no reference, and
+            // the other nodes waited for its permission to drop it. The flag makes it send that permission
+            // regularly (`low_watermark.rs`).
             self.replicator
                 .has_unwatched_chunks
                 .store(true, Ordering::Relaxed);
@@ -203,6 +209,7 @@ impl<'a> Replication<'a> {
 
         self.attempts += 1;
         self.expected.clear();
+        // A new attempt may ask each node again, except those whose request is still running.
         self.tried.clone_from(&self.asked);
 
         let mut chain = Vec::new();
@@ -216,6 +223,7 @@ impl<'a> Replication<'a> {
                 enough = enough.saturating_sub(1);
             }
         }
+        // A chain must report at least one copy, because 0 would mean "all". An empty chain sends nothing.
         self.ask(targets, &chain, enough.max(1));
     }
 
@@ -232,8 +240,9 @@ impl<'a> Replication<'a> {
             |node| !self.unable.contains(&node) && (waits_for_silent || !targets.silent.contains(&node));
         let is_able = |node: &&NodeId| self.durable.contains(node) || may_store(**node);
 
-        // If no node has refused the chunk, too few nodes are no lack of space. The leader is about to reduce
-        // the voters, which also reduces the needed copies, so the write waits.
+        // The nodes can also be too few although none has refused the chunk. That is no lack of space, so the
+        // write waits: for silent nodes to return, or for the leader to reduce the voters, and with them the
+        // needed copies.
         if !self.unable.is_empty() && targets.nodes.iter().filter(is_able).count() < targets.needed {
             return Err(self
                 .stopped
@@ -275,6 +284,7 @@ impl<'a> Replication<'a> {
         };
         self.asked.insert(to);
         self.tried.insert(to);
+        // A node that was full gets another chance.
         self.unable.remove(&to);
 
         // The writer does not count on a silent node, so `ask_more` asks another one at once.
@@ -390,7 +400,8 @@ impl<'a> Replication<'a> {
                 self.durable.extend(nodes);
             }
             Err(CopyError::Full) => {
-                // If the full device is this node's, the node has no copy by which to watch the chunk.
+                // If the full device is this node's, it has no copy of the chunk, with the same effect as in
+                // `begin`.
                 self.replicator
                     .has_unwatched_chunks
                     .fetch_or(node == self.replicator.node, Ordering::Relaxed);

@@ -1,8 +1,9 @@
 //! The state with which one node reads, writes and serves the chunks of the whole cluster.
 //!
-//! A chunk is an immutable piece of file data. The nodes that should store it are its *replicas*. A *payload*
-//! is the data of a small write in a Raft log entry. It counts as a chunk that every node should have,
-//! usually in its journal.
+//! A chunk is an immutable piece of file data. The nodes that should store it are its *replicas*. The leader
+//! chooses them for each *placement group*, and a chunk's name selects its group. A *payload* is the data of
+//! a small write in a Raft log entry. It counts as a chunk that every node should have, usually in its
+//! *journal*, the files of that log.
 //!
 //! This file has [`ChunkReplicator`], and the small steps that its methods share: who should store a chunk,
 //! and the reads and writes of this node's own copy. The mechanisms are in other files:
@@ -115,18 +116,24 @@ pub struct ChunkReplicator {
     pub(super) sequential_reads: SequentialReads,
     /// Locks that let only one task at a time fetch a chunk. The others wait, and then find it on this node.
     fetching: Mutex<HashMap<ChunkId, Weak<tokio::sync::Mutex<()>>>>,
+    /// Fetched chunks that are not on the device yet.
     pub(super) arriving: Arriving,
+    /// The nodes that have recently failed to store a copy in time.
     pub(super) silent: SilentNodes,
     /// About the longest time that recent chunks have needed for their first copy on another node.
     pub(super) copy_time: Mutex<Duration>,
+    /// Counts the copies that this node keeps although it is no replica.
     pub(super) handoff: Arc<HandoffCopies>,
+    /// The copies that this node has told other nodes about, and must keep for a while.
     pub(super) promises: Promises,
-    /// Notified when a chunk without references cannot be dropped, because its writer has not yet promised
-    /// that no op will refer to it. `low_watermark.rs` then renews this node's promise.
+    /// Notified when a chunk without references cannot be dropped, because its writer has not yet declared
+    /// that it will add none. `low_watermark.rs` then declares that for this node's chunks.
     pub(super) low_watermark_needed: Notify,
-    /// This node has written a chunk without a copy of its own. It would not notice that such a chunk stays unused.
+    /// This node has written a chunk without a copy of its own. It would not notice that such a chunk waits
+    /// for the same declaration, so it checks regularly.
     pub(super) has_unwatched_chunks: AtomicBool,
-    /// The number of running reads and writes, to which background work gives way.
+    /// The number of running reads and writes, to which repair, scrubbing and compaction give way. It counts
+    /// the applications' writes and all calls of `read`, also those that move data to free space.
     foreground: AtomicUsize,
     /// Damaged local copies that reads have found. The repair loop takes the receiver when it starts.
     repair_requests: mpsc::Sender<ChunkId>,
@@ -198,7 +205,7 @@ impl ChunkReplicator {
         *self.damaged_files.lock() = files;
     }
 
-    /// Whether applications are reading or writing. Background work then waits.
+    /// Whether a read or write is running that counts in `foreground`. Background work then waits briefly.
     #[must_use]
     pub(super) fn is_busy(&self) -> bool {
         self.foreground.load(Ordering::Relaxed) > 0
@@ -252,6 +259,7 @@ impl ChunkReplicator {
     /// this node has recently told another node about it (`promises.rs`).
     pub(super) fn drop_surplus(&self, id: ChunkId) -> bool {
         self.promises.drop_unless_made(id, || {
+            // The simulation checks each such event.
             tracing::trace!(promise = "chunk surplus", id.session, id.seq);
             self.store.remove(id);
         })
@@ -362,7 +370,7 @@ impl GroupReplicas<'_> {
     }
 }
 
-/// Counts a read or write of an application until it is dropped.
+/// Counts a read or write as running until it is dropped.
 pub(super) struct Foreground<'a>(&'a AtomicUsize);
 
 impl Drop for Foreground<'_> {

@@ -1,8 +1,9 @@
-//! Which nodes keep no file data: the witnesses and workers. They have the metadata and the journal, but are
-//! in no replica set, so they get chunks only as handoff copies.
+//! Which nodes keep no file data: the *witnesses*, which vote in Raft, and the *workers*, which do not. Both
+//! have the metadata and the Raft log. They get chunks of file data only for a while, in place of a node that
+//! is full or away.
 //!
 //! The setting is one record of the replicated state, with a node's name on each line. It holds names and not
-//! ids, because a node gets a new id when it joins again, or continues on a spare card.
+//! ids, because a node gets a new id when it joins again, or continues on a spare device.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +39,8 @@ pub fn nodes_without_data(reader: &Reader) -> Result<BTreeSet<NodeId>, KvError> 
         .collect())
 }
 
-/// The op that sets whether the node `name` keeps data. `None` if the setting says so already.
+/// The op (a change for the Raft log) that sets whether the node `name` keeps data. It is refused if another
+/// writer changes the record first. `None` if the setting says so already.
 pub fn set_keeps_data(reader: &Reader, name: &str, keeps_data: bool) -> Result<Option<Op>, KvError> {
     let record = reader.shared_record(NODES_WITHOUT_DATA)?;
     let mut names = names_in(&record);

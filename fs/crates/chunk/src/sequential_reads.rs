@@ -27,7 +27,8 @@ impl SequentialReads {
 
         let mut ends = self.0.lock();
         let continues = ends.iter().any(|&(last, end)| match offset {
-            // A session numbers its chunks in order, so its next chunk is probably next in the pack, too.
+            // A writer's session numbers its chunks in order, so its next chunk is probably next in the pack,
+            // too.
             0 => last.session == id.session && last.seq.wrapping_add(1) == id.seq,
             _ => (last, end) == (id, offset),
         });

@@ -1,13 +1,15 @@
 //! Answers the three requests that other nodes send about chunks. The gRPC server calls these methods.
 //!
-//! - *put* stores a new chunk. A writer sends the chunk only once, with a *chain* of further nodes. Each node
-//!   passes it on to the next while it writes its own copy, and reports which nodes have made it durable.
+//! - *put* stores a new chunk. A writer usually sends the chunk only once, with a *chain* of further nodes.
+//!   Each node passes it on to the next while it writes its own copy, and reports which nodes have made it
+//!   durable.
 //! - *get* returns verified bytes of this node's own copy. It never asks a third node: the caller does that.
 //! - *has* tells which chunks this node has. The caller may then drop its own copies, so this node promises
 //!   to keep those that it names for a while (`promises.rs`).
 //!
-//! A *payload* is the data of a small write in a Raft log entry. It counts as a chunk, and is usually in the
-//! journal.
+//! A chunk's *replicas* are the nodes that should store it. Another node may keep a *handoff copy* in place
+//! of one that is full or away. A *payload* is the data of a small write in a Raft log entry. It counts as a
+//! chunk, and is usually in the *journal*, the files of that log.
 
 use std::sync::Arc;
 
@@ -46,8 +48,9 @@ impl ChunkReplicator {
 
         let failed = |error: KvError| TransportError::Failed(self.node, error.to_string());
         let is_replica = self.is_replica(id).map_err(failed)?;
-        // A node that is no replica would keep a handoff copy. A temporary node has its store in memory, and
-        // a leaving one will soon be gone. The writer avoids both, but may not know the change yet.
+        // A node that is no replica would keep a handoff copy. A temporary node, which stands in for one
+        // whose device has failed, has its store in memory, and a leaving one will soon be gone. The writer
+        // avoids both, but may not know the change yet.
         if !is_replica && self.view.transient_nodes().map_err(failed)?.contains(&self.node) {
             let why = "a temporary or leaving node takes no handoff copies";
             return Err(TransportError::Failed(self.node, why.into()));
@@ -84,6 +87,7 @@ impl ChunkReplicator {
         });
 
         let mut durable = Vec::new();
+        // This error remains only if no task returns a result.
         let mut failure = TransportError::Failed(node, "shutting down".into());
         while durable.len() < enough {
             // Once some copy is durable, wait only briefly for the others. Each missing copy adds to that
@@ -159,8 +163,9 @@ impl ChunkReplicator {
     }
 
     /// Returns those of `ids` that this node has, as far as it knows without reading them. It promises to
-    /// keep the reported copies in its chunk store for `promise_time`. A payload in the journal needs no
-    /// promise, because the journal keeps it while a file refers to it.
+    /// keep the reported copies in its chunk store for `promise_time`. If it has too many promises already,
+    /// it reports no further copies, which only makes the caller keep its own. A payload in the journal needs
+    /// no promise, because the journal keeps it while a file refers to it.
     pub async fn serve_has(self: &Arc<Self>, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, TransportError> {
         let node = self.node;
         let replicator = Arc::clone(self);

@@ -1,14 +1,17 @@
 //! Decides which nodes may store a new chunk, and how many of them must have it. A writer asks before each
 //! attempt, so a long write follows changes of the cluster.
 //!
-//! A chunk is durable when as many devices have it as make a majority of the voters: two of three, or three
-//! of five. So it survives as many failures as the Raft log does.
+//! A chunk is durable when as many devices have it as make a majority of Raft's voters: two of three, or
+//! three of five. So it survives as many failures as the Raft log does. `durable_copies` has the two cases
+//! that need more.
 //!
-//! The writer prefers the chunk's *replicas*, the nodes that the leader has chosen for its placement group.
-//! If too few of them are able to store it, other nodes take *handoff copies*, which count just as much:
+//! The writer prefers the chunk's *replicas*, the nodes that the leader has chosen to store it. If too few of
+//! them are able to store it, other nodes take *handoff copies*, which count just as much:
 //!
-//! - A temporary node takes none, because its store is in memory. Nor does a node that is leaving.
-//! - Nodes without data (witnesses and workers) are asked last, because their devices are small.
+//! - A *temporary* node takes none. It stands in for a node whose device has failed, and has its store in
+//!   memory. Nor does a node that is leaving.
+//! - Nodes that are set to keep no data (*witnesses*, which vote, and *workers*) are asked last, because
+//!   their devices are small.
 
 use raftstore::kv::KvError;
 use raftstore::meta::{ChunkId, NodeId};
@@ -21,7 +24,8 @@ pub(super) struct CopyTargets {
     pub(super) nodes: Vec<NodeId>,
     /// The nodes that should store the chunk in the end.
     pub(super) replicas: Vec<NodeId>,
-    /// Nodes that recently failed to store a copy, or are known to be unreachable or fail-slow.
+    /// Nodes that recently failed to store a copy, or are known to be unreachable or far slower than the
+    /// others.
     pub(super) silent: Vec<NodeId>,
     /// The number of copies that make the chunk durable.
     pub(super) needed: usize,
@@ -31,6 +35,7 @@ impl CopyTargets {
     /// The nodes that a writer asks at once: all replicas, and as many handoff nodes as it takes to have
     /// `needed` nodes that are not silent.
     pub(super) fn first_choice(&self) -> Vec<NodeId> {
+        // Silent nodes are last in `nodes`, so the first `needed` ones answer, if so many do.
         let nodes = self.nodes.iter().enumerate();
         let chosen = nodes.filter(|(at, node)| *at < self.needed || self.replicas.contains(node));
         chosen.map(|(_, node)| *node).collect()
@@ -73,7 +78,8 @@ impl ChunkReplicator {
         let transient = self.view.transient_nodes()?;
         nodes.retain(|node| !replicas.contains(node) && !transient.contains(node));
 
-        // Each chunk begins with another node, so that the handoff nodes share the load.
+        // Each chunk begins with another node, so that the handoff nodes share the load. `checked_rem` fails
+        // only if there is no such node.
         let first = id.seq.checked_rem(nodes.len() as u64).unwrap_or(0);
         nodes.rotate_left(first as usize);
 

@@ -30,8 +30,8 @@ pub enum TransportError {
 #[async_trait]
 pub trait ChunkTransport: Send + Sync + 'static {
     /// Stores a chunk on `to`, which passes it on along `chain`. Returns the nodes that made it durable, as
-    /// soon as there are `enough`, or once all have succeeded or failed. The rest of the chain gets the chunk
-    /// afterwards.
+    /// soon as there are `enough` (0: all). It returns fewer if the others have failed or are late. The rest
+    /// of the chain gets the chunk afterwards.
     async fn put(
         &self,
         to: NodeId,
@@ -46,6 +46,7 @@ pub trait ChunkTransport: Send + Sync + 'static {
     /// Which of `ids` the node has. It promises to keep these copies for a while, so that the caller can drop
     /// its own.
     async fn has(&self, on: NodeId, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, TransportError>;
-    /// `nodes` without the other nodes that are known to be unreachable or fail-slow, nearest first.
+    /// `nodes` without the other nodes that are known to be unreachable or far slower than the rest, nearest
+    /// first.
     fn nearest(&self, nodes: &[NodeId]) -> Vec<NodeId>;
 }

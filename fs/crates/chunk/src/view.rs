@@ -1,12 +1,15 @@
 //! The part of the replicated metadata that chunk storage reads: where chunks belong, and which files use
-//! them. [`StateView`] is a trait so that tests can wrap it, and [`MetaView`] is the real one.
+//! them. A chunk's name selects its *placement group*, and the leader chooses the nodes that store each
+//! group. A file's *extents* point to ranges of chunks. [`StateView`] is a trait so that tests can wrap it,
+//! and [`MetaView`] is the real one.
 //!
-//! This file also has the rule by which a node may delete a chunk, [`StateView::fate`]. A chunk without a
-//! reference is not always garbage, because a writer stores it before it proposes the op that refers to it.
-//! So the chunk must also be *settled*: its writer's session has ended, or has promised that no later op will
-//! be the first to refer to it. That promise is the session's *chunk low watermark*, a number below which it
-//! covers all chunks of the session. A settled chunk without references is dead for good. So the verdict is
-//! safe even on a node that lags behind the log.
+//! This file also has the rule by which all nodes may delete a chunk, [`StateView::fate`]. A chunk without a
+//! reference is not always garbage, because a writer stores it before it proposes the *op*, the change in the
+//! Raft log, that refers to it. So the chunk must also be *settled*: its writer's *session* (that node's
+//! connection to the cluster) has ended, or has promised that no later op will be the first to refer to it. A
+//! session numbers its chunks in order, and makes that promise for all numbers below its *chunk low
+//! watermark*. A settled chunk without references is dead for good. So the verdict is safe even on a node
+//! that lags behind the log.
 //!
 //! A *log payload* is the data of a small write in a log entry. It counts as a chunk, named by its log index.
 
@@ -34,11 +37,12 @@ pub trait StateView: Send + Sync + 'static {
     fn group_nodes(&self, group: u32) -> Result<Vec<NodeId>, KvError>;
     /// All nodes of the cluster.
     fn nodes(&self) -> Result<Vec<NodeId>, KvError>;
-    /// Nodes that may not take handoff copies: a temporary node has its store in memory, and a leaving one will soon be gone.
+    /// Nodes that may not keep a copy in place of another node. A temporary node, which stands in for one
+    /// whose device has failed, has its store in memory, and a leaving one will soon be gone.
     fn transient_nodes(&self) -> Result<Vec<NodeId>, KvError>;
-    /// The witnesses and workers, which are in no replica set.
+    /// The nodes that are set to keep no file data. No placement group is assigned to them.
     fn nodes_without_data(&self) -> Result<BTreeSet<NodeId>, KvError>;
-    /// Number of voters. While the voters change, the larger group counts.
+    /// Number of voters. While Raft changes them, it has an old and a new set, and the larger one counts.
     fn voters(&self) -> usize;
     /// Whether any file refers to the chunk or log payload.
     fn is_live(&self, id: ChunkId) -> Result<bool, KvError>;
@@ -52,7 +56,8 @@ pub trait StateView: Send + Sync + 'static {
     fn chunks(&self, after: Option<ChunkId>, chunks_max: usize) -> Result<Vec<ChunkId>, KvError>;
     /// Up to `items_max` live log payloads from index `from` on, in order of index, then inode.
     fn live_payloads(&self, from: u64, items_max: usize) -> Result<Vec<LivePayload>, KvError>;
-    /// Up to `extents_max` extents of a file from `offset` on, in order.
+    /// Up to `extents_max` extents of a file from `offset` on, in order. For a file in a snapshot, only the
+    /// extents that are saved under that snapshot's number.
     fn extents(&self, ino: Ino, offset: u64, extents_max: usize) -> Result<Vec<Extent>, KvError>;
 
     /// Up to `chunks_max` live chunks (not log payloads) after `after`, in order, with the files that refer
@@ -62,8 +67,8 @@ pub trait StateView: Send + Sync + 'static {
     /// The files that refer to a chunk.
     fn chunk_use(&self, id: ChunkId) -> Result<ChunkUse, KvError>;
 
-    /// Tells for each file and extent what keeps its bytes in use: a live file, a lasting snapshot, or only
-    /// snapshots that expire. Reads all snapshots.
+    /// Tells for each file and extent what keeps its bytes in use: a file outside of snapshots, a lasting
+    /// snapshot, or only snapshots that *expire*, which Bramble removes by itself. Reads all snapshots.
     fn keepers(&self) -> Result<Keepers, KvError>;
 
     /// Visits the extents that lie in `chunks`, each with its file, its chunk and its offset there.
@@ -102,8 +107,11 @@ pub trait StateView: Send + Sync + 'static {
     /// session's low watermark, or the session has ended: the state machine then refuses such ops. (A session's id is
     /// the index of the log entry that opened it.) Files that refer to the chunk already can still be cloned.
     fn is_settled(&self, id: ChunkId) -> Result<bool, KvError> {
+        // Read this first. Otherwise the session could begin between the two reads, and would look as if it
+        // had ended.
         let applied = self.applied();
         Ok(match id.payload_index() {
+            // Only a payload's own log entry can be the first to refer to it.
             Some(log_index) => log_index <= applied,
             None => match self.chunk_low_watermark(SessionId(id.session))? {
                 Some(low_watermark) => id.seq < low_watermark,
@@ -137,7 +145,8 @@ pub enum Fate {
     Dead,
 }
 
-/// Finds the numbers of the snapshots that expire.
+/// Finds the numbers of the snapshots that expire. Snapshots are numbered like projects, the directory trees
+/// with a quota, hence the type.
 pub type ExpiringSearch = fn(&Reader) -> Result<BTreeSet<ProjectId>, KvError>;
 
 /// The [`StateView`] of a node's [`MetaStore`].

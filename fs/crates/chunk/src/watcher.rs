@@ -4,13 +4,14 @@
 //! [`ChunkWatcher`] after each log entry, and the watcher sorts the entry's events into three queues:
 //!
 //! - Chunks that got their first reference go to *repair*, which fetches them if this node lacks its copy.
-//! - Chunks that lost their last reference go to *reclaiming*, which drops them.
+//! - Chunks that lost their last reference go to *reclaiming*, which drops them. This file calls them *dead*,
+//!   although their writer may still add a reference.
 //! - Chunks of which files now use more or fewer bytes go to the *count* of garbage (`maintenance/usage.rs`).
 //!
 //! Applying the log must not wait for these loops, and the queues have a limit. So a full queue is emptied,
 //! and replaced by a request for a *walk*: a pass over all chunks, which covers the forgotten ones. Events
-//! that can concern any chunk, such as a new placement, request a walk too. The loops check each chunk
-//! against the metadata before they act, so a needless entry does no harm.
+//! that can concern any chunk, such as a new *placement* (which nodes store which chunks), request a walk
+//! too. The loops check each chunk against the metadata before they act, so a needless entry does no harm.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock, Weak};
@@ -29,7 +30,8 @@ const QUEUE_CHUNKS_MAX: usize = 8192;
 #[derive(Debug, Default)]
 pub struct ChunkWatcher {
     pending: Mutex<PendingChecks>,
-    /// Set when the background work starts. The store learns of commits and of dead chunks without a queue.
+    /// Set when the background work starts. The watcher calls the store directly for two things: to show it
+    /// that applications sync, and to count dead chunks as garbage at once.
     store: OnceLock<Weak<ChunkStore>>,
     /// Wakes [`ChunkWatcher::added`].
     repair: Notify,
@@ -52,7 +54,7 @@ struct PendingChecks {
     shared: BTreeSet<ChunkId>,
     /// The used bytes of all chunks need a new count.
     walk_for_usage: bool,
-    /// A snapshot was taken or removed.
+    /// A snapshot of files was taken or removed, or a Raft snapshot has replaced the state.
     has_new_snapshots: bool,
     /// How often a chunk has lost a part of its bytes or got a further user, or the snapshots have changed.
     use_changes: u64,
@@ -138,6 +140,7 @@ impl ChunkWatcher {
             if changed != ChunksToCheck::default() {
                 return changed;
             }
+            // `notify_one` is remembered, so an event since the check above is not missed.
             self.repair.notified().await;
         }
     }
@@ -283,7 +286,8 @@ impl Observer for ChunkWatcher {
                     pending.walk_for_missing = true;
                     pending.walk_for_garbage = true;
                 }
-                // The session's chunks without a reference are dead now, and no event names them.
+                // A node's session with the cluster has ended. So the chunks that it has written without a
+                // reference will never get one, and no event names them.
                 Event::SessionExpired { .. } => {
                     wakes_reclaim = true;
                     pending.walk_for_garbage = true;

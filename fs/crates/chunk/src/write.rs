@@ -1,14 +1,18 @@
 //! Writes a new chunk: names it, and makes it durable before any file refers to it.
 //!
-//! An application's large write, the merger and the cleaner all come here. The write takes a name whose
-//! replicas answer, and then repeats attempts (`replication.rs`) until enough nodes have the chunk on their
-//! device. It returns at that moment, so the slowest replica delays nobody. The remaining copies finish in
-//! the background, or are left to repair.
+//! An application's large write comes here. So do the *merger*, which moves small writes out of Raft's log,
+//! and the *cleaner*, which empties partly overwritten chunks.
+//!
+//! A chunk's name decides which nodes should store it, its *replicas*. So the write prefers a name whose
+//! replicas answer. It then repeats attempts (`replication.rs`) until enough nodes have the chunk on their
+//! device. It returns at that moment, so the slowest replica delays no application. Only the cleaner waits
+//! for the other copies, for a limited time. The remaining copies finish in the background, or the replicas
+//! fetch them later (*repair*).
 //!
 //! - The write has no timeout. It waits while too few nodes can be reached, and fails only if nodes refuse
 //!   the chunk or this node has a fault.
-//! - The caller gets a guard with the chunk's name. While the guard and its session live, no node drops the
-//!   chunk for lack of a reference (`ids.rs`).
+//! - The caller gets a guard with the chunk's name. While the guard lives, and the writer's session (its
+//!   connection to the cluster) lasts, no node drops the chunk for lack of a reference (`ids.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,8 +35,9 @@ const NAMES_TRIED_MAX: usize = 32;
 
 impl ChunkReplicator {
     /// Stores `data` (1 to [`CHUNK_BYTES_MAX`] bytes) as a new chunk named by `namer`. When this returns
-    /// `Ok`, [`ChunkReplicator::durable_copies`] devices have it. Keep the guard until the op that refers to
-    /// the chunk has been answered. Waits while too few nodes can be reached; drop the future to give up.
+    /// `Ok`, [`ChunkReplicator::durable_copies`] devices have it. Keep the guard until the change of the
+    /// metadata that refers to the chunk has been answered. Waits while too few nodes can be reached; drop
+    /// the future to give up.
     ///
     /// # Errors
     /// [`BackendError::NoSpace`] if too few nodes have free space. [`BackendError::Stopped`] if the chunk needs this
@@ -56,10 +61,12 @@ impl ChunkReplicator {
         origin: ChunkOrigin,
     ) -> Result<(ChunkGuard, bool), BackendError> {
         if namer.session() == SessionId::SYSTEM {
-            // Session 0 is reserved for the names of log payloads.
+            // Session 0 is reserved for the names of payloads, the data of small writes in the log.
             return Err(BackendError::stopped("this node has no session yet"));
         }
 
+        // Without a good name, take any. The write then waits, or other nodes keep copies in place of the
+        // replicas.
         let guard = self.reachable_name(namer)?.unwrap_or_else(|| namer.name());
         let mut replication = Replication::new(self, guard.id, data, origin);
         let mut backoff = self.options.backoff_min;
@@ -80,8 +87,8 @@ impl ChunkReplicator {
         }
     }
 
-    /// A name for which a majority of the chunk's replicas is not known to be silent; `None` if none was
-    /// found. The rejected names stay unused.
+    /// A name for which a majority of the chunk's replicas has not recently failed to answer; `None` if none
+    /// was found. The rejected names stay unused.
     fn reachable_name(&self, namer: &Arc<ChunkNamer>) -> Result<Option<ChunkGuard>, BackendError> {
         let silent = self.silent.list();
         for _ in 0..NAMES_TRIED_MAX {

@@ -6,8 +6,8 @@
 //! the *packs*, the large files that hold the chunks.
 //!
 //! Each copy wears the devices, and bytes that wait may still die by themselves. So the cleaner does as
-//! little as the free space allows. Each second, the daemon tells it the cluster's [`CleaningNeed`]. *Spare*
-//! bytes are those that a device has free above its reserve (`store/free_space.rs`).
+//! little as the free space allows. Each second, it asks the daemon for the cluster's [`CleaningNeed`].
+//! *Spare* bytes are those that a device has free above its reserve (`store/free_space.rs`).
 //!
 //! | condition | the cleaner empties | part of the device's rate |
 //! |---|---|---|
@@ -15,11 +15,12 @@
 //! | Enough space, no write for 10 s | packs with at most 50 % in use | 1/2 |
 //! | Garbage is over twice the spare bytes | the packs with the cheaper half of the garbage | rising from 1/16 |
 //! | Garbage is over three times the spare bytes | the same, and writers slow down | no limit |
+//! | Less than four packs are spare | the packs with the cheaper half of the garbage | no limit |
 //! | Less than two packs are spare | all packs with garbage | no limit |
 //!
 //! While there is enough space, cleaning never costs redundancy: files use a new chunk only once all its
-//! replicas have it. So while a node is silent or full, the cleaner works only if space is short. Then a new
-//! chunk needs as many copies as an fsync.
+//! *replicas*, the nodes that should store it, have it. So while such a node is full or does not answer, the
+//! cleaner works only if space is short. Then a new chunk needs as many copies as an fsync.
 
 mod plan;
 
@@ -42,8 +43,8 @@ const BUSY_USED_PERCENT_MAX: u32 = 6;
 /// While no application writes, no more bytes die by themselves, so waiting gains nothing. Emptying the packs
 /// up to this use limits the store to twice its live bytes.
 const RESTING_USED_PERCENT_MAX: u32 = 50;
-/// With free space and under load, the cleaner gets one part in this many of the merger's rate, which is half
-/// of the device's. At rest it gets the merger's whole rate.
+/// With free space and under load, the cleaner gets one part in this many of its full rate, which is half of
+/// the device's. While no application writes (*at rest*), it gets the full rate.
 const BUSY_RATE_PARTS: f64 = 8.0;
 /// While cleaning can wait, the next plan begins after this many times the duration of planning.
 const PLAN_PAUSE_FACTOR: u32 = 50;
@@ -52,8 +53,8 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_mins(1);
 /// What the cluster needs from the cleaner at this moment.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CleaningNeed {
-    /// The nodes that clean before this one. This node leaves to them all placement groups that they store,
-    /// so that two nodes do not move the same bytes.
+    /// The nodes that clean before this one. This node leaves to them all chunks that they store, so that two
+    /// nodes do not move the same bytes.
     pub earlier_cleaners: Vec<NodeId>,
     /// The worst shortage of the devices.
     pub shortage: Shortage,
@@ -96,8 +97,8 @@ pub(crate) struct CleanedPlan {
     planning: Duration,
 }
 
-/// Moves live bytes out of sparse chunks. It borrows the node's [`Merger`] for its session and its way to
-/// move bytes, but has a rate limit of its own.
+/// Moves live bytes out of sparse chunks. It borrows the node's [`Merger`], which moves small writes out of
+/// the log in the same way, but has a rate limit of its own.
 pub struct Cleaner<'a> {
     merger: &'a Merger,
     budget: Budget,

@@ -1,5 +1,5 @@
-//! Makes one plan of the cleaner: which live bytes to copy into which new chunks, so that old packs become
-//! free.
+//! Makes one plan of the cleaner, the task that frees garbage: which live bytes to copy into which new
+//! chunks, so that old packs become free.
 //!
 //! A pack is a large file of chunks, and overwrites leave its chunks *sparse*: files use only parts of them.
 //! The plan has three steps:
@@ -7,15 +7,15 @@
 //! 1. Choose the sparse chunks of the packs that are most worth emptying. Choosing whole packs, and not
 //!    single chunks, lets a byte move only once. The other nodes got the chunks in about the same order, so
 //!    their packs become empty soon afterwards.
-//! 2. Find the *survivors*, the ranges of these chunks that extents still show. Bytes that snapshots or
-//!    clones share form one survivor, so they move once and stay shared.
+//! 2. Find the *survivors*, the ranges of these chunks that *extents*, the files' pointers into chunks, still
+//!    show. Bytes that snapshots or clones share form one survivor, so they move once and stay shared.
 //! 3. Sort the survivors by stage and then in the order of their files, and divide them among new chunks.
 //!
 //! A *stage* is a group of old chunks that become empty together. Copying takes space before it frees any, so
 //! each stage frees the space for the next.
 //!
-//! A plan only reads. It may be out of date when it is followed, because `mover.rs` moves only those extents
-//! that have not changed.
+//! A plan only reads. It may be out of date when it is followed. That does no harm, because `mover.rs` moves
+//! only those extents that have not changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,8 +72,8 @@ fn choose_chunks(
         let stage = bytes / STAGE_BYTES;
         for (id, StoredSize(used_bytes)) in pack {
             if groups.contains(&id.placement_group()) {
-                // On an exhausted device, the space may not last for a whole stage. Then each chunk is a
-                // stage of its own, numbered by the bytes before it.
+                // On an exhausted device, which has less than two packs spare, the space may not last for a
+                // whole stage. Then each chunk is a stage of its own, numbered by the bytes before it.
                 stages.insert(
                     id,
                     if need.shortage == Shortage::Exhausted {
@@ -92,8 +92,9 @@ fn choose_chunks(
     Ok(stages)
 }
 
-/// The placement groups that none of the `earlier` cleaners stores. Only a node that stores a chunk knows its
-/// garbage, so the earlier cleaners cannot clean these groups.
+/// The placement groups (sets of chunks on the same nodes) that none of the `earlier` cleaners stores. Those
+/// are the nodes that clean before this one. Only a node that stores a chunk knows its garbage, so the
+/// earlier cleaners cannot clean these groups.
 fn groups_to_clean(replicator: &ChunkReplicator, earlier: &[NodeId]) -> Result<BTreeSet<u32>, KvError> {
     let mut groups = BTreeSet::new();
     for group in 0..PLACEMENT_GROUPS {
@@ -136,7 +137,8 @@ fn find_survivors(
                 count += 1;
             }
             // A chunk that is emptied only in part frees nothing. So make room by leaving out whole chunks,
-            // last stage first. They wait for the next plan.
+            // last stage first. They wait for the next plan. The first chunk always stays. If it alone has
+            // too many extents, it is moved in part.
             while count > PLAN_EXTENTS_MAX && found.len() > 1 {
                 count -= found.pop_last().map_or(0, |(_, extents)| extents.len());
             }

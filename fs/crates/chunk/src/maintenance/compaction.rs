@@ -1,13 +1,13 @@
 //! Decides when and how fast this node compacts its packs.
 //!
 //! A pack is a large file of chunks, and frees its space only as a whole. Compaction copies the remaining
-//! chunks of a mostly dead pack into the newest one. It is local to this node, and `store/compact.rs` does
-//! the copying. This loop only paces it:
+//! chunks of a pack that is mostly garbage into the newest one. It is local to this node, and
+//! `store/compact.rs` does the copying. This loop only paces it:
 //!
 //! - With enough free space, it searches for work every `compact_every`, gives way to applications, and keeps
 //!   to its rate.
 //! - On a device that is short of space, it searches each second and does not give way. Its rate rises with
-//!   the urgency, until it has no limit.
+//!   the *urgency*, a measure of that shortage from 0 to 1, and has no limit at 1.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,6 +64,7 @@ impl Maintainer {
             for id in &step.damaged {
                 self.replicator.request_repair(*id);
             }
+            // Also after a step that has met only damaged chunks. The next search goes on.
             if step.copied_bytes == 0 {
                 return Ok(());
             }

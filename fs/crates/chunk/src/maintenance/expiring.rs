@@ -4,13 +4,14 @@
 //! offers its bytes as free. The bytes that live files or other snapshots use are *lasting*. The count of
 //! used bytes (`usage.rs`) calls this module for each chunk that has changed.
 //!
-//! A chunk's references say how many bytes each file uses, but not which. Their sum over the lasting files is
-//! at least the lasting bytes, and more if the files overlap. So the references give a figure for the
-//! expiring bytes at once, which is never too high. Later, a *survey* reads the files' extents, and finds the
-//! exact figure.
+//! A chunk has a *reference* for each file that uses it, and for each snapshot that has saved an old version
+//! of that file. A reference says how many bytes it uses, but not which. Their sum over the lasting files is
+//! at least the lasting bytes, and more if the files overlap. So the references give an estimate at once, and
+//! one that never makes `df` offer too much. Later, a *survey* reads the files' extents (their pointers into
+//! chunks), and counts overlapping bytes once.
 //!
-//! A chunk's lasting bytes grow only when a file begins to share it. Until then, a new count keeps the lower
-//! figure of an earlier survey.
+//! A chunk's lasting bytes grow only when a file begins to use more of it, as after a clone. Until then, a
+//! new count keeps the lower figure of an earlier survey.
 
 use std::cmp::Reverse;
 
@@ -28,8 +29,8 @@ pub(super) enum EarlierCount {
     Outdated,
 }
 
-/// Finds the snapshots that hold the largest expiring part of a chunk. Of equal parts, the oldest one wins.
-/// The store attributes all expiring bytes of the chunk to these snapshots.
+/// Finds the *span*, a run of consecutive snapshots, that holds the largest expiring part of a chunk. Of
+/// equal parts, the oldest one wins. The store attributes all expiring bytes of the chunk to these snapshots.
 #[derive(Default)]
 pub(super) struct LargestPart(Option<(u64, Reverse<SnapshotSpan>)>);
 
@@ -75,6 +76,7 @@ impl Maintainer {
         }
 
         let store = &self.replicator.store;
+        // If one lasting reference covers the whole chunk, nothing in it can expire.
         let needs_survey = may_expire && !lasts_whole;
         let earlier_bytes = match earlier {
             EarlierCount::Valid => store.lasting_bytes(chunk.id),

@@ -1,13 +1,16 @@
 //! Paces the measuring of garbage in compressed chunks whose parts shrink differently.
 //!
-//! The store knows how many bytes of a chunk are unused, but not which. In a chunk with both text and photos,
-//! a deleted photo frees far more of the device than deleted text. The store assumes the worse case, so `df`
-//! can offer too little. This loop finds the used ranges of such chunks in the files' extents, and lets the
-//! store measure what they take (`store/measurement.rs`). It does the same for the bytes that outlast the
-//! expiring snapshots, because `df` offers the space of those snapshots too.
+//! Garbage is stored bytes that no file uses. `df` offers it as free, because the *cleaner* can free it. The
+//! store knows how many bytes of a chunk are unused, but not which. In a chunk with both text and photos, a
+//! deleted photo frees far more of the device than deleted text. The store assumes the worse case, so `df`
+//! can offer too little. This loop finds the used ranges of such chunks in the files' extents (their pointers
+//! into chunks), and lets the store measure what they take (`store/measurement.rs`). It does the same for the
+//! bytes that outlast the *expiring* snapshots, which Bramble removes by itself, because `df` offers the
+//! space of those snapshots too.
 //!
 //! Measuring reads the device and compresses, so it works in short turns with long pauses. The pauses are
-//! short only while the result may change the free space noticeably. A late measurement only keeps `df` low.
+//! short only while the result may change the free space noticeably. A late measurement only hides garbage
+//! from `df` and the cleaner for longer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,7 +86,8 @@ impl Maintainer {
                 .blocking(move |maintainer| Ok(maintainer.measure_some(chunks)))
                 .await?;
 
-            // Sleep in short steps, so that the pause ends early if measuring becomes urgent.
+            // Sleep in short steps, so that the pause ends early if measuring becomes urgent. The `1 +`
+            // stands for the work itself, which `begun` includes.
             let work = begun.elapsed();
             while begun.elapsed() < work * (1 + self.measuring_pause_factor()) {
                 tokio::time::sleep(MEASURING_TIME_MAX).await;
@@ -92,6 +96,8 @@ impl Maintainer {
         Ok(())
     }
 
+    /// How many times as long as the work the next pause lasts. Also drops the last daemon's total of
+    /// garbage, once this daemon has found as much.
     fn measuring_pause_factor(&self) -> u32 {
         let store = &self.replicator.store;
         // After a restart, `df` offers the garbage that the last daemon knew. The cleaner can free only the

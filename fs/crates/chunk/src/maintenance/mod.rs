@@ -6,14 +6,16 @@
 //! - `repair.rs` fetches the chunks that this node should store, and that are missing or damaged here.
 //! - `reclaim.rs` drops the chunks that no file uses, and those that belong on other nodes.
 //! - `scrub.rs` reads all chunks every few days, to find damage.
-//! - `usage.rs` counts how many bytes of each chunk the files use, for the cleaner and for `df`.
+//! - `usage.rs` counts how many bytes of each chunk the files use, for `df` and for the cleaner, which frees
+//!   the rest.
 //! - `measuring.rs` refines these counts for compressed chunks.
 //! - `compaction.rs` frees the space of dropped chunks in the pack files.
 //!
 //! Repair, reclaiming and counting follow the events of the log, which [`ChunkWatcher`] collects. After a
 //! start, and whenever events cannot tell what has changed, they make a *walk*: a pass over all chunks. So no
 //! queue has to survive a crash. Repair, scrubbing and compaction have limited rates, and give way to the
-//! reads and writes of applications.
+//! reads and writes of applications. Only on a device that is short of space does compaction drop these
+//! limits.
 
 mod compaction;
 mod expiring;
@@ -61,7 +63,8 @@ pub struct MaintenanceOptions {
     /// How long after its first reference a chunk may be missing here, since its copy may still be on its
     /// way.
     pub missing_grace: Duration,
-    /// How long a dead chunk is kept, for readers that have just read its name.
+    /// How long a chunk is kept after it has lost its last reference, for readers that have just read its
+    /// name.
     pub dead_grace: Duration,
     /// Time until a failed repair is tried again.
     pub retry_after: Duration,
@@ -131,11 +134,11 @@ pub(super) struct Maintainer {
     has_counted: AtomicBool,
     /// The counts include the changes up to this value of [`ChunkWatcher::use_changes`].
     counted_changes: watch::Sender<u64>,
-    /// An application waits for free space that only a survey can find. A survey reads the extents of the
-    /// files that share chunks, to learn which bytes they use (`usage.rs`).
+    /// An application waits for free space that only a survey can find. A survey reads the metadata of all
+    /// files that share a chunk, to learn which bytes they use (`usage.rs`).
     is_survey_urgent: AtomicBool,
-    /// The snapshots, and which of them expire, as the last count has read them. `None` before the first
-    /// count.
+    /// The snapshots, and which of them Bramble will remove by itself, as the last count has read them.
+    /// `None` before the first count.
     keepers: Mutex<Option<Arc<Keepers>>>,
 }
 
@@ -185,7 +188,7 @@ pub struct CopiesReport {
     pub awaits_chunks: bool,
     /// Older chunks are missing or damaged on the node, or it has not checked that yet.
     pub lacks_chunks: bool,
-    /// No node that it can reach has some of the missing chunks.
+    /// Some missing chunk is on none of the nodes that it can reach.
     pub lacks_source: bool,
     /// Its device takes no new data.
     #[serde(rename = "lacks_room")]
@@ -240,7 +243,8 @@ impl ChunkMaintenance {
         self.maintainer.scrub_now()
     }
 
-    /// Whether this node has all chunks that it should store, and none is known to be damaged.
+    /// Whether this node has all chunks that it should store, and none is known to be damaged. A new chunk
+    /// counts as missing only once its copy is overdue.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         // The order matters. A repair walk first shows in the progress, and then resets `is_outdated`. So
@@ -271,7 +275,8 @@ impl ChunkMaintenance {
         self.maintainer.has_counted.load(Ordering::Relaxed)
     }
 
-    /// Returns when the store's counts include all changes that this node has applied. A survey can delay that.
+    /// Returns when the store's counts of garbage include all changes that this node has applied. It waits
+    /// for a survey that is running, but not for one that these changes need.
     pub async fn count_now(&self) {
         let changes = self.maintainer.watcher.use_changes();
         let mut counted = self.maintainer.counted_changes.subscribe();
@@ -287,7 +292,8 @@ impl ChunkMaintenance {
         self.maintainer.is_survey_urgent.store(true, Ordering::Relaxed);
     }
 
-    /// Chunks that this node keeps until all their replicas have them.
+    /// The number of chunks that belong on other nodes, and that this node keeps until all of those have
+    /// them.
     #[must_use]
     pub fn handoff_copies(&self) -> u64 {
         self.maintainer.replicator.handoff.count()
@@ -305,8 +311,8 @@ impl ChunkMaintenance {
         self.maintainer.watcher.written_at()
     }
 
-    /// Index of the last log entry that changed the placement. A node that has not applied it does not know
-    /// yet which chunks it should store.
+    /// Index of the last log entry that changed the placement of chunks on nodes. A node that has not applied
+    /// it does not know yet which chunks it should store.
     #[must_use]
     pub fn placed_at(&self) -> u64 {
         self.maintainer.watcher.placed_at()

@@ -1,17 +1,20 @@
 //! Reclaiming: drops the copies of chunks that this node no longer needs. There are two kinds.
 //!
-//! A chunk is *dead* if no file refers to it, and no op ever will (`StateView::fate`). The log reports each
-//! chunk that loses its last reference. The node keeps it for another `dead_grace`, because a reader may just
-//! have read its name. A chunk without references is only *undecided* while its writer may still propose an
-//! op that refers to it, and is then checked again later.
+//! A chunk is *dead* if no file refers to it, and no op (a change in the Raft log) ever will
+//! (`StateView::fate`). The log reports each chunk that loses its last reference. The node keeps it for
+//! another `dead_grace`, or for 2 s if it is short of space, because a reader may just have read its name. A
+//! chunk without references is only *undecided* while its writer may still propose an op that refers to it,
+//! and is then checked again later.
 //!
-//! A copy is *surplus* if the chunk is live, this node is not one of its replicas, and all replicas have it.
-//! That ends a handoff copy, which this node took for a full, silent or slow replica. It also ends a copy
-//! whose placement group has moved to other nodes.
+//! A copy is *surplus* if the chunk is live, this node is not one of its *replicas* (the nodes that should
+//! store it), and all replicas have it. That ends a handoff copy, which this node took for a full, silent or
+//! slow replica. It also ends the copy of a former replica, after the leader has moved the chunk to other
+//! nodes. The code calls both kinds handoff copies.
 //!
 //! No event reports surplus copies, chunks that never got a reference, or chunks that a crash has brought
-//! back. So the loop also makes a *walk* over all local chunks: after a start, after changes of nodes and
-//! sessions, each hour, and more often while handoff copies remain.
+//! back. So the loop also makes a *walk* over all local chunks: after a start, after a change of the nodes or
+//! of the chunks' placement, after a writer's session with the cluster has ended, each hour, and more often
+//! while handoff copies remain.
 //!
 //! # Invariants
 //!
@@ -59,6 +62,7 @@ pub(crate) struct Garbage {
 
 impl Maintainer {
     pub(super) async fn reclaim_loop(self: Arc<Self>) {
+        // The candidates for dropping. `drop_dead` decides when their grace is over.
         let mut dead = DelayedChunks::default();
         let mut walk_at = Instant::now() + self.grace();
         // The time until a walk that must be repeated.
@@ -85,7 +89,8 @@ impl Maintainer {
                         checked_at = Instant::now();
                     }
                     let undecided = self.drop_dead(due).await;
-                    // An op may still refer to these chunks, so check them again after another grace.
+                    // An op may still refer to these chunks, so check them again after another grace. If the
+                    // queue is full, a later walk finds them.
                     dead.add(undecided, self.options.dead_grace);
                 }
                 () = tokio::time::sleep_until(walk_at) => {
@@ -166,7 +171,7 @@ impl Maintainer {
         for (replicas, chunks) in handoff {
             garbage.handoff += chunks.len() as u64;
 
-            // While a cluster grows, a group can have fewer replicas than fsync promises copies. This node's
+            // While a cluster grows, a chunk can have fewer replicas than fsync promises copies. This node's
             // copy is then still needed.
             if replicas.len() < self.replicator.durable_copies(replicas.len())? {
                 continue;
@@ -188,7 +193,8 @@ impl Maintainer {
     }
 
     /// Checks one page of this node's chunks. Returns the dead ones, the live ones that only other nodes
-    /// should store (grouped by those nodes), and where the next page starts.
+    /// should store (grouped by those nodes), and where the next page starts. It also marks the dead ones as
+    /// garbage in the store's counts.
     #[expect(clippy::type_complexity, reason = "used once, next to its only caller")]
     fn unwanted(
         &self,
@@ -220,6 +226,7 @@ impl Maintainer {
                     self.watcher.recount(id);
                     garbage.needs_walk |= !replicas.is_here(id)?;
                 }
+                // No event reports the death of a payload, so only a walk can find it.
                 Fate::Live => garbage.needs_walk |= id.payload_index().is_some(),
             }
         }
@@ -260,7 +267,8 @@ impl Maintainer {
         chunks
     }
 
-    /// Drops the chunks that are dead. Returns those that an op may still refer to.
+    /// Drops the chunks that are dead. Returns those that an op may still refer to. If the metadata cannot be
+    /// read, all chunks stay, and a later walk finds them again.
     pub(crate) async fn drop_dead(self: &Arc<Self>, chunks: Vec<ChunkId>) -> Vec<ChunkId> {
         let fates = self.blocking(move |maintainer| {
             let mut fates = Vec::with_capacity(chunks.len());

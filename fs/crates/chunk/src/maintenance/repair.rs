@@ -1,22 +1,25 @@
 //! Repair: fetches the chunks that this node should store, and that are missing or damaged here.
 //!
-//! A write returns once a majority has its chunk, so a slow or absent replica misses copies. Devices also
-//! damage them, and a new placement gives a node further chunks. Nobody pushes such copies. Each node finds
-//! out what it lacks, and fetches that from any node that has it. One loop has three sources of work:
+//! A write returns once a majority has its chunk, so a slow or absent *replica* (a node that should store the
+//! chunk) misses copies. Devices also damage them, and the leader can give a node further chunks by a new
+//! *placement*. Nobody pushes such copies. Each node finds out what it lacks, and fetches that from any node
+//! that has it. One loop has three sources of work:
 //!
-//! - A read, a scrub or compaction has found a damaged copy.
+//! - A read has found a damaged copy: that of an application, or of other background work.
 //! - The log reports a new chunk that is not here. Its copy is probably on its way, so the chunk is *awaited*
 //!   for `missing_grace` before it is fetched.
 //! - A *walk* compares all live chunks in the metadata with the store. It also checks all live *payloads*,
-//!   the data of small writes that each node should have in its journal. A walk runs after a start, after
-//!   changes of the nodes or the placement, and each hour.
+//!   the data of small writes that each node should have in its journal, the files of the Raft log. A walk
+//!   runs after a start, after changes of the nodes or the placement, and each hour.
 //!
 //! # Invariants
 //!
-//! - Right before a fetch, the node checks that a file still uses the chunk, and that it is a replica.
+//! - Before each fetch, the node checks again that a file still uses the chunk, and that it is a replica. If
+//!   that changes during the fetch, the needless copy is dropped later (`reclaim.rs`).
 //! - A chunk that could not be fetched is not queued. The next walk comes after `retry_after`, and finds it
-//!   again.
-//! - The node reports itself as clean only after a complete walk, and while no chunk is known to be missing.
+//!   again. On a full device, that walk waits until 64 MiB are free.
+//! - The node reports itself as *clean*, which means that it has all its chunks, only after a complete walk,
+//!   and while no chunk is known to be missing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +50,7 @@ pub(super) const FETCHING_BYTES_MAX: usize = 4 << 20;
 const RESUME_BYTES: u64 = 64 << 20;
 /// How long background work waits for applications' reads and writes before it continues with one chunk anyway.
 const YIELD_MAX: Duration = Duration::from_millis(250);
-/// Time between two checks whether they are done.
+/// Time between two checks whether those reads and writes are done.
 const YIELD_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What repair has found and fetched since its last walk over all chunks began.
@@ -256,6 +259,7 @@ impl Maintainer {
             // Count all missing chunks before fetching the first, since `status` shows how many are left.
             let missing = self.missing_from(from).await?;
             self.change_progress(|progress| {
+                // Those that earlier rounds of this walk have handled, and those that are left.
                 progress.missing = progress.fetched + progress.failed + missing.count;
                 progress.since.get_or_insert_with(Instant::now);
             });
@@ -266,6 +270,7 @@ impl Maintainer {
         Ok(self.change_progress(|progress| {
             progress.walking = false;
             progress.walks += 1;
+            // This includes the chunks that were not tried because the device is full.
             progress.failed = progress.missing.saturating_sub(progress.fetched);
         }))
     }
@@ -316,11 +321,13 @@ impl Maintainer {
     /// starts.
     fn missing_payloads(&self, from: u64) -> Result<(Vec<ChunkId>, Option<WalkPosition>), KvError> {
         let page = self.replicator.view.live_payloads(from, PAGE_ITEMS)?;
+        // The `+ 1` may skip further files of the last payload, but that payload is checked here.
         let next = page.last().map(|item| WalkPosition::Payloads(item.log_index + 1));
         let mut missing = Vec::new();
         for item in page {
             let id = ChunkId::payload(item.log_index);
-            // A payload is listed once for each file that uses it, so it may just have been added.
+            // A payload is listed once for each file that uses it, so it may be in `missing` already. One
+            // that the journal cannot check counts as missing.
             let known = missing.last() == Some(&id) || self.replicator.store.is_good(id);
             if !known
                 && !self
@@ -338,6 +345,7 @@ impl Maintainer {
     /// Fetches the chunks that this node still needs. Returns how many could not be fetched.
     async fn repair_all(self: &Arc<Self>, chunks: Vec<ChunkId>) -> u64 {
         let wanted = self.blocking(move |maintainer| {
+            // Keep the chunk if the metadata cannot be read. `try_fetch` checks it again.
             let wanted = |id: &ChunkId| maintainer.is_wanted(*id).unwrap_or(true);
             Ok(chunks.into_iter().filter(wanted).collect::<Vec<_>>())
         });
@@ -405,6 +413,7 @@ impl Maintainer {
         // The chunk's size is known only after the fetch. So wait here until the earlier chunks are paid for,
         // and pay for this one afterwards.
         self.repair_budget.take(StoredSize(0)).await;
+        // Zero patience: each node is asked once, because the next walk tries again.
         match self.replicator.restore(id, Duration::ZERO).await {
             Ok(bytes) => {
                 let len = bytes.len() as u64;
@@ -417,6 +426,7 @@ impl Maintainer {
             Err(error) => {
                 if matches!(error, BackendError::ChunkLost(_)) {
                     self.change_progress(|progress| {
+                        // The number of the running walk, or else of the last finished one.
                         progress.lost_in_walk = Some(progress.walks + u64::from(progress.walking))
                     });
                 }

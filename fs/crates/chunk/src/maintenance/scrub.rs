@@ -3,8 +3,8 @@
 //!
 //! An ordinary read verifies only the copy that answers, and much data is never read. So a *pass* reads each
 //! chunk from the device, bypassing the page cache, and has a bad one repaired at once. It then reads the
-//! live payloads, the data of small writes that is still in the journal. The pass keeps to a low rate, and
-//! gives way to applications.
+//! live payloads, the data of small writes that is still in the journal (Raft's log). The pass keeps to a low
+//! rate, and gives way to applications before each chunk.
 //!
 //! A pass can take days, and a node can restart more often than a pass is due. So the store saves the
 //! position of the pass, and the time waited for the next one. Only the daemon's running time counts, because
@@ -53,7 +53,7 @@ pub struct ScrubPass {
 pub struct ScrubProgress {
     /// Seconds since the last pass ended.
     pub waited_s: u64,
-    /// The last chunk that this pass has read: its session and number.
+    /// The last chunk that this pass has read: the two numbers of its `ChunkId`.
     pub after: Option<(u64, u64)>,
     /// A pass has begun.
     pub begun: bool,
@@ -215,7 +215,8 @@ impl Maintainer {
                     self.scrub_budget.take(DecodedSize(len).if_raw()).await;
                 }
 
-                // Repair puts a damaged payload into the chunk store, and the journal's copy stays damaged.
+                // Repair puts a damaged payload into the chunk store, and the journal's copy stays damaged. A
+                // payload that the journal lacks is not damage: repair's own pass finds it.
                 let is_bad = read.is_err() && !self.replicator.store.is_good(id);
                 self.scrub_read(id, len, is_bad).await;
             }
