@@ -2,8 +2,8 @@
 //!
 //! `df` and quotas cannot walk the tree, so `apply` keeps running totals: for each file, for each *project*
 //! (a volume or a directory with a quota) and for the cluster. A forgotten update would stay unnoticed and
-//! add up. So after changes of the store, this module reads all inodes, extents, names and attributes, sums
-//! them up again, and compares. [`SpaceAccounts`] lists the rules.
+//! add up. So after changes of the store, this module reads all inodes, extents, names and extended
+//! attributes, sums them up again, and compares. [`SpaceAccounts`] lists the rules.
 //!
 //! Besides file data, a project is *charged* for its names, extents, extended attributes and symlink targets.
 //! A *reservation* counts the bytes that a file has allocated and not written.
@@ -35,8 +35,8 @@ const RESERVED: &str = "The cluster's reserved bytes are the sum of all reservat
 /// - The cluster's reserved bytes are the sum of all reservations.
 ///
 /// Rows that are older than their project, or than the feature level that counts them, are added to the
-/// accounts in the background: by a row scan, a recount or an adoption. Such a row counts only once that work
-/// has passed it.
+/// accounts in the background: by a row scan, a recount or an adoption. These are passes of the leader that
+/// take many log entries, and store their position. Such a row counts only once its pass has gone by.
 pub(super) struct SpaceAccounts {
     kv: Arc<dyn Read>,
     /// The rows that the last check has read. The engine does not count its rows.
@@ -159,6 +159,7 @@ impl SpaceTally {
             };
             file.extent_bytes = file.extent_bytes.saturating_add(extent.len);
 
+            // After an upgrade, a scan is still adding old extents to the reservations.
             let is_scanned = scan.as_ref().is_none_or(|scan| key < scan.next_key);
             if extent.source == Source::Zero && level >= RESERVATIONS_LEVEL && is_scanned {
                 file.unwritten_bytes = file.unwritten_bytes.saturating_add(extent.len);
@@ -197,6 +198,7 @@ impl SpaceTally {
     }
 
     fn read_names(&mut self, kv: &dyn Read, recounts: &[Recount]) -> Result<(), KvError> {
+        // In an adoption, a large directory is becoming a project. A name counts once that walk has read it.
         let is_adopting = tables::any(kv, &keys::table(Table::UnreadDirectory))?;
         for pair in prefixed(kv, &keys::table(Table::EntryByName)) {
             let (key, coded) = pair?;
@@ -213,6 +215,7 @@ impl SpaceTally {
             }
 
             if !volume_tables::awaits_recount(kv, recounts, directory.project, &key)? {
+                // The name follows the table's byte and the directory's number.
                 directory.row_bytes += name_charge_bytes(&key[9..]) as u64;
             }
         }
@@ -260,7 +263,8 @@ impl SpaceTally {
             if project.kind == ProjectKind::Dissolving {
                 sums.remove(&project.id);
             } else if history::split_ino(project.root).is_none() {
-                // This skips the snapshots that copy nothing: they have no inodes of their own to sum up.
+                // This skips the snapshots that only show their volume's rows, whose inode numbers
+                // `split_ino` recognises. They have no inodes of their own to sum up.
                 let sum = sums.remove(&project.id).unwrap_or_default();
                 require(project.usage == sum, PROJECTS, (project, sum))?;
             }

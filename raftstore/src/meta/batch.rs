@@ -32,12 +32,12 @@ pub struct BatchItem {
 /// Where the bytes of a [`Piece`] are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PieceData {
-    /// In the proposal's payload.
+    /// In the proposal's payload: the bytes that travel in the log entry itself.
     Inline {
         /// Offset of the first byte in the payload.
         offset: u32,
     },
-    /// In a chunk that a majority of the nodes of its placement group has made durable.
+    /// In a chunk that is durable already, on as many devices as make a majority of the voters.
     Chunk {
         id: ChunkId,
         /// Offset of the first byte in the chunk.
@@ -56,7 +56,7 @@ pub struct Piece {
     pub data: PieceData,
 }
 
-/// The attributes that writing changes, as the writing node shows them.
+/// The attributes that writing changes, as applications on the writing node have seen them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileState {
     /// Length in bytes.

@@ -12,7 +12,8 @@ use super::volume::VolumeError;
 /// An operation's answer if it failed.
 ///
 /// Answers are stored in the replicated state, for repeats of the proposal. So the texts in the variants must
-/// be the same on all nodes: changing one needs a new feature level.
+/// be the same on all nodes: changing one needs a new feature level, which takes effect only once all nodes
+/// support it (`levels.rs`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum MetaError {
     /// A POSIX error. Maps to one errno.
@@ -22,7 +23,7 @@ pub enum MetaError {
     #[error("session {} has expired", .0.0)]
     SessionExpired(SessionId),
     /// The proposal repeats a number below the session's `ack_low_watermark`. The proposer had confirmed the
-    /// answer, so `apply` has deleted it.
+    /// answer, so `apply` has deleted it. A repeat also gets this if its stored answer has an old format.
     #[error("this proposal was answered long ago")]
     Stale,
     /// The join token does not exist, was used, or has expired.
@@ -45,7 +46,8 @@ pub enum MetaError {
     /// same and refuse the change. This is a defect of the binary, not damage of a node's store.
     #[error("the change does not fit the state: {0}")]
     Unfit(String),
-    /// The session is suspended, and the operation was not done. Propose it again under the same number.
+    /// The leader has suspended the session because its node was silent, and the operation was not done.
+    /// Propose it again under the same number.
     #[error("the session is suspended")]
     SessionSuspended,
 }

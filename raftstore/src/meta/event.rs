@@ -1,8 +1,8 @@
 //! Events by which `apply` tells the other parts of its node what a log entry has changed.
 //!
 //! Observers use them to invalidate caches, report to inotify, wake calls that wait for a lock, and keep
-//! track of chunks. Each node computes the events itself, and they are not stored. A refused operation causes
-//! none.
+//! track of chunks. Each node computes the events itself, and they are not stored. An operation that fails
+//! with an error causes none. A lock that conflicts is no error, and causes [`Event::LockWanted`].
 //!
 //! A *log payload* is the data of a small write, which stays in its log entry and is no chunk yet.
 
@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::types::*;
 
-/// A change of the state. Events are sent in log order, once readers see the changes.
+/// A change of the state. Events are sent in log order: see [`Observer`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// The contents of a file changed, and with them its attributes.
@@ -71,7 +71,7 @@ pub enum Event {
     /// A restore has given this directory or file its name. Applications may still use the one that had the
     /// name before.
     Restored { ino: Ino },
-    /// A snapshot of a volume or of the plain directories was taken or removed.
+    /// A snapshot of a volume or of the plain directories (all that is in no volume) was taken or removed.
     Snapshots,
     /// A session ended.
     SessionExpired { session: SessionId },
@@ -83,10 +83,10 @@ pub enum Event {
     Reset,
 }
 
-/// Receives events. The thread that applies the log calls it in log order, once readers see the changes, and
-/// before it announces the new applied index. Must not block.
+/// Receives events from the thread that applies the log, in log order. Must not block.
 pub trait Observer: Send + Sync + 'static {
-    /// `index` is that of the last log entry that caused these events.
+    /// Called once readers see the changes, and before the new applied index is announced. `index` is that of
+    /// the last log entry that was applied with them.
     fn applied(&self, index: u64, events: &[Event]);
 
     /// Readers are about to see these changes. [`Observer::applied`] follows, unless the store fails.

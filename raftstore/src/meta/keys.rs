@@ -6,7 +6,9 @@
 //! each key with its value.
 //!
 //! A *project* is a directory tree whose use is counted, such as a volume. Each snapshot also has a project
-//! number, which identifies it here.
+//! number, which identifies it here. The *plain directories* are all that is in no volume. When a row changes
+//! that a snapshot shows, its old version becomes a *saved row*, under the newest such snapshot's number. A
+//! *cookie* is the position of a name in its directory's listing.
 
 use std::ops::Bound;
 
@@ -19,7 +21,7 @@ use crate::kv::KeyRange;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Table {
-    /// The store's own records, such as the applied index. `apply` never changes them.
+    /// Records that are local to the node, such as the applied index. No operation changes them.
     #[allow(dead_code, reason = "reserves the number")]
     Store = 0x00,
     Cluster = 0x01,
@@ -47,7 +49,8 @@ pub(crate) enum Table {
     Reservation = 0x1c,
     /// Directories of a new project, whose entries have not all joined the project yet.
     UnreadDirectory = 0x1d,
-    /// How many bytes of a chunk each file uses. A chunk without a row is garbage.
+    /// How many bytes of a chunk each file uses. A chunk without a row is garbage, unless its writer may
+    /// still propose one.
     ChunkRef = 0x20,
     Lock = 0x30,
     /// The inodes on which each session has locks, to release them at its end.

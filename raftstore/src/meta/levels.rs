@@ -3,11 +3,15 @@
 //! All nodes must change the state in the same way, also during a rolling upgrade, when they run different
 //! versions. So the state contains a number, the cluster's *feature level*, and a change to what `apply` does
 //! with a log entry takes effect only from a new level on. The leader raises the level through the log, once
-//! every node supports it. Each release adds one level, and all its new rules use that level.
+//! every node supports it. A release adds one level, and all its new rules use that level. The first releases
+//! added several.
 //!
 //! A cluster works only at the newest level and at the one before it ([`LEVEL_MIN`]). But a node can still
 //! replay log entries that were written at an older level, and must get the same result as the binary of that
 //! time. That is the only purpose of the constants of older levels, so they are private.
+//!
+//! In the comments below, a *project* is a directory tree whose use is counted, such as a volume, and an
+//! *orphan* is an inode without a name.
 
 use super::Op;
 

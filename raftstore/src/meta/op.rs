@@ -2,7 +2,8 @@
 //!
 //! A node wraps an [`Op`] in a [`Proposal`] and sends it to the leader, which appends it to Raft's log. Each
 //! node then runs it with `apply`, and the proposing node passes the [`Reply`] or the [`MetaError`] to its
-//! caller. A refused operation changes no file.
+//! caller. A refused operation changes no file. The work of one entry is limited, so a large truncation,
+//! fallocate or flush answers [`Reply::Partial`] in place of its usual reply.
 //!
 //! The journal stores proposals, and the state stores replies, in the format postcard. That format has no
 //! names: the order of fields and variants is the stored format. "Needs feature level N" means that all nodes
@@ -69,7 +70,7 @@ pub enum WriteAt {
 pub enum Data {
     /// All of the proposal's payload.
     Inline,
-    /// In a chunk that a majority of the nodes of its placement group has made durable.
+    /// In a chunk that is durable already, on as many devices as make a majority of the voters.
     Chunk {
         id: ChunkId,
         /// Offset of the first byte in the chunk.
@@ -209,14 +210,15 @@ pub struct Relocation {
 pub enum Op {
     /// Opens a session for a node and expires the node's earlier ones. Answers [`Reply::Session`].
     OpenSession { node: NodeId },
-    /// Ends a session. Its locks are released, and its later proposals are refused.
+    /// Ends a session. Its later proposals are refused, and its locks are released. If they are too many for
+    /// one entry, a repeat releases more.
     ExpireSession { session: SessionId },
     /// Creates an inode with a name. Answers [`Reply::Inode`].
     Create {
         /// Directory of the new entry.
         parent: Ino,
-        /// Name of the new entry. From feature level 10 on, an empty name makes a regular file that is an
-        /// orphan.
+        /// Name of the new entry. From feature level 10 on, an empty name makes a regular file without a
+        /// name, as for O_TMPFILE.
         name: Bytes,
         /// Properties of the inode.
         new: NewInode,
@@ -349,7 +351,7 @@ pub enum Op {
     UpdateNode(NodeInfo),
     /// Removes a node and expires its sessions.
     RemoveNode { node: NodeId },
-    /// Sets the nodes of a placement group, in the order of its replication chain.
+    /// Sets the nodes of a placement group (a share of all chunks), in the order of its replication chain.
     SetPlacement {
         /// Number of the group, below [`PLACEMENT_GROUPS`].
         group: u32,
@@ -374,7 +376,8 @@ pub enum Op {
         count: u32,
     },
     /// Runs several operations in order, each with its own time. A refused operation changes nothing, and the
-    /// next ones still run. Flushes refer to the batch's payload. Answers [`Reply::Batch`].
+    /// next ones still run. But the batch ends at the first one that does not fit into the log entry
+    /// ([`MetaError::EntryFull`]). Flushes refer to the batch's payload. Answers [`Reply::Batch`].
     Batch {
         /// The operations, at most [`BATCH_ITEMS_MAX`].
         #[serde(deserialize_with = "super::batch_items::deserialize")]
@@ -385,13 +388,13 @@ pub enum Op {
     Flush {
         ino: Ino,
         /// Drops the old bytes from this offset on: the file was truncated to this length before it grew
-        /// again. Old bytes after the new end are always dropped.
+        /// again. If the file has become shorter, the old bytes after its new end are dropped in any case.
         cut: Option<u64>,
         /// The written bytes, at most [`FLUSH_PIECES_MAX`] pieces. They are ordered by offset, do not
         /// overlap, and lie within `state.size`.
         pieces: Vec<Piece>,
-        /// The file's attributes after the writes. ctime and contents_time never go back, even if these are
-        /// older.
+        /// The file's attributes after the writes. The stored ctime and contents_time stay if they are later,
+        /// unless by more than a day, which means a wrong clock.
         state: FileState,
     },
     /// Changes volumes, snapshots or quotas.
@@ -413,8 +416,8 @@ pub enum Op {
         files: Vec<FileMerge>,
     },
     /// Adds a [temporary node](NodeInfo::original) for a node whose device has failed. It replaces an earlier
-    /// one, and gets the node's session and its holds on volumes. Needs feature level 3. Answers
-    /// [`Reply::Node`].
+    /// one, and gets the node's session and its holds (the records of its containers' use) on volumes. Needs
+    /// feature level 3. Answers [`Reply::Node`].
     AddTemporaryNode {
         /// The node whose device has failed.
         original: NodeId,
@@ -427,7 +430,8 @@ pub enum Op {
     },
     /// Begins or finishes a join, or shortens a token. Needs feature level 4.
     Join(JoinOp),
-    /// Writes a shared record. Needs feature level 5. Answers [`Reply::Done`].
+    /// Writes a shared record: a small named value, such as a setting. Needs feature level 5. Answers
+    /// [`Reply::Done`].
     SetRecord {
         /// At most [`NAME_BYTES_MAX`] bytes.
         name: String,

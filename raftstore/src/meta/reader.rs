@@ -46,8 +46,8 @@ pub struct ChunkUse {
 }
 
 impl ChunkUse {
-    /// How many of the chunk's `used_bytes` only snapshots of volumes show. This is a lower bound: the
-    /// references count bytes and do not say which, so a part that several files share is subtracted for
+    /// How many of the chunk's `used_bytes` only snapshots show, and no present file. This is a lower bound:
+    /// the references count bytes and do not say which, so a part that several files share is subtracted for
     /// each.
     #[must_use]
     pub fn only_in_snapshots(&self, used_bytes: u64) -> u64 {
@@ -102,8 +102,8 @@ impl Reader {
         tables::entry(self.kv.as_ref(), parent, name)
     }
 
-    /// Up to `items_max` entries of `parent` with cookies above `after`, ordered by cookie. Without `.` and
-    /// `..`.
+    /// Up to `items_max` entries of `parent` with cookies (positions in its listing) above `after`, in that
+    /// order. Without `.` and `..`.
     pub fn list(&self, parent: Ino, after: u64, items_max: usize) -> Result<Vec<DirItem>, KvError> {
         tables::list(self.kv.as_ref(), parent, after, items_max)
     }
@@ -206,7 +206,8 @@ impl Reader {
         tables::cluster(self.kv.as_ref())
     }
 
-    /// The cluster's feature level. See [`super::FEATURE_LEVEL`].
+    /// The cluster's feature level, which selects the rules that `apply` follows. See
+    /// [`super::FEATURE_LEVEL`].
     pub fn feature_level(&self) -> Result<u32, KvError> {
         tables::feature_level(self.kv.as_ref())
     }
@@ -227,7 +228,8 @@ impl Reader {
         Ok(tables::counter(self.kv.as_ref(), keys::Counter::NextNode)?.unwrap_or(1))
     }
 
-    /// The nodes of a placement group. Empty until some are chosen.
+    /// The nodes of a placement group, which all store the same share of the chunks. Empty until some are
+    /// chosen.
     pub fn placement(&self, group: u32) -> Result<Vec<NodeId>, KvError> {
         tables::placement(self.kv.as_ref(), group)
     }

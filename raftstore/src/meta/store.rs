@@ -6,14 +6,21 @@
 //! them, and Raft applies the rest again.
 //!
 //! A node that lags too far, or whose store is damaged, gets the whole state from a peer as a Raft snapshot.
-//! That becomes a new *generation*: an engine with its own files, which replaces the old one atomically. In
-//! this file, "snapshot" means a Raft snapshot or a frozen view of the engine, never a snapshot of a volume.
+//! That becomes a new *generation*: an engine with its own files, which replaces the old one atomically.
+//!
+//! In this file, "snapshot" never means a snapshot of a volume. It is a state received from a peer, or a
+//! frozen view of this node's engine, in one of three forms: [`MetaStore::snapshot`] for typed reads,
+//! [`MetaStore::view`] as raw rows with their log position, and [`MetaStore::live_snapshot`], which also
+//! makes these rows durable and so serves as Raft's snapshot. Each view keeps the files of its generation.
 //!
 //! # Invariants
 //! - One thread at a time changes the state. Readers do not take its lock.
-//! - Readers see a change first, then the observers get its events, and then the applied index rises.
+//! - Each batch of entries goes through four steps in this order: `Observer::applying` warns the observers,
+//!   readers see the changes, `Observer::applied` reports them, and the applied index rises. An installed
+//!   snapshot has no warning.
 //! - Raft may purge only entries whose changes the engine has flushed.
-//! - A row that cannot be decoded marks the store as damaged, so the next start fetches a peer's state.
+//! - If `apply` meets a row that cannot be decoded, it marks the store as damaged, so the next start fetches
+//!   a peer's state. A reader that cannot decode a row only gets the error.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,11 +50,14 @@ pub struct MetaStore {
     /// The file locks in memory. Each batch that may change locks must be written through this.
     locks: Arc<CommittedLocks>,
     /// Held during each change of the state, which may wait for the device. In tests and in the simulation,
-    /// its content checks the accounts of space after the change.
+    /// the guard from `change()` ends a change by comparing the totals for `df` and quotas with the rows
+    /// (`accounts.rs`). The checker is inside this lock because the state must not change while it reads.
     writer: Mutex<Box<Checked<SpaceAccounts>>>,
     state: Mutex<AppliedState>,
     observers: RwLock<Vec<Arc<dyn Observer>>>,
+    /// Announces the index of the last applied entry.
     applied: watch::Sender<u64>,
+    /// Counts the changes that `apply` has refused because they contradict the state, for `bramble status`.
     unfit: Mutex<UnfitChanges>,
     /// Whether a received snapshot cannot be installed because the device is full.
     install_lacks_space: AtomicBool,
@@ -184,16 +194,19 @@ impl MetaStore {
         Ok(Reader::new(self.current.pinned()?))
     }
 
-    /// The current state, to send it to a peer. Parts of it may not be on the device yet.
+    /// The current state as frozen raw rows, as for the checksum that the nodes compare. Parts of it may not
+    /// be on the device yet.
     pub fn view(&self) -> Result<LiveSnapshot, KvError> {
         let read = self.current.pinned()?;
         let applied = AppliedState::read(&*read)?;
         Ok(LiveSnapshot::new(applied.to_meta(), read))
     }
 
-    /// As [`MetaStore::view`], but all of it is on the device, so that Raft may purge the log up to it.
+    /// As [`MetaStore::view`], but all of it is on the device, so that Raft may send it to a peer and purge
+    /// the log up to it. "Live" means that the rows come from the running engine, and from no snapshot file.
     /// Blocks on the device.
     pub fn live_snapshot(&self) -> Result<LiveSnapshot, KvError> {
+        // The view comes first, so that the flush covers all that it shows.
         let view = self.view()?;
         self.flush()?;
         Ok(view)
@@ -205,8 +218,8 @@ impl MetaStore {
         self.applied.subscribe()
     }
 
-    /// The current value of [`Self::applied`]. A borrow of that channel blocks the state machine until the
-    /// caller's statement ends, which can deadlock.
+    /// The current value of [`Self::applied`]. Prefer this to `applied().borrow()`: that guard blocks the
+    /// state machine until the caller's whole statement ends, which can deadlock. Here it ends at once.
     #[must_use]
     pub fn applied_index(&self) -> u64 {
         *self.applied().borrow()
@@ -224,8 +237,8 @@ impl MetaStore {
         self.state().clone()
     }
 
-    /// The error that stopped the store, if any. The store then refuses every call. The next
-    /// [`MetaStore::open_or_damaged`] finds damage again.
+    /// The error that stopped the store, if any. The store then refuses every call. If the error is damage,
+    /// that is remembered: the next [`MetaStore::open_or_damaged`] returns a damaged store.
     #[must_use]
     pub fn failure(&self) -> watch::Receiver<Option<KvError>> {
         self.dir.failure()
@@ -278,7 +291,8 @@ impl MetaStore {
     }
 
     /// Applies entries in log order and returns their answers. If the device becomes full, the result has
-    /// only the answers of the entries that were applied. Blocks on the device.
+    /// only the answers of the entries that were applied, or is `KvError::Full` if none was. The caller then
+    /// repeats the others. Blocks on the device.
     pub fn apply(&self, entries: &[Entry]) -> Result<Vec<Answer>, KvError> {
         let mut writer = self.writer.lock();
         let _change = writer.change();
@@ -318,6 +332,7 @@ impl MetaStore {
                     let index = entry.log_id.index;
                     let earlier_events = events.len();
                     let answer = apply::apply(&mut txn, index, proposal, &mut events)?;
+                    // Traces the entry, for the simulation's checks of leases.
                     super::rule_events::log_entry(
                         index,
                         proposal,
@@ -331,6 +346,7 @@ impl MetaStore {
                     None
                 }
             });
+            // The next entry cannot roll this one back, and gets a limit of work of its own.
             txn.seal();
             next.last = Some(entry.log_id());
             if txn.bytes() >= BATCH_BYTES_MAX {
@@ -338,7 +354,8 @@ impl MetaStore {
             }
         }
 
-        // Observers hear of the changes twice: just before readers can see them, and afterwards.
+        // Some observers must act before any reader sees a change. For example, the daemon pauses writes
+        // before restored files appear. So they hear of the changes twice: now, and in `announce`.
         let index = next.index();
         for observer in self.observers.read().iter() {
             observer.applying(&events);
@@ -392,7 +409,8 @@ impl MetaStore {
         let (applied, new) = received.parts(&self.dir)?;
         let old = self.current.generation();
 
-        // The count of unfit changes is local to this node, so the peer's state lacks it.
+        // The count of changes that contradicted the state is local to this node, so the peer's state lacks
+        // it.
         let unfit = self.unfit_changes();
         let switched = if unfit.count > 0 {
             let (key, value) = unfit.to_record()?;
@@ -426,7 +444,6 @@ impl MetaStore {
     }
 
     fn state(&self) -> MutexGuard<'_, AppliedState> {
-        // A panic cannot leave the state half changed: it is replaced in one assignment.
         self.state.lock()
     }
 }
@@ -472,7 +489,7 @@ impl Read for SharedGeneration {
     }
 }
 
-/// A snapshot of an engine. The fields are dropped in this order: all files must be closed before their
+/// A frozen view of an engine. The fields are dropped in this order: all files must be closed before their
 /// generation is removed.
 struct Pinned {
     read: Arc<dyn Read>,

@@ -4,12 +4,14 @@
 //! the overlay of uncommitted changes. `keys.rs` has the layout of the keys. They begin with one byte for the
 //! table, so their numbers of 8 bytes lie at the offsets 1, 9 and 17.
 //!
-//! An inode in a volume's snapshot has no rows of its own. Its number contains that of the snapshot, which
-//! `split_ino` detects. The function then calls itself on a `SnapshotView`, which shows the volume's rows as
-//! they were, and translates the inode numbers in the result.
+//! Most snapshots of volumes have no rows of their own. The number of an inode in such a snapshot contains
+//! that of the snapshot, which `split_ino` detects. The functions for inodes, names, extended attributes and
+//! ranges of extents then call themselves on a `SnapshotView`, which shows the volume's rows as they were,
+//! and translate the inode numbers in the result.
 //!
 //! A file *shows* the bytes of a chunk that its extents refer to. A *log payload* is the data of a small
-//! write in its log entry, and counts as a chunk of session 0.
+//! write in its log entry, and counts as a chunk of session 0. A *cookie* is the position of a name in its
+//! directory's listing.
 
 use std::ops::Bound;
 
@@ -136,6 +138,7 @@ pub(crate) fn list(
         return Ok(Vec::new());
     };
 
+    // The prefix is the table and the directory.
     let (_, end) = prefix_range(&keys::entry_by_cookie(parent, 0)[..9]);
     let range = (Bound::Included(keys::entry_by_cookie(parent, from)), end);
     kv.scan(range, false)
@@ -176,8 +179,9 @@ pub(crate) fn xattr_row_bytes(key: &[u8], coded: &[u8]) -> usize {
     key.len().saturating_sub(keys::xattr(0, b"").len()) + coded.len()
 }
 
-/// Whether an inode's project is charged for its attributes and link target. Older inodes were never charged,
-/// so removing them must not reduce the project's use.
+/// Whether an inode's extended attributes and symlink target count for its project (its volume or quota).
+/// Inodes that are older than this rule were never charged, so removing them must not reduce the project's
+/// use.
 pub(crate) fn is_charged(kv: &dyn Read, ino: Ino) -> Result<bool, KvError> {
     Ok(counter(kv, Counter::FirstCharged)?.is_some_and(|first| ino >= first))
 }

@@ -211,7 +211,8 @@ impl<'a> Txn<'a> {
         self.cost
     }
 
-    /// Bytes of all keys and values that were put. Overwritten ones count again.
+    /// Bytes of all keys and values that were put or deleted, in all log entries of the transaction. Changes
+    /// that were overwritten or rolled back still count.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }

@@ -19,8 +19,8 @@ pub type Ino = u64;
 /// The root directory's inode.
 pub const ROOT_INO: Ino = 1;
 
-/// The name of a temporary node is that of its original node with this suffix. No other name may contain a
-/// plus sign.
+/// The name of a temporary node (see [`NodeInfo::original`]) is that of its original node with this suffix.
+/// No other name may contain a plus sign.
 const TEMPORARY_SUFFIX: &str = "+temporary";
 
 /// Longest name of a directory entry, bytes.
@@ -135,20 +135,23 @@ pub struct Inode {
     pub allocated_bytes: u64,
     /// Last access. Only creation and utimensat set it: reads do not change it (as with `noatime`).
     pub atime: Timestamp,
-    /// Last change of contents, or the time set by utimensat. Each change of contents sets a value that no
-    /// earlier one has set, even if the nodes' clocks differ.
+    /// Last change of contents, or the time set by utimensat. Each change of contents sets a later value than
+    /// the previous one, even if the nodes' clocks differ. Only a value that is more than a day ahead is
+    /// taken for wrong, and replaced.
     pub mtime: Timestamp,
     /// Last change of contents or attributes.
     pub ctime: Timestamp,
     /// Time of creation.
     pub btime: Timestamp,
     /// For a directory: its parent, or 0 if it has no name. The root is its own parent. Other inodes have 0,
-    /// or the mark of [`Inode::may_have_outside_name`].
+    /// or 1 if they belong to a project and may have a hard link outside of it
+    /// ([`Inode::may_have_outside_name`]).
     pub parent: Ino,
     /// The target of a symlink. Empty for other inodes.
     pub target: Bytes,
-    /// For a directory: the cookie of the next new entry. Other inodes have [`FIRST_COOKIE`]. The lower
-    /// values are marks of orphans: see [`Inode::awaits_name`] and [`Inode::is_partly_freed`].
+    /// For a directory: the cookie (the position in its listing) of the next new entry. Other inodes have
+    /// [`FIRST_COOKIE`]. But an orphan can have 0 or 1 as a mark: see [`Inode::awaits_name`] and
+    /// [`Inode::is_partly_freed`].
     pub next_cookie: u64,
     /// Whether any extended attribute is set.
     pub has_xattrs: bool,
@@ -159,8 +162,8 @@ pub struct Inode {
     pub contents_time: Timestamp,
     /// The project that counts this inode, or [`super::NO_PROJECT`]. A project is a directory tree whose use
     /// is counted and limited, such as a volume. An inode usually has the project of its directory.
-    /// Exceptions are the top directory of a project, and files that had names in several directories when
-    /// one of these became a project.
+    /// Exceptions are the top directory of a project, files that had names in several directories when one of
+    /// these became a project, and trees that are just becoming a project or ceasing to be one.
     pub project: super::ProjectId,
 }
 

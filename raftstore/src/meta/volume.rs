@@ -1,9 +1,9 @@
 //! Types and operations for projects, volumes and their snapshots.
 //!
-//! A *project* is a directory tree whose use `apply` counts and limits, as in XFS. A rename or a hard link
-//! cannot cross its *border*, so no operation has to count a tree again. A *volume* is a project with a name
-//! and options, which Docker can mount. The rest of the tree is called the plain directories, or *outside* in
-//! names.
+//! A *project* is a directory tree whose use `apply` counts and limits, as in XFS. A rename cannot cross its
+//! *border*, so no operation has to count a tree again. Nor can a new hard link, once the project is
+//! complete. A *volume* is a project with a name and options, which Docker can mount. All that is in no
+//! volume is called the *plain directories*. Identifiers say *outside* for it, as in [`OUTSIDE_NAME`].
 //!
 //! A node does nothing else while it applies a log entry. So work on a whole tree takes many small entries,
 //! and its progress is part of the state:
@@ -14,7 +14,9 @@
 //! - A *recount* charges a new project for the extents that it began with.
 //! - A *row scan* cleans up, for example after the removal of a snapshot.
 //!
-//! The log and the state store these types, so the order of their fields and variants must not change.
+//! The log and the state store these types, so the order of their fields and variants must not change. An
+//! operation that "needs feature level N" may be proposed only once all nodes run a binary that knows it
+//! (`levels.rs`).
 
 use std::collections::BTreeMap;
 
@@ -38,7 +40,7 @@ pub const VOLUME_NAME_BYTES_MAX: usize = 128;
 pub const VOLUMES_MAX: usize = 4096;
 /// Largest number of snapshots of one volume.
 pub const SNAPSHOTS_MAX: usize = 256;
-/// Largest number of holds on one volume.
+/// Largest number of users ([`VolumeHold`]) of one volume.
 pub const HOLDS_MAX: usize = 1024;
 /// Longest ID of a hold, bytes.
 pub const HOLD_ID_BYTES_MAX: usize = 128;
@@ -162,13 +164,13 @@ impl ProjectLimits {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Project {
     pub id: ProjectId,
-    /// The project's top directory, or 0 once that was removed.
+    /// The project's top directory. 0 once that was removed, and while the project is dissolving.
     pub root: Ino,
     pub kind: ProjectKind,
     /// Limits on its use.
     pub limits: ProjectLimits,
-    /// Its exact use, counted by `apply`. For a snapshot that copies nothing: the use of its volume at that
-    /// time.
+    /// Its use, which `apply` counts. It is exact once an adoption or a recount has ended. For a snapshot
+    /// that only shows its volume's rows: the use of the volume at that time.
     pub usage: Usage,
 }
 
@@ -186,7 +188,8 @@ impl Project {
             ProjectKind::Directory | ProjectKind::Volume | ProjectKind::Dissolving => false,
             ProjectKind::Snapshot | ProjectKind::Snapshots | ProjectKind::Copy => true,
             // A file of a removed tree may have a hard link outside, and is then still writable. It stays in
-            // the removed project, because `apply` finds the snapshots that need its old rows through that.
+            // the removed project, because `apply` uses an inode's project to find the snapshots that need
+            // its old rows.
             ProjectKind::Removed | ProjectKind::Replaced => {
                 level < SURVIVING_FILES_LEVEL || inode.kind == FileKind::Directory || inode.nlink == 0
             }
@@ -305,7 +308,7 @@ pub struct TreeCopy {
     pub(super) source: ProjectId,
     /// The source is a snapshot without a name that was taken for this copy, and is removed with it.
     pub(super) owns_source: bool,
-    /// New inodes with lower numbers are complete.
+    /// Where the work continues: the copy's inodes with lower numbers have all their rows.
     pub(super) next_task: Ino,
 }
 
@@ -432,8 +435,8 @@ pub enum VolumeOp {
     /// [`VolumeOp::Create`] and [`VolumeOp::SetQuota`] answer [`VolumeError::TooLarge`] for it. Answers
     /// [`super::Reply::Project`]. This operation and the following ones need feature level 9.
     BeginAdoption { directory: Ino },
-    /// Assigns some inodes. Answers [`super::Reply::Done`] once all are assigned, and
-    /// [`super::Reply::Partial`] before.
+    /// Gives the project's number to some more inodes below its directory. Answers [`super::Reply::Done`]
+    /// once all are assigned, and [`super::Reply::Partial`] before.
     ContinueAdoption {
         project: ProjectId,
         /// Most names to read, up to [`ADOPTION_ROWS_MAX`].

@@ -108,7 +108,8 @@ pub(crate) struct Recount {
 }
 
 impl Recount {
-    /// Whether the recount reads only the extents of the files in [`Table::UncountedFile`].
+    /// Whether the recount reads only the extents of the files in [`Table::UncountedFile`], now or after its
+    /// adoption.
     pub(crate) fn has_list(&self) -> bool {
         self.next_key.first() == Some(&(Table::UncountedFile as u8)) || self.is_adoption()
     }
@@ -126,7 +127,8 @@ pub(crate) fn adoptions(kv: &dyn Read) -> Result<Vec<ProjectId>, KvError> {
     Ok(adoptions.map(|recount| recount.projects.start).collect())
 }
 
-/// Whether the adoption of `project` will still read the entry with this cookie.
+/// Whether the adoption of `project` will still read the entry of `directory` with this cookie (its position
+/// in the listing).
 pub(crate) fn awaits_adoption(
     kv: &dyn Read,
     project: ProjectId,
@@ -154,7 +156,8 @@ pub(crate) fn awaits_recount(
         .find(|recount| recount.projects.contains(&project))
     {
         Some(recount) if !recount.has_list() => Ok(*key >= *recount.next_key),
-        // The list has the offset up to which each file is counted. Names never wait for a list.
+        // The list has the offset up to which each file is counted. Such a recount reads no names: these are
+        // charged when their directory joins the project.
         Some(_) if key.first() == Some(&(Table::Extent as u8)) => {
             let ino = number("an extent", key, 1)?;
             let end = number("an extent", key, 9)?;

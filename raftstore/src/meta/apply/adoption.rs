@@ -3,21 +3,23 @@
 //!
 //! A *project* is a directory tree whose use is counted, as a volume or a quota needs it. Each inode stores
 //! the number of its project, so all inodes below the directory must be *assigned*: they get the number, and
-//! the project is charged for them. One log entry may do that for only 512 names.
+//! the project is charged for them. One log entry may do that for only 512 names. The *walk* below the
+//! directory therefore takes many.
 //!
 //! [`begin`] creates the project, and assigns its top directory. [`Table::UnreadDirectory`] lists the
-//! assigned directories whose entries are not all assigned, each with the position (the cookie) that the walk
-//! has reached. [`proceed`] works through this list, and adds the subdirectories that it finds. [`end`]
-//! starts the counting of the files' extents (`row_charges.rs`). The position of the whole walk is stored in
-//! a `Recount`, which also marks the project as being adopted. The volume or the limits come only afterwards,
-//! so no snapshot or quota meets half a project.
+//! assigned directories whose children are not all assigned, each with the position in its listing (the
+//! *cookie*) that the walk has reached. [`proceed`] works through this list, and adds the subdirectories that
+//! it finds. [`end`] starts the counting of the files' extents (`row_charges.rs`). That counting is a
+//! `Recount`, a record with the key at which it continues. The record exists from the start and has the
+//! walk's position first, so it also marks the project as being adopted. The volume or the limits come only
+//! afterwards, so no snapshot or quota meets half a project.
 //!
 //! # Invariants
 //! - An inode that gets a name in an assigned directory is assigned at once. So no rename can take an inode
 //!   to a place that the walk has passed.
-//! - Renames cannot cross the project's border from the first entry on, because `enclosing_project` finds the
-//!   project of an unassigned directory through its parents. So no later entry changes whether a rename
-//!   succeeds, and the walk needs no leases.
+//! - Renames cannot cross the project's border from the first log entry on, because `enclosing_project` finds
+//!   the project of an unassigned directory through its parents. So no later log entry changes whether a
+//!   rename succeeds, and the walk needs no leases.
 //! - A file that belongs to another project through a hard link stays there.
 
 use std::ops::Bound;
@@ -63,8 +65,8 @@ impl Step<'_, '_> {
     /// The project that a directory will have once all adoptions have ended. That is the side of the border
     /// on which it lies, and no progress of an adoption changes it.
     ///
-    /// `None` if the directory is too deep, or if a parent is missing. The latter can happen ahead of the
-    /// log, where a node reads parents without their leases.
+    /// `None` if the directory is too deep, or if a parent is missing. The latter can happen when a node runs
+    /// an operation before it commits, because it reads the parents without their leases.
     pub(super) fn enclosing_project(&mut self, directory: &Inode) -> Result<Option<ProjectId>, Fail> {
         if directory.project != NO_PROJECT || !self.recounts()?.iter().any(Recount::is_adoption) {
             return self.border_of(directory.project).map(Some);
@@ -90,7 +92,7 @@ impl Step<'_, '_> {
     }
 
     /// Assigns `ino`, which has just got a name in `directory`, if that directory's project is being adopted.
-    /// The overlay of uncommitted changes leaves this to the log entry.
+    /// A node that runs the operation before it commits (`speculative`) leaves this to the log entry.
     pub(super) fn adopt_if_needed(&mut self, directory: Ino, ino: Ino) -> Result<(), Fail> {
         let project = self.edit(directory)?.project;
         if !self.context.speculative && self.is_adopting(project)? {
@@ -106,6 +108,7 @@ impl Step<'_, '_> {
             return Ok(inode.project);
         }
         self.edit(ino)?.project = project;
+        // Changes only files with several names: they get the mark that one may lie outside of the project.
         self.edit(ino)?.parent = self.parent_in_project(&inode);
         if inode.kind == FileKind::Directory && inode.size > 0 {
             self.put_unread(project, ino, 0)?;
@@ -168,6 +171,7 @@ pub(super) fn begin(step: &mut Step<'_, '_>, directory: Ino) -> Result<Reply, Fa
     let project = step.new_project(ProjectKind::Directory, ProjectLimits::default())?;
     step.set_root(project, directory)?;
     step.begin_recount(project..project.saturating_add(1))?;
+    // A position in this table is what marks the project as being adopted.
     step.move_recount(project, keys::unread_directory(project, 0))?;
     step.adopt(project, directory)?;
     Ok(Reply::Project(step.project(project)?))

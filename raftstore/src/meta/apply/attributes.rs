@@ -2,7 +2,7 @@
 //!
 //! The proposing node has checked the permissions. If the operation is refused halfway, the caller rolls all
 //! its changes back. A truncation can free more extents than one log entry may. It then answers `Partial`
-//! before it changes any other attribute, and the node proposes the same operation again.
+//! before it sets any other requested attribute, and the node proposes the same operation again.
 
 use crate::clock::Timestamp;
 use crate::meta::types::*;

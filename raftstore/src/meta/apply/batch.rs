@@ -7,7 +7,7 @@
 //!
 //! The work of a log entry is limited. If an item does not fit, or is done only in part, the batch ends
 //! there, because later items may depend on it. The node proposes that item and all later ones again. The
-//! first item always starts, so each entry makes progress.
+//! first item always starts, and is never passed on as a whole: it is done, done in part, or refused.
 
 use crate::kv::KvError;
 use crate::meta::txn::Cost;
@@ -69,6 +69,7 @@ pub(super) fn apply(
                 break;
             }
             // The node has granted this lock to an application already, so it must learn of the conflict.
+            // Older feature levels do not report it.
             Ok(Reply::Blocked(_)) if context.level >= SHARED_FLOCKS_LEVEL => {
                 refused.push((index, Refusal::Busy.into()));
             }

@@ -1,13 +1,13 @@
 //! Applies the operations on the cluster's own records: nodes, placement groups, join tokens and the feature
 //! level.
 //!
-//! These rows only describe the cluster. The leader compares them with Raft's membership and with the stored
-//! chunks, and makes the changes there. A *placement group* lists the nodes that store a share of the chunks.
+//! These rows only say what the cluster should look like. Background tasks then make Raft's membership and
+//! the copies of the chunks match them. A *placement group* lists the nodes that store a share of the chunks.
 //! The *feature level* says which rules of `apply` all nodes support (`levels.rs`).
 //!
-//! A node's id is never reused, and its name is unique. A machine that joins under a known name replaces the
-//! earlier node, which loses its sessions. If an operation is refused halfway, the caller rolls all its
-//! changes back.
+//! A node's id is never reused, and its name is unique. A machine joins with a *token*, a secret that works
+//! once. Under a known name, it replaces the earlier node, which loses its session. If an operation is
+//! refused halfway, the caller rolls all its changes back.
 
 use crate::meta::history::{NEEDLESS_ROWS_SCAN, RESERVATIONS_SCAN, RowScanKind};
 use crate::meta::keys::{self, Counter};
@@ -143,7 +143,8 @@ pub(super) fn expire_token(step: &mut Step<'_, '_>, hash: &[u8; 32]) -> Result<R
 pub(super) fn set_feature_level(step: &mut Step<'_, '_>, level: u32) -> Result<Reply, Fail> {
     let old = tables::feature_level(step.txn)?;
     if old < ENTRY_LIMITS_LEVEL && level >= ENTRY_LIMITS_LEVEL {
-        // From now on, the attributes and link targets of new inodes count for their projects.
+        // From now on, the extended attributes and symlink targets of new inodes count for their volume or
+        // quota.
         let next = tables::counter(step.txn, Counter::NextIno)?.unwrap_or(FIRST_INO);
         let key = keys::counter(Counter::FirstCharged);
         step.txn.put(key.into(), value::encode(&next)?);
@@ -223,7 +224,8 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Removes a node, its sessions, its holds on volumes, and its places in placement groups.
+    /// Removes a node, its session, the records of its containers' use of volumes (holds), and its places in
+    /// placement groups.
     pub(super) fn retire_node(&mut self, node: NodeId) -> Result<(), Fail> {
         self.expire_sessions_of(node)?;
         self.release_holds(node)?;

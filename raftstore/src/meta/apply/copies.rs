@@ -1,16 +1,17 @@
 //! Clones and restores: copies a snapshot in many log entries, into a directory tree that has no name yet.
 //!
 //! The copy gets new inodes and names, and its extents refer to the same chunks as the snapshot's. A volume
-//! can have far more rows than one entry may write. So the node that runs the command proposes [`begin`], and
-//! then [`proceed`] until it is done. The snapshot does not change meanwhile. One last operation takes the
-//! tree (`take_copy`) and gives it a name, so no application sees half a copy.
+//! can have far more rows than one log entry may write. So the node that runs the command proposes [`begin`],
+//! and then [`proceed`] until it is done. The snapshot does not change meanwhile. One last operation takes
+//! the tree (`take_copy`) and gives it a name, so no application sees half a copy.
 //!
-//! The new inodes belong to a new *project*, the unit for which use is counted. Each one whose attributes,
-//! extents or entries are not all copied has a [`CopyTask`] row with its progress. New inodes get ever higher
-//! numbers, so these rows form a queue, and any node could continue from them.
+//! The new inodes belong to a new *project*: a directory tree whose use is counted. Each one whose extended
+//! attributes, extents or names are not all copied has a [`CopyTask`] row with its progress. New inodes get
+//! ever higher numbers, so these rows form a queue.
 //!
-//! Each entry has a *budget* of rows. To read a snapshot means to skip the rows that are newer or older than
-//! it, and those count, too.
+//! Each log entry has a *budget* of rows. A snapshot is read from its volume's present rows and their saved
+//! old versions, so a scan also meets rows that the snapshot does not show. It *skips* them, and that counts
+//! for the budget, too.
 //!
 //! After each log entry, the copy is a valid tree with exact counts. So [`discard`] can remove it like any
 //! other.
@@ -38,6 +39,7 @@ const SKIPPED_PER_ROW: usize = 8;
 /// An inode of the copy whose other rows are not complete.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct CopyTask {
+    /// The inode in the snapshot.
     original: Ino,
     /// Number of attributes that are copied. `None` once all are.
     xattrs_done: Option<u32>,
@@ -174,8 +176,8 @@ impl Step<'_, '_> {
         }
     }
 
-    /// Takes the skipped rows from the budget. Callers copy the rows of a page before this, or an entry could
-    /// spend its whole budget on skipping and make no progress.
+    /// Takes the skipped rows from the budget. Callers copy the rows of a page before this, or a log entry
+    /// could spend its whole budget on skipping and make no progress.
     fn spend_for_skipped(&mut self, skipped: usize) {
         if self.context.level >= BOUNDED_WALKS_LEVEL {
             self.spend(skipped / SKIPPED_PER_ROW);
@@ -199,8 +201,8 @@ impl Step<'_, '_> {
             let page = RowPage::read(self.txn, task.original, range, rows_max, self.skipped_max())?;
             for (key, coded) in &page.rows {
                 let extent = tables::extent(key, coded)?;
-                // The leader may have moved bytes since the last entry, and joined this extent with one that
-                // is copied already.
+                // Since the last log entry, the leader may have moved the bytes of this extent to another
+                // chunk, and joined it with one that is copied already.
                 self.put_extent(ino, extent.clip(copied_end, u64::MAX))?;
                 task.contents_done = extent.end();
             }
@@ -220,10 +222,12 @@ impl Step<'_, '_> {
     fn copy_entries(&mut self, directory: Ino, task: &mut CopyTask) -> Result<bool, Fail> {
         let (snapshot, original) = history::split_ino(task.original).unwrap_or((NO_PROJECT, task.original));
         let bound = |cookie| Bound::Excluded(keys::entry_by_cookie(original, cookie));
-        // All names from this cookie on are newer than the snapshot.
+        // The new directory has the original's `next_cookie`. All names from there on are newer than the
+        // snapshot.
         let end = self.edit(directory)?.next_cookie;
         loop {
-            // A small file costs its name, its inode and an extent.
+            // A small file costs three rows: its name, its inode and an extent. With the `+ 1`, each round
+            // reads a name, also when the budget is nearly used up.
             let items_max = PAGE_ROWS.min(self.budget / 3 + 1);
             let range = (bound(task.contents_done), bound(end));
             let names = RowPage::read(self.txn, task.original, range, items_max, self.skipped_max())?;
@@ -367,6 +371,7 @@ pub(super) fn begin(step: &mut Step<'_, '_>, source: &TreeSource) -> Result<Repl
         }
         TreeSource::Volume(name) => {
             let volume = step.volume(name)?;
+            // The snapshot of this volume would itself have to copy all rows in one log entry.
             if !history::can_share_rows(step.txn, volume.project)? {
                 return Err(VolumeError::TooLarge.into());
             }

@@ -1,16 +1,18 @@
 //! Keeps a list of the hard links from one project to files of other projects.
 //!
-//! A *project* is a directory tree whose use is counted, such as a volume, and each inode belongs to one. New
-//! hard links cannot cross a project's border, but older ones can date from before the directory became a
-//! project. They matter for snapshots: `apply` saves the old rows of a file only for the snapshots of its own
-//! project. So while a project has a name for another project's file, its snapshots must be full copies.
+//! A *project* is a directory tree whose use is counted, such as a volume, and each inode belongs to one. A
+//! new hard link cannot cross a project's border. But one can date from before the directory had completely
+//! become a project. They matter for snapshots: `apply` saves the old rows of a file only for the snapshots
+//! of its own project. So while a project has a name for another project's file, its snapshots must be full
+//! copies.
 //!
 //! [`Table::CrossProjectFiles`] has a row for each such name. The operations on names add and delete these
 //! rows, so the project gets cheap snapshots again when its last such name goes.
 //!
-//! The rest of this file serves upgrades. At feature level 6, the table had only one *mark* for a whole
-//! project, which outlasted the names. When the cluster reaches a level that needs more, the leader reads all
-//! names in the background (a *row scan*).
+//! The rest of this file serves upgrades. At feature level 6, the table had only one row for a whole project
+//! (its *project mark*), which outlasted the names. When the cluster reaches a level that needs more, the
+//! leader reads all names in the background (a *row scan*). That scan also sets a mark in each file of a
+//! project that has a name outside, so that the snapshots of the files outside of volumes get its old rows.
 
 use crate::kv::Pair;
 use crate::meta::history::{self, RowScanKind};
@@ -31,7 +33,7 @@ impl Step<'_, '_> {
     }
 
     /// The key under which this entry of `directory` is listed. `None` if it does not belong in the list, and
-    /// ahead of the log, where the list is not kept.
+    /// while a node runs an operation before it commits, because the list is not kept there.
     pub(super) fn cross_project_name_key(
         &mut self,
         directory: Ino,
@@ -53,7 +55,7 @@ impl Step<'_, '_> {
     ) -> Result<(), Fail> {
         let key = match self.context.level {
             CROSS_PROJECT_NAMES_LEVEL.. => keys::cross_project_name(project, directory, entry.cookie),
-            // This level has only the mark.
+            // This level has only the project mark.
             SAVED_ROWS_LEVEL => keys::of_project(Table::CrossProjectFiles, project),
             _ => return Ok(()),
         };
@@ -77,7 +79,7 @@ impl Step<'_, '_> {
         }
     }
 
-    /// Removes the marks of whole projects, once a row scan has listed all names.
+    /// Removes the project marks, once a row scan has listed all names.
     pub(super) fn end_cross_project_search(&mut self) -> Result<(), Fail> {
         if self.context.level >= CROSS_PROJECT_NAMES_LEVEL {
             for project in volume_tables::projects(self.txn)? {
@@ -93,13 +95,14 @@ impl Step<'_, '_> {
 
 /// Begins the first search, when the cluster reaches [`SAVED_ROWS_LEVEL`].
 pub(super) fn begin_search(step: &mut Step<'_, '_>) -> Result<(), Fail> {
+    // A link between projects needs two of them.
     if volume_tables::projects(step.txn)?.len() > 1 {
         step.begin_row_scan(NO_PROJECT, RowScanKind::CrossProjectFiles)?;
     }
     Ok(())
 }
 
-/// Begins to replace the marks with names, when the cluster reaches [`CROSS_PROJECT_NAMES_LEVEL`].
+/// Begins to replace the project marks with names, when the cluster reaches [`CROSS_PROJECT_NAMES_LEVEL`].
 pub(super) fn replace_marks(step: &mut Step<'_, '_>) -> Result<(), Fail> {
     search_again(step, Table::CrossProjectFiles)
 }

@@ -2,13 +2,13 @@
 //!
 //! A *project* is a directory tree whose use is counted. Renames and hard links cannot cross its *border*.
 //! Once it has no volume, no limits and no snapshots, that border only gets in the way. But each of its
-//! inodes stores the project's number, and one entry cannot change them all. A node proposes [`dissolve`]
+//! inodes stores the project's number, and one log entry cannot change them all. A node proposes [`dissolve`]
 //! until it answers `Done`:
 //!
 //! 1. The first entry gives the project the kind `Dissolving`. From then on, `border_of` treats its inodes as
 //!    plain ones, and nothing is counted for it.
 //! 2. A background pass over the table of inodes (a *row scan*) clears the number. Unlike a walk of the tree,
-//!    this also finds orphans, and files that were moved out meanwhile.
+//!    this also finds open files without a name, and files that were moved out meanwhile.
 //! 3. The last entries delete the project's remaining rows, and then its record.
 //!
 //! An adoption does the opposite, and turns a directory into a project. The two exclude each other, so no
@@ -69,8 +69,9 @@ pub(super) fn dissolve(step: &mut Step<'_, '_>, id: ProjectId) -> Result<Reply, 
         Some(project) if project.kind != ProjectKind::Dissolving => begin(step, project)?,
         Some(_) if history::row_scan(step.txn, id)?.is_some() => {}
         Some(_) => {
-            // The project may have begun as a restored copy, whose working rows a row scan deletes. A project
-            // has only one row scan, so that of the dissolution may have replaced it.
+            // If a restore has made this project, another row scan was to delete the rows that tracked its
+            // progress (`CopyWork`). A project has only one row scan, so that of the dissolution may have
+            // replaced it. These rows are therefore deleted here.
             let is_copy_cleaned_up =
                 step.context.level < UNDO_LEVEL || delete_rows(step, Table::CopyWork, id)?;
             if is_copy_cleaned_up && delete_rows(step, Table::CrossProjectFiles, id)? {
@@ -87,6 +88,7 @@ fn begin(step: &mut Step<'_, '_>, project: Project) -> Result<(), Fail> {
         return Err(bad_location("the directory has a volume, a quota or snapshots"));
     }
 
+    // Waits for all adoptions, and until the leader has counted the extents that this project began with.
     let mut recounts = step.recounts()?.iter();
     if recounts.any(|recount| recount.is_adoption() || recount.projects.contains(&project.id)) {
         return Err(Refusal::Busy.into());

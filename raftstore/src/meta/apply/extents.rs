@@ -10,13 +10,14 @@
 //!
 //! # Invariants
 //! - The extents of a file never overlap.
-//! - Each row goes through `put_extent` or `remove_extent`. These keep all counts exact: the chunk
-//!   references, the allocated and the reserved bytes, and the charge to the file's volume or quota.
+//! - Each row goes through `put_extent` or `remove_extent`, except when `tree.rs` copies a whole tree and
+//!   counts for itself. These keep all counts exact: the chunk references, the file's allocated bytes, the
+//!   part of them that is not written yet, and the charge to the file's volume or quota.
 //! - Stopping early shows no application a hole where it had data. A truncation works backwards from the end,
 //!   and an overwrite replaces exactly the part that it has cut.
 //!
-//! Ahead of the log (`speculative`), a node keeps the written bytes in memory and has no extents for them.
-//! Only the file's allocated bytes change there, as an estimate.
+//! A node also runs writes and truncations before they commit (`speculative`). It keeps the written bytes in
+//! memory, and has no extents for them. So only the file's allocated bytes change then, as an estimate.
 
 use crate::meta::keys;
 use crate::meta::tables::{self, ExtentValue};
@@ -151,6 +152,7 @@ impl Step<'_, '_> {
         }
         let start = extent.offset;
         let end = extent.end();
+        // One more byte at each end finds the two neighbours, if they touch the hole.
         let around = tables::extents(self.txn, ino, start.saturating_sub(1), end.saturating_add(1), 2)?;
         self.join(ino, extent, around)
     }
@@ -225,9 +227,10 @@ impl Step<'_, '_> {
     /// Up to `extents_max` extents that `new` replaces, cuts or may join.
     fn affected_by(&mut self, ino: Ino, new: Extent, extents_max: usize) -> Result<Vec<Extent>, Fail> {
         let id = ChunkId::payload(self.context.log_index);
-        // A database overwrites one page after another, and this finds the old page without a scan. If the
-        // file has no reference to this entry's payload yet, no neighbour can continue `new`. If one old
-        // extent also covers all of `new`, no other one is affected.
+        // A shortcut for a database, which overwrites one page after another: it finds the old page without a
+        // scan. It needs two things. The bytes of `new` travel in this log entry (its *payload*), and the
+        // file has no other reference to that yet, so no neighbour can be joined. And one old extent covers
+        // all of `new`, so no other one is cut.
         if matches!(new.source, Source::Chunk { id: source, .. } if source == id)
             && !self.refs.has_change(id, ino)
             && !self.txn.has_changed(&keys::chunk_ref(id, ino))
@@ -237,6 +240,7 @@ impl Step<'_, '_> {
             return Ok(vec![old]);
         }
 
+        // One more byte at each end also finds the neighbours.
         let start = new.offset.saturating_sub(1);
         let end = new.end().saturating_add(1);
         self.extents(ino, (start, end), extents_max)
@@ -247,8 +251,9 @@ impl Step<'_, '_> {
     pub(super) fn repoint(&mut self, ino: Ino, old: Extent, mut new: Extent) -> Result<(), Fail> {
         self.remove_extent(ino, old)?;
 
-        // Joins the left neighbour only if each snapshot shows both rows or neither. A snapshot that shows
-        // only one would get a hole, or extents that overlap.
+        // Joins the left neighbour only if each snapshot shows both rows or neither, which holds if their
+        // last old versions were saved for the same snapshot. A snapshot that shows only one would get a
+        // hole, or extents that overlap.
         if let Some(left) = tables::extent_ending_at(self.txn, ino, new.offset)?
             && left.continues_in(&new)
             && self.last_saved_for(&keys::extent(ino, left.end()))?

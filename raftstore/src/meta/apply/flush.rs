@@ -8,7 +8,8 @@
 //!
 //! One log entry may change only a limited number of extents. A flush that needs more stops, and answers
 //! `Partial`. The file then has a length up to which its bytes are valid, and the node proposes the same
-//! flush again. That is safe, because a flush sets absolute values, and a repeat has the same result.
+//! flush again. That is safe, because a flush sets absolute values: the part that is done gets the same bytes
+//! again.
 
 use crate::meta::types::*;
 use crate::meta::{FLUSH_PIECES_MAX, FileState, Piece, PieceData, Reply};
@@ -62,7 +63,8 @@ pub(super) fn flush(
 }
 
 /// Ends a flush that would change too many extents at once. The node proposes the same flush again, which
-/// then continues: the range to cut is empty by then, and each written piece is one extent.
+/// then comes further: the old extents that this entry has freed cost nothing again, and each piece that it
+/// has written is only one extent. `size` is the length up to which the bytes are valid now.
 fn flushed_partly(
     step: &mut Step<'_, '_>,
     ino: Ino,

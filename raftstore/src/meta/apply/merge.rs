@@ -1,15 +1,17 @@
 //! Makes extents refer to a new chunk into which their bytes were copied. The contents of the file do not
 //! change.
 //!
-//! Small writes stay in the log until the leader's merger copies them into chunks, and the cleaner copies the
-//! live bytes out of chunks that are mostly garbage. Both work without leases, so applications can overwrite
-//! a range between the copy and this operation. So each operation lists the extents that were copied
-//! (`expected`), and only the parts that still refer to the same place move. Chunks are immutable, so the
-//! same place means the same bytes. Skipping a part is always safe: it keeps its old chunk.
+//! Two background tasks propose this. The *merger* copies small writes from the log into chunks, and the
+//! *cleaner* copies the used bytes out of chunks that are mostly garbage. Both work without leases, so
+//! applications can overwrite a range between the copy and this operation. So each operation lists the
+//! extents that were copied (`expected`), and only the parts that still refer to the same place move. Chunks
+//! are immutable, so the same place means the same bytes. Skipping a part is always safe: it keeps its old
+//! chunk.
 //!
-//! A move is no change for snapshots. It rewrites the row in place for all snapshots that show it, and saves
-//! no old version. Otherwise each snapshot would keep the old chunk. A snapshot may show an extent together
-//! with older versions of its neighbours, so such an extent moves only as a whole.
+//! A snapshot shows its volume's present rows, and usually `apply` saves the old version for it before one
+//! changes. A move saves none, or each snapshot would keep the old chunk. It rewrites the row in place, for
+//! all snapshots that show it. A snapshot may show an extent together with older versions of its neighbours,
+//! and new rows for its parts might collide with those. So such an extent moves only as a whole.
 
 use crate::meta::tables::ExtentValue;
 use crate::meta::types::*;
@@ -163,6 +165,7 @@ fn replace(
             }
             let new = target.clip(now.offset, now.end());
             if !is_shared {
+                // Without budget, this replaces nothing, and the extent keeps its old chunk.
                 step.overwrite(file.ino, new)?;
             } else if now == whole {
                 step.repoint(file.ino, whole, new)?;

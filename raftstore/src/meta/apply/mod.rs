@@ -3,17 +3,31 @@
 //! Every node runs it for each committed entry, and all must reach the same rows and the same answer. An
 //! entry goes through these stages:
 //!
-//! 1. `sessions::admit` refuses it if its session has ended or is suspended, and answers a repeat from the
-//!    stored answers.
+//! 1. `sessions::admit` refuses it if its session (the proposing node's connection to the cluster) has ended,
+//!    or is suspended because that node has gone silent. It also answers a repeat from the stored answers.
 //! 2. `dispatch` runs the operation, or each operation of a batch, on a new `Step`. That object collects the
 //!    changes of one operation. Each group of operations has its own file.
-//! 3. `Step::finish` writes what is derived from these changes: counts, chunk references, and the old rows
-//!    that snapshots need.
+//! 3. `Step::finish` writes what is derived from these changes: the use of space, the references that keep
+//!    chunks alive, and the old versions of the changed rows if a snapshot shows them.
 //! 4. `sessions::remember` stores the answer.
 //!
-//! A node also runs most operations on files ahead of the log, on its overlay of uncommitted changes
-//! ([`speculate`]). It has then acknowledged them, so `apply` must not refuse them later for a quota or a
-//! similar limit.
+//! A node that holds the leases also runs most operations on files *ahead of the log* ([`speculate`]): on its
+//! *overlay*, the uncommitted changes in its memory. It acknowledges them, and commits them later in a batch.
+//! A refusal would then lose the change, so `batch.rs` turns off quotas and similar limits, and passes work
+//! that does not fit on to the next entry. Only an operation that alone exceeds `ENTRY_COST_MAX` is still
+//! refused for its size.
+//!
+//! The files of the operations, by topic:
+//!
+//! - Files and directories: `namespace`, `rename`, `attributes`, `xattr`, `acl`, `locks`, `reap`.
+//! - File data: `data`, `flush`, `extents`, `merge`, `refs`, `reservations`.
+//! - *Projects*, the directory trees whose use is counted: `volumes`, `volume_directories`, `quota`,
+//!   `projects` and `row_charges`. `adoption` turns a large directory into a project, `dissolution` makes it
+//!   a plain one again, and `prune` removes it.
+//! - Snapshots, clones and restores: `snapshots`, `saved_rows`, `row_scans`, `cross_project_names`, `copies`,
+//!   `tree`, `tree_page`, and `plain_restores` for files outside of volumes.
+//! - The cluster: `sessions`, `cluster`, `joins`, `records`, and `temporary` for the node that stands in for
+//!   one with a failed device.
 //!
 //! # Invariants
 //! - The only inputs are the state and the entry: no clock, no random number, nothing that is local to a
@@ -23,7 +37,8 @@
 //! - Nothing asserts or panics, because all nodes would abort together.
 //! - The work of an entry is limited, because the node applies nothing else meanwhile. A large operation does
 //!   a part, and its proposer or the leader proposes the rest.
-//! - A change of any result, even of an error's text, needs a new feature level (`levels.rs`).
+//! - A change of any result, even of an error's text, needs a new *feature level*: a number in the state,
+//!   which rises once all nodes run a binary with the new rule (`levels.rs`).
 
 mod acl;
 mod adoption;
@@ -101,18 +116,22 @@ pub(crate) fn apply(
 }
 
 /// As [`apply`], for one operation that is not in the log yet. Does not check the session, and stores no
-/// answer. Does not change extents, chunk references and totals.
+/// answer. Does not change extents, chunk references, or the counts of used space.
 pub(crate) fn speculate(
     txn: &mut Txn<'_>,
     proposal: &Proposal,
     events: &mut Vec<Event>,
 ) -> Result<Result<Reply, MetaError>, KvError> {
+    // A node commits these changes in a batch, so each must be one that a batch can hold. A write is the
+    // exception: the node sums up its writes to a file as one `Flush`, which a batch can hold.
     if !proposal.op.can_be_batched() && !matches!(proposal.op, Op::Write { .. }) {
         let what = "this operation cannot run ahead of the log".into();
         return Ok(Err(MetaError::Malformed(what)));
     }
     let context = Context {
         speculative: true,
+        // There is no log index yet. It would only name the bytes of a write in its extent, and none is
+        // written.
         ..Context::new(txn, 0, proposal)?
     };
     attempt(txn, context, &proposal.op, events)
@@ -127,6 +146,8 @@ fn attempt(
 ) -> Result<Result<Reply, MetaError>, KvError> {
     let start = txn.savepoint();
     match run(txn, context, op) {
+        // The cost is that of the whole log entry so far, with the earlier items of its batch. Entries from
+        // the first release have no limit, and must not get one when they are replayed.
         Ok(_) if context.has_entry_limits() && txn.cost().exceeds(ENTRY_COST_MAX) => {
             txn.rollback(start);
             Ok(Err(MetaError::TooCostly))
@@ -149,7 +170,8 @@ fn run(txn: &mut Txn<'_>, context: Context, op: &Op) -> Result<(Reply, Vec<Event
     Ok((reply, step.finish()?))
 }
 
-/// Calls the function of the operation. A batch never gets here, except inside another batch.
+/// Calls the function of the operation. A batch never gets here: [`apply`] takes it apart, and `batch.rs`
+/// refuses an inner one.
 fn dispatch(step: &mut Step<'_, '_>, op: &Op) -> Result<Reply, Fail> {
     match op {
         Op::OpenSession { node } => sessions::open(step, *node),
@@ -230,6 +252,7 @@ fn dispatch(step: &mut Step<'_, '_>, op: &Op) -> Result<Reply, Fail> {
         } => flush::flush(step, *ino, *cut, pieces, state),
         Op::Volume(op) => volumes::run(step, op),
         Op::SetFeatureLevel { level } => cluster::set_feature_level(step, *level),
+        // Only marks a position in the log, after which each node computes a checksum of its state.
         Op::Checkpoint => Ok(Reply::Done),
         Op::MergeFiles { chunk, files } => merge::merge_files(step, *chunk, files),
         Op::Relocate { chunk, extents } => merge::relocate(step, *chunk, extents),

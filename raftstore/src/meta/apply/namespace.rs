@@ -5,18 +5,20 @@
 //! that loses its last name becomes an *orphan*. It keeps its data until the leader finds that no node has it
 //! open (`reap.rs`).
 //!
-//! Each operation can run twice. A node first runs it ahead of the log (`speculative`), under leases and on
-//! its own uncommitted changes, and acknowledges it. Every node then runs it from the log. If it fails at any
-//! point, the caller rolls back all rows that it has written.
+//! An operation usually runs twice. A node first runs it *ahead of the log* (`speculative`), under leases and
+//! on its own uncommitted changes, and acknowledges it. Every node then runs it from the log. If it fails at
+//! any point, the caller rolls back all rows that it has written.
 //!
 //! A *project* is a directory tree whose use is counted, such as a volume. A new inode gets the project of
-//! its directory, each name is charged to that project, and a hard link cannot cross its border. Conditions
-//! on `level` keep the rules of older releases for their log entries (`levels.rs`).
+//! its directory, each name is charged to that project, and a hard link cannot cross its border
+//! (`check_link_border` has the exceptions). Conditions on `level` keep the rules of older releases for their
+//! log entries (`levels.rs`).
 //!
 //! # Invariants
 //! - The two rows of an entry are written and deleted together.
 //! - The cookies of a directory only grow, and its size is the number of its entries.
-//! - A directory has 2 links plus one for each subdirectory. Exactly the inodes without links are orphans.
+//! - A directory has 2 links plus one for each subdirectory, and 0 once it is removed. Exactly the inodes
+//!   without links are orphans.
 
 use bytes::Bytes;
 
@@ -363,7 +365,8 @@ pub(super) fn link(step: &mut Step<'_, '_>, ino: Ino, parent: Ino, name: &Bytes)
     step.check_link_border(&inode, &directory)?;
 
     // The count must rise before the entry is added. If the directory is just becoming a project, `add_entry`
-    // takes the file into it, and tells from the count whether the file may also have a name outside.
+    // takes the file into it. A count above 1 then tells it that the file may also have a name outside, where
+    // snapshots can show it.
     step.count_link(ino, 1)?;
     step.add_entry(parent, name, ino, inode.kind)?;
     step.mark_outside_name(parent, ino)?;

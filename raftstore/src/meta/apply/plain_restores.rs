@@ -5,10 +5,11 @@
 //! Applications may still have the old files open, and their writes must not succeed unseen. So the old
 //! inodes end up in a read-only *project* (a counted directory tree) of the kind `Replaced`, as those of a
 //! restored volume do. A write through an old file descriptor fails, and each node can find the processes
-//! that hold one.
+//! that hold one. An old file that still has another name stays writable, and so does one whose name goes to
+//! a directory.
 //!
-//! One entry cannot change all inodes of a tree. So the command first makes the old directory a project, and
-//! the swap only changes that project's kind.
+//! One log entry cannot change all inodes of a tree. So the command first makes the old directory a project,
+//! and the swap only changes that project's kind.
 
 use bytes::Bytes;
 
@@ -19,8 +20,9 @@ use super::quota::{INSIDE_PROJECT, bad_location};
 use super::rename::rename;
 use super::step::{Fail, Step};
 
-/// Gives the name to the complete `copy`. A file of that name is unlinked. A directory of that name must be
-/// the top of a complete project (EBUSY otherwise), and the copy gets its limits.
+/// Gives the name to `copy`, the project of a tree that `copies.rs` has built from a snapshot. A file of that
+/// name is unlinked. A directory of that name must be the top of a complete project (EBUSY otherwise), and
+/// the copy gets its limits.
 pub(super) fn directory(
     step: &mut Step<'_, '_>,
     (parent, name): (Ino, &Bytes),
@@ -56,6 +58,7 @@ pub(super) fn directory(
         _ => return Err(Refusal::Busy.into()),
     };
     let root = take_plain_copy(step, copy, parent, limits)?;
+    // Earlier snapshots of the files outside of volumes still show the old tree, and need its rows saved.
     step.leave_outside_history(id)?;
     step.replace_tree((parent, name), old, root)?;
     Ok(Reply::Done)

@@ -5,9 +5,10 @@
 //! in [`Projects`], and [`Projects::finish`] writes each record once and compares it with the limits. So only
 //! the net change counts, and an operation that frees space succeeds also above the limit.
 //!
-//! The counts stay exact without a walk of the tree, because no inode moves between projects by a rename or a
-//! link. These get EXDEV at a project's *border*, as between filesystems. The kind of a project also decides
-//! whether applications may change its inodes at all.
+//! The counts stay exact without a walk of the tree, because no rename or link takes an inode out of its
+//! project. They get EXDEV at a project's *border*, as between filesystems. `check_link_border` has two
+//! exceptions for links, in which the file still counts for only one project. The kind of a project also
+//! decides whether applications may change its inodes at all.
 //!
 //! Two transitions take many log entries. In an *adoption*, a directory is becoming a project, and some of
 //! its inodes lack the number. A *dissolving* project is becoming plain again, and some inodes still have it.
@@ -111,6 +112,7 @@ impl Projects {
             if enforces_limits && (too_many || too_much) {
                 return Err(Refusal::QuotaExceeded.into());
             }
+            // The top directory is removed, and now the last inode has gone, too.
             if project.root == 0 && usage.inodes == 0 {
                 delete_record(txn, id)?;
             } else {
@@ -138,8 +140,8 @@ impl Step<'_, '_> {
     pub(super) fn project(&mut self, id: ProjectId) -> Result<Project, Fail> {
         match self.projects.record(self.txn, id)? {
             Some(project) => Ok(project),
-            // The log has removed the project with all its inodes, but this node still has uncommitted
-            // changes in it.
+            // The operation runs before its commit, on this node's uncommitted changes. These still have an
+            // inode of a project that the log has removed.
             None if self.context.speculative => Err(Refusal::Stale.into()),
             None => Err(unfit(format!("project {id} is gone, but has inodes"))),
         }
@@ -226,8 +228,9 @@ impl Step<'_, '_> {
 
     /// EXDEV if the file and the directory belong to different projects.
     ///
-    /// A project that is being adopted does not count yet. A file has no parent that tells on which side of
-    /// the new border it lies, so that is unknown until the adoption ends.
+    /// There are two exceptions. A project that is being adopted does not count yet: a file has no parent
+    /// that tells on which side of the new border it lies, so that is unknown until the adoption ends. And a
+    /// file that has outlived its volume counts as a plain one.
     pub(super) fn check_link_border(&mut self, file: &Inode, directory: &Inode) -> Result<(), Fail> {
         if file.project == directory.project {
             return Ok(());

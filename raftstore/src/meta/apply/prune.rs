@@ -1,10 +1,11 @@
 //! Removes whole directory trees in the background: removed volumes, replaced trees and dropped copies.
 //!
 //! A tree can be far too large for one log entry. So its removal only takes the name of the top directory,
-//! and lists that directory as *doomed*. Its *project* (the unit for which its use is counted) becomes
-//! read-only, so no application adds a name meanwhile. The leader then proposes [`prune`] until the list is
-//! empty. Each entry unlinks a limited number of names, and dooms the subdirectories that it finds. Files
-//! become orphans, and are freed like any others once no node has them open.
+//! and lists that directory as *doomed*. The tree is a *project*: each inode stores its number, and one
+//! record has its state. That record now makes all its directories read-only, so no application adds a name
+//! meanwhile. The leader then proposes [`prune`] until the list is empty. Each log entry unlinks a limited
+//! number of names, and dooms the subdirectories that it finds. A file that loses its last name is freed like
+//! any other, once no node has it open.
 //!
 //! The list and the position in it are replicated state, so a new leader continues the work.
 
@@ -62,13 +63,15 @@ pub(super) fn lift_limits(step: &mut Step<'_, '_>) -> Result<(), Fail> {
 /// Removes up to `entries_max` names and empty directories from the doomed trees.
 pub(super) fn prune(step: &mut Step<'_, '_>, entries_max: u32) -> Result<Reply, Fail> {
     let mut left = usize::try_from(entries_max.min(PRUNE_ENTRIES_MAX)).unwrap_or(0);
-    // The directory and the last removed cookie (position in its listing). Without them, each entry would
-    // have to skip all rows that earlier ones have deleted.
+    // The directory and the last removed cookie (position in its listing). Without them, each log entry would
+    // have to skip all rows that earlier ones have deleted. `doomed` begins after a number, so it gets one
+    // less to include this directory.
     let mut position = volume_tables::prune_position(step.txn)?.unwrap_or_default();
     for directory in volume_tables::doomed(step.txn, position.0.saturating_sub(1), left)? {
         if left == 0 {
             break;
         }
+        // Keeps the cookie in the same directory, and starts at 0 in the next one.
         position = position.max((directory, 0));
         let items = tables::list(step.txn, directory, position.1, left)?;
         let is_emptied = items.len() < left;
@@ -98,7 +101,8 @@ pub(super) fn prune(step: &mut Step<'_, '_>, entries_max: u32) -> Result<Reply, 
         let key = keys::counter(keys::Counter::PrunePosition).into();
         match volume_tables::doomed(step.txn, position.0.saturating_sub(1), 1)?.first() {
             Some(next) => step.txn.put(key, value::encode(&position.max((*next, 0)))?),
-            // Doomed directories with lower numbers may be left, so the next entry starts from the beginning.
+            // Doomed directories with lower numbers may be left, so the next log entry starts from the
+            // beginning.
             None => step.txn.delete(key),
         }
     }

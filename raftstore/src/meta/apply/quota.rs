@@ -1,8 +1,8 @@
 //! Creates projects, and sets the quotas of directories.
 //!
 //! A *project* is a directory tree whose use is counted, as in XFS. Each of its inodes stores its number. A
-//! quota is a project with limits, and a volume is a project with a name. Projects cannot be nested.
-//! `projects.rs` does the counting, and enforces the limits.
+//! quota is a project with limits, and a volume is a project with a name. Volumes and quotas cannot be
+//! nested. `projects.rs` does the counting, and enforces the limits.
 //!
 //! An existing directory becomes a project in this one log entry if it is small. Otherwise the answer is
 //! `TooLarge`, and the caller rolls the operation back. The proposer then converts the directory in many
@@ -31,7 +31,8 @@ impl Step<'_, '_> {
     /// Takes an unused number of a project.
     pub(super) fn number_for_project(&mut self) -> Result<ProjectId, Fail> {
         let mut number = self.take_numbers(Counter::NextProject, 1, 1)?;
-        // Skips the range that belongs to the snapshots of the plain directories.
+        // Snapshots have project numbers, too. Those of the files outside of volumes have a counter and a
+        // range of their own, which this skips.
         if number >= u64::from(OUTSIDE_NUMBERS.start) && self.context.level >= UNDO_LEVEL {
             number += u64::from(OUTSIDE_NUMBERS.end - OUTSIDE_NUMBERS.start);
         }
@@ -94,7 +95,7 @@ impl Step<'_, '_> {
         }
 
         // Inodes in this directory may still have the number of a project that is becoming plain again. This
-        // answer makes the proposer finish those dissolutions, and then adopt the directory.
+        // answer makes the proposer finish that work (a *dissolution*), and then adopt the directory.
         if self.has_dissolutions()? {
             return Err(VolumeError::TooLarge.into());
         }

@@ -6,8 +6,8 @@
 //! become garbage.
 //!
 //! One log entry has a *budget* of rows, so a large file takes several. In between, it stays an orphan with a
-//! part of its bytes. Two marks in `next_cookie`, a field that only directories need otherwise, keep
-//! applications from using it.
+//! part of its bytes. No application may use it then. So `reap` takes away its right to get a name, and marks
+//! it as partly freed. Both are values of `next_cookie`, a field that only directories need otherwise.
 
 use crate::kv::prefix_range;
 use crate::meta::levels::PARTLY_FREED_LEVEL;
@@ -18,7 +18,8 @@ use super::step::{Fail, Step, VALUE_BYTES_PER_EXTENT, signed};
 
 /// Frees inodes until the budget is used up. The others stay orphans, and the next log entry can free them.
 pub(super) fn reap(step: &mut Step<'_, '_>, inodes: &[Ino]) -> Result<Reply, Fail> {
-    // This operation had a budget even at feature level 0, where the others have none.
+    // This operation had a budget even in the first release (feature level 0), whose entries a node may still
+    // replay. The others had none there.
     step.budget = step.budget.min(step.context.budget());
     // Removed files rarely have locks, and one scan for all costs less than one for each.
     let may_have_locks = tables::has_locks_between(step.txn, inodes)?;

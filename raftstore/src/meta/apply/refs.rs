@@ -1,13 +1,13 @@
 //! Counts the references of files to chunks, which decide when a chunk is garbage.
 //!
 //! For each chunk and each file that uses it, one row has the number of bytes that the file's extents refer
-//! to (that it *shows*). A chunk is *live* while it has such a row. An extent that is saved for a snapshot
-//! counts like a file of its own. The data of a small write in the log (a *payload*) counts like a chunk, and
-//! keeps its part of the journal.
+//! to (that it *shows*). A chunk is *live* while it has such a row. If a snapshot keeps an extent that its
+//! file has lost, the file in the snapshot gets a row, under an inode number of its own. The data of a small
+//! write in the log (a *payload*) counts like a chunk, and keeps its part of the journal.
 //!
-//! An operation collects its changes in [`RefChanges`], and writes their sums at its end. A cut or a move
-//! removes an extent and puts it back, and the chunk must not seem dead in between. The events tell this
-//! node's chunk store what to fetch or delete. Payloads cause none.
+//! An operation collects its changes in [`RefChanges`], and writes their sums at its end. An overwrite or a
+//! move of bytes removes an extent and puts parts of it back, and the chunk must not seem dead in between.
+//! The events tell this node's chunk store what to fetch or delete. Payloads cause none.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,8 @@ impl RefChanges {
             let mut has_reference = false;
             let last_ino = files.keys().next_back().copied().unwrap_or_default();
             let has_shrunk = id.payload_index().is_none() && files.values().any(|delta| *delta < 0);
-            // A reference that only passes to a snapshot is no new use of the chunk.
+            // A reference that only passes to a snapshot is no new use of the chunk. `split_ino` is `Some`
+            // for the inodes of snapshots.
             let has_grown = id.payload_index().is_none()
                 && files
                     .iter()

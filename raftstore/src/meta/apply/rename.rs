@@ -85,8 +85,9 @@ fn check_no_loop(step: &mut Step<'_, '_>, moved: Dirent, into: Ino) -> Result<()
     let depth_max = if step.context.has_entry_limits() || step.context.speculative {
         DEPTH_MAX
     } else {
-        // Feature level 0 has no limit, but no path has more levels than there are inodes. That bound would
-        // be wrong ahead of the log, where uncommitted inodes are not counted.
+        // Log entries of the first release have no limit, but no path has more levels than there are inodes.
+        // That bound would be wrong for a rename that a node runs before its commit (`speculative`), because
+        // uncommitted inodes are not counted.
         tables::usage(step.txn)?.inodes
     };
     for _ in 0..=depth_max {

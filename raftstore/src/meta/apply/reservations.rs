@@ -18,7 +18,7 @@ use super::step::{Fail, Step};
 
 impl Step<'_, '_> {
     /// Counts an extent of a file if it consists of allocated zeros. `rows` is 1 for a new extent, and -1 for
-    /// a deleted one. `project` is that of the file, and tells whether it is part of a snapshot.
+    /// a deleted one. `project` is the number of the file's volume, quota or snapshot.
     pub(super) fn count_reservation(
         &mut self,
         (project, ino): (ProjectId, Ino),
@@ -68,7 +68,9 @@ impl Step<'_, '_> {
         let mut total = tables::reserved_bytes(self.txn)?;
         for (ino, change) in std::mem::take(&mut self.reserved_bytes) {
             let old = tables::reserved_bytes_of(self.txn, ino)?;
-            // This can saturate: the files of a removed snapshot free extents that were never counted.
+            // This can saturate. A snapshot that is a full copy has files whose extents were never counted.
+            // After its removal they no longer count as part of a snapshot, so freeing these extents
+            // subtracts them.
             let new = old.saturating_add_signed(change);
             total = total.saturating_sub(old).saturating_add(new);
             self.put_unless_zero(keys::reservation(ino), new)?;

@@ -12,7 +12,7 @@
 //!
 //! Applications go on meanwhile. An operation charges or refunds only rows that the recount has passed, and
 //! the recount charges what it finds when it gets there. So each row counts exactly once. Nothing is charged
-//! ahead of the log (`speculative`).
+//! while a node runs an operation before its commit (`speculative`).
 
 use std::ops::{Bound, Range};
 
@@ -164,6 +164,8 @@ fn count_listed_files(
     let project = recount.projects.start;
     let list = keys::of_project(Table::UncountedFile, project);
     let range = (Bound::Included(recount.next_key.clone()), prefix_range(&list).1);
+    // Each file costs at least one row. So with one more file than `rows_left`, the loop can only reach its
+    // end if the list has ended.
     let files: Vec<Pair> = step
         .txn
         .scan(range, false)
@@ -203,6 +205,7 @@ fn count_tables(
     let scan = step
         .txn
         .scan((Bound::Included(recount.next_key.clone()), end), false);
+    // The additional row is the one at which the next log entry continues.
     let rows: Vec<Pair> = scan.take(rows_max + 1).collect::<Result<_, _>>()?;
     for (key, _) in rows.iter().take(rows_max) {
         let inode = step.find(tables::number("a name or an extent", key, 1)?)?;

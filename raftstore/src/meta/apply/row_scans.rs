@@ -1,5 +1,5 @@
-//! Row scans: the background passes that clean up after removed snapshots, ended copies, dissolved projects
-//! and upgrades.
+//! Row scans: the background passes that clean up after a removed snapshot, a clone or restore that has ended
+//! (a *copy*), a directory that is no volume or quota any more (a dissolved *project*), and an upgrade.
 //!
 //! Such work can touch any number of rows, and a node applies nothing else during a log entry. So the
 //! operation that causes it only stores a [`RowScan`], with its kind and its next key. The leader proposes
@@ -52,8 +52,8 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Takes a saved row from a removed snapshot. `heir` gets it if it may have the row's inode, and has no
-    /// version of its own.
+    /// Takes a saved row from a removed snapshot. `heir` gets it unless the row's inode is newer than the
+    /// heir, or the heir has a version of its own.
     fn pass_on(&mut self, row: &[u8], snapshot: ProjectId, heir: Option<HistoryPoint>) -> Result<(), Fail> {
         let saved = history::saved(self.txn, row, snapshot)?;
         let saved = saved.ok_or_else(|| unfit(format!("a saved row of snapshot {snapshot} is gone")))?;
@@ -80,7 +80,7 @@ impl Step<'_, '_> {
 /// Continues the row scan with the lowest number, for up to `rows_max` rows.
 ///
 /// A snapshot GC is stored under its snapshot's number. So removed snapshots are cleaned up oldest first, and
-/// the heir is never a removed one.
+/// the heir is never a removed one. It is looked up again for each log entry.
 pub(super) fn scan_rows(step: &mut Step<'_, '_>, rows_max: u32) -> Result<Reply, Fail> {
     let Some((id, RowScan { kind, next_key })) = history::first_row_scan(step.txn)? else {
         return Ok(Reply::Done);

@@ -1,14 +1,17 @@
 //! The writing side of snapshots: saves the old value of each row that an operation changes, if a snapshot
 //! shows it.
 //!
-//! A snapshot copies nothing. It is a number in the *history* (the list of snapshots) of a *project*, such as
-//! a volume. It shows the first saved version of a row whose number is at least its own, or else the present
-//! row (`history/mod.rs`). So a row must be saved once after each snapshot, at its first change.
+//! A snapshot copies nothing. It is a number in the *history* (the list of snapshots) of a *project*: a
+//! directory tree, such as a volume, whose inodes all store its number. It shows the first saved version of a
+//! row whose number is at least its own, or else the present row (`history/mod.rs`). So a row must be saved
+//! once after each snapshot, at its first change.
 //!
 //! Single operations need not know that. At the end of each, [`Step::save_replaced_rows`] takes the changed
-//! inodes, names, attributes and extents from the transaction's undo list. It saves their old values under
-//! the number of the newest snapshot (the *keeper*), unless that has a version already. A saved extent refers
-//! to its chunk, and so keeps it alive.
+//! inodes, names, extended attributes and extents from the transaction's undo list. It saves their old values
+//! under the number of the newest snapshot (the *keeper*), unless that has a version already. A saved extent
+//! refers to its chunk, and so keeps it alive. A version can also say that the row did not exist. After a
+//! snapshot's removal, the *snapshot GC* (`row_scans.rs`) passes its versions on to the next older one, or
+//! deletes them.
 //!
 //! The plain directories, *outside* of all volumes, have a history of their own. A file can be in both: if
 //! its directory became a volume later, or through a hard link. Each history is handled separately.
@@ -73,7 +76,7 @@ impl RowInode {
     }
 }
 
-/// Whether the newest snapshot may contain the inode.
+/// Whether the newest snapshot may contain the inode. It has none whose number was given out after it.
 fn covers(tail: &[HistoryPoint], ino: Ino) -> bool {
     tail.first().is_some_and(|newest| ino < newest.next_ino)
 }
@@ -82,6 +85,7 @@ impl Step<'_, '_> {
     /// The snapshots of one history that may show the inodes of a project.
     fn history_of(&mut self, (kind, project): (HistoryKind, ProjectId)) -> Result<Vec<HistoryPoint>, Fail> {
         let mut points = match kind {
+            // Nothing is saved for an operation that has not committed yet, or before this method existed.
             _ if self.context.speculative || self.context.level < SAVED_ROWS_LEVEL => return Ok(Vec::new()),
             HistoryKind::Volume if project == NO_PROJECT => return Ok(Vec::new()),
             HistoryKind::Volume => return Ok(history::points(self.txn, project)?),
@@ -298,8 +302,9 @@ impl Step<'_, '_> {
     /// Saves the old value of a changed row if `keeper` has no version of it yet. If the row was deleted,
     /// this may instead drop a version that has become needless.
     ///
-    /// `keeper` is the newest snapshot that needs the row, if any does. `last` is the highest number in the
-    /// history.
+    /// `previous` leads to the value before the operation. `keeper` is the newest snapshot that needs the
+    /// row, if any does. `last` is the highest number in the history, which can be that of a removed
+    /// snapshot.
     fn save_row(
         &mut self,
         row: &[u8],
@@ -310,7 +315,8 @@ impl Step<'_, '_> {
         let new = self.txn.get(row)?;
         // The version that the keeper shows, if one is saved.
         let first = match keeper {
-            // The usual case reads one key. A scan would visit every level of the engine's LSM tree.
+            // The usual case: no higher number exists, so it reads one key. A scan would visit every level of
+            // the engine's LSM tree.
             Some(keeper) if keeper == last => history::saved(self.txn, row, last)?.map(|saved| (last, saved)),
             Some(keeper) => history::versions(self.txn, row, keeper, VersionOrder::OldestFirst)
                 .next()
@@ -328,7 +334,8 @@ impl Step<'_, '_> {
                 }
                 return Ok(());
             }
-            // Nothing must be saved. The remaining arms find the newest version of a deleted row.
+            // No version needs to be saved. If the row was deleted, the remaining arms find its newest
+            // version.
             _ if new.is_some() => return Ok(()),
             (Some(version), _) if version.0 == last => Some(version),
             _ if self.context.level < MINIMAL_HISTORY_LEVEL => return Ok(()),

@@ -1,10 +1,13 @@
-//! Sessions: decides whether a proposal may be applied, and makes sure that it is applied only once.
+//! Sessions: decides whether a node's proposal may be applied, and makes sure that it is applied only once.
 //!
 //! A session is a node's connection to the cluster. A node that misses the outcome of a proposal, as when the
 //! leader fails, proposes it again, so the log can contain it twice. Each proposal therefore has a number in
 //! its session, and `apply` stores its answer. A repeat gets that answer, and changes nothing. Each proposal
 //! also says below which number the node has received all answers (`ack_low_watermark`), and those are
 //! deleted.
+//!
+//! The cluster's own proposals (`SessionId::SYSTEM`) are exempt from all of this. They have no session in
+//! which to count, so their operations must be harmless if they are applied twice.
 //!
 //! The leader suspends or ends the session of a silent node through the log, before it gives that node's
 //! leases to others. [`admit`] refuses the session's later proposals. So a change that was delayed in the
@@ -39,8 +42,8 @@ pub(super) enum Admission {
     Answered(Box<StoredAnswer>),
 }
 
-/// Checks a proposal against its session. Updates the session's `ack_low_watermark` and
-/// `chunk_low_watermark`.
+/// Checks a proposal against its session. If it is admitted, this raises the session's `ack_low_watermark`,
+/// and its `chunk_low_watermark` (see [`check_chunk`]).
 pub(super) fn admit(txn: &mut Txn<'_>, proposal: &Proposal) -> Result<Admission, KvError> {
     if proposal.session == SessionId::SYSTEM {
         return Ok(Admission::Admitted);
@@ -53,18 +56,23 @@ pub(super) fn admit(txn: &mut Txn<'_>, proposal: &Proposal) -> Result<Admission,
 
     // Proposals can reach the log out of order, so the watermarks only rise.
     let ack_low_watermark = session.ack_low_watermark.max(proposal.ack_low_watermark);
+    // Numbers begin at 1. A proposal cannot confirm its own answer. And the number must lie in the window of
+    // `ANSWERS_MAX` numbers from the watermark on, which limits the stored answers.
     if proposal.seq == 0
         || proposal.ack_low_watermark > proposal.seq
         || proposal.seq - ack_low_watermark.min(proposal.seq) >= ANSWERS_MAX
     {
         return refuse(MetaError::Malformed("the sequence number is out of range".into()));
     }
+    // A late repeat whose answer is deleted. The node has that answer, or no longer waits for it.
     if proposal.seq < session.ack_low_watermark {
         return refuse(MetaError::Stale);
     }
 
     // A repeat gets its first answer even while the session is suspended, because the change has happened.
     if let Some(coded) = txn.get(&keys::answer(proposal.session, proposal.seq))? {
+        // `None` if the answer has an old format. The daemon that proposed it ran an older binary and has
+        // ended, so nobody waits for it. The repeat must only not be applied again.
         let answer = value::decode_answer(&coded)?;
         return Ok(Admission::Answered(Box::new(
             answer.unwrap_or(Err(MetaError::Stale)),
@@ -90,17 +98,20 @@ pub(super) fn admit(txn: &mut Txn<'_>, proposal: &Proposal) -> Result<Admission,
 /// The sequence numbers below `ack_low_watermark` that may have a stored answer.
 fn answered_below(txn: &Txn<'_>, session: &Session, ack_low_watermark: u64) -> Result<Range<u64>, KvError> {
     let start = session.ack_low_watermark;
-    // `admit` has let no proposal with a higher number in.
-    let known_end = start.saturating_add(ANSWERS_MAX);
-    if ack_low_watermark <= known_end || tables::feature_level(txn)? < LISTED_ANSWERS_LEVEL {
-        return Ok(start..ack_low_watermark.min(known_end));
+    // `admit` has let no proposal from this number on in.
+    let window_end = start.saturating_add(ANSWERS_MAX);
+    // The usual case needs no scan. Before `LISTED_ANSWERS_LEVEL`, it was the only one, and a replay of old
+    // entries must delete the same keys.
+    if ack_low_watermark <= window_end || tables::feature_level(txn)? < LISTED_ANSWERS_LEVEL {
+        return Ok(start..ack_low_watermark.min(window_end));
     }
 
-    // A restarted daemon that continues a session skips many numbers. To delete a key that does not exist
-    // would still leave a tombstone in the engine, so this finds the last answer that exists.
+    // The watermark has jumped past the whole window. A restarted daemon that continues a session does that,
+    // so that late proposals of its predecessor are refused. To delete a key that does not exist would still
+    // leave a tombstone in the engine, so the range ends with the last answer that exists.
     let range = (
         Bound::Included(keys::answer(session.id, start)),
-        Bound::Excluded(keys::answer(session.id, known_end)),
+        Bound::Excluded(keys::answer(session.id, window_end)),
     );
     let end = match txn.scan(range, true).next() {
         Some(last) => tables::number("an answer", &last?.0, keys::answers(session.id).len())? + 1,
@@ -149,7 +160,8 @@ pub(super) fn open(step: &mut Step<'_, '_>, node: NodeId) -> Result<Reply, Fail>
     Ok(Reply::Session(id))
 }
 
-/// Ends a session. If it has ended already, this releases more of its locks.
+/// Ends a session. If it has ended already, this releases more of its locks. The first release had no limit
+/// on the work of an entry, and so left none.
 pub(super) fn expire(step: &mut Step<'_, '_>, session: SessionId) -> Result<Reply, Fail> {
     if tables::session(step.txn, session)?.is_some() {
         step.expire_session(session)?;
@@ -193,8 +205,9 @@ impl Step<'_, '_> {
         self.release_locks(session)?;
         self.delete_all(&keys::answers(session))?;
         self.txn.delete(keys::session(session).into());
-        // Even the deletion of a missing row counts for the limit of the log entry. Older binaries delete
-        // nothing here, and all nodes must count the same.
+        // The check is needed: each deletion counts for the rows that a log entry may change, also that of a
+        // missing row. Binaries from before suspensions delete nothing here, and all nodes must reach that
+        // limit at the same point.
         if tables::suspension(self.txn, session)?.is_some() {
             self.txn.delete(keys::suspension(session).into());
         }
@@ -202,8 +215,9 @@ impl Step<'_, '_> {
         Ok(())
     }
 
-    /// Gives the sessions of one node to another, unless that has one of its own.
-    pub(super) fn move_sessions(&mut self, from: NodeId, to: NodeId) -> Result<(), Fail> {
+    /// Gives the session of one node to another, unless that has one of its own. A node whose device has
+    /// failed comes back under a new id, and keeps its locks this way (`temporary.rs`).
+    pub(super) fn move_session(&mut self, from: NodeId, to: NodeId) -> Result<(), Fail> {
         let sessions = tables::sessions(self.txn)?;
         if sessions.iter().any(|session| session.node == to) {
             return Ok(());

@@ -2,12 +2,12 @@
 //!
 //! A snapshot usually copies nothing. It gets a number, and `apply` saves each row under that number before
 //! its first later change (`saved_rows.rs`). So it takes one small log entry, and contains exactly the
-//! entries before it. The exception is a volume with hard links to files of another volume or quota. Its
-//! snapshot is a copy of all rows, made in this one entry (`tree.rs`).
+//! entries before it. The main exception is a volume with hard links to files of another volume or quota
+//! (`can_share_rows` has all). Its snapshot is a copy of all rows, made in this one entry (`tree.rs`).
 //!
-//! Each snapshot is a read-only *project*, the unit for which use is counted, and its number is that
-//! project's. The plain directories, *outside* of all volumes, have snapshots under the volume name `/`.
-//! These hide the volumes and `.snapshots` itself.
+//! Each snapshot is a read-only *project* (a directory tree with a number and a count of its use), and its
+//! number is that project's. The plain directories, *outside* of all volumes, have snapshots under the volume
+//! name `/`. These hide the volumes and `.snapshots` itself.
 //!
 //! A removal takes the name at once, and the leader frees the rows in the background.
 
@@ -85,6 +85,7 @@ fn begin_outside(step: &mut Step<'_, '_>, parent: Ino) -> Result<(ProjectId, Ino
     }
 
     let number = step.take_numbers(Counter::NextOutsideSnapshot, OUTSIDE_NUMBERS.start.into(), 1)?;
+    // The last number of the range must stay unused: see `OUTSIDE_NUMBERS`.
     let id = ProjectId::try_from(number)
         .ok()
         .filter(|id| *id < OUTSIDE_NUMBERS.end - 1);

@@ -3,8 +3,12 @@
 //! An operation touches the same inodes and counts many times. A rename, for example, changes two directories
 //! and up to two inodes. So a `Step` loads each inode once, lets the operation edit it in memory, and sums up
 //! the changes of all counts. [`Step::finish`] then writes each of these rows once, derives the events, and
-//! checks the quotas. Names, extents, attributes and locks go to the transaction at once. If the operation
-//! fails at any point, the caller rolls the transaction back and drops the `Step`.
+//! checks the quotas. Names, extents, extended attributes and locks go to the transaction at once. If the
+//! operation fails at any point, the caller rolls the transaction back and drops the `Step`.
+//!
+//! Besides the inodes, `finish` writes the use of each *project* (a directory tree whose use is counted, such
+//! as a volume), the references that keep chunks alive, and *saved rows*: the old versions of changed rows,
+//! which snapshots go on showing.
 //!
 //! The other files of `apply` add their methods to `Step`. It gives them three more things:
 //!
@@ -84,7 +88,7 @@ pub(super) fn check_time(time: Timestamp) -> Result<(), Fail> {
 const BUDGET: usize = 4_096;
 /// The budget below feature level 2. It made fsync calls of other files wait for more than a second.
 const OLD_BUDGET: usize = 16_384;
-/// Bytes of a value, such as an attribute, that cost as much of the budget as one extent.
+/// Bytes of a value, such as an extended attribute, that cost as much of the budget as one extent.
 pub(super) const VALUE_BYTES_PER_EXTENT: usize = 256;
 
 /// What an operation must know about its log entry, and which rules hold for it.
@@ -96,12 +100,15 @@ pub(super) struct Context {
     pub(super) time: Timestamp,
     /// The bytes of file data that travel in the log entry.
     pub(super) payload_len: u64,
-    /// The operation is not in the log yet: it runs on a node's [`crate::meta::Overlay`]. It does not change
-    /// extents, chunk references and totals, and reserved inode numbers may be unknown to the state.
+    /// The operation is not in the log yet: it runs on a node's [`crate::meta::Overlay`]. It changes only
+    /// inodes, names, extended attributes and locks, and no extents, chunk references, counts of space or
+    /// saved rows. The entry that gave the node its numbers for new inodes may not be applied yet.
     pub(super) speculative: bool,
-    /// Refuse the operation if it exceeds a quota, the greatest depth of directories or a similar limit.
-    /// False for the cluster's own proposals, and for changes that a node has acknowledged already: the node
-    /// has checked these limits before, and a refusal would now lose the change.
+    /// Refuse the operation if it exceeds a quota, the greatest depth of directories or a similar limit. It
+    /// starts as false only for the cluster's own proposals. `batch.rs` and `flush.rs` clear it for changes
+    /// that a node has acknowledged already: the node has checked these limits before, and a refusal would
+    /// now lose the change. Restores, and operations that only count existing files for a project, clear it
+    /// too.
     pub(super) enforces_limits: bool,
     /// The cluster's feature level. It selects the rules of the release that all nodes ran when the entry was
     /// written (`levels.rs`).
@@ -144,7 +151,7 @@ enum ChangedPart {
     None,
     /// Fields whose change moves no time and sends no event.
     Silent,
-    /// Attributes: ctime moves.
+    /// The mode, the owner, the links, extended attributes or the like: ctime moves.
     Attributes,
     /// Contents: mtime and ctime move.
     Contents,
@@ -154,11 +161,13 @@ struct LoadedInode {
     inode: Inode,
     /// The greatest change so far. So each time moves at most once in an operation.
     changed: ChangedPart,
-    /// The inode had no name when the operation began.
+    /// The inode had no name when the operation began. Snapshots since the loss of its name do not show it,
+    /// so its rows are not saved for them.
     was_orphan: bool,
 }
 
 impl LoadedInode {
+    /// What `saved_rows.rs` needs to find the snapshots that show this inode's rows.
     fn as_row_inode(&self) -> RowInode {
         RowInode::of(&self.inode, self.was_orphan)
     }
@@ -183,11 +192,13 @@ pub(super) struct Step<'a, 'b> {
     pub(super) budget: usize,
     /// The state of the transaction before the operation.
     pub(super) start: Savepoint,
-    /// The operation gives bytes a new location, and changes nothing that an application can see.
+    /// The operation gives bytes a new location, and changes nothing that an application can see. `merge.rs`
+    /// sets this, and `saved_rows.rs` then saves no old rows.
     pub(super) only_moves_bytes: bool,
     /// Changes of the size of each snapshot's saved rows.
     pub(super) saved_bytes: BTreeMap<ProjectId, i64>,
-    /// Changes of the bytes that each file has allocated and not written.
+    /// Changes of the bytes that each file has allocated with fallocate and not written yet, for which the
+    /// nodes keep space free.
     pub(super) reserved_bytes: BTreeMap<Ino, i64>,
     /// The inodes that the operation has read, changed or created.
     inodes: BTreeMap<Ino, LoadedInode>,
@@ -238,7 +249,8 @@ impl<'a, 'b> Step<'a, 'b> {
         self.spend(bytes / VALUE_BYTES_PER_EXTENT);
     }
 
-    /// As [`Step::spend`], for changes that were not counted at feature level 0.
+    /// As [`Step::spend`], for locks and extended attributes. At feature level 0, the freeing of orphans had
+    /// a budget, but only extents counted for it. A replay of such an entry must stop at the same point.
     pub(super) fn spend_if_limited(&mut self, changes: usize) {
         if self.context.has_entry_limits() {
             self.spend(changes);
@@ -304,7 +316,7 @@ impl<'a, 'b> Step<'a, 'b> {
         Ok(&mut loaded.inode)
     }
 
-    /// Marks the attributes as changed: moves ctime.
+    /// Marks the inode as changed in anything but its contents: moves ctime.
     pub(super) fn attributes_changed(&mut self, ino: Ino) -> Result<(), Fail> {
         let time = self.time();
         let level = self.context.level;
@@ -316,7 +328,8 @@ impl<'a, 'b> Step<'a, 'b> {
         Ok(())
     }
 
-    /// Marks the contents as changed: moves mtime and ctime.
+    /// Marks the contents as changed: moves mtime and ctime, and raises `data_version`, the count of such
+    /// changes.
     pub(super) fn contents_changed(&mut self, ino: Ino) -> Result<(), Fail> {
         self.attributes_changed(ino)?;
         let time = self.time();
@@ -325,6 +338,8 @@ impl<'a, 'b> Step<'a, 'b> {
         if loaded.changed < ChangedPart::Contents {
             loaded.changed = ChangedPart::Contents;
             let inode = &mut loaded.inode;
+            // `contents_time` is the mtime that the last change of contents has set. Unlike mtime itself, no
+            // application can set it back, so successive contents get different mtimes.
             let mut mtime = strictly_later(level, inode.contents_time, time);
             // utimensat may have set exactly this time, and a change of the contents must change mtime.
             if mtime == inode.mtime {
@@ -337,7 +352,9 @@ impl<'a, 'b> Step<'a, 'b> {
         Ok(())
     }
 
-    /// Sets the attributes that a write changes to the values that the writing node shows.
+    /// For a *flush*, which commits writes that a node has acknowledged from its memory. `state` has the
+    /// size, mode and times that applications on that node have seen since, so the inode takes these and
+    /// computes no new ones.
     pub(super) fn contents_flushed(&mut self, ino: Ino, state: &FileState) -> Result<(), Fail> {
         let level = self.context.level;
         let loaded = self.load(ino)?.ok_or(Refusal::Stale)?;
@@ -367,6 +384,7 @@ impl<'a, 'b> Step<'a, 'b> {
     pub(super) fn take_numbers(&mut self, counter: Counter, first: u64, count: u32) -> Result<u64, Fail> {
         let number = tables::counter(self.txn, counter)?.unwrap_or(first);
         let next = add("a counter", number, i64::from(count))?;
+        // The bits above `LIVE_INO_MAX` identify a snapshot.
         if counter == Counter::NextIno && self.context.level >= SAVED_ROWS_LEVEL && next > LIVE_INO_MAX {
             return Err(unfit("there are no more inode numbers".into()));
         }
@@ -387,7 +405,8 @@ impl<'a, 'b> Step<'a, 'b> {
         );
     }
 
-    /// Removes an inode's record. Its extents must be freed already.
+    /// Removes an inode's record, and refunds it and its symlink target to its project. Its extents must be
+    /// freed already.
     pub(super) fn remove_inode(&mut self, ino: Ino) -> Result<(), Fail> {
         if let Some(inode) = self.find(ino)? {
             self.count_usage(inode.project, -1, 0);
@@ -417,6 +436,11 @@ impl<'a, 'b> Step<'a, 'b> {
     }
 
     /// Writes the collected changes, and returns the events of the operation.
+    ///
+    /// The order follows what each step needs. The inodes come first, because `save_replaced_rows` finds the
+    /// changed rows in the transaction. That call in turn changes the sizes of snapshots and the chunk
+    /// references, so those follow it. The quota may still refuse the operation near the end, since the
+    /// caller then rolls everything back.
     pub(super) fn finish(mut self) -> Result<Vec<Event>, Fail> {
         let by = self.context.session;
         // `row_inodes` gets every inode whose rows may have changed, to save their old versions for
@@ -429,8 +453,9 @@ impl<'a, 'b> Step<'a, 'b> {
             if loaded.changed == ChangedPart::None {
                 continue;
             }
-            // This number belongs to a snapshot, whose inodes have no rows to write. Most operations have
-            // refused it already, but a flush does not check whether its file is read-only.
+            // This inode number contains that of a snapshot, which only shows its volume's rows and has none
+            // to write. Most operations have refused it already, but a flush does not check whether its file
+            // is read-only.
             if history::split_ino(ino).is_some() {
                 return Err(Refusal::ReadOnly.into());
             }
@@ -445,6 +470,8 @@ impl<'a, 'b> Step<'a, 'b> {
             }
         }
 
+        // For a `speculative` operation, these three calls and `refs.commit` find nothing to write: no extent
+        // has changed, and `row_inodes` is empty.
         self.save_replaced_rows(&row_inodes)?;
         self.put_saved_bytes()?;
         self.put_reservations()?;
@@ -487,7 +514,8 @@ fn later_of(level: u32, stored: Timestamp, change: Timestamp) -> Timestamp {
     stored.max(change)
 }
 
-/// The time of a change, but always later than the stored one, so that two changes never have the same time.
+/// The time of a change, but at least a nanosecond after the stored one, so that successive changes have
+/// different times. As in [`later_of`], a stored time from a wrong clock does not count.
 fn strictly_later(level: u32, stored: Timestamp, change: Timestamp) -> Timestamp {
     later_of(level, stored.successor(), change)
 }

@@ -5,7 +5,8 @@
 //! that of the *original* one with a suffix. It takes over the original node's session, and with it the
 //! locks. It also takes the holds, which record the containers that use volumes. So the applications go on.
 //!
-//! When the temporary node is removed, both go to the node that has the original name by then.
+//! When the temporary node is removed, its session and its holds go to the node that has the original name by
+//! then.
 
 use crate::meta::types::*;
 use crate::meta::{Refusal, Reply, tables};
@@ -50,7 +51,7 @@ pub(super) fn remove(step: &mut Step<'_, '_>, node: NodeId) -> Result<Reply, Fai
 impl Step<'_, '_> {
     /// Gives the session and the holds of one node to another, so that its mount goes on there.
     fn hand_over(&mut self, from: NodeId, to: NodeId) -> Result<(), Fail> {
-        self.move_sessions(from, to)?;
+        self.move_session(from, to)?;
         self.move_holds(from, to)
     }
 }

@@ -1,8 +1,9 @@
 //! Two operations that walk a whole directory tree within one log entry.
 //!
-//! [`copy`] clones a tree: it writes new inodes, names, attributes and extents, and only the chunks are
-//! shared. It makes the snapshots and clones of the rare volumes whose snapshots cannot share their rows,
-//! because of hard links to other volumes. Other clones and restores take many entries (`copies.rs`).
+//! [`copy`] clones a tree: it writes new inodes, names, extended attributes and extents, and only the chunks
+//! are shared. Usually, a snapshot copies nothing and shows its volume's rows, and a clone or a restore takes
+//! many entries (`copies.rs`). `copy` is for the rare volumes where that cannot work, mainly because of hard
+//! links to files of other volumes, and for the entries of older releases.
 //!
 //! [`assign_to_project`] turns a small directory into a *project*: a tree whose use is counted, as a volume
 //! or a quota needs it. A large directory takes many entries (`adoption.rs`).
@@ -95,7 +96,7 @@ pub(super) fn missing(ino: Ino) -> Fail {
 /// chunks of the original. It has no name yet: the caller adds it to `parent`.
 pub(super) fn copy(step: &mut Step<'_, '_>, root: Ino, parent: Ino, project: ProjectId) -> Result<Ino, Fail> {
     // This inode number belongs to a snapshot that shares its volume's rows. The scans below would not find
-    // them.
+    // these rows under it.
     if history::split_ino(root).is_some() {
         return Err(malformed(
             "a snapshot without rows of its own must be copied in steps",
@@ -130,6 +131,7 @@ pub(super) fn copy(step: &mut Step<'_, '_>, root: Ino, parent: Ino, project: Pro
     let count = u32::try_from(count).map_err(|_| VolumeError::TooLarge)?;
     step.take_numbers(Counter::NextIno, FIRST_INO, count)?;
     step.count_usage(project, i64::from(count), bytes);
+    // Inodes from a certain number on are charged for their metadata, so the first one tells for all.
     if tables::is_charged(step.txn, copied)? {
         step.projects.charge(project, 0, signed(metadata_bytes));
     }
@@ -217,8 +219,8 @@ impl Copier<'_, '_, '_> {
         Ok(())
     }
 
-    /// Copies the entries of the directory `from` into its copy `to`, under the same cookies, and the inodes
-    /// that they name. Subdirectories are only queued.
+    /// Copies the entries of the directory `from` into its copy `to`, under the same cookies (positions in
+    /// the listing), and the inodes that they name. Subdirectories are only queued.
     fn copy_entries(&mut self, from: Ino, to: Ino) -> Result<(), Fail> {
         let mut after = 0;
         loop {

@@ -68,7 +68,8 @@ impl TreePage {
             .inspect(|page| self.skipped += page.skipped)
         };
 
-        // The rows of a snapshot have the inode numbers of its volume.
+        // An inode of a snapshot has the snapshot's number in its high bits. The keys of its rows have only
+        // the rest, which is its number in the volume.
         let wanted: BTreeSet<Ino> = run.iter().copied().map(row_ino).collect();
         let first = row_ino(*first);
         let last = row_ino(*last);

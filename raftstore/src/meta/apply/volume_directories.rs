@@ -8,8 +8,8 @@ use crate::meta::*;
 
 use super::step::{Fail, Step};
 
-/// When the cluster reaches [`KEPT_DIRECTORIES_LEVEL`]: sets `keep` for each volume with a chosen path whose
-/// directory existed before the volume.
+/// Runs once, when all nodes have been upgraded to [`KEPT_DIRECTORIES_LEVEL`]: sets `keep` for each volume
+/// with a chosen path whose directory existed before the volume.
 pub(super) fn keep_adopted(step: &mut Step<'_, '_>) -> Result<(), Fail> {
     for mut volume in volume_tables::volumes(step.txn)? {
         // A directory that was created with its volume has the same time of birth. A clone's directory has
@@ -37,8 +37,8 @@ impl Step<'_, '_> {
         name: &[u8],
         moved: Dirent,
     ) -> Result<(), Fail> {
-        // A node checks this before it acknowledges the rename. In its batch, the rename must not be refused
-        // any more.
+        // A node checks this before it acknowledges the rename from its memory. When it commits the rename
+        // later, `enforces_limits` is false, because a refusal would lose an acknowledged change.
         let is_checked = self.context.enforces_limits && self.context.level >= FIXED_VOLUME_PATHS_LEVEL;
         // Volumes cannot lie inside a volume or a directory with a quota, so only plain directories can be
         // above one.

@@ -5,9 +5,10 @@
 //! or is a copy of a snapshot or of another volume. A *hold* records that a container on some node uses the
 //! volume. It keeps the volume from being removed or restored, unless that is forced.
 //!
-//! A removal or a restore changes only the name of the top directory, so it is atomic and takes one small log
-//! entry. The leader deletes the old tree in the background (`prune.rs`). If an operation is refused halfway,
-//! the caller rolls all its changes back.
+//! A removal only takes the name of the top directory, and a restore gives that name to a copy of a snapshot.
+//! So both are atomic. The copy usually exists already (`copies.rs`), and only `VolumeOp::Restore` makes it
+//! in the same log entry. The leader deletes the old tree in the background (`prune.rs`). If an operation is
+//! refused halfway, the caller rolls all its changes back.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +36,8 @@ pub(super) fn run(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail>
     Ok(reply)
 }
 
-/// The arms are in the order in which releases have added the operations. Each check of the feature level
-/// guards all arms below it.
+/// The arms are in the order in which releases have added the operations. Each check of the feature level,
+/// which says what all nodes support, guards all arms below it.
 fn run_volume_op(step: &mut Step<'_, '_>, op: &VolumeOp) -> Result<Reply, Fail> {
     match op {
         VolumeOp::Create {
@@ -379,6 +380,7 @@ fn create(
             }
             let inode = step.inode(found.ino)?;
             let project = step.make_project(&inode, ProjectKind::Volume, options.limits)?;
+            // Earlier snapshots of the files outside of volumes still show this tree, and need its old rows.
             step.leave_outside_history(project)?;
             (found.ino, project)
         }

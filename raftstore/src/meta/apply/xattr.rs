@@ -167,9 +167,9 @@ impl Step<'_, '_> {
 
     /// ENOSPC if an inode has no capacity for a new or a longer attribute.
     ///
-    /// The names must fit into one answer of listxattr. The limit on the sum of the values does not apply to
-    /// changes that a node has acknowledged already. Attributes that are older than this limit can still be
-    /// read, shortened and removed.
+    /// The names must fit into one answer of listxattr. The limit on the sum of the values does not apply
+    /// when a node commits a change that it has checked and acknowledged already (`enforces_limits` is
+    /// false). Attributes that are older than this limit can still be read, shortened and removed.
     fn check_xattr_capacity(&self, ino: Ino, name: &[u8], value: &Bytes) -> Result<(), Fail> {
         let limits_values = self.context.enforces_limits && self.context.has_entry_limits();
         let mut list_bytes = name.len() + 1;

@@ -1,8 +1,9 @@
 //! Tells whether the bytes of a chunk would still be needed if all snapshots that expire were gone.
 //!
-//! A snapshot that no person has named *expires*: it is removed early if a write needs its space, so `df`
-//! offers that space as free. Other snapshots are *lasting*. To count the space, the chunk store asks for
-//! each reference to a chunk what keeps it in use: its [`Keeper`].
+//! A snapshot that Bramble has taken by itself, as on a schedule, *expires*: it can be removed early if a
+//! write needs its space, so `df` offers that space as free. The caller says which these are. Other snapshots
+//! are *lasting*. To count the space, the chunk store asks for each reference to a chunk what keeps it in
+//! use: its [`Keeper`].
 //!
 //! A snapshot copies nothing. When a row changes, `apply` saves the old version under the newest snapshot's
 //! number, and the chunk reference of a saved extent names only that snapshot. But older snapshots of the
@@ -22,10 +23,11 @@ use crate::meta::keys::{self, Table};
 use crate::meta::tables::prefixed;
 use crate::meta::{Extent, Ino, ProjectId, Reader, value};
 
+/// Most entries in `Keepers::known_files`.
 const KNOWN_FILES_MAX: usize = 1024;
 
-/// The numbers of the oldest and the newest snapshot of one history that show some bytes. These bytes become
-/// free when all snapshots of the history from `first` to `last` are gone.
+/// The numbers of the oldest and the newest snapshot of one history (the snapshots of one volume) that show
+/// some bytes. These bytes become free when all snapshots of the history from `first` to `last` are gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotSpan {
     pub first: ProjectId,
@@ -61,15 +63,15 @@ pub struct Keepers {
     /// rows are not cleaned up yet.
     histories: BTreeMap<ProjectId, Arc<[HistoryPoint]>>,
     lasting: BTreeSet<ProjectId>,
-    /// The expiring snapshots that are copies, and so have inodes of their own.
+    /// The expiring snapshots that are full copies after all, and so have inodes of their own. That is rare.
     expiring_copies: BTreeSet<ProjectId>,
     /// Caches [`Keepers::last_without`], because each chunk of a database names the same few files.
     known_files: Mutex<BTreeMap<(Ino, HistoryKind), Option<ProjectId>>>,
 }
 
 impl Keepers {
-    /// `expiring` has the numbers of the snapshots that expire. The source of a clone has no name, and
-    /// expires, too.
+    /// `expiring` has the numbers of the snapshots that expire. The snapshot that a running clone has taken
+    /// for itself has no name, and counts as expiring, too.
     pub fn read(reader: &Reader, expiring: &BTreeSet<ProjectId>) -> Result<Self, KvError> {
         let mut histories = BTreeMap::new();
         for pair in prefixed(reader.kv(), &keys::table(Table::History)) {
@@ -115,6 +117,7 @@ impl Keepers {
     /// The keeper of all bytes of a chunk reference, which names the file `ino`. This does not look at single
     /// extents, so it can name too many snapshots, but never too few.
     pub fn of_file(&self, ino: Ino) -> Result<Keeper, KvError> {
+        // The reference of a saved extent has the snapshot's number in the high bits of its inode number.
         if let Some((snapshot, ino)) = split_ino(ino) {
             return Ok(self.of_saved_row(ino, snapshot, self.last_without(ino, snapshot)?));
         }
@@ -193,6 +196,7 @@ impl Keepers {
             }
             span.get_or_insert(SnapshotSpan::of_one(point.snapshot)).last = point.snapshot;
         }
+        // Without a span, only removed snapshots had the row, and its deletion is under way.
         Keeper::Expiring(span.unwrap_or(SnapshotSpan::of_one(saved_under)))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A snapshot of a volume must take one small log entry, whatever the volume's size. So it is only a new
 //! number in the volume's *history*, the list of its snapshots. Before `apply` first changes a row (an inode,
-//! a name, an attribute or an extent) after a snapshot, it saves the old value under that number
+//! a name, an extended attribute or an extent) after a snapshot, it saves the old value under that number
 //! (`apply/saved_rows.rs`). A saved value can also say that the row did not exist.
 //!
 //! A snapshot shows the first saved version of a row whose number is at least its own. If there is none, the
@@ -10,10 +10,11 @@
 //! snapshots 5, 6 and 7 and one version saved under 6, the snapshots 5 and 6 show that version, and 7 shows
 //! the present row.
 //!
-//! A volume is a *project*: a directory tree with a number, which each of its inodes stores. Snapshots take
-//! their numbers from the same counter. The plain directories, which are *outside* of all volumes, have a
-//! history of their own under project 0. A snapshot that cannot use this method (see `can_share_rows`) is a
-//! *copy*, with inodes of its own.
+//! A volume is a *project*: a directory tree with a number, which each of its inodes stores. Its snapshots
+//! take their numbers from the same counter as projects. The plain directories, which are *outside* of all
+//! volumes, have a history of their own under project 0, with a separate range of numbers. A snapshot that
+//! cannot use this method (see `can_share_rows`) is a *full copy*, with inodes of its own. A [`TreeCopy`] is
+//! something else: an unfinished clone or restore.
 //!
 //! # Invariants
 //! - The numbers in a history grow, and are never reused.
@@ -48,9 +49,11 @@ const INO_BITS: u32 = 39;
 pub(super) const LIVE_INO_MAX: Ino = (1 << INO_BITS) - 1;
 /// The numbers of the snapshots of the plain directories. No other project has one.
 ///
-/// This is the top eighth of the numbers that fit between the `INO_BITS` and the highest bit of an inode
-/// number, which the keys of leases need. The last number is never given out: the successor of each
-/// snapshot's number must be in this range, too, and leases use the inode numbers of the last one.
+/// A snapshot's number has 24 bits in an inode number: those between the `INO_BITS` and the highest bit,
+/// which the keys of leases need. This range is the top eighth of these numbers. Its last one is never given
+/// out, for two reasons. The search for the next version of a row begins at a snapshot's number plus one,
+/// which must be in the same range. And the inode numbers that would contain it serve as the keys of other
+/// leases.
 pub(super) const OUTSIDE_NUMBERS: Range<ProjectId> = 7 << (60 - INO_BITS)..1 << (63 - INO_BITS);
 
 /// Which of the two histories of a file is meant.
@@ -97,7 +100,7 @@ pub(super) fn split_ino(ino: Ino) -> Option<(ProjectId, Ino)> {
     (snapshot != NO_PROJECT).then_some((snapshot, ino & LIVE_INO_MAX))
 }
 
-/// The number of the snapshot that shows this inode, unless that snapshot is a copy.
+/// The number of the snapshot that shows this inode, unless that snapshot is a full copy.
 #[must_use]
 pub fn snapshot_number(ino: Ino) -> Option<ProjectId> {
     split_ino(ino).map(|(snapshot, _)| snapshot)
@@ -152,8 +155,9 @@ pub(super) fn tree(kv: &dyn Read, snapshot: ProjectId) -> Result<Option<Snapshot
 /// Stands for the first change while there is none.
 pub(super) const NO_CHANGE: u64 = u64::MAX;
 
-/// The index of the first log entry that has changed a snapshot's files. `None` for a snapshot that is a
-/// copy, or is older than [`FIRST_CHANGES_LEVEL`](super::levels::FIRST_CHANGES_LEVEL).
+/// The index of the first log entry after a snapshot that has changed the files which it shows. `None` for a
+/// snapshot that is a full copy, or is older than
+/// [`FIRST_CHANGES_LEVEL`](super::levels::FIRST_CHANGES_LEVEL).
 pub(super) fn first_change(kv: &dyn Read, snapshot: ProjectId) -> Result<Option<u64>, KvError> {
     let key = keys::of_project(Table::FirstChange, snapshot);
     get(kv, "the first change after a snapshot", &key)
@@ -234,14 +238,14 @@ pub(super) struct RowScan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum RowScanKind {
     /// Finds the projects that have hard links to files of other projects. Until it ends, each new snapshot
-    /// is a copy. Stored under [`NO_PROJECT`].
+    /// is a full copy. Stored under [`NO_PROJECT`].
     CrossProjectFiles,
     /// Moves or deletes the saved rows of a removed snapshot of the project `source`.
     SnapshotGc { source: ProjectId },
     /// Deletes the working rows of a [`TreeCopy`] that has ended.
     Copy,
     /// As `CrossProjectFiles`, but an earlier scan has found the projects, and this one only adds details. So
-    /// the snapshots of all other projects need no copies meanwhile.
+    /// the snapshots of all other projects need not be full copies meanwhile.
     CrossProjectNames,
     /// Counts the bytes that files had allocated and not written before the feature level that counts them.
     /// Stored under [`RESERVATIONS_SCAN`].
@@ -249,7 +253,8 @@ pub(super) enum RowScanKind {
     /// Deletes the saved rows of earlier feature levels that no snapshot needs. Stored under
     /// [`NEEDLESS_ROWS_SCAN`].
     NeedlessRows,
-    /// Clears the number of a dissolving project from all inodes, so that they are plain again.
+    /// Clears the number of a project that is being ended (dissolved) from all inodes, so that they are plain
+    /// again.
     Project,
 }
 
@@ -276,11 +281,11 @@ pub(super) fn last_project(key: &[u8]) -> Result<ProjectId, KvError> {
     number.ok_or_else(|| KvError::Damaged(format!("a key of a snapshot has {} bytes", key.len())))
 }
 
-/// Whether a snapshot of the project can share the project's rows. If not, it must be a copy.
+/// Whether a snapshot of the project can share the project's rows. If not, it must be a full copy.
 ///
 /// `apply` saves a row only for the snapshots of its inode's own project. If this project has a hard link to
-/// a file of another project, its snapshots would see that file's later changes. The snapshot's number must
-/// also lie below [`OUTSIDE_NUMBERS`].
+/// a file of another project, its snapshots would see that file's later changes. So it must be known that
+/// there is none. The snapshot's number and its successor must also lie below [`OUTSIDE_NUMBERS`].
 pub(super) fn can_share_rows(kv: &dyn Read, project: ProjectId) -> Result<bool, KvError> {
     let next = tables::counter(kv, keys::Counter::NextProject)?.unwrap_or(1);
     Ok(tables::feature_level(kv)? >= SAVED_ROWS_LEVEL
@@ -298,7 +303,7 @@ pub(super) fn has_rows(kv: &dyn Read, prefix: &[u8]) -> Result<bool, KvError> {
     Ok(prefixed(kv, prefix).next().transpose()?.is_some())
 }
 
-/// The copies that have neither become a volume nor been dropped.
+/// The clones and restores whose trees have neither got a name nor been dropped.
 pub(super) fn copies(kv: &dyn Read) -> Result<Vec<TreeCopy>, KvError> {
     prefixed(kv, &keys::table(Table::TreeCopy))
         .map(|pair| value::decode("a copy", &pair?.1))
@@ -323,7 +328,7 @@ impl Reader {
     }
 
     /// Size of what has changed between a snapshot and the next one. Removing the snapshot frees at most
-    /// this. `None` for a snapshot that is a copy.
+    /// this. `None` for a full copy.
     pub fn snapshot_saved_bytes(&self, snapshot: &Snapshot) -> Result<Option<u64>, KvError> {
         Ok(tree(self.kv(), snapshot.project)?.map(|tree| tree.saved_bytes))
     }
@@ -351,12 +356,12 @@ impl Reader {
         Ok(hidden.into_iter().skip(1).eq(roots))
     }
 
-    /// The project whose rows the snapshot shows. `None` for a snapshot that is a copy.
+    /// The project whose rows the snapshot shows. `None` for a full copy.
     pub fn snapshot_source(&self, snapshot: &Snapshot) -> Result<Option<ProjectId>, KvError> {
         Ok(tree(self.kv(), snapshot.project)?.map(|tree| tree.source))
     }
 
-    /// Whether a snapshot shows rows of the project's inodes. A snapshot that is a copy does not.
+    /// Whether a snapshot shows rows of the project's inodes. A full copy does not.
     pub fn has_snapshots_of(&self, project: ProjectId) -> Result<bool, KvError> {
         has_snapshots(self.kv(), project)
     }
@@ -366,12 +371,12 @@ impl Reader {
         Ok(first_row_scan(self.kv())?.is_some())
     }
 
-    /// The copies that have neither become a volume nor been dropped.
+    /// The clones and restores whose trees have neither got a name nor been dropped.
     pub fn copies(&self) -> Result<Vec<TreeCopy>, KvError> {
         copies(self.kv())
     }
 
-    /// The numbers of the snapshots that these copies read.
+    /// The numbers of the snapshots that these clones and restores read.
     pub fn copied_snapshots(&self) -> Result<Vec<ProjectId>, KvError> {
         Ok(copies(self.kv())?.into_iter().map(|copy| copy.source).collect())
     }

@@ -1,8 +1,8 @@
 //! Reads the rows of a volume as they were at the time of a snapshot.
 //!
-//! A snapshot has no rows of its own. When `apply` first changes a row after a snapshot, it saves the old
-//! value, or the fact that the row did not exist, under the newest snapshot's number. So a snapshot shows the
-//! first saved version whose number is at least its own, or else the volume's present (*live*) row.
+//! A snapshot usually has no rows of its own. When `apply` first changes a row after a snapshot, it saves the
+//! old value, or the fact that the row did not exist, under the newest snapshot's number. So a snapshot shows
+//! the first saved version whose number is at least its own, or else the volume's present (*live*) row.
 //!
 //! [`SnapshotView`] offers that as an ordinary source of rows, which the functions of `tables.rs` read. A
 //! scan merges the live rows with the saved versions, which sort in the same order. Both must come from one
@@ -25,7 +25,8 @@ use crate::meta::tables::NamedEntry;
 use crate::meta::types::*;
 use crate::meta::{ProjectId, keys, value};
 
-/// One snapshot. Its keys and values have the inode numbers of the volume.
+/// One snapshot. Its keys and values have the inode numbers of the volume. Applications see other ones, with
+/// the snapshot's number in the high bits: `split_ino` and `snapshot_ino` convert them.
 pub(in crate::meta) struct SnapshotView<'a> {
     kv: &'a dyn Read,
     /// A frozen, committed state, because a row and its saved versions must be read at the same moment, and
@@ -87,9 +88,9 @@ impl<'a> SnapshotView<'a> {
         self.pinned.as_deref().unwrap_or(self.kv)
     }
 
-    /// A snapshot of the plain directories leaves out the volumes and `.snapshots`, because `apply` does not
-    /// save the rows below them for it. Returns `None` if the row is the name of such a directory, and
-    /// otherwise `saved`.
+    /// A snapshot of the plain directories (all that is in no volume) leaves out the volumes and
+    /// `.snapshots`, because `apply` does not save the rows below them for it. Returns `None` if the row is
+    /// the name of such a directory, and otherwise `saved`.
     fn without_volumes(&self, row: &[u8], saved: SavedValue) -> Result<SavedValue, KvError> {
         let (ino, kind) = match (row.first().copied(), &saved) {
             _ if HistoryKind::of(self.snapshot) == HistoryKind::Volume => return Ok(saved),
@@ -213,6 +214,8 @@ impl SnapshotScan<'_> {
             // The scan must end with the error, since the lost row may be the right version.
             Err(_) => true,
         };
+        // The row can have versions both for its volume's snapshots and for those of the plain directories.
+        // The two kinds have separate ranges of numbers, and only this snapshot's kind counts.
         let numbers = self.view.snapshot..HistoryKind::of(self.view.snapshot).numbers().end;
         let mut shown = None;
         while let Some(pair) = self.saved.next_if(is_version) {

@@ -8,8 +8,9 @@
 //! with locks is being written, and a reader adds its result only if the counter was even and has not
 //! changed.
 //!
-//! Each cached file carries the counter's value at its last change. The overlay of uncommitted changes
-//! compares that version, to tell whether the locks that it has built on them are still valid.
+//! Each cached file carries a version: the counter's value when it was read or last changed. The overlay,
+//! which has this node's uncommitted changes, caches the committed locks with its own on top. It compares
+//! that version to tell whether its result is still valid.
 
 use std::sync::Arc;
 

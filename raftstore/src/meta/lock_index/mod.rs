@@ -1,4 +1,4 @@
-//! Keeps the file locks (fcntl and flock) in memory, so that a lock request reads no rows.
+//! Keeps the file locks (fcntl and flock) in memory, so that a lock request rarely reads their rows.
 //!
 //! Each lock is a row of the replicated state. But the rows cannot answer a request quickly: they are ordered
 //! by lock owner and not by byte, nothing counts them, and a scan also has to skip all rows that were deleted

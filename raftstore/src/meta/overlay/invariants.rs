@@ -37,8 +37,9 @@ impl Invariants for Overlay {
 }
 
 impl Overlay {
-    /// The overlay finds the rows of committed changes through `touched` and `kept`. A row that neither lists
-    /// would never be dropped, and would hide the committed row for ever.
+    /// To drop the rows of committed changes, the overlay finds them through `touched`, the keys of each
+    /// change, and `kept`, the inodes whose rows had to stay longer. A row that neither lists would never be
+    /// dropped, and would hide the committed row for ever.
     fn check_lists(&self, changes: &Changes) -> Result<(), BrokenInvariant> {
         // A listed key may have been changed again, so its row can have a higher number.
         for (number, touched) in &self.touched {

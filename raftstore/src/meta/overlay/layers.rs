@@ -1,10 +1,10 @@
-//! The storage of the overlay: this node's uncommitted rows in memory, on top of the committed state (the
-//! *base*).
+//! The storage of the overlay: the rows of the metadata that this node has changed and not committed yet, in
+//! memory and on top of the committed state (the *base*).
 //!
 //! One thread adds and drops changes, the log changes the base, and any thread reads, all at the same time.
 //! No lock covers both layers. Reads are right because of their order: they look at the changes first, and at
-//! the base afterwards. A change is only dropped once the base contains it, so a read that misses it in the
-//! first layer finds it in the second.
+//! the base afterwards. Unless the node gives all its changes up, one is only dropped once the base contains
+//! it, so a read that misses it in the first layer finds it in the second.
 //!
 //! A scan must not hold the lock of the changes while its caller works. So it copies them in pages, and
 //! merges each page with a new scan of the base.

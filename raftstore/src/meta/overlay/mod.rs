@@ -7,10 +7,11 @@
 //!
 //! The caller numbers its changes, and reports with [`Overlay::committed`] up to which number the node has
 //! applied them from the log. Their rows then leave the overlay. A row only leaves once the committed state
-//! has it, so readers never see a change disappear.
+//! has it, so readers never see a change disappear. The exception is [`Overlay::clear`], with which the
+//! caller gives up changes that it can no longer commit.
 //!
-//! The overlay holds inodes, names, extended attributes, orphans and locks. It has no extents, chunk
-//! references or totals: the caller keeps the written bytes itself.
+//! The overlay holds inodes, names, extended attributes, locks, and the list of inodes without a name. It has
+//! no extents, chunk references or counts of used space: the caller keeps the written bytes itself.
 
 mod invariants;
 mod layers;
@@ -64,10 +65,10 @@ impl Overlay {
     /// Runs an operation as if it were the next log entry, and stores its changes under `number`. A refused
     /// operation changes nothing.
     ///
-    /// The operation must be a write or one that [`super::Op::can_be_batched`]. `Create` needs a reserved
-    /// inode number. If a directory moves, the caller must keep those above its new parent from moving. File
-    /// data is not stored: a write only changes the file's attributes, and `allocated_bytes` is then an
-    /// estimate.
+    /// The operation must be a write or one that [`super::Op::can_be_batched`]. `Create` needs an inode
+    /// number that the node has reserved through the log. If a directory moves, the caller must keep those
+    /// above its new parent from moving. File data is not stored: a write only changes the file's attributes,
+    /// and `allocated_bytes` is then an estimate.
     pub fn apply(
         &mut self,
         number: u64,
@@ -84,7 +85,8 @@ impl Overlay {
     }
 
     /// Drops rows whose last change has a number up to `number`, because the committed state now contains
-    /// them. If `keep` returns true for an inode, the row with its attributes stays until a later call.
+    /// them. If `keep` returns true for an inode, the row with its attributes stays until a later call. The
+    /// caller needs that for a file with uncommitted writes, which commit apart from the numbered changes.
     pub fn committed(&mut self, number: u64, keep: impl Fn(Ino) -> bool) {
         let later = match number.checked_add(1) {
             Some(next) => self.touched.split_off(&next),
